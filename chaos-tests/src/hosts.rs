@@ -214,6 +214,14 @@ impl Hosts {
         self.change(|all| all.extend([(one, other), (other, one)].map(rule)));
     }
 
+    /// Limits the bandwidth of all traffic to a host, for as long as it exists. Excess packets wait in a short queue.
+    pub fn limit_inbound(&self, host: Host, mbit_per_s: u32) {
+        let (switch, port) = (self.switch(), self.port(host));
+        let queue = format!("tbf rate {mbit_per_s}mbit burst 16kb latency 10ms");
+        let set = ip(&format!("netns exec {switch} tc qdisc add dev {port} root {queue}"));
+        set.expect("the link can be changed");
+    }
+
     /// Applies a fault to datagrams between nodes, from now on.
     pub fn play(&self, trick: Trick) {
         self.set_train_max(1);

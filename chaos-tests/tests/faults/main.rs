@@ -3,6 +3,7 @@
 //! These are the short scenarios. `cargo chaos` runs all.
 
 mod detours;
+mod slow_link;
 
 use std::sync::Arc;
 use std::time::Duration;

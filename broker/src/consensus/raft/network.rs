@@ -26,6 +26,8 @@ use crate::fabric::{CallError, Fabric, Peer};
 
 type RaftRpcError = RPCError<TypeConfig>;
 
+/// The slowest link over which a member can catch up with the log.
+const BYTES_PER_MS_MIN: usize = 256;
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// Timeout for each step of a snapshot upload. Installing takes a while.
 const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(60);
@@ -70,6 +72,8 @@ impl PeerNetwork {
         timeout: Duration,
     ) -> Result<A, RaftRpcError> {
         let request = self.addressed(&request.to_bytes());
+        // openraft allows less than a heartbeat's interval for any size, and would repeat a large request forever.
+        let timeout = timeout + Duration::from_millis((request.len() / BYTES_PER_MS_MIN) as u64);
         let answer = self.fabric.call(&self.peer(), method as u8, request, timeout).await;
         let answer = answer.map_err(|error| rpc_error(&error))?;
         A::from_bytes(answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
