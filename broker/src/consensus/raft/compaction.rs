@@ -26,6 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SMALL_SNAPSHOT_BYTES: u64 = 1024 * 1024;
 /// The data directory is measured once in this many checks of the log.
 const LOOKS_A_MEASURING: u32 = 10;
+/// Entries stay in memory for this many checks at least. By then, members that keep up have them.
+const CHECKS_PER_RELEASE: u32 = 4;
 
 pub(crate) struct Compaction {
     raft: Raft,
@@ -64,6 +66,9 @@ impl Compaction {
             interval.tick().await;
             if looks % LOOKS_A_MEASURING == 0 {
                 self.measure().await;
+            }
+            if looks % CHECKS_PER_RELEASE == 0 {
+                self.store.release_old_entries();
             }
             looks += 1;
             self.compact().await;

@@ -124,6 +124,11 @@ impl LogStore {
         self.shared.view.lock().bytes_from(index)
     }
 
+    /// Frees the memory of entries that were stored before the previous call. Later reads get them from the disk.
+    pub fn release_old_entries(&self) {
+        self.shared.view.lock().release_old();
+    }
+
     /// Saves the cluster that the node formed or joined. Returns when this is on the disk.
     pub async fn save_cluster(&self, cluster_id: ClusterId) -> io::Result<()> {
         self.save(Work::SaveCluster(cluster_id)).await

@@ -36,6 +36,10 @@ pub(super) struct View {
     weights: VecDeque<u32>,
     /// Incremented with each appended entry.
     ticket: u64,
+    /// The last ticket that sled has.
+    stored: u64,
+    /// The same at the last call of [`View::release_old`].
+    stored_before: u64,
 }
 
 #[derive(Debug)]
@@ -81,6 +85,8 @@ impl View {
             held_bytes: 0,
             weights: VecDeque::new(),
             ticket: 0,
+            stored: 0,
+            stored_before: 0,
         }
     }
 
@@ -152,9 +158,18 @@ impl View {
 
     /// sled has everything that was appended up to this ticket.
     pub(super) fn on_stored(&mut self, ticket: u64) {
+        self.stored = ticket;
         while (self.held.len() > HELD_ENTRIES_MAX || self.held_bytes > HELD_BYTES_MAX)
             && self.held.front().is_some_and(|held| held.ticket <= ticket)
         {
+            self.let_go_first();
+        }
+    }
+
+    /// Frees the entries that sled already had at the previous call.
+    pub(super) fn release_old(&mut self) {
+        let old = std::mem::replace(&mut self.stored_before, self.stored);
+        while self.held.front().is_some_and(|held| held.ticket <= old) {
             self.let_go_first();
         }
     }
@@ -247,6 +262,7 @@ mod tests {
         Take,
         /// Later, sled has what the writer took.
         Store,
+        ReleaseOld,
     }
 
     fn step() -> impl Strategy<Value = Step> {
@@ -256,6 +272,7 @@ mod tests {
             1 => (0..12_000u64).prop_map(Step::Purge),
             2 => Just(Step::Take),
             2 => Just(Step::Store),
+            2 => Just(Step::ReleaseOld),
         ]
     }
 
@@ -291,6 +308,7 @@ mod tests {
                         model = model.split_off(&(upto + 1));
                         end = end.max(upto + 1);
                     }
+                    Step::ReleaseOld => view.release_old(),
                     Step::Take => taken = (model.clone(), view.ticket),
                     Step::Store => {
                         stored = taken.0.clone();
@@ -325,6 +343,19 @@ mod tests {
         assert_eq!(view.plan(2..9, 1), Plan::Held(entries[2..3].to_vec()));
         assert_eq!(view.plan(5..5, each), Plan::Held(vec![]));
         assert_eq!(view.plan(10..20, each), Plan::Held(vec![]));
+    }
+
+    #[test]
+    fn stored_entries_leave_memory_at_the_second_release() {
+        let mut view = empty();
+        let entries = [entry(1, 0), entry(1, 1)];
+        let tickets = entries.clone().map(|entry| view.append(entry).unwrap());
+        view.on_stored(tickets[0]);
+        view.release_old();
+        assert_eq!(view.plan(0..2, usize::MAX), Plan::Held(entries.to_vec()));
+        view.release_old();
+        let held = entries[1..].to_vec();
+        assert_eq!(view.plan(0..2, usize::MAX), Plan::Stored { indexes: 0..1, held });
     }
 
     #[test]
