@@ -179,7 +179,11 @@ impl DisconnectRetrier {
                 if successor.replace(run) != Some(run) {
                     queued.clear();
                 }
-                self.inherit_as(run, &mut queued);
+                // Scanning millions of entries would delay the other tasks of this thread.
+                let retrier = self.clone();
+                let scan = tokio::task::spawn_blocking(move || retrier.inherit_as(run, queued));
+                // Without the set, calls are repeated, which backends must expect.
+                queued = scan.await.unwrap_or_default();
             }
             tokio::select! {
                 _ = epoch.changed() => (),
@@ -189,8 +193,13 @@ impl DisconnectRetrier {
         }
     }
 
-    /// `queued` has the connections of dead runs that were queued earlier and are still in the directory.
-    fn inherit_as(&self, run: NodeRun, queued: &mut BTreeSet<ConnectionId>) {
+    /// `queued` has the connections of dead runs that were queued earlier and are still in the directory. Returns
+    /// it with the new ones.
+    fn inherit_as(
+        &self,
+        run: NodeRun,
+        mut queued: BTreeSet<ConnectionId>,
+    ) -> BTreeSet<ConnectionId> {
         // A clone is cheap. Without it, updates of the directory would wait for this scan.
         let directory = self.consensus.replica().read(Clone::clone);
         queued.retain(|id| directory.entry(*id).is_some());
@@ -216,6 +225,7 @@ impl DisconnectRetrier {
             queued.extend(orphans.iter().map(|pending| pending.connection));
             self.push(orphans);
         }
+        queued
     }
 
     fn push(&self, entries: impl IntoIterator<Item = PendingCall>) {

@@ -273,10 +273,9 @@ impl Directory {
 
     /// All orphaned entries, in the same order on every replica. If there are any, iterates over the whole directory.
     pub fn orphans(&self) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
-        let any = self.indebted_runs().next().is_some();
-        any.then(|| self.entries().filter(|(_, entry)| !self.is_current(entry.owner)))
-            .into_iter()
-            .flatten()
+        let evicted: Vec<_> = self.indebted_runs().map(|(run, _)| run).collect();
+        let entries = (!evicted.is_empty()).then(|| self.entries());
+        entries.into_iter().flatten().filter(move |(_, entry)| evicted.contains(&entry.owner))
     }
 
     pub fn header(&self) -> Header {
