@@ -322,7 +322,8 @@ impl ClientPolicy {
                     ..Accepted::default()
                 }
             }
-            None => self.check_credentials(info, parts, request).await?,
+            // Boxed, because the call of an authorizer would take kilobytes before the client has sent anything.
+            None => Box::pin(self.check_credentials(info, parts, request)).await?,
         };
         if let Some(names) = missing {
             // The wording of API Gateway's REST APIs.

@@ -43,7 +43,14 @@ enum Event {
     Left,
 }
 
+/// A request that was not rejected.
+enum Accepted<S> {
+    New(Box<Opening<S>>),
+    Returned(Recovered<S>),
+}
+
 struct Opening<S> {
+    started_at: Instant,
     guard: ConnectionGuard,
     /// The client's socket, and the places that it occupies. None once the client has disconnected.
     client: Option<(S, Places)>,
@@ -63,23 +70,46 @@ struct Opening<S> {
 /// Reads a request and answers it. Returns what follows if the connection was opened.
 pub(super) async fn open<S>(
     edge: &Edge,
+    stream: S,
+    peer: Peer,
+    deadline: tokio::time::Instant,
+    places: Places,
+) -> Option<Recovered<S>>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    // Boxed, so that each step takes memory only while it runs.
+    let accepted = Box::pin(accept(edge, stream, peer, deadline, places)).await?;
+    match accepted {
+        Accepted::New(opening) => {
+            let opened = Box::pin(opening.run(edge)).await?;
+            Some(Recovered::Here(Box::new(opened)))
+        }
+        Accepted::Returned(recovered) => Some(recovered),
+    }
+}
+
+/// Reads a request and authorizes its client.
+async fn accept<S>(
+    edge: &Edge,
     mut stream: S,
     peer: Peer,
     deadline: tokio::time::Instant,
     mut places: Places,
-) -> Option<Recovered<S>>
+) -> Option<Accepted<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (head, mut early) =
         http::next_handshake(edge, &mut stream, peer, deadline, &mut places).await?;
-    let started = Instant::now();
+    let started_at = Instant::now();
     let query = head.query.as_deref().unwrap_or_default();
     let hub = hubs::hub_of(&head.path, query);
     if let Some(hub) = &hub
         && hubs::recovery_of(query).is_some()
     {
-        return Box::pin(recover(edge, stream, early, (&head, hub), places)).await;
+        let recovered = Box::pin(recover(edge, stream, early, (&head, hub), places)).await;
+        return recovered.map(Accepted::Returned);
     }
     let Admitted { stage, owner } = match admit(edge, &head, hub.as_deref(), peer, &mut places) {
         Ok(admitted) => admitted,
@@ -127,6 +157,7 @@ where
         }
     };
     let opening = Opening {
+        started_at,
         guard: ConnectionGuard::new(machine, edge.gateway.clone(), owner, info, (&stage, client)),
         client: Some((stream, places)),
         early,
@@ -138,10 +169,7 @@ where
         answer: None,
         span,
     };
-    // Boxed to save memory until the client is authorized.
-    let opened = Box::pin(opening.run(edge)).await?;
-    edge.gateway.metrics().edge.handshake_seconds.record(started.elapsed());
-    Some(Recovered::Here(Box::new(opened)))
+    Some(Accepted::New(Box::new(opening)))
 }
 
 /// Answers a client that is not authorized.
@@ -252,7 +280,7 @@ impl<S> Opening<S>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    async fn run(mut self, edge: &Edge) -> Option<(Session<S>, Places)> {
+    async fn run(mut self: Box<Self>, edge: &Edge) -> Option<(Session<S>, Places)> {
         loop {
             while let Some(action) = self.guard.machine.poll_action() {
                 match action {
@@ -356,7 +384,7 @@ where
         reply.send(stream).await;
     }
 
-    async fn upgrade(mut self, edge: &Edge) -> Option<(Session<S>, Places)> {
+    async fn upgrade(mut self: Box<Self>, edge: &Edge) -> Option<(Session<S>, Places)> {
         let (mut stream, mut places) = self.client.take()?;
         let subprotocol = self.answer.take().and_then(|answer| answer.subprotocol);
         let response = switching_protocols(&self.key, subprotocol.as_deref(), self.agreement);
@@ -372,6 +400,7 @@ where
         if let Some(first) = self.guard.handle.first_message() {
             socket.queue(&first);
         }
+        edge.gateway.metrics().edge.handshake_seconds.record(self.started_at.elapsed());
         Some((Session::new(self.guard, socket), places))
     }
 }

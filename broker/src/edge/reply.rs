@@ -73,7 +73,8 @@ impl Reply {
     pub(super) async fn send<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: &mut S) {
         let bytes = self.bytes();
         if let Ok(Ok(())) = tokio::time::timeout(REPLY_MAX, stream.write_all(&bytes)).await {
-            lingering_close::end(stream).await;
+            // Boxed, so that handshakes that succeed need no room for it.
+            Box::pin(lingering_close::end(stream)).await;
         }
     }
 
