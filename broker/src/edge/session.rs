@@ -372,7 +372,6 @@ impl ControlFrames {
 
 #[cfg(test)]
 mod tests {
-    use posthorn_core::gateway::event::connection_info::ConnectionInfo;
     use tokio::net::TcpStream;
     use tokio_util::task::TaskTracker;
 
@@ -381,7 +380,8 @@ mod tests {
     use crate::edge::until_end;
     use crate::exchange::registry::ConnectionHandle;
 
-    /// Each value is the most that fits into a size class of the allocator, together with what tokio and `Arc` add.
+    /// Each value is the most that fits into a size class of the allocator, together with what tokio and `Arc` add. A value
+    /// that fills its class exactly gets the next one, unless the size is a power of two.
     #[test]
     fn an_idle_connection_needs_little_memory() {
         fn bytes_of<F>(_: fn(Session<TcpStream>, Places, TaskTracker) -> F) -> usize {
@@ -390,9 +390,7 @@ mod tests {
         let future = bytes_of(until_end);
         assert!(future <= 400, "{future}");
         let handle = size_of::<ConnectionHandle>();
-        assert!(handle <= 368, "{handle}");
-        let info = size_of::<ConnectionInfo>();
-        assert!(info <= 176, "{info}");
+        assert!(handle <= 496, "{handle}");
     }
 
     #[test]

@@ -52,7 +52,7 @@ impl ConnectionHandle {
         &self,
         changes: impl IntoIterator<Item = (&'t str, &'t str)>,
     ) -> Result<(), TagError> {
-        let mut tags = self.tags.lock();
+        let mut tags = self.tags_mut();
         let mut changed = tags.as_deref().cloned().unwrap_or_default();
         for (name, value) in changes {
             changed.set(name, value)?;

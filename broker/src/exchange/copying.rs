@@ -162,7 +162,7 @@ impl ConnectionHandle {
         let state = CopiedState {
             user: self.user_id().map(Box::from),
             groups: self.groups.lock().names().clone(),
-            tags: self.tags.lock().clone(),
+            tags: self.read_tags(|tags| (!tags.is_empty()).then(|| Box::new(tags.clone()))),
             subprotocol: hub.subprotocol.clone(),
             reconnection_token: hub.reconnection_token.clone(),
             permissions: hub.permissions.lock().clone(),
@@ -192,7 +192,7 @@ impl ConnectionHandle {
             copied.reconnection_token.clone(),
         );
         let parts = (Some(Box::new(hub)), None);
-        let mut handle = ConnectionHandle::new(Arc::new(info), run, metrics, outboxes, parts);
+        let mut handle = ConnectionHandle::new(info, run, metrics, outboxes, parts);
         handle.state = Mutex::new(State::of_copy(Instant::now(), record, copy));
         handle.set_user_id(copied.user.as_deref().unwrap_or_default());
         handle.apply_state(&copied);
@@ -201,7 +201,7 @@ impl ConnectionHandle {
 
     /// Applies everything but the groups.
     pub(super) fn apply_state(&self, copied: &CopiedState) {
-        self.tags.lock().clone_from(&copied.tags);
+        self.tags_mut().clone_from(&copied.tags);
         self.events.store(copied.events, Ordering::Relaxed);
         let Some(hub) = &self.hub else { return };
         hub.permissions.lock().clone_from(&copied.permissions);

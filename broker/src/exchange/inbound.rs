@@ -19,7 +19,6 @@ use posthorn_core::gateway::event::proxy::{
 use posthorn_core::gateway::model::ValidationError;
 use posthorn_core::gateway::route::error_frame::{ErrorFrame, client_request_id};
 use posthorn_core::gateway::route::table::{RouteKey, Selected};
-use posthorn_core::ids::NodeRun;
 use posthorn_core::pubsub::downstream::AckError;
 use posthorn_core::pubsub::protocol::Protocol;
 use posthorn_core::trace::TraceContext;
@@ -61,16 +60,16 @@ impl Inbound {
     pub(super) fn connect(
         &self,
         stage: Arc<Stage>,
-        info: Arc<ConnectionInfo>,
-        owner: NodeRun,
+        handle: Arc<ConnectionHandle>,
         parts: HandshakeParts,
     ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
         let consensus = self.consensus.clone();
         async move {
+            let (info, owner) = (&handle.info, handle.owner);
             stage.metrics.connects.increment(1);
             let Some(route) = stage.routes.connect() else {
                 let request = request(parts.trace);
-                let record = RequestRecord::new(&stage, &info, request, EventType::Connect);
+                let record = RequestRecord::new(&stage, info, request, EventType::Connect);
                 record.with_route(Some(RouteKey::CONNECT)).end(200, None);
                 return ConnectAnswer::accepted(parts.subprotocol_default);
             };
@@ -78,12 +77,12 @@ impl Inbound {
             let request = request(span.context().or(parts.trace));
             if consensus.may_act() != Some(owner) {
                 let verdict = Verdict::Refused { status: 503 };
-                return ConnectAnswer::failed(verdict, &info, request.id);
+                return ConnectAnswer::failed(verdict, info, request.id);
             }
             let headers = parts.headers();
             let trace_id = x_ray_id(request.trace);
             let event = Event::Connect(ConnectEvent {
-                info: &info,
+                info,
                 request,
                 handshake: parts.handshake(&headers, &trace_id),
                 authorizer_latency_ms: parts.authorizer_latency_ms,
@@ -94,11 +93,11 @@ impl Inbound {
             let answer = match record.call(route, &event).await {
                 Ok(answer) => authorize(answer, &parts).unwrap_or_else(|verdict| {
                     let error = "the backend selected a subprotocol that the client did not offer";
-                    log_failure(&info, Some(RouteKey::CONNECT), request, &error);
-                    ConnectAnswer::failed(verdict, &info, request.id)
+                    log_failure(info, Some(RouteKey::CONNECT), request, &error);
+                    ConnectAnswer::failed(verdict, info, request.id)
                 }),
                 Err(error) => {
-                    log_failure(&info, Some(RouteKey::CONNECT), request, &error);
+                    log_failure(info, Some(RouteKey::CONNECT), request, &error);
                     let status = error.status();
                     let verdict = match error {
                         CallError::Overloaded
@@ -112,7 +111,7 @@ impl Inbound {
                         | CallError::BadAnswer(_)
                         | CallError::TimedOut(_) => Verdict::Unknown { status },
                     };
-                    ConnectAnswer::failed(verdict, &info, request.id)
+                    ConnectAnswer::failed(verdict, info, request.id)
                 }
             };
             record.end(answer.verdict.status(), answer.failure);

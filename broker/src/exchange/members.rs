@@ -11,11 +11,11 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
 
-use indexmap::IndexMap;
+use indexmap::IndexSet;
 use parking_lot::RwLock;
 use posthorn_core::cluster::directory::TopicChange;
 use posthorn_core::cluster::update_batcher::ChangeNumber;
-use posthorn_core::ids::{ConnectionId, NodeRun};
+use posthorn_core::ids::NodeRun;
 use posthorn_core::pubsub::downstream::AckError;
 use posthorn_core::pubsub::group_state::{Texts, TooLong};
 use posthorn_core::pubsub::member_view::{Member, MemberEvent};
@@ -26,7 +26,7 @@ use crate::clock::epoch_ms;
 use crate::consensus::Registrar;
 use crate::exchange::feeds::Feeds;
 use crate::exchange::outcome::DeliverError;
-use crate::exchange::registry::ConnectionHandle;
+use crate::exchange::registry::{ById, ConnectionHandle};
 
 const SHARDS: usize = 64;
 
@@ -48,7 +48,7 @@ struct SameId {
     topics: Vec<(Topic, Connections)>,
 }
 
-type Connections = IndexMap<ConnectionId, Arc<ConnectionHandle>>;
+type Connections = IndexSet<ById>;
 
 impl Members {
     pub(super) fn new(registrar: Registrar, feeds: Arc<Feeds>) -> Members {
@@ -123,7 +123,7 @@ impl Members {
                 Some(place) => &mut same_id.topics[place],
                 None => same_id.topics.push_mut((topic, Connections::new())),
             };
-        let is_new = connections.insert(handle.info.connection, handle.clone()).is_none();
+        let is_new = connections.replace(ById(handle.clone())).is_none();
         if is_new && handle.is_visible() {
             let member = || handle.member_of(&topic.audience);
             self.feeds.on_change(topic, || MemberEvent::Joined(member()));
@@ -192,9 +192,10 @@ impl Members {
             if other == topic {
                 let id = handle.info.connection;
                 // This node may have lost the connection and taken it over again.
-                let is_own = connections.get(&id).is_some_and(|own| std::ptr::eq(&**own, handle));
-                let removed = is_own.then(|| connections.swap_remove(&id)).flatten();
-                if let Some(removed) = removed.filter(|removed| removed.is_visible()) {
+                let is_own =
+                    connections.get(&id).is_some_and(|ById(own)| std::ptr::eq(&**own, handle));
+                let removed = is_own.then(|| connections.swap_take(&id)).flatten();
+                if let Some(ById(removed)) = removed.filter(|ById(removed)| removed.is_visible()) {
                     let member = || handle.member_of(&topic.audience);
                     self.feeds.on_change(topic, || MemberEvent::Left(member()));
                     // `$disconnect` says that a connection has left all groups.
@@ -250,9 +251,7 @@ impl Members {
         for audience in audiences.chain([Audience::Everyone]) {
             let topic = handle.topic(audience);
             let shard = self.shard(topic.id()).read();
-            if connections_of(&shard, &topic)
-                .any(|other| other.info.connection == handle.info.connection)
-            {
+            if find(&shard, &topic).is_some_and(|all| all.contains(&handle.info.connection)) {
                 let member = || handle.member_of(&topic.audience);
                 self.feeds.on_change(&topic, || MemberEvent::Joined(member()));
             }
@@ -281,9 +280,12 @@ fn connections_of<'s>(
     shard: &'s HashMap<TopicId, SameId>,
     topic: &'s Topic,
 ) -> impl Iterator<Item = &'s Arc<ConnectionHandle>> {
-    let topics = shard.get(&topic.id()).into_iter().flat_map(|same_id| &same_id.topics);
-    let own = topics.filter(move |(other, _)| other == topic);
-    own.flat_map(|(_, connections)| connections.values())
+    find(shard, topic).into_iter().flatten().map(|ById(handle)| handle)
+}
+
+fn find<'s>(shard: &'s HashMap<TopicId, SameId>, topic: &Topic) -> Option<&'s Connections> {
+    let mut topics = shard.get(&topic.id())?.topics.iter();
+    topics.find(|(other, _)| other == topic).map(|(_, connections)| connections)
 }
 
 impl SameId {

@@ -314,7 +314,7 @@ impl Gateway {
         let groups = client.as_ref().map_or(Vec::new(), |client| client.token.groups.clone());
         let raw_sender = client.as_ref().and_then(RawSender::new).map(Box::new);
         let hub = (client.and_then(HubState::new).map(Box::new), raw_sender);
-        let (info, metrics) = (Arc::new(info), stage.metrics.clone());
+        let metrics = stage.metrics.clone();
         let handle =
             Arc::new(ConnectionHandle::new(info, owner, metrics, self.outboxes.clone(), hub));
         handle.parse_tags(handle.info.context(TAGS));
@@ -344,7 +344,7 @@ impl Gateway {
         handle: &Arc<ConnectionHandle>,
         parts: HandshakeParts,
     ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
-        let connected = self.inbound.connect(stage, handle.info.clone(), handle.owner, parts);
+        let connected = self.inbound.connect(stage, handle.clone(), parts);
         // Boxed, because the handshake keeps the future.
         let connected = Box::pin(connected);
         let (members, handle) = (self.members.clone(), handle.clone());

@@ -226,7 +226,7 @@ impl Outbound {
             }
             ConnectionCommand::Get if !handle.is_open() => responder(Err(DeliverError::Gone)),
             ConnectionCommand::Get => responder(Ok(CommandResult::Found {
-                info: handle.info.clone(),
+                info: Arc::new(handle.info.clone()),
                 details: Box::new(handle.details()),
             })),
             ConnectionCommand::AddToGroups(groups) => {

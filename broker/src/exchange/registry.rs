@@ -3,13 +3,15 @@
 //! A handle exists from before its connection is added to the directory until the socket is closed. So the owner's
 //! registry is authoritative: a connection without a handle there has ended.
 
-use std::collections::HashMap;
+use std::borrow::Borrow;
+use std::collections::HashSet;
+use std::hash::{Hash, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use posthorn_core::connection::CloseCause;
 use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::connection::outbox::{Position, Progress, Unfinished};
@@ -42,7 +44,7 @@ const SHARDS: usize = 64;
 
 /// Shared by the connection's task, which takes messages, and all other tasks, which add them.
 pub struct ConnectionHandle {
-    pub info: Arc<ConnectionInfo>,
+    pub info: ConnectionInfo,
     /// The run that owns the connection. Later runs of this process do not.
     pub owner: NodeRun,
     /// Metrics of the connection's stage.
@@ -61,14 +63,21 @@ pub struct ConnectionHandle {
     pub tails: TailSubscribers,
     /// Whether those who watch its groups see the connection.
     is_visible: AtomicBool,
-    /// Set by the answer to `$connect`. It replaces the user of the credentials.
-    user: OnceLock<Box<str>>,
     pub(super) groups: Mutex<GroupNames>,
-    pub(super) tags: Mutex<Option<Box<Tags>>>,
+    /// Boxed, because many connections have none.
+    labels: OnceLock<Box<Labels>>,
     /// Set if the client sends all its messages to a group.
     pub(super) raw_sender: Option<Box<RawSender>>,
     /// Set if the client's subprotocol has groups.
     pub(super) hub: Option<Box<HubState>>,
+}
+
+/// The names that backends have given to a connection.
+#[derive(Default)]
+struct Labels {
+    /// Set by the answer to `$connect`. It replaces the user of the credentials.
+    user: OnceLock<Box<str>>,
+    tags: Mutex<Option<Box<Tags>>>,
 }
 
 /// Work that waited for a connection's task.
@@ -85,7 +94,7 @@ pub struct Work {
 
 impl ConnectionHandle {
     pub fn new(
-        info: Arc<ConnectionInfo>,
+        info: ConnectionInfo,
         owner: NodeRun,
         metrics: Arc<StageMetrics>,
         outboxes: Arc<Outboxes>,
@@ -106,9 +115,8 @@ impl ConnectionHandle {
             waker: TaskWaker::default(),
             tails: TailSubscribers::default(),
             is_visible: AtomicBool::new(false),
-            user: OnceLock::new(),
             groups: Mutex::default(),
-            tags: Mutex::default(),
+            labels: OnceLock::new(),
             raw_sender,
             hub,
         }
@@ -116,14 +124,23 @@ impl ConnectionHandle {
 
     /// The user of the connection, as `$connect` or the credentials name it.
     pub fn user_id(&self) -> Option<&str> {
-        let user = self.user.get().map(|user| &**user);
+        let user = self.labels.get().and_then(|labels| labels.user.get()).map(|user| &**user);
         user.or_else(|| self.info.user_id()).filter(|user| !user.is_empty())
     }
 
     /// Replaces the user of the credentials, before the connection joins its topics.
     pub(super) fn set_user_id(&self, user: &str) {
         // Only `$connect` sets it, once.
-        let _ = self.user.set(user.into());
+        let _ = self.labels.get_or_init(Box::default).user.set(user.into());
+    }
+
+    pub(super) fn read_tags<T>(&self, read: impl FnOnce(&Tags) -> T) -> T {
+        let Some(labels) = self.labels.get() else { return read(Tags::NONE) };
+        read(labels.tags.lock().as_deref().unwrap_or(Tags::NONE))
+    }
+
+    pub(super) fn tags_mut(&self) -> MutexGuard<'_, Option<Box<Tags>>> {
+        self.labels.get_or_init(Box::default).tags.lock()
     }
 
     pub(super) fn is_visible(&self) -> bool {
@@ -149,13 +166,14 @@ impl ConnectionHandle {
 
     pub(super) fn matches(&self, filter: &Filter) -> bool {
         let (id, groups) = (self.info.connection.to_string(), self.groups.lock());
-        let tags = self.tags.lock();
-        filter.matches(&Fields {
-            connection_id: &id,
-            user_id: self.user_id(),
-            protocol: self.protocol().map(Protocol::name),
-            groups: groups.names(),
-            tags: tags.as_deref().unwrap_or(Tags::NONE),
+        self.read_tags(|tags| {
+            filter.matches(&Fields {
+                connection_id: &id,
+                user_id: self.user_id(),
+                protocol: self.protocol().map(Protocol::name),
+                groups: groups.names(),
+                tags,
+            })
         })
     }
 
@@ -166,7 +184,7 @@ impl ConnectionHandle {
 
     /// A set of connections of the same stage.
     pub(super) fn topic(&self, audience: Audience) -> Topic {
-        let ConnectionInfo { api_id, stage, .. } = &*self.info;
+        let ConnectionInfo { api_id, stage, .. } = &self.info;
         Topic { api: api_id.clone(), stage: stage.clone(), audience }
     }
 
@@ -437,8 +455,31 @@ fn respond_done(responder: Responder) {
     responder(Ok(CommandResult::Done));
 }
 
+/// A handle in a set, where it is found by its connection's ID. A map would store the ID once more.
+pub(super) struct ById(pub(super) Arc<ConnectionHandle>);
+
+impl Borrow<ConnectionId> for ById {
+    fn borrow(&self) -> &ConnectionId {
+        &self.0.info.connection
+    }
+}
+
+impl Hash for ById {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.info.connection.hash(state);
+    }
+}
+
+impl PartialEq for ById {
+    fn eq(&self, other: &ById) -> bool {
+        self.0.info.connection == other.0.info.connection
+    }
+}
+
+impl Eq for ById {}
+
 pub struct ConnectionRegistry {
-    shards: Vec<RwLock<HashMap<ConnectionId, Arc<ConnectionHandle>>>>,
+    shards: Vec<RwLock<HashSet<ById>>>,
 }
 
 impl Default for ConnectionRegistry {
@@ -450,20 +491,20 @@ impl Default for ConnectionRegistry {
 impl ConnectionRegistry {
     pub fn insert(&self, handle: Arc<ConnectionHandle>) {
         let id = handle.info.connection;
-        self.shard(id).write().insert(id, handle);
+        self.shard(id).write().replace(ById(handle));
     }
 
     pub fn remove(&self, handle: &ConnectionHandle) {
         let id = handle.info.connection;
         let mut shard = self.shard(id).write();
         // This node may have lost the connection and taken it over again.
-        if shard.get(&id).is_some_and(|current| std::ptr::eq(&**current, handle)) {
+        if shard.get(&id).is_some_and(|ById(current)| std::ptr::eq(&**current, handle)) {
             shard.remove(&id);
         }
     }
 
     pub fn get(&self, id: ConnectionId) -> Option<Arc<ConnectionHandle>> {
-        self.shard(id).read().get(&id).cloned()
+        self.shard(id).read().get(&id).map(|ById(handle)| handle.clone())
     }
 
     pub fn len(&self) -> usize {
@@ -476,21 +517,20 @@ impl ConnectionRegistry {
 
     /// The IDs of all current connections, in no particular order.
     pub fn ids(&self) -> Vec<ConnectionId> {
-        self.shards
-            .iter()
-            .flat_map(|shard| shard.read().keys().copied().collect::<Vec<_>>())
-            .collect()
+        let mut ids = Vec::new();
+        self.for_each(|handle| ids.push(handle.info.connection));
+        ids
     }
 
     /// Visits all current connections, one shard at a time.
     pub fn for_each(&self, mut visit: impl FnMut(&Arc<ConnectionHandle>)) {
         for shard in &self.shards {
-            let registry: Vec<_> = shard.read().values().cloned().collect();
+            let registry: Vec<_> = shard.read().iter().map(|ById(handle)| handle.clone()).collect();
             registry.iter().for_each(&mut visit);
         }
     }
 
-    fn shard(&self, id: ConnectionId) -> &RwLock<HashMap<ConnectionId, Arc<ConnectionHandle>>> {
+    fn shard(&self, id: ConnectionId) -> &RwLock<HashSet<ById>> {
         &self.shards[id.spread() as usize % SHARDS]
     }
 }
