@@ -1,7 +1,7 @@
 //! Holds connections in a process of its own, because a process can open a limited number of files.
 //!
 //! Each line of its standard input contains the addresses of the nodes. It answers with a line of its own: how many connections
-//! are open, and how many messages they have received.
+//! are open, how many messages they have received, and how many connections have ended.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -36,6 +36,7 @@ pub struct Holder {
 pub struct Held {
     pub open: u64,
     pub received: u64,
+    pub ended: u64,
 }
 
 struct Shared {
@@ -45,6 +46,7 @@ struct Shared {
     opening: Semaphore,
     sockets: Sockets,
     received: AtomicU64,
+    ended: AtomicU64,
 }
 
 impl Holder {
@@ -68,13 +70,13 @@ impl Holder {
         self.stdin.write_all(format!("{}\n", edges.join(" ")).as_bytes()).await?;
         let answer = self.answers.next_line().await?.unwrap_or_default();
         let mut numbers = answer.split(' ').map_while(|number| number.parse().ok());
-        let held = (numbers.next(), numbers.next());
-        let (Some(open), Some(received)) = held else {
+        let held = (numbers.next(), numbers.next(), numbers.next());
+        let (Some(open), Some(received), Some(ended)) = held else {
             return Err(io::Error::other(format!(
                 "a process with connections has ended: {answer}"
             )));
         };
-        Ok(Held { open, received })
+        Ok(Held { open, received, ended })
     }
 
     pub fn pid(&self) -> u32 {
@@ -90,6 +92,7 @@ pub async fn run(connections: u64) -> Result<(), LoadError> {
         opening: Semaphore::new(OPENING_MAX),
         sockets: Sockets::new()?,
         received: AtomicU64::new(0),
+        ended: AtomicU64::new(0),
     });
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let mut is_first = true;
@@ -101,7 +104,9 @@ pub async fn run(connections: u64) -> Result<(), LoadError> {
             let (shared, runtime) = (shared.clone(), Handle::current());
             thread::spawn(move || watch(&shared, &runtime));
         }
-        println!("{} {}", shared.sockets.count(), shared.received.load(Ordering::Relaxed));
+        let [received, ended] =
+            [&shared.received, &shared.ended].map(|sum| sum.load(Ordering::Relaxed));
+        println!("{} {received} {ended}", shared.sockets.count());
     }
     Ok(())
 }
@@ -110,7 +115,10 @@ pub async fn run(connections: u64) -> Result<(), LoadError> {
 fn watch(shared: &Arc<Shared>, runtime: &Handle) {
     let ended = shared.sockets.watch(|messages| match messages {
         Some(messages) => drop(shared.received.fetch_add(messages, Ordering::Relaxed)),
-        None => drop(runtime.spawn(open(shared.clone()))),
+        None => {
+            shared.ended.fetch_add(1, Ordering::Relaxed);
+            runtime.spawn(open(shared.clone()));
+        }
     });
     if let Err(error) = ended {
         eprintln!("posthorn-load: cannot wait for messages: {error}");

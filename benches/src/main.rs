@@ -131,13 +131,13 @@ async fn run_all(scenarios: Vec<Scenario>, connections: u64, nodes: u64) -> Exit
             Scenario::Million => MILLION_TIME_MAX,
             _ => SCENARIO_TIME_MAX,
         };
-        let run = tokio::time::timeout(time_max, Box::pin(run(scenario, connections, nodes))).await;
-        match run.unwrap_or(Err(LoadError::TimedOut(time_max.as_secs()))) {
-            Ok(figures) => report.add(figures),
-            Err(error) => {
-                eprintln!("posthorn-load: {name}: {error}");
-                code = ExitCode::FAILURE;
-            }
+        let mut figures = Vec::new();
+        let run = Box::pin(run(scenario, connections, nodes, &mut figures));
+        let result = tokio::time::timeout(time_max, run).await;
+        report.add(figures);
+        if let Err(error) = result.unwrap_or(Err(LoadError::TimedOut(time_max.as_secs()))) {
+            eprintln!("posthorn-load: {name}: {error}");
+            code = ExitCode::FAILURE;
         }
     }
     print!("{report}");
@@ -145,24 +145,26 @@ async fn run_all(scenarios: Vec<Scenario>, connections: u64, nodes: u64) -> Exit
 }
 
 /// Each scenario gets a new cluster, so that it is not affected by earlier ones.
-async fn run(scenario: Scenario, connections: u64, nodes: u64) -> Result<Vec<Figure>, LoadError> {
-    match scenario {
-        Scenario::Moves => return moves::run().await,
-        Scenario::Peers => return peers::run().await,
-        Scenario::Million => return million::run(connections, nodes).await,
-        _ => (),
-    }
-    let mut cluster = Cluster::start(Options::default()).await;
-    match scenario {
-        Scenario::Connects => connects::run(&cluster).await,
-        Scenario::Posts => posts::run(&cluster).await,
-        Scenario::Latency => latency::run(&cluster).await,
-        Scenario::Groups => groups::run(&cluster).await,
-        Scenario::Messages => messages::run(&cluster).await,
-        Scenario::Idle => idle::run(&cluster).await,
-        Scenario::Recovery => recovery::run(&mut cluster).await,
-        Scenario::Moves | Scenario::Peers | Scenario::Million | Scenario::Hold | Scenario::All => {
-            Ok(Vec::new())
-        }
-    }
+async fn run(
+    scenario: Scenario,
+    connections: u64,
+    nodes: u64,
+    figures: &mut Vec<Figure>,
+) -> Result<(), LoadError> {
+    let cluster = || Cluster::start(Options::default());
+    let measured = match scenario {
+        Scenario::Connects => connects::run(&cluster().await).await?,
+        Scenario::Posts => posts::run(&cluster().await).await?,
+        Scenario::Latency => latency::run(&cluster().await).await?,
+        Scenario::Groups => groups::run(&cluster().await).await?,
+        Scenario::Messages => messages::run(&cluster().await).await?,
+        Scenario::Idle => idle::run(&cluster().await).await?,
+        Scenario::Recovery => recovery::run(&mut cluster().await).await?,
+        Scenario::Moves => moves::run().await?,
+        Scenario::Peers => peers::run().await?,
+        Scenario::Million => return million::run(connections, nodes, figures).await,
+        Scenario::Hold | Scenario::All => Vec::new(),
+    };
+    figures.extend(measured);
+    Ok(())
 }

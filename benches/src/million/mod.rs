@@ -1,34 +1,31 @@
 //! Holds as many connections as fit into the machine's memory, on as many nodes as they need, and uses them: posts, messages to
 //! groups and to all, a node that joins, one that is killed and one that restarts.
 
+mod backend;
 mod costs;
+mod failures;
 mod memory;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use nix::sys::signal::Signal;
-use posthorn_chaos::backend::echo_api_with;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::post;
-use posthorn_chaos::server::{Reply, Server};
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::{AddToGroupsRequest, ListConnectionsRequest, PublishRequest};
 use tonic::transport::Channel;
 
+use self::backend::Backend;
 use self::costs::{Idle, Used};
 use crate::LoadError;
 use crate::client::edge;
 use crate::groups::{audience, publish_to};
 use crate::holder::{Held, Holder};
-use crate::recovery::Posting;
 use crate::report::{Figure, Times, count, rate};
 
 /// With 20,000 open files, a node accepts 16,115. One node more than needed has room for the clients of a lost one.
@@ -67,18 +64,17 @@ struct Fleet {
     idle: Idle,
     holders: Vec<Holder>,
     connections: u64,
-    disconnects: Arc<AtomicU64>,
-    _backend: Server,
+    backend: Backend,
 }
 
-/// Starts at least `nodes` nodes.
-pub async fn run(connections: u64, nodes: u64) -> Result<Vec<Figure>, LoadError> {
+/// Starts at least `nodes` nodes. If a step fails, `figures` has the results of the earlier ones.
+pub async fn run(connections: u64, nodes: u64, figures: &mut Vec<Figure>) -> Result<(), LoadError> {
     let nodes = nodes.max(nodes_for(connections));
     memory::check(connections, nodes)?;
     let kernel = memory::kernel_kib();
-    let mut fleet = Fleet::start(connections, nodes as usize).await;
+    let mut fleet = Fleet::start(connections, nodes as usize).await?;
     let sent_before = fleet.sent_by_leader().await;
-    let mut figures = fleet.connect().await?;
+    figures.extend(fleet.connect().await?);
     tokio::time::sleep(SETTLE_TIME).await;
     figures.push(fleet.memory(kernel));
     figures.push(Figure {
@@ -86,11 +82,7 @@ pub async fn run(connections: u64, nodes: u64) -> Result<Vec<Figure>, LoadError>
         value: count(((fleet.sent_by_leader().await - sent_before) / connections as f64) as u64),
         limit: "to all other nodes together".to_owned(),
     });
-    // If a step fails, the figures of the earlier ones are printed.
-    if let Err(error) = fleet.use_connections(&mut figures).await {
-        eprintln!("posthorn-load: million: {error}");
-    }
-    Ok(figures)
+    fleet.use_connections(figures).await
 }
 
 fn nodes_for(connections: u64) -> u64 {
@@ -103,15 +95,9 @@ async fn connect(address: String) -> io::Result<Channel> {
 }
 
 impl Fleet {
-    async fn start(connections: u64, nodes: usize) -> Fleet {
-        let disconnects = Arc::<AtomicU64>::default();
-        let called = disconnects.clone();
-        let backend = Server::start(move |_| {
-            called.fetch_add(1, Ordering::Relaxed);
-            Reply::new(200, "", "")
-        });
-        let backend = backend.await;
-        let apis = echo_api_with("$disconnect", &backend.url());
+    async fn start(connections: u64, nodes: usize) -> io::Result<Fleet> {
+        let backend = Backend::start()?;
+        let apis = backend.api();
         let options = Options { apis, nodes: nodes as u32 + 1, settings: EDGE.to_owned() };
         let founding = Founding { voters: VOTERS, keys: PATIENT.to_owned() };
         let mut cluster = Cluster::prepare_founded(options, founding);
@@ -122,7 +108,7 @@ impl Fleet {
         eprintln!("  {nodes} nodes are ready");
         let leader = cluster.leader().await;
         let (holders, idle) = (Vec::new(), Idle::default());
-        Fleet { cluster, leader, idle, holders, connections, disconnects, _backend: backend }
+        Ok(Fleet { cluster, leader, idle, holders, connections, backend })
     }
 
     async fn use_connections(&mut self, figures: &mut Vec<Figure>) -> Result<(), LoadError> {
@@ -147,6 +133,8 @@ impl Fleet {
         if left > VOTERS && self.connections <= CONNECTIONS_PER_NODE * left as u64 {
             eprintln!("  killing a third of the nodes");
             figures.extend(self.storm(third).await?);
+        } else {
+            eprintln!("  not killing a third of the nodes: that needs more --nodes");
         }
         Ok(())
     }
@@ -167,8 +155,12 @@ impl Fleet {
     async fn held(&mut self) -> io::Result<Held> {
         let (edges, mut all) = (self.edges(), Held::default());
         for holder in &mut self.holders {
-            let Held { open, received } = holder.held(&edges).await?;
-            all = Held { open: all.open + open, received: all.received + received };
+            let Held { open, received, ended } = holder.held(&edges).await?;
+            all = Held {
+                open: all.open + open,
+                received: all.received + received,
+                ended: all.ended + ended,
+            };
         }
         Ok(all)
     }
@@ -321,6 +313,9 @@ impl Fleet {
         let sent_at = Instant::now();
         let request =
             PublishRequest { audience: Some(audience(None)), ..publish_to(String::new()) };
+        let mut request = tonic::Request::new(request);
+        // A million deliveries on two cores take about as long as the default deadline.
+        request.set_timeout(STALLED_MAX);
         // A busy node may not answer in time, although its clients get the message.
         let reached = groups.publish(request).await.map(|answer| answer.into_inner().reached);
         let accepted =
@@ -344,96 +339,6 @@ impl Fleet {
                 rate(self.connections - missing, elapsed),
                 count(missing)
             ),
-        })
-    }
-
-    /// Waits until all connections are open again. `since` is when the first was lost.
-    async fn all_back(&mut self, since: Instant) -> Result<Duration, LoadError> {
-        while self.held().await?.open < self.connections {
-            tokio::time::sleep(PROGRESS_INTERVAL).await;
-        }
-        Ok(since.elapsed())
-    }
-
-    /// The number of connections of a node.
-    async fn owned(&self, node: usize) -> u64 {
-        self.cluster.metric(node, "posthorn_connections").await.unwrap_or_default() as u64
-    }
-
-    async fn kill(&mut self) -> Result<Vec<Figure>, LoadError> {
-        // The last one has just joined, and has no clients.
-        let node = self.cluster.len() - 2;
-        let (lost, before) = (self.owned(node).await, self.disconnects.load(Ordering::Relaxed));
-        self.cluster.take(node).kill().await;
-        let killed_at = Instant::now();
-        // The holders notice it at once.
-        tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let back = self.all_back(killed_at).await?;
-        while self.disconnects.load(Ordering::Relaxed) < before + lost {
-            tokio::time::sleep(PROGRESS_INTERVAL).await;
-        }
-        let called = killed_at.elapsed();
-        let started_at = Instant::now();
-        self.cluster.bring_up([node]).await;
-        let ready = started_at.elapsed();
-        let figure = |what: &str, time: Duration, limit: &str| Figure {
-            what: what.to_owned(),
-            value: format!("{:.1} s", time.as_secs_f64()),
-            limit: limit.to_owned(),
-        };
-        let clients = format!("{} clients, which reconnect at once", count(lost));
-        Ok(vec![
-            figure("  a node is killed, until its clients are back", back, &clients),
-            figure(
-                "    until all $disconnect calls are made",
-                called,
-                "30 s of them until it is evicted",
-            ),
-            figure("    until it is ready again", ready, "from its start"),
-        ])
-    }
-
-    /// Kills several nodes at once: those with the most clients, except the voters. The clients return to the others.
-    async fn storm(&mut self, victims_max: usize) -> Result<Vec<Figure>, LoadError> {
-        let others = (VOTERS..self.cluster.len()).map(async |node| (self.owned(node).await, node));
-        let mut others = join_all(others).await;
-        others.sort_unstable_by(|one, other| other.cmp(one));
-        others.truncate(victims_max);
-        let (owned, nodes): (Vec<_>, Vec<_>) = others.into_iter().unzip();
-        let posting = Posting::start(&self.cluster, 0, 1).await?;
-        let killed_at = Instant::now();
-        let victims: Vec<_> = nodes.iter().map(|node| self.cluster.take(*node)).collect();
-        join_all(victims.into_iter().map(|node| node.kill())).await;
-        tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let back = self.all_back(killed_at).await?;
-        let posts = posting.stop().await;
-        self.cluster.bring_up(nodes).await;
-        Ok(vec![
-            Figure {
-                what: format!("  {victims_max} nodes are killed, until their clients are back"),
-                value: format!("{:.1} s", back.as_secs_f64()),
-                limit: format!("{} clients, which reconnect at once", count(owned.iter().sum())),
-            },
-            Figure {
-                what: "    posts between other nodes meanwhile".to_owned(),
-                value: posts.times.to_string(),
-                limit: format!("{} of {} failed", count(posts.failed), count(posts.sent)),
-            },
-        ])
-    }
-
-    async fn restart(&mut self) -> Result<Figure, LoadError> {
-        let node = self.cluster.len() - 3;
-        let began = Instant::now();
-        self.cluster.node(node).signal(Signal::SIGTERM);
-        self.cluster.take(node).wait().await;
-        let stopped = began.elapsed();
-        let back = self.all_back(began).await?;
-        self.cluster.bring_up([node]).await;
-        Ok(Figure {
-            what: "  a node restarts, until its clients are back".to_owned(),
-            value: format!("{:.1} s", back.as_secs_f64()),
-            limit: format!("it stopped after {:.1} s", stopped.as_secs_f64()),
         })
     }
 }

@@ -1,0 +1,54 @@
+//! A backend that counts `$disconnect` calls. It keeps its connections open, so that it is not the bottleneck.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use axum::Router;
+use bytes::Bytes;
+use posthorn_chaos::backend::echo_api_with;
+use tokio::net::TcpSocket;
+use tokio::task::JoinHandle;
+
+/// All nodes connect at once when one of them is evicted.
+const BACKLOG: u32 = 4096;
+/// The connections of all nodes must fit into the open files of this process.
+const LIMITS: &str = "concurrency_max: 32, queue_max: 1024, queue_timeout_in_millis: 25000";
+
+/// Dropping it ends the server.
+pub struct Backend {
+    address: SocketAddr,
+    calls: Arc<AtomicU64>,
+    server: JoinHandle<io::Result<()>>,
+}
+
+impl Backend {
+    pub fn start() -> io::Result<Backend> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        let (address, calls) = (socket.local_addr()?, Arc::<AtomicU64>::default());
+        let counter = calls.clone();
+        let router = Router::new().fallback(async move |_event: Bytes| {
+            counter.fetch_add(1, Ordering::Relaxed);
+        });
+        let server = tokio::spawn(axum::serve(socket.listen(BACKLOG)?, router).into_future());
+        Ok(Backend { address, calls, server })
+    }
+
+    /// The definition of an API that calls this backend.
+    pub fn api(&self) -> String {
+        let api = echo_api_with("$disconnect", &format!("http://{}", self.address));
+        api.replace("HTTP_EVENT", &format!("HTTP_EVENT, {LIMITS}"))
+    }
+
+    pub fn calls(&self) -> u64 {
+        self.calls.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Backend {
+    fn drop(&mut self) {
+        self.server.abort();
+    }
+}
