@@ -32,7 +32,7 @@ use crate::report::{Figure, Report};
 
 /// An upper bound, also for slow machines.
 const SCENARIO_TIME_MAX: Duration = Duration::from_secs(180);
-const MILLION_TIME_MAX: Duration = Duration::from_secs(1800);
+const MILLION_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Measures a cluster of three nodes that it starts on this machine.
 #[derive(Parser)]
