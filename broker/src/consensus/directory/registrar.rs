@@ -10,16 +10,19 @@ use posthorn_core::cluster::directory::{Applied, Command, Context, TopicChange, 
 use posthorn_core::cluster::update_batcher::{ChangeNumber, UpdateBatcher};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use tokio::sync::{Notify, oneshot};
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::consensus::proposals::Proposals;
 use crate::telemetry::Metrics;
 
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long, because a repeated proposal only adds to the load of a slow leader. A proposal ends earlier if the connection is
+/// lost, another node leads, or the run ends.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A cheap handle. Changes are proposed in batches, one batch at a time.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Registrar {
     pending_updates: Arc<Mutex<Option<PendingUpdates>>>,
     changed: Arc<Notify>,
@@ -31,11 +34,13 @@ struct PendingUpdates {
     update_batcher: UpdateBatcher,
     /// Callers that wait for a change to be committed, in the order of the changes.
     waiting: VecDeque<(ChangeNumber, oneshot::Sender<()>)>,
+    /// Cancelled when these changes are dropped.
+    ended: CancellationToken,
 }
 
-impl Default for Registrar {
-    fn default() -> Registrar {
-        Registrar { pending_updates: Arc::default(), changed: Arc::new(Notify::new()) }
+impl Drop for PendingUpdates {
+    fn drop(&mut self) {
+        self.ended.cancel();
     }
 }
 
@@ -111,7 +116,8 @@ impl Registrar {
 
     pub(crate) fn begin(&self, run: NodeRun) {
         let (update_batcher, waiting) = (UpdateBatcher::default(), VecDeque::new());
-        *self.pending_updates.lock() = Some(PendingUpdates { run, update_batcher, waiting });
+        let ended = CancellationToken::new();
+        *self.pending_updates.lock() = Some(PendingUpdates { run, update_batcher, waiting, ended });
     }
 
     /// Ends a run and fails its pending registrations. Does nothing if a later run has begun: a
@@ -131,13 +137,14 @@ impl Registrar {
         fenced: impl Fn(NodeRun),
     ) {
         loop {
-            let Some((run, update)) = self.next_update() else {
+            let Some((run, update, ended)) = self.next_update() else {
                 self.changed.notified().await;
                 continue;
             };
             let started = Instant::now();
             metrics.directory.update_changes.record(update.len() as f64);
-            if self.commit(&proposals, run, &update).await == Some(Applied::Fenced) {
+            let applied = ended.run_until_cancelled(self.commit(&proposals, run, &update)).await;
+            if applied == Some(Applied::Fenced) {
                 self.end(run);
                 fenced(run);
             }
@@ -145,30 +152,25 @@ impl Registrar {
         }
     }
 
-    fn next_update(&self) -> Option<(NodeRun, Update)> {
+    fn next_update(&self) -> Option<(NodeRun, Update, CancellationToken)> {
         let mut pending_updates = self.pending_updates.lock();
         let pending_updates = pending_updates.as_mut()?;
         pending_updates
             .update_batcher
             .poll_update()
-            .map(|update| (pending_updates.run, update.clone()))
+            .map(|update| (pending_updates.run, update.clone(), pending_updates.ended.clone()))
     }
 
-    /// Proposes one update until its outcome is known. None if the run ends first.
-    async fn commit(
-        &self,
-        proposals: &Proposals,
-        run: NodeRun,
-        update: &Update,
-    ) -> Option<Applied> {
+    /// Proposes one update until its outcome is known.
+    async fn commit(&self, proposals: &Proposals, run: NodeRun, update: &Update) -> Applied {
         let mut attempts = 0_u32;
         loop {
             let command = Command::Update { run, update: update.clone() };
             match proposals.propose(command, PROPOSAL_TIMEOUT).await {
-                Ok(Applied::Fenced) => return Some(Applied::Fenced),
+                Ok(Applied::Fenced) => return Applied::Fenced,
                 Ok(applied) => {
                     self.on_committed(run);
-                    return Some(applied);
+                    return applied;
                 }
                 Err(error) => {
                     attempts += 1;
@@ -176,14 +178,6 @@ impl Registrar {
                         warn!(%run, number = update.number, %error, attempts, "cannot register connections");
                     }
                 }
-            }
-            if self
-                .pending_updates
-                .lock()
-                .as_ref()
-                .is_none_or(|pending_updates| pending_updates.run != run)
-            {
-                return None;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::{Applied, Command};
@@ -212,8 +213,10 @@ impl Leadership {
     }
 
     async fn evict_silent(&self, metrics: &Metrics) {
-        for run in self.silent_runs() {
-            match commit(&self.raft, Command::Evict { run }.into()).await {
+        // All at once: commits are slowest when many nodes have failed, and each eviction makes all nodes look for orphans.
+        let evict = async |run| (run, commit(&self.raft, Command::Evict { run }.into()).await);
+        for (run, result) in join_all(self.silent_runs().into_iter().map(evict)).await {
+            match result {
                 Ok(Applied::Evicted) => {
                     warn!(%run, "evicted a run that stopped sending heartbeats");
                     metrics.directory.evictions.increment(1);
@@ -221,7 +224,6 @@ impl Leadership {
                 Ok(_) => (),
                 Err(error) => {
                     warn!(%run, %error, "cannot evict a run that stopped sending heartbeats");
-                    return;
                 }
             }
         }

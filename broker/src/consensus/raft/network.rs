@@ -26,8 +26,9 @@ use crate::fabric::{CallError, Fabric, Peer};
 
 type RaftRpcError = RPCError<TypeConfig>;
 
-/// The slowest link over which a member can catch up with the log.
-const BYTES_PER_MS_MIN: usize = 256;
+/// openraft suggests less than a heartbeat's interval. A slow link or a busy member needs longer for a megabyte of
+/// entries, and would get the same ones forever. openraft itself limits the time of heartbeats.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// Timeout for each step of a snapshot upload. Installing takes a while.
 const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(60);
@@ -72,8 +73,6 @@ impl PeerNetwork {
         timeout: Duration,
     ) -> Result<A, RaftRpcError> {
         let request = self.addressed(&request.to_bytes());
-        // openraft allows less than a heartbeat's interval for any size, and would repeat a large request forever.
-        let timeout = timeout + Duration::from_millis((request.len() / BYTES_PER_MS_MIN) as u64);
         let answer = self.fabric.call(&self.peer(), method as u8, request, timeout).await;
         let answer = answer.map_err(|error| rpc_error(&error))?;
         A::from_bytes(answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
@@ -129,9 +128,9 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
     async fn append_entries(
         &mut self,
         request: AppendRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendResponse, RaftRpcError> {
-        self.call(Method::Append, &request, option.soft_ttl()).await
+        self.call(Method::Append, &request, APPEND_TIMEOUT).await
     }
 
     async fn vote(
