@@ -5,11 +5,11 @@ use std::alloc::System;
 use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use posthorn_core::cluster::directory::{Command, Directory, Update};
 use posthorn_core::connection::message::Message;
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
+use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::gateway::route::expression::{Expression, Purpose};
 use posthorn_core::gateway::route::table::{RouteKey, RouteTable, Selected};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
@@ -90,10 +90,12 @@ fn info(number: u32) -> ConnectionInfo {
     let browser = "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0 Safari/537.36";
     ConnectionInfo {
         connection: ConnectionId::from_random(id),
-        api_id: "chat".into(),
-        stage: "prod".into(),
-        domain_name: "chat.example.com".into(),
-        host: "chat.example.com".into(),
+        endpoint: Arc::new(Endpoint {
+            api_id: "chat".into(),
+            stage: "prod".into(),
+            domain_name: "chat.example.com".into(),
+            host: "chat.example.com".into(),
+        }),
         source_ip: IpAddr::from(number.to_be_bytes()),
         user_agent: Some(browser.into()),
         connected_at_ms: 1_790_000_000_000 + u64::from(number),

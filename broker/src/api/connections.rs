@@ -138,8 +138,8 @@ impl ConnectionService for Connections {
         let Details { last_active_at_ms, user_id, groups, session } = *details;
         let connection = Connection {
             connection_id: id.to_string(),
-            api_id: info.api_id.to_string(),
-            stage: info.stage.to_string(),
+            api_id: info.endpoint.api_id.to_string(),
+            stage: info.endpoint.stage.to_string(),
             connected_at_ms: info.connected_at_ms.cast_signed(),
             last_active_at_ms: last_active_at_ms.cast_signed(),
             source_ip: info.source_ip.to_string(),

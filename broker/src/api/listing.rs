@@ -86,8 +86,8 @@ fn connection_of(listed: &Listed) -> Connection {
     let Listed { info, owner } = listed;
     Connection {
         connection_id: info.connection.to_string(),
-        api_id: info.api_id.to_string(),
-        stage: info.stage.to_string(),
+        api_id: info.endpoint.api_id.to_string(),
+        stage: info.endpoint.stage.to_string(),
         connected_at_ms: info.connected_at_ms.cast_signed(),
         source_ip: info.source_ip.to_string(),
         user_agent: info.user_agent.as_deref().unwrap_or_default().to_owned(),

@@ -454,7 +454,7 @@ async fn call(
         }
         AuthorizerError::Failed(error) => {
             let AuthorizerEvent { info, request, .. } = event;
-            let (api, connection) = (&info.api_id, info.connection);
+            let (api, connection) = (&info.endpoint.api_id, info.connection);
             let (trace, request) = (request.trace_id().map(display), request.id);
             info!(%api, %connection, %request, trace, %error, "the authorizer failed");
             Refusal { reason: Some(error), ..BROKEN }
@@ -463,7 +463,7 @@ async fn call(
 }
 
 fn log_rejected_token(info: &ConnectionInfo, request: Request, reason: &dyn std::fmt::Display) {
-    let (api, connection) = (&info.api_id, info.connection);
+    let (api, connection) = (&info.endpoint.api_id, info.connection);
     let (trace, request) = (request.trace_id().map(display), request.id);
     info!(%api, %connection, %request, trace, %reason, "rejected a client's token");
 }
@@ -503,16 +503,16 @@ impl IdentityFields for Sent<'_> {
     fn context(&self, name: &str) -> Option<Cow<'_, str>> {
         let AuthorizerEvent { info, request, .. } = self.event;
         let value = match name {
-            "apiId" => info.api_id.to_string(),
+            "apiId" => info.endpoint.api_id.to_string(),
             "connectedAt" => info.connected_at_ms.to_string(),
             "connectionId" => info.connection.to_string(),
-            "domainName" => info.domain_name.to_string(),
+            "domainName" => info.endpoint.domain_name.to_string(),
             "extendedRequestId" | "requestId" => request.id.to_string(),
             "identity.sourceIp" => info.source_ip.to_string(),
             "identity.userAgent" => info.user_agent.as_deref()?.to_owned(),
             "requestTimeEpoch" => request.at_ms.to_string(),
             "routeKey" => "$connect".to_owned(),
-            "stage" => info.stage.to_string(),
+            "stage" => info.endpoint.stage.to_string(),
             _ => return None,
         };
         Some(value.into())

@@ -32,7 +32,7 @@ impl Scope {
     }
 
     pub fn covers(&self, info: &ConnectionInfo) -> bool {
-        self.covers_stage(&info.api_id, &info.stage)
+        self.covers_stage(&info.endpoint.api_id, &info.endpoint.stage)
     }
 
     /// Like [`Scope::covers`], for the encoded connection info in the directory. If it cannot be decoded, only an
@@ -58,6 +58,7 @@ mod tests {
     use posthorn_core::ids::ConnectionId;
 
     use super::*;
+    use posthorn_core::gateway::event::connection_info::Endpoint;
 
     #[test]
     fn a_scope_treats_local_and_encoded_connections_alike() {
@@ -97,10 +98,12 @@ mod tests {
     fn info(api: &str, stage: &str, source_ip: IpAddr) -> ConnectionInfo {
         ConnectionInfo {
             connection: ConnectionId::from_random([7; 16]),
-            api_id: api.into(),
-            stage: stage.into(),
-            domain_name: "localhost".into(),
-            host: "localhost:8080".into(),
+            endpoint: Arc::new(Endpoint {
+                api_id: api.into(),
+                stage: stage.into(),
+                domain_name: "localhost".into(),
+                host: "localhost:8080".into(),
+            }),
             source_ip,
             user_agent: None,
             connected_at_ms: 1_700_000_000_000,

@@ -234,17 +234,10 @@ fn describe(head: &Head, stage: &Stage, client: &Client) -> Option<ConnectionInf
     getrandom::fill(&mut bits).ok()?;
     let is_user_agent = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("user-agent");
     let user_agent = head.headers.iter().find(is_user_agent).map(|(_, value)| value.as_str());
-    let host = stage.shared_host(&head.host);
-    let domain_name = match without_default_port(&host, client.is_secure) {
-        same if *same == *host => host.clone(),
-        shorter => shorter.into(),
-    };
+    let domain_name = without_default_port(&head.host, client.is_secure);
     Some(ConnectionInfo {
         connection: ConnectionId::from_random(bits),
-        api_id: stage.identity.api_id.clone(),
-        stage: stage.identity.name.clone(),
-        domain_name,
-        host,
+        endpoint: stage.endpoint(&head.host, domain_name),
         source_ip: client.ip,
         user_agent: user_agent.map(Into::into),
         connected_at_ms: epoch_ms(),

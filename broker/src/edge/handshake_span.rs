@@ -22,7 +22,7 @@ pub(super) fn begin(parts: &mut HandshakeParts, info: &ConnectionInfo) -> TraceS
     parts.headers.retain(|(name, _)| !is_replaced(name));
     parts.headers.push((TRACEPARENT.to_owned(), context.to_string()));
     if let Some(span) = span.recording() {
-        let route = format!("/{}", info.stage);
+        let route = format!("/{}", info.endpoint.stage);
         span.rename(format!("GET {route}"));
         set_connection(span, info);
         span.set("http.request.method", "GET")

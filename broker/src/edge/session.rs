@@ -69,7 +69,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
     /// A span with the connection's ID, for the task's log lines. Enabled at the level DEBUG.
     pub(super) fn span(&self) -> Span {
         let info = &self.guard.handle.info;
-        debug_span!("connection", api = %info.api_id, connection = %info.connection)
+        debug_span!("connection", api = %info.endpoint.api_id, connection = %info.connection)
     }
 
     /// Handles events until the connection has lost its socket. Returns whether the client may return to its connection with
@@ -390,7 +390,7 @@ mod tests {
         let future = bytes_of(until_end);
         assert!(future <= 400, "{future}");
         let handle = size_of::<ConnectionHandle>();
-        assert!(handle <= 496, "{handle}");
+        assert!(handle <= 424, "{handle}");
     }
 
     #[test]

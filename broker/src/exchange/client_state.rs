@@ -74,7 +74,7 @@ impl ConnectionHandle {
         let Some(text) = text else { return };
         let set = Tags::parse(text).and_then(|tags| self.set_tags(tags.iter()));
         if let Err(error) = set {
-            let (api, connection) = (&self.info.api_id, self.info.connection);
+            let (api, connection) = (&self.info.endpoint.api_id, self.info.connection);
             info!(%api, %connection, %error, "could not tag a connection");
         }
     }
@@ -86,7 +86,7 @@ impl ConnectionHandle {
         // A client with an invalid role has no permissions.
         let permissions = Permissions::from_roles(roles.iter().map(|role| &**role));
         *hub.permissions.lock() = permissions.unwrap_or_else(|error| {
-            let (api, connection) = (&self.info.api_id, self.info.connection);
+            let (api, connection) = (&self.info.endpoint.api_id, self.info.connection);
             info!(%api, %connection, %error, "the answer to $connect has an invalid role");
             Permissions::default()
         });

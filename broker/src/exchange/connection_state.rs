@@ -48,8 +48,8 @@ pub(super) struct State {
     pub(super) close_request: Option<CloseCause>,
     /// Number of the client's messages that are being handled.
     pub(super) in_flight: u32,
-    /// Woken when none of them is any more.
-    pub(super) quiet: Option<Waker>,
+    /// Woken when none of them is any more. Boxed, because only a connection that ends or moves has one.
+    pub(super) quiet: Option<Box<Waker>>,
     /// Messages handled since the connection's task last checked.
     pub(super) handled: Volume,
     /// Closes when the last turn ends. `None` while nothing is in flight.

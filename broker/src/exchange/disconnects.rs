@@ -287,7 +287,7 @@ impl DisconnectRetrier {
             Err(error) => {
                 let trace = trace.get().filter(|trace| trace.is_sampled);
                 let trace = trace.map(|trace| display(trace.trace_id));
-                info!(api = %info.api_id, %connection, trace, %error, "$disconnect was not answered");
+                info!(api = %info.endpoint.api_id, %connection, trace, %error, "$disconnect was not answered");
                 Attempt::Unanswered
             }
         }

@@ -1,7 +1,7 @@
 //! The messages of a client that are being handled, and their order.
 
 use std::sync::Arc;
-use std::task::{Poll, Waker};
+use std::task::Poll;
 
 use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::pubsub::content::{Content, DataType};
@@ -78,7 +78,7 @@ impl ConnectionHandle {
             if state.in_flight == 0 {
                 return Poll::Ready(());
             }
-            state.quiet = Some(context.waker().clone());
+            state.quiet = Some(Box::new(context.waker().clone()));
             Poll::Pending
         })
         .await;
@@ -133,7 +133,7 @@ impl Drop for InFlight {
         }
         drop(state);
         self.handle.waker.wake();
-        quiet.into_iter().for_each(Waker::wake);
+        quiet.into_iter().for_each(|waker| waker.wake());
     }
 }
 

@@ -216,7 +216,7 @@ impl Inbound {
         (hub, failures, span): (Option<&HubSnapshot>, u32, TraceSpan),
     ) -> Result<(), CallError> {
         let Some(stage) = stages.of(info) else {
-            let ConnectionInfo { api_id, stage, .. } = info;
+            let (api_id, stage) = (&info.endpoint.api_id, &info.endpoint.stage);
             let unknown = format!("this node's configuration has no stage `{stage}` of `{api_id}`");
             return Err(CallError::NotCalled(unknown));
         };
@@ -238,7 +238,7 @@ impl Inbound {
             Err(error)
                 if !is_worth_another_call(&error, route.integration.is_function(), failures) =>
             {
-                let (api, connection) = (&info.api_id, info.connection);
+                let (api, connection) = (&info.endpoint.api_id, info.connection);
                 let (trace, request) = (request.trace_id().map(display), request.id);
                 info!(%api, %connection, %request, trace, %error, "$disconnect failed and is not called again");
                 Ok(())
@@ -447,14 +447,14 @@ fn log_failure(
     request: Request,
     error: &dyn std::fmt::Display,
 ) {
-    let ConnectionInfo { api_id: api, connection, .. } = info;
+    let (api, connection) = (&info.endpoint.api_id, info.connection);
     let (trace, request) = (request.trace_id().map(display), request.id);
     info!(%api, route, %connection, %request, trace, %error, "an integration failed");
 }
 
 /// Does not log why a message does not match its model, because that text quotes the message.
 fn log_refusal(info: &ConnectionInfo, route: Option<&str>, request: Request, error: &str) {
-    let ConnectionInfo { api_id: api, connection, .. } = info;
+    let (api, connection) = (&info.endpoint.api_id, info.connection);
     let (trace, request) = (request.trace_id().map(display), request.id);
     info!(%api, route, %connection, %request, trace, error, "rejected a client's message");
 }

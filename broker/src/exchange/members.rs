@@ -154,7 +154,7 @@ impl Members {
             joined = joined.and(self.join_groups(handle, groups).await);
         }
         if let Err(error) = joined {
-            let (api, connection) = (&handle.info.api_id, handle.info.connection);
+            let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
             info!(%api, %connection, %error, "could not join all groups that $connect answered");
         }
     }

@@ -40,7 +40,7 @@ impl Gateway {
         let has_moved = self.protector.hand_over(handle).await;
         if !has_moved {
             let connection = handle.info.connection;
-            info!(api = %handle.info.api_id, %connection, "no other node could continue a connection");
+            info!(api = %handle.info.endpoint.api_id, %connection, "no other node could continue a connection");
         }
         has_moved
     }

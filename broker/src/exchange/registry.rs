@@ -16,7 +16,7 @@ use posthorn_core::connection::CloseCause;
 use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::connection::outbox::{Position, Progress, Unfinished};
 use posthorn_core::connection::recent::Seen;
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
+use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::gateway::event::context::Origin;
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::pubsub::content::DataType;
@@ -184,7 +184,7 @@ impl ConnectionHandle {
 
     /// A set of connections of the same stage.
     pub(super) fn topic(&self, audience: Audience) -> Topic {
-        let ConnectionInfo { api_id, stage, .. } = &self.info;
+        let Endpoint { api_id, stage, .. } = &*self.info.endpoint;
         Topic { api: api_id.clone(), stage: stage.clone(), audience }
     }
 

@@ -58,14 +58,14 @@ impl CloudEvent {
         let mut headers = vec![
             ("content-type", outgoing.content_type.to_owned()),
             ("user-agent", USER_AGENT.to_owned()),
-            ("webhook-request-origin", info.host.to_string()),
+            ("webhook-request-origin", info.endpoint.host.to_string()),
             ("ce-specversion", "1.0".to_owned()),
             ("ce-awpsversion", "1.0".to_owned()),
             ("ce-type", format!("azure.webpubsub.{}", outgoing.kind)),
-            ("ce-source", format!("/hubs/{}/client/{connection}", info.api_id)),
+            ("ce-source", format!("/hubs/{}/client/{connection}", info.endpoint.api_id)),
             ("ce-id", sequence.to_string()),
             ("ce-time", IsoTime(event.request().at_ms).to_string()),
-            ("ce-hub", info.api_id.to_string()),
+            ("ce-hub", info.endpoint.api_id.to_string()),
             ("ce-connectionid", connection),
             ("ce-eventname", outgoing.name.to_owned()),
             ("ce-signature", signatures.join(",")),
@@ -83,7 +83,7 @@ impl CloudEvent {
         let headers = headers.iter().map(|(name, value)| (*name, &**value));
         let headers: Vec<_> =
             headers.chain(metadata.iter().map(|(name, value)| (&**name, *value))).collect();
-        let path = [("hub", &*info.api_id), ("event", outgoing.name)];
+        let path = [("hub", &*info.endpoint.api_id), ("event", outgoing.name)];
         let path = path.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let mapped = Mapped { path, ..Mapped::default() };
         let (body, trace) = (outgoing.body.payload, event.into());

@@ -124,9 +124,9 @@ fn context(
     });
     EventContext {
         connection_id: info.connection.to_string(),
-        api_id: info.api_id.to_string(),
-        stage: info.stage.to_string(),
-        domain_name: info.domain_name.to_string(),
+        api_id: info.endpoint.api_id.to_string(),
+        stage: info.endpoint.stage.to_string(),
+        domain_name: info.endpoint.domain_name.to_string(),
         source_ip: info.source_ip.to_string(),
         user_agent: info.user_agent.as_deref().unwrap_or_default().to_owned(),
         connected_at_ms: info.connected_at_ms,

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use posthorn_core::auth::principal::Verb;
 use posthorn_core::auth::usage_plan::{Usage, UsagePlans};
 use posthorn_core::gateway::address::{Addresses, Target};
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
+use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::gateway::failures::{FailedRequest, FailureKind, FailureLog, FailureReason};
 use posthorn_core::gateway::model::RequestModels;
 use posthorn_core::gateway::route::table::{RouteKey, RouteTable};
@@ -86,8 +86,8 @@ pub struct Stage {
     pub metrics: Arc<StageMetrics>,
     pub access_log: Option<StageLog>,
     failures: Arc<Mutex<FailureLog>>,
-    /// The host that the last client connected to.
-    last_host: Mutex<Arc<str>>,
+    /// Where the last client connected.
+    last_endpoint: Mutex<Option<Arc<Endpoint>>>,
 }
 
 #[derive(Clone)]
@@ -206,7 +206,7 @@ impl Stages {
 
     /// The current version of an open connection's stage.
     pub fn of(&self, info: &ConnectionInfo) -> Option<&Arc<Stage>> {
-        self.by_api.get(&info.api_id)?.get(&info.stage)
+        self.by_api.get(&info.endpoint.api_id)?.get(&info.endpoint.stage)
     }
 
     /// The `$disconnect` of a connection was not answered, and is not called again.
@@ -316,19 +316,21 @@ impl StageBuilder<'_> {
                 format: written.format.clone(),
             }),
             failures: self.reload_state.failures.clone(),
-            last_host: Mutex::new("".into()),
+            last_endpoint: Mutex::default(),
         })
     }
 }
 
 impl Stage {
-    /// Returns the name of a host. Most clients of a stage use the same one, so their connections share it.
-    pub fn shared_host(&self, host: &str) -> Arc<str> {
-        let mut last = self.last_host.lock();
-        if **last != *host {
-            *last = host.into();
-        }
-        last.clone()
+    /// Most clients of a stage use the same host, so their connections share the result.
+    pub fn endpoint(&self, host: &str, domain_name: &str) -> Arc<Endpoint> {
+        let mut last = self.last_endpoint.lock();
+        last.take_if(|last| *last.host != *host || *last.domain_name != *domain_name);
+        let new = || {
+            let (api_id, stage) = (self.identity.api_id.clone(), self.identity.name.clone());
+            Arc::new(Endpoint { api_id, stage, domain_name: domain_name.into(), host: host.into() })
+        };
+        last.get_or_insert_with(new).clone()
     }
 }
 

@@ -112,7 +112,8 @@ impl<'a> RequestRecord<'a> {
     /// Calls the integration of the request's route, and records the result in metrics.
     pub async fn call(&mut self, route: &Route, event: &Event<'_>) -> Result<Answer, CallError> {
         let started = Instant::now();
-        let (api, connection, request) = (&self.info.api_id, self.info.connection, self.request.id);
+        let (api, connection, request) =
+            (&self.info.endpoint.api_id, self.info.connection, self.request.id);
         let span = debug_span!("call", %api, route = self.route_key, %connection, %request);
         let called = route.integration.call(event).instrument(span).await;
         let latency = started.elapsed();
@@ -193,8 +194,8 @@ impl<'a> RequestRecord<'a> {
         let route = self.route_key.and_then(|key| self.stage.routes.get(key));
         let route = route.filter(|_| reason != FailureReason::Authorizer);
         let kind = FailureKind {
-            api: self.info.api_id.clone(),
-            stage: self.info.stage.clone(),
+            api: self.info.endpoint.api_id.clone(),
+            stage: self.info.endpoint.stage.clone(),
             route: self.route_key.map(Box::from),
             integration: route.map(|route| route.integration.id.clone()),
             reason,
@@ -252,8 +253,8 @@ impl RequestRecord<'_> {
 
 /// Names a connection and its stage in a span.
 pub fn set_connection(span: &mut Recording, info: &ConnectionInfo) {
-    span.set("posthorn.api", info.api_id.to_string())
-        .set("posthorn.stage", info.stage.to_string())
+    span.set("posthorn.api", info.endpoint.api_id.to_string())
+        .set("posthorn.stage", info.endpoint.stage.to_string())
         .set("posthorn.connection_id", info.connection.to_string());
 }
 

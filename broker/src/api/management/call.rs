@@ -6,7 +6,7 @@ use axum::http::header;
 use axum::http::request::Parts;
 use axum::response::Response;
 use posthorn_core::gateway::address::without_default_port;
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
+use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::gateway::event::context::Request;
 use posthorn_core::ids::ConnectionId;
 
@@ -32,10 +32,12 @@ impl Call {
         let user_agent = head.headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
         let info = ConnectionInfo {
             connection,
-            api_id: stage.identity.api_id.clone(),
-            stage: stage.identity.name.clone(),
-            domain_name: without_default_port(host_of(head), is_secure).into(),
-            host: host_of(head).into(),
+            endpoint: Arc::new(Endpoint {
+                api_id: stage.identity.api_id.clone(),
+                stage: stage.identity.name.clone(),
+                domain_name: without_default_port(host_of(head), is_secure).into(),
+                host: host_of(head).into(),
+            }),
             source_ip,
             user_agent: user_agent.map(Into::into),
             connected_at_ms: 0,

@@ -135,6 +135,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::directory::{Command, Update};
+    use crate::gateway::event::connection_info::Endpoint;
     use crate::ids::DiskId;
 
     const LIMITS: Limits = Limits { connections_max: 3, bytes_max: 9999, looks_max: 7 };
@@ -281,10 +282,12 @@ mod tests {
         let info = |(number, api, stage): &(u8, &str, &str)| {
             let info = ConnectionInfo {
                 connection: id(*number),
-                api_id: (*api).into(),
-                stage: (*stage).into(),
-                domain_name: "localhost".into(),
-                host: "localhost".into(),
+                endpoint: Arc::new(Endpoint {
+                    api_id: (*api).into(),
+                    stage: (*stage).into(),
+                    domain_name: "localhost".into(),
+                    host: "localhost".into(),
+                }),
                 source_ip: IpAddr::from([192, 0, 2, *number]),
                 user_agent: None,
                 connected_at_ms: 1000 + u64::from(*number),

@@ -262,11 +262,14 @@ fn name_length(text: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
     use crate::gateway::access_log::failure::ResponseType;
     use crate::gateway::event::connection_info::Authorized;
+    use crate::gateway::event::connection_info::Endpoint;
     use crate::gateway::event::ids::RequestId;
     use crate::ids::ConnectionId;
 
@@ -380,10 +383,12 @@ mod tests {
     fn info() -> ConnectionInfo {
         ConnectionInfo {
             connection: ConnectionId::from_random([0; 16]),
-            api_id: "chat".into(),
-            stage: "dev".into(),
-            domain_name: "localhost".into(),
-            host: "localhost".into(),
+            endpoint: Arc::new(Endpoint {
+                api_id: "chat".into(),
+                stage: "dev".into(),
+                domain_name: "localhost".into(),
+                host: "localhost".into(),
+            }),
             source_ip: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7)),
             user_agent: None,
             connected_at_ms: 1_701_245_041_796,

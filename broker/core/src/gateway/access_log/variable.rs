@@ -123,7 +123,7 @@ impl Variable {
         let is_of_client = entry.event_type != EventType::ConnectionApi;
         let (authorized, signer) = (info.authorized.as_ref(), info.signer.as_ref());
         match self {
-            Variable::ApiId => write(Value::Text(&info.api_id)),
+            Variable::ApiId => write(Value::Text(&info.endpoint.api_id)),
             Variable::AuthorizerError => text(entry.authorizer_error, write),
             Variable::AuthorizerLatency => number(entry.authorizer_latency_ms, write),
             Variable::AuthorizerPrincipalId => {
@@ -140,7 +140,7 @@ impl Variable {
             Variable::ConnectionId => write(Value::Text(&info.connection)),
             Variable::DisconnectReason => text(closed.map(|(_, reason)| reason), write),
             Variable::DisconnectStatusCode => number(closed.map(|(code, _)| code), write),
-            Variable::DomainName => write(Value::Text(&info.domain_name)),
+            Variable::DomainName => write(Value::Text(&info.endpoint.domain_name)),
             Variable::ErrorMessage => text(failure.map(|failure| failure.message), write),
             Variable::ErrorMessageString => {
                 if let Some(failure) = failure {
@@ -181,7 +181,7 @@ impl Variable {
             Variable::RequestTime => write(Value::Text(&CommonLogTime(request.at_ms))),
             Variable::RequestTimeEpoch => write(Value::Number(request.at_ms)),
             Variable::RouteKey => text(entry.route_key, write),
-            Variable::Stage => write(Value::Text(&info.stage)),
+            Variable::Stage => write(Value::Text(&info.endpoint.stage)),
             Variable::Status => write(Value::Number(entry.status.into())),
             Variable::TraceId => {
                 request.trace_id().iter().for_each(|id| write(Value::Text(id)));

@@ -28,12 +28,7 @@ use crate::ids::ConnectionId;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionInfo {
     pub connection: ConnectionId,
-    pub api_id: Arc<str>,
-    pub stage: Arc<str>,
-    /// The host that the client connected to, with a port unless the scheme implies it.
-    pub domain_name: Arc<str>,
-    /// The `Host` header.
-    pub host: Arc<str>,
+    pub endpoint: Arc<Endpoint>,
     pub source_ip: IpAddr,
     /// If the client sent one.
     pub user_agent: Option<UserAgent>,
@@ -42,6 +37,17 @@ pub struct ConnectionInfo {
     pub api_key: Option<Box<ApiKey>>,
     pub authorized: Option<Box<Authorized>>,
     pub signer: Option<Box<Signer>>,
+}
+
+/// Where a client has connected. Many connections share one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    pub api_id: Arc<str>,
+    pub stage: Arc<str>,
+    /// The host that the client connected to, with a port unless the scheme implies it.
+    pub domain_name: Arc<str>,
+    /// The `Host` header.
+    pub host: Arc<str>,
 }
 
 /// The `User-Agent` header, truncated to [`UserAgent::BYTES_MAX`] bytes because every node stores
@@ -135,10 +141,7 @@ impl ConnectionInfo {
     pub fn encode(&self) -> Vec<u8> {
         let ConnectionInfo {
             connection: _,
-            api_id,
-            stage,
-            domain_name,
-            host,
+            endpoint,
             source_ip,
             user_agent,
             connected_at_ms,
@@ -146,6 +149,7 @@ impl ConnectionInfo {
             authorized,
             signer,
         } = self;
+        let Endpoint { api_id, stage, domain_name, host } = &**endpoint;
         let mut bytes = vec![0, 0, VERSION, 0];
         let mut flags = 0;
         put_text(&mut bytes, api_id);
@@ -305,10 +309,7 @@ fn decode_version_1(
     };
     reader.0.is_empty().then_some(ConnectionInfo {
         connection,
-        api_id,
-        stage,
-        domain_name,
-        host,
+        endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
         source_ip,
         user_agent,
         connected_at_ms,
@@ -395,9 +396,13 @@ mod tests {
             host in "([a-z.]{0,300}|\\[[0-9a-f:]{0,60}\\])(:[0-9]{0,9})?",
             user_agent in "(\\PC{0,9}|[a-z]{0,9}){0,300}",
         ) {
-            let info = ConnectionInfo {
+            let endpoint = Endpoint {
                 domain_name: without_port(&host).into(),
                 host: host.as_str().into(),
+                ..Arc::unwrap_or_clone(plain().endpoint)
+            };
+            let info = ConnectionInfo {
+                endpoint: endpoint.into(),
                 source_ip: IpAddr::from([1; 16]),
                 user_agent: Some(user_agent.as_str().into()),
                 ..plain()
@@ -452,10 +457,12 @@ mod tests {
     fn plain() -> ConnectionInfo {
         ConnectionInfo {
             connection: ConnectionId::from_random([7; 16]),
-            api_id: "chat".into(),
-            stage: "prod".into(),
-            domain_name: "localhost".into(),
-            host: "localhost:8080".into(),
+            endpoint: Arc::new(Endpoint {
+                api_id: "chat".into(),
+                stage: "prod".into(),
+                domain_name: "localhost".into(),
+                host: "localhost:8080".into(),
+            }),
             source_ip: IpAddr::from([127, 0, 0, 1]),
             user_agent: None,
             connected_at_ms: 1_790_000_000_000,

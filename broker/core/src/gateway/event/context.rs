@@ -128,14 +128,14 @@ impl<'a> RequestContext<'a> {
             request_time: CommonLogTime(request.at_ms),
             message_direction: "IN",
             disconnect_reason: disconnect.map(|(_, reason)| reason),
-            stage: &info.stage,
+            stage: &info.endpoint.stage,
             connected_at: info.connected_at_ms,
             request_time_epoch: request.at_ms,
             identity: Identity::new(info),
             request_id: request.id,
-            domain_name: &info.domain_name,
+            domain_name: &info.endpoint.domain_name,
             connection_id: info.connection,
-            api_id: &info.api_id,
+            api_id: &info.endpoint.api_id,
         }
     }
 }

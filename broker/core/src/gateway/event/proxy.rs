@@ -220,7 +220,7 @@ impl<'a> MessageEvent<'a> {
 impl<'a> DisconnectEvent<'a> {
     pub fn to_json(&self) -> Vec<u8> {
         let DisconnectEvent { info, stage_variables, .. } = *self;
-        let headers = disconnect_headers(&info.host);
+        let headers = disconnect_headers(&info.endpoint.host);
         json(&ProxyEvent::new(self.context(), stage_variables).with_headers(&headers))
     }
 

@@ -153,6 +153,7 @@ mod tests {
 
     use super::*;
     use crate::gateway::event::connection_info::ConnectionInfo;
+    use crate::gateway::event::connection_info::Endpoint;
     use crate::gateway::event::context::Request;
     use crate::gateway::event::handshake::{Forwarded, Handshake};
     use crate::gateway::event::ids::{MessageId, RequestId};
@@ -354,10 +355,12 @@ mod tests {
     fn info() -> ConnectionInfo {
         ConnectionInfo {
             connection: ConnectionId::from_random([0; 16]),
-            api_id: "api".into(),
-            stage: "dev".into(),
-            domain_name: "localhost".into(),
-            host: "localhost".into(),
+            endpoint: Arc::new(Endpoint {
+                api_id: "api".into(),
+                stage: "dev".into(),
+                domain_name: "localhost".into(),
+                host: "localhost".into(),
+            }),
             source_ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
             user_agent: None,
             connected_at_ms: 0,
