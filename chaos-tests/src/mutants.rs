@@ -162,8 +162,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "deliver-by-slot",
         file: "broker/src/exchange/registry.rs",
-        old: "self.shard(id).read().get(&id).cloned()",
-        new: "self.shard(id).read().values().next().cloned()",
+        old: "self.shard(id).read().get(&id)",
+        new: "self.shard(id).read().iter().next()",
         caught_by: Test::Row("kill-owner"),
     },
     Mutant {
