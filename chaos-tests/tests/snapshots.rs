@@ -16,14 +16,29 @@ use tonic::transport::Channel;
 
 const SNAPSHOT_ENTRIES: u64 = 40;
 
+#[tokio::test]
+async fn each_snapshot_truncates_the_log() {
+    let mut cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    cluster.equip(0, vec![frequent_snapshots()]);
+    cluster.bring_up([0]).await;
+    let mut clients = Vec::new();
+    for _ in 0..3 * SNAPSHOT_ENTRIES {
+        clients.push(cluster.client(0).await);
+    }
+    eventually("deleted log entries", || async {
+        (purged_index(&cluster, 0).await > 0).then_some(())
+    })
+    .await;
+    compacted(&cluster, 0).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_needs_deleted_log_entries_receives_a_snapshot() {
     let mut cluster = Cluster::prepare(Options::default());
     let faults = DiskFaults::build(cluster.folder());
     for node in 0..3 {
-        let setting = ("POSTHORN_CLUSTER__SNAPSHOT_ENTRIES", SNAPSHOT_ENTRIES.to_string());
         let mut environment = faults.environment(node);
-        environment.push((setting.0.to_owned(), setting.1));
+        environment.push(frequent_snapshots());
         cluster.equip(node, environment);
     }
     cluster.bring_up(0..3).await;
@@ -33,22 +48,18 @@ async fn a_node_that_needs_deleted_log_entries_receives_a_snapshot() {
     // Gauges are up to a second old.
     let last = last_index(&cluster, left).await + SNAPSHOT_ENTRIES;
 
-    // The leader deletes entries that the stopped node still needs.
+    // Both other nodes delete entries that the stopped node still needs.
     let stopped = watch::Sender::new(false);
     let posts = post_until(&cluster, left, right, stopped.subscribe()).await;
-    eventually("the leader to delete log entries", || async {
+    eventually("deleted log entries", || async {
         drop(cluster.try_client(left).await);
         drop(cluster.try_client(right).await);
-        (purged_index(&cluster, cluster.leader().await).await > last).then_some(())
+        let purged = purged_index(&cluster, left).await.min(purged_index(&cluster, right).await);
+        (purged > last).then_some(())
     })
     .await;
     for node in [left, right] {
-        eventually("the log to be short", || async {
-            let entries = cluster.metric(node, "posthorn_raft_log_entries").await?;
-            (entries <= 4.0 * SNAPSHOT_ENTRIES as f64).then_some(())
-        })
-        .await;
-        assert_eq!(snapshots_of(&cluster, node).len(), 1);
+        compacted(&cluster, node).await;
     }
 
     // The receiver crashes during the transfer, twice. On restart it deletes the partial snapshot.
@@ -85,7 +96,20 @@ async fn a_node_that_needs_deleted_log_entries_receives_a_snapshot() {
         (0..3).all(|node| partials_of(&cluster, node).is_empty()).then_some(())
     })
     .await;
-    assert_eq!(snapshots_of(&cluster, away).len(), 1);
+    compacted(&cluster, away).await;
+}
+
+fn frequent_snapshots() -> (String, String) {
+    ("POSTHORN_CLUSTER__SNAPSHOT_ENTRIES".to_owned(), SNAPSHOT_ENTRIES.to_string())
+}
+
+/// A node delays its snapshot by up to half of the entries, and keeps a fifth for slow followers.
+async fn compacted(cluster: &Cluster, node: usize) {
+    eventually("a short log and one snapshot", || async {
+        let entries = cluster.metric(node, "posthorn_raft_log_entries").await? as u64;
+        (entries <= 2 * SNAPSHOT_ENTRIES && snapshots_of(cluster, node).len() == 1).then_some(())
+    })
+    .await;
 }
 
 /// Posts through one node to a client of another until `stopped` is true. Checks that all posts

@@ -476,8 +476,6 @@ fn raft_config(settings: &ClusterSettings) -> Result<RaftConfig, openraft::Confi
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: settings.snapshot_entries / 5,
         max_payload_entries: ENTRIES_A_MESSAGE,
-        // Purging many entries at once stalls the store.
-        purge_batch_size: 256,
         ..RaftConfig::default()
     };
     config.validate()
