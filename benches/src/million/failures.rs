@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 
-use super::{Fleet, PROGRESS_INTERVAL, VOTERS};
+use super::{Fleet, PROGRESS_INTERVAL, STARTING_MAX, VOTERS};
 use crate::LoadError;
 use crate::recovery::Posting;
 use crate::report::{Figure, count};
@@ -22,8 +22,7 @@ struct Loss {
 
 impl Fleet {
     pub(super) async fn kill(&mut self) -> Result<Vec<Figure>, LoadError> {
-        // The last one has just joined, and has no clients.
-        let node = self.cluster.len() - 2;
+        let node = self.busiest(1).await[0];
         let what = "  a node is killed, until its clients are back";
         let loss = self.kill_now(&[node]).await?;
         let mut figures =
@@ -39,7 +38,7 @@ impl Fleet {
     }
 
     pub(super) async fn restart(&mut self) -> Result<Figure, LoadError> {
-        let node = self.cluster.len() - 3;
+        let node = self.busiest(1).await[0];
         let ended = self.held().await?.ended + self.owned(node).await;
         let began = Instant::now();
         self.cluster.node(node).signal(Signal::SIGTERM);
@@ -51,12 +50,9 @@ impl Fleet {
         Ok(seconds("  a node restarts, until its clients are back", back, &stopped))
     }
 
-    /// Kills several nodes at once: those with the most clients, except the voters. The clients return to the others.
+    /// Kills several nodes at once. The clients return to the others.
     pub(super) async fn storm(&mut self, victims: usize) -> Result<Vec<Figure>, LoadError> {
-        let others = (VOTERS..self.cluster.len()).map(async |node| (self.owned(node).await, node));
-        let mut others = join_all(others).await;
-        others.sort_unstable();
-        let nodes: Vec<_> = others.into_iter().rev().take(victims).map(|(_, node)| node).collect();
+        let nodes = self.busiest(victims).await;
         let posting = Posting::start(&self.cluster, 0, 1).await?;
         let what = format!("  {victims} nodes are killed, until their clients are back");
         let loss = self.kill_now(&nodes).await?;
@@ -73,7 +69,19 @@ impl Fleet {
             value: count(self.held().await?.ended - loss.ended),
             limit: format!("of {}", count(self.connections - loss.clients)),
         };
+        for nodes in nodes.chunks(STARTING_MAX) {
+            self.cluster.bring_up(nodes.iter().copied()).await;
+        }
         Ok(vec![back, posts, called, others])
+    }
+
+    /// The nodes with the most clients, except the voters if other nodes started with them.
+    async fn busiest(&self, nodes: usize) -> Vec<usize> {
+        let first = if self.cluster.len() > VOTERS + 1 { VOTERS } else { 1 };
+        let others = (first..self.cluster.len()).map(async |node| (self.owned(node).await, node));
+        let mut others = join_all(others).await;
+        others.sort_unstable();
+        others.into_iter().rev().take(nodes).map(|(_, node)| node).collect()
     }
 
     async fn kill_now(&mut self, nodes: &[usize]) -> Result<Loss, LoadError> {
@@ -98,7 +106,7 @@ impl Fleet {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
         let what = "    until all $disconnect calls are made";
-        seconds(what, loss.killed_at.elapsed(), "30 s of them until the eviction")
+        seconds(what, loss.killed_at.elapsed(), "they begin with the eviction")
     }
 
     /// Waits until this many connections have ended since the start, and all are open again.

@@ -45,17 +45,22 @@ const GROUP_MESSAGES: usize = 2000;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Without a new connection for this long, the measurement ends.
 const STALLED_MAX: Duration = Duration::from_secs(60);
-/// The allocators return the memory of handshakes with a delay.
-const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// The allocators return the memory of handshakes with a delay. So memory is measured after both of these.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// Pings to all of them would take a large part of the processors.
 const EDGE: &str = "edge: { listen: \"{ip}:0\", ping_interval_s: 600, idle_timeout_s: none }\n";
-/// Dozens of nodes share the processors here, so each of them may pause for seconds.
-const PATIENT: &str = concat!(
-    "  heartbeat_ms: 500\n  election_timeout_ms: 10000\n",
-    "  lease_renew_interval_ms: 1500\n  lease_ms: 20000\n  node_timeout_ms: 30000\n",
-);
+/// Larger clusters need `LONG_TIMEOUTS`: their nodes share the processors, so each may pause for seconds.
+const DEFAULT_TIMEOUTS_NODES_MAX: usize = 8;
+const LONG_TIMEOUTS: [(&str, &str); 6] = [
+    ("POSTHORN_CLUSTER__HEARTBEAT_MS", "500"),
+    ("POSTHORN_CLUSTER__ELECTION_TIMEOUT_MS", "10000"),
+    ("POSTHORN_CLUSTER__LEASE_RENEW_INTERVAL_MS", "1500"),
+    ("POSTHORN_CLUSTER__LEASE_MS", "20000"),
+    ("POSTHORN_CLUSTER__NODE_TIMEOUT_MS", "30000"),
+    ("POSTHORN_FABRIC__IDLE_TIMEOUT_MS", "20000"),
+];
 
 struct Fleet {
     /// The last node joins later.
@@ -76,17 +81,19 @@ pub async fn run(connections: u64, nodes: u64, figures: &mut Vec<Figure>) -> Res
     let sent_before = fleet.sent_by_leader().await;
     figures.extend(fleet.connect().await?);
     tokio::time::sleep(SETTLE_TIME).await;
+    let idle = fleet.measure_idle().await;
     figures.push(fleet.memory(kernel));
     figures.push(Figure {
         what: "  bytes that the leader sends for each".to_owned(),
         value: count(((fleet.sent_by_leader().await - sent_before) / connections as f64) as u64),
         limit: "to all other nodes together".to_owned(),
     });
+    figures.push(idle);
     fleet.use_connections(figures).await
 }
 
 fn nodes_for(connections: u64) -> u64 {
-    (connections.div_ceil(CONNECTIONS_PER_NODE) + 1).max(3)
+    (connections.div_ceil(CONNECTIONS_PER_NODE) + 1).max(VOTERS as u64)
 }
 
 async fn connect(address: String) -> io::Result<Channel> {
@@ -99,8 +106,12 @@ impl Fleet {
         let backend = Backend::start()?;
         let apis = backend.api();
         let options = Options { apis, nodes: nodes as u32 + 1, settings: EDGE.to_owned() };
-        let founding = Founding { voters: VOTERS, keys: PATIENT.to_owned() };
+        let founding = Founding { voters: VOTERS, keys: String::new() };
         let mut cluster = Cluster::prepare_founded(options, founding);
+        if nodes > DEFAULT_TIMEOUTS_NODES_MAX {
+            let environment = LONG_TIMEOUTS.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            (0..cluster.len()).for_each(|node| cluster.equip(node, environment.to_vec()));
+        }
         cluster.bring_up(0..VOTERS).await;
         for first in (VOTERS..nodes).step_by(STARTING_MAX) {
             cluster.bring_up(first..nodes.min(first + STARTING_MAX)).await;
@@ -111,11 +122,14 @@ impl Fleet {
         Ok(Fleet { cluster, leader, idle, holders, connections, backend })
     }
 
-    async fn use_connections(&mut self, figures: &mut Vec<Figure>) -> Result<(), LoadError> {
+    async fn measure_idle(&mut self) -> Figure {
         let before = self.used();
         tokio::time::sleep(IDLE_TIME).await;
         self.idle = Idle::between(before, self.used());
-        figures.push(self.idle.figure(self.cluster.running().len()));
+        self.idle.figure(self.cluster.running().len())
+    }
+
+    async fn use_connections(&mut self, figures: &mut Vec<Figure>) -> Result<(), LoadError> {
         eprintln!("  posting to some of them");
         figures.extend(self.post().await?);
         figures.push(self.publish_to_group().await?);
@@ -123,11 +137,7 @@ impl Fleet {
         figures.push(self.publish().await?);
         eprintln!("  starting a new node");
         figures.push(self.join().await);
-        eprintln!("  killing a node");
-        figures.extend(self.kill().await?);
-        eprintln!("  restarting a node");
-        figures.push(self.restart().await?);
-        // The voters must survive, and the other nodes must have room for the clients.
+        // First, while the clients are spread evenly. The voters must survive, and the other nodes must have room for the clients.
         let third = self.cluster.len() / 3;
         let left = self.cluster.len() - third;
         if left > VOTERS && self.connections <= CONNECTIONS_PER_NODE * left as u64 {
@@ -136,6 +146,10 @@ impl Fleet {
         } else {
             eprintln!("  not killing a third of the nodes: that needs more --nodes");
         }
+        eprintln!("  killing a node");
+        figures.extend(self.kill().await?);
+        eprintln!("  restarting a node");
+        figures.push(self.restart().await?);
         Ok(())
     }
 
@@ -317,9 +331,13 @@ impl Fleet {
         // A million deliveries on two cores take about as long as the default deadline.
         request.set_timeout(STALLED_MAX);
         // A busy node may not answer in time, although its clients get the message.
-        let reached = groups.publish(request).await.map(|answer| answer.into_inner().reached);
-        let accepted =
-            reached.ok().flatten().map_or("unknown".to_owned(), |all| count(all.accepted));
+        let outcome = match groups.publish(request).await {
+            Ok(answer) => {
+                let reached = answer.into_inner().reached.unwrap_or_default();
+                format!("accepted for {}", count(reached.accepted))
+            }
+            Err(status) => format!("the call failed ({})", status.message()),
+        };
         let mut received = 0;
         let mut increased_at = sent_at;
         while received < expected && increased_at.elapsed() < STALLED_MAX {
@@ -335,7 +353,7 @@ impl Fleet {
             what: "  a message to all, until the last has it".to_owned(),
             value: format!("{:.2} s", elapsed.as_secs_f64()),
             limit: format!(
-                "{}; accepted for {accepted}, missing at {}",
+                "{}; {outcome}, missing at {}",
                 rate(self.connections - missing, elapsed),
                 count(missing)
             ),
