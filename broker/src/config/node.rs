@@ -66,7 +66,8 @@ pub struct ClusterSettings {
     /// Interval at which a node renews its lease with the leader. At most a third of `lease_ms`.
     #[serde(default = "defaults::lease_renew_interval_ms")]
     pub lease_renew_interval_ms: Millis,
-    /// How long a node may serve without an acknowledgement from a leader that has a quorum.
+    /// How long a node may serve without an acknowledgement from a leader that has a quorum. Calls that
+    /// need the leader wait at most this long for it.
     #[serde(default = "defaults::lease_ms")]
     pub lease_ms: Millis,
     /// How long a node may be silent before the leader evicts it: at least 1.5 times `lease_ms`. The

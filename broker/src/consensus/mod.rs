@@ -166,7 +166,7 @@ impl Consensus {
         let seeds = Seeds::new(node, settings, raft.clone(), fabric.clone());
         let proposals = Proposals::new(raft.clone(), fabric.clone(), leadership.clone());
         let lease_state = Arc::new(LeaseState::new(node));
-        let (registrar, barrier) = (Registrar::default(), Barrier::default());
+        let (registrar, barrier) = (Registrar::default(), Barrier::new(settings.lease_ms.0));
         let (fence, fences) = mpsc::channel(1);
         let (lifecycle_events, heard) = RunHolder::channel();
         let (failed, failure) = watch::channel(None);
@@ -259,7 +259,8 @@ impl Consensus {
         self.lease_state.watch_ready()
     }
 
-    /// Returns once the replica has applied everything that was committed before the call.
+    /// Returns once the replica has applied everything that was committed before the call. Fails after
+    /// `cluster.lease_ms` at the latest.
     pub async fn barrier(&self) -> Result<(), NoQuorum> {
         self.barrier.wait().await
     }

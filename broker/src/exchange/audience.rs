@@ -41,8 +41,6 @@ use crate::telemetry::{SpanKind, TraceSpan};
 const WAITING_MAX: usize = 16 * 1024;
 /// Maximum time to publish a client's message.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time to synchronize the replica with the cluster.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Called once with the outcome.
 pub type AudienceResponder = Box<dyn FnOnce(Result<Reached, DeliverError>) + Send>;
@@ -181,8 +179,7 @@ impl Audiences {
     async fn settle(self: Arc<Audiences>, topic: TopicId, unsettled: Arc<Mutex<Unsettled>>) {
         loop {
             let covered = unsettled.lock().requests.len();
-            let asked = tokio::time::timeout(SETTLE_TIMEOUT, self.consensus.barrier()).await;
-            let is_settled = matches!(asked, Ok(Ok(())));
+            let is_settled = self.consensus.barrier().await.is_ok();
             let settled = self.on_synchronized(topic, &unsettled, covered, is_settled);
             for spread in settled {
                 self.waiting.fetch_sub(1, Ordering::AcqRel);

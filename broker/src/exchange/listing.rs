@@ -3,7 +3,7 @@
 //! A page is built from a snapshot, on a blocking thread, and only a few at a time. So listing does not slow down the
 //! delivery of messages.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use posthorn_core::cluster::listing::{self, Filter, Limits, Page, Position};
 use tokio::sync::Semaphore;
@@ -18,8 +18,6 @@ const PAGES_AT_ONCE: usize = 2;
 const LOOKS_MAX: usize = 50_000;
 /// Maximum size of a page. The default limit of gRPC clients is 4 MiB.
 const BYTES_MAX: usize = 1024 * 1024;
-/// Maximum time to bring this replica up to date.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Listings {
     consensus: Consensus,
@@ -51,11 +49,8 @@ impl Listings {
         let Ok(Ok(_place)) = place else {
             return Err(DeliverError::Unavailable(Unavailable::Busy));
         };
-        if wanted.is_linearizable {
-            let settled = tokio::time::timeout(SETTLE_TIMEOUT, self.consensus.barrier()).await;
-            if !matches!(settled, Ok(Ok(()))) {
-                return Err(DeliverError::Unavailable(Unavailable::NoQuorum));
-            }
+        if wanted.is_linearizable && self.consensus.barrier().await.is_err() {
+            return Err(DeliverError::Unavailable(Unavailable::NoQuorum));
         }
         let view = self.consensus.replica().read(Clone::clone);
         let Wanted { filter, scope, from, connections_max, is_linearizable: _ } = wanted;

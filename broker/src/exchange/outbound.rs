@@ -39,8 +39,6 @@ use crate::telemetry::{Metrics, TraceSpan};
 
 /// Maximum number of requests waiting in one queue. Further ones are rejected as busy.
 const WAITING_MAX: usize = 16 * 1024;
-/// Maximum time to synchronize the replica with the cluster.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often deadlines are checked. A request may have an earlier deadline than those already in the queue.
 const DEADLINE_RESOLUTION: Duration = Duration::from_millis(100);
 
@@ -419,8 +417,7 @@ impl Outbound {
 
     /// Synchronizes the replica. Returns true if it now has everything that was committed before the call.
     async fn ask_cluster(&self) -> bool {
-        let asked = tokio::time::timeout(SETTLE_TIMEOUT, self.consensus.barrier()).await;
-        matches!(asked, Ok(Ok(())))
+        self.consensus.barrier().await.is_ok()
     }
 
     /// Fails the connection's queued requests whose deadline has passed.
@@ -570,7 +567,8 @@ mod tests {
         };
         assert!(matches!(queue.push(pending), Queued::First));
         // The synchronization ends only after the deadline.
-        let answered = tokio::time::timeout(SETTLE_TIMEOUT, queue.wait_for(withdrawn, connection));
+        let answered =
+            tokio::time::timeout(Duration::from_secs(60), queue.wait_for(withdrawn, connection));
         let error = DeliverError::Unavailable(Unavailable::NoQuorum);
         assert_eq!(answered.await, Ok(Ok(Err(error))));
         assert!(queue.take(connection).is_none(), "the queue is empty");

@@ -34,8 +34,6 @@ const MEMBERS_MAX: usize = 500;
 const WATCHES_MAX: usize = 4096;
 /// Changes that a caller may leave unread.
 const UNREAD_MAX: usize = 100_000;
-/// Maximum time to synchronize the replica with the cluster.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// After this time without changes, a feed checks whether its watch still exists.
@@ -99,8 +97,7 @@ impl Presence {
         self: &Arc<Presence>,
         topic: Topic,
     ) -> Result<MemberWatch, DeliverError> {
-        let settled = tokio::time::timeout(SETTLE_TIMEOUT, self.consensus.barrier()).await;
-        if !matches!(settled, Ok(Ok(()))) {
+        if self.consensus.barrier().await.is_err() {
             return Err(DeliverError::Unavailable(Unavailable::NoQuorum));
         }
         let watch = Arc::new(Watch::new(self.current_runs()));

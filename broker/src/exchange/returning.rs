@@ -13,8 +13,6 @@ use crate::exchange::Gateway;
 use crate::exchange::registry::ConnectionHandle;
 use crate::fabric::PeerStream;
 
-/// Maximum time to synchronize the replica with the cluster.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to reach another node.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -40,9 +38,9 @@ impl Gateway {
             // It may have moved since this replica was synchronized.
             Some(_) | None => (),
         }
-        match tokio::time::timeout(SETTLE_TIMEOUT, self.consensus.barrier()).await {
-            Ok(Ok(())) => self.find_now(id).unwrap_or(Whereabouts::Gone),
-            Ok(Err(_)) | Err(_) => Whereabouts::Unknown,
+        match self.consensus.barrier().await {
+            Ok(()) => self.find_now(id).unwrap_or(Whereabouts::Gone),
+            Err(_) => Whereabouts::Unknown,
         }
     }
 

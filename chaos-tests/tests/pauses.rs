@@ -1,0 +1,60 @@
+//! Operators raise the timeouts if their machines pause. A shorter pause then delays calls, but does not fail them.
+
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
+
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use posthorn_chaos::PATIENCE;
+use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_proto::v1::group_service_client::GroupServiceClient;
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::{Audience, PublishRequest, Reached};
+use tonic::Request;
+
+const LEADER: usize = 0;
+const OWNER: usize = 1;
+/// Longer than the default timeouts, and much shorter than those of this cluster.
+const PAUSE: Duration = Duration::from_secs(6);
+
+#[tokio::test]
+async fn a_message_to_all_waits_for_a_paused_leader() {
+    let cluster = start().await;
+    let mut client = cluster.client(OWNER).await;
+    client.id().await;
+    let address = format!("http://{}", cluster.node(OWNER).at("api"));
+    let mut groups = GroupServiceClient::connect(address).await.unwrap();
+    let (api_id, stage) = ("dev".to_owned(), "dev".to_owned());
+    let mut request = Request::new(PublishRequest {
+        audience: Some(Audience { api_id, stage, ..Audience::default() }),
+        payload: Some(Payload::Text("hello".to_owned())),
+        ..PublishRequest::default()
+    });
+    request.set_timeout(PATIENCE);
+
+    cluster.node(LEADER).pause().await;
+    let (answer, ()) = tokio::join!(groups.publish(request), async {
+        tokio::time::sleep(PAUSE).await;
+        cluster.node(LEADER).signal(Signal::SIGCONT);
+    });
+    let reached = Reached { accepted: 1, rejected: 0, unknown_nodes: 0 };
+    assert_eq!(answer.unwrap().into_inner().reached, Some(reached));
+    assert_eq!(client.text().await, "hello");
+}
+
+async fn start() -> Cluster {
+    let founding = Founding { voters: 1, keys: "  voters_max: 1\n".to_owned() };
+    let mut cluster =
+        Cluster::prepare_founded(Options { nodes: 2, ..Options::default() }, founding);
+    let settings = [
+        ("CLUSTER__LEASE_MS", "60000"),
+        ("CLUSTER__NODE_TIMEOUT_MS", "90000"),
+        ("FABRIC__IDLE_TIMEOUT_MS", "60000"),
+    ];
+    let environment = settings.map(|(key, value)| (format!("POSTHORN_{key}"), value.to_owned()));
+    for node in [LEADER, OWNER] {
+        cluster.equip(node, environment.to_vec());
+    }
+    cluster.bring_up([LEADER, OWNER]).await;
+    cluster
+}
