@@ -53,13 +53,14 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 const EDGE: &str = "edge: { listen: \"{ip}:0\", ping_interval_s: 600, idle_timeout_s: none }\n";
 /// Larger clusters need `LONG_TIMEOUTS`: their nodes share the processors, so each may pause for seconds.
 const DEFAULT_TIMEOUTS_NODES_MAX: usize = 8;
+/// A lease must outlast a message to a million clients, which can keep two cores busy for 20 s.
 const LONG_TIMEOUTS: [(&str, &str); 6] = [
     ("POSTHORN_CLUSTER__HEARTBEAT_MS", "500"),
     ("POSTHORN_CLUSTER__ELECTION_TIMEOUT_MS", "10000"),
     ("POSTHORN_CLUSTER__LEASE_RENEW_INTERVAL_MS", "1500"),
-    ("POSTHORN_CLUSTER__LEASE_MS", "20000"),
-    ("POSTHORN_CLUSTER__NODE_TIMEOUT_MS", "30000"),
-    ("POSTHORN_FABRIC__IDLE_TIMEOUT_MS", "20000"),
+    ("POSTHORN_CLUSTER__LEASE_MS", "60000"),
+    ("POSTHORN_CLUSTER__NODE_TIMEOUT_MS", "90000"),
+    ("POSTHORN_FABRIC__IDLE_TIMEOUT_MS", "60000"),
 ];
 
 struct Fleet {
