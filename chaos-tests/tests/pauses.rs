@@ -1,7 +1,5 @@
 //! Operators raise the timeouts if their machines pause. A shorter pause then delays calls, but does not fail them.
 
-#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
-
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
