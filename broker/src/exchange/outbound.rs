@@ -568,7 +568,7 @@ mod tests {
         assert!(matches!(queue.push(pending), Queued::First));
         // The synchronization ends only after the deadline.
         let answered =
-            tokio::time::timeout(Duration::from_secs(60), queue.wait_for(withdrawn, connection));
+            tokio::time::timeout(Duration::from_secs(3), queue.wait_for(withdrawn, connection));
         let error = DeliverError::Unavailable(Unavailable::NoQuorum);
         assert_eq!(answered.await, Ok(Ok(Err(error))));
         assert!(queue.take(connection).is_none(), "the queue is empty");
