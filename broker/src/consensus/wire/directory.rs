@@ -6,6 +6,7 @@ use bytes::Bytes;
 use posthorn_core::cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
+use posthorn_core::gateway::event::connection_info::migration::migrate;
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_core::pubsub::topic::TopicId;
 use posthorn_proto::cluster::v1 as proto;
@@ -215,7 +216,7 @@ impl Wire for (ConnectionId, Entry) {
         let id = id_from_message(Self::NAME, "connection_id", &connection_id)?;
         let owner = required::<Self, _>("owner", owner)?;
         let standby = standby.map(Wire::from_message).transpose()?;
-        Ok((id, Entry { owner, standby, context: Context::from(&context[..]) }))
+        Ok((id, Entry { owner, standby, context: migrate(id, &context) }))
     }
 }
 
@@ -247,7 +248,7 @@ fn opened_to_message((id, context): &(ConnectionId, Context)) -> proto::Opened {
 fn opened_from_message(message: &proto::Opened) -> Result<(ConnectionId, Context), WireError> {
     let proto::Opened { connection_id, context } = message;
     let id = id_from_message("Opened", "connection_id", connection_id)?;
-    Ok((id, Context::from(&context[..])))
+    Ok((id, migrate(id, context)))
 }
 
 fn id_to_message(id: &ConnectionId) -> Bytes {

@@ -17,6 +17,8 @@
 //! text    = its length as a number, and its bytes
 //! ```
 
+pub mod migration;
+
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::Deref;

@@ -78,7 +78,7 @@ fn open_dir(data_dir: &Path, spoken: u32) -> Result<Opened, Trouble> {
     forget_cached(&log_dir)?;
     let db = engine::open(&log_dir, &data_dir.join("log-snapshot"))?;
     let file = File::open(log_dir.join("db"))?;
-    let (marker_file, known) = SyncMarker::open(&data_dir.join("sync-marker"))?;
+    let (marker_file, known) = SyncMarker::open(&sync_marker_path(data_dir))?;
     let known = known?;
 
     let found = guarded(|| load_head(&db))?;
@@ -101,6 +101,12 @@ fn open_dir(data_dir: &Path, spoken: u32) -> Result<Opened, Trouble> {
         sync_dir(dir)?;
     }
     Ok(Opened { db, file, sync_marker, head, view, lock })
+}
+
+/// Release 0.1 gave the file another name. It keeps that name, so that a node can go back.
+fn sync_marker_path(data_dir: &Path) -> PathBuf {
+    let [path, earlier] = ["sync-marker", "witness"].map(|name| data_dir.join(name));
+    if earlier.exists() && !path.exists() { earlier } else { path }
 }
 
 fn lock(data_dir: &Path) -> Result<File, Trouble> {
