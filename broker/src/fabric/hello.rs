@@ -141,6 +141,15 @@ impl Introduction {
             let reason = format!("node {certified} belongs to another cluster");
             return Err(Rejection { cause: RefusalCause::AnotherCluster, reason });
         }
+        // Release 0.1 offers version 1, too. But it would drop topics and standbys from the log.
+        if disk == 0 {
+            let reason = format!(
+                "node {certified} runs release 0.1, which cannot share a cluster with later ones: \
+                 stop all nodes, then start all with the new release and their data directories \
+                 (see \"Coming from 0.1\" in docs/upgrading.md)"
+            );
+            return Err(Rejection { cause: RefusalCause::Version, reason });
+        }
         let software = software.chars().take(SOFTWARE_CHARS_MAX).collect();
         let disk = DiskId(disk);
         let peer = PeerIdentity { node: certified, disk, process, versions: theirs };
@@ -236,7 +245,7 @@ mod tests {
     }
 
     fn hello() -> Hello {
-        Hello { version_min: 1, version_max: 1, node: 2, process: 22, ..Hello::default() }
+        Hello { version_min: 1, version_max: 1, node: 2, process: 22, disk: 2, ..Hello::default() }
     }
 
     fn cause(negotiated: Result<Agreed, Rejection>) -> Option<RefusalCause> {

@@ -164,13 +164,16 @@ impl Versions {
         let voters = known.voter_ids().filter_map(|id| known.get_node(&id));
         let voters: Vec<_> = voters.map(|member| member.node).collect();
         let voters = if voters.is_empty() { &self.initial_voters } else { &voters };
+        let others = voters.iter().filter(|voter| **voter != self.node).count();
         let refusals = self.fabric.watch_refusals();
         let refusals = refusals.borrow();
         let by = |cause| {
             let of_cause =
                 |node: &&NodeId| refusals.get(node).is_some_and(|away| away.cause == cause);
             let by: Vec<_> = voters.iter().filter(of_cause).collect();
-            (by.len() > voters.len() / 2)
+            // Of two voters, the other one is no majority.
+            let by_all_others = cause == RefusalCause::Version && by.len() == others.max(1);
+            (by.len() > voters.len() / 2 || by_all_others)
                 .then(|| refusals.get(by[0]).map(|away| away.reason.clone()))
         };
         if let Some(Some(reason)) = by(RefusalCause::Version) {

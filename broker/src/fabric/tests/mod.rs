@@ -349,7 +349,7 @@ fn peer(node: u32, address: SocketAddr) -> Peer {
 }
 
 fn disk_of(node: NodeId) -> DiskId {
-    DiskId(node.0.into())
+    DiskId(u64::from(node.0) + 1)
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {

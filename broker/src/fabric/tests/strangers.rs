@@ -252,7 +252,7 @@ async fn introduced(town: &Town, to: &Node, purpose: Purpose) -> Connection {
 }
 
 fn hello() -> Hello {
-    Hello { version_min: 1, version_max: 1, node: 1, process: 11, ..Hello::default() }
+    Hello { version_min: 1, version_max: 1, node: 1, process: 11, disk: 2, ..Hello::default() }
 }
 
 async fn reason(connection: &Connection) -> String {
