@@ -8,16 +8,24 @@ use std::process::Command;
 ///
 /// If the broker cannot be built.
 pub fn broker() {
-    let Some(cargo) = std::env::var_os("CARGO") else { return };
+    if std::env::var_os("CARGO").is_none() {
+        return;
+    }
     let own = std::env::current_exe().expect("the path of the executable is known");
     let mut folders = own.ancestors().skip(1).take(2);
     let (Some(profile), Some(target)) = (folders.next(), folders.next()) else {
         panic!("the executable is in `target/PROFILE`")
     };
     let profile = profile.file_name().expect("a profile has a name");
-    let mut command = Command::new(cargo);
+    let mut command = cargo();
     command.args(["build", "--locked", "-p", "posthorn", "--target-dir"]).arg(target);
     command.arg("--profile").arg(if profile == "debug" { "dev".as_ref() } else { profile });
+    let status = command.status().expect("cargo can be run");
+    assert!(status.success(), "cannot build the broker: see the output of cargo above");
+}
+
+pub(crate) fn cargo() -> Command {
+    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     // Cargo sets these variables for the program that it runs. Remove them: otherwise build scripts
     // that depend on them run again, and everything after them is rebuilt.
     for (name, _) in std::env::vars_os() {
@@ -27,6 +35,5 @@ pub fn broker() {
             command.env_remove(name);
         }
     }
-    let status = command.status().expect("cargo can be run");
-    assert!(status.success(), "cannot build the broker: see the output of cargo above");
+    command
 }

@@ -11,6 +11,8 @@ use http_body_util::{BodyExt as _, Empty};
 use hyper::body::Bytes;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::TokioExecutor;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::Signal;
 use posthorn::fabric::DevAuthority;
 use posthorn_core::ids::{ClusterName, NodeId};
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
@@ -124,6 +126,9 @@ impl Cluster {
     }
 
     fn prepare_at(options: Options, founding: Founding, place: Place) -> Cluster {
+        // Tests hold thousands of sockets, and the usual soft limit is 1,024.
+        let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("the limit can be read");
+        setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("the soft limit can be raised");
         let folder = TempDir::with_prefix("posthorn-").expect("the folder can be created");
         let name = ClusterName::try_from("test").expect("the name is valid");
         let authority = DevAuthority::new(&name).expect("an authority can be created");
@@ -194,6 +199,13 @@ impl Cluster {
     /// Removes a node's process from the cluster and returns it.
     pub fn take(&mut self, index: usize) -> Process {
         self.nodes[index].take().expect("the node runs")
+    }
+
+    /// Shuts a node down, and waits until it has exited.
+    pub async fn stop(&mut self, index: usize) {
+        let node = self.take(index);
+        node.signal(Signal::SIGTERM);
+        assert_eq!(node.wait().await.code(), Some(0));
     }
 
     /// Starts a node's process. Its data directory is kept between starts.
@@ -431,8 +443,8 @@ fn pick_addresses(nodes: u32) -> Vec<SocketAddr> {
 pub fn own_ip() -> IpAddr {
     static CLUSTERS: AtomicU32 = AtomicU32::new(0);
     // The last byte is neither 0 nor 255.
-    let number = CLUSTERS.fetch_add(1, Ordering::Relaxed) % 62 + 1;
-    let place = (std::process::id() % 65_000) * 64 + number;
+    let number = CLUSTERS.fetch_add(1, Ordering::Relaxed) % 254 + 1;
+    let place = (std::process::id() % 65_000) * 256 + number;
     let [_, high, middle, low] = (place + 0x0001_0000).to_be_bytes();
     IpAddr::V4(Ipv4Addr::new(127, high, middle, low))
 }

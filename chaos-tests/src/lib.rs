@@ -3,7 +3,9 @@
 //!
 //! It panics on errors, because it is only used by tests.
 
+pub mod all_metrics;
 pub mod backend;
+pub mod balancer;
 pub mod build;
 pub mod certificates;
 pub mod cgroup;
@@ -18,6 +20,7 @@ pub mod grpc;
 pub mod history;
 pub mod hosts;
 pub mod hub_key;
+pub mod hubs;
 pub mod issuer;
 pub mod lambda;
 pub mod load;
@@ -31,10 +34,13 @@ pub mod power;
 pub mod process;
 pub mod raw;
 pub mod recorder;
+pub mod releases;
+pub mod reliable;
 pub mod rows;
 pub mod schedule;
 pub mod server;
 mod shim;
+pub mod signers;
 pub mod stateful_set;
 pub mod tools;
 pub mod world;

@@ -54,6 +54,7 @@ struct Member {
     connection: Option<Connection>,
     /// Connections that could not continue.
     ended: usize,
+    refused: usize,
     received: Vec<u64>,
 }
 
@@ -72,6 +73,8 @@ pub struct Report {
     pub disordered: usize,
     /// Connections that could not continue.
     pub ended: usize,
+    /// Handshakes that failed.
+    pub refused: usize,
 }
 
 impl Members {
@@ -120,6 +123,7 @@ impl Members {
             report.missing += expected.iter().filter(|number| !received.contains(number)).count();
             report.disordered += member.received.windows(2).filter(|two| two[0] >= two[1]).count();
             report.ended += std::mem::take(&mut member.ended);
+            report.refused += std::mem::take(&mut member.refused);
             // Later reports need the rest.
             if let Some(last) = expected.last() {
                 member.received.retain(|number| number > last);
@@ -139,6 +143,7 @@ impl Shared {
             request.headers_mut().insert("sec-websocket-protocol", subprotocol);
             let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, connect_async(request)).await;
             let Ok(Ok((mut socket, _))) = opened else {
+                self.members[number].lock().refused += 1;
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             };

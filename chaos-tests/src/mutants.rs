@@ -24,7 +24,7 @@ pub enum Test {
     Simulation,
     /// Unit tests of the broker and its core whose names contain this.
     Unit(&'static str),
-    /// Integration tests: the file, and a part of the test's name.
+    /// Integration tests: the program, and a part of the test's name.
     File(&'static str, &'static str),
     /// A row of the `chaos` binary.
     Row(&'static str),
@@ -36,14 +36,14 @@ pub const ALL: &[Mutant] = &[
         file: "broker/src/exchange/registry.rs",
         old: "                responder(Err(error));\n",
         new: "                drop(error);\n                responder(Ok(()));\n",
-        caught_by: Test::File("outcomes", "a_full_outbound_queue_rejects"),
+        caught_by: Test::File("cluster", "outcomes::a_full_outbound_queue_rejects"),
     },
     Mutant {
         name: "skip-lease-check",
         file: "broker/src/consensus/lease/run.rs",
         old: "while ends_at != 0 && micros(boot_now()) >= ends_at {",
         new: "while false {",
-        caught_by: Test::Unit("consensus::run"),
+        caught_by: Test::Unit("consensus::lease::run"),
     },
     Mutant {
         name: "serve-after-the-lease-has-expired",
@@ -129,7 +129,7 @@ pub const ALL: &[Mutant] = &[
         file: "broker/src/exchange/inbound.rs",
         old: "(!route.is_concurrent).then(|| handle.take_turn())",
         new: "None",
-        caught_by: Test::File("messages", "messages_are_handled_in_order"),
+        caught_by: Test::File("cluster", "messages::messages_are_handled_in_order"),
     },
     Mutant {
         name: "a-panic-leaks-the-connection",
@@ -157,7 +157,7 @@ pub const ALL: &[Mutant] = &[
         file: "broker/src/exchange/outbound.rs",
         old: "Route::Unknown => return Tried::Unknown(pending),",
         new: "Route::Unknown => (pending.tell)(Err(DeliverError::Gone)),",
-        caught_by: Test::File("outcomes", "a_post_can_be_retried"),
+        caught_by: Test::File("cluster", "outcomes::a_post_can_be_retried"),
     },
     Mutant {
         name: "deliver-by-slot",
@@ -171,7 +171,7 @@ pub const ALL: &[Mutant] = &[
         file: "broker/core/src/connection/outbox.rs",
         old: "fits && self.queue.len() < limits.messages_max",
         new: "fits || self.queue.len() < limits.messages_max",
-        caught_by: Test::File("outcomes", "a_full_outbound_queue_rejects"),
+        caught_by: Test::File("cluster", "outcomes::a_full_outbound_queue_rejects"),
     },
     Mutant {
         name: "forget-vote-fsync",

@@ -26,6 +26,8 @@ pub fn binary() -> PathBuf {
 /// Additional settings for starting a node.
 #[derive(Debug, Clone, Default)]
 pub struct Launch {
+    /// The binary of an earlier release. None: the binary under test.
+    pub release: Option<PathBuf>,
     /// The command that runs the node, such as a profiler. If empty, it is started directly.
     pub wrapper: Vec<String>,
     pub arguments: Vec<String>,
@@ -192,6 +194,16 @@ impl Drop for Process {
     }
 }
 
+/// Starts `posthorn dev`. Returns the process, and its first line of output.
+pub async fn spawn_dev(mut command: Command) -> (Child, String) {
+    let spawned = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn();
+    let mut child = spawned.expect("the binary can be started");
+    let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
+    let line = within("the cluster to be ready", lines.next_line()).await;
+    tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
+    (child, line.ok().flatten().expect("the cluster prints a line"))
+}
+
 fn spawn(config: &Path, launch: &Launch) -> (Child, PathBuf) {
     let log = config.with_extension("log");
     let mut command = command_of(launch);
@@ -208,7 +220,8 @@ fn spawn_command(mut command: Command, log: &Path) -> Child {
 }
 
 fn command_of(launch: &Launch) -> Command {
-    let Launch { wrapper, namespace, names, files_max, .. } = launch;
+    let Launch { release, wrapper, namespace, names, files_max, .. } = launch;
+    let binary = release.clone().unwrap_or_else(binary);
     // Each command replaces itself by the next one, so that the process ID is that of the node.
     let mut words = Vec::new();
     if let Some(namespace) = namespace {
@@ -225,9 +238,9 @@ fn command_of(launch: &Launch) -> Command {
     }
     words.extend(wrapper.iter().cloned());
     let mut words = words.iter();
-    let Some(first) = words.next() else { return Command::new(binary()) };
+    let Some(first) = words.next() else { return Command::new(binary) };
     let mut command = Command::new(first);
-    command.args(words).arg(binary());
+    command.args(words).arg(binary);
     command
 }
 

@@ -61,7 +61,7 @@ pub async fn python(packages: &[&str]) -> Python {
 /// If the script does not succeed.
 pub async fn browse(script: &str, url: &str, values: &[&str]) {
     let mut command = node(&["playwright-core@1.66.0"]).await.command();
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients");
     let pictures = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images");
     command.arg(format!("{folder}/{script}"));
     command.arg(installed("chromium").as_std().get_program()).arg(url);

@@ -1,4 +1,4 @@
-//! Tests of CloudFormation functions and of invalid templates. `chaos-tests/tests/import` converts whole
+//! Tests of CloudFormation functions and of invalid templates. `chaos-tests/tests/cluster/import` converts whole
 //! templates.
 
 use serde_json::json;

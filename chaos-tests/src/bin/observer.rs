@@ -119,7 +119,7 @@ async fn report(
         faults.push(format!("{} runs closed clients, not {}: {runs:?}", runs.len(), ended));
     }
     let members = observer.members.report(DELIVERY_MAX);
-    let members::Report { accepted: published, missing, disordered, ended } = members;
+    let members::Report { accepted: published, missing, disordered, ended, .. } = members;
     if published == 0 || missing + disordered + ended > 0 {
         faults.push("clients that return to their connections noticed the change".to_owned());
     }

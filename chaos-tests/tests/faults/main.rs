@@ -2,7 +2,11 @@
 //!
 //! These are the short scenarios. `cargo chaos` runs all.
 
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
 mod detours;
+mod full_disks;
+mod recovery;
 mod slow_link;
 
 use std::sync::Arc;

@@ -1,0 +1,37 @@
+//! Clusters that serve a hub.
+
+use crate::cluster::{Cluster, Options};
+use crate::hub_key::HUB_KEY;
+
+const APIS: &str = "
+apis:
+  chat:
+    route_selection_expression: $request.body.action
+    routes:
+      echo: { target: integrations/echo, route_response_selection_expression: $default }
+    integrations:
+      echo: { integration_type: MOCK, mock_response: { echo: true } }
+    stages: { live: {} }
+";
+
+/// The access key belongs to a principal that may use the hub `chat`.
+pub async fn start(nodes: u32) -> Cluster {
+    start_as("chat", nodes).await
+}
+
+pub async fn start_as(hub: &str, nodes: u32) -> Cluster {
+    start_with(hub, nodes, APIS.replace("chat:", &format!("{hub}:"))).await
+}
+
+pub async fn start_with(hub: &str, nodes: u32, apis: String) -> Cluster {
+    let settings = format!(
+        "edge: {{ listen: \"{{ip}}:0\", compression: connection }}\n\
+         principals:\n  app:\n    permissions: ['{hub}/*/*']\n    \
+         hub_keys: [{{ key_file: hub.key }}]\n"
+    );
+    let options = Options { nodes, apis, settings };
+    let mut cluster = Cluster::prepare(options);
+    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).expect("the file can be written");
+    cluster.bring_up(0..nodes as usize).await;
+    cluster
+}

@@ -1,0 +1,125 @@
+//! Routes that call AWS services without a function in between. moto simulates AWS: it checks
+//! signatures and permissions, and boto3 reports what arrived.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::{tools, within};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout};
+
+/// The process that runs moto.
+struct Aws {
+    _child: Child,
+    questions: ChildStdin,
+    answers: Lines<BufReader<ChildStdout>>,
+    /// Names and keys, as the script reports them.
+    facts: Value,
+}
+
+impl Aws {
+    async fn start() -> Aws {
+        let python = tools::python(&["boto3==1.44.5", "moto[server]==5.2.7"]).await;
+        let mut command = python.command("python");
+        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/services.py"));
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let questions = child.stdin.take().unwrap();
+        let mut answers = BufReader::new(child.stdout.take().unwrap()).lines();
+        let facts = answer(&mut answers).await;
+        Aws { _child: child, questions, answers, facts }
+    }
+
+    fn fact(&self, name: &str) -> &str {
+        self.facts[name].as_str().unwrap()
+    }
+
+    async fn ask(&mut self, question: &str, argument: &str) -> Value {
+        self.questions.write_all(format!("{question} {argument}\n").as_bytes()).await.unwrap();
+        answer(&mut self.answers).await
+    }
+
+    /// Polls until something exists. If the client gets no reply, the call may still be in progress.
+    async fn wait_for(&mut self, question: &str, argument: &str) -> Value {
+        let asked = async {
+            loop {
+                let found = self.ask(question, argument).await;
+                if found != json!([]) {
+                    return found;
+                }
+            }
+        };
+        within(&format!("{question} {argument}"), asked).await
+    }
+}
+
+async fn answer(answers: &mut Lines<BufReader<ChildStdout>>) -> Value {
+    let line = within("an answer of boto3", answers.next_line()).await.unwrap();
+    serde_json::from_str(&line.expect("the script is running")).unwrap()
+}
+
+async fn start(aws: &Aws) -> Cluster {
+    let mut apis = include_str!("aws_services.yaml").to_owned();
+    for name in ["region", "jobs", "topic", "machine"] {
+        apis = apis.replace(&format!("{{{name}}}"), aws.fact(name));
+    }
+    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let environment = [
+        ("AWS_ENDPOINT_URL", aws.fact("endpoint")),
+        ("AWS_ACCESS_KEY_ID", aws.fact("key")),
+        ("AWS_SECRET_ACCESS_KEY", aws.fact("secret")),
+    ];
+    let own = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
+    cluster.equip(0, environment.map(own).to_vec());
+    cluster.bring_up([0]).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_call_aws_services_and_return_their_responses() {
+    let mut aws = Aws::start().await;
+    let cluster = start(&aws).await;
+    let mut client = cluster.client(0).await;
+
+    // The client's message must not add parameters to the call. moto cannot check signatures of
+    // requests without a body.
+    client.send(r#"{"action":"note","text":"a=b&c","x":"&Action=DeleteQueue&"}"#).await;
+    assert_eq!(client.text().await, "noted");
+    assert_eq!(aws.ask("messages", "jobs").await, json!([{ "body": "a=b&c", "attributes": {} }]));
+    assert_eq!(aws.ask("guard", "0").await, 200);
+
+    client.send(r#"{"action":"order","order":{"tea":"1 & 2"}}"#).await;
+    assert_eq!(client.text().await, "queued");
+    let messages = aws.ask("messages", "jobs").await;
+    assert_eq!(messages[0]["body"], r#"{"tea":"1 & 2"}"#);
+    let id = messages[0]["attributes"]["client"].as_str().unwrap().to_owned();
+    client.send(r#"{"action":"publish","text":"größer"}"#).await;
+    let news = aws.wait_for("messages", "news").await;
+    assert!(news[0]["body"].as_str().unwrap().contains("gr\\u00f6\\u00dfer"), "{news}");
+
+    client.send(r#"{"action":"name","name":"Ada"}"#).await;
+    assert_eq!(client.text().await, "you are known");
+    let item = json!({ "name": { "S": "Ada" }, "client": { "S": id } });
+    assert_eq!(aws.ask("items", "names").await, json!([item]));
+    client.send(r#"{"action":"name","name":"Ada"}"#).await;
+    assert_eq!(client.text().await, "refused: ConditionalCheckFailedException");
+
+    client.send(r#"{"action":"start","order":{"tea":2}}"#).await;
+    let execution = client.text().await;
+    assert_eq!(aws.ask("input", &execution).await, r#"{"tea":2}"#);
+    client.send(r#"{"action":"tell"}"#).await;
+    assert_eq!(client.text().await, "0 failed");
+    let events = aws.wait_for("messages", "events").await;
+    let event: Value = serde_json::from_str(events[0]["body"].as_str().unwrap()).unwrap();
+    assert_eq!(event["detail"], json!({ "action": "tell" }));
+    client.send(r#"{"action":"click","at":"home"}"#).await;
+    assert_eq!(aws.wait_for("records", "clicks").await, json!(["home"]));
+
+    // Without a matching response, an error of the service is an error for the client.
+    client.send(r#"{"action":"lose"}"#).await;
+    let frame: Value = serde_json::from_str(&client.text().await).unwrap();
+    assert_eq!(frame["message"], "Internal server error");
+    let log = cluster.node(0).log();
+    assert!(log.contains("sqs: 400: ") && log.contains("NonExistentQueue"), "{log}");
+}

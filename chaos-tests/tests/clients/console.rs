@@ -1,0 +1,120 @@
+//! The console in a browser.
+
+use posthorn_chaos::backend::{Backend, backend_api};
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::{Cluster, Options, own_ip};
+use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
+use posthorn_chaos::issuer::{Issuer, SigningKey};
+use posthorn_chaos::management::{Management, now_ms};
+use posthorn_chaos::process::{binary, spawn_dev};
+use posthorn_chaos::tools;
+use posthorn_core::auth::hash::Sha256;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_sign_in_and_find_failed_messages_and_absent_clients() {
+    let key = SigningKey::new("key");
+    let issuer = Issuer::start(&[&key]).await;
+    let backend = Backend::start(|event| match event["body"].as_str() {
+        Some(_) => (502, "a secret of the backend".to_owned()),
+        None => (200, String::new()),
+    })
+    .await;
+    let cluster = start(&backend, &issuer).await;
+
+    let mut client = cluster.client(1).await;
+    client.send("a secret of the client").await;
+    let frame: Value = serde_json::from_str(&client.text().await).unwrap();
+    let absent = absent_client(&cluster).await;
+
+    let token = |role: &str, expires_s: u64| {
+        let (issuer, audience) = ("https://issuer.test", "posthorn");
+        key.token(&json!({ "iss": issuer, "aud": audience, "role": role, "exp": expires_s }))
+    };
+    let now_s = now_ms() / 1000;
+    let values = json!({
+        "requestId": frame["requestId"],
+        "connectionId": frame["connectionId"],
+        "absent": absent,
+        "expired": token("operator", now_s - 600),
+        "visitor": token("visitor", now_s + 600),
+        "operator": token("operator", now_s + 600),
+    });
+    let url = format!("http://{}", cluster.node(0).at("admin"));
+    tools::browse("console/production.mjs", &url, &[&values.to_string()]).await;
+}
+
+/// Three nodes. The tokens of the principals `root` and `backend` are their names.
+async fn start(backend: &Backend, issuer: &Issuer) -> Cluster {
+    let [root, app] = ["root", "backend"].map(|token| Sha256::of(token.as_bytes()));
+    let settings = format!(
+        "admin: {{ listen: \"{{ip}}:0\", console: true }}\n\
+         principals:\n  \
+         root: {{ permissions: ['*/*/admin', '*/*/*'], token_sha256: [{root}] }}\n  \
+         backend:\n    permissions: ['dev/*/*']\n    token_sha256: [{app}]\n    \
+         hub_keys: [{{ key_file: hub.key }}]\n  \
+         staff:\n    permissions: ['*/*/admin']\n    json_web_tokens:\n      \
+         - claims: {{ role: operator }}\n        jwt_configuration: {{ issuer: 'https://issuer.test', \
+         audience: [posthorn], jwks_uri: '{}' }}\n",
+        issuer.url()
+    );
+    let apis = backend_api(&backend.url()).replace("dev: {}", "dev: { connection_copies: 2 }");
+    let mut cluster = Cluster::prepare(Options { apis, settings, ..Options::default() });
+    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
+    cluster.bring_up(0..3).await;
+    cluster
+}
+
+/// The ID of a connection whose client has lost its socket and may return.
+async fn absent_client(cluster: &Cluster) -> String {
+    let url = cluster.url(2).replace("/dev", "/client/hubs/dev");
+    let claims = json!({ "sub": "ann", "webpubsub.group": ["room"] });
+    let token = hub_token("/client/hubs/dev", &claims);
+    let protocol = [("sec-websocket-protocol", "json.reliable.webpubsub.azure.v1")];
+    let url = format!("{url}?access_token={token}");
+    let (mut client, _) = Client::handshake(&url, &protocol).await.unwrap();
+    let connected: Value = serde_json::from_str(&client.text().await).unwrap();
+    connected["connectionId"].as_str().unwrap().to_owned()
+}
+
+/// With `UPDATE=1`, also takes the pictures of the documentation.
+#[tokio::test(flavor = "multi_thread")]
+async fn operators_use_the_console_in_a_browser() {
+    let mut command = Command::new(binary());
+    command.args(["dev", "--json", "--ip", &own_ip().to_string()]);
+    let (_dev, ready) = spawn_dev(command).await;
+    let ready: Value = serde_json::from_str(&ready).unwrap();
+    let admin = ready["nodes"][0]["admin"].as_str().unwrap();
+
+    tools::browse("console/console.mjs", &format!("http://{admin}"), &[]).await;
+
+    // A page of another site can only send what browsers call simple requests.
+    let management = Management::new(admin.parse().unwrap());
+    let path = "/console/call/posthorn.v1.AdminService/GetCluster";
+    for (kind, status) in [("text/plain", 415), ("application/json", 200)] {
+        assert_eq!(
+            management.call("POST", path, &[("content-type", kind)], b"{}").await.status,
+            status,
+            "{kind}"
+        );
+    }
+    let other = management.clone().as_host("evil.example").get("/console/").await;
+    assert_eq!(other.status, 403);
+}
+
+#[tokio::test]
+#[ignore = "not a test: records the animation of the README"]
+async fn the_readme_shows_a_real_run() {
+    let mut script = tools::node(&["playwright-core@1.66.0"]).await.command();
+    script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/console/animation.mjs"));
+    script.arg(tools::installed("chromium").as_std().get_program()).arg(binary());
+    script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images/posthorn.gif"));
+    let output = script.output().await.unwrap();
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "ok\n",
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}

@@ -1,0 +1,145 @@
+//! Limits for the cost of a connect, a message and a post, so that no change doubles one of them unnoticed.
+//!
+//! The binary is a debug build, so the absolute numbers say little. Timers of the node count as well.
+
+use std::path::{Path, PathBuf};
+
+use futures_util::future::join_all;
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::process::Launch;
+use posthorn_chaos::{eventually, tools};
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::group_service_client::GroupServiceClient;
+use posthorn_proto::v1::{Audience, WatchMembersRequest};
+
+/// Before the measurement, so that what happens once does not count.
+const WARM_UP: u64 = 20;
+const MESSAGES: u64 = 1000;
+const POSTS: u64 = 200;
+const CONNECTS: u64 = 200;
+/// Pings would count as instructions of something else.
+const QUIET_EDGE: &str =
+    "edge: { listen: \"{ip}:0\", ping_interval_s: none, handshake_timeout_ms: 60000 }\n";
+/// Under callgrind, everything takes fifty times as long.
+const PATIENT: &str = concat!(
+    "  heartbeat_ms: 1000\n  election_timeout_ms: 10000\n",
+    "  lease_renew_interval_ms: 5000\n  lease_ms: 30000\n  node_timeout_ms: 60000\n",
+);
+
+#[tokio::test]
+async fn a_message_and_a_post_take_few_instructions() {
+    let (cluster, counter) = counted_node().await;
+    let mut client = cluster.client(0).await;
+    let id = client.id().await;
+    let echo = async |client: &mut Client, count: u64| {
+        for _ in 0..count {
+            client.send(r#"{"action":"sendmessage","data":{"room":"lobby"}}"#).await;
+            client.text().await;
+        }
+    };
+    let mut grpc = cluster.grpc(0).await;
+    let mut post = async |client: &mut Client, count: u64| {
+        for _ in 0..count {
+            let request = posthorn_chaos::post(&id, "hello");
+            grpc.post_to_connection(request).await.expect("the client is connected");
+            client.text().await;
+        }
+    };
+    echo(&mut client, WARM_UP).await;
+    post(&mut client, WARM_UP).await;
+    control(&cluster, "--instr=on").await;
+    echo(&mut client, MESSAGES).await;
+    let message = counter.read(&cluster).await / MESSAGES;
+    post(&mut client, POSTS).await;
+    let post = counter.read(&cluster).await / POSTS;
+    println!("a message: {message} instructions, a post: {post}");
+    assert!((10_000..=150_000).contains(&message), "a message takes {message} instructions");
+    assert!((10_000..=1_600_000).contains(&post), "a post takes {post} instructions");
+}
+
+#[tokio::test]
+async fn a_connect_takes_no_more_instructions_when_the_node_has_many_connections() {
+    let (cluster, counter) = counted_node().await;
+    // Connects take more steps while any group is watched.
+    let members = Some(Members::Group("lobby".to_owned()));
+    let audience =
+        Audience { api_id: "dev".into(), stage: "dev".into(), members, ..Audience::default() };
+    let groups = GroupServiceClient::connect(format!("http://{}", cluster.node(0).at("api"))).await;
+    let request = WatchMembersRequest { audience: Some(audience) };
+    let watch = groups.expect("the API listens").watch_members(request).await;
+    let mut watch = watch.expect("the watch is accepted").into_inner();
+    watch.message().await.expect("the watch begins with a list");
+
+    let connect = || join_all((0..CONNECTS).map(|_| cluster.client(0)));
+    let count = async || {
+        control(&cluster, "--instr=on").await;
+        let clients = connect().await;
+        let instructions = counter.read(&cluster).await / CONNECTS;
+        control(&cluster, "--instr=off").await;
+        (instructions, clients)
+    };
+    let mut clients = connect().await;
+    let (few, _first) = count().await;
+    while clients.len() < 6000 {
+        clients.extend(connect().await);
+    }
+    let (many, _last) = count().await;
+    println!("a connect: {few} instructions, and {many} beside many connections");
+    assert!((10_000..=few * 3 / 2).contains(&many), "{few} instructions grew to {many}");
+}
+
+/// Starts a node under callgrind, which does not count yet.
+async fn counted_node() -> (Cluster, Counter) {
+    let options = Options { nodes: 1, settings: QUIET_EDGE.to_owned(), ..Options::default() };
+    let founding = Founding { voters: 1, keys: PATIENT.to_owned() };
+    let mut cluster = Cluster::prepare_founded(options, founding);
+    let counter = Counter { output: cluster.folder().join("instructions") };
+    cluster.equip(0, Launch { wrapper: counter.command(), ..Launch::default() });
+    cluster.bring_up([0]).await;
+    (cluster, counter)
+}
+
+async fn control(cluster: &Cluster, option: &str) {
+    let pid = cluster.node(0).pid().to_string();
+    let done = tools::installed("callgrind_control").args([option, &pid]).output().await;
+    assert!(done.expect("callgrind_control runs").status.success());
+}
+
+/// Counts the instructions of a node with valgrind's tool callgrind.
+struct Counter {
+    output: PathBuf,
+}
+
+impl Counter {
+    fn command(&self) -> Vec<String> {
+        let output = format!("--callgrind-out-file={}", self.output.display());
+        ["valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no", &output]
+            .map(str::to_owned)
+            .into()
+    }
+
+    /// The instructions since the last call.
+    async fn read(&self, cluster: &Cluster) -> u64 {
+        control(cluster, "--dump").await;
+        let dumps = || {
+            let files = std::fs::read_dir(self.output.parent().expect("it is in a folder"));
+            let files = files.expect("the folder exists").flatten().map(|file| file.path());
+            files.filter(|path| path.to_string_lossy().starts_with(&*self.output.to_string_lossy()))
+        };
+        eventually("a count of instructions", || async {
+            let found: Vec<u64> = dumps().filter_map(|path| total(&path)).collect();
+            (!found.is_empty()).then(|| {
+                dumps().for_each(|path| drop(std::fs::remove_file(path)));
+                found.into_iter().sum()
+            })
+        })
+        .await
+    }
+}
+
+/// `None` while the file is being written.
+fn total(path: &Path) -> Option<u64> {
+    let text = std::fs::read_to_string(path).ok()?;
+    text.lines().find_map(|line| line.strip_prefix("totals: "))?.trim().parse().ok()
+}

@@ -1,0 +1,17 @@
+//! Outside software uses Posthorn: SDKs, published applications, browsers and profilers.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod applications;
+mod aws_sdks;
+mod aws_services;
+mod conformance;
+mod console;
+mod costs;
+mod hubs;
+mod real_clients;
+mod recovery;
+mod signatures;
+mod terminals;
+mod tools;
+mod tracing;

@@ -1,0 +1,309 @@
+//! Traces of requests, as an application and a collector with OpenTelemetry's own libraries see them.
+
+use std::process::Stdio;
+
+use posthorn_chaos::backend::backend_api;
+use posthorn_chaos::certificates::Authority;
+use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::management::Management;
+use posthorn_chaos::server::{Reply, Request, Server};
+use posthorn_chaos::{post, tools, within};
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::group_service_client::GroupServiceClient;
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::{AddToGroupsRequest, Audience, PublishRequest};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdout};
+
+const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+/// No program listens there.
+const NOWHERE: &str = "http://127.0.0.1:1";
+
+/// The program that is the application and the collector.
+struct Observer {
+    _process: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+    /// Its certificate is that of `localhost`.
+    addresses: Value,
+    /// Has the collector's authority in `ca.pem`.
+    folder: TempDir,
+    /// The spans so far.
+    spans: Vec<Value>,
+}
+
+impl Observer {
+    async fn start() -> Observer {
+        let packages =
+            ["opentelemetry-sdk==1.45.2", "opentelemetry-proto==1.45.2", "grpcio==1.85.1"];
+        let mut command = tools::python(&packages).await.command("python");
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/tracing/observer.py"));
+        let (authority, folder) = (Authority::new(), TempDir::new().unwrap());
+        authority.issue(&["localhost"]).write(folder.path(), "collector");
+        std::fs::write(folder.path().join("ca.pem"), authority.pem()).unwrap();
+        command.arg(folder.path());
+        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+        let first = within("the addresses", lines.next_line()).await.unwrap().unwrap();
+        let addresses = serde_json::from_str(&first).unwrap();
+        Observer { _process: process, lines, addresses, folder, spans: Vec::new() }
+    }
+
+    fn at(&self, protocol: &str) -> &str {
+        self.addresses[protocol].as_str().unwrap()
+    }
+
+    /// The first span that fits, once it has arrived.
+    async fn span(&mut self, what: &str, fits: impl Fn(&Value) -> bool) -> Value {
+        loop {
+            if let Some(span) = self.spans.iter().find(|span| fits(span)) {
+                return span.clone();
+            }
+            let line = within(what, self.lines.next_line()).await.unwrap().unwrap();
+            self.spans.push(serde_json::from_str(&line).unwrap());
+        }
+    }
+
+    async fn named(&mut self, name: &str, parent: &Value) -> Value {
+        let fits = |span: &Value| span["name"] == name && span["parent"] == parent["span"];
+        self.span(name, fits).await
+    }
+}
+
+fn settings(endpoint: &str, more: &str) -> String {
+    format!("tracing: {{ endpoint: '{endpoint}', {more} }}\n")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_and_the_answer_through_another_node_are_one_trace() {
+    let mut observer = Observer::start().await;
+    let log = r#"access_log_settings: { destination: access.log, format: "$context.requestId $context.traceId" }"#;
+    let apis = backend_api(&format!("{}/events", observer.at("http")))
+        .replace("dev: {}", &format!("dev: {{ {log} }}"));
+    let settings = settings(observer.at("grpc"), "sample_ratio: 1");
+    let cluster = Cluster::start(Options { apis, settings, ..Options::default() }).await;
+    let mut client = cluster.client(0).await;
+    let connections = format!("http://{}/dev/@connections/", cluster.node(1).at("api"));
+    let text = "a secret";
+    client
+        .send(&json!({ "action": "x", "text": text, "connections": connections }).to_string())
+        .await;
+    assert_eq!(client.text().await, text);
+
+    let handshake = observer.named("GET /dev", &json!({ "span": "" })).await;
+    let connect = observer.named("$connect", &handshake).await;
+    let call = observer.named("POST", &connect).await;
+    observer.named("work", &call).await;
+
+    let message = observer.named("message $default", &json!({ "span": "" })).await;
+    let call = observer.named("POST", &message).await;
+    let work = observer.named("work", &call).await;
+    let answer = observer.named("post", &work).await;
+    let api = observer.named("POST /@connections/{connectionId}", &answer).await;
+    let forward = observer.named("forward", &api).await;
+    let deliver = observer.named("deliver", &forward).await;
+    let nodes =
+        [&message, &call, &api, &forward, &deliver].map(|span| span["node"].as_str().unwrap());
+    assert_eq!(nodes, ["node-0", "node-0", "node-1", "node-1", "node-0"]);
+    let trace = message["trace"].as_str().unwrap();
+    for span in [&call, &work, &answer, &api, &forward, &deliver] {
+        assert_eq!((span["trace"].as_str(), &span["error"]), (Some(trace), &Value::Null));
+    }
+    let attributes = &deliver["attributes"];
+    assert_eq!(attributes["posthorn.connection_id"], api["attributes"]["posthorn.connection_id"]);
+    assert_eq!(
+        (&attributes["posthorn.api"], &attributes["posthorn.stage"]),
+        (&json!("dev"), &json!("dev"))
+    );
+    let spans = format!("{:?}", observer.spans);
+    assert!(!spans.contains(text), "{spans}");
+
+    let log = std::fs::read_to_string(cluster.folder().join("access.log")).unwrap();
+    let request = message["attributes"]["posthorn.request_id"].as_str().unwrap();
+    assert!(log.contains(&format!("{request} {trace}")), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trace_shows_why_a_message_did_not_arrive() {
+    let mut observer = Observer::start().await;
+    let apis = backend_api(NOWHERE);
+    // The collector can also be called by HTTP.
+    let folder = tempfile::tempdir().unwrap();
+    let secret = folder.path().join("secret");
+    std::fs::write(&secret, "Bearer abc\n").unwrap();
+    let more = format!(
+        "protocol: http, sample_ratio: 0, service_name: 'broker-{{id}}', \
+         attributes: {{ deployment.environment.name: test }}, \
+         headers: {{ authorization: {{ value_file: '{}' }} }}",
+        secret.display()
+    );
+    let apis = apis.replace("      $connect: { target: integrations/backend }\n", "");
+    let settings = settings(observer.at("http"), &more);
+    let cluster = Cluster::start(Options { apis, settings, nodes: 1 }).await;
+    let mut grpc = cluster.grpc(0).await;
+    let mut request = tonic::Request::new(post("AAAAAAAAAAAAAAAAAAAAAA", "x"));
+    request.metadata_mut().insert("traceparent", SAMPLED.parse().unwrap());
+    grpc.post_to_connection(request).await.unwrap_err();
+    let rpc = "posthorn.v1.ConnectionService/PostToConnection";
+    let failed = observer.named(rpc, &json!({ "span": "00f067aa0ba902b7" })).await;
+    assert_eq!(
+        (&failed["trace"], &failed["error"]),
+        (&json!(TRACE), &json!("the connection has ended"))
+    );
+    assert_eq!(failed["attributes"]["rpc.response.status_code"], "NotFound");
+    assert_eq!(
+        (&failed["service"], &failed["protocol"]),
+        (&json!("broker-0"), &json!("http Bearer abc"))
+    );
+    assert_eq!(failed["resource"]["deployment.environment.name"], "test");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn grpc_backends_continue_traces_and_collectors_can_use_tls() {
+    let mut observer = Observer::start().await;
+    let apis = backend_api(observer.at("grpc")).replace("HTTP_EVENT", "GRPC");
+    for protocol in ["grpc", "http"] {
+        let authority = observer.folder.path().join("ca.pem");
+        let more = format!(
+            "sample_ratio: 1, service_name: {protocol}, protocol: {protocol}, ca_file: '{}'",
+            authority.display()
+        );
+        let settings = settings(observer.at(&format!("{protocol}_tls")), &more);
+        let cluster = Cluster::start(Options { apis: apis.clone(), settings, nodes: 1 }).await;
+        let mut client = cluster.client(0).await;
+        client.send("x").await;
+        let is_message =
+            |span: &Value| span["name"] == "message $default" && span["service"] == protocol;
+        let message = observer.span("the message", is_message).await;
+        let method = "posthorn.v1.IntegrationService/HandleEvent";
+        let call = observer.named(method, &message).await;
+        let work = observer.named("work", &call).await;
+        assert_eq!((&work["trace"], &call["error"]), (&message["trace"], &Value::Null));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_messages_are_followed_to_each_node() {
+    let mut observer = Observer::start().await;
+    let settings = settings(observer.at("grpc"), "sample_ratio: 0");
+    let cluster = Cluster::start(Options { settings, ..Options::default() }).await;
+    let mut clients = [cluster.client(0).await, cluster.client(2).await];
+    let address = format!("http://{}", cluster.node(0).at("api"));
+    let mut groups = GroupServiceClient::connect(address).await.unwrap();
+    let (api_id, stage) = ("dev".to_owned(), "dev".to_owned());
+    let everyone = Audience { api_id, stage, ..Default::default() };
+    let (audience, news) = (Some(everyone.clone()), vec!["news".to_owned()]);
+    groups.add_to_groups(AddToGroupsRequest { audience, groups: news }).await.unwrap();
+    let members = Some(Members::Group("news".to_owned()));
+    let audience = Some(Audience { members, ..everyone });
+    let payload = Some(Payload::Text("hello".to_owned()));
+    let mut request =
+        tonic::Request::new(PublishRequest { audience, payload, wait_for: 0, ttl_s: 0 });
+    request.metadata_mut().insert("traceparent", SAMPLED.parse().unwrap());
+    groups.publish(request).await.unwrap();
+    for client in &mut clients {
+        assert_eq!(client.text().await, "hello");
+    }
+    let caller = json!({ "span": "00f067aa0ba902b7" });
+    let publish = observer.named("posthorn.v1.GroupService/Publish", &caller).await;
+    let forward = observer.named("forward", &publish).await;
+    for (parent, node) in [(&publish, "node-0"), (&forward, "node-2")] {
+        let delivered = observer.named("deliver to members", parent).await;
+        assert_eq!((&delivered["node"], &delivered["trace"]), (&json!(node), &json!(TRACE)));
+        let attributes = &delivered["attributes"];
+        assert_eq!(
+            (&attributes["posthorn.accepted"], &attributes["posthorn.rejected"]),
+            (&json!(1), &json!(0))
+        );
+    }
+}
+
+/// An API with a route for each type of integration that calls a server.
+fn every_integration(server: &Server) -> String {
+    let url = server.url();
+    let route = |name| {
+        format!(
+            "      {name}: {{ target: integrations/{name}, route_response_selection_expression: $default }}\n"
+        )
+    };
+    let routes: String = ["event", "proxy", "custom", "cloud", "lambda"].map(route).concat();
+    format!(
+        "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    routes:\n      \
+         $connect: {{ target: integrations/proxy }}\n{routes}    integrations:\n      \
+         event: {{ integration_type: HTTP_EVENT, integration_uri: '{url}' }}\n      \
+         proxy: {{ integration_type: HTTP_PROXY, integration_method: POST, integration_uri: '{url}' }}\n      \
+         custom: {{ integration_type: HTTP, integration_method: POST, integration_uri: '{url}', integration_responses: {{ $default: {{}} }} }}\n      \
+         cloud: {{ integration_type: CLOUD_EVENT, integration_uri: '{url}' }}\n      \
+         lambda: {{ integration_type: AWS_PROXY, integration_uri: 'arn:aws:lambda:us-east-1:000000000000:function:f' }}\n    \
+         stages:\n      dev: {{}}\n"
+    )
+}
+
+/// The headers with trace context that a backend gets when a client connects and sends a message on each route.
+async fn contexts(settings: &str) -> Vec<[Option<String>; 3]> {
+    let server = Server::start(|_: &Request| Reply::new(200, "", "{}")).await;
+    let settings = format!("aws: {{ lambda_endpoint: '{}' }}\n{settings}", server.url());
+    let apis = every_integration(&server);
+    let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let headers = [("traceparent", SAMPLED), ("tracestate", "other=1")];
+    let (mut client, _) = cluster.handshake("/dev", &headers).await.unwrap();
+    let of = |request: &Request| {
+        ["traceparent", "tracestate", "x-amzn-trace-id"]
+            .map(|name| request.header(name).map(str::to_owned))
+    };
+    let mut contexts = vec![of(&server.request().await)];
+    for route in ["event", "proxy", "custom", "cloud", "lambda"] {
+        client.send(&json!({ "action": route }).to_string()).await;
+        client.next().await.unwrap();
+        contexts.push(of(&server.request().await));
+    }
+    contexts
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backends_get_trace_context_only_if_the_node_records_traces() {
+    let silent = contexts("").await;
+    // The client's own headers are passed on.
+    assert_eq!(silent[0][0].as_deref(), Some(SAMPLED));
+    assert!(silent[1..].iter().flatten().all(Option::is_none), "{silent:?}");
+
+    let traced = contexts(&settings(NOWHERE, "sample_ratio: 0")).await;
+    for [traceparent, tracestate, _] in &traced[..5] {
+        // A client chooses neither the trace nor whether it is recorded.
+        let traceparent = traceparent.as_deref().unwrap();
+        assert!(traceparent.ends_with("-00") && !traceparent.contains(TRACE), "{traceparent}");
+        assert_eq!(*tracestate, None);
+    }
+    let [traceparent, _, x_ray] = &traced[5];
+    assert_eq!(*traceparent, None);
+    assert!(x_ray.as_deref().unwrap().ends_with(";Sampled=0"), "{x_ray:?}");
+}
+
+/// Nothing else changes if the collector cannot be reached.
+#[tokio::test(flavor = "multi_thread")]
+async fn traces_of_clients_are_continued_if_they_are_trusted() {
+    let traced = contexts(&settings(NOWHERE, "sample_ratio: 1, follow_clients: true")).await;
+    let [traceparent, tracestate, _] = &traced[0];
+    let traceparent = traceparent.as_deref().unwrap();
+    assert!(traceparent.contains(TRACE) && traceparent != SAMPLED, "{traceparent}");
+    assert_eq!(tracestate.as_deref(), Some("other=1"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spans_are_dropped_and_counted_if_the_collector_is_away() {
+    let settings = settings(NOWHERE, "sample_ratio: 1");
+    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let mut client = cluster.client(0).await;
+    let id = client.id().await;
+    cluster.post(0, &id, "hello").await.unwrap();
+    assert_eq!(client.text().await, "hello");
+    // The handshake, a message and its reply, a call, and its delivery.
+    let dropped = r#"posthorn_spans_dropped_total{cause="not_exported"}"#;
+    cluster.await_metric(0, dropped, 5.0).await;
+    let callers = Management::new(cluster.node(0).at("api"));
+    assert_eq!(callers.post(&format!("/dev/@connections/{id}"), b"again").await.status, 200);
+    assert_eq!(client.text().await, "again");
+    assert!(cluster.node(0).log().contains("cannot send spans to the collector"));
+}

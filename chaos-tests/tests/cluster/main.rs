@@ -1,0 +1,51 @@
+//! Clusters of the real binary on loopback. These tests need neither root nor other programs.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod addresses;
+mod api_connections;
+mod authorization;
+mod bad_input;
+mod callers;
+mod clocks;
+mod connections_api;
+mod dev;
+mod disconnects;
+mod disks;
+mod drains;
+mod events;
+mod files;
+mod first_light;
+mod frames;
+mod gateway;
+mod groups;
+mod handshakes;
+mod http2;
+mod hubs;
+mod import;
+mod integrations;
+mod limits;
+mod machines;
+mod membership;
+mod memory;
+mod messages;
+mod mutants;
+mod node_identity;
+mod observed;
+mod old_names;
+mod one_address;
+mod operators;
+mod outcomes;
+mod overload;
+mod pauses;
+mod recovery;
+mod references;
+mod reload;
+mod slow_commits;
+mod snapshots;
+mod strangers;
+mod surface;
+mod tail;
+mod throttling;
+mod tls;
+mod versions;

@@ -1,0 +1,55 @@
+//! Limits for the memory of an idle connection, so that no change doubles it unnoticed.
+
+use posthorn_chaos::certificates::Authority;
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::eventually;
+use rustls::version::TLS13;
+
+const CONNECTIONS: u64 = 3000;
+
+#[tokio::test]
+async fn an_idle_connection_takes_little_memory() {
+    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let bytes = idle_bytes(&cluster, || cluster.client(0), 3500).await;
+    println!("a connection: {bytes} bytes");
+}
+
+#[tokio::test]
+async fn an_idle_connection_over_tls_takes_little_memory() {
+    let settings = "edge: { listen: \"{ip}:0\", tls: { cert_file: one.pem, key_file: one.key } }\n";
+    let options = Options { nodes: 1, settings: settings.to_owned(), ..Options::default() };
+    let mut cluster = Cluster::prepare(options);
+    let authority = Authority::new();
+    authority.issue(&["one.test"]).write(cluster.folder(), "one");
+    cluster.bring_up([0]).await;
+    let edge = cluster.node(0).at("edge");
+    let connect = async || {
+        let config = authority.client(&[&TLS13]);
+        let client = Client::connect_over_tls(edge, "wss://one.test/dev", config).await;
+        client.expect("the node accepts clients")
+    };
+    let bytes = idle_bytes(&cluster, connect, 8192).await;
+    println!("a connection over TLS: {bytes} bytes");
+}
+
+/// The memory that the node takes for each idle connection, once that is at most `bytes_max`.
+async fn idle_bytes<C>(cluster: &Cluster, connect: impl AsyncFn() -> C, bytes_max: u64) -> u64 {
+    let mut clients = Vec::new();
+    for _ in 0..500 {
+        clients.push(connect().await);
+    }
+    let before = cluster.node(0).anonymous_kib();
+    for _ in 0..CONNECTIONS {
+        clients.push(connect().await);
+    }
+    // The allocator returns the memory of handshakes with a delay.
+    let bytes = eventually("the memory of handshakes to be returned", || async {
+        let grown = cluster.node(0).anonymous_kib().saturating_sub(before);
+        let bytes = grown * 1024 / CONNECTIONS;
+        (bytes <= bytes_max).then_some(bytes)
+    });
+    let bytes = bytes.await;
+    assert!(bytes >= 1000, "the measurement misses the connections");
+    bytes
+}

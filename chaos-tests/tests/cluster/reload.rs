@@ -1,0 +1,129 @@
+//! API definitions change while clients are connected.
+
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use nix::sys::signal::Signal;
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::{Cluster, Options};
+
+const APPLIED: &str = "posthorn_config_reloads_total{outcome=\"applied\"}";
+const INVALID: &str = "posthorn_config_invalid";
+const REFUSED: &str = "posthorn_config_reloads_total{outcome=\"refused\"}";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_applies_all_definitions_or_none_and_keeps_connections() {
+    let apis = "api_files: [current/chat.yaml]\n".to_owned();
+    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let folder = cluster.folder().to_owned();
+    publish(&folder, "v1", &chat("one", "dev: {}"));
+    cluster.bring_up([0]).await;
+    let mut client = cluster.client(0).await;
+    assert_eq!(ask(&mut client).await, "one");
+
+    // Replaces the whole folder, like Kubernetes does.
+    publish(&folder, "v2", &chat("two", "dev: {}, beta: {}"));
+    cluster.await_metric(0, APPLIED, 1.0).await;
+    assert_eq!(ask(&mut client).await, "two", "a reload keeps the connection");
+    let edge = cluster.node(0).at("edge");
+    let beta = format!("ws://{edge}/beta");
+    let mut guest = Client::connect(&beta).await.unwrap();
+    assert_eq!(ask(&mut guest).await, "two");
+
+    // An error in one file rejects the whole reload.
+    let broken = chat("three", "gamma: {}").replace("target: integrations/say", "target: sya");
+    publish(&folder, "v3", &broken);
+    cluster.await_metric(0, REFUSED, 1.0).await;
+    let log = cluster.node(0).log();
+    let place = "current/chat.yaml:5:27: apis.chat.routes.$default.target: ";
+    assert!(log.contains(place), "{log}");
+    assert_eq!(ask(&mut client).await, "two");
+    assert_eq!(ask(&mut Client::connect(&beta).await.unwrap()).await, "two");
+
+    // The node waits for a missing file to return. A removed stage has no routes for its remaining clients.
+    std::fs::remove_file(folder.join("current")).unwrap();
+    cluster.await_metric(0, REFUSED, 2.0).await;
+    publish(&folder, "v4", &chat("four", "dev: {}"));
+    cluster.await_metric(0, APPLIED, 2.0).await;
+    assert_eq!(ask(&mut client).await, "four");
+    assert!(ask(&mut guest).await.starts_with(r#"{"message": "Forbidden", "#));
+    assert!(Client::connect(&beta).await.is_err());
+
+    // The log names the sections that take effect only after a restart.
+    let config = cluster.config(0).replace("edge: {", "edge: { connections_max: 7,");
+    let config = config.replace("api: {", "api: { post_timeout_ms: 1234,");
+    let more = "log: { filter: debug }\naws: { region: eu-west-1 }\naccount: {}\n";
+    let config = config.replace("name: test", "name: test\n  node_timeout_ms: 60000") + more;
+    std::fs::write(cluster.config_path(0), config).unwrap();
+    cluster.await_metric(0, APPLIED, 3.0).await;
+    let log = cluster.node(0).log();
+    assert!(
+        log.contains(r#"take effect after a restart sections=["cluster", "edge", "api", "log"]"#),
+        "{log}"
+    );
+
+    cluster.node(0).signal(Signal::SIGHUP);
+    cluster.await_metric(0, APPLIED, 4.0).await;
+    assert_eq!(ask(&mut client).await, "four");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_starts_with_the_previous_definitions_if_new_ones_are_invalid() {
+    let apis = "api_files: [chat.yaml]\n".to_owned();
+    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let file = cluster.folder().join("chat.yaml");
+    std::fs::write(&file, chat("one", "dev: {}")).unwrap();
+    cluster.bring_up([0]).await;
+    std::fs::write(&file, chat("two", "dev: {}")).unwrap();
+    cluster.await_metric(0, APPLIED, 1.0).await;
+    end(&mut cluster).await;
+
+    std::fs::write(&file, chat("three", "dev: {}").replace("integrations/say", "sya")).unwrap();
+    cluster.bring_up([0]).await;
+    assert_eq!(ask(&mut cluster.client(0).await).await, "two");
+    assert_eq!(cluster.metric(0, INVALID).await, Some(1.0));
+    let log = cluster.node(0).log();
+    let error = "chat.yaml:5:27: apis.chat.routes.$default.target: ";
+    assert!(log.lines().any(|line| line.contains("ERROR") && line.contains(error)), "{log}");
+
+    std::fs::write(&file, chat("four", "dev: {}")).unwrap();
+    cluster.await_metric(0, APPLIED, 1.0).await;
+    assert_eq!(ask(&mut cluster.client(0).await).await, "four");
+    assert_eq!(cluster.metric(0, INVALID).await, Some(0.0));
+
+    // There is no fallback for settings that need a restart: an error ends the start.
+    end(&mut cluster).await;
+    let config = cluster.config(0).replace("edge: {", "edge: { connections_maximum: 7,");
+    std::fs::write(cluster.config_path(0), config).unwrap();
+    let (code, error) = cluster.start_in_vain(0).await;
+    assert_eq!(code, Some(2), "{error}");
+    assert!(error.contains("edge.connections_maximum"), "{error}");
+}
+
+async fn end(cluster: &mut Cluster) {
+    cluster.node(0).signal(Signal::SIGTERM);
+    assert_eq!(cluster.take(0).wait().await.code(), Some(0));
+}
+
+/// An API whose only route replies with a word.
+fn chat(word: &str, stages: &str) -> String {
+    format!(
+        "apis:\n  chat:\n    route_selection_expression: $request.body.action\n    routes:\n      \
+         $default: {{ target: integrations/say, route_response_selection_expression: $default }}\n    \
+         integrations:\n      say: {{ integration_type: MOCK, mock_response: {{ body: {word} }} }}\n    \
+         stages: {{ {stages} }}\n"
+    )
+}
+
+/// Writes a file to a new folder, and switches the link `current` to it atomically.
+fn publish(folder: &Path, version: &str, text: &str) {
+    std::fs::create_dir(folder.join(version)).unwrap();
+    std::fs::write(folder.join(version).join("chat.yaml"), text).unwrap();
+    symlink(version, folder.join("next")).unwrap();
+    std::fs::rename(folder.join("next"), folder.join("current")).unwrap();
+}
+
+async fn ask(client: &mut Client) -> String {
+    client.send("?").await;
+    client.text().await
+}

@@ -1,0 +1,8 @@
+//! The files in `deploy`, checked by Helm, Prometheus and systemd.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod alerts;
+mod manifests;
+mod metrics;
+mod stateful_set;

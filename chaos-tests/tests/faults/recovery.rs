@@ -1,0 +1,51 @@
+//! Connections with two copies when the network fails.
+
+use std::sync::Arc;
+
+use futures_util::StreamExt as _;
+use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
+use posthorn_chaos::hub_key::HUB_KEY;
+use posthorn_chaos::reliable::{Member, await_copies, publish};
+
+#[test]
+fn a_connection_leaves_a_node_that_is_cut_off() {
+    let hosts = Arc::new(Hosts::build(3));
+    hosts.run_outside(async || {
+        let folder = tempfile::tempdir().unwrap();
+        let key_file = folder.path().join("hub.key");
+        std::fs::write(&key_file, HUB_KEY).unwrap();
+        let settings = format!(
+            "edge: {{ listen: \"{{ip}}:0\", insecure: true }}\n\
+             api: {{ listen: \"{{ip}}:0\", insecure: true }}\n\
+             principals:\n  app:\n    permissions: ['dev/*/*']\n    hub_keys: [{{ key_file: {} }}]\n",
+            key_file.display()
+        );
+        // No route calls a backend.
+        let apis = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
+                    stages: { dev: { connection_copies: 2 } }\n";
+        let options = Options { apis: apis.to_owned(), settings, ..Options::default() };
+        let founding = Founding { voters: 3, keys: String::new() };
+        let cluster = Cluster::start_on(hosts.clone(), options, founding).await;
+        let mut member = Member::connect(&cluster, 0).await;
+        await_copies(&cluster, 1).await;
+        publish(&cluster, 1, 1..3).await;
+        member.expect(1..3).await;
+
+        let link = |from, to| Cut { from, to, traffic: Traffic::Fabric };
+        let others = [1, 2].map(Host::Node);
+        let cuts = others.map(|other| [link(Host::Node(0), other), link(other, Host::Node(0))]);
+        hosts.cut(&cuts.concat());
+        // The message waits until the node is evicted. Before that, the node has closed its clients.
+        publish(&cluster, 1, 3..5).await;
+        assert_eq!(member.client.closed().await.0, 1012);
+        member.client = member.attempt(&cluster, 2).await;
+        member.expect(1..5).await;
+        member.acknowledge(4).await;
+        hosts.heal();
+        cluster.wait_ready(0).await;
+        await_copies(&cluster, 1).await;
+        publish(&cluster, 0, 5..7).await;
+        member.expect(5..7).await;
+    });
+}
