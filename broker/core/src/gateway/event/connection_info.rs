@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn encoded_information_can_be_decoded() {
+    fn information_is_encoded_and_decoded_as_in_release_0_2() {
         let plain = plain();
         let signer = Signer {
             account_id: "123456789012".into(),
@@ -447,9 +447,16 @@ mod tests {
             signer: Some(Box::new(signer)),
             ..plain.clone()
         };
-        for info in [plain, full] {
-            let bytes = info.encode();
-            assert_eq!(ConnectionInfo::decode(info.connection, &bytes).as_ref(), Ok(&info));
+        // Logs, snapshots and other nodes have these bytes. Another encoding needs another version.
+        let plain_bytes: &[u8] = b"\x1e\0\x01\x02\x04chat\x04prod\x09localhost\x05:8080\
+            \x7f\0\0\x01\x80\xd8\xc1\xa2\x8c\x34";
+        let full_bytes: &[u8] = b"\x22\0\x01\x7f\x04chat\x04prod\x09localhost\x05:8080\x03\x8e\x92)\
+            \x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x80\xd8\xc1\xa2\x8c\x34\
+            \x07partner\x03ada\x02\x04plan\x04free\x05level\x017\
+            \x0c123456789012\x07AKIDADA\x03ada\x22arn:aws:iam::123456789012:user/ada";
+        for (info, bytes) in [(plain, plain_bytes), (full, full_bytes)] {
+            assert_eq!(info.encode(), bytes);
+            assert_eq!(ConnectionInfo::decode(info.connection, bytes).as_ref(), Ok(&info));
             for length in 0..bytes.len() {
                 assert!(ConnectionInfo::decode(info.connection, &bytes[..length]).is_err());
             }
