@@ -7,6 +7,7 @@ pub mod descriptors;
 pub mod draining;
 pub mod ids;
 mod import;
+pub mod old_names;
 pub mod striped_sum;
 
 pub mod config;

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::cli::Exit;
 use crate::cli::access::ApiArguments;
 use crate::cli::print::{self, Cell, Colour, Table, plain};
+use crate::old_names;
 
 #[derive(clap::Subcommand)]
 pub(super) enum ClusterCommand {
@@ -43,7 +44,7 @@ async fn status(arguments: &StatusArguments) -> Result<Exit, Exit> {
         .cluster
         .unwrap_or_default();
     match arguments.json {
-        true => print::json(&json_of(&cluster))?,
+        true => print::json(&old_names::with_status_keys(json_of(&cluster)))?,
         false => print::text(&text_of(&cluster, print::is_coloured()))?,
     }
     Ok(cluster.leader_node_id.map_or(Exit::NoLeader, |_| Exit::Success))

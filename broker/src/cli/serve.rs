@@ -13,6 +13,7 @@ use crate::config::{self, Config, ConfigError, ConfigErrors};
 use crate::draining::Draining;
 use crate::fabric::ProtocolVersions;
 use crate::node::{Node, NodeError};
+use crate::old_names;
 use crate::telemetry::start_log;
 
 pub(super) fn check(path: &Path, is_json: bool) -> Exit {
@@ -26,12 +27,16 @@ pub(super) fn check(path: &Path, is_json: bool) -> Exit {
         print::warning(&warning.to_string());
     }
     let printed = match (is_good, is_json) {
-        (_, true) => print::json(&json!({
-            "file": path,
-            "good": is_good,
-            "errors": as_json(&errors.0),
-            "warnings": as_json(&warnings),
-        })),
+        (_, true) => {
+            let checked = json!({
+                "file": path,
+                "good": is_good,
+                "errors": as_json(&errors.0),
+                "warnings": as_json(&warnings),
+            });
+            let first_error = errors.0.first().map(ToString::to_string);
+            print::json(&old_names::with_check_keys(checked, first_error))
+        }
         (true, false) => print::line(&format!("{}: valid", path.display())),
         (false, false) => Ok(()),
     };

@@ -74,7 +74,7 @@ impl Scope<'_> {
         self.findings.error(ConfigError::below(self.file, self.key, fault));
     }
 
-    /// Reports a setting that is accepted but has no effect.
+    /// Reports a setting that is accepted, but has no effect or an old name.
     pub(super) fn warn(&self, fault: Fault) {
         let warning = ConfigError::below(self.file, self.key, fault);
         add(&mut self.findings.warnings.borrow_mut(), warning);

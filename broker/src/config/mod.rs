@@ -71,7 +71,7 @@ pub struct Config {
     pub path: PathBuf,
     /// The main file and all files that it refers to.
     pub files: BTreeSet<PathBuf>,
-    /// Settings that are accepted but have no effect.
+    /// Settings that are accepted, but have no effect or an old name.
     pub warnings: Vec<ConfigError>,
     pub node: NodeSettings,
     pub cluster: ClusterSettings,
@@ -287,6 +287,7 @@ impl Config {
     /// The result must not be used if there are errors among the findings.
     fn read(path: &Path, environment: &[(String, String)], findings: &Findings) -> Option<Config> {
         let written: RawConfig = source::read(path, environment, &|error| findings.error(error))?;
+        source::warn_of_old_names(path, environment, findings);
         let folder = path.parent().unwrap_or(Path::new(""));
         let whole = findings.at(path, "");
         let own = RawApiFile { apis: written.apis, domain_names: written.domain_names };

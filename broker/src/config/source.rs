@@ -10,8 +10,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_path_to_error::Segment;
 
-use crate::config::error::ConfigError;
+use crate::config::error::{ConfigError, Fault};
+use crate::config::findings::Findings;
 use crate::config::place::Places;
+use crate::old_names;
 
 /// Larger than any sensible configuration. It prevents a wrong path from filling the memory.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -63,13 +65,8 @@ pub(super) fn read_text<T: DeserializeOwned>(
     report: &dyn Fn(ConfigError),
 ) -> Option<T> {
     let mut tree = parse(file, text).map_err(report).ok()?;
-    let overrides: Vec<_> = environment
-        .iter()
-        .filter_map(|(name, value)| {
-            let path = name.strip_prefix(ENVIRONMENT_PREFIX)?.to_ascii_lowercase();
-            path.contains("__").then_some((name, path, value))
-        })
-        .collect();
+    let renamed = old_names::rename_settings(&mut tree);
+    let overrides = overrides(environment);
     for (name, path, value) in &overrides {
         let value =
             serde_saphyr::from_str(value).unwrap_or_else(|_| Value::String(value.to_string()));
@@ -86,8 +83,47 @@ pub(super) fn read_text<T: DeserializeOwned>(
     };
     let origin = if overrides.is_empty() { "" } else { " (with environment variables applied)" };
     deserialize(tree, written, |key, rule| {
+        let key = renamed.iter().find(|(_, new)| *new == key).map_or(key, |(old, _)| old);
         report(ConfigError::rule(file, key, format!("{rule}{origin}")));
     })
+}
+
+/// Warns of each old name of a setting in a node's file or environment.
+pub(super) fn warn_of_old_names(
+    file: &Path,
+    environment: &[(String, String)],
+    findings: &Findings,
+) {
+    let tree = text_of(file).ok().and_then(|text| parse(file, &text).ok()).unwrap_or_default();
+    let warn = |file: &Path, old: &str, new: &str| {
+        findings.at(file, "").warn(Fault::new(old, format!("is an old name: use {new}")));
+    };
+    let variable =
+        |key: &str| format!("{ENVIRONMENT_PREFIX}{}", key.replace('.', "__").to_uppercase());
+    for (old, new) in old_names::SETTINGS {
+        if old.split('.').try_fold(&tree, |place, step| place.get(step)).is_some() {
+            warn(file, old, new);
+        }
+        let old = variable(old);
+        if environment.iter().any(|(name, _)| name.eq_ignore_ascii_case(&old)) {
+            warn(Path::new("environment"), &old, &variable(new));
+        }
+    }
+}
+
+/// The name, the setting's path and the value of each variable that overrides a setting. Old names
+/// come first, so that today's names win.
+fn overrides(environment: &[(String, String)]) -> Vec<(&String, String, &String)> {
+    let mut overrides = Vec::new();
+    for (name, value) in environment {
+        let path = name.strip_prefix(ENVIRONMENT_PREFIX).filter(|path| path.contains("__"));
+        let Some(path) = path.map(str::to_ascii_lowercase) else { continue };
+        match old_names::new_setting(&path.replace("__", ".")) {
+            Some(new) => overrides.insert(0, (name, new.replace('.', "__"), value)),
+            None => overrides.push((name, path, value)),
+        }
+    }
+    overrides
 }
 
 /// Deserializes a tree. It reports each error and removes the invalid value, until there are no more

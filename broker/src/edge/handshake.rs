@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_core::connection::compression::Agreement;
 use posthorn_core::connection::{Action, CloseCause, Connection};
-use posthorn_core::gateway::address::without_default_port;
+use posthorn_core::gateway::address::{without_default_port, without_port};
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::ids::ConnectionId;
@@ -234,7 +234,10 @@ fn describe(head: &Head, stage: &Stage, client: &Client) -> Option<ConnectionInf
     getrandom::fill(&mut bits).ok()?;
     let is_user_agent = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("user-agent");
     let user_agent = head.headers.iter().find(is_user_agent).map(|(_, value)| value.as_str());
-    let domain_name = without_default_port(&head.host, client.is_secure);
+    let domain_name = match stage.has_legacy_events {
+        true => without_port(&head.host),
+        false => without_default_port(&head.host, client.is_secure),
+    };
     Some(ConnectionInfo {
         connection: ConnectionId::from_random(bits),
         endpoint: stage.endpoint(&head.host, domain_name),

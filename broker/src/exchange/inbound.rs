@@ -88,6 +88,7 @@ impl Inbound {
                 authorizer_latency_ms: parts.authorizer_latency_ms,
                 stage_variables: &stage.identity.variables,
                 origin: Some(Origin { run: owner, sequence: 1 }),
+                shows_origin: stage.has_legacy_events,
             });
             let mut record = RequestRecord::of(&stage, &event).with_span(span);
             let answer = match record.call(route, &event).await {
@@ -229,6 +230,7 @@ impl Inbound {
             reason: cause.reason(),
             stage_variables: &stage.identity.variables,
             origin: Some(origin),
+            shows_origin: stage.has_legacy_events,
             hub: hub.map_or_else(HubFacts::default, HubSnapshot::facts),
         });
         let mut record = RequestRecord::of(stage, &event).with_span(span);
@@ -309,6 +311,7 @@ impl MessageCall {
             message,
             stage_variables: &stage.identity.variables,
             origin: Some(self.origin),
+            shows_origin: stage.has_legacy_events,
             hub: HubFacts {
                 user_id: handle.user_id(),
                 subprotocol: handle.protocol().map(Protocol::name),

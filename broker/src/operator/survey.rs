@@ -54,6 +54,7 @@ impl Operator {
             term: nodes.iter().map(|node| node.term).max().unwrap_or_default(),
             connections: sum(&current),
             orphans: sum(&over),
+            debts: sum(&over),
             members: raft.members.iter().map(member_of).collect(),
             runs: runs.iter().map(|known| run_of(known, &nodes)).collect(),
             nodes,

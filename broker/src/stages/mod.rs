@@ -82,6 +82,8 @@ pub struct Stage {
     pub connections_max: Option<u64>,
     /// Number of nodes that have each connection that clients can return to.
     pub connection_copies: u8,
+    /// Whether events have `requestContext.posthorn`, and no port in `domainName`.
+    pub has_legacy_events: bool,
     pub binary_messages: BinaryMessages,
     pub metrics: Arc<StageMetrics>,
     pub access_log: Option<StageLog>,
@@ -309,6 +311,7 @@ impl StageBuilder<'_> {
             connections: self.reload_state.population(&api.id, name),
             connections_max: settings.connections_max,
             connection_copies: settings.connection_copies,
+            has_legacy_events: settings.has_legacy_events,
             binary_messages: settings.binary_messages,
             metrics: Arc::new(stage_metrics),
             access_log: settings.access_log.as_ref().map(|written| StageLog {

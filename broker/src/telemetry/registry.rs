@@ -8,6 +8,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram, Unit};
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
 
+use crate::old_names;
 use crate::telemetry::striped_counter::{self, StripedCounter};
 
 /// A closed set of label values. Never contains IDs or input from clients.
@@ -246,7 +247,7 @@ impl Exporter {
     pub fn render(&self) -> String {
         metrics_process::Collector::default().collect();
         striped_counter::export_all();
-        self.handle.render()
+        old_names::with_metrics(self.handle.render())
     }
 
     /// Aggregates histogram samples and frees unused counters regularly. Otherwise they would

@@ -102,6 +102,8 @@ pub struct StageSettings {
     pub connections_max: Option<u64>,
     /// Number of nodes that have each connection that clients can return to.
     pub connection_copies: u8,
+    /// Whether events have `requestContext.posthorn`, and no port in `domainName`.
+    pub has_legacy_events: bool,
     /// Where to find the client's API key. None if no key is required.
     pub api_key: Option<ApiKeySource>,
     /// Throttles of the routes that have one. `$connect` may have one without being a route.
@@ -280,6 +282,9 @@ struct RawStage {
     /// them. Default: 1.
     #[schemars(range(min = 1, max = 2))]
     connection_copies: Option<u8>,
+    /// Send events as release 0.1 did: with `requestContext.posthorn`, and without a port in `domainName`.
+    #[serde(default)]
+    legacy_events: bool,
     /// How to treat clients' binary messages.
     #[serde(default)]
     binary_messages: BinaryMessages,
@@ -386,6 +391,7 @@ impl RawStage {
             allowed_origins: findings.accept(self.origin_rules(&place)).flatten(),
             connections_max: self.connections_max.0,
             connection_copies: findings.accept(self.connection_copies(&place)).unwrap_or(1),
+            has_legacy_events: self.legacy_events,
             binary_messages: self.binary_messages,
             access_log: access_log.and_then(|settings| findings.accept(settings)),
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::OnceLock;
 
+use posthorn::old_names;
 use posthorn::telemetry::{ARITHMETIC, Exporter, Metrics, Registry, Series, Values};
 use posthorn_chaos::eventually;
 
@@ -79,6 +80,10 @@ fn page() -> String {
     for (name, kind, help) in of_the_process() {
         let _ = writeln!(page, "| `{name}` | {kind} | {} | {} |", unit_of(&name), cell(&help));
     }
+    page += "\n## Old names\n\n| series | has the value of |\n|---|---|\n";
+    for (old, new) in old_names::METRICS {
+        let _ = writeln!(page, "| `{old}` | `{new}` |");
+    }
     page += "\n## How they add up\n\n\
         These equations hold while a node is idle. Under load they are not exact, because a node reads one series \
         after the other. A name stands for the sum of all its series.\n\n| equation | explanation |\n|---|---|\n";
@@ -106,7 +111,7 @@ fn label((name, values): &(&str, Values)) -> String {
 }
 
 /// All metrics of this release. The recorder is global, so it is created once.
-fn registry() -> &'static Registry {
+pub(crate) fn registry() -> &'static Registry {
     static REGISTRY: OnceLock<Registry> = OnceLock::new();
     REGISTRY.get_or_init(|| {
         exporter();
@@ -139,14 +144,18 @@ fn of_the_process() -> Vec<(String, String, String)> {
 }
 
 /// The type and labels of each metric on the page.
-fn known() -> BTreeMap<String, (String, BTreeSet<String>)> {
+pub(crate) fn known() -> BTreeMap<String, (String, BTreeSet<String>)> {
     let own = registry().series.iter().map(|series| {
         let labels = series.labels.iter().map(|(name, _)| (*name).to_owned());
         (series.name.to_owned(), (series.kind.to_owned(), labels.collect()))
     });
     let process =
         of_the_process().into_iter().map(|(name, kind, _)| (name, (kind, BTreeSet::new())));
-    own.chain(process).collect()
+    let mut known: BTreeMap<_, _> = own.chain(process).collect();
+    for (old, new) in old_names::METRICS {
+        known.insert((*old).to_owned(), known[*new].clone());
+    }
+    known
 }
 
 /// Name, type and labels of each metric that a node exports.

@@ -31,8 +31,9 @@ impl Request {
 
 /// The run that sent an event, and the event's sequence number within the connection. With these, a
 /// backend can distinguish events of a run that was cut off from those of its successor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Origin {
+    #[serde(serialize_with = "as_text")]
     pub run: NodeRun,
     pub sequence: u64,
 }
@@ -62,6 +63,8 @@ pub(super) struct RequestContext<'a> {
     #[serde(serialize_with = "as_text")]
     connection_id: ConnectionId,
     api_id: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    posthorn: Option<Origin>,
 }
 
 /// The type of an event, with the fields that only this type has.
@@ -136,7 +139,13 @@ impl<'a> RequestContext<'a> {
             domain_name: &info.endpoint.domain_name,
             connection_id: info.connection,
             api_id: &info.endpoint.api_id,
+            posthorn: None,
         }
+    }
+
+    /// Adds the member `posthorn`, which API Gateway does not have.
+    pub(super) fn with_origin(self, origin: Option<Origin>) -> RequestContext<'a> {
+        RequestContext { posthorn: origin, ..self }
     }
 }
 

@@ -40,6 +40,8 @@ pub struct ConnectEvent<'a> {
     pub authorizer_latency_ms: Option<u64>,
     pub stage_variables: &'a StageVariables,
     pub origin: Option<Origin>,
+    /// Whether `requestContext` contains the origin.
+    pub shows_origin: bool,
 }
 
 /// The client and its message, as a hub knows them.
@@ -63,6 +65,8 @@ pub struct MessageEvent<'a> {
     pub message: &'a Message,
     pub stage_variables: &'a StageVariables,
     pub origin: Option<Origin>,
+    /// Whether `requestContext` contains the origin.
+    pub shows_origin: bool,
     pub hub: HubFacts<'a>,
 }
 
@@ -75,6 +79,8 @@ pub struct DisconnectEvent<'a> {
     pub reason: &'a str,
     pub stage_variables: &'a StageVariables,
     pub origin: Option<Origin>,
+    /// Whether `requestContext` contains the origin.
+    pub shows_origin: bool,
     pub hub: HubFacts<'a>,
 }
 
@@ -197,6 +203,7 @@ impl<'a> ConnectEvent<'a> {
     fn context(&self) -> RequestContext<'a> {
         let ConnectEvent { info, request, authorizer_latency_ms, .. } = *self;
         RequestContext::new(info, request, &Occasion::Connect { authorizer_latency_ms })
+            .with_origin(self.origin.filter(|_| self.shows_origin))
     }
 }
 
@@ -214,6 +221,7 @@ impl<'a> MessageEvent<'a> {
     fn context(&self) -> RequestContext<'a> {
         let MessageEvent { info, request, route_key, message_id, .. } = *self;
         RequestContext::new(info, request, &Occasion::Message { route_key, id: message_id })
+            .with_origin(self.origin.filter(|_| self.shows_origin))
     }
 }
 
@@ -227,6 +235,7 @@ impl<'a> DisconnectEvent<'a> {
     fn context(&self) -> RequestContext<'a> {
         let DisconnectEvent { info, request, status_code, reason, .. } = *self;
         RequestContext::new(info, request, &Occasion::Disconnect { status_code, reason })
+            .with_origin(self.origin.filter(|_| self.shows_origin))
     }
 }
 

@@ -237,6 +237,7 @@ mod tests {
             authorizer_latency_ms: None,
             stage_variables: &variables,
             origin: None,
+            shows_origin: false,
         });
         let Outgoing { body, mapped, .. } = mapping.outgoing(&Facts::of(&event), None).unwrap();
         assert_eq!(body, Message::text("1 2 {}"));
@@ -343,6 +344,7 @@ mod tests {
             message,
             stage_variables: &variables,
             origin: None,
+            shows_origin: false,
             hub: HubFacts::default(),
         });
         then(&Facts::of(&event))
