@@ -26,7 +26,15 @@ type Comments = BTreeMap<Vec<i32>, String>;
 #[test]
 fn the_api_page_is_current() {
     let page = page();
-    // The page lists all errors that callers can get.
+    for reason in error_reasons() {
+        assert!(page.contains(&format!("`{reason}`")), "{reason} is not in docs/api.md");
+    }
+    check_page("api.md", &page);
+}
+
+/// The names of all errors that callers can get.
+pub(crate) fn error_reasons() -> Vec<String> {
+    let mut all = Vec::new();
     for (file, is_reason) in [
         ("broker/src/api/status.rs", is_reason as fn(&str) -> bool),
         ("broker/src/api/management/answer.rs", |text| text.ends_with("Exception")),
@@ -37,11 +45,9 @@ fn the_api_page_is_current() {
         let reasons: Vec<_> =
             text.split('"').skip(1).step_by(2).filter(|text| is_reason(text)).collect();
         assert!(reasons.len() > 3, "{file}: {reasons:?}");
-        for reason in reasons {
-            assert!(page.contains(&format!("`{reason}`")), "{reason} is not in docs/api.md");
-        }
+        all.extend(reasons.into_iter().map(str::to_owned));
     }
-    check_page("api.md", &page);
+    all
 }
 
 fn is_reason(text: &str) -> bool {

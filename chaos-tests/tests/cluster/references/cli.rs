@@ -97,7 +97,7 @@ fn page() -> String {
 }
 
 /// Visits all commands that are not hidden.
-fn each(command: &Command, visit: &mut impl FnMut(&str, &Command)) {
+pub(crate) fn each(command: &Command, visit: &mut impl FnMut(&str, &Command)) {
     fn go(path: &str, command: &Command, visit: &mut impl FnMut(&str, &Command)) {
         visit(path, command);
         for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {

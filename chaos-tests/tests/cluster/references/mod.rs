@@ -1,10 +1,10 @@
 //! Pages of `docs` that are generated from the code. The tests check that they are current, and
 //! update them if `UPDATE=1` is set.
 
-mod api;
-mod cli;
+pub(crate) mod api;
+pub(crate) mod cli;
 mod configuration;
-mod metrics;
+pub(crate) mod metrics;
 
 use std::path::Path;
 

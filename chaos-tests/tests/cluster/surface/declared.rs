@@ -1,0 +1,168 @@
+//! The part of the surface that descriptors, schemas and registries declare.
+
+use posthorn::config::schema;
+use posthorn::old_names;
+use posthorn::telemetry::Values;
+use posthorn_proto::FILE_DESCRIPTOR_SET;
+use prost::Message as _;
+use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
+use serde_json::Value;
+
+use super::Lines;
+use crate::references;
+
+const CHART_SCHEMA: &str = include_str!("../../../../deploy/helm/posthorn/values.schema.json");
+const ALERTS: &str = include_str!("../../../../deploy/prometheus/alerts.yaml");
+const RECORDING: &str = include_str!("../../../../deploy/prometheus/recording.yaml");
+const LOG_VARIABLES: &str =
+    include_str!("../../../../broker/core/src/gateway/access_log/variable.rs");
+
+pub(super) fn lines() -> Lines {
+    let mut lines = Lines::new();
+    for add in [settings, deployment, proto, flags, metrics, log_variables] {
+        add(&mut lines);
+    }
+    lines.extend(references::api::error_reasons().iter().map(|reason| format!("error {reason}")));
+    lines
+}
+
+fn settings(lines: &mut Lines) {
+    let whole = schema::of_node();
+    schema_part(lines, "setting ", &whole, &whole);
+    for (old, new) in old_names::SETTINGS {
+        let part = new
+            .split('.')
+            .fold(&whole, |part, key| &schema::resolve(&whole, part)["properties"][key]);
+        schema_part(lines, &format!("setting .{old}"), &whole, part);
+    }
+}
+
+fn deployment(lines: &mut Lines) {
+    let whole = serde_json::from_str(CHART_SCHEMA).unwrap();
+    schema_part(lines, "chart ", &whole, &whole);
+    for line in ALERTS.lines().chain(RECORDING.lines()) {
+        if let Some(("- alert" | "- record", name)) = line.trim().split_once(": ") {
+            lines.insert(format!("rule {name}"));
+        }
+    }
+}
+
+/// One line for each type and each named value that a part of a JSON Schema accepts.
+fn schema_part(lines: &mut Lines, path: &str, whole: &Value, part: &Value) {
+    if part.is_null() || *part == false {
+        return;
+    }
+    let part = schema::resolve(whole, part);
+    let all = |key: &str| match &part[key] {
+        Value::Null => &[],
+        Value::Array(values) => &values[..],
+        value => std::slice::from_ref(value),
+    };
+    let types = all("type").iter().filter_map(Value::as_str).filter(|name| *name != "null");
+    lines.extend(types.map(|name| format!("{path}: {name}")));
+    lines.extend(all("enum").iter().chain(all("const")).map(|value| format!("{path} = {value}")));
+    if ["type", "enum", "const", "anyOf", "oneOf"].iter().all(|key| all(key).is_empty()) {
+        lines.insert(format!("{path}: any"));
+    }
+    for choice in all("anyOf").iter().chain(all("oneOf")) {
+        schema_part(lines, path, whole, choice);
+    }
+    for (name, inner) in part["properties"].as_object().into_iter().flatten() {
+        schema_part(lines, &format!("{path}.{name}"), whole, inner);
+    }
+    schema_part(lines, &format!("{path}.*"), whole, &part["additionalProperties"]);
+    schema_part(lines, &format!("{path}[]"), whole, &part["items"]);
+}
+
+/// Includes the messages between nodes and on disk, because upgrades depend on them.
+fn proto(lines: &mut Lines) {
+    for file in FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap().file {
+        let package = format!("proto {}", file.package());
+        proto_types(lines, &package, &file.message_type, &file.enum_type);
+        let stream = |is_stream| if is_stream { "stream " } else { "" };
+        for service in &file.service {
+            for method in &service.method {
+                let input = format!("{}{}", stream(method.client_streaming()), method.input_type());
+                let output =
+                    format!("{}{}", stream(method.server_streaming()), method.output_type());
+                lines.insert(format!(
+                    "{package}.{}/{}({input}): {output}",
+                    service.name(),
+                    method.name()
+                ));
+            }
+        }
+    }
+}
+
+fn proto_types(
+    lines: &mut Lines,
+    scope: &str,
+    messages: &[DescriptorProto],
+    enums: &[EnumDescriptorProto],
+) {
+    for kind in enums {
+        for value in &kind.value {
+            lines.insert(format!("{scope}.{}.{} = {}", kind.name(), value.name(), value.number()));
+        }
+    }
+    for message in messages {
+        let scope = format!("{scope}.{}", message.name());
+        for field in &message.field {
+            let kind = field.type_name.clone().unwrap_or_else(|| format!("{:?}", field.r#type()));
+            let oneof = field.oneof_index.map(|index| message.oneof_decl[index as usize].name());
+            let oneof = oneof.map(|name| format!(" in {name}")).unwrap_or_default();
+            let (name, number, label) = (field.name(), field.number(), field.label());
+            lines.insert(format!("{scope}.{name} = {number}: {label:?} {kind}{oneof}"));
+        }
+        proto_types(lines, &scope, &message.nested_type, &message.enum_type);
+    }
+}
+
+fn flags(lines: &mut Lines) {
+    references::cli::each(&posthorn::cli::command(), &mut |path, command| {
+        lines.insert(format!("command {path}"));
+        for argument in command.get_arguments().filter(|argument| !argument.is_hide_set()) {
+            let long = argument.get_all_aliases().into_iter().flatten().chain(argument.get_long());
+            let mut names: Vec<_> = long.map(|name| format!("--{name}")).collect();
+            names.extend(argument.get_short().map(|letter| format!("-{letter}")));
+            let position = command.get_positionals().position(|other| other == argument);
+            names.extend(position.map(|index| format!("${}", index + 1)));
+            for name in names {
+                lines.insert(format!("command {path} {name}"));
+                if !argument.get_action().takes_values() {
+                    continue;
+                }
+                let values = argument.get_possible_values();
+                let values = values.iter().flat_map(|value| value.get_name_and_aliases());
+                lines.extend(values.map(|value| format!("command {path} {name} = {value}")));
+            }
+        }
+    });
+}
+
+fn metrics(lines: &mut Lines) {
+    for (name, (kind, labels)) in references::metrics::known() {
+        lines.insert(format!("metric {name}: {kind}"));
+        lines.extend(labels.iter().map(|label| format!("metric {name}{{{label}}}")));
+    }
+    for series in &references::metrics::registry().series {
+        let renamed = old_names::METRICS.iter().filter(|(_, new)| *new == series.name);
+        for name in renamed.map(|(old, _)| *old).chain([series.name]) {
+            for (label, values) in &series.labels {
+                let Values::Closed(values) = values else { continue };
+                lines
+                    .extend(values.iter().map(|value| format!("metric {name}{{{label}={value}}}")));
+            }
+        }
+    }
+}
+
+/// The names are the texts with which lines of the parser begin.
+fn log_variables(lines: &mut Lines) {
+    for line in LOG_VARIABLES.lines().filter(|line| line.trim().starts_with('"')) {
+        lines.extend(
+            line.split('"').skip(1).step_by(2).map(|name| format!("access-log $context.{name}")),
+        );
+    }
+}
