@@ -287,7 +287,7 @@ impl Config {
     /// The result must not be used if there are errors among the findings.
     fn read(path: &Path, environment: &[(String, String)], findings: &Findings) -> Option<Config> {
         let written: RawConfig = source::read(path, environment, &|error| findings.error(error))?;
-        source::warn_of_old_names(path, environment, findings);
+        source::warn_of_old_names(path, environment, |file, old| findings.at(file, "").warn(old));
         let folder = path.parent().unwrap_or(Path::new(""));
         let whole = findings.at(path, "");
         let own = RawApiFile { apis: written.apis, domain_names: written.domain_names };

@@ -11,7 +11,6 @@ use serde_json::Value;
 use serde_path_to_error::Segment;
 
 use crate::config::error::{ConfigError, Fault};
-use crate::config::findings::Findings;
 use crate::config::place::Places;
 use crate::old_names;
 
@@ -92,11 +91,11 @@ pub(super) fn read_text<T: DeserializeOwned>(
 pub(super) fn warn_of_old_names(
     file: &Path,
     environment: &[(String, String)],
-    findings: &Findings,
+    report: impl Fn(&Path, Fault),
 ) {
     let tree = text_of(file).ok().and_then(|text| parse(file, &text).ok()).unwrap_or_default();
     let warn = |file: &Path, old: &str, new: &str| {
-        findings.at(file, "").warn(Fault::new(old, format!("is an old name: use {new}")));
+        report(file, Fault::new(old, format!("is an old name: use {new}")));
     };
     let variable =
         |key: &str| format!("{ENVIRONMENT_PREFIX}{}", key.replace('.', "__").to_uppercase());

@@ -3,7 +3,6 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::Cluster;

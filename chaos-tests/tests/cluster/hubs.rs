@@ -5,7 +5,6 @@ use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::hubs::start;
 use posthorn_chaos::management::{Management, Reply, now_ms};
 use serde_json::{Value, json};
-use tokio::io::AsyncBufReadExt as _;
 
 /// Signs a token for a path, with further claims.
 #[tokio::test(flavor = "multi_thread")]

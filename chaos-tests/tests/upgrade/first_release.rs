@@ -8,7 +8,7 @@ const EXIT_INCOMPATIBLE: Option<i32> = Some(8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_new_node_exits_and_names_steps_that_work() {
-    let settings = "api: { listen: \"{ip}:0\" }\nadmin: { listen: \"{ip}:0\", insecure: true }\n";
+    let settings = "api: { listen: \"{ip}:0\", insecure: true }\nadmin: { listen: \"{ip}:0\", insecure: true }\n";
     let options = Options { settings: settings.to_owned(), ..Options::default() };
     let keys = "  patience_ms: 20000\n  lease_ms: 12000\n  beat_ms: 400\n".to_owned();
     let mut cluster = Cluster::prepare_founded(options, Founding { voters: 3, keys });
@@ -31,7 +31,7 @@ async fn the_first_new_node_exits_and_names_steps_that_work() {
 
     for node in 0..3 {
         cluster.stop(node).await;
-        cluster.equip(node, Launch::default());
+        cluster.equip(node, vec![("POSTHORN_API__ALLOW_ANONYMOUS".to_owned(), "true".to_owned())]);
     }
     cluster.bring_up(0..3).await;
     let mut client = cluster.client(0).await;
