@@ -14,6 +14,8 @@ pub mod config;
 pub mod telemetry;
 pub mod tls;
 
+pub mod load;
+
 pub mod fabric;
 pub mod integration;
 

@@ -1,5 +1,6 @@
 //! Starts all parts of a node in order of their dependencies, and stops them in reverse order.
 
+mod control_plane;
 mod drain;
 
 use std::convert::Infallible;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use posthorn_core::connection::CloseCause;
 use rustls::RootCertStore;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -28,6 +30,8 @@ use crate::exchange::outboxes::Outboxes;
 use crate::exchange::{Gateway, Limits};
 use crate::fabric::{Fabric, FabricError, FabricSettings, ProtocolVersions, TlsFiles};
 use crate::integration::egress::EgressPolicy;
+use crate::load::Load;
+use crate::node::control_plane::ControlPlane;
 use crate::operator::Operator;
 use crate::reload::{Definitions, ListenerTls, Watched, keep_definitions};
 use crate::stages::{ReloadState, Stages};
@@ -59,6 +63,7 @@ pub struct Node {
     watched_definitions: Watched,
     /// None if the node records no traces.
     spans: Option<SpanSender>,
+    control_plane: ControlPlane,
 }
 
 /// The addresses on which a node listens, including ports chosen by the system.
@@ -126,23 +131,10 @@ impl Node {
             .map(|tls| listener_tls("api.tls", tls, api::PROTOCOLS, &mut watched_certificates))
             .transpose()?;
         let listeners = Listeners::open(&config)?;
-        let fabric = Fabric::bind(fabric_settings(&config, versions), metrics.fabric.clone())
-            .map_err(NodeError::Fabric)?;
+        let load = Load::new(metrics.load.clone());
+        let (control_plane, fabric, started) =
+            start_control_plane(&config, versions, load.clone(), metrics.clone()).await?;
         watched_certificates.push(Watched::new(Arc::new(fabric.clone())));
-        let started = Consensus::start(
-            &config.node,
-            &config.cluster,
-            config.fabric.advertise.clone(),
-            fabric.clone(),
-            metrics.clone(),
-        );
-        let started = started.await.map_err(|error| match error {
-            StartError::Raft(error) => NodeError::Raft(error),
-            StartError::DataDir(_)
-            | StartError::Store(_)
-            | StartError::Snapshot(_)
-            | StartError::Opening(_) => NodeError::Store(error.to_string().into()),
-        })?;
         let listening = listeners.listening(fabric.local_address())?;
         let reload_state =
             ReloadState::new(config.aws.clone(), egress(&config, listening, shares.backends));
@@ -157,8 +149,14 @@ impl Node {
         };
         let outboxes = Arc::new(Outboxes::new(&config.edge));
         let consensus = started.consensus.clone();
-        let gateway =
-            Gateway::new(consensus, fabric.clone(), stages, outboxes, limits, metrics.clone());
+        let gateway = Gateway::new(
+            consensus,
+            fabric.clone(),
+            stages,
+            outboxes,
+            limits,
+            (load, metrics.clone()),
+        );
         keep_definitions(&config);
         let definitions =
             Definitions::new(&config, gateway.clone(), callers.clone(), reload_state, metrics);
@@ -178,6 +176,7 @@ impl Node {
             watched_certificates,
             watched_definitions,
             spans,
+            control_plane,
         })
     }
 
@@ -225,11 +224,8 @@ impl Node {
         let authorizer = started.authorize(operator.clone(), gateway.clone(), metrics);
         fabric.serve(authorizer.clone(), authorizer).map_err(NodeError::Fabric)?;
         let (consensus, mut failure) = (started.consensus.clone(), started.failure.clone());
-        let fences = started.run(&background, &all);
-        let closing_max = config.edge.close_timeout_ms.0 + FENCE_GRACE;
-        spawn(&background, &all, answer_fences(fences, gateway.clone(), closing_max));
-        spawn(&background, &all, gateway.clone().call_disconnects());
-        spawn(&background, &all, gateway.clone().follow_evictions());
+        let fences = self.control_plane.within(|| started.run(&background, &all));
+        spawn_gateway_tasks(&background, &all, &config, &gateway, fences);
         spawn(&background, &all, exporter.clone().run_upkeep());
         for watched in self.watched_certificates.into_iter().chain([self.watched_definitions]) {
             let metrics = gateway.metrics().clone();
@@ -306,6 +302,34 @@ impl Listeners {
     }
 }
 
+async fn start_control_plane(
+    config: &Config,
+    versions: ProtocolVersions,
+    load: Arc<Load>,
+    metrics: Arc<Metrics>,
+) -> Result<(ControlPlane, Fabric, Started), NodeError> {
+    let no_thread = |error| NodeError::Raft(format!("cannot start its thread: {error}"));
+    let control_plane = ControlPlane::start().map_err(no_thread)?;
+    control_plane
+        .handle
+        .spawn(load.clone().measure(Handle::current(), config.edge.memory_percent_max.0));
+    let mut settings = fabric_settings(config, versions);
+    settings.control_plane = Some(control_plane.handle.clone());
+    let fabric = Fabric::bind(settings, metrics.fabric.clone()).map_err(NodeError::Fabric)?;
+    let (own, cluster) = (config.node.clone(), config.cluster.clone());
+    let (address, shared) = (config.fabric.advertise.clone(), fabric.clone());
+    let starting =
+        async move { Consensus::start(&own, &cluster, address, shared, load, metrics).await };
+    let started = control_plane.run(Box::pin(starting)).await.map_err(|error| match error {
+        StartError::Raft(error) => NodeError::Raft(error),
+        StartError::DataDir(_)
+        | StartError::Store(_)
+        | StartError::Snapshot(_)
+        | StartError::Opening(_) => NodeError::Store(error.to_string().into()),
+    })?;
+    Ok((control_plane, fabric, started))
+}
+
 /// Serves the `@connections` API at the clients' listener. The node waits for `calls` when it stops.
 fn edge_calls(
     config: &Config,
@@ -315,6 +339,21 @@ fn edge_calls(
 ) -> Option<EdgeCalls> {
     let (gateway, callers) = (gateway.clone(), callers.clone());
     EdgeCalls::new(&config.edge, &config.api, gateway, callers, calls.clone())
+}
+
+fn spawn_gateway_tasks(
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+    config: &Config,
+    gateway: &Arc<Gateway>,
+    fences: mpsc::Receiver<Fence>,
+) {
+    let closing_max = config.edge.close_timeout_ms.0 + FENCE_GRACE;
+    spawn(tasks, stop, answer_fences(fences, gateway.clone(), closing_max));
+    spawn(tasks, stop, gateway.clone().call_disconnects());
+    spawn(tasks, stop, gateway.clone().follow_evictions());
+    let failover = config.cluster.pause_failover_s.0.min(config.edge.recovery_timeout_s.0 * 2 / 3);
+    spawn(tasks, stop, gateway.clone().fail_over(failover));
 }
 
 fn spawn(
@@ -427,6 +466,7 @@ fn fabric_settings(config: &Config, versions: ProtocolVersions) -> FabricSetting
     let settings = FabricSettings::new(written.listen, config.node.id, name, files);
     FabricSettings {
         versions,
+        generation: config.cluster.generation,
         keep_alive: written.keep_alive_ms.0,
         idle_timeout: written.idle_timeout_ms.0,
         ..settings

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[&[&str]] = &[
     &["clock", "descriptors", "draining", "ids", "import", "old_names", "striped_sum"],
     &["config", "telemetry", "tls"],
-    &["fabric", "integration"],
+    &["load", "fabric", "integration"],
     &["consensus"],
     &["auth", "stages"],
     &["exchange"],

@@ -2,6 +2,7 @@
 //! specifies.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -39,10 +40,17 @@ impl Backend {
     pub async fn start(
         answer: impl Fn(&Value) -> (u16, String) + Send + Sync + 'static,
     ) -> Backend {
+        Backend::start_at(([127, 0, 0, 1], 0).into(), answer).await
+    }
+
+    pub async fn start_at(
+        address: SocketAddr,
+        answer: impl Fn(&Value) -> (u16, String) + Send + Sync + 'static,
+    ) -> Backend {
         let (sender, events) = mpsc::unbounded_channel();
         let desk = Desk { events: sender, answer: Arc::new(answer) };
         let router = Router::new().route("/events", post(take)).with_state(desk);
-        let serving = Serving::start(|listener| serve_router(listener, router)).await;
+        let serving = Serving::start_at(address, |listener| serve_router(listener, router)).await;
         let inbox = Mutex::new(Inbox { events, passed_over: VecDeque::new() });
         Backend { inbox, serving }
     }

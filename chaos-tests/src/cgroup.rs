@@ -31,6 +31,16 @@ impl ControlGroup {
         ControlGroup { folder }
     }
 
+    /// Creates a group that gets this share of one core. This also works with version 2.
+    pub fn with_processor(percent: u32) -> ControlGroup {
+        let is_version_1 = Path::new("/sys/fs/cgroup/cpu/tasks").exists();
+        let (controller, file) =
+            if is_version_1 { ("cpu", "cpu.cfs_quota_us") } else { ("", "cpu.max") };
+        let group = ControlGroup::make(controller);
+        group.set(file, &(percent * 1000).to_string());
+        group
+    }
+
     /// Moves a process into the group, with all its threads.
     pub fn take(&self, process: Pid) {
         self.set("cgroup.procs", &process.to_string());

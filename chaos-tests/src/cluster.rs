@@ -103,9 +103,13 @@ impl Cluster {
     /// Like `start`, but each node runs on its own host, with the default ports. The first
     /// `voters` nodes form the cluster.
     pub async fn start_on(hosts: Arc<Hosts>, options: Options, founding: Founding) -> Cluster {
+        Cluster::prepare_on(hosts, options, founding).started().await
+    }
+
+    pub fn prepare_on(hosts: Arc<Hosts>, options: Options, founding: Founding) -> Cluster {
         let cluster = Cluster::prepare_at(options, founding, Place::Hosts(hosts));
         cluster.know_names(true);
-        cluster.started().await
+        cluster
     }
 
     async fn started(self) -> Cluster {

@@ -3,10 +3,30 @@
 use posthorn_core::pubsub::client_token::AccessKey;
 use serde_json::{Value, json};
 
-use crate::management::now_ms;
+use crate::management::{Management, Reply, now_ms};
 
 /// The setting `hub_keys` needs a file with it.
 pub const HUB_KEY: &str = "a secret of thirty-two bytes or more";
+
+/// Settings of a principal with this key and all permissions. Nodes need [`hub_key_variable`].
+pub const HUB_PRINCIPAL: &str =
+    "principals: { app: { permissions: ['*/*/*'], hub_keys: [{ key_env: HUB_KEY }] } }\n";
+
+pub fn hub_key_variable() -> (String, String) {
+    ("HUB_KEY".to_owned(), HUB_KEY.to_owned())
+}
+
+/// Sends a text by the REST API of hubs.
+pub async fn hub_send(api: &Management, path: &str, text: &str) -> Reply {
+    let token = format!("Bearer {}", hub_token(path, &json!({})));
+    api.call(
+        "POST",
+        path,
+        &[("content-type", "text/plain"), ("authorization", &token)],
+        text.as_bytes(),
+    )
+    .await
+}
 
 /// A token for a path. `more` are claims that are added, or replace others.
 pub fn hub_token(path: &str, more: &Value) -> String {

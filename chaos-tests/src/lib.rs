@@ -13,6 +13,7 @@ pub mod chance;
 pub mod client;
 pub mod clock;
 pub mod cluster;
+pub mod crowd;
 pub mod detour;
 pub mod disk;
 pub mod flood;

@@ -40,24 +40,24 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "skip-lease-check",
-        file: "broker/src/consensus/lease/run.rs",
-        old: "while ends_at != 0 && micros(boot_now()) >= ends_at {",
-        new: "while false {",
-        caught_by: Test::Unit("consensus::lease::run"),
+        file: "broker/src/consensus/lease/state.rs",
+        old: "micros(boot_now()) < self.ends_at.load(Ordering::SeqCst)",
+        new: "true",
+        caught_by: Test::Unit("consensus::lease::state"),
     },
     Mutant {
-        name: "serve-after-the-lease-has-expired",
+        name: "close-clients-when-the-lease-ends",
         file: "broker/core/src/cluster/run_lifecycle.rs",
-        old: "State::Serving { run, lease, .. } if lease.ends_at() <= now => self.fence(run),",
-        new: "",
+        old: "=> self.pause(now, run),",
+        new: "=> self.fence(run),",
         caught_by: Test::Simulation,
     },
     Mutant {
-        name: "extend-an-expired-lease",
+        name: "continue-after-any-acknowledgement",
         file: "broker/core/src/cluster/run_lifecycle.rs",
-        old: "if lease.ends_at() <= now {",
+        old: "if granted.ends_at() <= now {",
         new: "if false {",
-        caught_by: Test::Simulation,
+        caught_by: Test::Unit("run_lifecycle::"),
     },
     Mutant {
         name: "reuse-a-run",
@@ -69,8 +69,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "evict-all-runs-after-an-election",
         file: "broker/core/src/cluster/liveness.rs",
-        old: "self.heard.get(&run).copied().unwrap_or(now)",
-        new: "self.heard.get(&run).copied().unwrap_or(BootTime(Duration::ZERO))",
+        old: "unwrap_or(Silence::since(now))",
+        new: "unwrap_or(Silence { is_final: true, ..Silence::since(now) })",
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -243,8 +243,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "acknowledge-late-beats",
         file: "broker/core/src/cluster/liveness.rs",
-        old: "let is_in_time = now < *heard + self.patience;",
-        new: "let is_in_time = true;",
+        old: "is_none_or(|silence| !silence.is_final)",
+        new: "is_none_or(|_| true)",
         caught_by: Test::Unit("liveness::"),
     },
     Mutant {

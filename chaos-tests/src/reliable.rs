@@ -8,7 +8,6 @@ use crate::cluster::{Cluster, Options};
 use crate::eventually;
 use crate::hub_key::{HUB_KEY, hub_token};
 use crate::management::{Management, Reply};
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -44,7 +43,11 @@ pub struct Member {
 impl Member {
     pub async fn connect(cluster: &Cluster, index: usize) -> Member {
         let claims = json!({ "sub": "ann", "webpubsub.group": ["room"] });
-        let query = format!("access_token={}", hub_token("/client/hubs/dev", &claims));
+        Member::with_claims(cluster, index, &claims).await
+    }
+
+    pub async fn with_claims(cluster: &Cluster, index: usize, claims: &Value) -> Member {
+        let query = format!("access_token={}", hub_token("/client/hubs/dev", claims));
         let mut client = open(cluster, index, &query).await.unwrap();
         let first: Value = serde_json::from_str(&client.text().await).unwrap();
         let field = |name: &str| first[name].as_str().unwrap().to_owned();

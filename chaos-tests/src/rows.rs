@@ -88,6 +88,7 @@ rows! {
     PowerCuts "power-cuts" machines::power_cuts;
     ClockRates "clock-rates" machines::clock_rates;
     FreezeOwner "freeze-owner" machines::freeze_owner;
+    Stuck "stuck" machines::stuck;
     Starved "starved" machines::starved;
     KillLearner "kill-learner" machines::kill_learner;
     Far "far" datagrams::far;
@@ -180,12 +181,11 @@ async fn kill_majority(world: &mut World) -> Vec<Figure> {
     let since = world.history.now();
     let fault = Fault::Kill(dead);
     world.begin(&fault).await;
-    // The surviving node keeps its clients until its lease ends, then closes them.
-    let fenced = all_closed(world, &known, since, 1012).await;
-    at_most(fenced, LEASE + SLACK, "fence");
-    assert_eq!(world.load.visit(survivor).await.err(), Some(Some(503)), "new clients are rejected");
+    let paused = all_paused(world, &[survivor]).await;
     world.end(&fault).await;
-    vec![("fenced", fenced)]
+    world.peace().await;
+    assert_eq!(world.let_go(&known, since).codes, [], "no client is closed");
+    vec![("paused", paused)]
 }
 
 /// Kills all nodes at once.
@@ -315,14 +315,13 @@ fn disconnected_repeatedly(records: &[Record]) -> usize {
 }
 
 /// The pending `$disconnect` calls of a dead run survive the death of the node that took them over, the
-/// loss of a leader and the end of every run. They succeed once the backend works again.
+/// loss of a leader and a pause of every run. They succeed once the backend works again.
 async fn orphans(world: &mut World) -> Vec<Figure> {
     let leader = world.leader().await;
     let followers = others(world, leader);
     let (owner, successor) = (followers[0], followers[1]);
     let lost = world.connections_of(owner);
     world.recorder.answer_disconnects_with(500);
-    let since = world.history.now();
     for dies in [owner, successor, leader] {
         let (orphans, died_at) = (world.connections_of(dies), world.history.now());
         let fault = Fault::Kill(vec![dies]);
@@ -333,9 +332,7 @@ async fn orphans(world: &mut World) -> Vec<Figure> {
     }
     let apart = partitions::fault_of_all(world);
     world.begin(&apart).await;
-    let known: Vec<_> =
-        world.load.sitting().into_iter().map(|sitting| sitting.connection).collect();
-    all_closed(world, &known, since, 1012).await;
+    all_paused(world, &others(world, usize::MAX)).await;
     world.end(&apart).await;
     world.ready().await;
     let pending = world.metric(leader, "posthorn_directory_orphans").await.unwrap_or_default();
@@ -402,6 +399,21 @@ impl Before {
         assert!(answered, "each post is answered");
         vec![("slowest post", slowest), ("connects", connects)]
     }
+}
+
+/// Waits until these nodes are paused, and reject new clients. Returns how long that took.
+async fn all_paused(world: &World, nodes: &[usize]) -> Duration {
+    let began = Instant::now();
+    for node in nodes {
+        world.cluster.await_metric(*node, "posthorn_paused", 1.0).await;
+        assert_eq!(
+            world.load.visit(*node).await.err(),
+            Some(Some(503)),
+            "new clients are rejected"
+        );
+    }
+    at_most(began.elapsed(), LEASE + SLACK, "pause");
+    began.elapsed()
 }
 
 /// Waits until the clients of all these connections have noticed the end. Returns how long the last one

@@ -221,9 +221,13 @@ impl StatefulSet {
             command.arg(source).args([&text(&mount["mountPath"]), access]);
         }
         for variable in container["env"].as_array().expect("an environment") {
-            // The chart uses no other environment variables.
-            assert_eq!(variable["valueFrom"]["fieldRef"]["fieldPath"], "status.podIP");
-            command.env(text(&variable["name"]), ip.to_string());
+            let value = match &*text(&variable["valueFrom"]["fieldRef"]["fieldPath"]) {
+                "status.podIP" => ip.to_string(),
+                // The kubelet passes a missing label as an empty value.
+                "metadata.labels['topology.kubernetes.io/zone']" => String::new(),
+                other => panic!("unknown field {other}"),
+            };
+            command.env(text(&variable["name"]), value);
         }
         command.arg("--");
         let arguments = container["args"].as_array().expect("arguments");

@@ -319,6 +319,11 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+            # Kubernetes 1.35 and later copy this label from the host. Without it, the zone is empty.
+            - name: POSTHORN_NODE__ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
           ports:
             - name: ws
               containerPort: 8080

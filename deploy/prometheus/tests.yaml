@@ -5,6 +5,7 @@ tests:
   - name: no alert fires in a healthy cluster
     interval: 15s
     input_series:
+      - &scraped { series: 'up{job="posthorn",instance="9"}', values: '1x480' }
       - { series: 'up{job="posthorn",instance="0"}', values: '1x240' }
       - { series: 'posthorn_ready{job="posthorn",instance="0"}', values: '1x240' }
       - { series: 'posthorn_ready{job="posthorn",instance="1"}', values: '1x240' }
@@ -43,6 +44,7 @@ tests:
   - name: PosthornNoQuorum, then PosthornNodeNotReady for each node
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_ready{job="posthorn",instance="0"}', values: '1x4 0x36' }
       - { series: 'posthorn_ready{job="posthorn",instance="1"}', values: '0x40' }
     promql_expr_test:
@@ -58,6 +60,7 @@ tests:
   - name: PosthornNodeNotReady, while the other nodes are ready
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_ready{job="posthorn",instance="0"}', values: '1x40' }
       - { series: 'posthorn_ready{job="posthorn",instance="1"}', values: '0x40' }
       # A draining node does not fire the alert.
@@ -72,6 +75,7 @@ tests:
   - name: PosthornDiskLow, until there is space again
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_disk_is_low{job="posthorn",instance="0"}', values: '0x40' }
       - { series: 'posthorn_disk_is_low{job="posthorn",instance="1"}', values: '0x4 1x20 0x15' }
     promql_expr_test:
@@ -84,6 +88,7 @@ tests:
   - name: PosthornNoLeader, but not during an election
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_raft_is_leader{job="posthorn",instance="0"}', values: '1x4 0x20' }
       - { series: 'posthorn_raft_is_leader{job="posthorn",instance="1"}', values: '0x24' }
     promql_expr_test:
@@ -95,6 +100,7 @@ tests:
   - name: PosthornPostsFail
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_posts_total{job="posthorn",instance="0",outcome="ok"}', values: '0+100x60' }
       - { series: 'posthorn_posts_total{job="posthorn",instance="1",outcome="unavailable"}', values: '0+1x60' }
       - { series: 'posthorn_posts_total{job="posthorn",instance="1",outcome="unknown"}', values: '0+1x60' }
@@ -109,6 +115,7 @@ tests:
   - name: PosthornHandshakesFail
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_connections_opened_total{job="posthorn",instance="0"}', values: '0+10x60' }
       - { series: 'posthorn_handshakes_refused_total{job="posthorn",instance="0",cause="backend_failed"}', values: '0+1x60' }
     promql_expr_test:
@@ -119,6 +126,7 @@ tests:
   - name: PosthornApiFull, after five minutes, but not for displaced unauthenticated connections
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_api_connections_refused_total{job="posthorn",instance="0",cause="full"}', values: '0+5x60' }
       - { series: 'posthorn_api_connections_refused_total{job="posthorn",instance="1",cause="full"}', values: '0x20 50x40' }
       - { series: 'posthorn_api_connections_refused_total{job="posthorn",instance="2",cause="displaced"}', values: '0+5x60' }
@@ -130,6 +138,7 @@ tests:
   - name: PosthornIntegrationsFail
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_integration_calls_total{job="posthorn",instance="0",outcome="answered"}', values: '0+10x80' }
       - { series: 'posthorn_integration_calls_total{job="posthorn",instance="0",outcome="timed_out"}', values: '0+1x80' }
     promql_expr_test:
@@ -140,6 +149,7 @@ tests:
   - name: PosthornNodeDown
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'up{job="posthorn",instance="0"}', values: '0x40' }
       - { series: 'up{job="another",instance="0"}', values: '0x40' }
     promql_expr_test:
@@ -150,6 +160,7 @@ tests:
   - name: PosthornNodeRestarts
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'process_start_time_seconds{job="posthorn",instance="0"}', values: '1x10 2x10 3x10 4x10' }
     promql_expr_test:
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
@@ -159,6 +170,7 @@ tests:
   - name: PosthornEvictions
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_evictions_total{job="posthorn",instance="0"}', values: '0x10 1x30' }
     promql_expr_test:
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
@@ -168,6 +180,7 @@ tests:
   - name: PosthornElections
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_raft_leader_changes_total{job="posthorn",instance="0"}', values: '1x3 2x3 3x3 5x3 7x20' }
       - { series: 'posthorn_raft_leader_changes_total{job="posthorn",instance="1"}', values: '1x32' }
     promql_expr_test:
@@ -178,6 +191,7 @@ tests:
   - name: PosthornDisconnectsPending
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_directory_orphans_oldest_seconds{job="posthorn",instance="0"}', values: '0+15x60' }
     promql_expr_test:
       - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: [] }
@@ -188,6 +202,7 @@ tests:
   - name: PosthornCommitsSlow
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_directory_commit_seconds_bucket{job="posthorn",instance="0",le="0.25"}', values: '0+90x80' }
       - { series: 'posthorn_directory_commit_seconds_bucket{job="posthorn",instance="0",le="0.5"}', values: '0+100x80' }
       - { series: 'posthorn_directory_commit_seconds_bucket{job="posthorn",instance="0",le="+Inf"}', values: '0+100x80' }
@@ -199,6 +214,7 @@ tests:
   - name: PosthornReplicaBehind
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_directory_lag_entries{job="posthorn",instance="0"}', values: '0x10 20000x40' }
       - { series: 'posthorn_directory_lag_entries{job="posthorn",instance="1"}', values: '40x40' }
     promql_expr_test:
@@ -210,6 +226,7 @@ tests:
   - name: PosthornPostsSlow
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_posts_forward_seconds_bucket{job="posthorn",instance="0",outcome="ok",le="0.25"}', values: '0+90x80' }
       - { series: 'posthorn_posts_forward_seconds_bucket{job="posthorn",instance="0",outcome="ok",le="0.5"}', values: '0+100x80' }
       - { series: 'posthorn_posts_forward_seconds_bucket{job="posthorn",instance="0",outcome="ok",le="+Inf"}', values: '0+100x80' }
@@ -221,6 +238,7 @@ tests:
   - name: PosthornPeersRefused
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_peers_refused_total{job="posthorn",instance="0",cause="expired_certificate"}', values: '0x10 3x20' }
       - { series: 'posthorn_peers_refused_total{job="posthorn",instance="0",cause="version"}', values: '0x30' }
     promql_expr_test:
@@ -232,6 +250,7 @@ tests:
   - name: PosthornClientsTooSlow
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_posts_total{job="posthorn",instance="0",outcome="ok"}', values: '0+10x80' }
       - { series: 'posthorn_posts_total{job="posthorn",instance="0",outcome="too_slow"}', values: '0+1x80' }
     promql_expr_test:
@@ -242,6 +261,7 @@ tests:
   - name: PosthornOutboxesLarge
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_outbox_bytes{job="posthorn",instance="0"}', values: '600x60' }
       - { series: 'process_resident_memory_bytes{job="posthorn",instance="0"}', values: '1000x60' }
     promql_expr_test:
@@ -252,6 +272,7 @@ tests:
   - name: PosthornFileDescriptorsShort
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'process_open_fds{job="posthorn",instance="0"}', values: '900x40' }
       - { series: 'process_max_fds{job="posthorn",instance="0"}', values: '1000x40' }
     promql_expr_test:
@@ -262,6 +283,7 @@ tests:
   - name: PosthornConfigurationRefused, PosthornCertificateRefused, PosthornAccessLogDropped
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_config_invalid{job="posthorn",instance="0"}', values: '0x10 1x20' }
       - { series: 'posthorn_certificate_reloads_total{job="posthorn",instance="0",outcome="refused"}', values: '0x10 1x20' }
       - { series: 'posthorn_access_log_lines_dropped_total{job="posthorn",instance="0"}', values: '0x10 7x20' }
@@ -276,6 +298,7 @@ tests:
   - name: PosthornSpansDropped
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_spans_dropped_total{job="posthorn",instance="0",cause="not_exported"}', values: '0x10 100+5x90' }
       # The collector restarted.
       - { series: 'posthorn_spans_dropped_total{job="posthorn",instance="1",cause="not_exported"}', values: '0x10 100x90' }
@@ -287,6 +310,7 @@ tests:
   - name: PosthornCertificateExpires and PosthornCertificateExpiresSoon
     interval: 15s
     input_series:
+      - *scraped
       - { series: 'posthorn_certificate_expiry_timestamp_seconds{job="posthorn",instance="0",section="fabric"}', values: '1200000x40' }
       - { series: 'posthorn_certificate_expiry_timestamp_seconds{job="posthorn",instance="0",section="edge.tls"}', values: '170000x40' }
     promql_expr_test:
@@ -295,3 +319,119 @@ tests:
         exp_samples:
           - { labels: '{alertname="PosthornCertificateExpires",severity="ticket",section="fabric"}', value: 1 }
           - { labels: '{alertname="PosthornCertificateExpiresSoon",severity="page",section="edge.tls"}', value: 1 }
+
+  - name: PosthornAllNodesDown
+    interval: 15s
+    input_series:
+      - { series: 'up{job="posthorn",instance="0"}', values: '1x4 0x40' }
+      - { series: 'up{job="posthorn",instance="1"}', values: '1x12 0x32' }
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples: []
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="PosthornAllNodesDown",severity="page"}', value: 1 }
+
+  - name: PosthornAllNodesDown, while another cluster is up
+    interval: 15s
+    input_series:
+      - { series: 'up{job="posthorn",installation="prod/chat",instance="0"}', values: '1x4 0x40' }
+      - { series: 'up{job="posthorn",installation="staging/chat",instance="1"}', values: '1x44' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="PosthornAllNodesDown",severity="page",installation="prod/chat"}', value: 1 }
+
+  - name: PosthornTargetsMissing
+    interval: 15s
+    input_series:
+      - { series: 'up{job="posthorn",instance="0"}', values: '1x4 stale' }
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PosthornTargetsMissing",severity="page"}', value: 1 }
+
+  - name: PosthornTargetsMissing, while another cluster is up
+    interval: 15s
+    input_series:
+      - { series: 'up{job="posthorn",installation="prod/chat",instance="0"}', values: '1x4 stale' }
+      - { series: 'up{job="posthorn",installation="staging/chat",instance="1"}', values: '1x80' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PosthornTargetsMissing",severity="page",installation="prod/chat"}', value: 1 }
+
+  - name: no alert fires when targets get the label installation
+    interval: 15s
+    input_series:
+      - { series: 'up{job="posthorn",instance="0"}', values: '1x4 stale' }
+      - { series: 'up{job="posthorn",installation="prod/chat",instance="0"}', values: '_x5 1x80' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: PosthornNoQuorum and PosthornNoLeader, while another cluster is healthy
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_ready{job="posthorn",installation="prod/chat",instance="0"}', values: '0x20' }
+      - { series: 'posthorn_ready{job="posthorn",installation="staging/chat",instance="1"}', values: '1x20' }
+      - { series: 'posthorn_raft_is_leader{job="posthorn",installation="prod/chat",instance="0"}', values: '0x20' }
+      - { series: 'posthorn_raft_is_leader{job="posthorn",installation="staging/chat",instance="1"}', values: '1x20' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="PosthornNoQuorum",severity="page",installation="prod/chat"}', value: 1 }
+          - { labels: '{alertname="PosthornNoLeader",severity="page",installation="prod/chat"}', value: 1 }
+
+  - name: PosthornNodePaused, also for a pause between two scrapes
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_paused{job="posthorn",instance="0"}', values: '1x12 0x80' }
+      - { series: 'posthorn_paused{job="posthorn",instance="1"}', values: '0x92' }
+      - { series: 'posthorn_pauses_total{job="posthorn",instance="1"}', values: '0x4 1x88' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="PosthornNodePaused",severity="ticket",instance="0"}', value: 1 }
+          - { labels: '{alertname="PosthornNodePaused",severity="ticket",instance="1"}', value: 1 }
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: PosthornNodeOverloaded, but not for a burst
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_overloaded{job="posthorn",instance="0"}', values: '0x20 1x30 0 1x30' }
+      - { series: 'posthorn_overloaded{job="posthorn",instance="1"}', values: '0x36 1x6 0x38' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="PosthornNodeOverloaded",severity="ticket",instance="0"}', value: 1 }
+
+  - name: PosthornHandshakesFail because of overload, while a larger cluster is healthy
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_connections_opened_total{job="posthorn",installation="prod/chat",instance="0"}', values: '0+10x60' }
+      - { series: 'posthorn_connections_opened_total{job="posthorn",installation="staging/chat",instance="1"}', values: '0+1000x60' }
+      - { series: 'posthorn_handshakes_refused_total{job="posthorn",installation="prod/chat",instance="0",cause="overloaded"}', values: '0+1x60' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="PosthornHandshakesFail",severity="page",installation="prod/chat"}', value: 1 }

@@ -39,6 +39,7 @@ use crate::auth::scope::Scope;
 use crate::config::node::ApiSettings;
 use crate::exchange::Gateway;
 use crate::exchange::outcome::DeliverError;
+use crate::exchange::publishers::Publisher;
 use crate::exchange::request::{AudienceCommand, AudienceRequest, Reached};
 
 const PUBLISH: &str = "posthorn.v1.GroupService/Publish";
@@ -80,7 +81,7 @@ impl Groups {
         let target = Target::new(&caller, verb, audience)?;
         let (respond, reached) = oneshot::channel();
         // The caller may have stopped waiting.
-        target.send(&self.gateway, command, deadline, |reached| {
+        target.send(&self.gateway, command, Publisher::Call { deadline }, |reached| {
             let _ = respond.send(reached);
         });
         let reached = tokio::time::timeout_at(deadline.into(), reached).await;
@@ -288,7 +289,15 @@ impl PublishStream {
                 Ok((target, command)) => {
                     let deadline = Instant::now() + self.timeout;
                     let answer = |reached: Result<_, _>| answer(reached.map_err(ApiError::from));
-                    target.send(&self.gateway, command, deadline, answer);
+                    let (waiting, begun) = oneshot::channel();
+                    target.send(
+                        &self.gateway,
+                        command,
+                        Publisher::Stream { deadline, waiting },
+                        answer,
+                    );
+                    // Nothing is ever sent: the channel closes.
+                    let _ = begun.await;
                 }
                 Err(error) => answer(Err(error)),
             }
@@ -393,16 +402,16 @@ impl Target {
         self,
         gateway: &Gateway,
         command: AudienceCommand,
-        deadline: Instant,
+        publisher: Publisher,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
         match self {
             Target::Audience { topic, except, filter } => {
                 let request = AudienceRequest { topic, except, filter, command };
-                gateway.send_to_audience(request, deadline, respond);
+                gateway.send_to_audience(request, publisher, respond);
             }
             Target::Connection { id, scope } => {
-                gateway.send_to_connection(id, scope, command, deadline, respond);
+                gateway.send_to_connection(id, scope, command, publisher.deadline(), respond);
             }
         }
     }

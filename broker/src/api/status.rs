@@ -16,7 +16,7 @@ use crate::exchange::outcome::{DeliverError, Unavailable};
 use crate::operator::{OperatorError, TailError};
 
 const DOMAIN: &str = "posthorn";
-/// Suggested delay before a retry if an outbound queue is full.
+/// Suggested delay before a retry if an outbound queue is full, or nodes are overloaded.
 const TOO_SLOW_RETRY: Duration = Duration::from_secs(1);
 
 /// Whether a request is a gRPC call, and so needs a gRPC status.
@@ -69,12 +69,14 @@ impl From<DeliverError> for ApiError {
         let (code, reason) = match error {
             DeliverError::Gone => (Code::NotFound, "CONNECTION_GONE"),
             DeliverError::TooSlow => (Code::ResourceExhausted, "CLIENT_TOO_SLOW"),
+            DeliverError::Overloaded => (Code::ResourceExhausted, "OVERLOADED"),
             DeliverError::KeyReused => (Code::AlreadyExists, "IDEMPOTENCY_KEY_REUSED"),
             DeliverError::TooManyGroups => (Code::ResourceExhausted, "TOO_MANY_GROUPS"),
             DeliverError::Unknown => (Code::DeadlineExceeded, "OUTCOME_UNKNOWN"),
             DeliverError::Unavailable(why) => (Code::Unavailable, reason_of(why)),
         };
-        let retry_after = (error == DeliverError::TooSlow).then_some(TOO_SLOW_RETRY);
+        let retry_after = matches!(error, DeliverError::TooSlow | DeliverError::Overloaded)
+            .then_some(TOO_SLOW_RETRY);
         ApiError { code, reason, message: error.to_string(), retry_after }
     }
 }

@@ -92,6 +92,7 @@ fn node_json(node: &NodeStatus) -> Value {
         "address": node.address,
         "state": state_of(node.state()),
         "is_ready": node.is_ready,
+        "is_overloaded": node.is_overloaded,
         "not_ready_because": because,
     });
     if let (true, Value::Object(status)) = (is_reachable(node), &mut status) {
@@ -179,6 +180,9 @@ fn text_of(cluster: &Cluster, is_coloured: bool) -> String {
         let (id, why) = (node.node_id, plain(&node.not_ready_because));
         let _ = writeln!(text, "{separator}node {id} is not ready: {why}");
     }
+    for node in cluster.nodes.iter().filter(|node| node.is_overloaded) {
+        let _ = writeln!(text, "node {} is overloaded", node.node_id);
+    }
     text
 }
 
@@ -247,7 +251,7 @@ fn log_of(node: &NodeStatus) -> Option<String> {
 fn state_cell(state: NodeState) -> Cell {
     let colour = match state {
         NodeState::Serving => Colour::Green,
-        NodeState::Joining | NodeState::Draining => Colour::Yellow,
+        NodeState::Joining | NodeState::Paused | NodeState::Draining => Colour::Yellow,
         NodeState::Fenced | NodeState::Gone | NodeState::Unreachable | NodeState::Unspecified => {
             Colour::Red
         }
@@ -260,6 +264,7 @@ fn state_of(state: NodeState) -> &'static str {
         NodeState::Unspecified => "unknown",
         NodeState::Joining => "joining",
         NodeState::Serving => "serving",
+        NodeState::Paused => "paused",
         NodeState::Fenced => "fenced",
         NodeState::Draining => "draining",
         NodeState::Gone => "gone",

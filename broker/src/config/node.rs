@@ -1,5 +1,9 @@
 //! Settings of one node, without its APIs.
 
+mod cluster;
+
+pub use cluster::{ClusterSettings, Voter};
+
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -31,82 +35,9 @@ pub struct NodeSettings {
     /// shuts down gracefully, if the other nodes can do without it.
     #[serde(default = "defaults::disk_free_bytes_min")]
     pub disk_free_bytes_min: u64,
-}
-
-/// Settings that must be the same on every node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ClusterSettings {
-    /// A DNS name, the suffix of the name in every node's certificate: `node-{id}.{name}`.
-    #[serde(deserialize_with = "cluster_name")]
-    #[schemars(with = "String")]
-    pub name: ClusterName,
-    /// Nodes that form the cluster at its first start: 1, 3 or 5. Later, a new node asks them first for the
-    /// leader.
-    pub initial_voters: Vec<Voter>,
-    /// Further addresses where a node asks for the leader if it knows no other node: `host:port`. A name
-    /// may resolve to several nodes.
-    #[serde(default)]
-    pub peers: Vec<Arc<str>>,
-    /// Number of voters: 1, 3 or 5, the nodes with the lowest ordinals. The others are learners, and serve
-    /// clients as well. Default: 3, or 5 if five nodes form the cluster.
-    #[schemars(extend("enum" = [1, 3, 5]))]
-    pub voters_max: Option<usize>,
-    /// How long a voter may be away before a learner replaces it, and a learner before it is removed from
-    /// the cluster. Set it longer than any restart takes.
-    #[serde(default = "defaults::voter_replace_after_s")]
-    pub voter_replace_after_s: Seconds,
-    /// Interval between heartbeats of the Raft leader. Settings that end in `_ms` are in milliseconds.
-    #[serde(default = "defaults::heartbeat_ms")]
-    pub heartbeat_ms: Millis,
-    /// How long a voter waits without a heartbeat before it starts an election, randomly up to a fifth
-    /// longer. At least 5 times `heartbeat_ms`.
-    #[serde(default = "defaults::election_timeout_ms")]
-    pub election_timeout_ms: Millis,
-    /// Interval at which a node renews its lease with the leader. At most a third of `lease_ms`.
-    #[serde(default = "defaults::lease_renew_interval_ms")]
-    pub lease_renew_interval_ms: Millis,
-    /// How long a node may serve without an acknowledgement from a leader that has a quorum. Calls that
-    /// need the leader wait at most this long for it.
-    #[serde(default = "defaults::lease_ms")]
-    pub lease_ms: Millis,
-    /// How long a node may be silent before the leader evicts it: at least 1.5 times `lease_ms`. The
-    /// cluster is safe while the clocks of two nodes differ in rate by no more than this factor.
-    #[serde(default = "defaults::node_timeout_ms")]
-    pub node_timeout_ms: Millis,
-    /// How long a `$disconnect` call is retried if its backend does not answer, or if the node does not
-    /// know its stage. Then it is given up, counted and logged.
-    #[serde(default = "defaults::disconnect_retry_max_s")]
-    pub disconnect_retry_max_s: Seconds,
-    /// Log entries between two snapshots of the directory, at least 10. Each node adds up to half as many, so that
-    /// not all nodes write at the same time. After a snapshot of more than 1 MiB, the next one waits until the entries
-    /// take about as much space. A fifth of this number is kept after each snapshot, for followers that are slightly
-    /// behind. Other followers receive the snapshot.
-    #[serde(default = "defaults::snapshot_entries")]
-    pub snapshot_entries: u64,
-    /// A snapshot is also taken when the entries since the last one exceed this size and that of the last snapshot. At
-    /// most this much is kept after it. At least 65,536.
-    #[serde(default = "defaults::snapshot_bytes")]
-    pub snapshot_bytes: u64,
-}
-
-impl ClusterSettings {
-    /// Maximum number of voters. The default is 5 for clusters that five nodes form.
-    pub fn voters_max(&self) -> usize {
-        self.voters_max.unwrap_or(self.initial_voters.len().max(3))
-    }
-}
-
-/// One of the nodes that form the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Voter {
-    /// The node's `node.id`.
-    #[serde(deserialize_with = "plain_node_id")]
-    #[schemars(with = "u32")]
-    pub id: NodeId,
-    /// Host and port of the node's fabric listener. `{id}` is replaced by its ID.
-    pub address: Arc<str>,
+    /// The name of what can fail together with this node, such as an availability zone or a rack. Voters are spread
+    /// over the zones.
+    pub zone: Option<String>,
 }
 
 /// Connections between nodes: QUIC with mutual TLS.
@@ -176,6 +107,9 @@ pub struct EdgeSettings {
     pub connects_burst_max: Option<u32>,
     /// New connections are rejected while the node uses more physical memory than this.
     pub memory_bytes_max: Limit<u64>,
+    /// New connections are rejected and publishers are slowed while the node's container or service (its control group) uses
+    /// more than this share of its memory limit. Socket buffers count, and cached files do not.
+    pub memory_percent_max: Limit<u64>,
     /// Upper bound of the `Retry-After` header for clients that are rejected because of a limit. The value
     /// is random, so that these clients do not all return together.
     pub retry_after_max_s: Seconds,
@@ -419,6 +353,7 @@ impl Default for EdgeSettings {
             connects_per_s_max: Limit(None),
             connects_burst_max: None,
             memory_bytes_max: Limit(None),
+            memory_percent_max: Limit(Some(90)),
             retry_after_max_s: Seconds::new(10),
             connections_per_address_max: Limit(None),
             trusted_proxies: Proxies::default(),
@@ -486,6 +421,14 @@ mod defaults {
 
     pub(super) fn disk_free_bytes_min() -> u64 {
         128 * 1024 * 1024
+    }
+
+    pub(super) fn pause_max_s() -> Seconds {
+        Seconds::new(60)
+    }
+
+    pub(super) fn pause_failover_s() -> Seconds {
+        Seconds::new(20)
     }
 
     pub(super) fn heartbeat_ms() -> Millis {

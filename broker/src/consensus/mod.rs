@@ -6,7 +6,7 @@
 //! * Reads are local: [`Consensus::replica`]. [`Consensus::barrier`] waits until the replica has
 //!   caught up.
 //! * Writes go through the leader, in batches: [`Consensus::registrar`].
-//! * A node may act only while it holds a lease: [`Consensus::may_act`].
+//! * A node may act only while it holds a lease: [`Consensus::lease`].
 
 mod directory;
 mod lease;
@@ -20,13 +20,16 @@ mod wire;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config as RaftConfig, SnapshotPolicy};
 use posthorn_core::cluster::directory::{Command, StoredEntry};
 use posthorn_core::cluster::run_lifecycle::Timing;
-use posthorn_core::ids::{ClusterName, ConnectionId, DiskId, NodeId, NodeRun};
+use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+use posthorn_proto::cluster::v1::Method;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -36,7 +39,8 @@ use directory::observe::observe;
 pub use directory::registrar::Registrar;
 use lease::leader::Leadership;
 pub use lease::run::Fence;
-use lease::run::{LeaseState, LifecycleEvent, RunHolder};
+use lease::run::{LifecycleEvent, RunHolder};
+pub use lease::state::LeaseState;
 pub use membership::authorize::PeerAuthorizer;
 use membership::bootstrap::{Bootstrap, is_first};
 use membership::join_loop::JoinLoop;
@@ -45,11 +49,12 @@ pub use membership::removal::RemovalError;
 use membership::seeds::Seeds;
 use membership::versions::{PeerVersions, Versions};
 use proposals::Proposals;
-use raft::barrier::Barrier;
 pub use raft::barrier::NoQuorum;
+use raft::barrier::{Barrier, Knows};
 use raft::compaction::Compaction;
 use raft::data_dir::DataDir;
 pub use raft::data_dir::{DataDirError, free_bytes};
+use raft::follower::Follower;
 use raft::machine::Machine;
 pub use raft::machine::Replica;
 #[doc(hidden)]
@@ -65,12 +70,14 @@ pub use status::{MemberStatus, NotReady, RaftStatus};
 
 use crate::config::node::{ClusterSettings, NodeSettings};
 use crate::fabric::{ControlService, Fabric, Peer, PostService};
+use crate::load::Load;
 use crate::telemetry::Metrics;
 
 /// Entries per append message: few enough to be sent between two heartbeats.
 const ENTRIES_A_MESSAGE: u64 = 64;
 /// Upper bound for committing the end of this run at shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long to wait for another process that uses the data directory: longer than most drains.
 const DATA_DIR_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -85,6 +92,9 @@ pub struct Consensus {
     replica: Replica,
     registrar: Registrar,
     barrier: Barrier,
+    runs_barrier: Barrier,
+    zone: Arc<str>,
+    load: Arc<Load>,
     lease_state: Arc<LeaseState>,
     proposals: Proposals,
     members: Members,
@@ -151,22 +161,19 @@ impl Consensus {
         settings: &ClusterSettings,
         fabric_address: Arc<str>,
         fabric: Fabric,
+        load: Arc<Load>,
         metrics: Arc<Metrics>,
     ) -> Result<Started, StartError> {
-        let (data_dir, spoken) = (own.data_dir.clone(), fabric.identity().versions.max);
-        let (node, own, cluster) = (own.id, own.clone(), settings.name.clone());
-        let opening = move || open(&own, &cluster, spoken);
-        let (store, machine) = tokio::task::spawn_blocking(opening).await??;
+        let (node, data_dir) = (own.id, own.data_dir.clone());
+        let (store, machine) = open(own, settings, fabric.identity().versions.max).await?;
         let (replica, snapshots) = (machine.replica(), machine.snapshots().counted(&metrics));
         let raft_id = store.identity().raft_id;
         fabric.set_disk(DiskId(raft_id));
         let raft = start_raft(settings, &fabric, store.clone(), machine).await?;
         let leadership = Leadership::new(raft.clone(), replica.clone(), settings);
-        let members = Members::new(&leadership, settings, metrics.clone());
+        let members = Members::new(&leadership, own, settings, metrics.clone());
         let seeds = Seeds::new(node, settings, raft.clone(), fabric.clone());
         let proposals = Proposals::new(raft.clone(), fabric.clone(), leadership.clone());
-        let lease_state = Arc::new(LeaseState::new(node));
-        let (registrar, barrier) = (Registrar::default(), Barrier::new(settings.lease_ms.0));
         let (fence, fences) = mpsc::channel(1);
         let (lifecycle_events, heard) = RunHolder::channel();
         let (failed, failure) = watch::channel(None);
@@ -175,6 +182,7 @@ impl Consensus {
             raft_id,
             fabric_address: fabric_address.clone(),
             raft: raft.clone(),
+            follower: Follower::default(),
             store: store.clone(),
             leadership: leadership.clone(),
             members: members.clone(),
@@ -187,9 +195,12 @@ impl Consensus {
             disk: DiskId(raft_id),
             raft,
             replica,
-            registrar,
-            barrier,
-            lease_state,
+            registrar: Registrar::default(),
+            barrier: Barrier::new(Knows::Everything, settings.lease_ms.0),
+            runs_barrier: Barrier::new(Knows::Runs, settings.lease_ms.0),
+            zone: own.zone.as_deref().unwrap_or_default().into(),
+            load,
+            lease_state: Arc::new(LeaseState::new(node, settings.serve_without_quorum)),
             proposals,
             members: members.clone(),
             lifecycle_events,
@@ -243,6 +254,16 @@ impl Consensus {
         })
     }
 
+    pub fn lease(&self) -> &LeaseState {
+        &self.lease_state
+    }
+
+    /// Whether the process of a run answers.
+    pub async fn reaches(&self, run: NodeRun) -> bool {
+        let Some(peer) = self.peer(run) else { return false };
+        self.proposals.ask(&peer, Method::Discover, Bytes::new(), REACH_TIMEOUT).await.is_ok()
+    }
+
     /// The run under which this node may accept a message or start a call right now.
     pub fn may_act(&self) -> Option<NodeRun> {
         self.lease_state.may_act()
@@ -251,7 +272,7 @@ impl Consensus {
     /// The run whose connections this node knows completely. A connection of this run, or of an
     /// earlier run of this node, is closed if it is not registered here.
     pub fn known_run(&self) -> Option<NodeRun> {
-        self.may_act().or_else(|| self.lease_state.left())
+        self.lease_state.held().or_else(|| self.lease_state.left())
     }
 
     /// True while this node is part of a quorum and can register connections.
@@ -265,17 +286,32 @@ impl Consensus {
         self.barrier.wait().await
     }
 
+    /// Like [`Consensus::barrier`], but only for the current runs. A replica with a slow disk passes it, too.
+    pub async fn runs_barrier(&self) -> Result<(), NoQuorum> {
+        self.runs_barrier.wait().await
+    }
+
     /// Whether a run of this node owns a connection, once the replica has everything that was committed before the call.
     /// False if the run is over.
     pub async fn owns(&self, run: NodeRun, connection: ConnectionId) -> bool {
         while self.barrier().await.is_err() {
-            if self.may_act() != Some(run) {
+            if self.lease_state.run() != Some(run) {
                 return false;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         let is_own = |entry: StoredEntry<'_>| entry.owner == run;
         self.replica.read(|directory| directory.entry(connection).is_some_and(is_own))
+    }
+
+    /// Keeps this node out of elections, except while the others elect no leader: its log may be the only complete one.
+    /// Never returns.
+    pub async fn avoid_election(&self) {
+        self.lease_state.is_leaving.store(true, Ordering::Relaxed);
+        loop {
+            self.raft.runtime_config().elect(self.lease_state.held().is_none());
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
     }
 
     /// Hands leadership to another voter whenever this node leads. Never returns.
@@ -289,7 +325,7 @@ impl Consensus {
         // If the receiver is gone, no run ever began.
         let _ = self.lifecycle_events.send(LifecycleEvent::Leaving).await;
         self.proposals.hand_over().await;
-        let Some(run) = self.may_act() else { return };
+        let Some(run) = self.lease_state.held() else { return };
         // Before the run is evicted from the directory, so that this node never acts for an evicted
         // run.
         self.lease_state.leave(run);
@@ -340,8 +376,9 @@ impl Started {
         };
         spawn(Box::pin(leadership.watch(metrics.clone())));
         spawn(Box::pin(members.govern()));
-        let barrier = consensus.barrier.clone();
-        spawn(Box::pin(barrier.serve(consensus.proposals.clone(), consensus.replica.clone())));
+        for barrier in [consensus.barrier.clone(), consensus.runs_barrier.clone()] {
+            spawn(Box::pin(barrier.serve(consensus.proposals.clone(), consensus.replica.clone())));
+        }
         let (registrar, heard) = (consensus.registrar.clone(), consensus.lifecycle_events.clone());
         let fenced = move |run| drop(heard.try_send(LifecycleEvent::Fenced(run)));
         spawn(Box::pin(registrar.serve(consensus.proposals.clone(), metrics.clone(), fenced)));
@@ -386,18 +423,24 @@ async fn raft_failure(raft: &Raft) -> String {
     }
 }
 
-/// Blocks. Opens the log first, because its lock keeps other processes out of the directory.
-fn open(
+/// Opens the log first, because its lock keeps other processes out of the directory.
+async fn open(
     own: &NodeSettings,
-    cluster: &ClusterName,
+    settings: &ClusterSettings,
     spoken: u32,
 ) -> Result<(LogStore, Machine), StartError> {
-    let path = &own.data_dir;
-    let data_dir = DataDir::admit(path, own.id, cluster, own.disk_free_bytes_min)?;
-    let store = open_log(path, spoken)?;
-    data_dir.sign()?;
-    let machine = Machine::open(path)?;
-    Ok((store, machine))
+    let path = match settings.generation {
+        0 => own.data_dir.clone(),
+        generation => own.data_dir.join(format!("generation-{generation}")),
+    };
+    let (node, cluster, free_bytes_min) = (own.id, settings.name.clone(), own.disk_free_bytes_min);
+    let opening = move || {
+        let data_dir = DataDir::admit(&path, node, &cluster, free_bytes_min)?;
+        let store = open_log(&path, spoken)?;
+        data_dir.sign()?;
+        Ok((store, Machine::open(&path)?))
+    };
+    tokio::task::spawn_blocking(opening).await?
 }
 
 /// Waits while another process uses the directory: the replacement of a force-deleted pod starts
@@ -449,6 +492,7 @@ fn timing(settings: &ClusterSettings) -> Timing {
     Timing {
         lease_max: settings.lease_ms.0,
         beat_interval: settings.lease_renew_interval_ms.0,
+        pause_max: settings.pause_max_s.0,
         join_interval: settings.lease_renew_interval_ms.0,
     }
 }

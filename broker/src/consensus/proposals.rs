@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use posthorn_core::cluster::directory::{Applied, Command};
-use posthorn_core::ids::{DiskId, NodeRun};
+use posthorn_core::ids::DiskId;
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::Method;
 use prost::Message as _;
 
 use crate::consensus::lease::leader::Leadership;
-use crate::consensus::raft::requests::{AskError, commit, not_leading, read_index};
+use crate::consensus::raft::requests::{AskError, commit, not_leading};
 use crate::consensus::raft::types::{ClusterId, Raft};
 use crate::consensus::refusals::{NOT_A_MEMBER, NOT_LEADER};
 use crate::consensus::wire::Wire;
@@ -48,7 +48,10 @@ impl Proposals {
 
     /// An index of the log. A replica that has applied it has seen everything that was committed
     /// before the call.
-    pub(crate) async fn read_index(&self, timeout: Duration) -> Result<u64, AskError> {
+    pub(crate) async fn read_index(
+        &self,
+        timeout: Duration,
+    ) -> Result<wire::ReadIndexAnswer, AskError> {
         self.unless_deposed(self.ask_leader_for_index(timeout)).await
     }
 
@@ -99,28 +102,36 @@ impl Proposals {
         }
     }
 
-    async fn ask_leader_for_index(&self, timeout: Duration) -> Result<u64, AskError> {
+    async fn ask_leader_for_index(
+        &self,
+        timeout: Duration,
+    ) -> Result<wire::ReadIndexAnswer, AskError> {
         match self.leader()? {
-            Leader::Here => match tokio::time::timeout(timeout, read_index(&self.raft)).await {
+            Leader::Here => match tokio::time::timeout(timeout, self.leadership.read_index()).await
+            {
                 Ok(result) => result,
                 Err(_) => Err(AskError::NoLeader("timed out waiting for a quorum".to_owned())),
             },
             Leader::There(peer) => {
                 let answer = self.ask(&peer, Method::ReadIndex, Bytes::new(), timeout).await?;
-                match wire::ReadIndexAnswer::decode(answer) {
-                    Ok(answer) => Ok(answer.index),
-                    Err(error) => Err(AskError::Unknown(error.to_string())),
-                }
+                wire::ReadIndexAnswer::decode(answer)
+                    .map_err(|error| AskError::Unknown(error.to_string()))
             }
         }
     }
 
-    /// Sends a run's heartbeat to the leader. False if the run is over according to the directory.
-    pub(crate) async fn beat(&self, run: NodeRun, timeout: Duration) -> Result<bool, AskError> {
-        match self.leader()? {
-            Leader::Here => self.leadership.on_beat(run).ok_or_else(not_leading),
+    /// Sends a run's heartbeat. False if the run is over according to the directory.
+    pub(crate) async fn beat(
+        &self,
+        to: Leader,
+        beat: wire::BeatRequest,
+        timeout: Duration,
+    ) -> Result<bool, AskError> {
+        match to {
+            Leader::Here => self.leadership.on_beat(beat).ok_or_else(not_leading),
             Leader::There(peer) => {
-                let answer = self.ask(&peer, Method::Beat, run.to_bytes(), timeout).await?;
+                let answer =
+                    self.ask(&peer, Method::Beat, beat.encode_to_vec().into(), timeout).await?;
                 match wire::BeatAnswer::decode(answer) {
                     Ok(answer) => Ok(answer.is_current),
                     Err(error) => Err(AskError::Unknown(error.to_string())),

@@ -14,7 +14,8 @@ use tracing::info;
 use crate::consensus::lease::leader::Leadership;
 use crate::consensus::membership::members::{AdmitRequest, Members};
 use crate::consensus::membership::versions::PeerVersions;
-use crate::consensus::raft::requests::{AskError, commit, read_index};
+use crate::consensus::raft::follower::Follower;
+use crate::consensus::raft::requests::{AskError, commit};
 use crate::consensus::raft::snapshot::Snapshots;
 use crate::consensus::raft::store::LogStore;
 use crate::consensus::raft::types::{Proposal, Raft, RaftId, Snapshot, SnapshotRequest};
@@ -28,6 +29,7 @@ pub(super) struct Service {
     pub(super) raft_id: RaftId,
     pub(super) fabric_address: Arc<str>,
     pub(super) raft: Raft,
+    pub(super) follower: Follower,
     pub(super) store: LogStore,
     pub(super) leadership: Leadership,
     pub(super) members: Members,
@@ -49,7 +51,7 @@ impl ControlService for Service {
             match method_of(method)? {
                 Method::Append => {
                     let request = Wire::from_bytes(self.ours(request)?).map_err(mistaken)?;
-                    answer(self.raft.append_entries(request).await)
+                    answer(self.follower.append(&self.raft, request).await)
                 }
                 Method::Vote => {
                     let request = Wire::from_bytes(self.ours(request)?).map_err(mistaken)?;
@@ -69,12 +71,12 @@ impl ControlService for Service {
                     applied.map(|applied| applied.to_bytes()).map_err(asked)
                 }
                 Method::ReadIndex => {
-                    let index = read_index(&self.raft).await.map_err(asked)?;
-                    Ok(wire::ReadIndexAnswer { index }.encode_to_vec().into())
+                    Ok(self.leadership.read_index().await.map_err(asked)?.encode_to_vec().into())
                 }
                 Method::Beat => {
-                    let run = NodeRun::from_bytes(request).map_err(mistaken)?;
-                    let is_current = self.leadership.on_beat(run);
+                    let beat = wire::BeatRequest::decode(request).map_err(mistaken)?;
+                    let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
+                    let is_current = self.leadership.on_beat(beat);
                     let is_current = is_current
                         .ok_or_else(|| refusal(NOT_LEADER, "this node is not the leader"))?;
                     if is_current {

@@ -48,9 +48,14 @@ pub enum NotReady {
     NoLeader,
     #[error("it is joining the cluster")]
     Joining,
-    #[error("the leader does not acknowledge its heartbeats")]
-    Unacknowledged,
-    #[error("it lost its lease or was evicted, and is closing its connections")]
+    #[error(
+        "its data directory is new, and no leader has admitted it yet: if most voters have lost their disks, \
+         raise cluster.generation on all nodes"
+    )]
+    NotAdmitted,
+    #[error("it is paused: no leader with a quorum renews its lease, but it keeps its connections")]
+    Paused,
+    #[error("it was evicted or paused for too long, and is closing its connections")]
     Fenced,
     #[error("it is being drained")]
     Draining,
@@ -94,14 +99,17 @@ impl Consensus {
     pub fn not_ready(&self) -> Option<NotReady> {
         match self.lease_state.phase() {
             None => Some(NotReady::NoCluster),
-            Some(Phase::Serving) if self.may_act().is_some() => None,
+            Some(Phase::Serving | Phase::Paused) => {
+                self.lease_state.held().is_none().then_some(NotReady::Paused)
+            }
+
             Some(Phase::Fencing) => Some(NotReady::Fenced),
             Some(Phase::Left) => Some(NotReady::Draining),
-            Some(Phase::Joining | Phase::Serving) if !self.knows_leader() => {
-                Some(NotReady::NoLeader)
+            Some(Phase::Joining) if self.raft_status().members.is_empty() => {
+                Some(NotReady::NotAdmitted)
             }
+            Some(Phase::Joining) if !self.knows_leader() => Some(NotReady::NoLeader),
             Some(Phase::Joining) => Some(NotReady::Joining),
-            Some(Phase::Serving) => Some(NotReady::Unacknowledged),
         }
     }
 

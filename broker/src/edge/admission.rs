@@ -90,7 +90,7 @@ impl Admission {
     /// The response to a request that exceeds a limit.
     pub(super) fn too_many(&self, label: Refused) -> Reply {
         let reply = match label {
-            Refused::TooManyOfAddress | Refused::TooManyOfStage => {
+            Refused::TooManyOfAddress | Refused::TooManyOfStage | Refused::Overloaded => {
                 Reply::message(429, "Too Many Requests")
             }
             _ => Reply::message(503, "Service Unavailable"),

@@ -198,11 +198,13 @@ mod tests {
         let settings = FabricSettings::new(address, config.node.id, name, files);
         let fabric = Fabric::bind(settings, metrics.fabric.clone()).unwrap();
         let advertised = fabric.local_address().to_string().into();
+        let load = crate::load::Load::new(metrics.load.clone());
         let started = Consensus::start(
             &config.node,
             &config.cluster,
             advertised,
             fabric.clone(),
+            load.clone(),
             metrics.clone(),
         );
         let started = started.await.unwrap();
@@ -218,7 +220,7 @@ mod tests {
                 disconnect_retry_max: PATIENCE,
                 standby_timeout: PATIENCE,
             },
-            metrics,
+            (load, metrics),
         );
         fabric.serve(started.service.clone(), gateway.clone()).unwrap();
         // The tasks end with the test's runtime.

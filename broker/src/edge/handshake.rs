@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use posthorn_core::connection::compression::Agreement;
 use posthorn_core::connection::{Action, CloseCause, Connection};
 use posthorn_core::gateway::address::{without_default_port, without_port};
@@ -111,12 +112,10 @@ where
         let recovered = Box::pin(recover(edge, stream, early, (&head, hub), places)).await;
         return recovered.map(Accepted::Returned);
     }
-    let Admitted { stage, owner } = match admit(edge, &head, hub.as_deref(), peer, &mut places) {
+    let admitted = admit(edge, &head, hub.as_deref(), peer, &mut places).await;
+    let Admitted { stage, owner } = match admitted {
         Ok(admitted) => admitted,
-        Err((label, reply)) => {
-            refuse(edge, &mut stream, label, reply).await;
-            return None;
-        }
+        Err((label, reply)) => return refuse(edge, &mut stream, label, reply).map(|()| None).await,
     };
     let client = http::client(&edge.proxies, &head.headers, peer);
     let Some(mut info) = describe(&head, &stage, &client) else {
@@ -196,7 +195,7 @@ async fn left<S: AsyncRead + Unpin>(stream: &mut S, early: &mut Vec<u8>) {
 }
 
 /// Finds the request's stage, and reserves a place in it.
-fn admit(
+async fn admit(
     edge: &Edge,
     head: &Head,
     hub: Option<&str>,
@@ -206,6 +205,13 @@ fn admit(
     if places.lack_address() {
         let Client { ip, .. } = http::client(&edge.proxies, &head.headers, peer);
         places.attribute(ip).map_err(|label| (label, edge.admission.too_many(label)))?;
+    }
+    let load = edge.gateway.load();
+    if load.is_short_of_memory() {
+        return Err((Refused::Memory, edge.admission.too_many(Refused::Memory)));
+    }
+    if load.is_behind() && !Box::pin(load.catches_up()).await {
+        return Err((Refused::Overloaded, edge.admission.too_many(Refused::Overloaded)));
     }
     let admitted = match edge.gateway.admit(&head.host, &head.path, hub) {
         Admission::Admitted(admitted) => admitted,

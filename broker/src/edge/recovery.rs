@@ -73,7 +73,7 @@ pub(super) enum Recovered<S> {
 enum Unreleased {
     /// It has ended, or the client wants another subprotocol.
     Over,
-    /// Its task is busy, or the client has returned twice.
+    /// Its task is busy, this node may be cut off, or the client has returned twice.
     Busy,
     /// Another node has it, or is about to.
     Moved,
@@ -166,6 +166,9 @@ async fn release(
     let protocol = handle.protocol().filter(|protocol| protocol.is_reliable());
     if protocol.is_none() || protocol != Protocol::named(&client.subprotocol) {
         return Err(Unreleased::Over);
+    }
+    if edge.gateway.is_cut_off(handle) {
+        return Err(Unreleased::Busy);
     }
     match handle.recover().await {
         Some(released) => Ok(released),

@@ -25,6 +25,8 @@ use crate::exchange::tail::{MessagePreview, TailEventKind};
 const BATCH_BYTES_MAX: usize = 16 * 1024;
 /// Messages that are handled before the replies are written.
 const READ_TOGETHER_MAX: u8 = 16;
+/// A task that has handled messages for this long lets the others run. Their size on the wire says little about their cost.
+const TURN_MAX: Duration = Duration::from_micros(250);
 /// How long a client may continue to send after the connection was closed.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
@@ -79,6 +81,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
         let mut now = Instant::now();
         // The message that the state machine is about to dispatch.
         let mut received = None;
+        let (began, mut messages) = (now, 0_u32);
         loop {
             while let Some(action) = self.guard.machine.poll_action() {
                 match action {
@@ -94,12 +97,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
                     action => self.perform(action),
                 }
             }
-            let Poll::Ready(message) = self.poll_event(cx, &mut now) else {
+            // Most turns have one message, and need not read the clock again.
+            let event = if messages > 1 && began.elapsed() > TURN_MAX {
+                // Unlike a plain wake-up, this lets the runtime look at sockets and timers first.
+                std::pin::pin!(tokio::task::yield_now()).poll(cx).map(|()| None)
+            } else {
+                self.poll_event(cx, &mut now)
+            };
+            let Poll::Ready(message) = event else {
                 if std::mem::take(&mut self.was_active) {
                     self.guard.handle.on_active(epoch_ms_coarse());
                 }
                 return Poll::Pending;
             };
+            messages += u32::from(message.is_some());
             received = message;
         }
     }
@@ -145,7 +156,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
 
     /// Waits until the client sends something, or too long.
     fn poll_client(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Option<Message>> {
-        if !self.guard.machine.wants_messages() || self.is_faulty {
+        let ConnectionGuard { machine, gateway, .. } = &self.guard;
+        let reads =
+            machine.wants_messages() || machine.may_read_ahead() && gateway.lease().is_paused();
+        if !reads || self.is_faulty {
             self.socket.pause();
             self.control_frames.on_pause();
         } else if let Poll::Ready(result) = self.socket.poll_read(cx) {
@@ -261,6 +275,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
             | CloseCause::Expired
             | CloseCause::Unacknowledged
             | CloseCause::Drained(_)
+            | CloseCause::CutOff
             | CloseCause::Fenced
             | CloseCause::Moved => self.guard.machine.on_ended(now, cause),
         }

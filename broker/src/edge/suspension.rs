@@ -56,7 +56,12 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut place: Option<CountPerm
             Event::CloseRequested(CloseCause::Fenced) => guard.machine.on_fenced(Instant::now()),
             Event::CloseRequested(cause) => guard.machine.close(Instant::now(), cause),
             Event::Handled(messages) => guard.machine.on_handled(Instant::now(), messages),
-            Event::TimedOut => guard.machine.handle_timeout(Instant::now()),
+            Event::TimedOut => {
+                if let Some(paused_at) = guard.gateway.lease().last_paused_at() {
+                    guard.machine.on_paused_until(paused_at);
+                }
+                guard.machine.handle_timeout(Instant::now());
+            }
         }
     }
 }

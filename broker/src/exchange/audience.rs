@@ -7,6 +7,8 @@
 //!   appears while requests wait for the synchronization gets all of these, in order.
 //! * Published messages have numbers, so that a connection with a standby receives each once, whichever node has it then.
 //!   A node without a run cannot number them, and rejects them.
+//! * A paused node still delivers what others publish. Otherwise its clients would have a gap when it continues.
+//! * The publish of a client outlasts a pause, because the client may never learn of a failure.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::mem;
@@ -16,31 +18,37 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use posthorn_core::cluster::directory::Directory;
 use posthorn_core::connection::CloseCause;
 use posthorn_core::connection::outbox::Progress;
-use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::content::Content;
+use posthorn_core::ids::{NodeId, NodeRun};
 use posthorn_core::pubsub::downstream::Source;
 use posthorn_core::pubsub::publication::PublicationId;
 use posthorn_core::pubsub::topic::{Audience, Topic, TopicId};
 
 use crate::consensus::Consensus;
-use crate::exchange::delivery_trace::{self, begin_forwarding, begin_publishing, end_publishing};
+use crate::exchange::delivery_trace::{begin_forwarding, begin_publishing, end_publishing};
 use crate::exchange::frames::Frames;
 use crate::exchange::members::Members;
+use crate::exchange::outboxes::Outboxes;
 use crate::exchange::outcome::{DeliverError, Responder, Unavailable};
+use crate::exchange::pacer::{Pacer, Recipients};
 use crate::exchange::post::Post;
 use crate::exchange::registry::ConnectionHandle;
 use crate::exchange::request::{AudienceCommand, AudienceRequest, Reached};
-use crate::exchange::wire::{decode_reached, encode_audience_request, with_owner};
+use crate::exchange::wire::{decode_reached, encode_audience_request, is_fenced, with_owner};
 use crate::fabric::{Fabric, PostError};
-use crate::stages::request_record::set_connection;
-use crate::telemetry::{SpanKind, TraceSpan};
+use crate::load::Load;
 
-/// Requests that wait for the synchronization. Further ones are rejected as busy.
+/// Requests that wait for the synchronization. Further ones are rejected as busy. Clients have their own limits.
 const WAITING_MAX: usize = 16 * 1024;
-/// Maximum time to publish a client's message.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
+/// A replica that takes longer to catch up may have a slow disk.
+const CATCH_UP_MAX: Duration = Duration::from_millis(250);
+/// How much publishers are slowed when the queues of clients are full, or memory is short.
+const FULL_DELAY: Duration = Duration::from_secs(4);
+/// How long a node that serves without a quorum waits for another one.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Called once with the outcome.
 pub type AudienceResponder = Box<dyn FnOnce(Result<Reached, DeliverError>) + Send>;
@@ -49,10 +57,15 @@ pub struct Audiences {
     members: Arc<Members>,
     consensus: Consensus,
     fabric: Fabric,
+    pacer: Arc<Pacer>,
+    outboxes: Arc<Outboxes>,
+    load: Arc<Load>,
     topics: Mutex<HashMap<TopicId, Arc<Mutex<Unsettled>>>>,
     waiting: AtomicUsize,
     /// Number of requests so far.
     sent: AtomicU64,
+    /// Nodes for which publishes without a quorum do not wait.
+    silent: Mutex<BTreeSet<NodeId>>,
 }
 
 /// The requests for a topic that wait for the synchronization.
@@ -72,6 +85,8 @@ struct Spread {
     /// Set when the request is sent.
     publication: OnceLock<PublicationId>,
     deadline: Instant,
+    /// The run of the client that publishes it.
+    client_of: Option<NodeRun>,
     state: Mutex<SpreadState>,
 }
 
@@ -84,27 +99,47 @@ struct SpreadState {
 }
 
 impl Audiences {
-    pub(super) fn new(members: Arc<Members>, consensus: Consensus, fabric: Fabric) -> Audiences {
+    pub(super) fn new(
+        members: &Arc<Members>,
+        consensus: &Consensus,
+        fabric: &Fabric,
+        outboxes: &Arc<Outboxes>,
+        load: &Arc<Load>,
+    ) -> Arc<Audiences> {
+        let (members, consensus, fabric) = (members.clone(), consensus.clone(), fabric.clone());
+        let (pacer, outboxes, load) = (Arc::default(), outboxes.clone(), load.clone());
         let (topics, waiting, sent) = (Mutex::default(), AtomicUsize::new(0), AtomicU64::new(0));
-        Audiences { members, consensus, fabric, topics, waiting, sent }
+        Arc::new(Audiences {
+            members,
+            consensus,
+            fabric,
+            pacer,
+            outboxes,
+            load,
+            topics,
+            waiting,
+            sent,
+            silent: Mutex::default(),
+        })
     }
 
     /// Sends a request to all connections of its topic.
     pub(super) fn send(
         self: &Arc<Audiences>,
         request: AudienceRequest,
-        deadline: Instant,
+        (deadline, client_of): (Instant, Option<NodeRun>),
         responder: AudienceResponder,
     ) {
-        let Some(publisher) = self.consensus.known_run() else {
+        let lease = self.consensus.lease();
+        let Some(publisher) = client_of.or_else(|| lease.may_act()).or(lease.left()) else {
             return responder(Err(DeliverError::Unavailable(Unavailable::NoQuorum)));
         };
-        if self.waiting.fetch_add(1, Ordering::AcqRel) >= WAITING_MAX {
+        if self.waiting.fetch_add(1, Ordering::AcqRel) >= WAITING_MAX && client_of.is_none() {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
             return responder(Err(DeliverError::Unavailable(Unavailable::Busy)));
         }
         let topic = request.topic.id();
-        let spread = Arc::new(Spread::new(request, deadline, responder));
+        let spread = Arc::new(Spread::new(request, (deadline, client_of), responder));
         loop {
             let (unsettled, is_new) = self.unsettled(topic);
             let mut unsettled_now = unsettled.lock();
@@ -127,38 +162,6 @@ impl Audiences {
         }
     }
 
-    /// Publishes a message of a client to a group.
-    pub(super) fn publish_from(
-        self: &Arc<Audiences>,
-        sender: &ConnectionHandle,
-        group: Arc<str>,
-        content: Content,
-        no_echo: bool,
-        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
-    ) {
-        let mut span = TraceSpan::begin(SpanKind::Server, "publish", None);
-        if let Some(span) = span.recording() {
-            set_connection(span, &sender.info);
-        }
-        let request = AudienceRequest {
-            topic: sender.topic(Audience::Group(group)),
-            except: no_echo.then_some(sender.info.connection).into_iter().collect(),
-            filter: None,
-            command: AudienceCommand::Publish {
-                content,
-                from_user: sender.user_id().map(Box::from),
-                progress: Progress::Accepted,
-                trace: span.context(),
-            },
-        };
-        let respond = move |reached| {
-            delivery_trace::end(&mut span, &reached);
-            drop(span);
-            respond(reached);
-        };
-        self.send(request, Instant::now() + PUBLISH_TIMEOUT, Box::new(respond));
-    }
-
     fn unsettled(&self, topic: TopicId) -> (Arc<Mutex<Unsettled>>, bool) {
         let mut topics = self.topics.lock();
         if let Some(unsettled) = topics.get(&topic) {
@@ -179,12 +182,19 @@ impl Audiences {
     async fn settle(self: Arc<Audiences>, topic: TopicId, unsettled: Arc<Mutex<Unsettled>>) {
         loop {
             let covered = unsettled.lock().requests.len();
-            let is_settled = self.consensus.barrier().await.is_ok();
-            let settled = self.on_synchronized(topic, &unsettled, covered, is_settled);
+            let runs = self.all_runs_with(topic).await;
+            let settled = self.on_synchronized(&unsettled, covered, runs.as_ref());
+            let is_incomplete = settled.len() < covered;
             for spread in settled {
                 self.waiting.fetch_sub(1, Ordering::AcqRel);
+                let is_settled = runs.is_some()
+                    || self.consensus.lease().serves_without_quorum()
+                        && spread.request.is_publish();
                 let error = DeliverError::Unavailable(Unavailable::NoQuorum);
                 spread.on_answer(if is_settled { Ok(Reached::default()) } else { Err(error) });
+            }
+            if is_incomplete {
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             let mut topics = self.topics.lock();
             let mut unsettled = unsettled.lock();
@@ -196,34 +206,61 @@ impl Audiences {
         }
     }
 
+    /// At least the runs that had members of the topic before this call. None without a quorum.
+    async fn all_runs_with(&self, topic: TopicId) -> Option<BTreeSet<NodeRun>> {
+        if self.consensus.lease().is_paused() {
+            return None;
+        }
+        let knows_runs = async {
+            tokio::time::sleep(CATCH_UP_MAX).await;
+            self.consensus.runs_barrier().await
+        };
+        let all = |directory: &Directory| directory.current_runs().map(|(run, _)| run).collect();
+        tokio::select! {
+            passed = self.consensus.barrier() => passed.ok().map(|()| self.runs_with(topic)),
+            Ok(()) = knows_runs => Some(self.consensus.replica().read(all)),
+        }
+    }
+
     /// Sends all waiting requests to the runs that the replica has learned of. Returns the first `covered` ones, which
-    /// were sent before the synchronization began.
+    /// were sent before the synchronization began, except those that wait for a quorum.
     fn on_synchronized(
         self: &Arc<Audiences>,
-        topic: TopicId,
         unsettled: &Mutex<Unsettled>,
         covered: usize,
-        is_settled: bool,
+        runs: Option<&BTreeSet<NodeRun>>,
     ) -> Vec<Arc<Spread>> {
         let mut unsettled = unsettled.lock();
-        if is_settled {
-            let new: Vec<_> = self.runs_with(topic).difference(&unsettled.runs).copied().collect();
+        if let Some(runs) = runs {
+            let new: Vec<_> = runs.difference(&unsettled.runs).copied().collect();
             for spread in &unsettled.requests {
                 new.iter().for_each(|run| self.send_to(*run, spread));
             }
             unsettled.runs.extend(new);
         }
-        unsettled.requests.drain(..covered).collect()
+        let lease = self.consensus.lease();
+        let waits = |spread: &Arc<Spread>| {
+            runs.is_none()
+                && !lease.serves_without_quorum()
+                && spread.client_of.is_some_and(|run| lease.run() == Some(run))
+                && Instant::now() < spread.deadline
+        };
+        let (waiting, settled): (Vec<_>, _) = unsettled.requests.drain(..covered).partition(waits);
+        waiting.into_iter().rev().for_each(|spread| unsettled.requests.push_front(spread));
+        settled
     }
 
     fn send_to(self: &Arc<Audiences>, run: NodeRun, spread: &Arc<Spread>) {
         spread.state.lock().open += 1;
         let reply = spread.clone();
         if run.node == self.consensus.node() {
-            return match self.consensus.may_act() {
+            return match self.run_for(&spread.request) {
                 Some(current) if current == run => {
                     let respond = move |reached| reply.on_answer(Ok(reached));
                     self.apply(&spread.request, spread.publication.get().copied(), respond);
+                }
+                _ if spread.request.is_publish() && self.consensus.lease().left() == Some(run) => {
+                    reply.on_answer(Ok(Reached::default()));
                 }
                 Some(_) | None => reply.on_answer(Ok(Reached::unknown_node())),
             };
@@ -236,26 +273,90 @@ impl Audiences {
         let mut span = begin_forwarding(spread.request.command.trace(), run.node);
         let publication = spread.publication.get().copied();
         let frame = with_owner(run, publication, &span, &spread.encoded);
-        let answer = move |outcome| {
-            let reached = audiences.reached_by(run, outcome);
-            end_publishing(&mut span, &reached);
-            drop(span);
-            reply.on_answer(Ok(reached));
-        };
         let timeout = spread.deadline.saturating_duration_since(Instant::now());
         let order = (run.incarnation, spread.request.topic.id().0);
+        let lease = self.consensus.lease();
+        if lease.serves_without_quorum() && lease.is_paused() && spread.request.is_publish() {
+            let answer = self.answer_without_quorum(run.node, reply);
+            return self.fabric.post(&peer, order, frame, answer, timeout.min(SILENCE_MAX));
+        }
+        let answer = move |outcome| {
+            let is_lost = matches!(outcome, Err(PostError::NotSent | PostError::Unknown));
+            let reached = audiences.reached_by(run, &reply.request, outcome);
+            end_publishing(&mut span, &reached);
+            drop(span);
+            if is_lost && reached.nodes_unknown > 0 && reply.client_of.is_some() {
+                return drop(tokio::spawn(audiences.answer_after_end(run, reply)));
+            }
+            reply.on_answer(Ok(reached));
+        };
         self.fabric.post(&peer, order, frame, answer, timeout);
     }
 
-    fn reached_by(&self, run: NodeRun, outcome: Result<Bytes, PostError>) -> Reached {
+    /// Nobody evicts a dead node now. So a publish succeeds without it, and the next ones do not wait for it.
+    fn answer_without_quorum(
+        self: &Arc<Audiences>,
+        node: NodeId,
+        spread: Arc<Spread>,
+    ) -> impl FnOnce(Result<Bytes, PostError>) + use<> {
+        let (audiences, waits) = (self.clone(), !self.silent.lock().contains(&node));
+        if !waits {
+            spread.on_answer(Ok(Reached::default()));
+        }
+        move |outcome| {
+            let reached = outcome.ok().as_ref().and_then(decode_reached);
+            match reached {
+                Some(_) => audiences.silent.lock().remove(&node),
+                None => audiences.silent.lock().insert(node),
+            };
+            if waits {
+                spread.on_answer(Ok(reached.unwrap_or_default()));
+            }
+        }
+    }
+
+    /// The node has probably restarted. Then no member is left that could miss the message.
+    async fn answer_after_end(self: Arc<Audiences>, run: NodeRun, spread: Arc<Spread>) {
+        while self.consensus.replica().read(|directory| directory.is_current(run)) {
+            if Instant::now() >= spread.deadline {
+                return spread.on_answer(Ok(Reached::unknown_node()));
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        spread.on_answer(Ok(Reached::default()));
+    }
+
+    fn reached_by(
+        &self,
+        run: NodeRun,
+        request: &AudienceRequest,
+        outcome: Result<Bytes, PostError>,
+    ) -> Reached {
         match outcome {
-            Ok(answer) => decode_reached(&answer).unwrap_or_else(Reached::unknown_node),
+            Ok(answer) => decode_reached(&answer).unwrap_or_else(|| {
+                // Only a run that has ended rejects a publish.
+                let has_ended = request.is_publish() && is_fenced(&answer);
+                if has_ended { Reached::default() } else { Reached::unknown_node() }
+            }),
             // Its connections have ended. Those with a standby get the message there.
             Err(_) if !self.consensus.replica().read(|d| d.is_current(run)) => Reached::default(),
             Err(PostError::NotSent | PostError::Refused(_) | PostError::Unknown) => {
                 Reached::unknown_node()
             }
         }
+    }
+
+    /// The run under which this node may apply a request.
+    pub(super) fn run_for(&self, request: &AudienceRequest) -> Option<NodeRun> {
+        let lease = self.consensus.lease();
+        if request.is_publish() { lease.run() } else { lease.may_act() }
+    }
+
+    /// How much this node wants publishers to slow down, apart from the connections that wait for their turn.
+    fn busy(&self, backlog: u64) -> Duration {
+        let fullness =
+            if self.load.is_short_of_memory() { 1.0 } else { self.outboxes.fullness(backlog) };
+        self.load.delay() + FULL_DELAY.mul_f64(fullness * fullness)
     }
 
     /// Applies a request to the connections of this node. Calls `respond` once their outcome is known, or never.
@@ -282,14 +383,18 @@ impl Audiences {
             AudienceCommand::Publish { content, from_user, progress, trace: _ } => {
                 let frames = Frames::new(source_of(topic, from_user.as_deref()), content);
                 let frames = frames.published(publication);
+                let (mut recipients, mut backlog) = (Recipients::default(), 0);
                 self.members.for_each(topic, |handle| {
+                    reached.members_seen += 1;
                     if !is_wanted(handle) {
                     } else if *progress == Progress::Accepted || !handle.is_open() {
-                        reached.count(handle.publish(&frames));
+                        reached.count(handle.publish(&frames, &mut backlog));
+                        recipients.add(handle);
                     } else {
                         audience.push(handle.clone());
                     }
                 });
+                reached.busy = self.pacer.wake(&topic.api, recipients) + self.busy(backlog);
                 if audience.is_empty() {
                     return respond(reached);
                 }
@@ -328,7 +433,7 @@ impl Audiences {
                 });
             }
         }
-        self.apply_to_each(audience, (command, publication), respond);
+        self.apply_to_each(audience, (command, publication), reached, respond);
     }
 
     /// Applies a command whose outcome for a connection may take time.
@@ -336,9 +441,10 @@ impl Audiences {
         &self,
         audience: Vec<Arc<ConnectionHandle>>,
         (command, publication): (&AudienceCommand, Option<PublicationId>),
+        reached: Reached,
         respond: impl FnOnce(Reached) + Send + 'static,
     ) {
-        let tally = Arc::new(Tally::new(audience.len(), respond));
+        let tally = Arc::new(Tally::new(audience.len(), reached, respond));
         for handle in audience {
             match command {
                 AudienceCommand::Publish { content, progress, .. } => {
@@ -379,11 +485,15 @@ fn source_of<'s>(topic: &'s Topic, from_user: Option<&'s str>) -> Source<'s> {
 }
 
 impl Spread {
-    fn new(request: AudienceRequest, deadline: Instant, responder: AudienceResponder) -> Spread {
+    fn new(
+        request: AudienceRequest,
+        (deadline, client_of): (Instant, Option<NodeRun>),
+        responder: AudienceResponder,
+    ) -> Spread {
         let encoded = encode_audience_request(&request);
         let (reached, error, responder) = (Reached::default(), None, Some(responder));
         let state = Mutex::new(SpreadState { open: 1, reached, error, responder });
-        Spread { request, encoded, publication: OnceLock::new(), deadline, state }
+        Spread { request, encoded, publication: OnceLock::new(), deadline, client_of, state }
     }
 
     /// A node has answered, or the synchronization has ended.
@@ -410,8 +520,8 @@ struct Tally<F> {
 }
 
 impl<F: FnOnce(Reached)> Tally<F> {
-    fn new(connections: usize, respond: F) -> Tally<F> {
-        Tally { state: Mutex::new((connections + 1, Reached::default(), Some(respond))) }
+    fn new(connections: usize, reached: Reached, respond: F) -> Tally<F> {
+        Tally { state: Mutex::new((connections + 1, reached, Some(respond))) }
     }
 
     fn count(&self, outcome: Result<(), DeliverError>) {

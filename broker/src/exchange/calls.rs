@@ -16,6 +16,7 @@ use crate::exchange::listing::Wanted;
 use crate::exchange::outcome::{CommandResult, DeliverError, Outcome, Responder, label};
 use crate::exchange::post::Post;
 use crate::exchange::presence::MemberWatch;
+use crate::exchange::publishers::Publisher;
 use crate::exchange::request::{
     AudienceCommand, AudienceRequest, ConnectionCommand, ConnectionRequest, PermissionCommand,
     Reached,
@@ -150,15 +151,15 @@ impl Gateway {
         self.outbound.send(request, scope, deadline, responder);
     }
 
-    /// Sends a request to all connections of a topic, and calls `respond` with how many it reached. Requests for one
+    /// Sends a request to all connections of a topic, and calls `respond` with how many it reached. Publishes for one
     /// topic take effect in the order of the calls.
     pub fn send_to_audience(
         &self,
         request: AudienceRequest,
-        deadline: Instant,
+        publisher: Publisher,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
-        self.audiences.send(request, deadline, Box::new(respond));
+        self.publishers.send(request, publisher, Box::new(respond));
     }
 
     /// Shows the connections of a topic, and then every change.

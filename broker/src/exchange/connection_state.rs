@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use crate::config::node::SlowClients;
 use crate::exchange::details::Session;
 use crate::exchange::frames::{Frames, Outgoing, content_of};
-use crate::exchange::outboxes::Outboxes;
+use crate::exchange::outboxes::{Outboxes, cost};
 use crate::exchange::outcome::{CommandResult, DeliverError, Responder, Unavailable};
 use crate::exchange::post::Post;
 use crate::exchange::records::{CopyRecord, MessageRecord, Numbered, Record};
@@ -110,7 +110,7 @@ impl State {
     }
 
     /// Whether the connection accepts no more messages. If its client may return, it does so while it is closing.
-    fn is_over(&self) -> bool {
+    pub(super) fn is_over(&self) -> bool {
         self.is_shut || self.close_request.as_ref().is_some_and(|cause| self.is_final(cause))
     }
 
@@ -347,6 +347,13 @@ impl State {
             }));
         }
         unfinished
+    }
+
+    /// The connection's part of [`Outboxes::bytes`], if this node owns it.
+    pub(super) fn queued_bytes(&self) -> u64 {
+        let kept = self.unacknowledged.as_ref().map(|kept| &kept.messages);
+        cost(self.outbox.len(), self.outbox.bytes())
+            + kept.map_or(0, |kept| cost(kept.len(), kept.bytes()))
     }
 
     fn empty_outbox(&mut self, outboxes: &Outboxes) -> Vec<(Responder, Unfinished)> {

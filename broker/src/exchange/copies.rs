@@ -260,8 +260,8 @@ impl Copies {
         if is_owner {
             handle.take_over();
             self.registry.insert(handle.clone());
-            if self.consensus.may_act() != Some(handle.owner) {
-                // The run has lost its lease meanwhile, and its other connections may have been closed already. An error
+            if self.consensus.lease().run() != Some(handle.owner) {
+                // The run has ended meanwhile, and its other connections may have been closed already. An error
                 // means that this one is closing, too.
                 let _ = handle.close(CloseCause::Fenced);
             }
@@ -290,12 +290,14 @@ impl Copies {
     /// Takes over the connections of evicted runs, and drops copies that are not needed any more. Never returns.
     pub(super) async fn follow_evictions(self: Arc<Copies>) {
         let mut epoch = self.consensus.replica().watch_epoch();
+        let mut ready = self.consensus.watch_ready();
         loop {
-            if let Some(run) = self.consensus.may_act() {
+            if let Some(run) = self.consensus.lease().held() {
                 self.review(run);
             }
             tokio::select! {
                 _ = epoch.changed() => (),
+                _ = ready.changed() => (),
                 () = tokio::time::sleep(CHECK_INTERVAL) => (),
             }
         }

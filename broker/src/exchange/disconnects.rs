@@ -125,7 +125,7 @@ impl DisconnectRetrier {
         cause: CloseCause,
     ) {
         let (id, owner) = (handle.info.connection, handle.owner);
-        if self.consensus.may_act() != Some(owner) {
+        if self.consensus.lease().run() != Some(owner) {
             // The run is over. The successors of its connections make the calls.
             return;
         }
@@ -259,7 +259,7 @@ impl DisconnectRetrier {
 
     async fn attempt(&self, stages: &Stages, call: &Call<StageId, PendingCall>) -> Attempt {
         let Call { pending, failures, .. } = call;
-        if self.consensus.may_act() != Some(pending.origin.run) {
+        if !self.consensus.lease().wait_to_act(pending.origin.run).await {
             return Attempt::NotOurs;
         }
         let connection = pending.connection;

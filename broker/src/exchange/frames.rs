@@ -9,7 +9,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::gateway::event::proxy::HubFacts;
-use posthorn_core::pubsub::acks::AckIds;
+use posthorn_core::pubsub::acks::{AckIds, PendingAcks};
 use posthorn_core::pubsub::content::{Content, DataType};
 use posthorn_core::pubsub::downstream::{SharedFrame, Source};
 use posthorn_core::pubsub::group_state::GroupStates;
@@ -30,6 +30,7 @@ pub struct HubState {
     pub subprotocol: Box<str>,
     pub permissions: Mutex<Permissions>,
     pub acks: Mutex<AckIds>,
+    pub pending_acks: Mutex<PendingAcks>,
     /// Only clients with a reliable subprotocol have one.
     pub reconnection_token: Option<Box<str>>,
     pub(super) streams: Mutex<Streams>,
@@ -116,6 +117,7 @@ impl HubState {
             subprotocol,
             permissions: Mutex::default(),
             acks: Mutex::default(),
+            pending_acks: Mutex::default(),
             reconnection_token,
             streams: Mutex::default(),
             connection_state: Mutex::default(),

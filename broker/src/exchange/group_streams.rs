@@ -9,13 +9,13 @@ use posthorn_core::pubsub::downstream::AckError;
 use posthorn_core::pubsub::downstream::requests::{self, StreamError, USER_ERROR};
 use posthorn_core::pubsub::streams::{Piece, Stream, TooMany};
 
-use crate::exchange::audience::Audiences;
 use crate::exchange::in_flight::InFlight;
+use crate::exchange::publishers::Publishers;
 use crate::exchange::registry::ConnectionHandle;
 
 #[derive(Clone)]
 pub(super) struct GroupStreams {
-    pub(super) audiences: Arc<Audiences>,
+    pub(super) publishers: Arc<Publishers>,
 }
 
 impl GroupStreams {
@@ -69,7 +69,7 @@ impl GroupStreams {
                     if reached.is_err() {
                         let error = "a piece could not be published";
                         let error = StreamError::new("InternalServerError", error);
-                        return streams.end(handle, &id, Some(&error));
+                        return streams.end(handle, &id, Some(&error), None);
                     }
                     let Some(hub) = &handle.hub else { return };
                     // Locked while sending: clients accept only numbers that grow.
@@ -79,7 +79,7 @@ impl GroupStreams {
                     }
                 };
                 let Stream { group, no_echo, .. } = stream;
-                self.audiences.publish_from(&handle, group, content, no_echo, respond);
+                self.publishers.publish_from(&handle, group, content, no_echo, respond);
             }
             (Piece::Missing(next), _) => send(&handle, requests::stream_nack(&id, next)),
             (Piece::Repeated(next), _) => send(&handle, requests::stream_ack(&id, next)),
@@ -88,8 +88,14 @@ impl GroupStreams {
         }
     }
 
-    /// Tells the members and the client that a stream has ended.
-    pub(super) fn end(&self, handle: &ConnectionHandle, id: &str, error: Option<&StreamError>) {
+    /// Tells the members and the client that a stream has ended. The client's `request` is in flight until then.
+    pub(super) fn end(
+        &self,
+        handle: &ConnectionHandle,
+        id: &str,
+        error: Option<&StreamError>,
+        request: Option<InFlight>,
+    ) {
         let Some(hub) = &handle.hub else { return };
         let ended = hub.streams.lock().end(id);
         let answer = match ended {
@@ -97,7 +103,7 @@ impl GroupStreams {
             Some(Stream { group, no_echo, next, .. }) => {
                 let end = requests::end_of_stream(id, next, error);
                 let content = Content::new(DataType::Text, "").with_stream(end);
-                self.audiences.publish_from(handle, group, content, no_echo, drop);
+                self.publishers.publish_from(handle, group, content, no_echo, |_| drop(request));
                 requests::stream_closed(id, error.filter(|error| error.name != USER_ERROR))
             }
         };
@@ -109,7 +115,7 @@ impl GroupStreams {
         let ids = handle.hub.as_ref().map_or(Vec::new(), |hub| hub.streams.lock().ids());
         for id in ids {
             let error = StreamError::new("Cancelled", "the sender has left");
-            self.end(handle, &id, Some(&error));
+            self.end(handle, &id, Some(&error), None);
         }
     }
 
@@ -122,7 +128,7 @@ impl GroupStreams {
                 Some(ends_at) if ends_at <= Instant::now() => {
                     let error =
                         StreamError::new("IdleTimeout", "the sender has paused for too long");
-                    return self.end(&handle, &id, Some(&error));
+                    return self.end(&handle, &id, Some(&error), None);
                 }
                 Some(ends_at) => {
                     drop(handle);

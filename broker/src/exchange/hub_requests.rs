@@ -7,7 +7,6 @@ use posthorn_core::pubsub::downstream::{AckError, ServerFrame};
 use posthorn_core::pubsub::permissions::Permission;
 use posthorn_core::pubsub::upstream::{ClientFrame, StateRequest, StreamRequest};
 
-use crate::exchange::audience::Audiences;
 use crate::exchange::frames::{HubState, RawSender, content_of};
 use crate::exchange::group_states::GroupStates;
 use crate::exchange::group_streams::GroupStreams;
@@ -15,11 +14,12 @@ use crate::exchange::in_flight::InFlight;
 use crate::exchange::inbound::Inbound;
 use crate::exchange::members::Members;
 use crate::exchange::outcome::DeliverError;
+use crate::exchange::publishers::Publishers;
 use crate::stages::Stages;
 
 pub(super) struct HubRequests {
     pub(super) members: Arc<Members>,
-    pub(super) audiences: Arc<Audiences>,
+    pub(super) publishers: Arc<Publishers>,
     pub(super) inbound: Arc<Inbound>,
     pub(super) states: Arc<GroupStates>,
     pub(super) streams: GroupStreams,
@@ -39,9 +39,8 @@ impl HubRequests {
                 return;
             }
         };
-        in_flight.ack_id = ack_id_of(&frame);
-        if in_flight.ack_id.is_some_and(|ack_id| hub.acks.lock().contains(ack_id)) {
-            return in_flight.acknowledge(Err(AckError::Duplicate));
+        if ack_id_of(&frame).is_some_and(|ack_id| !in_flight.begin_request(hub, ack_id)) {
+            return;
         }
         let may = |permission, group: &str| hub.permissions.lock().allows(permission, group);
         match frame {
@@ -68,7 +67,7 @@ impl HubRequests {
                 if !may(Permission::SendToGroup, &group) {
                     return in_flight.acknowledge(Err(AckError::Forbidden));
                 }
-                self.audiences.publish_from(
+                self.publishers.publish_from(
                     &handle,
                     group.into(),
                     content,
@@ -109,7 +108,9 @@ impl HubRequests {
                 self.streams.open(handle, &id, group, pause_max);
             }
             StreamRequest::Piece(piece) => self.streams.on_piece(in_flight, id, piece),
-            StreamRequest::End(error) => self.streams.end(handle, &id, error.as_ref()),
+            StreamRequest::End(error) => {
+                self.streams.end(&handle.clone(), &id, error.as_ref(), Some(in_flight));
+            }
         }
     }
 
@@ -156,7 +157,7 @@ impl HubRequests {
             return;
         }
         let (group, content) = (sender.group.clone(), content_of(&in_flight.message));
-        self.audiences
+        self.publishers
             .publish_from(&handle, group, content, sender.no_echo, move |_| drop(in_flight));
     }
 }

@@ -8,7 +8,7 @@ use posthorn_core::pubsub::content::{Content, DataType};
 use posthorn_core::pubsub::downstream::{AckError, ServerFrame, requests};
 use tokio::sync::oneshot;
 
-use crate::exchange::frames::content_with;
+use crate::exchange::frames::{HubState, content_with};
 use crate::exchange::outcome::Outcome;
 use crate::exchange::records::Record;
 use crate::exchange::registry::ConnectionHandle;
@@ -86,6 +86,19 @@ impl ConnectionHandle {
 }
 
 impl InFlight {
+    /// False if the request repeats one that has succeeded or is in progress. It then needs no other answer.
+    pub(super) fn begin_request(&mut self, hub: &HubState, ack_id: u64) -> bool {
+        if !hub.pending_acks.lock().begin(ack_id) {
+            return false;
+        }
+        self.ack_id = Some(ack_id);
+        let has_succeeded = hub.acks.lock().contains(ack_id);
+        if has_succeeded {
+            self.acknowledge(Err(AckError::Duplicate));
+        }
+        !has_succeeded
+    }
+
     /// The backend has replied. The client gets the reply before the acknowledgement, or with the response to its
     /// invocation. A client that does not read misses it: this is an error.
     pub(super) fn on_replied(
@@ -114,12 +127,18 @@ impl InFlight {
             hub.acks.lock().on_succeeded(ack_id);
             self.handle.state.lock().send(|| Record::Succeeded(ack_id));
         }
+        let repeats = hub.pending_acks.lock().end(ack_id);
         self.handle.send_frame(ServerFrame::Ack { ack_id, result });
+        let result = result.and(Err(AckError::Duplicate));
+        (0..repeats).for_each(|_| self.handle.send_frame(ServerFrame::Ack { ack_id, result }));
     }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
+        if let (Some(ack_id), Some(hub)) = (self.ack_id, &self.handle.hub) {
+            hub.pending_acks.lock().end(ack_id);
+        }
         let mut state = self.handle.state.lock();
         if !self.is_notification {
             state.handled.add(Volume::of(&self.message));

@@ -1,6 +1,6 @@
 //! Calls backends for client events: `$connect`, messages and `$disconnect`.
 //!
-//! No call begins after this node's lease has expired, because another node is then responsible for the connection.
+//! Calls wait while this node is paused, because another node may be responsible for the connection by now.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl Inbound {
             };
             let span = TraceSpan::child(SpanKind::Internal, RouteKey::CONNECT, parts.trace);
             let request = request(span.context().or(parts.trace));
-            if consensus.may_act() != Some(owner) {
+            if !consensus.lease().wait_to_act(owner).await {
                 let verdict = Verdict::Refused { status: 503 };
                 return ConnectAnswer::failed(verdict, info, request.id);
             }
@@ -299,7 +299,7 @@ impl MessageCall {
     async fn call(&self, span: TraceSpan) {
         let MessageCall { inbound, stage, key, route, request, in_flight, .. } = self;
         let InFlight { handle, message, .. } = in_flight;
-        if inbound.consensus.may_act() != Some(handle.owner) {
+        if !inbound.consensus.lease().wait_to_act(handle.owner).await {
             return;
         }
         let state = handle.connection_state();

@@ -10,6 +10,7 @@ pub mod connect_answer;
 mod connection_state;
 mod copies;
 mod copying;
+mod cut_off;
 mod delivery_trace;
 pub mod details;
 mod disconnects;
@@ -28,9 +29,11 @@ mod notifications;
 pub mod outbound;
 pub mod outboxes;
 pub mod outcome;
+mod pacer;
 pub mod post;
 pub mod presence;
 mod protector;
+pub mod publishers;
 mod records;
 pub mod recovery;
 pub mod registry;
@@ -41,6 +44,7 @@ pub mod tail;
 mod task_waker;
 mod wire;
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -59,7 +63,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc};
 
 use crate::auth::clients::{Accepted, Rejection};
 use crate::auth::hubs::HubClient;
-use crate::consensus::Consensus;
+use crate::consensus::{Consensus, LeaseState};
 use crate::draining::Draining;
 use crate::exchange::audience::Audiences;
 use crate::exchange::connect_answer::ConnectAnswer;
@@ -79,11 +83,13 @@ use crate::exchange::outboxes::Outboxes;
 use crate::exchange::outcome::{CommandResult, DeliverError, Responder, Unavailable};
 use crate::exchange::presence::Presence;
 use crate::exchange::protector::Protector;
+use crate::exchange::publishers::Publishers;
 use crate::exchange::registry::{ConnectionHandle, ConnectionRegistry};
 use crate::exchange::request::PeerRequest;
 use crate::exchange::tail::TAILS_MAX;
 use crate::exchange::wire::{decode_request, encode_answer, encode_reached, malformed_answer};
 use crate::fabric::{Fabric, PeerIdentity, PeerStream, PostService, Reply};
+use crate::load::Load;
 use crate::stages::{Stage, Stages, request_record};
 use crate::telemetry::Metrics;
 
@@ -98,6 +104,7 @@ pub struct Gateway {
     registry: Arc<ConnectionRegistry>,
     members: Arc<Members>,
     audiences: Arc<Audiences>,
+    publishers: Arc<Publishers>,
     presence: Arc<Presence>,
     outbound: Arc<Outbound>,
     inbound: Arc<Inbound>,
@@ -107,6 +114,9 @@ pub struct Gateway {
     protector: Arc<Protector>,
     /// Connections that this node has taken over.
     taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
+    /// Empty, except in a long pause.
+    unreachable_standbys: ArcSwap<BTreeSet<NodeRun>>,
+    load: Arc<Load>,
     listings: Listings,
     consensus: Consensus,
     fabric: Fabric,
@@ -161,7 +171,7 @@ impl Gateway {
         stages: Stages,
         outboxes: Arc<Outboxes>,
         limits: Limits,
-        metrics: Arc<Metrics>,
+        (load, metrics): (Arc<Load>, Arc<Metrics>),
     ) -> Arc<Gateway> {
         let registry = Arc::new(ConnectionRegistry::default());
         let feeds = Arc::<Feeds>::default();
@@ -169,8 +179,8 @@ impl Gateway {
         let presence = Presence::new(members.clone(), feeds, consensus.clone(), fabric.clone());
         let presence = Arc::new(presence);
         let states = Arc::new(GroupStates::new(presence.clone()));
-        let audiences = Audiences::new(members.clone(), consensus.clone(), fabric.clone());
-        let audiences = Arc::new(audiences);
+        let audiences = Audiences::new(&members, &consensus, &fabric, &outboxes, &load);
+        let publishers = Publishers::new(&audiences, &consensus, &load);
         let Limits { reply_bytes_max, disconnect_retry_max, standby_timeout } = limits;
         let (copies, taken_over) =
             Copies::new(&registry, &members, &consensus, &outboxes, &metrics);
@@ -188,15 +198,16 @@ impl Gateway {
         let inbound = Arc::new(Inbound::new(consensus.clone(), reply_bytes_max));
         let hub_requests = HubRequests {
             members: members.clone(),
-            audiences: audiences.clone(),
+            publishers: publishers.clone(),
             inbound: inbound.clone(),
             states,
-            streams: GroupStreams { audiences: audiences.clone() },
+            streams: GroupStreams { publishers: publishers.clone() },
         };
         let gateway = Arc::new(Gateway {
             registry,
             members,
             audiences,
+            publishers,
             presence,
             outbound: Arc::new(outbound),
             disconnects: Arc::new(DisconnectRetrier::new(
@@ -211,6 +222,8 @@ impl Gateway {
             taken_over: Mutex::new(taken_over),
             hub_requests,
             inbound,
+            unreachable_standbys: ArcSwap::default(),
+            load,
             listings: Listings::new(consensus.clone()),
             consensus,
             fabric,
@@ -221,18 +234,31 @@ impl Gateway {
             tail_places: Arc::new(Semaphore::new(TAILS_MAX)),
             metrics,
         });
-        let weak = Arc::downgrade(&gateway);
-        gateway.members.set_on_change(move |handle, group, has_joined| {
+        gateway.notify_of_members();
+        gateway
+    }
+
+    /// Calls `$joined` and `$left` from now on.
+    fn notify_of_members(self: &Arc<Gateway>) {
+        let weak = Arc::downgrade(self);
+        self.members.set_on_change(move |handle, group, has_joined| {
             let key = if has_joined { RouteKey::JOINED } else { RouteKey::LEFT };
             if let Some(gateway) = weak.upgrade() {
                 gateway.inbound.notify(&gateway.stages(), handle, key, Some(group));
             }
         });
-        gateway
     }
 
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
+    }
+
+    pub fn load(&self) -> &Arc<Load> {
+        &self.load
+    }
+
+    pub fn lease(&self) -> &LeaseState {
+        self.consensus.lease()
     }
 
     /// Waits until the access logs are written, or a timeout has passed.
@@ -281,7 +307,7 @@ impl Gateway {
         if self.draining.phase() >= Some(Phase::Closing) {
             return Admission::Draining;
         }
-        match self.consensus.may_act() {
+        match self.lease().held() {
             Some(owner) => Admission::Admitted(Admitted { stage: stage.clone(), owner }),
             None => Admission::NotReady,
         }
@@ -507,7 +533,7 @@ impl PostService for Gateway {
                 self.outbound.on_request(owner, request, responder);
             }
             Ok((owner, PeerRequest::Audience(request, publication))) => {
-                match self.consensus.may_act() {
+                match self.audiences.run_for(&request) {
                     Some(run) if run == owner => {
                         let respond = move |reached| reply.send(encode_reached(&reached));
                         self.audiences.apply(&request, publication, respond);

@@ -45,6 +45,12 @@ impl Outboxes {
         self.bytes_max.is_some_and(|max| self.bytes() >= max)
     }
 
+    /// How much clients with this backlog use of the room that the others leave them, from 0 to 1.
+    pub(super) fn fullness(&self, backlog: u64) -> f64 {
+        let room = self.bytes_max.map(|max| max.saturating_sub(self.bytes()) + backlog + 1);
+        room.map_or(0.0, |room| backlog as f64 / room as f64)
+    }
+
     /// Bytes queued for all clients.
     pub fn bytes(&self) -> u64 {
         self.bytes.total().max(0).cast_unsigned()
@@ -84,7 +90,7 @@ impl Outboxes {
     }
 }
 
-fn cost(messages: usize, payload_bytes: usize) -> u64 {
+pub(super) fn cost(messages: usize, payload_bytes: usize) -> u64 {
     messages as u64 * MESSAGE_BYTES + payload_bytes as u64
 }
 
@@ -101,6 +107,7 @@ mod tests {
         assert_eq!(outboxes.reserve(9000, (0, 0)), Ok(()));
         assert_eq!(outboxes.reserve(9000, (0, 0)), Err(NoRoom));
         assert_eq!(outboxes.bytes(), 9064, "a rejected message reserves nothing");
+        assert!(outboxes.fullness(9064) > 0.9 && outboxes.fullness(64) < 0.1);
         // Empty messages count, too. Each client has an allowance.
         for waiting in 0..64 {
             assert_eq!(outboxes.reserve(0, (waiting, 0)), Ok(()), "{waiting}");

@@ -43,6 +43,9 @@ pub enum DeliverError {
     /// Not added: the connection has the maximum number of groups, tags or permissions of its own.
     #[error("the connection has too many groups, tags or permissions of its own")]
     TooManyGroups,
+    /// Not delivered to anyone.
+    #[error("the API publishes more than the nodes can deliver: try again later")]
+    Overloaded,
     /// Not delivered. The connection may still be open.
     #[error("{0}")]
     Unavailable(Unavailable),
@@ -74,7 +77,7 @@ impl DeliverError {
             DeliverError::KeyReused => Posted::KeyReused,
             // No message has this outcome.
             DeliverError::TooManyGroups => Posted::Unknown,
-            DeliverError::Unavailable(Unavailable::Busy) => Posted::Busy,
+            DeliverError::Unavailable(Unavailable::Busy) | DeliverError::Overloaded => Posted::Busy,
             DeliverError::Unavailable(
                 Unavailable::OwnerUnreachable | Unavailable::NoQuorum | Unavailable::Fenced,
             ) => Posted::Unavailable,

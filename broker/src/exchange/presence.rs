@@ -221,7 +221,7 @@ impl Presence {
             number += 1;
             let update = MemberUpdate { number, ..update };
             let request = PresenceRequest::Update { watch: watcher.watch, run: own, update };
-            let is_own = self.consensus.may_act() == Some(own);
+            let is_own = self.consensus.lease().run() == Some(own);
             is_own && self.clone().tell(watcher.run, watcher, request).await
         };
         'lists: loop {

@@ -177,7 +177,7 @@ impl Protector {
         let places = Arc::new(Semaphore::new(CONCURRENT_MAX));
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if !self.is_used.load(Ordering::Relaxed) {
+            if !self.is_used.load(Ordering::Relaxed) || self.consensus.lease().is_paused() {
                 continue;
             }
             let mut unprotected = Vec::new();
@@ -233,7 +233,8 @@ impl Protector {
     async fn serve(self: Arc<Protector>, link: Arc<StandbyLink>) {
         let standby = link.standby;
         while let Some(frame) = link.next().await {
-            let (peer, run) = (self.consensus.peer(standby), self.consensus.known_run());
+            let lease = self.consensus.lease();
+            let (peer, run) = (self.consensus.peer(standby), lease.run().or(lease.left()));
             let (Some(peer), Some(run)) = (peer, run) else {
                 self.on_answer(standby, &sent_of(&frame), Err(PostError::NotSent));
                 continue;

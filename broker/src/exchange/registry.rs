@@ -24,7 +24,6 @@ use posthorn_core::pubsub::downstream::{ServerFrame, Source};
 use posthorn_core::pubsub::filter::{Fields, Filter};
 use posthorn_core::pubsub::member_view::Member;
 use posthorn_core::pubsub::protocol::Protocol;
-use posthorn_core::pubsub::publication::PublicationId;
 use posthorn_core::pubsub::tags::Tags;
 use posthorn_core::pubsub::topic::{Audience, Topic};
 use smallvec::SmallVec;
@@ -241,24 +240,29 @@ impl ConnectionHandle {
         }
     }
 
-    /// Queues a message that was published to many connections.
-    pub(super) fn publish(&self, frames: &Frames<'_>) -> Outcome {
+    /// Queues a message that was published to many connections. The caller must wake the task. Adds the bytes that were
+    /// queued before to `backlog`.
+    pub(super) fn publish(&self, frames: &Frames<'_>, backlog: &mut u64) -> Outcome {
         let outgoing = frames.outgoing(self.protocol());
-        let published = self.push(outgoing, frames.expires_at(), frames.publication);
+        let identity = Identity { publication: frames.publication, key: None };
+        let mut state = self.state.lock();
+        *backlog += state.queued_bytes();
+        let published = state.push(&self.outboxes, outgoing, frames.expires_at(), identity);
+        drop(state);
         if published.is_ok() {
             self.metrics.unrouted.messages_sent.increment(1);
         }
-        published
+        published.map(drop)
     }
 
     /// Queues a response of the broker itself. It is lost if the queue is full or the connection is closing: a client
     /// that does not read misses responses.
     pub fn reply(&self, message: Message, data_type: Option<DataType>) -> Outcome {
         match self.protocol() {
-            None => self.push(Outgoing::Plain(message), None, None),
+            None => self.push(Outgoing::Plain(message)),
             protocol => {
                 let content = content_with(&message, data_type);
-                self.push(Frames::new(Source::Server, &content).outgoing(protocol), None, None)
+                self.push(Frames::new(Source::Server, &content).outgoing(protocol))
             }
         }
     }
@@ -285,24 +289,16 @@ impl ConnectionHandle {
 
     /// Queues an encoded message of the client's subprotocol.
     pub(super) fn send_message(&self, message: Message) -> Outcome {
-        self.push(Outgoing::Plain(message), None, None)
+        self.push(Outgoing::Plain(message))
     }
 
-    fn push(
-        &self,
-        outgoing: Outgoing,
-        expires_at: Option<Instant>,
-        publication: Option<PublicationId>,
-    ) -> Outcome {
-        let identity = Identity { publication, ..Identity::default() };
-        let mut state = self.state.lock();
-        let pushed = state.push(&self.outboxes, outgoing, expires_at, identity);
-        drop(state);
+    fn push(&self, outgoing: Outgoing) -> Outcome {
+        let pushed = self.state.lock().push(&self.outboxes, outgoing, None, Identity::default());
         self.waker.wake();
         pushed.map(|_| ())
     }
 
-    /// Asks the connection's task to close the connection. Only the first call counts.
+    /// Asks the connection's task to close the connection. Only the first call counts, unless the client could return after it.
     pub fn close(&self, cause: CloseCause) -> Outcome {
         if let CloseCause::ByBackend(frame) = &cause {
             let closed = "Application server closed the connection.".to_owned();
@@ -313,7 +309,7 @@ impl ConnectionHandle {
             self.send_frame(ServerFrame::Disconnected { reason: &reason });
         }
         let mut state = self.state.lock();
-        if state.is_shut || state.close_request.is_some() {
+        if state.is_over() || state.close_request.is_some() && cause.is_recoverable() {
             return Err(DeliverError::Gone);
         }
         state.close_request = Some(cause);

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::outbox::Progress;
@@ -117,6 +118,16 @@ pub struct Reached {
     pub nodes_unknown: u32,
     /// For [`AudienceCommand::List`] only.
     pub members: MemberPage,
+    /// For publishes only: the members that were looked at, including copies and those that a filter left out.
+    pub members_seen: u64,
+    /// For publishes only: how far the slowest node is behind.
+    pub busy: Duration,
+}
+
+impl AudienceRequest {
+    pub(super) fn is_publish(&self) -> bool {
+        matches!(self.command, AudienceCommand::Publish { .. })
+    }
 }
 
 impl PresenceRequest {
@@ -171,6 +182,8 @@ impl Reached {
         self.accepted += other.accepted;
         self.rejected += other.rejected;
         self.nodes_unknown += other.nodes_unknown;
+        self.members_seen += other.members_seen;
+        self.busy = self.busy.max(other.busy);
         self.members.merge(other.members);
     }
 

@@ -69,7 +69,7 @@ impl Gateway {
 
     /// Whether this node may still decide about a connection that it had.
     pub fn may_act_for(&self, handle: &ConnectionHandle) -> bool {
-        self.consensus.may_act() == Some(handle.owner)
+        self.consensus.lease().held() == Some(handle.owner)
     }
 
     /// Whether a run is that of this node.

@@ -13,6 +13,7 @@ use futures_util::task::AtomicWaker;
 pub(super) struct TaskWaker {
     waker: AtomicWaker,
     is_busy: AtomicBool,
+    is_deferred: AtomicBool,
 }
 
 impl TaskWaker {
@@ -32,6 +33,16 @@ impl TaskWaker {
         if !self.is_busy.load(Ordering::Relaxed) {
             self.waker.wake();
         }
+    }
+
+    /// Called after work was added that can wait. If true, the caller must call [`TaskWaker::wake_deferred`] later.
+    pub(super) fn defer(&self) -> bool {
+        !self.is_deferred.swap(true, Ordering::AcqRel)
+    }
+
+    pub(super) fn wake_deferred(&self) {
+        self.is_deferred.swap(false, Ordering::AcqRel);
+        self.wake();
     }
 }
 

@@ -449,7 +449,7 @@ fn decode_id(id: &[u8]) -> Result<Option<ConnectionId>, Malformed> {
 }
 
 pub(super) fn encode_reached(reached: &Reached) -> Bytes {
-    let Reached { accepted, rejected, nodes_unknown: _, members } = reached;
+    let Reached { accepted, rejected, nodes_unknown: _, members, members_seen, busy } = reached;
     let (members, end) = members.parts();
     let members = members.map(|(id, user)| wire::Member {
         connection_id: encode_id(Some(id)),
@@ -460,6 +460,8 @@ pub(super) fn encode_reached(reached: &Reached) -> Bytes {
         rejected: *rejected,
         members: members.collect(),
         members_end: encode_id(end),
+        members_seen: *members_seen,
+        busy_ms: busy.as_millis() as u32,
         ..Default::default()
     };
     reply.encode_to_vec().into()
@@ -478,7 +480,13 @@ pub(super) fn decode_reached(answer: &Bytes) -> Option<Reached> {
     });
     let members = members.collect::<Option<Vec<_>>>()?;
     let members = MemberPage::from_parts(members, decode_id(&members_end).ok()?);
-    Some(Reached { accepted, rejected, nodes_unknown: 0, members })
+    let members_seen = answer.members_seen.max(accepted);
+    let busy = Duration::from_millis(answer.busy_ms.into());
+    Some(Reached { accepted, rejected, nodes_unknown: 0, members, members_seen, busy })
+}
+
+pub(super) fn is_fenced(answer: &Bytes) -> bool {
+    wire::OwnerReply::decode(&answer[..]).is_ok_and(|answer| answer.outcome() == Outcome::Fenced)
 }
 
 pub(super) fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> Bytes {
@@ -494,7 +502,9 @@ pub(super) fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> B
         Err(DeliverError::TooSlow) => (Outcome::TooSlow, None),
         Err(DeliverError::KeyReused) => (Outcome::KeyReused, None),
         Err(DeliverError::TooManyGroups) => (Outcome::TooManyGroups, None),
-        Err(DeliverError::Unavailable(Unavailable::Busy)) => (Outcome::Busy, None),
+        Err(DeliverError::Unavailable(Unavailable::Busy) | DeliverError::Overloaded) => {
+            (Outcome::Busy, None)
+        }
         // Only `Fenced` can come from an owner. The other two mean that the owner was not reached.
         Err(DeliverError::Unavailable(
             Unavailable::Fenced | Unavailable::OwnerUnreachable | Unavailable::NoQuorum,

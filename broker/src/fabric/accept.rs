@@ -102,7 +102,7 @@ impl Acceptor {
             return incoming.refuse();
         };
         let acceptor = self.clone();
-        self.common.spawn(acceptor.receive(incoming, handshake, place));
+        self.common.spawn_control(acceptor.receive(incoming, handshake, place));
     }
 
     async fn receive(
@@ -188,7 +188,7 @@ impl Acceptor {
                 Purpose::Control => {
                     let (common, service) = (self.common.clone(), self.control.clone());
                     let answer = control::serve(common, service, room.clone(), peer, streams);
-                    self.common.spawn(async move {
+                    self.common.spawn_control(async move {
                         closing.run_until_cancelled(answer).await;
                     });
                 }

@@ -42,7 +42,7 @@ pub(super) struct Common {
 }
 
 impl Common {
-    /// Must be called inside the Tokio runtime that will run all tasks.
+    /// Must be called inside the Tokio runtime that will handle posts.
     pub(super) fn new(
         settings: FabricSettings,
         metrics: FabricMetrics,
@@ -72,6 +72,14 @@ impl Common {
         self.tasks.spawn_on(task, &self.runtime);
     }
 
+    pub(super) fn spawn_control(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn_on(task, self.control_plane());
+    }
+
+    pub(super) fn control_plane(&self) -> &Handle {
+        self.settings.control_plane.as_ref().unwrap_or(&self.runtime)
+    }
+
     pub(super) fn tls_identity(&self) -> Arc<TlsIdentity> {
         self.tls_identity.borrow().clone()
     }
@@ -91,6 +99,7 @@ impl Common {
         Introduction {
             identity: PeerIdentity { versions, ..self.identity() },
             cluster: *self.cluster.borrow(),
+            generation: self.settings.generation,
             software: self.settings.software.clone(),
         }
     }

@@ -48,6 +48,7 @@ pub struct PeerIdentity {
 pub(super) struct Introduction {
     pub(super) identity: PeerIdentity,
     pub(super) cluster: Option<ClusterId>,
+    pub(super) generation: u32,
     pub(super) software: String,
 }
 
@@ -110,13 +111,23 @@ impl Introduction {
             cluster_id: self.cluster.map(|id| id.to_vec()).unwrap_or_default().into(),
             software: self.software.chars().take(SOFTWARE_CHARS_MAX).collect(),
             disk: self.identity.disk.0,
+            generation: self.generation,
         }
     }
 
     /// Checks the introduction of a peer against ours. `certified` is the node that its certificate
     /// names.
     pub(super) fn negotiate(&self, hello: Hello, certified: NodeId) -> Result<Agreed, Rejection> {
-        let Hello { version_min, version_max, node, process, cluster_id, software, disk } = hello;
+        let Hello {
+            version_min,
+            version_max,
+            node,
+            process,
+            cluster_id,
+            software,
+            disk,
+            generation,
+        } = hello;
         let ours = self.identity.versions;
         let theirs = ProtocolVersions { min: version_min, max: version_max };
         let Some(version) = ours.in_common(theirs) else {
@@ -132,6 +143,13 @@ impl Introduction {
                 "the introduction says node {node}, but the certificate says node {certified}"
             );
             return Err(Rejection { cause: RefusalCause::AnotherNode, reason });
+        }
+        if generation != self.generation {
+            let reason = format!(
+                "`cluster.generation` is {} at node {}, but {generation} at node {certified}",
+                self.generation, self.identity.node
+            );
+            return Err(Rejection { cause: RefusalCause::AnotherGeneration, reason });
         }
         let Some(cluster) = parse_cluster(&cluster_id) else {
             let reason = format!("invalid cluster ID: expected 16 bytes, got {}", cluster_id.len());
@@ -240,6 +258,7 @@ mod tests {
                 versions: ProtocolVersions { min, max },
             },
             cluster: None,
+            generation: 0,
             software: "posthorn".into(),
         }
     }

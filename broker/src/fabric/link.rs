@@ -126,7 +126,7 @@ impl Link {
             failures: 0,
         };
         let closing = common.closing.clone();
-        common.spawn(async move {
+        common.spawn_control(async move {
             closing.run_until_cancelled(task.run()).await;
         });
         Link { wanted, state }

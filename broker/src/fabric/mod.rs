@@ -140,6 +140,8 @@ impl Fabric {
         let common = Arc::new(Common::new(settings, metrics, getrandom::u64()?, tls_identity));
         let listen = common.settings.listen;
         let cannot = |error| FabricError::Listen { listen, error };
+        let control_plane = common.control_plane().clone();
+        let _entered = control_plane.enter();
         let endpoint = endpoint::bind(&common.settings, crypto, &reset_seed, common.tasks.clone())
             .map_err(cannot)?;
         let local = endpoint.local_addr().map_err(cannot)?;
@@ -156,7 +158,7 @@ impl Fabric {
         let Some(endpoint) = self.endpoint.lock().clone() else { return Ok(()) };
         let sessions = Sessions::new(&self.common, posts.clone(), getrandom::u64()?);
         let acceptor = Acceptor::new(&self.common, endpoint, control, posts, sessions);
-        self.common.spawn(acceptor.run());
+        self.common.spawn_control(acceptor.run());
         Ok(())
     }
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use posthorn_core::ids::{ClusterName, NodeId};
+use tokio::runtime::Handle;
 
 use super::hello::{PROTOCOL_VERSIONS, ProtocolVersions};
 use super::lane::{UNREPORTED_BYTES_MAX, Window};
@@ -31,6 +32,10 @@ pub struct FabricSettings {
     /// after this time, only the run shows whether a peer that resumes was away.
     pub lane_forgotten_after: Duration,
     pub limits: FabricLimits,
+    /// Peers with another number are rejected.
+    pub generation: u32,
+    /// The runtime for QUIC itself and for control calls. Posts stay in the runtime that binds the fabric. None: that one.
+    pub control_plane: Option<Handle>,
 }
 
 #[derive(Debug, Clone)]
@@ -103,6 +108,8 @@ impl FabricSettings {
             dial_timeout: Duration::from_secs(2),
             lane_forgotten_after: Duration::from_secs(60),
             limits: FabricLimits::default(),
+            generation: 0,
+            control_plane: None,
         }
     }
 

@@ -49,6 +49,7 @@ impl<'a> Shell<'a> {
         self.gateway.draining().begun().await;
         tokio::select! {
             () = self.take_leave() => (),
+            () = self.consensus.avoid_election() => (),
             () = self.lead_no_longer() => (),
         }
     }

@@ -13,7 +13,7 @@ impl Operator {
     pub(super) fn own_status(&self) -> NodeStatus {
         let raft = self.consensus.raft_status();
         let not_ready = self.not_ready();
-        let run = self.consensus.may_act();
+        let run = self.consensus.lease().run();
         let versions = self.fabric.identity().versions;
         let metrics = &self.gateway.metrics().edge;
         let uptime_ms = self.started_at.elapsed().as_millis();
@@ -44,6 +44,7 @@ impl Operator {
             uptime_ms: u64::try_from(uptime_ms).unwrap_or(u64::MAX),
             drain: self.gateway.draining().progress().map(drain_of),
             messages_received: metrics.messages_received.total(),
+            is_overloaded: self.gateway.load().is_overloaded(),
             messages_sent: metrics.messages_sent.total(),
         }
     }
@@ -53,9 +54,10 @@ fn state_of(not_ready: Option<NotReady>) -> NodeState {
     match not_ready {
         Some(NotReady::Fenced) => NodeState::Fenced,
         Some(NotReady::Draining) => NodeState::Draining,
+        Some(NotReady::Paused) => NodeState::Paused,
         None => NodeState::Serving,
         Some(
-            NotReady::NoCluster | NotReady::NoLeader | NotReady::Joining | NotReady::Unacknowledged,
+            NotReady::NoCluster | NotReady::NoLeader | NotReady::Joining | NotReady::NotAdmitted,
         ) => NodeState::Joining,
     }
 }

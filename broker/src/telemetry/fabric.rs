@@ -52,6 +52,7 @@ label! {
         /// No common protocol version.
         Version => "version",
         AnotherCluster => "another_cluster",
+        AnotherGeneration => "another_generation",
         /// The introduction was invalid or did not arrive in time.
         MalformedHello => "malformed_hello",
         /// TLS or QUIC failed before another cause was known.

@@ -6,6 +6,7 @@ use posthorn_core::connection::CloseCause;
 use crate::telemetry::access_log::AccessLogs;
 use crate::telemetry::apis;
 use crate::telemetry::fabric::FabricMetrics;
+use crate::telemetry::load::LoadMetrics;
 use crate::telemetry::log_limit;
 use crate::telemetry::registry::{ByLabel, Registry, Values, label};
 use crate::telemetry::span_export::SpanMetrics;
@@ -22,6 +23,7 @@ pub struct Metrics {
     pub posts: PostMetrics,
     pub directory: DirectoryMetrics,
     pub drain: DrainMetrics,
+    pub load: LoadMetrics,
     pub fabric: FabricMetrics,
     pub storage: StorageMetrics,
     pub access_logs: AccessLogs,
@@ -154,7 +156,7 @@ impl From<&CloseCause> for Closed {
             CloseCause::Expired => Closed::Expired,
             CloseCause::Unacknowledged => Closed::Unacknowledged,
             CloseCause::Drained(_) => Closed::Drained,
-            CloseCause::Fenced => Closed::Fenced,
+            CloseCause::CutOff | CloseCause::Fenced => Closed::Fenced,
             CloseCause::Moved => Closed::Moved,
         }
     }
@@ -179,6 +181,7 @@ label! {
         TooMany => "too_many",
         TooManyHandshakes => "too_many_handshakes",
         Memory => "memory",
+        Overloaded => "overloaded",
         TooManyOfAddress => "too_many_of_address",
         TooManyOfStage => "too_many_of_stage",
         TimedOut => "timed_out",
@@ -254,6 +257,7 @@ impl Metrics {
             integrations: IntegrationMetrics::new(registry.begin("Integrations")),
             posts: PostMetrics::new(registry.begin("Posts")),
             directory: DirectoryMetrics::new(registry.begin("Directory and Raft")),
+            load: LoadMetrics::new(registry.begin("Pauses and overload")),
             storage: StorageMetrics::new(registry.begin("Disk")),
             fabric: FabricMetrics::new(registry.begin("Between nodes")),
             drain: DrainMetrics::new(registry.begin("Shutdown")),

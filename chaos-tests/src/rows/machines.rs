@@ -90,7 +90,7 @@ async fn cut_power(world: &mut World, power: &mut Power, nodes: &[usize], loss: 
     reported
 }
 
-/// Slows down one node's clock, as much as the timeouts allow. The node must still close its clients
+/// Slows down one node's clock, as much as the timeouts allow. The node must still pause
 /// before the others evict it. The oracle checks this.
 pub(super) async fn clock_rates(world: &mut World) -> Vec<Figure> {
     let all = others(world, usize::MAX);
@@ -146,6 +146,26 @@ pub(super) async fn freeze_owner(world: &mut World) -> Vec<Figure> {
     all_closed(world, &known, since, 1012).await;
     let fenced = Duration::from_micros(world.history.now() - thawed);
     vec![("$disconnects", reported), ("fenced after thawing", fenced)]
+}
+
+/// Freezes only the threads that serve a node's clients. The others must not keep its lease alive.
+pub(super) async fn stuck(world: &mut World) -> Vec<Figure> {
+    let freezer = ControlGroup::make("freezer");
+    let owner = others(world, world.leader().await)[0];
+    let known = world.connections_of(owner);
+    let threads = std::fs::read_dir(format!("/proc/{}/task", world.cluster.node(owner).pid()));
+    for thread in threads.expect("the process exists").flatten() {
+        let name = std::fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
+        if name.starts_with("tokio") {
+            freezer.set("tasks", &thread.file_name().to_string_lossy());
+        }
+    }
+    let since = world.history.record(Event::FaultBegin { fault: format!("Stuck({owner})") });
+    freezer.set("freezer.state", "FROZEN");
+    let reported = world.reported(&known, since).await;
+    freezer.set("freezer.state", "THAWED");
+    world.history.record(Event::FaultEnd { fault: format!("Stuck({owner})") });
+    vec![("$disconnects", reported)]
 }
 
 /// How many periods of a tenth of a second a node must spend throttled.

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    POSTS_MET, SLACK, all_closed, at_most, evictions, others, outcomes, posted, posts_between, term,
+    POSTS_MET, SLACK, all_closed, all_paused, at_most, evictions, others, outcomes, posted,
+    posts_between, term,
 };
 use crate::history::Outcome;
 use crate::hosts::{Cut, Host, Traffic};
-use crate::world::{Fault, Figure, LEASE, PATIENCE, World};
+use crate::world::{Fault, Figure, PATIENCE, World};
 
 /// Cuts the leader off from all other nodes.
 pub(super) async fn leader_alone(world: &mut World) -> Vec<Figure> {
@@ -91,7 +92,7 @@ pub(super) async fn partial_partition(world: &mut World) -> Vec<Figure> {
 }
 
 /// Cuts the connection between the leader and a follower. A follower that cannot reach the leader
-/// closes its clients.
+/// learns of its eviction from the other, and closes its clients.
 pub(super) async fn leader_partly_cut(world: &mut World) -> Vec<Figure> {
     let leader = world.leader().await;
     let cut = others(world, leader)[0];
@@ -101,6 +102,7 @@ pub(super) async fn leader_partly_cut(world: &mut World) -> Vec<Figure> {
     let (known, since) = (world.connections_of(cut), world.history.now());
     world.begin(&fault).await;
     world.reported(&known, since).await;
+    all_closed(world, &known, since, 1012).await;
     let connects = world.connects_at(&others(world, cut)).await;
     let later = self::term(world, leader).await;
     assert!(later <= term + 2.0, "too many elections: the term rose from {term} to {later}");
@@ -115,18 +117,12 @@ pub(super) async fn all_apart(world: &mut World) -> Vec<Figure> {
     let since = world.history.now();
     let fault = fault_of_all(world);
     world.begin(&fault).await;
-    let fenced = all_closed(world, &known, since, 1012).await;
-    at_most(fenced, LEASE + SLACK, "fence");
-    for node in &nodes {
-        assert_eq!(
-            world.load.visit(*node).await.err(),
-            Some(Some(503)),
-            "new clients are rejected"
-        );
-    }
+    let paused = all_paused(world, &nodes).await;
     world.end(&fault).await;
     let connects = world.connects_at(&nodes).await;
-    vec![("fenced", fenced), ("connects", connects)]
+    world.peace().await;
+    assert_eq!(world.let_go(&known, since).codes, [], "no client is closed");
+    vec![("paused", paused), ("connects", connects)]
 }
 
 /// Cuts a follower's fabric off, and nothing else.
@@ -217,8 +213,8 @@ pub(super) async fn narrow(world: &mut World) -> Vec<Figure> {
     Vec::new()
 }
 
-/// Cuts a minority off from the other nodes, but not from clients and backends. It must close its
-/// clients before the others evict it, and accept no new ones. The majority keeps serving.
+/// Cuts a minority off from the other nodes, but not from clients and backends. It must pause, and
+/// close its clients when it learns of its eviction. The majority keeps serving.
 async fn cut_off(
     world: &mut World,
     minority: &[usize],
@@ -231,19 +227,14 @@ async fn cut_off(
     world.begin(&fault).await;
     let connects = world.connects_at(majority).await;
     at_most(connects, Duration::from_secs(3) + SLACK, "connects");
-    let fenced = all_closed(world, &known, since, 1012).await;
-    at_most(fenced, LEASE + SLACK, "fence");
-    for node in minority {
-        assert_eq!(
-            world.load.visit(*node).await.err(),
-            Some(Some(503)),
-            "new clients are rejected"
-        );
-    }
+    let paused = all_paused(world, minority).await;
     let reported = world.reported(&known, since).await;
-    at_most(reported, PATIENCE + Duration::from_secs(5) + SLACK, "$disconnects");
+    // The leader waits longer if several nodes are silent.
+    let patience = if minority.len() > 1 { PATIENCE * 4 } else { PATIENCE };
+    at_most(reported, patience + Duration::from_secs(5) + SLACK, "$disconnects");
     world.end(&fault).await;
-    vec![("connects", connects), ("fenced", fenced), ("$disconnects", reported)]
+    all_closed(world, &known, since, 1012).await;
+    vec![("connects", connects), ("paused", paused), ("$disconnects", reported)]
 }
 
 /// Cuts all connections between nodes.

@@ -14,7 +14,7 @@ use posthorn_chaos::process::{binary, spawn_dev};
 use posthorn_chaos::within;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 
 #[tokio::test(flavor = "multi_thread")]

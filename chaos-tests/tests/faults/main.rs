@@ -6,6 +6,7 @@
 
 mod detours;
 mod full_disks;
+mod overload;
 mod recovery;
 mod slow_link;
 
@@ -17,8 +18,12 @@ use posthorn_chaos::load::Plan;
 use posthorn_chaos::rows::Row;
 use posthorn_chaos::world::{Layout, World};
 
+/// Held by tests that need all processors, or measure times.
+static PROCESSORS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 #[test]
 fn guarantees_hold_through_crashes_pauses_and_partitions() {
+    let _alone = PROCESSORS.blocking_lock();
     let hosts = Hosts::build(3);
     let hosts = Arc::new(hosts);
     let scenario = async || {

@@ -1,12 +1,15 @@
-//! Connections with two copies when the network fails.
+//! Connections that stay or move when the network fails.
 
 use std::sync::Arc;
 
-use futures_util::StreamExt as _;
+use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::crowd::{self, Crowd};
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
 use posthorn_chaos::hub_key::HUB_KEY;
+use posthorn_chaos::hub_key::hub_key_variable;
 use posthorn_chaos::reliable::{Member, await_copies, publish};
+use std::time::Duration;
 
 #[test]
 fn a_connection_leaves_a_node_that_is_cut_off() {
@@ -36,7 +39,7 @@ fn a_connection_leaves_a_node_that_is_cut_off() {
         let others = [1, 2].map(Host::Node);
         let cuts = others.map(|other| [link(Host::Node(0), other), link(other, Host::Node(0))]);
         hosts.cut(&cuts.concat());
-        // The message waits until the node is evicted. Before that, the node has closed its clients.
+        // The message waits until the node is evicted. Later, the node sends its client away.
         publish(&cluster, 1, 3..5).await;
         assert_eq!(member.client.closed().await.0, 1012);
         member.client = member.attempt(&cluster, 2).await;
@@ -47,5 +50,25 @@ fn a_connection_leaves_a_node_that_is_cut_off() {
         await_copies(&cluster, 1).await;
         publish(&cluster, 0, 5..7).await;
         member.expect(5..7).await;
+    });
+}
+
+#[test]
+fn no_connection_ends_when_all_links_between_nodes_are_cut_for_20_seconds() {
+    let hosts = Arc::new(Hosts::build(3));
+    hosts.run_outside(async || {
+        let backend =
+            Backend::start_at((hosts.address(Host::Outside), 0).into(), crowd::echo).await;
+        let founding = Founding { voters: 3, keys: String::new() };
+        let mut cluster = Cluster::prepare_on(hosts.clone(), crowd::options(3, &backend), founding);
+        (0..3).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
+        cluster.bring_up(0..3).await;
+        let crowd = Crowd::gather(&cluster, &backend, &[0, 1, 2]).await;
+        crowd.goes_on().await;
+        let link = |node| Cut::between(Host::Node(node), Host::Node((node + 1) % 3), Traffic::All);
+        hosts.cut(&[0, 1, 2].map(link).concat());
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        hosts.heal();
+        assert!(crowd.finish().await.failed > 0);
     });
 }

@@ -87,6 +87,7 @@ resources:
     cpu: "1"
     memory: 1Gi
   limits:
+    # A node rejects new clients above 90 % of this (`config.edge.memory_percent_max`).
     memory: 2Gi
 
 edgeService:
@@ -141,6 +142,7 @@ prometheus:
   serviceMonitor:
     enabled: false
     interval: 15s
+  # The rules cover all releases that a Prometheus scrapes. Enable them in one.
   rules:
     enabled: false
   # Labels by which your Prometheus selects monitors and rules.

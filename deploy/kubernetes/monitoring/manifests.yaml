@@ -25,6 +25,10 @@ spec:
       relabelings:
         - targetLabel: job
           replacement: posthorn
+        # NAMESPACE/RELEASE, so that a healthy cluster does not hide the outage of another.
+        - targetLabel: installation
+          sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_service_label_app_kubernetes_io_instance]
+          separator: /
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -65,15 +69,52 @@ spec:
         record: job:posthorn_integration_call_seconds:p99_5m
       - expr: histogram_quantile(0.99, sum by (job, le) (rate(posthorn_posts_forward_seconds_bucket{outcome="ok"}[5m])))
         record: job:posthorn_posts_forward_seconds:p99_5m
+      - expr: sum by (job, installation, cause) (rate(posthorn_handshakes_refused_total[5m]))
+        record: installation_cause:posthorn_handshakes_refused:rate5m
+      - expr: sum by (job, installation) (rate(posthorn_connections_opened_total[5m]))
+          + sum by (job, installation) (rate(posthorn_handshakes_refused_total[5m]))
+        record: installation:posthorn_handshakes:rate5m
+      - expr: sum by (job, installation, outcome) (rate(posthorn_posts_total[5m]))
+        record: installation_outcome:posthorn_posts:rate5m
+      - expr: sum by (job, installation) (installation_outcome:posthorn_posts:rate5m)
+        record: installation:posthorn_posts:rate5m
+      - expr: sum by (job, installation, outcome) (rate(posthorn_integration_calls_total[5m]))
+        record: installation_outcome:posthorn_integration_calls:rate5m
+      - expr: sum by (job, installation) (rate(posthorn_integration_calls_total[5m]))
+        record: installation:posthorn_integration_calls:rate5m
+      - expr: histogram_quantile(0.99, sum by (job, installation, le) (rate(posthorn_directory_commit_seconds_bucket[5m])))
+        record: installation:posthorn_directory_commit_seconds:p99_5m
+      - expr: histogram_quantile(0.99, sum by (job, installation, le) (rate(posthorn_posts_forward_seconds_bucket{outcome="ok"}[5m])))
+        record: installation:posthorn_posts_forward_seconds:p99_5m
     - name: posthorn.alerts
       rules:
+      - alert: PosthornAllNodesDown
+        annotations:
+          description: All nodes are down, or Prometheus cannot reach them or has no permission.
+          runbook: docs/runbook.md#posthornallnodesdown
+          summary: No node of {{ or $labels.installation $labels.job }} can be scraped
+        expr: max by (job, installation) (up{job="posthorn"}) == 0
+        for: 1m
+        labels:
+          severity: page
+      - alert: PosthornTargetsMissing
+        annotations:
+          description: The nodes were removed, or service discovery does not find them.
+          runbook: docs/runbook.md#posthorntargetsmissing
+          summary: Prometheus finds no node of {{ or $labels.installation $labels.job
+            }}
+        expr: (group by (job, installation) (last_over_time(up{job="posthorn",installation!=""}[1d]))
+          unless group by (job, installation) (up{job="posthorn"})) or on (job) absent(up{job="posthorn"})
+        for: 2m
+        labels:
+          severity: page
       - alert: PosthornNoQuorum
         annotations:
-          description: Clients cannot connect. Open connections are closed when the leases
-            end, within seconds.
+          description: Clients cannot connect. The nodes are paused, and close their connections
+            after cluster.pause_max_s.
           runbook: docs/runbook.md#posthornnoquorum
-          summary: No node of {{ $labels.job }} is ready
-        expr: max by (job) (posthorn_ready) == 0
+          summary: No node of {{ or $labels.installation $labels.job }} is ready
+        expr: max by (job, installation) (posthorn_ready) == 0
         for: 30s
         labels:
           severity: page
@@ -81,8 +122,8 @@ spec:
         annotations:
           description: No client can connect. An election takes about a second.
           runbook: docs/runbook.md#posthornnoleader
-          summary: '{{ $labels.job }} has no Raft leader'
-        expr: sum by (job) (posthorn_raft_is_leader) == 0
+          summary: '{{ or $labels.installation $labels.job }} has no Raft leader'
+        expr: sum by (job, installation) (posthorn_raft_is_leader) == 0
         for: 30s
         labels:
           severity: page
@@ -90,10 +131,10 @@ spec:
         annotations:
           description: Backends get UNAVAILABLE or DEADLINE_EXCEEDED.
           runbook: docs/runbook.md#posthornpostsfail
-          summary: '{{ $value | humanizePercentage }} of posts in {{ $labels.job }} fail,
-            or their outcome is unknown'
-        expr: sum by (job) (job_outcome:posthorn_posts:rate5m{outcome=~"unavailable|unknown|busy"})
-          / job:posthorn_posts:rate5m > 0.01
+          summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation
+            $labels.job }} fail, or their outcome is unknown'
+        expr: sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome=~"unavailable|unknown|busy"})
+          / installation:posthorn_posts:rate5m > 0.01
         for: 5m
         labels:
           severity: page
@@ -101,10 +142,10 @@ spec:
         annotations:
           description: Nodes reject clients that sent a valid request.
           runbook: docs/runbook.md#posthornhandshakesfail
-          summary: '{{ $value | humanizePercentage }} of handshakes in {{ $labels.job
-            }} fail because of the nodes or backends'
-        expr: sum by (job) (job_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|backend_failed|timed_out"})
-          / job:posthorn_handshakes:rate5m > 0.05
+          summary: '{{ $value | humanizePercentage }} of handshakes in {{ or $labels.installation
+            $labels.job }} fail because of the nodes or backends'
+        expr: sum by (job, installation) (installation_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|backend_failed|timed_out"})
+          / installation:posthorn_handshakes:rate5m > 0.05
         for: 5m
         labels:
           severity: page
@@ -113,7 +154,7 @@ spec:
           description: Authenticated callers use all of them. Others get 503 or UNAVAILABLE.
           runbook: docs/runbook.md#posthornapifull
           summary: '{{ $labels.instance }} rejects backends: its API has no free connections'
-        expr: sum by (job, instance) (increase(posthorn_api_connections_refused_total{cause="full"}[5m]))
+        expr: sum by (job, installation, instance) (increase(posthorn_api_connections_refused_total{cause="full"}[5m]))
           > 0
         for: 5m
         labels:
@@ -123,10 +164,10 @@ spec:
           description: Backends do not reply in time, cannot be reached, or have too many
             calls waiting.
           runbook: docs/runbook.md#posthornintegrationsfail
-          summary: '{{ $value | humanizePercentage }} of calls to backends in {{ $labels.job
-            }} fail'
-        expr: sum by (job) (job_outcome:posthorn_integration_calls:rate5m{outcome!="answered"})
-          / job:posthorn_integration_calls:rate5m > 0.05
+          summary: '{{ $value | humanizePercentage }} of calls to backends in {{ or $labels.installation
+            $labels.job }} fail'
+        expr: sum by (job, installation) (installation_outcome:posthorn_integration_calls:rate5m{outcome!="answered"})
+          / installation:posthorn_integration_calls:rate5m > 0.05
         for: 10m
         labels:
           severity: page
@@ -146,6 +187,26 @@ spec:
           runbook: docs/runbook.md#posthornnodenotready
           summary: '{{ $labels.instance }} is not ready'
         expr: posthorn_ready == 0 unless posthorn_drain_phase > 0
+        for: 5m
+        labels:
+          severity: ticket
+      - alert: PosthornNodePaused
+        annotations:
+          description: Its lease ended. A paused node rejects new clients, and keeps its
+            connections for cluster.pause_max_s.
+          runbook: docs/runbook.md#posthornnodepaused
+          summary: '{{ $labels.instance }} is paused, or paused within the last 15 minutes'
+        expr: posthorn_paused == 1 or increase(posthorn_pauses_total[15m]) > 0
+        labels:
+          severity: ticket
+      - alert: PosthornNodeOverloaded
+        annotations:
+          description: It slows or rejects publishers or new clients. Connected clients
+            stay.
+          runbook: docs/runbook.md#posthornnodeoverloaded
+          summary: '{{ $labels.instance }} is overloaded {{ $value | humanizePercentage
+            }} of the time'
+        expr: avg_over_time(posthorn_overloaded[5m]) > 0.5
         for: 5m
         labels:
           severity: ticket
@@ -172,8 +233,9 @@ spec:
           description: It crashed, froze or was disconnected. Its clients lost their connections,
             and other nodes call their $disconnect.
           runbook: docs/runbook.md#posthornevictions
-          summary: A node of {{ $labels.job }} did not respond and was evicted
-        expr: sum by (job) (increase(posthorn_evictions_total[15m])) > 0
+          summary: A node of {{ or $labels.installation $labels.job }} did not respond
+            and was evicted
+        expr: sum by (job, installation) (increase(posthorn_evictions_total[15m])) > 0
         labels:
           severity: ticket
       - alert: PosthornElections
@@ -181,9 +243,10 @@ spec:
           description: The network between the nodes, their disks or their CPUs are sometimes
             too slow.
           runbook: docs/runbook.md#posthornelections
-          summary: The leader of {{ $labels.job }} changed {{ $value | humanize }} times
-            within 15 minutes
-        expr: max by (job) (increase(posthorn_raft_leader_changes_total[15m])) > 3
+          summary: The leader of {{ or $labels.installation $labels.job }} changed {{
+            $value | humanize }} times within 15 minutes
+        expr: max by (job, installation) (increase(posthorn_raft_leader_changes_total[15m]))
+          > 3
         labels:
           severity: ticket
       - alert: PosthornDisconnectsPending
@@ -191,9 +254,10 @@ spec:
           description: Backends still consider these clients connected. The calls are
             repeated until they succeed.
           runbook: docs/runbook.md#posthorndisconnectspending
-          summary: $disconnect calls in {{ $labels.job }} have been pending for {{ $value
-            | humanizeDuration }}
-        expr: max by (job) (posthorn_directory_orphans_oldest_seconds) > 600
+          summary: $disconnect calls in {{ or $labels.installation $labels.job }} have
+            been pending for {{ $value | humanizeDuration }}
+        expr: max by (job, installation) (posthorn_directory_orphans_oldest_seconds) >
+          600
         for: 1m
         labels:
           severity: ticket
@@ -202,9 +266,9 @@ spec:
           description: Each connect waits for a commit. The nodes' disks or the network
             between them are slow.
           runbook: docs/runbook.md#posthorncommitsslow
-          summary: 1 % of commits in {{ $labels.job }} take more than {{ $value | humanizeDuration
-            }}
-        expr: job:posthorn_directory_commit_seconds:p99_5m > 0.25
+          summary: 1 % of commits in {{ or $labels.installation $labels.job }} take more
+            than {{ $value | humanizeDuration }}
+        expr: installation:posthorn_directory_commit_seconds:p99_5m > 0.25
         for: 10m
         labels:
           severity: ticket
@@ -222,19 +286,19 @@ spec:
         annotations:
           description: Posts to connections of the called node are not affected.
           runbook: docs/runbook.md#posthornpostsslow
-          summary: 1 % of posts between nodes of {{ $labels.job }} take more than {{ $value
-            | humanizeDuration }}
-        expr: job:posthorn_posts_forward_seconds:p99_5m > 0.25
+          summary: 1 % of posts between nodes of {{ or $labels.installation $labels.job
+            }} take more than {{ $value | humanizeDuration }}
+        expr: installation:posthorn_posts_forward_seconds:p99_5m > 0.25
         for: 10m
         labels:
           severity: ticket
       - alert: PosthornPeersRefused
         annotations:
-          description: A node has the wrong certificate, cluster or version, or someone
-            else connects to the port for nodes.
+          description: A node has the wrong certificate, cluster, generation or version,
+            or someone else connects to the port for nodes.
           runbook: docs/runbook.md#posthornpeersrefused
           summary: '{{ $labels.instance }} rejects other nodes: {{ $labels.cause }}'
-        expr: sum by (job, instance, cause) (increase(posthorn_peers_refused_total[15m]))
+        expr: sum by (job, installation, instance, cause) (increase(posthorn_peers_refused_total[15m]))
           > 0
         labels:
           severity: ticket
@@ -243,10 +307,10 @@ spec:
           description: Backends send more to some clients than these or their networks
             can receive.
           runbook: docs/runbook.md#posthornclientstooslow
-          summary: '{{ $value | humanizePercentage }} of posts in {{ $labels.job }} are
-            rejected because clients read too slowly'
-        expr: sum by (job) (job_outcome:posthorn_posts:rate5m{outcome="too_slow"}) / job:posthorn_posts:rate5m
-          > 0.01
+          summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation
+            $labels.job }} are rejected because clients read too slowly'
+        expr: sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome="too_slow"})
+          / installation:posthorn_posts:rate5m > 0.01
         for: 10m
         labels:
           severity: ticket
@@ -256,7 +320,7 @@ spec:
           runbook: docs/runbook.md#posthornoutboxeslarge
           summary: Messages for slow clients use half of the memory of {{ $labels.instance
             }}
-        expr: posthorn_outbox_bytes / on (job, instance) process_resident_memory_bytes
+        expr: posthorn_outbox_bytes / on (job, installation, instance) process_resident_memory_bytes
           > 0.5
         for: 10m
         labels:
@@ -322,7 +386,8 @@ spec:
           runbook: docs/runbook.md#posthornspansdropped
           summary: '{{ $labels.instance }} has dropped parts of traces for a quarter of
             an hour'
-        expr: sum by (job, instance) (increase(posthorn_spans_dropped_total[5m])) > 0
+        expr: sum by (job, installation, instance) (increase(posthorn_spans_dropped_total[5m]))
+          > 0
         for: 15m
         labels:
           severity: ticket

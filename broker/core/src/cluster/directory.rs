@@ -209,6 +209,11 @@ impl Directory {
         self.runs.get(&run).is_some_and(|known| known.evicted_at.is_none())
     }
 
+    /// Whether a run has ended. If so, this is certain even at a replica that is behind.
+    pub fn is_over(&self, run: NodeRun) -> bool {
+        self.latest(run.node) >= Some(run.incarnation) && !self.is_current(run)
+    }
+
     pub fn current(&self, node: NodeId) -> Option<NodeRun> {
         let incarnation = self.latest(node)?;
         Some(NodeRun { node, incarnation }).filter(|run| self.is_current(*run))

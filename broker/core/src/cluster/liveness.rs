@@ -3,6 +3,8 @@
 //! A run stops acting `lease_max` after it *sent* its last acknowledged heartbeat. The leader evicts it `patience`
 //! after it *received* that heartbeat. Since `lease_max < patience`, no run is evicted while it still acts, as long as
 //! no node's clock runs faster than another's by more than the factor `patience / lease_max`.
+//!
+//! Evicting later is always safe. So the leader waits longer whenever the silence may not be the run's fault.
 
 use std::collections::BTreeMap;
 use std::ops::Add;
@@ -22,8 +24,27 @@ pub struct BootTime(pub Duration);
 #[derive(Debug)]
 pub struct FailureDetector {
     patience: Duration,
-    heard: BTreeMap<NodeRun, BootTime>,
+    runs: BTreeMap<NodeRun, Silence>,
 }
+
+#[derive(Debug, Clone, Copy)]
+struct Silence {
+    /// Time since the last heartbeat in which the leader could have received one.
+    counted: Duration,
+    counted_until: BootTime,
+    /// Many runs were silent at the same time.
+    is_shared: bool,
+    /// Its eviction may have been proposed.
+    is_final: bool,
+}
+
+/// Of the time between two checks, at most this fraction of the patience counts. In the rest, the leader was stalled or had
+/// no quorum.
+const CHECKS_MIN: u32 = 20;
+/// If at least two runs and more than this share of all are silent, the network or the leader is the more likely cause.
+const MANY_PERCENT: usize = 15;
+/// The leader then waits this many times as long.
+const MANY_FACTOR: u32 = 4;
 
 /// A run's side: how long it may act without an acknowledgement from a leader that has a quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,12 +63,13 @@ impl Add<Duration> for BootTime {
 
 impl FailureDetector {
     pub fn new(patience: Duration) -> FailureDetector {
-        FailureDetector { patience, heard: BTreeMap::new() }
+        FailureDetector { patience, runs: BTreeMap::new() }
     }
 
     /// Sets the current runs. New ones are watched from `now` on; others are forgotten.
     pub fn watch(&mut self, now: BootTime, runs: impl Iterator<Item = NodeRun>) {
-        self.heard = runs.map(|run| (run, self.heard.get(&run).copied().unwrap_or(now))).collect();
+        let silence = |run| self.runs.get(&run).copied().unwrap_or(Silence::since(now));
+        self.runs = runs.map(|run| (run, silence(run))).collect();
     }
 
     /// The leader received a heartbeat of a current run. Call this before you acknowledge it, so that the run is
@@ -55,23 +77,38 @@ impl FailureDetector {
     ///
     /// Returns false if the heartbeat came too late. Do not acknowledge it then: the run may be evicted at any moment.
     pub fn on_beat(&mut self, now: BootTime, run: NodeRun) -> bool {
-        let heard = self.heard.entry(run).or_insert(now);
-        let is_in_time = now < *heard + self.patience;
+        let is_in_time = self.runs.get(&run).is_none_or(|silence| !silence.is_final);
         if is_in_time {
-            *heard = (*heard).max(now);
+            self.runs.insert(run, Silence::since(now));
         }
         is_in_time
     }
 
-    pub fn poll_timeout(&self) -> Option<BootTime> {
-        self.heard.values().min().map(|heard| *heard + self.patience)
+    /// Returns the runs to evict. Call this often, and only while the leader has a quorum. A run is returned again until it
+    /// is no longer watched, because a proposed eviction may not have been committed.
+    pub fn check(&mut self, now: BootTime) -> Vec<NodeRun> {
+        let patience = self.patience;
+        for silence in self.runs.values_mut() {
+            let elapsed = now.0.saturating_sub(silence.counted_until.0);
+            silence.counted += elapsed.min(patience / CHECKS_MIN);
+            silence.counted_until = silence.counted_until.max(now);
+        }
+        let is_late = |silence: &Silence| silence.counted >= patience / 2;
+        let late = self.runs.values().filter(|silence| is_late(silence)).count();
+        let are_many = late >= 2 && late * 100 > self.runs.len() * MANY_PERCENT;
+        for silence in self.runs.values_mut() {
+            // It stays set, so that the last run to return is not evicted because the others were faster.
+            silence.is_shared |= are_many && is_late(silence);
+            let factor = if silence.is_shared { MANY_FACTOR } else { 1 };
+            silence.is_final |= silence.counted >= patience * factor;
+        }
+        self.runs.iter().filter(|(_, silence)| silence.is_final).map(|(run, _)| *run).collect()
     }
+}
 
-    /// The runs to evict. A run is returned again until it is no longer watched, because a proposed eviction may not
-    /// have been committed.
-    pub fn silent(&self, now: BootTime) -> impl Iterator<Item = NodeRun> + '_ {
-        let is_silent = move |heard: BootTime| heard + self.patience <= now;
-        self.heard.iter().filter(move |(_, heard)| is_silent(**heard)).map(|(run, _)| *run)
+impl Silence {
+    fn since(now: BootTime) -> Silence {
+        Silence { counted: Duration::ZERO, counted_until: now, is_shared: false, is_final: false }
     }
 }
 
@@ -92,33 +129,39 @@ impl Lease {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
     use crate::ids::NodeId;
 
-    const PATIENCE: Duration = Duration::from_secs(3);
+    const PATIENCE: Duration = Duration::from_secs(20);
 
     #[test]
     fn a_silent_run_is_reported_until_it_is_no_longer_watched() {
-        let mut detector = FailureDetector::new(PATIENCE);
-        detector.watch(at(0), [run(1), run(2)].into_iter());
-        assert!(detector.on_beat(at(2), run(2)));
+        let mut detector = watching(3);
+        assert_eq!(pass(&mut detector, 1..20, 1..3), []);
+        assert_eq!(pass(&mut detector, 20..21, 1..3), [run(0)]);
+        assert!(!detector.on_beat(at(21), run(0)), "its eviction may have been proposed");
+        assert_eq!(detector.check(at(21)), [run(0)]);
+        detector.watch(at(21), (1..3).map(run));
+        assert_eq!(detector.check(at(22)), []);
+    }
 
-        assert_eq!(detector.poll_timeout(), Some(at(3)));
-        assert_eq!(silent(&detector, at(2)), []);
-        assert_eq!(silent(&detector, at(3)), [run(1)]);
-        assert_eq!(silent(&detector, at(5)), [run(1), run(2)]);
+    #[test]
+    fn a_leader_does_not_count_the_time_in_which_it_was_stalled() {
+        let mut detector = watching(3);
+        assert_eq!(pass(&mut detector, 1..10, 1..3), []);
+        assert_eq!(pass(&mut detector, 500..510, 1..3), []);
+        assert_eq!(pass(&mut detector, 510..511, 1..3), [run(0)]);
+    }
 
-        detector.watch(at(5), [run(2), run(3)].into_iter());
-        assert_eq!(silent(&detector, at(5)), [run(2)]);
-        assert_eq!(silent(&detector, at(8)), [run(2), run(3)]);
-
-        assert!(!detector.on_beat(at(5), run(2)), "its eviction may have been proposed");
-        assert!(detector.on_beat(at(9), run(4)));
-        assert_eq!(
-            silent(&detector, at(12)),
-            [run(2), run(3), run(4)],
-            "watched since its heartbeat"
-        );
+    #[test]
+    fn runs_that_fall_silent_together_get_more_time_if_they_are_many() {
+        let mut detector = watching(5);
+        assert_eq!(pass(&mut detector, 1..50, 2..5), []);
+        assert_eq!(pass(&mut detector, 50..80, 1..5), [], "one of them has returned");
+        assert_eq!(pass(&mut detector, 80..81, 1..5), [run(0)]);
+        assert_eq!(pass(&mut watching(20), 1..21, 2..20), [run(0), run(1)]);
     }
 
     #[test]
@@ -129,8 +172,22 @@ mod tests {
         assert_eq!(lease.ends_at(), at(3));
     }
 
-    fn silent(detector: &FailureDetector, now: BootTime) -> Vec<NodeRun> {
-        detector.silent(now).collect()
+    fn watching(runs: u32) -> FailureDetector {
+        let mut detector = FailureDetector::new(PATIENCE);
+        detector.watch(at(0), (0..runs).map(run));
+        detector
+    }
+
+    /// Checks once a second while some nodes send heartbeats. Returns the last result.
+    fn pass(
+        detector: &mut FailureDetector,
+        seconds: Range<u64>,
+        alive: Range<u32>,
+    ) -> Vec<NodeRun> {
+        seconds.fold(Vec::new(), |_, second| {
+            assert!(alive.clone().all(|node| detector.on_beat(at(second), run(node))));
+            detector.check(at(second))
+        })
     }
 
     fn at(second: u64) -> BootTime {

@@ -1,8 +1,8 @@
 //! Decides which members of the Raft group are voters, which are learners, and which are removed. It returns one
 //! step at a time.
 //!
-//! * The voters are the available members with the lowest node IDs. Their number is odd and at most
-//!   [`Rules::voters_max`].
+//! * The voters are the available members with the lowest node IDs, one of each zone before a second of any. Their
+//!   number is odd and at most [`Rules::voters_max`].
 //! * A voter that is unavailable keeps its vote, so that a restart changes nothing. If it is unavailable for too long,
 //!   or its node runs with another data directory, a live learner replaces it. Without such a learner it remains a
 //!   voter: unavailability never reduces the number of voters.
@@ -64,6 +64,8 @@ pub struct Membership {
     /// When this leader first noticed that a member does not answer.
     silent_since: BTreeMap<DiskId, BootTime>,
     leaving: BTreeSet<NodeId>,
+    zones: BTreeMap<NodeId, String>,
+    stopping: BTreeSet<NodeId>,
 }
 
 impl Membership {
@@ -74,6 +76,8 @@ impl Membership {
             began_at: None,
             silent_since: BTreeMap::new(),
             leaving: BTreeSet::new(),
+            zones: BTreeMap::new(),
+            stopping: BTreeSet::new(),
         }
     }
 
@@ -84,6 +88,16 @@ impl Membership {
             group.members.iter().filter(|(_, member)| member.health == MemberHealth::Silent);
         let since = |disk| self.silent_since.get(disk).copied().unwrap_or(now);
         self.silent_since = silent.map(|(disk, _)| (*disk, since(disk))).collect();
+    }
+
+    /// Sets the zones of the nodes that this leader has heard from, itself included. A node without a zone has an empty one.
+    pub fn on_zones(&mut self, zones: BTreeMap<NodeId, String>) {
+        self.zones = zones;
+    }
+
+    /// Sets the nodes that are shutting down.
+    pub fn on_stopping(&mut self, nodes: BTreeSet<NodeId>) {
+        self.stopping = nodes;
     }
 
     /// Starts to remove a node. The next steps remove it, until [`Membership::forget`] is called.
@@ -197,13 +211,37 @@ impl Membership {
         }
         // A node must not have two votes through two data directories.
         lost.retain(|(node, _)| !present.iter().any(|(other, _)| other == node));
-        present.sort_unstable();
+        self.rank(&mut present, group, voters);
         lost.sort_unstable();
         let voters_max = self.rules.voters_max;
         let seats = odd(present.len().max(voters.len()).min(voters_max));
         let mut wanted: Vec<_> = present.into_iter().chain(lost).take(seats).collect();
         wanted.truncate(odd(wanted.len()));
         wanted.into_iter().map(|(_, disk)| disk).collect()
+    }
+
+    /// Sorts members: the first should vote.
+    fn rank(&self, members: &mut [(NodeId, DiskId)], group: &Group, voters: &BTreeSet<DiskId>) {
+        members.sort_unstable();
+        // A new leader learns the zones from heartbeats. Until it knows those of the voters, they keep their votes.
+        let has_zones = self.zones.values().any(|zone| !zone.is_empty());
+        let is_unknown = |(node, disk): &(NodeId, DiskId)| {
+            !self.zones.contains_key(node)
+                && (has_zones || voters.contains(disk) && group.is_live(*disk))
+        };
+        let keeps_voters = !self.zones.is_empty()
+            && members.iter().any(|member| voters.contains(&member.1) && is_unknown(member));
+        let (mut counts, mut ranks) = (BTreeMap::new(), BTreeMap::new());
+        for (place, member @ (node, disk)) in members.iter().enumerate() {
+            let zone = self.zones.get(node).map_or("", String::as_str);
+            let count = counts.entry(zone).or_insert(0);
+            *count += 1;
+            let must_wait = !voters.contains(disk) && (keeps_voters || is_unknown(member));
+            // A StatefulSet that shrinks stops its highest IDs together and for good. They must not take the quorum along.
+            let may_not_return = place >= self.rules.voters_max && self.stopping.contains(node);
+            ranks.insert(*disk, (may_not_return, must_wait, *count));
+        }
+        members.sort_by_key(|(_, disk)| ranks.get(disk));
     }
 
     fn is_lost(&self, now: BootTime, disk: DiskId, member: &Member) -> bool {
@@ -248,6 +286,25 @@ mod tests {
         group.members.insert(disk(4), Member { node: NodeId(4), health: CaughtUp });
         assert_eq!(steps(more, &mut group), [Step::Promote(disk(3)), Step::Promote(disk(4))]);
         assert_eq!(steps(RULES, &mut group), [Step::Demote(disk(4)), Step::Demote(disk(3))]);
+    }
+
+    #[test]
+    fn voters_are_spread_over_zones_once_their_zones_are_known() {
+        let mut group = group(&[0, 1, 2], &[0, 1, 2, 3, 4].map(|node| (node, CaughtUp)));
+        let knowing = |zones: &[&str]| {
+            let mut membership = Membership::new(RULES);
+            membership
+                .on_zones((0..).map(NodeId).zip(zones.iter().map(|&zone| zone.into())).collect());
+            membership
+        };
+        let replace = Step::Replace { voter: disk(1), by: disk(4) };
+        assert_eq!(run(&knowing(&["a", "a", "b", "b", "c"]), &mut group), [replace]);
+        for zones in [&[""][..], &["a"], &["a", "a", "b", "b"]] {
+            assert_eq!(run(&knowing(zones), &mut group), [], "a new leader knows {zones:?}");
+        }
+        let mut shrinking = knowing(&["a", "a", "b", "b", "c"]);
+        shrinking.on_stopping([2, 3, 4].map(NodeId).into());
+        assert_eq!(run(&shrinking, &mut group), [Step::Replace { voter: disk(4), by: disk(1) }]);
     }
 
     #[test]

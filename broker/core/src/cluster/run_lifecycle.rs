@@ -1,13 +1,13 @@
 //! Decides when a process may act as a run of its node, and when it must stop.
 //!
 //! ```text
-//!                persisted          joined        heartbeat acknowledged
-//!  Persisting --------------> Joining ------> Proving --------------------> Serving
-//!      ^                         |               |                             |
-//!      |  a later run exists     |               |        lease ended, fenced  |
-//!      +-------------------------+               v                             |
-//!      +------------------------------------- Fencing <-----------------------+
-//!                    everything closed
+//!             persisted         joined        acknowledged           lease ended
+//!  Persisting --------> Joining ------> Proving ---------> Serving <=============> Paused
+//!      ^                   |               |                  |      acknowledged    |
+//!      |  a later run      |               |     evicted      |                      | evicted, or
+//!      +-------------------+               v                  v                      v too long
+//!      +------------------------------- Fencing <------------------------------------+
+//!                 everything closed
 //! ```
 //!
 //! `leave` leads from every state to Left, which is final.
@@ -15,8 +15,8 @@
 //! * An incarnation is saved to disk before it is used, so that no two runs have the same one.
 //! * A run serves only after a heartbeat has been acknowledged. Joining alone is not enough: the join may have been
 //!   committed long before its answer arrived.
-//! * An expired lease is never extended. Calls were skipped after it expired, and only the run that takes over repeats
-//!   them.
+//! * An ended lease only pauses the run. It continues once a leader acknowledges a recent heartbeat, which proves that
+//!   the run was not evicted. So work that needs the lease must wait during a pause, and not be dropped.
 //! * A new run begins only after everything that the last one owned has ended.
 
 use std::collections::VecDeque;
@@ -43,6 +43,8 @@ pub struct Timing {
     pub beat_interval: Duration,
     /// Time between two attempts to join.
     pub join_interval: Duration,
+    /// How long the run keeps its connections without a lease.
+    pub pause_max: Duration,
 }
 
 #[derive(Debug)]
@@ -51,6 +53,7 @@ enum State {
     Joining { run: NodeRun, attempt_at: BootTime },
     Proving { run: NodeRun, beat_at: BootTime },
     Serving { run: NodeRun, beat_at: BootTime, lease: Lease },
+    Paused { run: NodeRun, beat_at: BootTime, until: BootTime },
     Fencing { run: NodeRun },
     Left,
 }
@@ -61,6 +64,8 @@ pub enum Phase {
     /// The process may not accept connections yet.
     Joining,
     Serving,
+    /// The run has no lease, and keeps its connections.
+    Paused,
     /// Everything that the last run owned is being closed.
     Fencing,
     /// The process is shutting down.
@@ -78,8 +83,10 @@ pub enum Action {
     Beat { run: NodeRun },
     /// Accept connections from now on, until the lease ends.
     Serve { run: NodeRun, ends_at: BootTime },
-    /// The lease now ends at `ends_at`. If any task has already seen it expire, call [`RunLifecycle::on_fenced`] instead.
+    /// The lease now ends at `ends_at`. If the run was paused, it continues.
     Extend { run: NodeRun, ends_at: BootTime },
+    /// The lease has ended. Keep everything, and send heartbeats to other nodes, too: they may know of an eviction.
+    Pause { run: NodeRun },
     /// Close everything that the run owns, then call [`RunLifecycle::on_ended`].
     Fence { run: NodeRun },
 }
@@ -125,18 +132,20 @@ impl RunLifecycle {
     /// The leader acknowledged the heartbeat sent at `sent_at`.
     pub fn on_acknowledged(&mut self, now: BootTime, run: NodeRun, sent_at: BootTime) {
         let granted = Lease::new(self.timing.lease_max, sent_at);
+        // An answer that took longer than the lease grants nothing. Another heartbeat follows.
+        if granted.ends_at() <= now {
+            return;
+        }
         match &mut self.state {
-            // An answer that took longer than the lease grants nothing. Another heartbeat follows.
-            State::Proving { run: current, beat_at }
-                if *current == run && now < granted.ends_at() =>
-            {
+            State::Paused { run: current, beat_at, .. } if *current == run => {
+                self.state = State::Serving { run, beat_at: *beat_at, lease: granted };
+                self.actions.push_back(Action::Extend { run, ends_at: granted.ends_at() });
+            }
+            State::Proving { run: current, beat_at } if *current == run => {
                 self.state = State::Serving { run, beat_at: *beat_at, lease: granted };
                 self.actions.push_back(Action::Serve { run, ends_at: granted.ends_at() });
             }
             State::Serving { run: current, lease, .. } if *current == run => {
-                if lease.ends_at() <= now {
-                    return self.fence(run);
-                }
                 lease.on_acknowledged(sent_at);
                 self.actions.push_back(Action::Extend { run, ends_at: lease.ends_at() });
             }
@@ -144,15 +153,18 @@ impl RunLifecycle {
             | State::Joining { .. }
             | State::Proving { .. }
             | State::Serving { .. }
+            | State::Paused { .. }
             | State::Fencing { .. }
             | State::Left => (),
         }
     }
 
-    /// The run has been evicted, or its lease has expired.
+    /// The run has been evicted, or is about to be.
     pub fn on_fenced(&mut self, run: NodeRun) {
         match self.state {
-            State::Proving { run: current, .. } | State::Serving { run: current, .. }
+            State::Proving { run: current, .. }
+            | State::Serving { run: current, .. }
+            | State::Paused { run: current, .. }
                 if current == run =>
             {
                 self.fence(run);
@@ -161,6 +173,7 @@ impl RunLifecycle {
             | State::Joining { .. }
             | State::Proving { .. }
             | State::Serving { .. }
+            | State::Paused { .. }
             | State::Fencing { .. }
             | State::Left => (),
         }
@@ -181,8 +194,13 @@ impl RunLifecycle {
 
     pub fn handle_timeout(&mut self, now: BootTime) {
         match self.state {
-            State::Serving { run, lease, .. } if lease.ends_at() <= now => self.fence(run),
-            State::Serving { beat_at, .. } | State::Proving { beat_at, .. } if beat_at <= now => {
+            State::Serving { run, lease, .. } if lease.ends_at() <= now => self.pause(now, run),
+            State::Paused { run, until, .. } if until <= now => self.fence(run),
+            State::Serving { beat_at, .. }
+            | State::Proving { beat_at, .. }
+            | State::Paused { beat_at, .. }
+                if beat_at <= now =>
+            {
                 self.beat(now);
             }
             State::Joining { run, attempt_at } if attempt_at <= now => self.attempt(now, run),
@@ -190,6 +208,7 @@ impl RunLifecycle {
             | State::Proving { .. }
             | State::Joining { .. }
             | State::Persisting { .. }
+            | State::Paused { .. }
             | State::Fencing { .. }
             | State::Left => (),
         }
@@ -198,6 +217,7 @@ impl RunLifecycle {
     pub fn poll_timeout(&self) -> Option<BootTime> {
         match self.state {
             State::Serving { beat_at, lease, .. } => Some(beat_at.min(lease.ends_at())),
+            State::Paused { beat_at, until, .. } => Some(beat_at.min(until)),
             State::Proving { beat_at, .. } => Some(beat_at),
             State::Joining { attempt_at, .. } => Some(attempt_at),
             State::Persisting { .. } | State::Fencing { .. } | State::Left => None,
@@ -215,6 +235,7 @@ impl RunLifecycle {
             State::Persisting { .. }
             | State::Joining { .. }
             | State::Proving { .. }
+            | State::Paused { .. }
             | State::Fencing { .. }
             | State::Left => None,
         }
@@ -226,6 +247,7 @@ impl RunLifecycle {
                 Phase::Joining
             }
             State::Serving { .. } => Phase::Serving,
+            State::Paused { .. } => Phase::Paused,
             State::Fencing { .. } => Phase::Fencing,
             State::Left => Phase::Left,
         }
@@ -244,12 +266,20 @@ impl RunLifecycle {
     }
 
     fn beat(&mut self, now: BootTime) {
-        if let State::Serving { run, beat_at, .. } | State::Proving { run, beat_at } =
-            &mut self.state
+        if let State::Serving { run, beat_at, .. }
+        | State::Proving { run, beat_at }
+        | State::Paused { run, beat_at, .. } = &mut self.state
         {
             *beat_at = now + self.timing.beat_interval;
             self.actions.push_back(Action::Beat { run: *run });
         }
+    }
+
+    /// The pause counts from now: a process that was frozen has not yet tried to renew its lease.
+    fn pause(&mut self, now: BootTime, run: NodeRun) {
+        self.state = State::Paused { run, beat_at: now, until: now + self.timing.pause_max };
+        self.actions.push_back(Action::Pause { run });
+        self.beat(now);
     }
 
     fn fence(&mut self, run: NodeRun) {
@@ -266,6 +296,7 @@ mod tests {
         lease_max: Duration::from_secs(4),
         beat_interval: Duration::from_secs(1),
         join_interval: Duration::from_secs(2),
+        pause_max: Duration::from_secs(60),
     };
 
     #[test]
@@ -304,26 +335,34 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_lease_is_not_extended() {
+    fn a_paused_run_continues_after_a_recent_heartbeat_was_acknowledged() {
         let mut run_lifecycle = serving(at(0));
-        // The acknowledgement of a later heartbeat arrives before the timeout that fences.
-        run_lifecycle.on_acknowledged(at(4), run(1), at(3));
-        assert_eq!(drain(&mut run_lifecycle), [Action::Fence { run: run(1) }]);
-        assert_eq!(run_lifecycle.serving(), None);
+        run_lifecycle.handle_timeout(at(100));
+        assert_eq!(
+            drain(&mut run_lifecycle),
+            [Action::Pause { run: run(1) }, Action::Beat { run: run(1) }]
+        );
+        run_lifecycle.on_acknowledged(at(101), run(1), at(3));
+        assert_eq!((drain(&mut run_lifecycle), run_lifecycle.phase()), (vec![], Phase::Paused));
+        run_lifecycle.on_acknowledged(at(101), run(1), at(100));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Extend { run: run(1), ends_at: at(104) }]);
+        assert_eq!(run_lifecycle.serving(), Some(run(1)));
     }
 
     #[test]
-    fn a_new_run_begins_only_after_the_last_one_has_ended() {
+    fn a_long_pause_ends_the_run_and_the_next_begins_once_everything_is_closed() {
         let mut run_lifecycle = serving(at(0));
-        run_lifecycle.handle_timeout(at(3));
-        assert_eq!(drain(&mut run_lifecycle), [Action::Beat { run: run(1) }]);
         run_lifecycle.handle_timeout(at(4));
+        drain(&mut run_lifecycle);
+        run_lifecycle.handle_timeout(at(63));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Beat { run: run(1) }]);
+        run_lifecycle.handle_timeout(at(64));
         assert_eq!(drain(&mut run_lifecycle), [Action::Fence { run: run(1) }]);
 
-        run_lifecycle.on_acknowledged(at(4), run(1), at(3));
-        assert_eq!(drain(&mut run_lifecycle), [], "the lease has expired");
+        run_lifecycle.on_acknowledged(at(64), run(1), at(63));
+        assert_eq!(drain(&mut run_lifecycle), [], "the run is over");
         run_lifecycle.on_ended();
-        run_lifecycle.on_persisted(at(5));
+        run_lifecycle.on_persisted(at(65));
         let rejoin = Action::Join { run: run(2) };
         assert_eq!(drain(&mut run_lifecycle), [Action::Persist { incarnation: 2 }, rejoin]);
     }

@@ -59,7 +59,9 @@ pub enum CloseCause {
     Unacknowledged,
     /// The node is being shut down.
     Drained(Arc<CloseFrame>),
-    /// The node lost its lease: another node may soon act on its behalf.
+    /// The node is paused and cannot reach the connection's standby. The client may return to either.
+    CutOff,
+    /// The node was evicted, or was paused for too long.
     Fenced,
     /// Another node has taken the connection over. The client returns to it.
     Moved,
@@ -85,7 +87,7 @@ impl CloseCause {
             | CloseCause::TooManyControlFrames => 1008,
             CloseCause::BinaryRefused => 1003,
             CloseCause::Throttled | CloseCause::Expired | CloseCause::Unacknowledged => 1008,
-            CloseCause::Fenced | CloseCause::Moved => 1012,
+            CloseCause::CutOff | CloseCause::Fenced | CloseCause::Moved => 1012,
         }
     }
 
@@ -110,7 +112,7 @@ impl CloseCause {
             CloseCause::Throttled => "Too Many Requests",
             CloseCause::Expired => "Token expired",
             CloseCause::Unacknowledged => "Too many unacknowledged messages",
-            CloseCause::Fenced | CloseCause::Moved => "Service restart",
+            CloseCause::CutOff | CloseCause::Fenced | CloseCause::Moved => "Service restart",
         }
     }
 
@@ -123,6 +125,7 @@ impl CloseCause {
             | CloseCause::Unresponsive
             | CloseCause::Lost
             | CloseCause::Unfinished
+            | CloseCause::CutOff
             | CloseCause::Drained(_) => true,
             CloseCause::ByClient(frame) => frame.as_ref().is_some_and(|frame| frame.code != 1000),
             CloseCause::ByBackend(_)

@@ -257,9 +257,11 @@ impl Connection {
             State::Registering | State::Connecting => {
                 self.enter(State::Closed, [Action::Refuse { status: 503 }, Action::Drop]);
             }
-            State::Open(_) | State::Suspended { .. } => self.close(now, CloseCause::Fenced),
+            State::Open(_) | State::Closing { .. } | State::Suspended { .. } => {
+                self.close(now, CloseCause::Fenced);
+            }
             State::Abandoned { .. } => self.enter(State::Closed, [Action::Drop]),
-            State::Closing { .. } | State::Closed => (),
+            State::Closed => (),
         }
     }
 
@@ -326,7 +328,12 @@ impl Connection {
                 self.actions.push(Action::Refuse { status: 503 });
                 self.on_ended(now, cause);
             }
+            State::Suspended { .. } if cause == CloseCause::CutOff => (),
             State::Suspended { .. } => self.retire(Some(cause)),
+            // Otherwise the client could return to a connection that was closed for good.
+            State::Closing { deadline, .. } if self.may_return() && !cause.is_recoverable() => {
+                self.state = State::Closing { deadline, cause };
+            }
             State::Abandoned { .. } | State::Closing { .. } | State::Closed => (),
         }
     }
@@ -374,6 +381,13 @@ impl Connection {
         }
     }
 
+    /// This node was paused until this time, so the client may have found no way to return. Its time begins again.
+    pub fn on_paused_until(&mut self, paused_until: Instant) {
+        if let State::Suspended { until, .. } = &mut self.state {
+            *until = (paused_until + self.limits.absence_max).max(*until);
+        }
+    }
+
     /// The client of a suspended connection cannot return any more.
     pub fn end_absence(&mut self) {
         if let State::Suspended { cause, .. } = &self.state {
@@ -418,6 +432,14 @@ impl Connection {
             | State::Suspended { .. }
             | State::Closed => false,
         }
+    }
+
+    /// Whether a paused node reads beyond the limit for the number of messages, to find the Pings behind them.
+    pub fn may_read_ahead(&self) -> bool {
+        const WAITING_BYTES: usize = 1024;
+        let State::Open(Open { in_flight, .. }) = &self.state else { return false };
+        in_flight.bytes + in_flight.messages as usize * WAITING_BYTES
+            < self.limits.in_flight_max.bytes
     }
 
     fn upgrade(&mut self, now: Instant) {

@@ -139,6 +139,29 @@ fn a_suspended_connection_can_be_closed() {
 }
 
 #[test]
+fn a_final_close_replaces_one_after_which_the_client_could_return() {
+    let start = Instant::now();
+    let mut connection = open(start, limit_values());
+    connection.allow_recovery();
+    connection.close(start, CloseCause::CutOff);
+    drain(&mut connection);
+    connection.on_fenced(start);
+    connection.on_ended(start, CloseCause::Lost);
+    assert_eq!(drain(&mut connection), [retired(CloseCause::Fenced), Action::Drop]);
+}
+
+#[test]
+fn the_time_to_return_begins_again_after_a_pause_of_the_node() {
+    let start = Instant::now();
+    let mut connection = open(start, limit_values());
+    connection.allow_recovery();
+    connection.on_ended(start, CloseCause::Lost);
+    connection.close(start, CloseCause::CutOff);
+    connection.on_paused_until(start + ABSENCE);
+    assert_eq!(connection.poll_timeout(), Some(start + ABSENCE * 2));
+}
+
+#[test]
 fn an_empty_close_frame_after_an_unanswered_ping_does_not_end_a_connection() {
     let start = Instant::now();
     let mut connection = open(start, limit_values());

@@ -51,6 +51,32 @@ impl AckIds {
     }
 }
 
+/// The IDs of requests in progress, and how often each was repeated meanwhile. The limit of messages in flight bounds it.
+#[derive(Debug, Default)]
+pub struct PendingAcks(Vec<(u64, u8)>);
+
+impl PendingAcks {
+    /// False if the request is in progress. The repeated one is then answered with it.
+    pub fn begin(&mut self, ack_id: u64) -> bool {
+        let Some((_, repeats)) = self.0.iter_mut().find(|(id, _)| *id == ack_id) else {
+            self.0.push((ack_id, 0));
+            return true;
+        };
+        *repeats = repeats.saturating_add(1);
+        false
+    }
+
+    /// Returns how often the request was repeated.
+    pub fn end(&mut self, ack_id: u64) -> u8 {
+        let ended = self.0.extract_if(.., |(id, _)| *id == ack_id).next();
+        if self.0.is_empty() {
+            // Keeps idle connections small.
+            self.0 = Vec::new();
+        }
+        ended.map_or(0, |(_, repeats)| repeats)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

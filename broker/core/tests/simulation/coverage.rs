@@ -30,6 +30,9 @@ pub(crate) enum Happened {
     Suspended,
     /// Such a client had a socket again.
     Returned,
+    /// A paused run continued.
+    Resumed,
+    PausedTooLong,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +61,8 @@ impl Coverage {
         Happened::LeaderDrained,
         Happened::Suspended,
         Happened::Returned,
+        Happened::Resumed,
+        Happened::PausedTooLong,
     ];
 
     pub(crate) fn count(&mut self, happened: Happened) {

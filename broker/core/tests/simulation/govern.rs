@@ -174,7 +174,7 @@ impl World {
             return;
         };
         leader.detector.watch(boot, process.replica.current_runs().map(|(run, _)| run));
-        let silent: Vec<_> = leader.detector.silent(boot).collect();
+        let silent = leader.detector.check(boot);
         let term = leader.term;
         for run in silent {
             if self.leader.as_mut().is_some_and(|leader| leader.evicting.insert(run)) {

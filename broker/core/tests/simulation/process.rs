@@ -20,6 +20,7 @@ pub(crate) const TIMING: Timing = Timing {
     lease_max: Duration::from_millis(2000),
     beat_interval: Duration::from_millis(500),
     join_interval: Duration::from_millis(700),
+    pause_max: Duration::from_millis(5000),
 };
 /// How long a client may be without a socket.
 const ABSENCE_MAX: Duration = Duration::from_millis(1000);
@@ -41,10 +42,11 @@ pub(crate) struct Process {
     /// Identifies the process, so that a late answer does not reach its successor.
     pub(crate) life: u64,
     pub(crate) run_lifecycle: RunLifecycle,
-    /// The process's run while it holds a lease, and when the lease ends.
+    /// The process's run, paused or not, and when its lease ends.
     standing: Option<(NodeRun, BootTime)>,
-    /// The last run whose lease has expired.
-    lapsed: Option<NodeRun>,
+    /// Calls of backends that wait for the lease.
+    held: Vec<Effect>,
+    paused_at: Option<BootTime>,
     pub(crate) replica: Directory,
     pub(crate) applied: usize,
     pub(crate) connections: BTreeMap<ConnectionId, Client>,
@@ -117,6 +119,12 @@ pub(crate) enum Effect {
         run: Option<NodeRun>,
         left: Left,
     },
+    /// A paused run continues.
+    Resumed,
+    /// A run was paused for too long.
+    PausedTooLong,
+    /// A run closes its connections for another reason.
+    Fenced(NodeRun),
     /// The process ends because it is no longer a member.
     End,
 }
@@ -134,7 +142,8 @@ impl Process {
             life,
             run_lifecycle: RunLifecycle::new(node, on_disk, TIMING),
             standing: None,
-            lapsed: None,
+            held: Vec::new(),
+            paused_at: None,
             replica: Directory::default(),
             applied: 0,
             connections: BTreeMap::new(),
@@ -155,17 +164,8 @@ impl Process {
         self.standing.filter(|(_, lease_ends_at)| now < *lease_ends_at).map(|(run, _)| run)
     }
 
-    /// Records whether the lease has expired. Call this whenever time passes.
-    pub(crate) fn look_at_lease(&mut self, now: BootTime) {
-        if let Some((run, ends_at)) = self.standing
-            && ends_at <= now
-        {
-            self.lapsed = Some(run);
-        }
-    }
-
-    pub(crate) fn has_lapsed(&self, run: NodeRun) -> bool {
-        self.lapsed == Some(run)
+    pub(crate) fn run(&self) -> Option<NodeRun> {
+        self.standing.map(|(run, _)| run)
     }
 
     pub(crate) fn lets_in(&self, now: BootTime) -> bool {
@@ -280,6 +280,9 @@ impl Process {
     /// Runs one iteration of each of the process's loops.
     pub(crate) fn turn(&mut self, boot: BootTime, now: Instant, chance: u64) -> Vec<Effect> {
         let mut effects = Vec::new();
+        if let Some(run) = self.run().filter(|run| self.replica.is_over(*run)) {
+            self.run_lifecycle.on_fenced(run);
+        }
         self.run_lifecycle.handle_timeout(boot);
         while let Some(action) = self.run_lifecycle.poll_action() {
             self.perform(action, boot, now, &mut effects);
@@ -290,9 +293,12 @@ impl Process {
         for id in late.into_iter().map(|(id, _)| *id).collect::<Vec<_>>() {
             effects.extend(self.with(id, |machine| machine.handle_timeout(now)));
         }
+        if let Some(run) = self.run() {
+            self.propose(run, boot, &mut effects);
+        }
         if let Some(run) = self.may_act(boot) {
             self.acted_at = boot;
-            self.propose(run, boot, &mut effects);
+            effects.append(&mut self.held);
             self.settle(run, &mut effects);
         }
         self.ask(boot, &mut effects);
@@ -318,8 +324,12 @@ impl Process {
             run_lifecycle::Action::Serve { run, ends_at }
             | run_lifecycle::Action::Extend { run, ends_at } => {
                 self.standing = Some((run, ends_at));
+                out.extend(self.paused_at.take().map(|_| Effect::Resumed));
             }
-            run_lifecycle::Action::Fence { .. } => {
+            run_lifecycle::Action::Pause { .. } => self.paused_at = Some(boot),
+            run_lifecycle::Action::Fence { run } => {
+                let is_late = self.paused_at.take().is_some_and(|at| at + TIMING.pause_max <= boot);
+                out.push(if is_late { Effect::PausedTooLong } else { Effect::Fenced(run) });
                 self.end_all(now, out);
                 self.run_lifecycle.on_ended();
             }
@@ -332,6 +342,7 @@ impl Process {
             out.push(Effect::Closed(id));
         }
         self.members.clear();
+        self.held.clear();
         self.standing = None;
         self.settling.clear();
         self.ending.clear();
@@ -467,14 +478,14 @@ impl Process {
                 Action::Register => {
                     self.update_batcher.on_open(id, Context::from(*b"context"));
                 }
-                Action::CallConnect => effects.push(Effect::CallConnect(id)),
+                Action::CallConnect => self.held.push(Effect::CallConnect(id)),
                 Action::Upgrade => {
                     client.upgraded = true;
                     effects.push(Effect::Opened(id));
                 }
                 Action::Retire { disconnect: Some(_) } => {
                     self.ending.insert(id);
-                    effects.push(Effect::CallDisconnect(id));
+                    self.held.push(Effect::CallDisconnect(id));
                 }
                 Action::Retire { disconnect: None } => {
                     self.update_batcher.on_close(id);

@@ -18,7 +18,6 @@ impl World {
             let Some(process) = &machine.process else { continue };
             let Some(run) = process.may_act(self.boot(index)) else { continue };
             assert!(self.truth.is_current(run), "{run} acts although it was evicted");
-            assert!(!process.has_lapsed(run), "{run} acts again after its lease expired");
             for (id, client) in &process.connections {
                 if client.upgraded {
                     let located = placement::locate(&self.truth, *id);
@@ -28,6 +27,21 @@ impl World {
                 }
             }
         }
+    }
+
+    /// Another node calls `$disconnect`. A node that still has the socket is paused.
+    pub(crate) fn assert_not_served(&self, id: ConnectionId) {
+        for (index, machine) in self.machines.iter().enumerate() {
+            let Some(process) = &machine.process else { continue };
+            let serves = process.connections.contains_key(&id)
+                && process.may_act(self.boot(index)).is_some();
+            assert!(!serves, "{id}: another node called $disconnect for an open connection");
+        }
+    }
+
+    pub(crate) fn assert_given_up(&self, run: NodeRun) {
+        let is_given_up = self.truth.is_over(run) || self.rejected.contains(&run);
+        assert!(is_given_up, "{run} closed its connections although it could have continued");
     }
 
     /// After a complete drain, each backend has received its `$disconnect` calls, and the directory has no entries of

@@ -22,7 +22,7 @@ pub(crate) const DELAY_MAX: Duration = Duration::from_millis(150);
 const STEPS: u64 = 1200;
 /// Several times the sum of the leader's patience, the longest delay and a few calls, because one change of the
 /// membership may have to wait for another.
-const SETTLING_STEPS: u64 = 1000;
+const SETTLING_STEPS: u64 = 1500;
 /// Maximum number of log entries that a disk receives per step.
 const CAUGHT_UP_MAX: usize = 40;
 
@@ -40,6 +40,8 @@ pub(crate) struct World {
     pub(crate) successor: Option<DiskId>,
     /// The directory after all committed commands.
     pub(crate) truth: Directory,
+    /// Runs whose heartbeats a leader has rejected.
+    pub(crate) rejected: BTreeSet<NodeRun>,
     /// Packets in flight, by arrival time.
     network: BTreeMap<(Duration, u64), Packet>,
     packets: u64,
@@ -162,6 +164,7 @@ impl World {
             terms: 0,
             successor: None,
             truth: Directory::default(),
+            rejected: BTreeSet::new(),
             network: BTreeMap::new(),
             packets: 0,
             backend: BTreeMap::new(),
@@ -199,10 +202,6 @@ impl World {
     fn step(&mut self) {
         self.now += STEP;
         for index in 0..self.machines.len() {
-            let boot = self.boot(index);
-            if let Some(process) = &mut self.machines[index].process {
-                process.look_at_lease(boot);
-            }
             self.disturb(index);
         }
         self.disturb_leader();
@@ -340,13 +339,17 @@ impl World {
                 Effect::CallConnect(id) => {
                     let boot = self.boot(index);
                     let by = self.process(index, life).and_then(|process| process.may_act(boot));
-                    self.backend.entry(id).or_default().by = by;
+                    let called = self.backend.entry(id).or_default();
+                    assert_eq!(
+                        called.disconnects, 0,
+                        "{id}: $connect was called after $disconnect"
+                    );
+                    called.by = by;
                     self.later(Packet::Verdict { to: index, life, id });
                 }
                 Effect::CallDisconnect(id) => self.call_disconnect(index, life, id),
                 Effect::Settle(id) => {
-                    let open = self.backend.entry(id).or_default().open;
-                    assert!(!open, "{id}: another node called $disconnect for an open connection");
+                    self.assert_not_served(id);
                     self.coverage.count(Happened::SuccessorCalled);
                     self.call_disconnect(index, life, id);
                 }
@@ -354,6 +357,9 @@ impl World {
                     self.coverage.count(Happened::Opened);
                     self.backend.entry(id).or_default().open = true;
                 }
+                Effect::Resumed => self.coverage.count(Happened::Resumed),
+                Effect::PausedTooLong => self.coverage.count(Happened::PausedTooLong),
+                Effect::Fenced(run) => self.assert_given_up(run),
                 Effect::Suspended => self.coverage.count(Happened::Suspended),
                 Effect::Closed(id) => self.backend.entry(id).or_default().open = false,
                 Effect::SendClose(_) if self.chance.one_in(8) => (),
@@ -431,7 +437,7 @@ impl World {
                         process.run_lifecycle.on_fenced(run);
                         Vec::new()
                     }
-                    (Command::Update { run, update }, _) if process.may_act(boot) == Some(run) => {
+                    (Command::Update { run, update }, _) if process.run() == Some(run) => {
                         process.on_committed(update.number)
                     }
                     (Command::Evict { run }, _) => process.on_evicted(run).into_iter().collect(),
@@ -504,6 +510,7 @@ impl World {
             return;
         }
         if let Some(current) = self.hear_beat(run) {
+            self.rejected.extend((!current).then_some(run));
             self.send(from, Packet::BeatAnswer { to: from, life, run, sent_at, current });
         }
     }

@@ -19,6 +19,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, head};
 use http_body_util::{BodyExt as _, Limited};
 use posthorn_core::auth::principal::{Principal, Verb};
+use posthorn_core::auth::throttle::Throttled;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::gateway::event::fields::Fields;
@@ -47,6 +48,7 @@ use crate::clock::epoch_ms;
 use crate::config::node::ApiSettings;
 use crate::exchange::Gateway;
 use crate::exchange::outcome::DeliverError;
+use crate::exchange::publishers::Publisher;
 use crate::exchange::request::{AudienceCommand, PermissionCommand, Reached};
 use crate::stages::Stage;
 
@@ -235,7 +237,7 @@ impl Call<'_> {
         let Some(target) = target else { return Ok(Reached::default()) };
         let deadline = Instant::now() + self.hubs.timeout;
         let (respond, reached) = oneshot::channel();
-        target.send(&self.hubs.gateway, command, deadline, |reached| {
+        target.send(&self.hubs.gateway, command, Publisher::Call { deadline }, |reached| {
             // The caller may have stopped waiting.
             let _ = respond.send(reached);
         });
@@ -243,6 +245,9 @@ impl Call<'_> {
         match reached.ok().and_then(Result::ok).unwrap_or(Err(DeliverError::Unknown)) {
             Ok(reached) if reached.nodes_unknown == 0 => Ok(reached),
             Ok(_) => Err(Refusal::Unavailable(DeliverError::Unknown)),
+            Err(DeliverError::Overloaded) => {
+                Err(Refusal::Throttled(Throttled { retry_after: Some(Duration::from_secs(1)) }))
+            }
             Err(error) => Err(Refusal::Unavailable(error)),
         }
     }

@@ -19,7 +19,7 @@ pub(super) enum Refusal {
     /// Contains the error code.
     NotFound(&'static str),
     Unavailable(DeliverError),
-    /// The principal or the account exceeds its rate limit.
+    /// The principal or the account exceeds its rate limit, or the nodes are overloaded.
     Throttled(Throttled),
 }
 

@@ -168,7 +168,9 @@ fn undelivered(error: DeliverError) -> Parts {
             body: String::new(),
             retry_after: None,
         },
-        DeliverError::TooSlow | DeliverError::TooManyGroups => limited(None, &error.to_string()),
+        DeliverError::TooSlow | DeliverError::TooManyGroups | DeliverError::Overloaded => {
+            limited(None, &error.to_string())
+        }
         DeliverError::KeyReused => Parts {
             status: StatusCode::CONFLICT,
             exception: "ConflictException",

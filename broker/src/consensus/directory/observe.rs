@@ -42,6 +42,7 @@ impl Observer {
         let (entries, orphans) = consensus.replica.read(|directory| {
             (directory.len(), directory.indebted_runs().collect::<BTreeMap<_, _>>())
         });
+        metrics.load.is_paused.set(f64::from(u8::from(consensus.lease().is_paused())));
         let metrics = &metrics.directory;
         metrics.entries.set(entries as f64);
         metrics.orphans.set(orphans.values().sum::<u64>() as f64);
@@ -56,7 +57,7 @@ impl Observer {
         metrics.log_entries.set(log_entries as f64);
         metrics.snapshot_index.set(index(raft.snapshot_index) as f64);
         metrics.term.set(raft.term as f64);
-        let is_ready = consensus.may_act().is_some();
+        let is_ready = consensus.lease().held().is_some();
         metrics.is_ready.set(f64::from(u8::from(is_ready)));
         let now = Instant::now();
         self.indebted.retain(|run, _| orphans.contains_key(run));

@@ -8,6 +8,7 @@
 //! * For the same reason, it acknowledges none once it begins to hand over leadership: the
 //!   successor may be elected before this leader's own quorum timeout ends.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,15 +16,16 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use parking_lot::Mutex;
-use posthorn_core::cluster::directory::{Applied, Command};
+use posthorn_core::cluster::directory::{Applied, Command, Directory};
 use posthorn_core::cluster::liveness::FailureDetector;
-use posthorn_core::ids::NodeRun;
+use posthorn_core::ids::{NodeId, NodeRun};
+use posthorn_proto::cluster::v1::{BeatRequest, ReadIndexAnswer};
 use tracing::{info, warn};
 
 use crate::clock::boot_now;
 use crate::config::node::ClusterSettings;
 use crate::consensus::raft::machine::Replica;
-use crate::consensus::raft::requests::{commit, node_of, read_index};
+use crate::consensus::raft::requests::{AskError, commit, node_of, read_index};
 use crate::consensus::raft::types::{LogId, Raft, RaftId, RaftMetrics};
 use crate::consensus::vote_lease;
 use crate::telemetry::Metrics;
@@ -45,6 +47,8 @@ pub(crate) struct Leadership {
     leading: Arc<Mutex<Option<Leading>>>,
     /// The last term whose leadership this node handed over. Written under the lock of `leading`.
     handed_over: Arc<AtomicU64>,
+    /// The last heartbeat of each node that has sent one here.
+    beats: Arc<Mutex<BTreeMap<NodeId, BeatRequest>>>,
 }
 
 /// A voter that could become the next leader.
@@ -67,12 +71,24 @@ impl Leadership {
     pub(crate) fn new(raft: Raft, replica: Replica, settings: &ClusterSettings) -> Leadership {
         let (quorum_silence_max, patience) = (vote_lease(settings), settings.node_timeout_ms.0);
         let (leading, handed_over) = (Arc::default(), Arc::default());
-        Leadership { raft, replica, quorum_silence_max, patience, leading, handed_over }
+        Leadership {
+            raft,
+            replica,
+            quorum_silence_max,
+            patience,
+            leading,
+            handed_over,
+            beats: Arc::default(),
+        }
     }
 
-    /// Handles a run's heartbeat. Returns whether the run is current, or None if this node does
-    /// not lead.
-    pub(crate) fn on_beat(&self, run: NodeRun) -> Option<bool> {
+    /// Handles a run's heartbeat. Returns whether the run is current, or None if this node cannot know.
+    pub(crate) fn on_beat(&self, beat: BeatRequest) -> Option<bool> {
+        let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
+        if self.replica.read(|directory| directory.is_over(run)) {
+            return Some(false);
+        }
+        self.beats.lock().insert(run.node, beat);
         let term = self.leads_since_term()?;
         let mut leading = self.leading.lock();
         let leading = leading.as_mut().filter(|leading| leading.term == term)?;
@@ -83,6 +99,24 @@ impl Leadership {
         // then stops its heartbeats, and is evicted.
         let is_current = disk.is_some_and(|disk| node_of(&self.raft, disk).is_some());
         Some(is_current && leading.detector.on_beat(boot_now(), run))
+    }
+
+    pub(crate) fn zones(&self) -> BTreeMap<NodeId, String> {
+        self.beats.lock().iter().map(|(node, beat)| (*node, beat.zone.clone())).collect()
+    }
+
+    pub(crate) fn is_leaving(&self, node: NodeId) -> bool {
+        self.beats.lock().get(&node).is_some_and(|beat| beat.is_leaving)
+    }
+
+    /// An index of the log that covers everything committed so far, if this node leads.
+    pub(crate) async fn read_index(&self) -> Result<ReadIndexAnswer, AskError> {
+        let index = read_index(&self.raft).await?;
+        let is_applied = self.replica.applied_index() >= Some(index);
+        Ok(ReadIndexAnswer {
+            index,
+            epoch: is_applied.then(|| self.replica.read(Directory::epoch)),
+        })
     }
 
     /// The term in which this node leads, once its replica has everything that was committed
@@ -168,7 +202,10 @@ impl Leadership {
         let metrics = metrics.borrow_watched();
         let (heard, matching) = (metrics.heartbeat.as_ref()?, metrics.replication.as_ref()?);
         let voters = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
-        let successors = voters.map(|raft_id| Successor {
+        let members = metrics.membership_config.membership();
+        let stays =
+            |id: &RaftId| members.get_node(id).is_some_and(|one| !self.is_leaving(one.node));
+        let successors = voters.filter(stays).map(|raft_id| Successor {
             raft_id,
             matching: matching.get(&raft_id).and_then(|log| log.as_ref().map(LogId::index)),
             silence: heard.get(&raft_id).copied().flatten().map(|at| at.into_inner().elapsed()),
@@ -239,7 +276,7 @@ impl Leadership {
                 leading.detector.watch(now, directory.current_runs().map(|(run, _)| run));
             }
         });
-        leading.detector.silent(now).collect()
+        leading.detector.check(now)
     }
 }
 

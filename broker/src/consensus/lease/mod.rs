@@ -2,3 +2,4 @@
 
 pub(super) mod leader;
 pub(super) mod run;
+pub(super) mod state;

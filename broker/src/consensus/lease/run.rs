@@ -2,48 +2,35 @@
 //! returns.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::{Applied, Command};
 use posthorn_core::cluster::liveness::BootTime;
-use posthorn_core::cluster::run_lifecycle::{Action, Phase, RunLifecycle};
-use posthorn_core::ids::{DiskId, NodeId, NodeRun};
-use tokio::sync::{mpsc, oneshot, watch};
+use posthorn_core::cluster::run_lifecycle::{Action, RunLifecycle};
+use posthorn_core::ids::{DiskId, NodeRun};
+use posthorn_proto::cluster::v1::BeatRequest;
+use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use crate::clock::boot_now;
 use crate::config::node::ClusterSettings;
 use crate::consensus::directory::registrar::Registrar;
+use crate::consensus::lease::state::LeaseState;
 use crate::consensus::membership::announcement::announce;
-use crate::consensus::proposals::Proposals;
+use crate::consensus::proposals::{Leader, Proposals};
 use crate::consensus::raft::machine::Replica;
 use crate::consensus::raft::requests::AskError;
 use crate::consensus::raft::store::LogStore;
 use crate::consensus::{Consensus, timing};
-use crate::fabric::Fabric;
+use crate::fabric::{Fabric, Peer};
+use crate::load::Load;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Upper bound for one sleep: timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MAX: Duration = Duration::from_millis(250);
 const EVENTS_MAX: usize = 64;
-
-/// Whether this node may act, and under which run. Can be read at any time.
-///
-/// Each read compares the lease's end with the clock, so a late timer cannot extend a lease. Once a
-/// read has seen the lease expired, it stays expired.
-pub(crate) struct LeaseState {
-    node: NodeId,
-    incarnation: AtomicU64,
-    /// By the boot clock, in microseconds. 0 while the node does not serve.
-    lease_ends_at: AtomicU64,
-    /// The incarnation that has deregistered. 0 before that.
-    left: AtomicU64,
-    ready: watch::Sender<bool>,
-    /// None until the node belongs to a cluster.
-    phase: Mutex<Option<Phase>>,
-}
 
 /// A request to end everything that the run owned. Send on `done` afterwards.
 pub struct Fence {
@@ -63,6 +50,9 @@ pub(crate) struct RunHolder {
     lease_state: Arc<LeaseState>,
     fences: mpsc::Sender<Fence>,
     beat_timeout: Duration,
+    zone: String,
+    load: Arc<Load>,
+    peers_asked: usize,
     /// Why the last attempt to join failed. Attempts follow several times a second: only a new reason is logged.
     join_error: Arc<Mutex<String>>,
 }
@@ -75,73 +65,6 @@ pub(crate) enum LifecycleEvent {
     Fenced(NodeRun),
     Ended,
     Leaving,
-}
-
-impl LeaseState {
-    pub(crate) fn new(node: NodeId) -> LeaseState {
-        LeaseState {
-            node,
-            incarnation: AtomicU64::new(0),
-            lease_ends_at: AtomicU64::new(0),
-            left: AtomicU64::new(0),
-            ready: watch::Sender::new(false),
-            phase: Mutex::new(None),
-        }
-    }
-
-    /// The run under which this node may accept a message or start a call right now.
-    pub(crate) fn may_act(&self) -> Option<NodeRun> {
-        let mut ends_at = self.lease_ends_at.load(Ordering::SeqCst);
-        while ends_at != 0 && micros(boot_now()) >= ends_at {
-            let ended =
-                self.lease_ends_at.compare_exchange(ends_at, 0, Ordering::SeqCst, Ordering::SeqCst);
-            // If the exchange fails, the lease was just extended.
-            ends_at = ended.map_or_else(|extended| extended, |_| 0);
-        }
-        if ends_at == 0 {
-            return None;
-        }
-        let incarnation = self.incarnation.load(Ordering::SeqCst) as u32;
-        Some(NodeRun { node: self.node, incarnation })
-    }
-
-    /// The run that has deregistered.
-    pub(crate) fn left(&self) -> Option<NodeRun> {
-        match self.left.load(Ordering::SeqCst) {
-            0 => None,
-            incarnation => Some(NodeRun { node: self.node, incarnation: incarnation as u32 }),
-        }
-    }
-
-    /// Ends the run and its lease.
-    pub(crate) fn leave(&self, run: NodeRun) {
-        self.left.store(run.incarnation.into(), Ordering::SeqCst);
-        self.end();
-    }
-
-    pub(crate) fn watch_ready(&self) -> watch::Receiver<bool> {
-        self.ready.subscribe()
-    }
-
-    pub(crate) fn phase(&self) -> Option<Phase> {
-        *self.phase.lock()
-    }
-
-    fn begin(&self, run: NodeRun, ends_at: BootTime) {
-        self.incarnation.store(run.incarnation.into(), Ordering::SeqCst);
-        self.lease_ends_at.store(micros(ends_at), Ordering::SeqCst);
-    }
-
-    /// False if the lease has expired.
-    fn extend(&self, ends_at: BootTime) -> bool {
-        let extend = |current| (current != 0).then_some(micros(ends_at));
-        self.lease_ends_at.fetch_update(Ordering::SeqCst, Ordering::SeqCst, extend).is_ok()
-    }
-
-    fn end(&self) {
-        self.lease_ends_at.store(0, Ordering::SeqCst);
-        self.ready.send_replace(false);
-    }
 }
 
 impl RunHolder {
@@ -167,6 +90,9 @@ impl RunHolder {
             lease_state: consensus.lease_state.clone(),
             fences,
             beat_timeout: settings.lease_renew_interval_ms.0 * 2,
+            zone: consensus.zone.to_string(),
+            load: consensus.load.clone(),
+            peers_asked: 0,
             join_error: Arc::default(),
         }
     }
@@ -178,6 +104,10 @@ impl RunHolder {
         mut lifecycle_events: mpsc::Receiver<LifecycleEvent>,
     ) -> std::io::Error {
         loop {
+            let is_over = |run: &NodeRun| self.replica.read(|directory| directory.is_over(*run));
+            if let Some(run) = self.lease_state.run().filter(is_over) {
+                self.run_lifecycle.on_fenced(run);
+            }
             while let Some(action) = self.run_lifecycle.poll_action() {
                 if let Err(error) = self.perform(action, &sender).await {
                     self.lease_state.end();
@@ -229,17 +159,21 @@ impl RunHolder {
                 self.run_lifecycle.on_persisted(boot_now());
             }
             Action::Join { run } => self.join(run, sender.clone()),
-            Action::Beat { run } => self.beat(run, sender.clone()),
+            Action::Beat { run } => self.beat(run, sender),
             Action::Serve { run, ends_at } => {
                 info!(%run, "serving");
                 self.registrar.begin(run);
                 self.lease_state.begin(run, ends_at);
-                self.lease_state.ready.send_replace(true);
             }
             Action::Extend { run, ends_at } => {
-                if !self.lease_state.extend(ends_at) {
-                    self.run_lifecycle.on_fenced(run);
+                if self.lease_state.extend(ends_at) {
+                    info!(%run, "the lease was renewed: the pause is over");
                 }
+            }
+            Action::Pause { run } => {
+                warn!(%run, "paused: no leader has renewed the lease; keeping the connections");
+                self.load.metrics.pauses.increment(1);
+                self.lease_state.publish();
             }
             Action::Fence { run } => self.fence(run, sender.clone()).await,
         }
@@ -255,7 +189,7 @@ impl RunHolder {
             // A node must have caught up before it serves: it cannot send to connections that its
             // replica lacks.
             let joined = async {
-                let index = proposals.read_index(JOIN_TIMEOUT).await?;
+                let index = proposals.read_index(JOIN_TIMEOUT).await?.index;
                 replica.wait_applied(index).await;
                 let applied = proposals.propose(join, JOIN_TIMEOUT).await?;
                 if applied == Applied::Joined {
@@ -281,23 +215,48 @@ impl RunHolder {
         });
     }
 
-    fn beat(&self, run: NodeRun, sender: mpsc::Sender<LifecycleEvent>) {
-        let (proposals, timeout) = (self.proposals.clone(), self.beat_timeout);
-        tokio::spawn(async move {
-            let sent_at = boot_now();
-            let word = match proposals.beat(run, timeout).await {
-                Ok(true) => LifecycleEvent::Acknowledged(run, sent_at),
-                Ok(false) => LifecycleEvent::Fenced(run),
-                Err(AskError::NoLeader(_) | AskError::NotAMember | AskError::Unknown(_)) => return,
-            };
-            drop(sender.send(word).await);
-        });
+    fn beat(&mut self, run: NodeRun, sender: &mpsc::Sender<LifecycleEvent>) {
+        if self.load.is_stuck() {
+            return;
+        }
+        let request = BeatRequest {
+            node: run.node.0,
+            incarnation: run.incarnation,
+            zone: self.zone.clone(),
+            is_leaving: self.lease_state.is_leaving.load(Ordering::Relaxed),
+        };
+        // The other node may be the new leader, or know of this run's eviction.
+        let other = self.lease_state.is_paused().then(|| self.next_peer(run)).flatten();
+        for to in self.proposals.leader().into_iter().chain(other.map(Leader::There)) {
+            let (proposals, timeout) = (self.proposals.clone(), self.beat_timeout);
+            let (request, sender) = (request.clone(), sender.clone());
+            tokio::spawn(async move {
+                let sent_at = boot_now();
+                let word = match proposals.beat(to, request, timeout).await {
+                    Ok(true) => LifecycleEvent::Acknowledged(run, sent_at),
+                    Ok(false) => LifecycleEvent::Fenced(run),
+                    Err(AskError::NoLeader(_) | AskError::NotAMember | AskError::Unknown(_)) => {
+                        return;
+                    }
+                };
+                drop(sender.send(word).await);
+            });
+        }
     }
 
-    /// Ends everything that the run owned, because its lease expired or it was evicted. From now
-    /// on, this node accepts nothing.
+    /// Each other node in turn.
+    fn next_peer(&mut self, own: NodeRun) -> Option<Peer> {
+        self.peers_asked += 1;
+        self.replica.read(|directory| {
+            let others = || directory.current_runs().filter(|(run, _)| run.node != own.node);
+            let (run, known) = others().nth(self.peers_asked.checked_rem(others().count())?)?;
+            Some(Peer { node: run.node, disk: known.disk, address: known.fabric_address.clone() })
+        })
+    }
+
+    /// Ends everything that the run owned. From now on, this node accepts nothing.
     async fn fence(&mut self, run: NodeRun, sender: mpsc::Sender<LifecycleEvent>) {
-        warn!(%run, "fenced: this node lost its lease or was evicted; closing its connections");
+        warn!(%run, "fenced: this node was evicted or paused for too long; closing its connections");
         self.lease_state.end();
         self.registrar.end(run);
         let (done, ended) = oneshot::channel();
@@ -310,38 +269,5 @@ impl RunHolder {
                 drop(sender.send(LifecycleEvent::Ended).await);
             }
         });
-    }
-}
-
-fn micros(time: BootTime) -> u64 {
-    u64::try_from(time.0.as_micros()).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_never_acts_after_its_lease_has_expired() {
-        let run = NodeRun { node: NodeId(3), incarnation: 7 };
-        let lease_state = LeaseState::new(run.node);
-        assert_eq!(lease_state.may_act(), None, "without a lease");
-        let now = boot_now();
-        lease_state.begin(run, now);
-        assert!(lease_state.extend(now + Duration::from_secs(3600)), "no read has seen it expired");
-        assert_eq!(lease_state.may_act(), Some(run));
-        assert!(lease_state.extend(now));
-        assert_eq!(lease_state.may_act(), None);
-        assert!(!lease_state.extend(now + Duration::from_secs(3600)), "a read has seen it expired");
-        assert_eq!(lease_state.may_act(), None);
-    }
-
-    #[test]
-    fn a_run_that_has_deregistered_no_longer_acts() {
-        let run = NodeRun { node: NodeId(3), incarnation: 7 };
-        let lease_state = LeaseState::new(run.node);
-        lease_state.begin(run, boot_now() + Duration::from_secs(3600));
-        lease_state.leave(run);
-        assert_eq!((lease_state.may_act(), lease_state.left()), (None, Some(run)));
     }
 }

@@ -24,7 +24,7 @@ use prost::Message as _;
 use tracing::warn;
 
 use crate::consensus::Consensus;
-use crate::consensus::lease::run::LeaseState;
+use crate::consensus::lease::state::LeaseState;
 use crate::consensus::membership::seeds::Seeds;
 use crate::consensus::raft::types::RaftMetricsReceiver;
 use crate::consensus::refusals::{MISTAKEN, NOT_A_MEMBER, method_of, mistaken, refusal};
@@ -137,7 +137,7 @@ impl PeerAuthorizer {
 
     /// While this node serves, its log is up to date and names every member.
     fn may_lead_us(&self, node: NodeId) -> bool {
-        self.lease_state.may_act().is_none() && self.seeds.has_found(node)
+        self.lease_state.held().is_none() && self.seeds.has_found(node)
     }
 
     /// None if the request names no node that this one knows.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use crate::consensus::Consensus;
-use crate::consensus::lease::run::LeaseState;
+use crate::consensus::lease::state::LeaseState;
 use crate::consensus::membership::members::{AdmitRequest, Members};
 use crate::consensus::membership::seeds::Seeds;
 use crate::consensus::proposals::{Leader, Proposals};
@@ -63,7 +63,7 @@ impl JoinLoop {
         let mut acted_at = Instant::now();
         loop {
             interval.tick().await;
-            if self.lease_state.may_act().is_some() {
+            if self.lease_state.held().is_some() {
                 acted_at = Instant::now();
             }
             if is_member && acted_at.elapsed() < DOUBT_AFTER {

@@ -18,7 +18,7 @@ use posthorn_core::ids::{DiskId, NodeId};
 use tracing::{info, warn};
 
 use crate::clock::boot_now;
-use crate::config::node::ClusterSettings;
+use crate::config::node::{ClusterSettings, NodeSettings};
 use crate::consensus::lease::leader::Leadership;
 use crate::consensus::raft::machine::Replica;
 use crate::consensus::raft::requests::{AskError, not_leading};
@@ -41,6 +41,8 @@ pub(crate) struct Members {
     replica: Replica,
     leadership: Leadership,
     rules: Rules,
+    /// This node and its zone.
+    own: (NodeId, String),
     /// A member that has not answered for this long does not count as live.
     silence_max: Duration,
     /// Some while this node leads.
@@ -69,6 +71,7 @@ pub(crate) type Removal = Result<(), RemoveError>;
 impl Members {
     pub(crate) fn new(
         leadership: &Leadership,
+        own: &NodeSettings,
         settings: &ClusterSettings,
         metrics: Arc<Metrics>,
     ) -> Members {
@@ -82,6 +85,7 @@ impl Members {
             replica,
             leadership: leadership.clone(),
             rules,
+            own: (own.id, own.zone.clone().unwrap_or_default()),
             silence_max: settings.election_timeout_ms.0 * 4,
             governed: Arc::default(),
             changing: Arc::default(),
@@ -191,6 +195,10 @@ impl Members {
         let membership = &mut governed.as_mut()?.membership;
         let now = boot_now();
         membership.on_seen(now, &group);
+        membership
+            .on_zones(self.leadership.zones().into_iter().chain([self.own.clone()]).collect());
+        let nodes = group.members.values().map(|member| member.node);
+        membership.on_stopping(nodes.filter(|node| self.leadership.is_leaving(*node)).collect());
         membership.next_step(now, &group).map(|step| (step, known))
     }
 
@@ -247,10 +255,14 @@ impl Members {
             let matched = matched.get(&raft_id).copied().flatten();
             matched.is_some_and(|log| log.index + LAG_MAX >= last)
         };
+        let is_leaving = |raft_id| {
+            members.get_node(&raft_id).is_some_and(|one| self.leadership.is_leaving(one.node))
+        };
         let following = |DiskId(raft_id)| match raft_id {
             ourselves if ourselves == metrics.id => Following::Closely,
             other if !answers(other) => Following::No,
-            other if !is_caught_up(other) => Following::FarBehind,
+            // So it gets neither a vote nor the leadership.
+            other if !is_caught_up(other) || is_leaving(other) => Following::FarBehind,
             _ => Following::Closely,
         };
         let nodes = members.nodes().map(|(raft_id, member)| (DiskId(*raft_id), member.node));

@@ -23,7 +23,7 @@ use posthorn_core::ids::{NodeId, NodeRun};
 use tracing::{info, warn};
 
 use crate::config::node::ClusterSettings;
-use crate::consensus::lease::run::LeaseState;
+use crate::consensus::lease::state::LeaseState;
 use crate::consensus::proposals::Proposals;
 use crate::consensus::raft::machine::Replica;
 use crate::consensus::raft::types::Raft;
@@ -155,7 +155,7 @@ impl Versions {
 
     /// The reason, if most voters reject this node.
     fn turned_away(&self) -> Option<Failure> {
-        if self.lease_state.may_act().is_some() {
+        if self.lease_state.held().is_some() {
             return None;
         }
         let metrics = self.raft.metrics();

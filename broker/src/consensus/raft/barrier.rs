@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use posthorn_core::cluster::directory::Directory;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -19,6 +20,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 #[error("no quorum answered: this node may be disconnected from the cluster")]
 pub struct NoQuorum;
 
+/// The part of the directory that a replica must know to pass.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Knows {
+    Everything,
+    /// The current runs. This needs no disk, unless they have changed.
+    Runs,
+}
+
 type Waiter = oneshot::Sender<Result<(), NoQuorum>>;
 
 #[derive(Clone)]
@@ -28,11 +37,12 @@ pub(crate) struct Barrier {
     waiting: Arc<Mutex<Vec<Waiter>>>,
     came: Arc<Notify>,
     wait_max: Duration,
+    knows: Knows,
 }
 
 impl Barrier {
-    pub(crate) fn new(wait_max: Duration) -> Barrier {
-        Barrier { waiting: Arc::default(), came: Arc::default(), wait_max }
+    pub(crate) fn new(knows: Knows, wait_max: Duration) -> Barrier {
+        Barrier { waiting: Arc::default(), came: Arc::default(), wait_max, knows }
     }
 
     /// Returns once this replica has applied everything that was committed before the call.
@@ -62,11 +72,15 @@ impl Barrier {
 
     async fn pass(&self, proposals: &Proposals, replica: &Replica) -> Result<(), NoQuorum> {
         for _ in 0..ATTEMPTS {
-            if let Ok(index) = proposals.read_index(self.wait_max).await {
-                replica.wait_applied(index).await;
-                return Ok(());
+            let epoch = || Some(replica.read(Directory::epoch));
+            match proposals.read_index(self.wait_max).await {
+                Ok(read) if self.knows == Knows::Everything => {
+                    replica.wait_applied(read.index).await;
+                    return Ok(());
+                }
+                Ok(read) if read.epoch == epoch() => return Ok(()),
+                Ok(_) | Err(_) => sleep(RETRY_PAUSE).await,
             }
-            sleep(RETRY_PAUSE).await;
         }
         Err(NoQuorum)
     }

@@ -3,6 +3,7 @@
 pub(super) mod barrier;
 pub(super) mod compaction;
 pub(super) mod data_dir;
+pub(super) mod follower;
 pub(super) mod machine;
 pub mod measure;
 pub(super) mod network;

@@ -421,7 +421,12 @@ impl Stage {
 
     /// The output of `posthorn cluster status --json` at a node.
     async fn status(&self, node: usize) -> Value {
-        let ended = self.run(node, "root", &["cluster", "status", "--json"]).await;
+        // On a busy machine, the leader may be without its quorum for a moment.
+        let ended = eventually("a leader", || async {
+            let ended = self.run(node, "root", &["cluster", "status", "--json"]).await;
+            (ended.code != 7).then_some(ended)
+        })
+        .await;
         assert_eq!((ended.code, &*ended.stderr), (0, ""));
         serde_json::from_str(&ended.stdout).unwrap()
     }

@@ -1,47 +1,68 @@
 # `severity: page` needs someone now, `ticket` can wait until the morning. Each alert has an entry in
-# docs/runbook.md. Each `job` is one cluster. Alerts on metrics that all programs export select the job `posthorn`.
+# docs/runbook.md. The labels `job` and `installation` identify a cluster. A single cluster needs no `installation`.
+# Alerts on metrics that all programs export select the job `posthorn`.
 groups:
   - name: posthorn.alerts
     rules:
+      - alert: PosthornAllNodesDown
+        expr: >-
+          max by (job, installation) (up{job="posthorn"}) == 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: 'No node of {{ or $labels.installation $labels.job }} can be scraped'
+          description: 'All nodes are down, or Prometheus cannot reach them or has no permission.'
+          runbook: docs/runbook.md#posthornallnodesdown
+      - alert: PosthornTargetsMissing
+        expr: >-
+          (group by (job, installation) (last_over_time(up{job="posthorn",installation!=""}[1d]))
+          unless group by (job, installation) (up{job="posthorn"}))
+          or on (job) absent(up{job="posthorn"})
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: 'Prometheus finds no node of {{ or $labels.installation $labels.job }}'
+          description: 'The nodes were removed, or service discovery does not find them.'
+          runbook: docs/runbook.md#posthorntargetsmissing
       - alert: PosthornNoQuorum
         expr: >-
-          max by (job) (posthorn_ready) == 0
+          max by (job, installation) (posthorn_ready) == 0
         for: 30s
         labels: { severity: page }
         annotations:
-          summary: 'No node of {{ $labels.job }} is ready'
-          description: 'Clients cannot connect. Open connections are closed when the leases end, within seconds.'
+          summary: 'No node of {{ or $labels.installation $labels.job }} is ready'
+          description: 'Clients cannot connect. The nodes are paused, and close their connections after cluster.pause_max_s.'
           runbook: docs/runbook.md#posthornnoquorum
       - alert: PosthornNoLeader
         expr: >-
-          sum by (job) (posthorn_raft_is_leader) == 0
+          sum by (job, installation) (posthorn_raft_is_leader) == 0
         for: 30s
         labels: { severity: page }
         annotations:
-          summary: '{{ $labels.job }} has no Raft leader'
+          summary: '{{ or $labels.installation $labels.job }} has no Raft leader'
           description: 'No client can connect. An election takes about a second.'
           runbook: docs/runbook.md#posthornnoleader
       - alert: PosthornPostsFail
         expr: >-
-          sum by (job) (job_outcome:posthorn_posts:rate5m{outcome=~"unavailable|unknown|busy"}) / job:posthorn_posts:rate5m > 0.01
+          sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome=~"unavailable|unknown|busy"}) / installation:posthorn_posts:rate5m > 0.01
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: '{{ $value | humanizePercentage }} of posts in {{ $labels.job }} fail, or their outcome is unknown'
+          summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation $labels.job }} fail, or their outcome is unknown'
           description: 'Backends get UNAVAILABLE or DEADLINE_EXCEEDED.'
           runbook: docs/runbook.md#posthornpostsfail
       - alert: PosthornHandshakesFail
         expr: >-
-          sum by (job) (job_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|backend_failed|timed_out"}) / job:posthorn_handshakes:rate5m > 0.05
+          sum by (job, installation) (installation_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|backend_failed|timed_out"}) / installation:posthorn_handshakes:rate5m > 0.05
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: '{{ $value | humanizePercentage }} of handshakes in {{ $labels.job }} fail because of the nodes or backends'
+          summary: '{{ $value | humanizePercentage }} of handshakes in {{ or $labels.installation $labels.job }} fail because of the nodes or backends'
           description: 'Nodes reject clients that sent a valid request.'
           runbook: docs/runbook.md#posthornhandshakesfail
       - alert: PosthornApiFull
         expr: >-
-          sum by (job, instance) (increase(posthorn_api_connections_refused_total{cause="full"}[5m])) > 0
+          sum by (job, installation, instance) (increase(posthorn_api_connections_refused_total{cause="full"}[5m])) > 0
         for: 5m
         labels: { severity: page }
         annotations:
@@ -50,11 +71,11 @@ groups:
           runbook: docs/runbook.md#posthornapifull
       - alert: PosthornIntegrationsFail
         expr: >-
-          sum by (job) (job_outcome:posthorn_integration_calls:rate5m{outcome!="answered"}) / job:posthorn_integration_calls:rate5m > 0.05
+          sum by (job, installation) (installation_outcome:posthorn_integration_calls:rate5m{outcome!="answered"}) / installation:posthorn_integration_calls:rate5m > 0.05
         for: 10m
         labels: { severity: page }
         annotations:
-          summary: '{{ $value | humanizePercentage }} of calls to backends in {{ $labels.job }} fail'
+          summary: '{{ $value | humanizePercentage }} of calls to backends in {{ or $labels.installation $labels.job }} fail'
           description: 'Backends do not reply in time, cannot be reached, or have too many calls waiting.'
           runbook: docs/runbook.md#posthornintegrationsfail
       - alert: PosthornNodeDown
@@ -75,6 +96,23 @@ groups:
           summary: '{{ $labels.instance }} is not ready'
           description: 'It runs, but is not part of a quorum. The cluster survives one such node of three, or two of five.'
           runbook: docs/runbook.md#posthornnodenotready
+      - alert: PosthornNodePaused
+        expr: >-
+          posthorn_paused == 1 or increase(posthorn_pauses_total[15m]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} is paused, or paused within the last 15 minutes'
+          description: 'Its lease ended. A paused node rejects new clients, and keeps its connections for cluster.pause_max_s.'
+          runbook: docs/runbook.md#posthornnodepaused
+      - alert: PosthornNodeOverloaded
+        expr: >-
+          avg_over_time(posthorn_overloaded[5m]) > 0.5
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} is overloaded {{ $value | humanizePercentage }} of the time'
+          description: 'It slows or rejects publishers or new clients. Connected clients stay.'
+          runbook: docs/runbook.md#posthornnodeoverloaded
       - alert: PosthornDiskLow
         expr: >-
           posthorn_disk_is_low == 1
@@ -94,36 +132,36 @@ groups:
           runbook: docs/runbook.md#posthornnoderestarts
       - alert: PosthornEvictions
         expr: >-
-          sum by (job) (increase(posthorn_evictions_total[15m])) > 0
+          sum by (job, installation) (increase(posthorn_evictions_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
-          summary: 'A node of {{ $labels.job }} did not respond and was evicted'
+          summary: 'A node of {{ or $labels.installation $labels.job }} did not respond and was evicted'
           description: 'It crashed, froze or was disconnected. Its clients lost their connections, and other nodes call their $disconnect.'
           runbook: docs/runbook.md#posthornevictions
       - alert: PosthornElections
         expr: >-
-          max by (job) (increase(posthorn_raft_leader_changes_total[15m])) > 3
+          max by (job, installation) (increase(posthorn_raft_leader_changes_total[15m])) > 3
         labels: { severity: ticket }
         annotations:
-          summary: 'The leader of {{ $labels.job }} changed {{ $value | humanize }} times within 15 minutes'
+          summary: 'The leader of {{ or $labels.installation $labels.job }} changed {{ $value | humanize }} times within 15 minutes'
           description: 'The network between the nodes, their disks or their CPUs are sometimes too slow.'
           runbook: docs/runbook.md#posthornelections
       - alert: PosthornDisconnectsPending
         expr: >-
-          max by (job) (posthorn_directory_orphans_oldest_seconds) > 600
+          max by (job, installation) (posthorn_directory_orphans_oldest_seconds) > 600
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: '$disconnect calls in {{ $labels.job }} have been pending for {{ $value | humanizeDuration }}'
+          summary: '$disconnect calls in {{ or $labels.installation $labels.job }} have been pending for {{ $value | humanizeDuration }}'
           description: 'Backends still consider these clients connected. The calls are repeated until they succeed.'
           runbook: docs/runbook.md#posthorndisconnectspending
       - alert: PosthornCommitsSlow
         expr: >-
-          job:posthorn_directory_commit_seconds:p99_5m > 0.25
+          installation:posthorn_directory_commit_seconds:p99_5m > 0.25
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: '1 % of commits in {{ $labels.job }} take more than {{ $value | humanizeDuration }}'
+          summary: '1 % of commits in {{ or $labels.installation $labels.job }} take more than {{ $value | humanizeDuration }}'
           description: 'Each connect waits for a commit. The nodes'' disks or the network between them are slow.'
           runbook: docs/runbook.md#posthorncommitsslow
       - alert: PosthornReplicaBehind
@@ -137,33 +175,33 @@ groups:
           runbook: docs/runbook.md#posthornreplicabehind
       - alert: PosthornPostsSlow
         expr: >-
-          job:posthorn_posts_forward_seconds:p99_5m > 0.25
+          installation:posthorn_posts_forward_seconds:p99_5m > 0.25
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: '1 % of posts between nodes of {{ $labels.job }} take more than {{ $value | humanizeDuration }}'
+          summary: '1 % of posts between nodes of {{ or $labels.installation $labels.job }} take more than {{ $value | humanizeDuration }}'
           description: 'Posts to connections of the called node are not affected.'
           runbook: docs/runbook.md#posthornpostsslow
       - alert: PosthornPeersRefused
         expr: >-
-          sum by (job, instance, cause) (increase(posthorn_peers_refused_total[15m])) > 0
+          sum by (job, installation, instance, cause) (increase(posthorn_peers_refused_total[15m])) > 0
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} rejects other nodes: {{ $labels.cause }}'
-          description: 'A node has the wrong certificate, cluster or version, or someone else connects to the port for nodes.'
+          description: 'A node has the wrong certificate, cluster, generation or version, or someone else connects to the port for nodes.'
           runbook: docs/runbook.md#posthornpeersrefused
       - alert: PosthornClientsTooSlow
         expr: >-
-          sum by (job) (job_outcome:posthorn_posts:rate5m{outcome="too_slow"}) / job:posthorn_posts:rate5m > 0.01
+          sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome="too_slow"}) / installation:posthorn_posts:rate5m > 0.01
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $value | humanizePercentage }} of posts in {{ $labels.job }} are rejected because clients read too slowly'
+          summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation $labels.job }} are rejected because clients read too slowly'
           description: 'Backends send more to some clients than these or their networks can receive.'
           runbook: docs/runbook.md#posthornclientstooslow
       - alert: PosthornOutboxesLarge
         expr: >-
-          posthorn_outbox_bytes / on (job, instance) process_resident_memory_bytes > 0.5
+          posthorn_outbox_bytes / on (job, installation, instance) process_resident_memory_bytes > 0.5
         for: 10m
         labels: { severity: ticket }
         annotations:
@@ -221,7 +259,7 @@ groups:
           runbook: docs/runbook.md#posthornaccesslogdropped
       - alert: PosthornSpansDropped
         expr: >-
-          sum by (job, instance) (increase(posthorn_spans_dropped_total[5m])) > 0
+          sum by (job, installation, instance) (increase(posthorn_spans_dropped_total[5m])) > 0
         for: 15m
         labels: { severity: ticket }
         annotations:

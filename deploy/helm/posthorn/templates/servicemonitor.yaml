@@ -24,4 +24,8 @@ spec:
       relabelings:
         - targetLabel: job
           replacement: posthorn
+        # NAMESPACE/RELEASE, so that a healthy cluster does not hide the outage of another.
+        - targetLabel: installation
+          sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_service_label_app_kubernetes_io_instance]
+          separator: /
 {{- end }}

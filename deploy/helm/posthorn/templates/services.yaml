@@ -69,6 +69,10 @@ metadata:
   name: {{ $name }}-api
   {{- include "posthorn.metadata" . | nindent 2 }}
 spec:
+  {{- if dig "cluster" "serve_without_quorum" false .Values.config }}
+  # Paused nodes are not ready, but still serve backends.
+  publishNotReadyAddresses: true
+  {{- end }}
   selector:
     {{- include "posthorn.selector" . | nindent 4 }}
   ports:
@@ -83,6 +87,10 @@ metadata:
   name: {{ $name }}-api-nodes
   {{- include "posthorn.metadata" . | nindent 2 }}
 spec:
+  {{- if dig "cluster" "serve_without_quorum" false .Values.config }}
+  # Paused nodes are not ready, but still serve backends.
+  publishNotReadyAddresses: true
+  {{- end }}
   clusterIP: None
   selector:
     {{- include "posthorn.selector" . | nindent 4 }}

@@ -91,6 +91,17 @@ spec:
                 fieldRef:
                   fieldPath: status.podIP
             {{- end }}
+            {{- $hasZone := hasKey (.Values.config.node | default dict) "zone" }}
+            {{- range .Values.extraEnv }}
+            {{- $hasZone = or $hasZone (eq .name "POSTHORN_NODE__ZONE") }}
+            {{- end }}
+            {{- if not $hasZone }}
+            # Kubernetes 1.35 and later copy this label from the host. Without it, the zone is empty.
+            - name: POSTHORN_NODE__ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

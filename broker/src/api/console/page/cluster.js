@@ -4,19 +4,19 @@ import { act, call, repeat } from './api.js';
 import { button, count, duration, facts, h, plural, redraw } from './dom.js';
 import { drawRates, ratesOf } from './rates.js';
 
-const STATES = { NODE_STATE_UNREACHABLE: 'unreachable', NODE_STATE_DRAINING: 'shutting down' };
+const STATES = { NODE_STATE_UNREACHABLE: 'unreachable', NODE_STATE_DRAINING: 'shutting down', NODE_STATE_PAUSED: 'paused' };
 /** A route counts as failing for this long after a failure. */
 const FAILING_MS = 5 * 60_000;
 
 function nodeCard(node, cluster, most) {
   const isVoter = cluster.members.some((member) => member.nodeId === node.nodeId && member.isVoter);
   const role = cluster.leaderNodeId === node.nodeId ? 'leader' : isVoter ? 'voter' : 'member';
-  const state = node.isReady ? 'ready' : STATES[node.state] ?? 'not ready';
+  const state = node.isReady ? (node.isOverloaded ? 'overloaded' : 'ready') : STATES[node.state] ?? 'not ready';
   const drain = () => confirm(`Shut node ${node.nodeId} down? Its clients reconnect to other nodes.`)
     && act(() => call('AdminService/DrainNode', { nodeId: node.nodeId }));
   return h('section', { class: 'card' },
     h('div', { class: 'row between' }, h('h2', {}, `Node ${node.nodeId}`), h('span', { class: `badge ${role}` }, role)),
-    h('div', { class: `dot ${node.isReady ? '' : 'bad'}` }, state, ' ', h('span', { class: 'faint' }, node.notReadyBecause)),
+    h('div', { class: `dot ${node.isReady && !node.isOverloaded ? '' : 'bad'}` }, state, ' ', h('span', { class: 'faint' }, node.notReadyBecause)),
     facts({
       Connections: count(node.connections),
       'Behind by': node.lag === undefined ? 'unknown' : plural(node.lag, 'entry').replace('entrys', 'entries'),

@@ -1,0 +1,90 @@
+//! The memory limits of this process's control group and its parents, in version 1 or 2.
+
+use std::fs::read_to_string;
+use std::path::{Path, PathBuf};
+
+/// Version 1 shows a number near `i64::MAX` if there is no limit.
+const LIMIT_MAX: u64 = 1 << 60;
+
+pub(super) struct MemoryLimits(Vec<(PathBuf, &'static Names)>);
+
+struct Names {
+    limit: &'static str,
+    usage: &'static str,
+    /// The lines of `memory.stat` with cached files, which the kernel drops before it kills a process.
+    cache: [&'static str; 2],
+}
+
+const VERSION_1: Names = Names {
+    limit: "memory.limit_in_bytes",
+    usage: "memory.usage_in_bytes",
+    cache: ["total_active_file", "total_inactive_file"],
+};
+const VERSION_2: Names =
+    Names { limit: "memory.max", usage: "memory.current", cache: ["active_file", "inactive_file"] };
+
+impl MemoryLimits {
+    pub(super) fn find() -> MemoryLimits {
+        let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
+        MemoryLimits::below(Path::new("/sys/fs/cgroup"), &groups)
+    }
+
+    /// A container often sees its own group at the root, whatever the path is. The root is one of the parents.
+    fn below(root: &Path, groups: &str) -> MemoryLimits {
+        let mut limited = Vec::new();
+        for line in groups.lines() {
+            let (root, names, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+                [_, "memory", path] => (root.join("memory"), &VERSION_1, path),
+                [_, "", path] => (root.to_owned(), &VERSION_2, path),
+                _ => continue,
+            };
+            let paths = Path::new(path.trim_start_matches('/')).ancestors();
+            limited.extend(paths.map(|path| (root.join(path), names)));
+        }
+        limited.retain(|(folder, names)| {
+            number(folder, names.limit).is_some_and(|limit| limit < LIMIT_MAX)
+        });
+        MemoryLimits(limited)
+    }
+
+    pub(super) fn are_used_above(&self, percent: u64) -> bool {
+        self.0.iter().any(|(folder, names)| is_used_above(folder, names, percent) == Some(true))
+    }
+}
+
+fn is_used_above(folder: &Path, names: &Names, percent: u64) -> Option<bool> {
+    let bytes_max = (number(folder, names.limit)? / 100).saturating_mul(percent);
+    let excess = number(folder, names.usage)?.checked_sub(bytes_max)?;
+    let stat = read_to_string(folder.join("memory.stat")).ok()?;
+    let lines = stat.lines().filter_map(|line| line.split_once(' '));
+    let cache = lines.filter(|(name, _)| names.cache.contains(name));
+    Some(excess > cache.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum())
+}
+
+fn number(folder: &Path, file: &str) -> Option<u64> {
+    read_to_string(folder.join(file)).ok()?.trim().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_of_a_parent_applies_and_cached_files_do_not_count() {
+        let versions =
+            [("0::/pod/node", "pod", VERSION_2), ("4:memory:/hidden", "memory", VERSION_1)];
+        for (groups, folder, Names { limit, usage, cache: [active, inactive] }) in versions {
+            let root = tempfile::tempdir().unwrap();
+            let folder = root.path().join(folder);
+            std::fs::create_dir(&folder).unwrap();
+            let write = |file, text: &str| std::fs::write(folder.join(file), text).unwrap();
+            write(limit, "1000\n");
+            write(usage, "990\n");
+            write("memory.stat", &format!("sock 300\n{active} 100\n{inactive} 90\n"));
+            let limits = MemoryLimits::below(root.path(), groups);
+            assert!(limits.are_used_above(79) && !limits.are_used_above(80), "{groups}");
+            write(limit, "max\n");
+            assert!(!limits.are_used_above(1), "{groups}");
+        }
+    }
+}

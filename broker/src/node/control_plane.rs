@@ -1,0 +1,39 @@
+//! The thread for Raft, leases and QUIC. However busy clients keep the other threads, it does not wait for them.
+
+use std::io;
+use std::panic::resume_unwind;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+
+/// Dropping it ends the thread and its tasks.
+pub(super) struct ControlPlane {
+    pub(super) handle: Handle,
+    _running: oneshot::Sender<()>,
+}
+
+impl ControlPlane {
+    pub(super) fn start() -> io::Result<ControlPlane> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let (handle, (_running, dropped)) = (runtime.handle().clone(), oneshot::channel());
+        std::thread::Builder::new()
+            .name("control".to_owned())
+            .spawn(move || runtime.block_on(dropped))?;
+        Ok(ControlPlane { handle, _running })
+    }
+
+    /// Calls a function whose tasks are to run on the thread.
+    pub(super) fn within<T>(&self, spawn: impl FnOnce() -> T) -> T {
+        let _entered = self.handle.enter();
+        spawn()
+    }
+
+    /// Runs a future on the thread, where the tasks that it spawns stay.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        // The thread lives as long as `self`, so the task is not cancelled.
+        self.handle.spawn(work).await.unwrap_or_else(|error| resume_unwind(error.into_panic()))
+    }
+}

@@ -1,0 +1,44 @@
+//! Metrics of pauses and overload.
+
+use metrics::{Counter, Gauge, Histogram};
+
+use crate::telemetry::registry::Registry;
+
+#[derive(Clone)]
+pub struct LoadMetrics {
+    pub is_paused: Gauge,
+    pub pauses: Counter,
+    pub is_overloaded: Gauge,
+    pub delay_seconds: Histogram,
+    pub publishes_waiting: Gauge,
+    pub publishes_refused: Counter,
+}
+
+impl LoadMetrics {
+    pub(super) fn new(registry: &mut Registry) -> LoadMetrics {
+        LoadMetrics {
+            is_paused: registry.gauge(
+                "posthorn_paused",
+                "1 while this node has no lease and keeps its connections.",
+            ),
+            pauses: registry
+                .counter("posthorn_pauses_total", "Pauses of this node because its lease ended."),
+            is_overloaded: registry.gauge(
+                "posthorn_overloaded",
+                "1 while this node slows or rejects publishers or new clients because of its load.",
+            ),
+            delay_seconds: registry.seconds(
+                "posthorn_scheduling_delay_seconds",
+                "Time that work for clients waits for a thread, measured ten times a second.",
+            ),
+            publishes_waiting: registry.gauge(
+                "posthorn_publishes_waiting",
+                "Publishes that wait at this node because of overload or a pause.",
+            ),
+            publishes_refused: registry.counter(
+                "posthorn_publishes_refused_total",
+                "Publishes that this node rejected because of overload.",
+            ),
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Clients that must not notice a fault. Each node has a plain one that chats with a backend, and one with two copies. Senders
+//! post and publish to them through each node.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{SinkExt as _, StreamExt as _};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tungstenite::Message;
+
+use crate::backend::{Backend, backend_api, id_in};
+use crate::client::Client;
+use crate::cluster::{Cluster, Options};
+use crate::eventually;
+use crate::hub_key::{HUB_PRINCIPAL, hub_send};
+use crate::management::Management;
+use crate::reliable::{Member, RELIABLE};
+
+const INTERVAL: Duration = Duration::from_millis(300);
+
+pub struct Crowd<'a> {
+    backend: &'a Backend,
+    seen: Arc<Mutex<Seen>>,
+    quiet: CancellationToken,
+    senders: JoinSet<()>,
+    _clients: JoinSet<()>,
+}
+
+#[derive(Debug, Default, Clone)]
+pub struct Seen {
+    /// By connection ID.
+    clients: BTreeMap<String, Texts>,
+    pub accepted: usize,
+    pub failed: usize,
+    pub replies: usize,
+    pub unanswered_pings: usize,
+    /// How often a client with two copies has lost its socket.
+    pub sent_away: usize,
+}
+
+#[derive(Debug, Default, Clone)]
+struct Texts {
+    expected: BTreeSet<String>,
+    received: BTreeSet<String>,
+    /// Why the connection has ended.
+    end: Option<String>,
+}
+
+/// The answer of the backend.
+pub fn echo(event: &Value) -> (u16, String) {
+    (200, event["body"].as_str().unwrap_or_default().to_owned())
+}
+
+/// Nodes with default timeouts. They need [`crate::hub_key::hub_key_variable`].
+pub fn options(nodes: u32, backend: &Backend) -> Options {
+    let other =
+        "  other: { route_selection_expression: $request.body.action, stages: { other: {} } }\n";
+    let apis =
+        backend_api(&backend.url()).replace("dev: {}", "dev: { connection_copies: 2 }") + other;
+    let edge = "edge: { listen: \"{ip}:0\", insecure: true, compression: message }\n";
+    Options { nodes, apis, settings: format!("{edge}{HUB_PRINCIPAL}") }
+}
+
+impl<'a> Crowd<'a> {
+    /// Uses only these nodes, whose processes must stay alive.
+    pub async fn gather(cluster: &Cluster, backend: &'a Backend, nodes: &[usize]) -> Crowd<'a> {
+        let (seen, quiet) = (Arc::<Mutex<Seen>>::default(), CancellationToken::new());
+        let (mut clients, mut senders) = (JoinSet::new(), JoinSet::new());
+        for node in nodes {
+            let client = cluster.client(*node).await;
+            let id = id_in(&backend.event_of("CONNECT").await);
+            let member = Member::connect(cluster, *node).await;
+            backend.event_of("CONNECT").await;
+            seen.lock().clients.extend([&id, &member.id].map(|id| (id.clone(), Texts::default())));
+            clients.spawn(chat(client, id, seen.clone(), quiet.clone()));
+            clients.spawn(stay(member, cluster.node(*node).at("edge"), seen.clone()));
+            if cluster.len() > 1 {
+                cluster.await_metric(*node, "posthorn_connections_protected", 1.0).await;
+            }
+        }
+        for node in nodes {
+            senders.spawn(send(cluster.node(*node).at("api"), seen.clone(), quiet.clone()));
+        }
+        Crowd { backend, seen, quiet, senders, _clients: clients }
+    }
+
+    pub fn seen(&self) -> Seen {
+        self.seen.lock().clone()
+    }
+
+    /// Waits until more messages were accepted, and the backend has replied to more.
+    pub async fn goes_on(&self) {
+        let before = self.seen();
+        let more = before.clients.len() * 2;
+        self.until("messages", |seen| {
+            seen.accepted > before.accepted + more && seen.replies > before.replies + more
+        })
+        .await;
+    }
+
+    /// Checks that all connections are open, and that every accepted message and every reply has arrived once.
+    pub async fn finish(mut self) -> Seen {
+        self.goes_on().await;
+        self.quiet.cancel();
+        std::mem::take(&mut self.senders).join_all().await;
+        let has_all = |texts: &Texts| texts.expected.is_subset(&texts.received);
+        self.until("accepted messages", |seen| seen.clients.values().all(has_all)).await;
+        let seen = self.seen();
+        for event in self.backend.drain().await {
+            let is_ours = seen.clients.contains_key(&id_in(&event));
+            assert!(!is_ours || event["requestContext"]["eventType"] == "MESSAGE", "{event}");
+        }
+        seen
+    }
+
+    pub async fn until(&self, what: &str, holds: impl Fn(&Seen) -> bool) {
+        eventually(what, || async {
+            let seen = self.seen.lock();
+            assert_eq!(seen.clients.values().find_map(|texts| texts.end.as_ref()), None);
+            holds(&seen).then_some(())
+        })
+        .await;
+    }
+}
+
+impl Seen {
+    fn of(&mut self, id: &str) -> &mut Texts {
+        self.clients.get_mut(id).unwrap()
+    }
+
+    fn on_received(&mut self, id: &str, text: &str) {
+        self.replies += usize::from(text.starts_with("chat"));
+        if !self.of(id).received.insert(text.to_owned()) {
+            self.of(id).end = Some(format!("{text} arrived twice"));
+        }
+    }
+}
+
+async fn chat(client: Client, id: String, seen: Arc<Mutex<Seen>>, quiet: CancellationToken) {
+    let (mut socket, mut turns) = (client.into_inner(), tokio::time::interval(INTERVAL));
+    for number in 0_u64.. {
+        tokio::select! {
+            message = socket.next() => match message {
+                Some(Ok(Message::Text(text))) => seen.lock().on_received(&id, &text),
+                Some(Ok(Message::Pong(_))) => seen.lock().unanswered_pings -= 1,
+                Some(Ok(Message::Ping(_))) => (),
+                end => return seen.lock().of(&id).end = Some(format!("{end:?}")),
+            },
+            _ = turns.tick(), if !quiet.is_cancelled() => {
+                let text = format!("chat {number}");
+                seen.lock().of(&id).expected.insert(text.clone());
+                seen.lock().unanswered_pings += 1;
+                // If sending fails, reading reports the error.
+                let _ = socket.feed(Message::text(text)).await;
+                let _ = socket.send(Message::Ping(Vec::new().into())).await;
+            }
+        }
+    }
+}
+
+async fn stay(member: Member, edge: SocketAddr, seen: Arc<Mutex<Seen>>) {
+    let Member { client, id, reconnection_token: token } = member;
+    let url = format!(
+        "ws://{edge}/client/hubs/dev?awps_connection_id={id}&awps_reconnection_token={token}"
+    );
+    let (mut socket, mut last) = (client.into_inner(), 0);
+    loop {
+        match socket.next().await {
+            Some(Ok(Message::Text(text))) => {
+                let frame: Value = serde_json::from_str(&text).unwrap();
+                let Some(number) = frame["sequenceId"].as_u64().filter(|number| *number > last)
+                else {
+                    continue;
+                };
+                last = number;
+                seen.lock().on_received(&id, frame["data"].as_str().unwrap());
+                let acknowledged = json!({ "type": "sequenceAck", "sequenceId": number });
+                // If sending fails, reading reports the error.
+                let _ = socket.send(Message::text(acknowledged.to_string())).await;
+            }
+            Some(Ok(Message::Ping(_))) => (),
+            Some(Ok(Message::Close(Some(close)))) if u16::from(close.code) == 1012 => {
+                seen.lock().sent_away += 1;
+                let attempt = || async {
+                    tokio::time::sleep(INTERVAL).await;
+                    Client::handshake(&url, &[("sec-websocket-protocol", RELIABLE)]).await.ok()
+                };
+                socket =
+                    eventually("the node to take its client back", attempt).await.0.into_inner();
+            }
+            end => return seen.lock().of(&id).end = Some(format!("{end:?}")),
+        }
+    }
+}
+
+/// Sends to everyone and to one client in turn.
+async fn send(address: SocketAddr, seen: Arc<Mutex<Seen>>, quiet: CancellationToken) {
+    let api = Management::new(address);
+    let ids: Vec<_> = seen.lock().clients.keys().cloned().collect();
+    let turns = ids.chunks(1).flat_map(|one| {
+        [(format!("connections/{}/", one[0]), one.to_vec()), (String::new(), ids.clone())]
+    });
+    let turns: Vec<_> = turns.collect();
+    for (number, (who, ids)) in turns.iter().cycle().enumerate() {
+        if quiet.run_until_cancelled(tokio::time::sleep(INTERVAL / 3)).await.is_none() {
+            return;
+        }
+        let text = format!("{address} {number}");
+        let reply = hub_send(&api, &format!("/api/hubs/dev/{who}:send"), &text).await;
+        let mut seen = seen.lock();
+        if reply.status != 202 {
+            seen.failed += 1;
+            continue;
+        }
+        seen.accepted += 1;
+        for id in ids {
+            seen.of(id).expected.insert(text.clone());
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Which nodes vote and lead, and the way out when most voters have lost their disks.
+
+use nix::sys::signal::Signal;
+use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::eventually;
+use posthorn_proto::v1::GetClusterRequest;
+use posthorn_proto::v1::admin_service_client::AdminServiceClient;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn voters_are_spread_so_that_the_cluster_survives_a_zone() {
+    // Some clouds number their zones, and Kubernetes passes an empty text if it knows none.
+    let mut cluster = start_in(&["eu-west-1a", "eu-west-1a", "0", ""], [0, 2, 3]).await;
+    for node in [0, 1] {
+        cluster.take(node).kill().await;
+    }
+    eventually("a new client", || async { cluster.try_client(3).await.ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_can_shrink_although_its_highest_nodes_vote_for_their_zones() {
+    let mut cluster = start_in(&["a", "a", "a", "b", "c"], [0, 3, 4]).await;
+    (3..5).for_each(|node| cluster.node(node).signal(Signal::SIGTERM));
+    for node in 3..5 {
+        cluster.take(node).wait().await;
+    }
+    eventually("a new client", || async { cluster.try_client(1).await.ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_are_shutting_down_are_not_elected() {
+    let mut cluster = Cluster::prepare(Options { nodes: 5, ..Options::default() });
+    (2..5).for_each(|node| cluster.equip(node, variable("DRAIN__GRACE_S", "600")));
+    cluster.bring_up(0..5).await;
+    while let leader @ 2.. = cluster.leader().await {
+        cluster.take(leader).kill().await;
+        cluster.bring_up([leader]).await;
+    }
+    for node in 2..5 {
+        cluster.node(node).signal(Signal::SIGTERM);
+        cluster.await_metric(node, "posthorn_drain_phase", 1.0).await;
+    }
+    for signal in [Signal::SIGKILL, Signal::SIGTERM, Signal::SIGKILL] {
+        // Nothing shows that every node has the whole log, and that the leader has had a heartbeat from each.
+        tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+        let leader = cluster.leader().await;
+        cluster.node(leader).signal(signal);
+        cluster.take(leader).wait().await;
+        assert_eq!(cluster.leader().await, 1 - leader, "{signal}");
+        cluster.bring_up([leader]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_generation_begins_in_any_order_after_most_disks_are_lost() {
+    let mut cluster = Cluster::start(Options::default()).await;
+    let rounds = [([1, 2], [0, 1, 2]), ([1, 2], [2, 1, 0]), ([0, 1], [1, 2, 0])];
+    for (generation, (lost, order)) in (1..).zip(rounds) {
+        for node in lost {
+            cluster.take(node).kill().await;
+            std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
+        }
+        for node in lost {
+            cluster.spawn(node).await;
+        }
+        eventually("the node to name the way out", || async {
+            cluster.get(1, "/readyz").await?.1.contains("raise cluster.generation").then_some(())
+        })
+        .await;
+        for node in order {
+            cluster.take(node).kill().await;
+            cluster.equip(node, variable("CLUSTER__GENERATION", &format!("{generation}")));
+            cluster.spawn(node).await;
+            let series = r#"posthorn_peers_refused_total{cause="another_generation"}"#;
+            eventually("the generations to meet", || async {
+                let refused = cluster.metric(order[2], series).await?;
+                (node == order[2] || refused > 0.0).then_some(())
+            })
+            .await;
+        }
+        for node in order {
+            cluster.wait_ready(node).await;
+        }
+        let mut client = cluster.client(0).await;
+        cluster.post(2, &client.id().await, "hello").await.unwrap();
+        assert_eq!(client.text().await, "hello");
+    }
+}
+
+/// Starts a node in each of these zones, and waits until these nodes vote.
+async fn start_in(zones: &[&str], voters: [u32; 3]) -> Cluster {
+    let options = Options {
+        nodes: zones.len() as u32,
+        settings: "drain: {}".to_owned(),
+        ..Options::default()
+    };
+    let mut cluster =
+        Cluster::prepare_founded(options, Founding { voters: 3, keys: String::new() });
+    for (node, zone) in zones.iter().enumerate() {
+        cluster.equip(node, variable("NODE__ZONE", zone));
+    }
+    cluster.bring_up(0..zones.len()).await;
+    let address = format!("http://{}", cluster.node(2).at("api"));
+    let admin = AdminServiceClient::connect(address).await.unwrap();
+    eventually("a voter in each zone", || async {
+        let status =
+            admin.clone().get_cluster(GetClusterRequest {}).await.ok()?.into_inner().cluster?;
+        status
+            .members
+            .iter()
+            .all(|member| member.is_voter == voters.contains(&member.node_id))
+            .then_some(())
+    })
+    .await;
+    cluster.client(3).await;
+    cluster
+}
+
+fn variable(name: &str, value: &str) -> Vec<(String, String)> {
+    vec![(format!("POSTHORN_{name}"), value.to_owned())]
+}
