@@ -49,6 +49,22 @@ struct Shared {
     ended: AtomicU64,
 }
 
+impl Held {
+    /// The sum of several processes.
+    pub async fn by(holders: &mut [Holder], edges: &[SocketAddr]) -> io::Result<Held> {
+        let mut all = Held::default();
+        for holder in holders {
+            let Held { open, received, ended } = holder.held(edges).await?;
+            all = Held {
+                open: all.open + open,
+                received: all.received + received,
+                ended: all.ended + ended,
+            };
+        }
+        Ok(all)
+    }
+}
+
 impl Holder {
     /// Starts a process that opens connections, and opens them again if they are lost.
     pub async fn start(connections: u64, edges: &[SocketAddr]) -> io::Result<Holder> {

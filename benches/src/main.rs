@@ -14,6 +14,7 @@ mod latency;
 mod messages;
 mod million;
 mod moves;
+mod overload;
 mod peers;
 mod posts;
 mod recovery;
@@ -32,7 +33,7 @@ use crate::report::{Figure, Report};
 
 /// An upper bound, also for slow machines.
 const SCENARIO_TIME_MAX: Duration = Duration::from_secs(180);
-const MILLION_TIME_MAX: Duration = Duration::from_secs(3600);
+const LONG_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Measures a cluster of three nodes that it starts on this machine.
 #[derive(Parser)]
@@ -66,6 +67,8 @@ enum Scenario {
     /// Connections that clients can return to: the cost of a second copy, and how long clients are away when nodes
     /// restart or fail.
     Moves,
+    /// More broadcasts than the nodes can deliver. Fails if a client is closed, or misses an accepted message.
+    Overload,
     /// Messages to one group, beside uWebSockets, NATS and Centrifugo, which must be installed.
     Peers,
     /// As many connections as `--connections` says, on as many nodes as they need.
@@ -73,7 +76,7 @@ enum Scenario {
     /// The process of `million` that holds connections.
     #[value(hide = true)]
     Hold,
-    /// All scenarios but `peers` and `million`, one after the other.
+    /// All scenarios but `overload`, `peers` and `million`, one after the other.
     All,
 }
 
@@ -128,7 +131,7 @@ async fn run_all(scenarios: Vec<Scenario>, connections: u64, nodes: u64) -> Exit
         let name = scenario.to_possible_value().map_or(String::new(), |v| v.get_name().to_owned());
         eprintln!("{name} ...");
         let time_max = match scenario {
-            Scenario::Million => MILLION_TIME_MAX,
+            Scenario::Million | Scenario::Overload => LONG_TIME_MAX,
             _ => SCENARIO_TIME_MAX,
         };
         let mut figures = Vec::new();
@@ -163,6 +166,7 @@ async fn run(
         Scenario::Moves => moves::run().await?,
         Scenario::Peers => peers::run().await?,
         Scenario::Million => return million::run(connections, nodes, figures).await,
+        Scenario::Overload => return overload::run(figures).await,
         Scenario::Hold | Scenario::All => Vec::new(),
     };
     figures.extend(measured);

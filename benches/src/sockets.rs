@@ -12,7 +12,7 @@ use posthorn_chaos::raw::frame;
 use crate::frames;
 
 /// More than the messages that the clients get.
-const READ_BYTES: usize = 4096;
+const READ_BYTES: usize = 64 * 1024;
 const EVENTS_MAX: usize = 256;
 
 pub struct Sockets {
@@ -46,12 +46,13 @@ impl Sockets {
     /// Answers pings. Reports the number of messages that have arrived, or `None` for a connection that has ended.
     pub fn watch(&self, mut report: impl FnMut(Option<u64>)) -> io::Result<()> {
         let mut events = [EpollEvent::empty(); EVENTS_MAX];
+        let mut buffer = vec![0; READ_BYTES];
         loop {
             let ready = self.epoll.wait(&mut events, EpollTimeout::NONE)?;
             for event in &events[..ready] {
                 let mut open = self.open.lock().expect("no thread panics");
                 let socket = &mut open[event.data() as usize];
-                let messages = socket.as_mut().and_then(|stream| read(stream).ok());
+                let messages = socket.as_mut().and_then(|stream| read(stream, &mut buffer).ok());
                 if messages.is_none() {
                     *socket = None;
                 }
@@ -62,9 +63,8 @@ impl Sockets {
 }
 
 /// Reads whole frames. An incomplete one stays in the kernel.
-fn read(stream: &mut TcpStream) -> io::Result<u64> {
-    let mut buffer = [0; READ_BYTES];
-    let arrived = stream.peek(&mut buffer)?;
+fn read(stream: &mut TcpStream, buffer: &mut [u8]) -> io::Result<u64> {
+    let arrived = stream.peek(buffer)?;
     if arrived == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

@@ -39,7 +39,9 @@ impl Fleet {
 
     pub(super) async fn restart(&mut self) -> Result<Figure, LoadError> {
         let node = self.busiest(1).await[0];
-        let ended = self.held().await?.ended + self.owned(node).await;
+        let clients = self.owned(node).await;
+        self.displaced += clients;
+        let ended = self.held().await?.ended + clients;
         let began = Instant::now();
         self.cluster.node(node).signal(Signal::SIGTERM);
         self.cluster.take(node).wait().await;
@@ -85,8 +87,9 @@ impl Fleet {
     }
 
     async fn kill_now(&mut self, nodes: &[usize]) -> Result<Loss, LoadError> {
-        let clients = join_all(nodes.iter().map(|node| self.owned(*node))).await.iter().sum();
+        let clients: u64 = join_all(nodes.iter().map(|node| self.owned(*node))).await.iter().sum();
         let (ended, calls) = (self.held().await?.ended + clients, self.backend.calls() + clients);
+        self.displaced += clients;
         let killed_at = Instant::now();
         join_all(nodes.iter().map(|node| self.cluster.take(*node).kill())).await;
         Ok(Loss { killed_at, clients, ended, calls })

@@ -51,17 +51,10 @@ const IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// Pings to all of them would take a large part of the processors.
 const EDGE: &str = "edge: { listen: \"{ip}:0\", ping_interval_s: 600, idle_timeout_s: none }\n";
-/// Larger clusters need `LONG_TIMEOUTS`: their nodes share the processors, so each may pause for seconds.
-const DEFAULT_TIMEOUTS_NODES_MAX: usize = 8;
-/// A lease must outlast a message to a million clients, which can keep two cores busy for 20 s.
-const LONG_TIMEOUTS: [(&str, &str); 6] = [
-    ("POSTHORN_CLUSTER__HEARTBEAT_MS", "500"),
-    ("POSTHORN_CLUSTER__ELECTION_TIMEOUT_MS", "10000"),
-    ("POSTHORN_CLUSTER__LEASE_RENEW_INTERVAL_MS", "1500"),
-    ("POSTHORN_CLUSTER__LEASE_MS", "60000"),
-    ("POSTHORN_CLUSTER__NODE_TIMEOUT_MS", "90000"),
-    ("POSTHORN_FABRIC__IDLE_TIMEOUT_MS", "60000"),
-];
+/// In larger clusters, the leader's share of the processors is too small for twenty heartbeats a second to each node.
+const DEFAULT_HEARTBEATS_NODES_MAX: usize = 8;
+const FEWER_HEARTBEATS: [(&str, &str); 2] =
+    [("POSTHORN_CLUSTER__HEARTBEAT_MS", "500"), ("POSTHORN_CLUSTER__ELECTION_TIMEOUT_MS", "2500")];
 
 struct Fleet {
     /// The last node joins later.
@@ -70,6 +63,8 @@ struct Fleet {
     idle: Idle,
     holders: Vec<Holder>,
     connections: u64,
+    /// Connections whose nodes were killed or restarted.
+    displaced: u64,
     backend: Backend,
 }
 
@@ -109,8 +104,9 @@ impl Fleet {
         let options = Options { apis, nodes: nodes as u32 + 1, settings: EDGE.to_owned() };
         let founding = Founding { voters: VOTERS, keys: String::new() };
         let mut cluster = Cluster::prepare_founded(options, founding);
-        if nodes > DEFAULT_TIMEOUTS_NODES_MAX {
-            let environment = LONG_TIMEOUTS.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        if nodes > DEFAULT_HEARTBEATS_NODES_MAX {
+            let environment =
+                FEWER_HEARTBEATS.map(|(key, value)| (key.to_owned(), value.to_owned()));
             (0..cluster.len()).for_each(|node| cluster.equip(node, environment.to_vec()));
         }
         cluster.bring_up(0..VOTERS).await;
@@ -120,7 +116,7 @@ impl Fleet {
         eprintln!("  {nodes} nodes are ready");
         let leader = cluster.leader().await;
         let (holders, idle) = (Vec::new(), Idle::default());
-        Ok(Fleet { cluster, leader, idle, holders, connections, backend })
+        Ok(Fleet { cluster, leader, idle, holders, connections, displaced: 0, backend })
     }
 
     async fn measure_idle(&mut self) -> Figure {
@@ -151,6 +147,15 @@ impl Fleet {
         figures.extend(self.kill().await?);
         eprintln!("  restarting a node");
         figures.push(self.restart().await?);
+        let mut pauses = 0.0;
+        for node in self.cluster.running() {
+            pauses += self.cluster.metric(node, "posthorn_pauses_total").await.unwrap_or_default();
+        }
+        figures.push(Figure {
+            what: "  clients that a running node closed".to_owned(),
+            value: count(self.held().await?.ended.saturating_sub(self.displaced)),
+            limit: format!("in all steps; nodes paused {pauses} times"),
+        });
         Ok(())
     }
 
@@ -168,16 +173,8 @@ impl Fleet {
     }
 
     async fn held(&mut self) -> io::Result<Held> {
-        let (edges, mut all) = (self.edges(), Held::default());
-        for holder in &mut self.holders {
-            let Held { open, received, ended } = holder.held(&edges).await?;
-            all = Held {
-                open: all.open + open,
-                received: all.received + received,
-                ended: all.ended + ended,
-            };
-        }
-        Ok(all)
+        let edges = self.edges();
+        Held::by(&mut self.holders, &edges).await
     }
 
     /// Opens all connections, and compares the first tenth with the last.
