@@ -25,8 +25,8 @@ async fn a_full_disk_ends_its_node_and_loses_no_committed_entry() {
     let mut known = cluster.client(0).await;
 
     // One disk is full.
-    disks.fill(2);
     let mut client = cluster.client(2).await;
+    disks.fill(2);
     let full = async {
         loop {
             drop(cluster.try_client(1).await);
