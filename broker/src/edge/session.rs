@@ -89,7 +89,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
                     Action::Suspend => return Poll::Ready(true),
                     Action::Dispatch => {
                         if let Some(message) = received.take() {
-                            self.was_active = true;
+                            self.on_active();
                             self.guard.handle.on_busy();
                             self.guard.gateway.dispatch(&self.guard.handle, message);
                         }
@@ -105,13 +105,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
                 self.poll_event(cx, &mut now)
             };
             let Poll::Ready(message) = event else {
-                if std::mem::take(&mut self.was_active) {
-                    self.guard.handle.on_active(epoch_ms_coarse());
-                }
+                self.was_active = false;
                 return Poll::Pending;
             };
             messages += u32::from(message.is_some());
             received = message;
+        }
+    }
+
+    /// Notes the time before anybody can see the message, once in a turn.
+    fn on_active(&mut self) {
+        if !std::mem::replace(&mut self.was_active, true) {
+            self.guard.handle.on_active(epoch_ms_coarse());
         }
     }
 
@@ -287,7 +292,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
         }
         if !messages.is_empty() {
             self.guard.machine.on_sent(now);
-            self.was_active = true;
+            self.on_active();
             self.guard.gateway.metrics().edge.messages_sent.increment(messages.len() as u64);
             self.show_sent(&messages);
             messages.iter().for_each(|message| self.socket.queue(message));
