@@ -103,6 +103,9 @@ impl Load {
                 false => count_up(&self.late),
             }
             count_up(&self.unhindered);
+            if tick == 0 {
+                return_free_memory();
+            }
             if let (0, Some((limits, percent))) = (tick, &memory) {
                 self.is_short_of_memory.store(limits.are_used_above(*percent), Ordering::Relaxed);
             }
@@ -122,6 +125,12 @@ impl Load {
             (true, true) | (false, false) => (),
         }
     }
+}
+
+/// The allocator returns free memory to the system only while it frees a whole page. A node that rejects all clients hardly
+/// does that, and would stay short of memory. A block of this size is a page by itself, and is never touched.
+fn return_free_memory() {
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(4 << 20)));
 }
 
 fn count_up(ticks: &AtomicU32) {

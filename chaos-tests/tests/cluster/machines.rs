@@ -90,7 +90,7 @@ fn is_connect(event: &Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_short_of_memory_rejects_new_clients() {
-    let settings = "edge: { listen: \"{ip}:0\", outbox_bytes_max: 65536, outboxes_bytes_max: 33554432, \
+    let settings = "edge: { listen: \"{ip}:0\", outbox_bytes_max: 1048576, outboxes_bytes_max: 67108864, \
          ping_interval_s: none }";
     let settings = settings.to_owned();
     let mut cluster = Cluster::prepare(Options { settings, ..Options::default() });
