@@ -156,7 +156,7 @@ pub const ALL: &[Mutant] = &[
         name: "gone-without-barrier",
         file: "broker/src/exchange/outbound.rs",
         old: "Route::Unknown => return Tried::Unknown(pending),",
-        new: "Route::Unknown => (pending.tell)(Err(DeliverError::Gone)),",
+        new: "Route::Unknown => (pending.responder)(Err(DeliverError::Gone)),",
         caught_by: Test::File("cluster", "outcomes::a_post_can_be_retried"),
     },
     Mutant {

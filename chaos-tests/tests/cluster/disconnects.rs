@@ -165,8 +165,12 @@ async fn a_backend_is_not_flooded_while_down_and_gets_all_disconnects_later() {
     for _ in 0..CLIENTS {
         clients.push(cluster.client(0).await);
     }
-    for client in &mut clients {
+    // One at a time, because calls that begin together are all made before the first has failed.
+    for (closed, client) in clients.iter_mut().enumerate() {
+        let has_failed = || reported.refused.load(Ordering::SeqCst) >= closed.min(32);
+        eventually("the calls to fail", || async { has_failed().then_some(()) }).await;
         client.close().await;
+        assert!(client.next().await.unwrap().is_close());
     }
     cluster.await_metric(0, "posthorn_disconnects_pending", CLIENTS as f64).await;
     reported.is_up.store(true, Ordering::SeqCst);

@@ -82,8 +82,8 @@ async fn clients_whose_small_messages_take_long_to_handle_do_not_stop_the_others
     // Longer than the leader's timeout. The node may need longer still.
     let busy = Duration::from_secs(6);
     let _ = tokio::join!(tokio::time::timeout(busy, sending), tokio::time::sleep(busy));
-    assert_eq!(crowd.finish().await.sent_away, 0);
     assert_eq!(cluster.metric(0, "posthorn_connections").await, Some(4.0));
+    assert_eq!(crowd.finish().await.sent_away, 0);
 }
 
 async fn start() -> (Backend, Cluster) {
