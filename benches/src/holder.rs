@@ -24,6 +24,8 @@ use crate::sockets::Sockets;
 const OPENING_MAX: usize = 32;
 /// Pauses before the second attempt, and at most. They are short, because all nodes but one may be full.
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(400)];
+/// The shortest `Retry-After`. Without it, rejected clients would take the processors that the nodes need to catch up.
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The process, as seen by the one that started it.
 pub struct Holder {
@@ -154,7 +156,11 @@ async fn open(shared: Arc<Shared>) {
         };
         let opened = async {
             let _permit = shared.opening.acquire().await;
-            Client::connect_from(source, edge).await?.into_socket()
+            let client = Client::connect_from(source, edge).await;
+            if client.as_ref().is_err_and(|error| error.to_string().contains("Retry-After")) {
+                tokio::time::sleep(REFUSED_PAUSE).await;
+            }
+            client?.into_socket()
         };
         if opened.await.and_then(|socket| shared.sockets.add(socket)).is_ok() {
             return;

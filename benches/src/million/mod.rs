@@ -195,11 +195,11 @@ impl Fleet {
         let (mut most, mut increased_at) = (0, began);
         while reached.last().is_some_and(|(_, open)| *open < self.connections) {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
-            let open = self.held().await?.open;
+            let Held { open, ended, .. } = self.held().await?;
             if open > most {
                 (most, increased_at) = (open, Instant::now());
             } else if increased_at.elapsed() > STALLED_MAX {
-                let error = format!("stalled at {} connections", count(most));
+                let error = format!("stalled at {} connections, {ended} closed", count(most));
                 return Err(io::Error::other(error).into());
             }
             if open >= (tenth * reached.len() as u64).min(self.connections) {
