@@ -1,8 +1,11 @@
 //! Limits for the cost of a connect, a message and a post, so that no change doubles one of them unnoticed.
 //!
-//! The binary is a debug build, so the absolute numbers say little. Timers of the node count as well.
+//! The binary is a debug build, so the absolute numbers say little. The timers of the node are measured and subtracted,
+//! because a slow machine gives them more time.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use posthorn_chaos::client::Client;
@@ -18,6 +21,8 @@ const WARM_UP: u64 = 20;
 const MESSAGES: u64 = 1000;
 const POSTS: u64 = 200;
 const CONNECTS: u64 = 200;
+const AT_ONCE: u64 = 50;
+const IDLE_TIME: Duration = Duration::from_secs(2);
 /// Pings would count as instructions of something else.
 const QUIET_EDGE: &str =
     "edge: { listen: \"{ip}:0\", ping_interval_s: none, handshake_timeout_ms: 60000 }\n";
@@ -49,6 +54,7 @@ async fn a_message_and_a_post_take_few_instructions() {
     echo(&mut client, WARM_UP).await;
     post(&mut client, WARM_UP).await;
     control(&cluster, "--instr=on").await;
+    counter.measure_timers(&cluster).await;
     echo(&mut client, MESSAGES).await;
     let message = counter.read(&cluster).await / MESSAGES;
     post(&mut client, POSTS).await;
@@ -71,9 +77,18 @@ async fn a_connect_takes_no_more_instructions_when_the_node_has_many_connections
     let mut watch = watch.expect("the watch is accepted").into_inner();
     watch.message().await.expect("the watch begins with a list");
 
-    let connect = || join_all((0..CONNECTS).map(|_| cluster.client(0)));
+    // Under callgrind, the node is behind, and asks some clients to come again.
+    let client = || eventually("a connection", || async { cluster.try_client(0).await.ok() });
+    let connect = async || {
+        let mut clients = Vec::new();
+        for _ in 0..CONNECTS / AT_ONCE {
+            clients.extend(join_all((0..AT_ONCE).map(|_| client())).await);
+        }
+        clients
+    };
     let count = async || {
         control(&cluster, "--instr=on").await;
+        counter.measure_timers(&cluster).await;
         let clients = connect().await;
         let instructions = counter.read(&cluster).await / CONNECTS;
         control(&cluster, "--instr=off").await;
@@ -94,7 +109,11 @@ async fn counted_node() -> (Cluster, Counter) {
     let options = Options { nodes: 1, settings: QUIET_EDGE.to_owned(), ..Options::default() };
     let founding = Founding { voters: 1, keys: PATIENT.to_owned() };
     let mut cluster = Cluster::prepare_founded(options, founding);
-    let counter = Counter { output: cluster.folder().join("instructions") };
+    let counter = Counter {
+        output: cluster.folder().join("instructions"),
+        read_at: Cell::new(Instant::now()),
+        idle_per_s: Cell::new(0.0),
+    };
     cluster.equip(0, Launch { wrapper: counter.command(), ..Launch::default() });
     cluster.bring_up([0]).await;
     (cluster, counter)
@@ -109,6 +128,8 @@ async fn control(cluster: &Cluster, option: &str) {
 /// Counts the instructions of a node with valgrind's tool callgrind.
 struct Counter {
     output: PathBuf,
+    read_at: Cell<Instant>,
+    idle_per_s: Cell<f64>,
 }
 
 impl Counter {
@@ -119,9 +140,26 @@ impl Counter {
             .into()
     }
 
-    /// The instructions since the last call.
+    async fn measure_timers(&self, cluster: &Cluster) {
+        self.dump(cluster).await;
+        let began = self.read_at.get();
+        tokio::time::sleep(IDLE_TIME).await;
+        let idle = self.dump(cluster).await;
+        self.idle_per_s.set(idle as f64 / (self.read_at.get() - began).as_secs_f64());
+    }
+
+    /// The instructions since the last call, without those of timers.
     async fn read(&self, cluster: &Cluster) -> u64 {
+        let began = self.read_at.get();
+        let all = self.dump(cluster).await;
+        all.saturating_sub(
+            (self.idle_per_s.get() * (self.read_at.get() - began).as_secs_f64()) as u64,
+        )
+    }
+
+    async fn dump(&self, cluster: &Cluster) -> u64 {
         control(cluster, "--dump").await;
+        self.read_at.set(Instant::now());
         let dumps = || {
             let files = std::fs::read_dir(self.output.parent().expect("it is in a folder"));
             let files = files.expect("the folder exists").flatten().map(|file| file.path());

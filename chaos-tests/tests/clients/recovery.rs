@@ -84,7 +84,7 @@ async fn clients_of_the_sdks_miss_nothing_when_nodes_fail_or_restart() {
 /// Runs a program whose proxy cuts the sockets of SDK clients, and connects each to the next node.
 async fn run(mut command: tokio::process::Command) {
     let backend = Backend::start(|_| (200, String::new())).await;
-    let cluster = start(&backend, "").await;
+    let cluster = start(&backend, ", unacknowledged_messages_max: 500").await;
     command
         .arg(HUB_KEY)
         .args((0..3).map(|index| format!("http://{}", cluster.node(index).at("edge"))));

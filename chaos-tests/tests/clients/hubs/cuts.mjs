@@ -3,12 +3,15 @@
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { connect, createServer } from "node:net";
+import { setTimeout as sleep } from "node:timers/promises";
 
 const require = createRequire(`${process.env.NODE_PATH}/`);
 const { WebPubSubServiceClient } = require("@azure/web-pubsub");
 const { WebPubSubClient } = require("@azure/web-pubsub-client");
 
-const MESSAGES = 1500;
+// More than a client may leave unacknowledged in this test. The library acknowledges after 300 at the latest.
+const MESSAGES = 600;
+const MESSAGES_PER_SOCKET = 40;
 const CLIENTS = 6;
 
 const [key, ...endpoints] = process.argv.slice(2);
@@ -53,7 +56,10 @@ const inboxes = await Promise.all(Array.from({ length: CLIENTS }, async () => {
 const room = service(endpoints[1]).group("room");
 for (let number = 0; number < MESSAGES; number++) {
   await room.sendToAll(number);
-  if (number % 100 === 25) for (const socket of sockets) socket.destroy();
+  if (number % MESSAGES_PER_SOCKET !== 25) continue;
+  // Each client has returned after the last cut. The latest messages may still be on their way.
+  while (inboxes.some(({ received }) => received.length < number - 10)) await sleep(5);
+  for (const socket of sockets) socket.destroy();
 }
 const expected = Array.from({ length: MESSAGES }, (_, number) => number);
 for (const inbox of inboxes) {
@@ -61,6 +67,6 @@ for (const inbox of inboxes) {
   assert.deepEqual(inbox.received, expected);
   assert.equal(inbox.connections, 1);
 }
-assert.ok(accepted >= CLIENTS * (MESSAGES / 100), `${accepted} sockets`);
+assert.ok(accepted >= CLIENTS * (MESSAGES / MESSAGES_PER_SOCKET), `${accepted} sockets`);
 console.log("ok");
 process.exit();
