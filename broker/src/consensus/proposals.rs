@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use posthorn_core::cluster::directory::{Applied, Command};
+use posthorn_core::cluster::pacing::Pacing;
 use posthorn_core::ids::DiskId;
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::Method;
@@ -157,6 +158,12 @@ impl Proposals {
     /// Whether this node leads, and a quorum has followed it recently.
     pub(crate) fn is_leading(&self) -> bool {
         self.leadership.leads_since_term().is_some()
+    }
+
+    pub(crate) fn pacing(&self) -> Pacing {
+        let metrics = self.raft.metrics();
+        let members = metrics.borrow_watched().membership_config.membership().nodes().count();
+        Pacing { members: members as u32 }
     }
 
     pub(crate) fn leader(&self) -> Result<Leader, AskError> {

@@ -179,7 +179,7 @@ impl Registrar {
                     }
                 }
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(proposals.pacing().after_failures(RETRY_PAUSE, attempts)).await;
         }
     }
 

@@ -52,6 +52,8 @@ pub(crate) struct RunHolder {
     beat_timeout: Duration,
     zone: String,
     load: Arc<Load>,
+    /// Both begin at the ID of the node, so that nodes ask different peers at different times.
+    beats: u32,
     peers_asked: usize,
     /// Why the last attempt to join failed. Attempts follow several times a second: only a new reason is logged.
     join_error: Arc<Mutex<String>>,
@@ -89,10 +91,12 @@ impl RunHolder {
             registrar: consensus.registrar.clone(),
             lease_state: consensus.lease_state.clone(),
             fences,
-            beat_timeout: settings.lease_renew_interval_ms.0 * 2,
+            // A late answer still grants the rest of its lease.
+            beat_timeout: settings.lease_ms.0,
             zone: consensus.zone.to_string(),
             load: consensus.load.clone(),
-            peers_asked: 0,
+            beats: consensus.node.0,
+            peers_asked: consensus.node.0 as usize,
             join_error: Arc::default(),
         }
     }
@@ -226,7 +230,10 @@ impl RunHolder {
             is_leaving: self.lease_state.is_leaving.load(Ordering::Relaxed),
         };
         // The other node may be the new leader, or know of this run's eviction.
-        let other = self.lease_state.is_paused().then(|| self.next_peer(run)).flatten();
+        self.beats = self.beats.wrapping_add(1);
+        let asks_peer =
+            self.lease_state.is_paused() && self.proposals.pacing().asks_peer(self.beats);
+        let other = asks_peer.then(|| self.next_peer(run)).flatten();
         for to in self.proposals.leader().into_iter().chain(other.map(Leader::There)) {
             let (proposals, timeout) = (self.proposals.clone(), self.beat_timeout);
             let (request, sender) = (request.clone(), sender.clone());

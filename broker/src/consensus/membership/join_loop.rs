@@ -60,16 +60,21 @@ impl JoinLoop {
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut is_member = false;
         let mut last = None;
-        let mut acted_at = Instant::now();
+        let (mut acted_at, mut asked_at) = (Instant::now(), Instant::now());
         loop {
             interval.tick().await;
             if self.lease_state.held().is_some() {
                 acted_at = Instant::now();
             }
-            if is_member && acted_at.elapsed() < DOUBT_AFTER {
+            // Without a leader, each question takes a handshake with every voter.
+            let added = self.proposals.pacing().added_to(ASK_INTERVAL, self.raft_id);
+            if is_member && (acted_at.elapsed() < DOUBT_AFTER + added || asked_at.elapsed() < added)
+            {
                 continue;
             }
-            let Some(admission) = self.ask(is_member).await else { continue };
+            let admission = self.ask(is_member).await;
+            asked_at = Instant::now();
+            let Some(admission) = admission else { continue };
             if last != Some(admission) {
                 self.say(admission);
             }

@@ -1,0 +1,66 @@
+//! How often a node asks again while it has no leader.
+//!
+//! All nodes lose their leader together, and ask the same few voters. If the questions grew with the cluster, they would keep
+//! busy voters from holding an election. So each node of a large cluster asks less often.
+
+use std::time::Duration;
+
+/// Up to this many members, nodes ask at full speed.
+const SMALL: u32 = 5;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Pacing {
+    pub members: u32,
+}
+
+impl Pacing {
+    /// The pause after a number of failures in a row. It doubles, beginning with `shortest`.
+    pub fn after_failures(self, shortest: Duration, failures: u32) -> Duration {
+        shortest * 2_u32.saturating_pow(failures.saturating_sub(1)).min(self.excess() + 1)
+    }
+
+    /// The time to add to an interval, also before the first question. `chance` keeps the nodes apart.
+    pub fn added_to(self, interval: Duration, chance: u64) -> Duration {
+        interval * self.excess() * (50 + (chance % 100) as u32) / 100
+    }
+
+    /// Whether a paused node also sends this beat to another node, which may take a handshake.
+    pub fn asks_peer(self, beat: u32) -> bool {
+        beat.is_multiple_of(self.members.div_ceil(SMALL).max(1))
+    }
+
+    fn excess(self) -> u32 {
+        self.members.saturating_sub(SMALL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_millis(200);
+
+    #[test]
+    fn a_small_cluster_asks_at_full_speed() {
+        for pacing in (0..=SMALL).map(|members| Pacing { members }) {
+            assert_eq!(pacing.after_failures(INTERVAL, u32::MAX), INTERVAL);
+            assert_eq!(pacing.added_to(INTERVAL, 99), Duration::ZERO);
+            assert!((0..10).all(|beat| pacing.asks_peer(beat)));
+        }
+    }
+
+    #[test]
+    fn all_nodes_of_a_large_cluster_ask_no_more_often_than_those_of_a_small_one() {
+        for members in SMALL..1000 {
+            let pacing = Pacing { members };
+            assert_eq!(pacing.after_failures(INTERVAL, 1), INTERVAL);
+            for pause in
+                [pacing.after_failures(INTERVAL, 20), INTERVAL + pacing.added_to(INTERVAL, 0)]
+            {
+                assert!(INTERVAL * members <= pause * SMALL, "{members}");
+            }
+            let asking = (0..members).filter(|beat| pacing.asks_peer(*beat)).count();
+            assert!((1..=SMALL as usize).contains(&asking), "{members}");
+        }
+    }
+}
