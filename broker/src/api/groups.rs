@@ -390,7 +390,7 @@ impl Target {
             Some(WireMembers::UserId(user)) => Members::User(user.into()),
             Some(WireMembers::Group(group)) => Members::Group(group_of(group)?),
             Some(WireMembers::ConnectionId(id)) => {
-                let scope = caller.scope(verb)?.within_api(api_id.into());
+                let scope = caller.scope(verb)?.within_stage(api_id.into(), stage.into());
                 return Ok(Target::Connection { id: id_of(&id)?, scope });
             }
         };

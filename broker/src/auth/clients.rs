@@ -200,7 +200,10 @@ impl From<HubError> for Refusal {
                 label: Refused::Parameters,
                 ..UNAUTHORIZED
             },
-            HubError::Missing | HubError::Token(_) | HubError::Denied => UNAUTHORIZED,
+            HubError::Missing
+            | HubError::Token(_)
+            | HubError::Reconnection(_)
+            | HubError::Denied => UNAUTHORIZED,
         };
         Refusal { reason: Some(error.to_string()), ..refusal }
     }
@@ -280,13 +283,8 @@ impl ClientPolicy {
         accepted.map_err(|refusal| Rejection { request, refusal })
     }
 
-    async fn check_request(
-        &self,
-        info: &ConnectionInfo,
-        parts: &mut HandshakeParts,
-        request: Request,
-        hub: Option<(&HubKeys, &str)>,
-    ) -> Result<Accepted, Refusal> {
+    /// Runs the checks that need no credentials. They also apply to clients that return to their connections.
+    pub fn check_any_handshake(&self, parts: &HandshakeParts) -> Result<(), Refusal> {
         let (account, handshakes) = (self.account.as_ref(), self.handshakes.as_ref());
         if account.is_some() || handshakes.is_some() {
             Limiter::take_both(account, handshakes, Instant::now())?;
@@ -297,6 +295,17 @@ impl ClientPolicy {
                 return Err(Refusal { label: Refused::Origin, ..FORBIDDEN });
             }
         }
+        Ok(())
+    }
+
+    async fn check_request(
+        &self,
+        info: &ConnectionInfo,
+        parts: &mut HandshakeParts,
+        request: Request,
+        hub: Option<(&HubKeys, &str)>,
+    ) -> Result<Accepted, Refusal> {
+        self.check_any_handshake(parts)?;
         let mut api_key = match &self.api_keys {
             Some(keys) if keys.source == ApiKeySource::Header => {
                 Some(keys.accept(parts.header(API_KEY), request.at_ms)?)

@@ -30,6 +30,8 @@ pub struct HubKeys {
 pub struct HubClient {
     pub token: ClientToken,
     pub permissions: Permissions,
+    /// The principal whose key signed the token.
+    pub principal: Arc<str>,
     /// The first subprotocol with groups that the client offers, and its name as the client wrote it.
     pub protocol: Option<(Protocol, Box<str>)>,
     /// With it, the client can recover its connection. Only for reliable subprotocols.
@@ -45,6 +47,15 @@ impl HubClient {
     }
 }
 
+/// How much a node without the connection knows about a reconnection token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Signature {
+    /// A key that may connect clients to the hub signed it.
+    Verified,
+    /// No current key signed it. Only the nodes that have the connection can tell whether an earlier one did.
+    Unverified,
+}
+
 /// Why a client or a caller of a hub is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
@@ -54,6 +65,8 @@ pub enum HubError {
     Token(#[from] AccessError),
     #[error(transparent)]
     Role(#[from] RoleError),
+    #[error(transparent)]
+    Reconnection(#[from] ReconnectionError),
     #[error("the principal of the access key lacks the permission for this hub")]
     Denied,
 }
@@ -92,21 +105,38 @@ impl HubKeys {
                 let create = || reconnection_token::create(key, hub, connection, now_s).into();
                 let reconnection_token = is_reliable.then(create);
                 let sends_to_group = raw_group(&parts.query).filter(|_| protocol.is_none());
-                Ok(HubClient { token, permissions, protocol, reconnection_token, sends_to_group })
+                let principal = self.principals[token.key].name.clone();
+                Ok(HubClient {
+                    token,
+                    permissions,
+                    principal,
+                    protocol,
+                    reconnection_token,
+                    sends_to_group,
+                })
             }
             false => Err(HubError::Denied),
         }
     }
 
-    /// Checks that a connection belongs to the client that wants to recover it.
+    /// Checks the token of a client that wants to recover a connection of a stage.
     pub fn accept_recovery(
         &self,
+        stage: &StageIdentity,
+        (hub, connection): (&str, ConnectionId),
         token: &str,
-        hub: &str,
-        connection: ConnectionId,
         now_s: u64,
-    ) -> Result<(), ReconnectionError> {
-        reconnection_token::verify(token, &self.keys, hub, connection, now_s)
+    ) -> Result<Signature, HubError> {
+        let signer = reconnection_token::signer(token, &self.keys, hub, connection, now_s)?;
+        let Some(key) = signer else { return Ok(Signature::Unverified) };
+        let may_connect = self.principals[key].may(Verb::Connect, &stage.api_id, &stage.name);
+        may_connect.then_some(Signature::Verified).ok_or(HubError::Denied)
+    }
+
+    /// Whether a principal has a key, and may connect clients to a stage.
+    pub fn may_connect(&self, principal: &str, api: &str, stage: &str) -> bool {
+        let mut principals = self.principals.iter();
+        principals.any(|one| *one.name == *principal && one.may(Verb::Connect, api, stage))
     }
 
     /// Returns the principal that signed the token of a call, and its key. `path` is percent-encoded.

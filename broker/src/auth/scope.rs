@@ -5,11 +5,13 @@ use std::sync::Arc;
 use posthorn_core::auth::principal::{Principal, Verb};
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 
-/// Covers the connections that meet both conditions.
+/// Covers the connections that meet all conditions.
 #[derive(Debug, Clone, Default)]
 pub struct Scope {
     /// The connection belongs to this API. `None` allows every API.
     api: Option<Arc<str>>,
+    /// The connection belongs to this stage of the API. `None` allows every stage.
+    stage: Option<Arc<str>>,
     /// The principal has this permission for the connection's stage. `None` allows every stage.
     permission: Option<(Arc<Principal>, Verb)>,
 }
@@ -31,6 +33,12 @@ impl Scope {
         Scope { api: Some(api), ..self }
     }
 
+    /// Limits the scope to one stage.
+    #[must_use]
+    pub fn within_stage(self, api: Arc<str>, stage: Arc<str>) -> Scope {
+        Scope { stage: Some(stage), ..self.within_api(api) }
+    }
+
     pub fn covers(&self, info: &ConnectionInfo) -> bool {
         self.covers_stage(&info.endpoint.api_id, &info.endpoint.stage)
     }
@@ -45,8 +53,9 @@ impl Scope {
     }
 
     pub fn covers_stage(&self, api: &str, stage: &str) -> bool {
-        let Scope { api: own, permission } = self;
-        own.as_ref().is_none_or(|own| **own == *api)
+        let Scope { api: own_api, stage: own_stage, permission } = self;
+        own_api.as_ref().is_none_or(|own| **own == *api)
+            && own_stage.as_ref().is_none_or(|own| **own == *stage)
             && permission.as_ref().is_none_or(|(principal, verb)| principal.may(*verb, api, stage))
     }
 }
@@ -76,6 +85,7 @@ mod tests {
                 for (scope, covers) in [
                     (Scope::everyone(), true),
                     (Scope::everyone().within_api("chat".into()), is_chat),
+                    (Scope::everyone().within_stage("chat".into(), "prod".into()), may_post),
                     (post.clone(), may_post),
                     (post.clone().within_api("chat".into()), may_post),
                     (post.within_api("game".into()), false),

@@ -442,7 +442,7 @@ fn dev_api(arguments: &DevArguments) -> String {
          integrations:\n{integration}      \
          echo: {{ integration_type: MOCK, mock_response: {{ echo: true }} }}\n      \
          whoami:\n        integration_type: MOCK\n        mock_response: {{ body: '{{\"connectionId\":\"$context.connectionId\"}}' }}\n    \
-         stages:\n      dev: {{ allowed_origins: {} }}\n",
+         stages:\n      dev: {{ clients: [plain, hub], allowed_origins: {} }}\n",
         allowed_origins(arguments)
     )
 }

@@ -319,10 +319,11 @@ impl Config {
         let aws = aws.validate(folder, environment);
         let aws = whole.accept(aws.map_err(|(key, rule)| Fault::new(key, rule)));
         let known = api_files.iter().flatten();
-        let apis = known.flat_map(|(file, written)| validate_apis(file, written, findings));
-        let apis: Vec<_> = apis.collect();
+        let apis: Vec<_> =
+            known.flat_map(|(file, own)| validate_apis(file, own, findings)).collect();
         // If a file cannot be read, references to its definitions cannot be checked.
         let api_files: Vec<_> = api_files.into_iter().collect::<Option<_>>()?;
+        principals.iter().for_each(|known| warn_of_open_hubs(&api_files, &apis, known, findings));
         let is_stage = |id: &str, stage: &str| {
             apis.iter().any(|api| *api.id == *id && api.stages.contains_key(stage))
         };
@@ -547,6 +548,19 @@ fn validate_apis(file: &Path, written: &RawApiFile, findings: &Findings) -> Vec<
         Arc::new(Api::validate(id.clone(), written, &context))
     };
     written.apis.iter().map(validate).collect()
+}
+
+/// `apis` are those of all `files`, in their order.
+fn warn_of_open_hubs(
+    files: &[(PathBuf, RawApiFile)],
+    apis: &[Arc<Api>],
+    principals: &PrincipalSettings,
+    findings: &Findings,
+) {
+    let files = files.iter().flat_map(|(file, own)| own.apis.keys().map(move |_| file));
+    for (file, api) in files.zip(apis) {
+        api.open_hub(principals).into_iter().for_each(|open| findings.at(file, "").warn(open));
+    }
 }
 
 /// Reports the rules that are not kept. Each has a key and a text.

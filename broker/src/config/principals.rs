@@ -73,7 +73,7 @@ pub(super) struct RawPrincipal {
     /// Access keys for requests with Signature Version 4.
     #[serde(default)]
     access_keys: Vec<RawAccessKey>,
-    /// Access keys of connection strings, with which the principal signs tokens for hubs: see Groups.
+    /// Access keys of connection strings, with which the principal signs tokens for hubs: see Hubs.
     #[serde(default)]
     hub_keys: Vec<RawHubKey>,
     /// JSON Web Tokens that the principal may use as bearer tokens.

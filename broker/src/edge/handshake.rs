@@ -14,16 +14,17 @@ use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::ids::ConnectionId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use crate::auth::clients::Rejection;
-use crate::auth::hubs;
+use crate::auth::clients::{self, Refusal, Rejection};
+use crate::auth::hubs::{self, HubClient};
 use crate::clock::epoch_ms;
 use crate::edge::compression::Compression;
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::http::{self, Client};
 use crate::edge::places::Places;
-use crate::edge::recovery::{Recovered, recover, switching_protocols};
+use crate::edge::recovery::{Recovered, recover, refuse_recovery, switching_protocols};
 use crate::edge::reply::{Reply, refuse};
 use crate::edge::request::Head;
+use crate::edge::returning::{Rejected, Returning};
 use crate::edge::session::Session;
 use crate::edge::socket::Socket;
 use crate::edge::{Edge, Peer, handshake_span};
@@ -106,18 +107,25 @@ where
     let started_at = Instant::now();
     let query = head.query.as_deref().unwrap_or_default();
     let hub = hubs::hub_of(&head.path, query);
+    let client = http::client(&edge.proxies, &head.headers, peer);
+    if places.lack_address()
+        && let Err(label) = places.attribute(client.ip)
+    {
+        return refuse(edge, &mut stream, label, edge.admission.too_many(label))
+            .map(|()| None)
+            .await;
+    }
     if let Some(hub) = &hub
         && hubs::recovery_of(query).is_some()
     {
-        let recovered = Box::pin(recover(edge, stream, early, (&head, hub), places)).await;
-        return recovered.map(Accepted::Returned);
+        let returned = accept_returning(edge, (stream, early), (head, client), hub, places);
+        return Box::pin(returned).await.map(Accepted::Returned);
     }
-    let admitted = admit(edge, &head, hub.as_deref(), peer, &mut places).await;
+    let admitted = admit(edge, &head, hub.as_deref(), &mut places).await;
     let Admitted { stage, owner } = match admitted {
         Ok(admitted) => admitted,
         Err((label, reply)) => return refuse(edge, &mut stream, label, reply).map(|()| None).await,
     };
-    let client = http::client(&edge.proxies, &head.headers, peer);
     let Some(mut info) = describe(&head, &stage, &client) else {
         let reply = Reply::message(503, "Service Unavailable");
         refuse(edge, &mut stream, Refused::NotReady, reply).await;
@@ -137,19 +145,7 @@ where
         }
     };
     let client = match authorized {
-        Ok(entry) => {
-            if let Some(expires_at) = entry.expires_at_s.and_then(instant_of) {
-                machine.expire_at(expires_at);
-            }
-            info.authorized = entry.authorized.map(Box::new);
-            info.api_key = entry.api_key.map(Box::new);
-            info.signer = entry.signer;
-            parts.authorizer_latency_ms = entry.authorizer_latency_ms;
-            if entry.hub.as_ref().is_some_and(|client| client.is_reliable()) {
-                machine.allow_recovery();
-            }
-            entry.hub
-        }
+        Ok(accepted) => apply_credentials(accepted, &mut machine, &mut info, &mut parts),
         Err(rejection) => {
             reject(edge, &mut stream, (span, &info), &rejection).await;
             return None;
@@ -169,6 +165,50 @@ where
         span,
     };
     Some(Accepted::New(Box::new(opening)))
+}
+
+/// Gives a new connection what its credentials say. Returns the part that is for hubs.
+fn apply_credentials(
+    accepted: clients::Accepted,
+    machine: &mut Connection,
+    info: &mut ConnectionInfo,
+    parts: &mut HandshakeParts,
+) -> Option<HubClient> {
+    if let Some(expires_at) = accepted.expires_at_s.and_then(instant_of) {
+        machine.expire_at(expires_at);
+    }
+    info.authorized = accepted.authorized.map(Box::new);
+    info.api_key = accepted.api_key.map(Box::new);
+    info.signer = accepted.signer;
+    parts.authorizer_latency_ms = accepted.authorizer_latency_ms;
+    if accepted.hub.as_ref().is_some_and(HubClient::is_reliable) {
+        machine.allow_recovery();
+    }
+    accepted.hub
+}
+
+/// Authorizes a client that asks to recover a connection, and finds that.
+async fn accept_returning<S>(
+    edge: &Edge,
+    (mut stream, early): (S, Vec<u8>),
+    (head, client): (Head, Client),
+    hub: &str,
+    places: Places,
+) -> Option<Recovered<S>>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let mut returning = Returning::new(&head);
+    let authorized = returning.authorize(&edge.gateway.stages(), hub, &parts(head, client));
+    match authorized {
+        Ok(scope) => return recover(edge, stream, early, (returning, scope), places).await,
+        Err(Rejected::ForGood) => refuse_recovery(edge, stream, &returning).await,
+        Err(Rejected::ByPolicy(Refusal { status, message, retry_after, label, .. })) => {
+            let reply = Reply::message(status, &message).with_retry_after(retry_after);
+            refuse(edge, &mut stream, label, reply).await;
+        }
+    }
+    None
 }
 
 /// Answers a client that is not authorized.
@@ -199,13 +239,8 @@ async fn admit(
     edge: &Edge,
     head: &Head,
     hub: Option<&str>,
-    peer: Peer,
     places: &mut Places,
 ) -> Result<Admitted, (Refused, Reply)> {
-    if places.lack_address() {
-        let Client { ip, .. } = http::client(&edge.proxies, &head.headers, peer);
-        places.attribute(ip).map_err(|label| (label, edge.admission.too_many(label)))?;
-    }
     let load = edge.gateway.load();
     if load.is_short_of_memory() {
         return Err((Refused::Memory, edge.admission.too_many(Refused::Memory)));

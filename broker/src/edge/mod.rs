@@ -12,6 +12,7 @@ mod places;
 mod recovery;
 mod reply;
 mod request;
+mod returning;
 mod session;
 mod socket;
 mod suspension;

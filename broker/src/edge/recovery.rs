@@ -13,20 +13,18 @@ use futures_util::future::BoxFuture;
 use posthorn_core::cluster::drain::Phase;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::compression::Agreement;
-use posthorn_core::ids::{ConnectionId, NodeRun};
+use posthorn_core::ids::NodeRun;
 use posthorn_core::pubsub::protocol::Protocol;
-use posthorn_proto::cluster::v1::ClientHeader;
-use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tracing::info;
 
-use crate::auth::hubs;
-use crate::clock::epoch_ms;
+use crate::auth::scope::Scope;
 use crate::edge::Edge;
 use crate::edge::compression::Compression;
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::places::Places;
 use crate::edge::reply::{Reply, refuse};
-use crate::edge::request::Head;
+use crate::edge::returning::Returning;
 use crate::edge::session::Session;
 use crate::edge::socket::Socket;
 use crate::exchange::recovery::Released;
@@ -46,21 +44,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 const REFUSAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for a peer to send the header of a relayed client.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
-const HEADER_BYTES_MAX: usize = 1024;
-/// Longer offers of extensions are ignored, so that they fit into the header.
-const EXTENSIONS_BYTES_MAX: usize = 512;
 /// Buffer for each direction of a relayed client.
 const RELAY_BYTES: usize = 4096;
-
-/// A client that has proved that the connection is its own.
-struct Returning {
-    connection: ConnectionId,
-    /// The client's `Sec-WebSocket-Key`.
-    key: String,
-    subprotocol: String,
-    /// Extensions that the client offers, separated by commas.
-    extensions: String,
-}
 
 pub(super) enum Recovered<S> {
     /// This node owns the connection.
@@ -71,7 +56,7 @@ pub(super) enum Recovered<S> {
 
 /// Why a connection of this node cannot continue with another socket.
 enum Unreleased {
-    /// It has ended, or the client wants another subprotocol.
+    /// It has ended, it is not this client's, or the client wants another subprotocol.
     Over,
     /// Its task is busy, this node may be cut off, or the client has returned twice.
     Busy,
@@ -91,26 +76,12 @@ pub(super) async fn recover<S>(
     edge: &Edge,
     mut stream: S,
     early: Vec<u8>,
-    (head, hub): (&Head, &str),
+    (client, scope): (Returning, Scope),
     mut places: Places,
 ) -> Option<Recovered<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let subprotocol = head.subprotocols.iter().find(|name| Protocol::named(name).is_some());
-    let subprotocol = subprotocol.cloned().unwrap_or_default();
-    let key = head.key.clone();
-    let extensions = match head.extensions.len() {
-        ..=EXTENSIONS_BYTES_MAX => head.extensions.clone(),
-        _ => String::new(),
-    };
-    let Some(connection) = verify(edge, head, hub) else {
-        let connection = ConnectionId::from_random([0; ConnectionId::BYTES]);
-        let client = Returning { connection, key, subprotocol, extensions };
-        refuse_recovery(edge, stream, &client).await;
-        return None;
-    };
-    let client = Returning { connection, key, subprotocol, extensions };
     if edge.gateway.is_leaving() {
         let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
         refuse(edge, &mut stream, Refused::Draining, reply).await;
@@ -118,7 +89,7 @@ where
     }
     let (began, mut is_first) = (Instant::now(), true);
     while is_first || began.elapsed() < SEARCH_MAX {
-        match edge.gateway.find(connection, is_first).await {
+        match edge.gateway.find(client.connection, &scope, is_first).await {
             Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
                 Ok(released) => {
                     let attached = attach(edge, stream, early, &client, (handle, released), places);
@@ -150,13 +121,6 @@ where
     refuse_for_now(edge, &mut stream).await
 }
 
-fn verify(edge: &Edge, head: &Head, hub: &str) -> Option<ConnectionId> {
-    let (id, token) = hubs::recovery_of(head.query.as_deref().unwrap_or_default())?;
-    let id = id.parse().ok()?;
-    let keys = &edge.gateway.stages().hub_keys;
-    keys.accept_recovery(&token, hub, id, epoch_ms() / 1000).ok().map(|()| id)
-}
-
 /// Asks the task that has a connection of this node for it.
 async fn release(
     edge: &Edge,
@@ -165,6 +129,12 @@ async fn release(
 ) -> Result<Released, Unreleased> {
     let protocol = handle.protocol().filter(|protocol| protocol.is_reliable());
     if protocol.is_none() || protocol != Protocol::named(&client.subprotocol) {
+        return Err(Unreleased::Over);
+    }
+    if !edge.gateway.may_return(handle, client.token.as_deref()) {
+        let (api, connection) = (&handle.info.endpoint.api_id, client.connection);
+        let reason = "the token is not that of the connection, or its principal may not connect";
+        info!(%api, %connection, reason, "rejected a returning client");
         return Err(Unreleased::Over);
     }
     if edge.gateway.is_cut_off(handle) {
@@ -212,12 +182,13 @@ pub(super) async fn accept_relayed(
     edge: &Edge,
     mut stream: PeerStream,
 ) -> Option<(Session<PeerStream>, Places)> {
-    let header = tokio::time::timeout(HEADER_TIMEOUT, read_header(&mut stream)).await;
+    let header = tokio::time::timeout(HEADER_TIMEOUT, Returning::read(&mut stream)).await;
     let (client, takes_over) = header.ok()??;
     if takes_over {
-        edge.gateway.take_over(client.connection).await;
+        edge.gateway.take_over(client.connection, client.token.as_deref()).await;
     }
-    match edge.gateway.find(client.connection, true).await {
+    // The other node has checked the hub.
+    match edge.gateway.find(client.connection, &Scope::everyone(), true).await {
         Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
             Ok(released) => {
                 let (early, places) = (Vec::new(), Places::default());
@@ -250,7 +221,7 @@ async fn reach(
     let standby = standby?;
     if edge.gateway.is_own(standby) {
         // If this succeeds, the connection is found here next.
-        edge.gateway.take_over(client.connection).await;
+        edge.gateway.take_over(client.connection, client.token.as_deref()).await;
         return None;
     }
     let answered = open_relay(edge, client, early, (standby, true));
@@ -264,15 +235,7 @@ async fn open_relay(
     (to, take_over): (NodeRun, bool),
 ) -> Option<Answered> {
     let mut stream = edge.gateway.relay_to(to).await?;
-    let Returning { connection, key, subprotocol, extensions } = client;
-    let header = ClientHeader {
-        connection_id: connection.as_bytes().to_vec().into(),
-        key: key.clone(),
-        subprotocol: subprotocol.clone(),
-        take_over,
-        extensions: extensions.clone(),
-    };
-    let header = header.encode_to_vec();
+    let header = client.encode(take_over);
     stream.write_u16(u16::try_from(header.len()).ok()?).await.ok()?;
     stream.write_all(&header).await.ok()?;
     stream.write_all(early).await.ok()?;
@@ -280,19 +243,6 @@ async fn open_relay(
     let mut first = Vec::with_capacity(RELAY_BYTES);
     let read = stream.read_buf(&mut first).await.ok()?;
     (read > 0).then_some(Answered { stream, first })
-}
-
-async fn read_header(stream: &mut PeerStream) -> Option<(Returning, bool)> {
-    let length = usize::from(stream.read_u16().await.ok()?);
-    if length > HEADER_BYTES_MAX {
-        return None;
-    }
-    let mut header = vec![0; length];
-    stream.read_exact(&mut header).await.ok()?;
-    let ClientHeader { connection_id, key, subprotocol, take_over, extensions } =
-        ClientHeader::decode(&*header).ok()?;
-    let connection = ConnectionId::try_from(&*connection_id).ok()?;
-    Some((Returning { connection, key, subprotocol, extensions }, take_over))
 }
 
 fn relay<S>(
@@ -337,7 +287,7 @@ async fn refuse_for_now<S: AsyncRead + AsyncWrite + Unpin, T>(
 }
 
 /// Tells a client that its connection has ended, so that it opens a new one.
-async fn refuse_recovery<S>(edge: &Edge, mut stream: S, client: &Returning)
+pub(super) async fn refuse_recovery<S>(edge: &Edge, mut stream: S, client: &Returning)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {

@@ -34,7 +34,7 @@ impl Reply {
     pub(super) fn rejection(rejection: &Rejection, info: &ConnectionInfo) -> Reply {
         let Rejection { request, refusal } = rejection;
         let Refusal { status, message, exception, retry_after, .. } = refusal;
-        let mut reply = match exception {
+        let reply = match exception {
             Some(exception) => {
                 // AWS writes this key with a capital letter.
                 let key = if *exception == ACCESS_DENIED { "Message" } else { "message" };
@@ -52,11 +52,12 @@ impl Reply {
                 Reply { status: *status, headers, body: body.to_string().into() }
             }
         };
-        if let Some(retry_after) = retry_after {
-            let seconds = retry_after.as_secs_f64().ceil();
-            reply = reply.with("Retry-After", &seconds.to_string());
-        }
-        reply
+        reply.with_retry_after(*retry_after)
+    }
+
+    pub(super) fn with_retry_after(self, time: Option<Duration>) -> Reply {
+        let Some(time) = time else { return self };
+        self.with("Retry-After", &time.as_secs_f64().ceil().to_string())
     }
 
     /// The backend's response to `$connect`, or a default if it has none.

@@ -82,6 +82,10 @@ impl Copies {
         self.by_id.lock().contains_key(&id)
     }
 
+    pub(super) fn get(&self, id: ConnectionId) -> Option<Arc<ConnectionHandle>> {
+        self.by_id.lock().get(&id).map(|copy| copy.handle.clone())
+    }
+
     /// Whether this node has a copy, or has taken the connection over.
     pub(super) fn continues(&self, id: ConnectionId) -> bool {
         // In this order, because the connection is registered before its copy is removed.

@@ -48,6 +48,8 @@ pub(super) struct CopiedState {
     subscriptions: BTreeSet<Arc<str>>,
     /// Number of events sent to backends.
     events: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    principal: Option<Arc<str>>,
 }
 
 impl ConnectionHandle {
@@ -171,6 +173,7 @@ impl ConnectionHandle {
             group_states: hub.group_states.lock().clone(),
             subscriptions: hub.subscriptions.lock().clone(),
             events: self.events.load(Ordering::Relaxed),
+            principal: hub.principal.clone(),
         };
         // Texts, numbers and sets of them can always be serialized.
         serde_json::to_vec(&state).unwrap_or_default().into()
@@ -191,6 +194,7 @@ impl ConnectionHandle {
             copied.subprotocol.clone(),
             copied.reconnection_token.clone(),
         );
+        let hub = HubState { principal: copied.principal.clone(), ..hub };
         let parts = (Some(Box::new(hub)), None);
         let mut handle = ConnectionHandle::new(info, run, metrics, outboxes, parts);
         handle.state = Mutex::new(State::of_copy(Instant::now(), record, copy));

@@ -33,6 +33,8 @@ pub struct HubState {
     pub pending_acks: Mutex<PendingAcks>,
     /// Only clients with a reliable subprotocol have one.
     pub reconnection_token: Option<Box<str>>,
+    /// The principal whose key signed the client's token. Absent if the copy came from release 0.2.
+    pub(super) principal: Option<Arc<str>>,
     pub(super) streams: Mutex<Streams>,
     /// A text that a backend has attached to the connection.
     pub(super) connection_state: Mutex<Option<Arc<str>>>,
@@ -101,7 +103,7 @@ impl HubState {
         let (protocol, subprotocol) = client.protocol?;
         let permissions = Mutex::new(client.permissions);
         let restored = HubState::restored(protocol, subprotocol, client.reconnection_token);
-        Some(HubState { permissions, ..restored })
+        Some(HubState { permissions, principal: Some(client.principal), ..restored })
     }
 }
 
@@ -119,6 +121,7 @@ impl HubState {
             acks: Mutex::default(),
             pending_acks: Mutex::default(),
             reconnection_token,
+            principal: None,
             streams: Mutex::default(),
             connection_state: Mutex::default(),
             group_states: Mutex::default(),

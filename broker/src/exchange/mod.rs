@@ -297,11 +297,8 @@ impl Gateway {
     pub fn admit(&self, host: &str, path: &str, hub: Option<&str>) -> Admission {
         let stages = self.stages();
         let stage = match hub {
-            Some(hub) => stages.hub(hub),
-            // API Gateway, too, accepts one slash after the stage.
-            None => stages
-                .resolve(host, path)
-                .and_then(|(stage, rest)| matches!(rest, "" | "/").then_some(stage)),
+            Some(hub) => stages.for_hub_client(hub),
+            None => stages.for_plain_client(host, path),
         };
         let Some(stage) = stage else { return Admission::UnknownStage };
         if self.draining.phase() >= Some(Phase::Closing) {

@@ -54,9 +54,11 @@ impl Gateway {
         self.let_go(handle);
     }
 
-    /// Takes a connection over if this node has a copy. Returns whether this node has the connection then.
-    pub async fn take_over(&self, id: ConnectionId) -> bool {
-        self.copies.take_over(id).await
+    /// Takes a connection over for a client that returns, if this node has a copy and the client may have it.
+    pub async fn take_over(&self, id: ConnectionId, token: Option<&str>) {
+        if self.copies.get(id).is_some_and(|copy| self.may_return(&copy, token)) {
+            self.copies.take_over(id).await;
+        }
     }
 
     /// The next connection that this node has taken over, and its place in the stage. Only one task may call this.

@@ -25,7 +25,8 @@ use crate::auth::throttles::{Limiter, Place, Throttles};
 use crate::clock;
 use crate::config::Config;
 use crate::config::api::{
-    AccessLogSettings, Api, BinaryMessages, IntegrationSettings, StageSettings,
+    AccessLogSettings, Api, BinaryMessages, ClientKind, HUB_STAGE, IntegrationSettings,
+    StageSettings,
 };
 use crate::config::aws::AwsSettings;
 use crate::config::principals::{HubKey, PrincipalSettings};
@@ -46,9 +47,6 @@ pub struct Stages {
     /// The latest failed requests of all stages.
     pub failures: Arc<Mutex<FailureLog>>,
 }
-
-/// The stage that a hub is, if its API has several.
-const HUB_STAGE: &str = "hub";
 
 /// State that survives a reload of the configuration: connections to backends, issuers' keys, and the usage of rate
 /// limits and quotas.
@@ -75,6 +73,8 @@ pub struct Stage {
     pub identity: Arc<StageIdentity>,
     pub routes: RouteTable<Route>,
     pub clients: ClientPolicy,
+    accepts_plain_clients: bool,
+    accepts_hub_clients: bool,
     /// Rate limit of the whole account.
     pub account: Option<Limiter>,
     /// Connections to this stage at this node, including those that are opening.
@@ -192,9 +192,22 @@ impl Stages {
         Some((self.by_api.get(&api)?.get(&stage)?, rest))
     }
 
-    /// Finds the stage of a hub. Its name is that of the API, without regard to case.
+    /// Finds the stage for a client at a stage's URL.
+    pub fn for_plain_client(&self, host: &str, path: &str) -> Option<&Arc<Stage>> {
+        let (stage, rest) = self.resolve(host, path)?;
+        // API Gateway, too, accepts one slash after the stage.
+        (matches!(rest, "" | "/") && stage.accepts_plain_clients).then_some(stage)
+    }
+
+    /// Finds the stage for a client at a hub's URL.
+    pub fn for_hub_client(&self, hub: &str) -> Option<&Arc<Stage>> {
+        self.hub(hub).filter(|stage| stage.accepts_hub_clients)
+    }
+
+    /// Finds the stage of a hub. Its name is that of the API. Case matters only between APIs that differ in nothing else.
     pub fn hub(&self, name: &str) -> Option<&Arc<Stage>> {
-        let (_, stages) = self.by_api.iter().find(|(api, _)| api.eq_ignore_ascii_case(name))?;
+        let similar = || self.by_api.iter().find(|(api, _)| api.eq_ignore_ascii_case(name));
+        let (_, stages) = self.by_api.get_key_value(name).or_else(similar)?;
         match stages.len() {
             1 => stages.values().next(),
             _ => stages.get(HUB_STAGE),
@@ -252,8 +265,43 @@ impl StageBuilder<'_> {
         keys.filter_map(|key| AccessKey::new(&key.secret).ok()).collect()
     }
 
+    fn limiter(
+        &self,
+        (api, stage): (&Arc<str>, &Arc<str>),
+        settings: &StageSettings,
+        key: &str,
+    ) -> Option<Limiter> {
+        let place = Place::Route { api: api.clone(), stage: stage.clone(), key: key.into() };
+        Some(self.reload_state.throttles.limiter(place, *settings.throttles.get(key)?))
+    }
+
+    fn policy(
+        &self,
+        api: &Api,
+        stage: Arc<StageIdentity>,
+        settings: &StageSettings,
+    ) -> ClientPolicy {
+        let (plans, usage) = (self.plans.clone(), self.reload_state.usage.clone());
+        let connect = api.routes.iter().find(|(key, _)| key.as_str() == RouteKey::CONNECT);
+        ClientPolicy {
+            account: self.account.clone(),
+            handshakes: self.limiter((&api.id, &stage.name), settings, RouteKey::CONNECT),
+            allowed_origins: settings.allowed_origins.clone(),
+            api_keys: settings
+                .api_key
+                .map(|source| ApiKeys::new(source, plans, usage, &api.id, &stage.name)),
+            required_parameters: connect.and_then(|(_, route)| route.required_parameters.clone()),
+            authorizer: ConnectAuthorizer::new(
+                &settings.authorization,
+                self.principals,
+                self.clients,
+            ),
+            stage,
+        }
+    }
+
     fn stage(&self, api: &Api, name: &Arc<str>, settings: &StageSettings) -> Arc<Stage> {
-        let (ReloadState { throttles, usage, .. }, clients) = (self.reload_state, self.clients);
+        let clients = self.clients;
         let integrations = settings.integrations.iter().map(|(id, settings)| {
             let place = [api.id.clone(), name.clone(), id.clone()];
             let settings = &settings.with_keys(|| self.hub_keys_of(&api.id, name));
@@ -261,11 +309,6 @@ impl StageBuilder<'_> {
             (id, self.reload_state.integration(place, settings, make))
         });
         let integrations: BTreeMap<_, _> = integrations.collect();
-        let limiter = |key: &str| {
-            let throttle = settings.throttles.get(key)?;
-            let (api, stage) = (api.id.clone(), name.clone());
-            Some(throttles.limiter(Place::Route { api, stage, key: key.into() }, *throttle))
-        };
         let stage_metrics = StageMetrics::new(&api.id, name);
         let routes = api.routes.iter().filter_map(|(key, route)| {
             let route = Route {
@@ -273,7 +316,7 @@ impl StageBuilder<'_> {
                 metrics: Arc::new(stage_metrics.route(key.as_str())),
                 is_two_way: route.is_two_way,
                 request_models: route.request_models.clone(),
-                limiter: limiter(key.as_str()),
+                limiter: self.limiter((&api.id, name), settings, key.as_str()),
                 is_concurrent: route.is_concurrent,
             };
             Some((key.clone(), route))
@@ -286,27 +329,12 @@ impl StageBuilder<'_> {
             account_id: clients.aws().account_id.clone(),
             variables: settings.variables.clone(),
         });
-        let api_keys = settings
-            .api_key
-            .map(|source| ApiKeys::new(source, self.plans.clone(), usage.clone(), &api.id, name));
-        let connect = api.routes.iter().find(|(key, _)| key.as_str() == RouteKey::CONNECT);
         Arc::new(Stage {
             identity: identity.clone(),
             routes: RouteTable::new(api.route_selection_expression.clone(), routes),
-            clients: ClientPolicy {
-                stage: identity,
-                account: self.account.clone(),
-                handshakes: limiter(RouteKey::CONNECT),
-                allowed_origins: settings.allowed_origins.clone(),
-                api_keys,
-                required_parameters: connect
-                    .and_then(|(_, route)| route.required_parameters.clone()),
-                authorizer: ConnectAuthorizer::new(
-                    &settings.authorization,
-                    self.principals,
-                    clients,
-                ),
-            },
+            clients: self.policy(api, identity, settings),
+            accepts_plain_clients: settings.accepts(ClientKind::Plain),
+            accepts_hub_clients: settings.accepts(ClientKind::Hub),
             account: self.account.clone(),
             connections: self.reload_state.population(&api.id, name),
             connections_max: settings.connections_max,

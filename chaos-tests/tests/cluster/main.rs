@@ -21,6 +21,7 @@ mod gateway;
 mod groups;
 mod handshakes;
 mod http2;
+mod hub_promises;
 mod hubs;
 mod import;
 mod integrations;

@@ -10,20 +10,19 @@ pub fn is_group(name: &str) -> bool {
     !name.trim().is_empty() && name.chars().count() <= GROUP_CHARS_MAX
 }
 
-/// Case does not matter in the names of hubs.
+/// Case does not matter in the names of hubs. Every ID of an API is one.
 pub fn is_hub(name: &str) -> bool {
-    is_name(name, b"_`,.[]")
+    is_name(name, b"_-`,.[]")
 }
 
 /// Case does not matter in the names of events.
 pub fn is_event(name: &str) -> bool {
-    is_name(name, b"_.-")
+    name.starts_with(|first: char| first.is_ascii_alphabetic()) && is_name(name, b"_.-")
 }
 
-/// Whether a name has a letter, then letters, digits and these other characters.
+/// Whether a name has only letters, digits and these other characters.
 fn is_name(name: &str, others: &[u8]) -> bool {
-    name.len() <= CHARS_MAX
-        && name.starts_with(|first: char| first.is_ascii_alphabetic())
+    (1..=CHARS_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || others.contains(&byte))
 }
 
@@ -37,11 +36,11 @@ mod tests {
         for (name, hub, event) in [
             ("chat", true, true),
             ("Chat_1.x", true, true),
-            ("a-b", false, true),
+            ("a-b", true, true),
             ("a`,[]", true, false),
             ("", false, false),
-            ("1a", false, false),
-            ("_a", false, false),
+            ("1a", true, false),
+            ("_a", true, false),
             ("a b", false, false),
             ("ä", false, false),
             ("aä", false, false),

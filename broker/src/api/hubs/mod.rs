@@ -322,7 +322,7 @@ impl Call<'_> {
             Who::Group(group) => Audience::Group(group_of(&group)?),
             Who::User(user) => Audience::User(user.into()),
             Who::Connection(id) => {
-                let scope = Scope::permitted(self.principal.clone(), verb).within_api(api);
+                let scope = Scope::permitted(self.principal.clone(), verb).within_stage(api, stage);
                 return Ok(id.parse().ok().map(|id| Target::Connection { id, scope }));
             }
         };

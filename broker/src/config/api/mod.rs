@@ -3,6 +3,7 @@
 mod access_log;
 mod authorization;
 mod authorizer;
+mod client_kinds;
 mod integration;
 mod limits;
 mod mapping;
@@ -54,6 +55,7 @@ use crate::config::api::authorizer::RawAuthorizer;
 pub use crate::config::api::authorizer::{
     AuthorizerSettings, AuthorizerTarget, JwtAuthorizerSettings,
 };
+pub use crate::config::api::client_kinds::{ClientKind, HUB_STAGE};
 use crate::config::api::integration::RawIntegration;
 pub(super) use crate::config::api::integration::http_uri;
 pub use crate::config::api::integration::{
@@ -95,6 +97,8 @@ pub struct RouteSettings {
 pub struct StageSettings {
     pub variables: BTreeMap<String, String>,
     pub integrations: BTreeMap<Arc<str>, IntegrationSettings>,
+    /// None accepts all kinds.
+    clients: Option<Vec<ClientKind>>,
     /// How clients are authorized to connect.
     pub authorization: Authorization,
     pub allowed_origins: Option<OriginRules>,
@@ -268,6 +272,9 @@ struct RawStage {
     /// Values of `${stageVariables.name}` in addresses, and of `$stageVariables` in templates.
     #[serde(default)]
     stage_variables: BTreeMap<String, String>,
+    /// The kinds of client that may connect: `plain` at the stage's URL, and `hub` at the hub's URL with a token. Others
+    /// get 403. Default: both, with a warning if that leaves a hub open to clients without credentials.
+    clients: Option<Vec<ClientKind>>,
     /// Origins of web pages that may connect. Each is an origin (`https://chat.example.com`), optionally
     /// with `*` for all subdomains (`https://*.example.com`) or all ports (`http://localhost:*`), or
     /// `null`, or `*`. Default: all. Clients that send no `Origin` header are not browsers, and are
@@ -387,6 +394,7 @@ impl RawStage {
             integrations,
             api_key: api_key.and_then(|source| findings.accept(source)).flatten(),
             throttles: self.throttles(&place, api, findings),
+            clients: self.clients.clone(),
             authorization: authorization.unwrap_or_default(),
             allowed_origins: findings.accept(self.origin_rules(&place)).flatten(),
             connections_max: self.connections_max.0,

@@ -1,0 +1,45 @@
+//! The kinds of client that a stage accepts.
+
+use posthorn_core::auth::principal::Verb;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::config::api::{Api, Authorization, StageSettings};
+use crate::config::error::Fault;
+use crate::config::principals::PrincipalSettings;
+
+/// The stage that a hub is, if its API has several.
+pub const HUB_STAGE: &str = "hub";
+
+/// A way to connect to a stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientKind {
+    /// At the stage's URL, authorized as the route `$connect` says.
+    Plain,
+    /// At the hub's URL, with a token that is signed with an access key.
+    Hub,
+}
+
+impl StageSettings {
+    pub fn accepts(&self, kind: ClientKind) -> bool {
+        self.clients.as_ref().is_none_or(|kinds| kinds.contains(&kind))
+    }
+}
+
+impl Api {
+    /// A warning if clients need a token at the hub's URL, but nothing at the URL of its stage, and nobody has chosen that.
+    pub(in crate::config) fn open_hub(&self, principals: &PrincipalSettings) -> Option<Fault> {
+        let is_hub = |name: &str| self.stages.len() == 1 || name == HUB_STAGE;
+        let (name, stage) = self.stages.iter().find(|(name, _)| is_hub(name))?;
+        let is_open = matches!(stage.authorization, Authorization::None) && stage.api_key.is_none();
+        let has_key = principals.known.iter().any(|one| {
+            one.may(Verb::Connect, &self.id, name)
+                && principals.hub_keys.iter().any(|key| key.principal == one.name)
+        });
+        let rule = "clients can connect to this hub without a token, at the stage's URL: \
+                    set `clients: [hub]`, or `clients: [plain, hub]` to keep this";
+        let is_unnoticed = is_open && has_key && stage.clients.is_none();
+        is_unnoticed.then(|| Fault::new(format!("apis.{}.stages.{name}", self.id), rule))
+    }
+}

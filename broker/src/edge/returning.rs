@@ -1,0 +1,115 @@
+//! A client that asks to continue its connection: its checks at the node that it reaches, and its header for other nodes.
+//!
+//! It passes the checks of a new client, except that its reconnection token replaces the credentials.
+
+use posthorn_core::gateway::event::handshake::HandshakeParts;
+use posthorn_core::ids::ConnectionId;
+use posthorn_core::pubsub::protocol::Protocol;
+use posthorn_proto::cluster::v1::ClientHeader;
+use prost::Message as _;
+use tokio::io::AsyncReadExt as _;
+use tracing::info;
+
+use crate::auth::clients::Refusal;
+use crate::auth::hubs::{self, Signature};
+use crate::auth::scope::Scope;
+use crate::clock::epoch_ms;
+use crate::edge::request::Head;
+use crate::fabric::PeerStream;
+use crate::stages::Stages;
+
+const HEADER_BYTES_MAX: usize = 1024;
+/// Longer offers of extensions are ignored, so that they fit into the header.
+const EXTENSIONS_BYTES_MAX: usize = 512;
+
+pub(super) struct Returning {
+    pub(super) connection: ConnectionId,
+    /// Absent if a node of release 0.2 relays the client.
+    pub(super) token: Option<String>,
+    signature: Signature,
+    /// The client's `Sec-WebSocket-Key`.
+    pub(super) key: String,
+    pub(super) subprotocol: String,
+    /// Extensions that the client offers, separated by commas.
+    pub(super) extensions: String,
+}
+
+pub(super) enum Rejected {
+    /// The client can never have this connection, and should open a new one.
+    ForGood,
+    /// As a new client would be.
+    ByPolicy(Refusal),
+}
+
+impl Returning {
+    /// A client whose connection is not known before [`Returning::authorize`].
+    pub(super) fn new(head: &Head) -> Returning {
+        let subprotocol = head.subprotocols.iter().find(|name| Protocol::named(name).is_some());
+        let extensions = Some(&head.extensions).filter(|text| text.len() <= EXTENSIONS_BYTES_MAX);
+        Returning {
+            connection: ConnectionId::from_random([0; ConnectionId::BYTES]),
+            token: None,
+            signature: Signature::Unverified,
+            key: head.key.clone(),
+            subprotocol: subprotocol.cloned().unwrap_or_default(),
+            extensions: extensions.cloned().unwrap_or_default(),
+        }
+    }
+
+    /// Returns the connections among which the client's must be.
+    pub(super) fn authorize(
+        &mut self,
+        stages: &Stages,
+        hub: &str,
+        parts: &HandshakeParts,
+    ) -> Result<Scope, Rejected> {
+        let stage = stages.for_hub_client(hub).ok_or(Rejected::ForGood)?;
+        stage.clients.check_any_handshake(parts).map_err(Rejected::ByPolicy)?;
+        let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;
+        let (connection, stage) = (id.parse().map_err(|_| Rejected::ForGood)?, &stage.identity);
+        let now_s = epoch_ms() / 1000;
+        let accepted = stages.hub_keys.accept_recovery(stage, (hub, connection), &token, now_s);
+        self.signature = accepted.map_err(|reason| {
+            info!(api = %stage.api_id, %connection, %reason, "rejected a returning client");
+            Rejected::ForGood
+        })?;
+        (self.connection, self.token) = (connection, Some(token));
+        Ok(Scope::everyone().within_stage(stage.api_id.clone(), stage.name.clone()))
+    }
+
+    pub(super) fn encode(&self, take_over: bool) -> Vec<u8> {
+        let mut header = ClientHeader {
+            key: self.key.clone(),
+            subprotocol: self.subprotocol.clone(),
+            take_over,
+            extensions: self.extensions.clone(),
+            reconnection_token: self.token.clone(),
+            ..ClientHeader::default()
+        };
+        let id = self.connection.as_bytes().to_vec().into();
+        match self.signature {
+            Signature::Verified => header.connection_id = id,
+            Signature::Unverified => header.unverified_connection_id = id,
+        }
+        header.encode_to_vec()
+    }
+
+    /// Reads the header of a relayed client. Also returns whether this node is asked to take the connection over.
+    pub(super) async fn read(stream: &mut PeerStream) -> Option<(Returning, bool)> {
+        let length = usize::from(stream.read_u16().await.ok()?);
+        if length > HEADER_BYTES_MAX {
+            return None;
+        }
+        let mut header = vec![0; length];
+        stream.read_exact(&mut header).await.ok()?;
+        let header = ClientHeader::decode(&*header).ok()?;
+        let ClientHeader { key, subprotocol, extensions, reconnection_token: token, .. } = header;
+        let (id, signature) = match header.connection_id.is_empty() && token.is_some() {
+            true => (header.unverified_connection_id, Signature::Unverified),
+            false => (header.connection_id, Signature::Verified),
+        };
+        let connection = ConnectionId::try_from(&*id).ok()?;
+        let client = Returning { connection, token, signature, key, subprotocol, extensions };
+        Some((client, header.take_over))
+    }
+}

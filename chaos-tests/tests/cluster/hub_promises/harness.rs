@@ -1,0 +1,252 @@
+//! Two hubs with their own principals, a webhook, and a client of the JSON subprotocols.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::routing::post;
+use nix::sys::signal::Signal;
+use parking_lot::Mutex;
+use posthorn_chaos::client::{Client, Refused};
+use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::eventually;
+use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
+use posthorn_chaos::management::{Management, Reply};
+use posthorn_chaos::reliable::RELIABLE;
+use posthorn_proto::v1::Audience;
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::group_service_client::GroupServiceClient;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::Channel;
+
+pub const OTHER_KEY: &str = "the key of the other hub, which is as long";
+pub const UNRELIABLE: &str = "json.webpubsub.azure.v1";
+
+/// Texts are YAML.
+#[derive(Default)]
+pub struct Setup {
+    /// The routes of the hub `chat` that call the webhook.
+    pub routes: &'static [&'static str],
+    pub stage: &'static str,
+    /// Begins with a comma.
+    pub edge: &'static str,
+    pub cluster: &'static str,
+}
+
+pub struct Hubs {
+    pub cluster: Cluster,
+    pub webhook: Arc<Webhook>,
+    _serving: AbortOnDropHandle<std::io::Result<()>>,
+}
+
+/// Answers an event with its own body, as JSON.
+pub struct Webhook {
+    pub events: Mutex<Vec<HeaderMap>>,
+    pub connect_answer: Mutex<&'static str>,
+    /// Calls wait while this is false.
+    pub answers: watch::Sender<bool>,
+}
+
+pub struct Peer {
+    pub client: Client,
+    pub id: String,
+    pub token: String,
+    ack_id: u64,
+    /// Frames that arrived while the test waited for another type.
+    skipped: VecDeque<Value>,
+}
+
+impl Hubs {
+    pub async fn start(nodes: u32, Setup { routes, stage, edge, cluster }: Setup) -> Hubs {
+        let (events, connect_answer) = (Mutex::default(), Mutex::default());
+        let webhook =
+            Arc::new(Webhook { events, connect_answer, answers: watch::Sender::new(true) });
+        let router = Router::new().route("/", post(answer)).with_state(webhook.clone());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let serving =
+            AbortOnDropHandle::new(tokio::spawn(axum::serve(listener, router).into_future()));
+        let route = |key| format!("      {key}: {{ target: integrations/hook }}\n");
+        let routes: String = routes.iter().map(route).collect();
+        let apis = format!(
+            "apis:\n  chat:\n    route_selection_expression: $request.body.action\n    routes:\n{routes}      \
+             echo: {{ target: integrations/hook, route_response_selection_expression: $default }}\n      \
+             $default: {{ target: integrations/mock }}\n    integrations:\n      \
+             hook: {{ integration_type: CLOUD_EVENT, integration_uri: '{url}/' }}\n      \
+             mock: {{ integration_type: MOCK, mock_response: {{ echo: true }} }}\n    \
+             stages: {{ hub: {{ {stage} }}, beta: {{}} }}\n  \
+             other-hub: {{ route_selection_expression: $request.body.action, stages: {{ live: {{}} }} }}\n"
+        );
+        let settings = format!(
+            "edge: {{ listen: '{{ip}}:0'{edge} }}\napi: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n\
+             principals:\n  chat: {{ permissions: ['chat/*/*'], hub_keys: [{{ key_file: chat.key }}] }}\n  \
+             other: {{ permissions: ['other-hub/*/*'], hub_keys: [{{ key_file: other.key }}] }}\n"
+        );
+        let founding = Founding { voters: nodes as usize, keys: cluster.to_owned() };
+        let mut cluster = Cluster::prepare_founded(Options { nodes, apis, settings }, founding);
+        for (file, key) in
+            [("chat.key", HUB_KEY), ("other.key", OTHER_KEY), ("new.key", &"n".repeat(32))]
+        {
+            std::fs::write(cluster.folder().join(file), key).unwrap();
+        }
+        cluster.bring_up(0..nodes as usize).await;
+        Hubs { cluster, webhook, _serving: serving }
+    }
+
+    /// Replaces a text in the first configuration of all nodes.
+    pub async fn reconfigure(&self, old: &str, new: &str) {
+        const APPLIED: &str = "posthorn_config_reloads_total{outcome=\"applied\"}";
+        for node in self.cluster.running() {
+            let before = self.cluster.metric(node, APPLIED).await;
+            let path = self.cluster.config_path(node);
+            std::fs::write(path.with_extension("new"), self.cluster.config(node).replace(old, new))
+                .unwrap();
+            std::fs::rename(path.with_extension("new"), path).unwrap();
+            self.cluster.node(node).signal(Signal::SIGHUP);
+            let is_applied =
+                || async { (self.cluster.metric(node, APPLIED).await > before).then_some(()) };
+            eventually("the reload", is_applied).await;
+        }
+    }
+
+    pub async fn open(
+        &self,
+        node: usize,
+        path: &str,
+        headers: &[(&'static str, &str)],
+    ) -> Result<Client, Refused> {
+        let url = format!("ws://{}{path}", self.cluster.node(node).at("edge"));
+        Client::handshake(&url, headers).await.map(|(client, _)| client)
+    }
+
+    /// A client with the reliable subprotocol.
+    pub async fn connect(&self, node: usize, user: &str, groups: &[&str]) -> Peer {
+        self.connect_with(node, &client_path(user, groups), RELIABLE).await
+    }
+
+    pub async fn connect_with(&self, node: usize, path: &str, protocol: &str) -> Peer {
+        let mut client =
+            self.open(node, path, &[("sec-websocket-protocol", protocol)]).await.unwrap();
+        let first: Value = serde_json::from_str(&client.text().await).unwrap();
+        let field = |name: &str| first[name].as_str().unwrap_or_default().to_owned();
+        let (id, token) = (field("connectionId"), field("reconnectionToken"));
+        Peer { client, id, token, ack_id: 0, skipped: VecDeque::new() }
+    }
+
+    /// Gives the client a new socket. Like the libraries, it tries again after an error.
+    pub async fn reconnect(&self, node: usize, peer: &mut Peer) {
+        let (path, protocol) =
+            (return_path("chat", &peer.id, &peer.token), [("sec-websocket-protocol", RELIABLE)]);
+        peer.client = eventually("the client to return", || async {
+            self.open(node, &path, &protocol).await.ok()
+        })
+        .await;
+    }
+
+    /// Calls the REST API of the hub `chat`. A body that begins with a brace is JSON.
+    pub async fn rest(&self, node: usize, method: &str, path: &str, body: &str) -> Reply {
+        let path = format!("/api/hubs/chat/{path}");
+        let token = hub_token(path.split('?').next().unwrap(), &json!({}));
+        let api = Management::new(self.cluster.node(node).at("edge")).with_token(&token);
+        let kind = if body.starts_with('{') { "application/json" } else { "text/plain" };
+        api.call(method, &path, &[("content-type", kind)], body.as_bytes()).await
+    }
+
+    pub async fn groups(&self, node: usize) -> GroupServiceClient<Channel> {
+        GroupServiceClient::connect(format!("http://{}", self.cluster.node(node).at("api")))
+            .await
+            .unwrap()
+    }
+
+    pub async fn metric(&self, node: usize, series: &str) -> f64 {
+        self.cluster.metric(node, series).await.unwrap()
+    }
+}
+
+impl Webhook {
+    /// A header of the events with this name.
+    pub fn headers(&self, event: &str, name: &str) -> Vec<String> {
+        let events = self.events.lock();
+        let named = events.iter().filter(|headers| headers["ce-eventname"] == event);
+        named
+            .map(|headers| headers.get(name).map_or("", |value| value.to_str().unwrap()).to_owned())
+            .collect()
+    }
+}
+
+async fn answer(
+    State(webhook): State<Arc<Webhook>>,
+    headers: HeaderMap,
+    body: String,
+) -> ([(&'static str, &'static str); 1], String) {
+    let is_connect = headers["ce-eventname"] == "connect";
+    webhook.events.lock().push(headers);
+    webhook.answers.subscribe().wait_for(|answers| *answers).await.unwrap();
+    let body = if is_connect { (*webhook.connect_answer.lock()).to_owned() } else { body };
+    ([("content-type", "application/json")], body)
+}
+
+impl Peer {
+    pub async fn send(&mut self, frame: &Value) {
+        self.client.send(&frame.to_string()).await;
+    }
+
+    /// Sends a request. Returns the name of its error, or `ok`.
+    pub async fn ask(&mut self, mut frame: Value) -> String {
+        self.ack_id += 1;
+        frame["ackId"] = self.ack_id.into();
+        self.send(&frame).await;
+        let ack = self.next("ack").await;
+        assert_eq!(ack["ackId"], self.ack_id);
+        ack["error"]["name"].as_str().unwrap_or("ok").to_owned()
+    }
+
+    /// The next frame of a type.
+    pub async fn next(&mut self, kind: &str) -> Value {
+        loop {
+            if let Some(place) = self.skipped.iter().position(|frame| frame["type"] == kind) {
+                return self.skipped.remove(place).unwrap();
+            }
+            self.skipped.push_back(serde_json::from_str(&self.client.text().await).unwrap());
+        }
+    }
+
+    pub async fn data(&mut self) -> String {
+        self.next("message").await["data"].as_str().unwrap().to_owned()
+    }
+}
+
+/// The URL of a client that may use all groups of the hub `chat`.
+pub fn client_path(user: &str, groups: &[&str]) -> String {
+    let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
+    let claims = json!({ "sub": user, "role": roles, "webpubsub.group": groups });
+    format!("/client/hubs/chat?access_token={}", hub_token("/client/hubs/chat", &claims))
+}
+
+pub fn return_path(hub: &str, id: &str, token: &str) -> String {
+    format!("/client/hubs/{hub}?awps_connection_id={id}&awps_reconnection_token={token}")
+}
+
+pub fn group(name: &str) -> Option<Audience> {
+    let (api_id, stage, members) =
+        ("chat".to_owned(), "hub".to_owned(), Some(Members::Group(name.to_owned())));
+    Some(Audience { api_id, stage, members, ..Audience::default() })
+}
+
+/// A request about a group.
+pub fn about(kind: &str, group: &str) -> Value {
+    json!({ "type": kind, "group": group })
+}
+
+pub fn to_group(group: &str, text: &str) -> Value {
+    json!({ "type": "sendToGroup", "group": group, "dataType": "text", "data": text })
+}
+
+pub fn event(name: &str, text: &str) -> Value {
+    json!({ "type": "event", "event": name, "dataType": "text", "data": text })
+}

@@ -1,0 +1,4 @@
+//! The promises of hubs under stress: with foreign keys, full queues, large members and connections that move.
+
+mod entrances;
+mod harness;
