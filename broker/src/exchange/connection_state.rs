@@ -4,6 +4,7 @@
 //! Invariants:
 //!
 //! * A numbered message is kept until it is acknowledged, also while the client has no socket. Then it is written again.
+//! * A numbered message is never dropped unnoticed: its sender gets an error and can repeat it, or the client is closed.
 //! * If the connection has a standby, a numbered message is written only after the standby has it.
 //! * All queued and kept messages are counted in [`Outboxes`].
 
@@ -17,18 +18,16 @@ use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::connection::outbox::{Outbox, Position, Progress, Unfinished};
 use posthorn_core::connection::recent::{Fingerprint, IdempotencyKey, Recent, Seen};
 use posthorn_core::ids::ConnectionId;
-use posthorn_core::pubsub::content::Content;
 use posthorn_core::pubsub::copied_messages::CopiedMessages;
-use posthorn_core::pubsub::downstream::{SharedFrame, Source};
+use posthorn_core::pubsub::downstream::SharedFrame;
 use posthorn_core::pubsub::protection::{Cancelled, Change, Next, Protection};
-use posthorn_core::pubsub::protocol::Protocol;
 use posthorn_core::pubsub::publication::{PublicationId, Received};
 use posthorn_core::pubsub::resend::{Pushed, ResendBuffer};
 use tokio::sync::oneshot;
 
 use crate::config::node::SlowClients;
 use crate::exchange::details::Session;
-use crate::exchange::frames::{Frames, Outgoing, content_of};
+use crate::exchange::frames::Outgoing;
 use crate::exchange::outboxes::{Outboxes, cost};
 use crate::exchange::outcome::{CommandResult, DeliverError, Responder, Unavailable};
 use crate::exchange::post::Post;
@@ -88,6 +87,8 @@ pub(super) type Due = (Responder, Result<CommandResult, DeliverError>);
 pub(super) struct Identity {
     pub(super) publication: Option<PublicationId>,
     pub(super) key: Option<(IdempotencyKey, Fingerprint)>,
+    /// Whether the sender can repeat the message for this client alone.
+    pub(super) is_repeatable: bool,
 }
 
 impl State {
@@ -118,6 +119,15 @@ impl State {
         self.unacknowledged.is_none() || !cause.is_recoverable()
     }
 
+    /// Asks the connection's task to close it. Only the first cause counts, unless the client could return after it.
+    pub(super) fn request_close(&mut self, cause: CloseCause) -> bool {
+        let counts = !self.is_over() && (self.close_request.is_none() || !cause.is_recoverable());
+        if counts {
+            self.close_request = Some(cause);
+        }
+        counts
+    }
+
     /// Takes the request to close the connection.
     pub(super) fn take_close_request(&mut self) -> Option<CloseCause> {
         let cause = self.close_request.take()?;
@@ -130,15 +140,16 @@ impl State {
         now: Instant,
         outboxes: &Outboxes,
         post: &Post,
-        protocol: Option<Protocol>,
+        outgoing: Outgoing,
     ) -> Result<(Position, Seen), DeliverError> {
         if self.is_over() {
             return Err(DeliverError::Gone);
         }
         let publication = post.publication;
+        let identity = Identity { publication, key: None, is_repeatable: publication.is_none() };
+        let expires_at = post.time_to_live.map(|time_to_live| now + time_to_live);
         let Some(key) = post.idempotency_key else {
-            let identity = Identity { publication, key: None };
-            return Ok((self.push_post(now, outboxes, post, protocol, identity)?, Seen::Never));
+            return Ok((self.push(outboxes, outgoing, expires_at, identity)?, Seen::Never));
         };
         let seen = self.recent.get_or_insert_default().look_up(now, key, &post.message);
         match seen {
@@ -146,33 +157,13 @@ impl State {
             Seen::Otherwise => Err(DeliverError::KeyReused),
             Seen::Never => {
                 let fingerprint = Fingerprint::of(&post.message);
-                let identity = Identity { publication, key: Some((key, fingerprint)) };
-                let position = self.push_post(now, outboxes, post, protocol, identity)?;
+                let identity = Identity { key: Some((key, fingerprint)), ..identity };
+                let position = self.push(outboxes, outgoing, expires_at, identity)?;
                 let recent = self.recent.get_or_insert_default();
                 recent.on_accepted(now, key, fingerprint, position);
                 Ok((position, seen))
             }
         }
-    }
-
-    fn push_post(
-        &mut self,
-        now: Instant,
-        outboxes: &Outboxes,
-        post: &Post,
-        protocol: Option<Protocol>,
-        identity: Identity,
-    ) -> Result<Position, DeliverError> {
-        let outgoing = match protocol {
-            None => Outgoing::Plain(post.message.clone()),
-            Some(_) => {
-                let typed = |data_type| Content::new(data_type, post.message.payload.clone());
-                let content = post.data_type.map_or_else(|| content_of(&post.message), typed);
-                Frames::new(Source::Server, &content).outgoing(protocol)
-            }
-        };
-        let expires_at = post.time_to_live.map(|time_to_live| now + time_to_live);
-        self.push(outboxes, outgoing, expires_at, identity)
     }
 
     pub(super) fn push(
@@ -185,10 +176,10 @@ impl State {
         match outgoing {
             Outgoing::Numbered(frame) => {
                 if let (Some(copy), Some(id)) = (&mut self.copy, identity.publication) {
-                    let before = copy.size();
+                    let before = copy.size().0;
                     let limits = outboxes.unacknowledged;
                     copy.on_published(Instant::now(), limits, id, (frame, expires_at));
-                    outboxes.resize(before, copy.size());
+                    outboxes.keep(before, copy.size().0);
                     return Err(DeliverError::Gone);
                 }
                 self.push_numbered(outboxes, &frame, expires_at, identity)
@@ -213,39 +204,41 @@ impl State {
             let pushed = self.outbox.push(limits, message, expires_at);
             return pushed.map_err(|_| DeliverError::TooSlow);
         }
-        if outboxes.slow_clients == SlowClients::Close && self.close_request.is_none() {
-            self.close_request = Some(CloseCause::TooSlow);
+        if outboxes.slow_clients == SlowClients::Close {
+            self.request_close(CloseCause::TooSlow);
         }
         Err(DeliverError::TooSlow)
     }
 
-    /// Only the limits for unacknowledged messages apply. Beyond them, the client is disconnected, because it would
-    /// otherwise miss a message without noticing.
+    /// Beyond the limits, the client is disconnected, because it would otherwise miss a message without noticing.
     fn push_numbered(
         &mut self,
         outboxes: &Outboxes,
         frame: &SharedFrame,
         expires_at: Option<Instant>,
-        Identity { publication, key }: Identity,
+        Identity { publication, key, is_repeatable }: Identity,
     ) -> Result<Position, DeliverError> {
-        let is_shut = self.is_shut;
+        let (now, is_shut) = (Instant::now(), self.is_shut);
+        let written = if self.is_suspended() { 0 } else { frame.bytes() };
+        let has_room = self.has_room_for_numbered(now, outboxes, written);
         let unacknowledged = self.unacknowledged.as_mut().filter(|_| !is_shut);
         let unacknowledged = unacknowledged.filter(|own| !own.protection.has_moved());
         let Some(unacknowledged) = unacknowledged else { return Err(DeliverError::Gone) };
-        let now = Instant::now();
         if publication.is_some_and(|id| unacknowledged.received.has_received(id)) {
             // This node got it before from the former owner.
             return Ok(KEPT);
         }
         let messages = &mut unacknowledged.messages;
-        let (count, bytes) = (messages.len(), messages.bytes());
-        let busy = |_| DeliverError::Unavailable(Unavailable::Busy);
-        outboxes.reserve(frame.bytes(), (count, bytes)).map_err(busy)?;
+        let before = messages.len();
+        match has_room {
+            Ok(()) => (),
+            Err(error) if is_repeatable => return Err(error),
+            Err(_) => messages.overflow(),
+        }
         let pushed = messages.push(now, outboxes.unacknowledged, frame.clone(), expires_at);
-        // Expired messages may have made room.
-        outboxes.release(count + 1 - messages.len(), bytes + frame.bytes() - messages.bytes());
+        outboxes.keep(before, messages.len());
         let Pushed::Sent(number) = pushed else {
-            self.close_request.get_or_insert(CloseCause::Unacknowledged);
+            self.request_close(CloseCause::Unacknowledged);
             return Err(DeliverError::TooSlow);
         };
         if let Some(id) = publication {
@@ -265,6 +258,26 @@ impl State {
         let message = frame.numbered(number);
         outboxes.hold(1, message.payload.len());
         Ok(self.outbox.push_always(message, expires_at))
+    }
+
+    /// Checks the limits that acknowledgements do not affect.
+    fn has_room_for_numbered(
+        &mut self,
+        now: Instant,
+        outboxes: &Outboxes,
+        bytes: usize,
+    ) -> Result<(), DeliverError> {
+        let limits = outboxes.numbered_limits();
+        if !self.outbox.has_room(limits, bytes) {
+            let (count, before) = (self.outbox.len(), self.outbox.bytes());
+            self.outbox.drop_expired(now);
+            outboxes.release(count - self.outbox.len(), before - self.outbox.bytes());
+        }
+        if !self.outbox.has_room(limits, bytes) {
+            return Err(DeliverError::TooSlow);
+        }
+        let has_room = outboxes.has_room_for_numbered(bytes, self.queued_bytes());
+        has_room.then_some(()).ok_or(DeliverError::Unavailable(Unavailable::Busy))
     }
 
     /// Responds to the sender of a message that was held. Returns what is due now.
@@ -296,9 +309,9 @@ impl State {
     pub(super) fn on_acknowledged(&mut self, outboxes: &Outboxes, number: u64) {
         let Some(unacknowledged) = &mut self.unacknowledged else { return };
         let messages = &mut unacknowledged.messages;
-        let before = (messages.len(), messages.bytes());
+        let before = messages.len();
         messages.on_acknowledged(number);
-        outboxes.resize(before, (messages.len(), messages.bytes()));
+        outboxes.keep(before, messages.len());
         unacknowledged.send(|| Record::Acknowledged(number));
     }
 
@@ -323,23 +336,23 @@ impl State {
         });
         let last = held.map_or(u64::MAX, |first| first - 1);
         let messages = &mut unacknowledged.messages;
-        let before = (messages.len(), messages.bytes());
+        let before = messages.len();
         for message in messages.resend(now, last) {
             outboxes.hold(1, message.payload.len());
             self.outbox.push_always(message, None);
         }
-        outboxes.resize(before, (messages.len(), messages.bytes()));
+        outboxes.keep(before, messages.len());
     }
 
     /// The connection has ended. Returns the callers that still wait.
     pub(super) fn empty(&mut self, outboxes: &Outboxes) -> Vec<(Responder, Unfinished)> {
         if let Some(copy) = self.copy.take() {
-            outboxes.resize(copy.size(), (0, 0));
+            outboxes.keep(copy.size().0, 0);
         }
         let mut unfinished = self.empty_outbox(outboxes);
         if let Some(mut unacknowledged) = self.unacknowledged.take() {
             unacknowledged.send(|| Record::End);
-            outboxes.release(unacknowledged.messages.len(), unacknowledged.messages.bytes());
+            outboxes.keep(unacknowledged.messages.len(), 0);
             let held = unacknowledged.protection.release().into_iter();
             unfinished.extend(held.filter_map(|held| match held {
                 Held::Message(_) => None,
@@ -349,7 +362,7 @@ impl State {
         unfinished
     }
 
-    /// The connection's part of [`Outboxes::bytes`], if this node owns it.
+    /// The bytes that wait for the client, if this node owns the connection. Other clients may share some.
     pub(super) fn queued_bytes(&self) -> u64 {
         let kept = self.unacknowledged.as_ref().map(|kept| &kept.messages);
         cost(self.outbox.len(), self.outbox.bytes())
@@ -494,9 +507,9 @@ impl State {
     ) {
         let MessageRecord { number, frame, expires_at, publication, key } = message;
         let Some(copy) = &mut self.copy else { return };
-        let before = copy.size();
-        copy.on_numbered(now, number, publication, (frame, expires_at));
-        outboxes.resize(before, copy.size());
+        let before = copy.size().0;
+        copy.on_numbered(now, outboxes.unacknowledged, number, publication, (frame, expires_at));
+        outboxes.keep(before, copy.size().0);
         if let Some((key, fingerprint)) = key {
             self.recent.get_or_insert_default().on_accepted(now, key, fingerprint, KEPT);
         }
@@ -504,17 +517,17 @@ impl State {
 
     pub(super) fn on_acknowledged_at_owner(&mut self, outboxes: &Outboxes, number: u64) {
         let Some(copy) = &mut self.copy else { return };
-        let before = copy.size();
+        let before = copy.size().0;
         copy.on_acknowledged(number);
-        outboxes.resize(before, copy.size());
+        outboxes.keep(before, copy.size().0);
     }
 
     /// This node owns the connection now. Returns the number of the former owner's last record.
     pub(super) fn take_over(&mut self, now: Instant, outboxes: &Outboxes) -> Option<u64> {
         let copy = self.copy.take()?;
-        let (before, record) = (copy.size(), copy.record());
+        let (before, record) = (copy.size().0, copy.record());
         let (messages, received) = copy.take_over(now, outboxes.unacknowledged);
-        outboxes.resize(before, (messages.len(), messages.bytes()));
+        outboxes.keep(before, messages.len());
         if !messages.is_recoverable() {
             self.close_request = Some(CloseCause::Unacknowledged);
         }

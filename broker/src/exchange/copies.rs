@@ -100,7 +100,7 @@ impl Copies {
         respond: impl FnOnce(Refused) + Send + 'static,
     ) {
         let (mut refused, mut later) = (Refused::new(), Vec::new());
-        for Numbered { connection, number, record } in records {
+        for Numbered { connection, number, record } in self.charged(records) {
             if refused.iter().any(|(other, _)| *other == connection) {
                 continue;
             }
@@ -119,6 +119,19 @@ impl Copies {
             refused.extend(failed);
             respond(refused);
         });
+    }
+
+    /// Counts the payloads of messages. Those that follow each other may share one.
+    fn charged(&self, mut records: Vec<Numbered>) -> Vec<Numbered> {
+        let mut last = None;
+        for Numbered { record, .. } in &mut records {
+            let Record::Message(message) = record else { continue };
+            let payload = message.frame.message().payload.as_ptr_range();
+            last.take_if(|(other, _)| *other != payload);
+            let charged = || (payload, self.outboxes.charge(&message.frame));
+            message.frame = last.get_or_insert_with(charged).1.clone();
+        }
+        records
     }
 
     fn apply(

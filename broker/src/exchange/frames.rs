@@ -20,6 +20,7 @@ use posthorn_core::pubsub::streams::Streams;
 use tokio::sync::Notify;
 
 use crate::auth::hubs::HubClient;
+use crate::exchange::outboxes::Outboxes;
 use crate::exchange::recovery::RecoveryRequest;
 use crate::telemetry::GaugeGuard;
 
@@ -144,14 +145,21 @@ pub(super) struct Frames<'p> {
     /// Absent if the message is for one connection.
     pub(super) publication: Option<PublicationId>,
     plain: Message,
-    json: OnceCell<SharedFrame>,
-    protobuf: OnceCell<SharedFrame>,
+    json: Encoded,
+    protobuf: Encoded,
+}
+
+#[derive(Default)]
+struct Encoded {
+    frame: OnceCell<SharedFrame>,
+    /// For the clients that keep it until they have acknowledged it.
+    charged: OnceCell<SharedFrame>,
 }
 
 impl<'p> Frames<'p> {
     pub(super) fn new(source: Source<'p>, content: &'p Content) -> Frames<'p> {
         let (plain, json, protobuf) =
-            (content.plain().for_many(), OnceCell::new(), OnceCell::new());
+            (content.plain().for_many(), Encoded::default(), Encoded::default());
         Frames { source, content, publication: None, plain, json, protobuf }
     }
 
@@ -160,16 +168,20 @@ impl<'p> Frames<'p> {
     }
 
     /// The message for one client.
-    pub(super) fn outgoing(&self, protocol: Option<Protocol>) -> Outgoing {
+    pub(super) fn outgoing(
+        &self,
+        protocol: Option<Protocol>,
+        outboxes: &Arc<Outboxes>,
+    ) -> Outgoing {
         let Some(protocol) = protocol else { return Outgoing::Plain(self.plain.clone()) };
-        let frame = match protocol.encoding() {
+        let Encoded { frame, charged } = match protocol.encoding() {
             Encoding::Json => &self.json,
             Encoding::Protobuf => &self.protobuf,
         };
         let new = || SharedFrame::new(protocol.encoding(), self.source, self.content);
         let frame = frame.get_or_init(new);
         match protocol.is_reliable() {
-            true => Outgoing::Numbered(frame.clone()),
+            true => Outgoing::Numbered(charged.get_or_init(|| outboxes.charge(frame)).clone()),
             false => Outgoing::Plain(frame.message().clone()),
         }
     }

@@ -26,6 +26,8 @@ pub(super) struct InFlight {
     pub(super) event: Option<Box<(Box<str>, Content)>>,
     /// The client did not send it.
     pub(super) is_notification: bool,
+    /// The charge against the client's limit. `message` may be replaced by a part of it.
+    volume: Volume,
 }
 
 /// A message's place in the order in which the connection's messages are handled. Dropping it lets the next one begin.
@@ -55,6 +57,7 @@ impl ConnectionHandle {
     ) -> InFlight {
         InFlight {
             handle: self.clone(),
+            volume: if is_notification { Volume::default() } else { Volume::of(&message) },
             message,
             ack_id: None,
             invocation_id: None,
@@ -140,9 +143,7 @@ impl Drop for InFlight {
             hub.pending_acks.lock().end(ack_id);
         }
         let mut state = self.handle.state.lock();
-        if !self.is_notification {
-            state.handled.add(Volume::of(&self.message));
-        }
+        state.handled.add(self.volume);
         state.in_flight -= 1;
         let mut quiet = None;
         if state.in_flight == 0 {

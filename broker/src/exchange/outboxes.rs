@@ -1,6 +1,11 @@
 //! Limits the memory of outbound queues: of each client, and of all clients of a node together.
 
+use std::sync::Arc;
+
+use bytes::Bytes;
+use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::OutboxLimits;
+use posthorn_core::pubsub::downstream::SharedFrame;
 use posthorn_core::pubsub::resend::ResendLimits;
 
 use crate::config::node::{EdgeSettings, SlowClients};
@@ -10,6 +15,9 @@ use crate::striped_sum::StripedSum;
 const MESSAGE_BYTES: u64 = 64;
 /// Any client may have this much queued, even when the total limit is reached. So slow clients cannot block the others.
 const ALLOWANCE_BYTES: u64 = 4096;
+/// A client with a reliable subprotocol is closed if its message has no room. While it has less than this waiting, it may
+/// use a reserve of a quarter beyond the total limit. So the clients that fill the node are closed first.
+const SMALL_BACKLOG_BYTES: u64 = 256 * 1024;
 
 /// Shared by all connections of a node.
 #[derive(Debug)]
@@ -25,6 +33,12 @@ pub struct Outboxes {
 /// The limit for all outbound queues together is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct NoRoom;
+
+/// A payload that is counted once, for as long as any client keeps it.
+struct Charged {
+    payload: Bytes,
+    outboxes: Arc<Outboxes>,
+}
 
 impl Outboxes {
     pub fn new(settings: &EdgeSettings) -> Outboxes {
@@ -73,20 +87,56 @@ impl Outboxes {
         }
     }
 
+    /// Whether a client with a reliable subprotocol, for which `backlog` bytes wait, may have `bytes` more.
+    pub(super) fn has_room_for_numbered(&self, bytes: usize, backlog: u64) -> bool {
+        let reserve = |max| if backlog < SMALL_BACKLOG_BYTES { max / 4 } else { 0 };
+        let has_room = |max: u64| self.bytes() + cost(1, bytes) <= max.saturating_add(reserve(max));
+        backlog + cost(1, bytes) <= ALLOWANCE_BYTES || self.bytes_max.is_none_or(has_room)
+    }
+
+    /// The limits for the queue of a client with a reliable subprotocol. The client's acknowledgements do not free this room.
+    pub(super) fn numbered_limits(&self) -> OutboxLimits {
+        OutboxLimits {
+            bytes_max: self.limits.bytes_max.saturating_add(self.unacknowledged.bytes_max),
+            messages_max: self.limits.messages_max.saturating_add(self.unacknowledged.messages_max),
+        }
+    }
+
+    /// The same frame, whose payload is counted until its last clone is dropped.
+    pub(super) fn charge(self: &Arc<Outboxes>, frame: &SharedFrame) -> SharedFrame {
+        let Message { payload, .. } = frame.message();
+        self.hold(0, payload.len());
+        frame.with_payload(Bytes::from_owner(Charged {
+            payload: payload.clone(),
+            outboxes: self.clone(),
+        }))
+    }
+
     /// Reserves room for messages that another limit has admitted.
     pub(super) fn hold(&self, messages: usize, payload_bytes: usize) {
         self.bytes.add(cost(messages, payload_bytes).cast_signed());
     }
 
-    /// The messages of a queue have changed, within other limits: their number and total size.
-    pub(super) fn resize(&self, before: (usize, usize), after: (usize, usize)) {
-        self.hold(after.0, after.1);
-        self.release(before.0, before.1);
+    /// The number of messages that are kept for a client has changed. Their payloads are [charged](Outboxes::charge).
+    pub(super) fn keep(&self, before: usize, after: usize) {
+        self.bytes.add(cost(after, 0).cast_signed() - cost(before, 0).cast_signed());
     }
 
     /// Releases the room of messages that left a queue.
     pub(super) fn release(&self, messages: usize, payload_bytes: usize) {
         self.bytes.add(-cost(messages, payload_bytes).cast_signed());
+    }
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.payload
+    }
+}
+
+impl Drop for Charged {
+    fn drop(&mut self) {
+        self.outboxes.release(0, self.payload.len());
     }
 }
 

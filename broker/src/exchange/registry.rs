@@ -189,9 +189,20 @@ impl ConnectionHandle {
 
     /// Queues a message for the client. Responds at once, unless the sender asked to wait for more progress.
     pub fn post(&self, now: Instant, post: &Post, responder: Responder) {
+        self.queue(now, post, self.outgoing(&post.message, post.data_type), responder);
+    }
+
+    /// Like [`ConnectionHandle::post`], for a message that is encoded for the client.
+    pub(super) fn queue(
+        &self,
+        now: Instant,
+        post: &Post,
+        outgoing: Outgoing,
+        responder: Responder,
+    ) {
         let mut span = begin_delivery(post, &self.info);
         let mut state = self.state.lock();
-        match state.accept(now, &self.outboxes, post, self.protocol()) {
+        match state.accept(now, &self.outboxes, post, outgoing) {
             Ok((HELD, seen)) => {
                 end_kept(&mut span);
                 let due = state.respond_later(post.progress, responder);
@@ -243,8 +254,8 @@ impl ConnectionHandle {
     /// Queues a message that was published to many connections. The caller must wake the task. Adds the bytes that were
     /// queued before to `backlog`.
     pub(super) fn publish(&self, frames: &Frames<'_>, backlog: &mut u64) -> Outcome {
-        let outgoing = frames.outgoing(self.protocol());
-        let identity = Identity { publication: frames.publication, key: None };
+        let outgoing = frames.outgoing(self.protocol(), &self.outboxes);
+        let identity = Identity { publication: frames.publication, ..Identity::default() };
         let mut state = self.state.lock();
         *backlog += state.queued_bytes();
         let published = state.push(&self.outboxes, outgoing, frames.expires_at(), identity);
@@ -260,11 +271,15 @@ impl ConnectionHandle {
     pub fn reply(&self, message: Message, data_type: Option<DataType>) -> Outcome {
         match self.protocol() {
             None => self.push(Outgoing::Plain(message)),
-            protocol => {
-                let content = content_with(&message, data_type);
-                self.push(Frames::new(Source::Server, &content).outgoing(protocol))
-            }
+            Some(_) => self.push(self.outgoing(&message, data_type)),
         }
+    }
+
+    /// Encodes a message that is for this client alone.
+    fn outgoing(&self, message: &Message, data_type: Option<DataType>) -> Outgoing {
+        let Some(protocol) = self.protocol() else { return Outgoing::Plain(message.clone()) };
+        let content = content_with(message, data_type);
+        Frames::new(Source::Server, &content).outgoing(Some(protocol), &self.outboxes)
     }
 
     /// The first message after the handshake, if the client's subprotocol has one.
@@ -308,12 +323,9 @@ impl ConnectionHandle {
             };
             self.send_frame(ServerFrame::Disconnected { reason: &reason });
         }
-        let mut state = self.state.lock();
-        if state.is_over() || state.close_request.is_some() && cause.is_recoverable() {
+        if !self.state.lock().request_close(cause) {
             return Err(DeliverError::Gone);
         }
-        state.close_request = Some(cause);
-        drop(state);
         self.waker.wake();
         Ok(())
     }

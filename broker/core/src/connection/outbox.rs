@@ -161,6 +161,14 @@ impl<T> Outbox<T> {
         }
     }
 
+    /// Drops the first messages if they have expired.
+    pub fn drop_expired(&mut self, now: Instant) {
+        let has_expired = |first: &mut Queued| first.expires_at.is_some_and(|at| at <= now);
+        while let Some(expired) = self.queue.pop_front_if(has_expired) {
+            self.bytes -= expired.message.payload.len();
+        }
+    }
+
     /// All messages taken so far were passed to the kernel. Returns the tokens of callers that
     /// waited for this.
     pub fn on_written(&mut self) -> Vec<T> {

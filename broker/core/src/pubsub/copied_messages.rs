@@ -29,7 +29,8 @@ pub struct CopiedMessages {
     /// Messages from publishers that the owner has not numbered yet, as far as this node knows. Oldest first.
     unnumbered: VecDeque<Unnumbered>,
     unnumbered_bytes: usize,
-    has_overflowed: bool,
+    /// The last message of each publisher and topic that did not fit, and when. It is missing until the owner numbers it.
+    dropped: Vec<(PublicationId, Instant)>,
 }
 
 #[derive(Debug)]
@@ -49,7 +50,7 @@ impl CopiedMessages {
             received,
             unnumbered: VecDeque::new(),
             unnumbered_bytes: 0,
-            has_overflowed: false,
+            dropped: Vec::new(),
         }
     }
 
@@ -69,13 +70,17 @@ impl CopiedMessages {
     pub fn on_numbered(
         &mut self,
         now: Instant,
+        limits: ResendLimits,
         number: u64,
         id: Option<PublicationId>,
         (frame, expires_at): (SharedFrame, Option<Instant>),
     ) {
+        // The owner has done the same, without a record.
+        self.numbered.make_room(now, limits, &frame);
         self.numbered.push_numbered(number, frame, expires_at);
         let Some(id) = id else { return };
         self.received.on_received(now, id);
+        self.dropped.retain(|(dropped, _)| !self.received.has_received(*dropped));
         // The owner handles these in order. So it has rejected earlier ones that it did not number.
         self.unnumbered.retain(|other| {
             let is_numbered = self.received.has_received(other.id);
@@ -101,15 +106,17 @@ impl CopiedMessages {
             return;
         }
         while let Some(first) = self.unnumbered.front()
-            && now.saturating_duration_since(first.since) > UNNUMBERED_MAX
+            && !is_recent(now, first.since)
         {
             self.unnumbered_bytes -= first.frame.bytes();
             self.unnumbered.pop_front();
         }
         let fits = self.unnumbered_bytes + frame.bytes() <= limits.bytes_max;
         if self.unnumbered.len() >= limits.messages_max || !fits {
-            self.has_overflowed = true;
-            return;
+            self.dropped.retain(|(other, since)| {
+                (other.publisher, other.topic) != (id.publisher, id.topic) && is_recent(now, *since)
+            });
+            return self.dropped.push((id, now));
         }
         self.unnumbered_bytes += frame.bytes();
         self.unnumbered.push_back(Unnumbered { id, frame, expires_at, since: now });
@@ -117,13 +124,14 @@ impl CopiedMessages {
 
     /// This node continues the connection. If too many messages are unacknowledged, the buffer cannot be recovered.
     pub fn take_over(mut self, now: Instant, limits: ResendLimits) -> (ResendBuffer, Received) {
+        let mut has_overflowed = self.dropped.iter().any(|(_, since)| is_recent(now, *since));
         for Unnumbered { id, frame, expires_at, .. } in std::mem::take(&mut self.unnumbered) {
             if self.received.on_received(now, id) {
                 let pushed = self.numbered.push(now, limits, frame, expires_at);
-                self.has_overflowed |= pushed == Pushed::Overflow;
+                has_overflowed |= pushed == Pushed::Overflow;
             }
         }
-        if self.has_overflowed {
+        if has_overflowed {
             self.numbered.overflow();
         }
         (self.numbered, self.received)
@@ -133,5 +141,59 @@ impl CopiedMessages {
     pub fn size(&self) -> (usize, usize) {
         let count = self.numbered.len() + self.unnumbered.len();
         (count, self.numbered.bytes() + self.unnumbered_bytes)
+    }
+}
+
+fn is_recent(now: Instant, since: Instant) -> bool {
+    now.saturating_duration_since(since) <= UNNUMBERED_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{NodeId, NodeRun};
+    use crate::pubsub::content::{Content, DataType};
+    use crate::pubsub::downstream::Source;
+    use crate::pubsub::protocol::Encoding;
+    use crate::pubsub::topic::TopicId;
+
+    const LIMITS: ResendLimits = ResendLimits { messages_max: 2, bytes_max: 1000 };
+
+    fn frame() -> SharedFrame {
+        SharedFrame::new(Encoding::Json, Source::Server, &Content::new(DataType::Text, "x"))
+    }
+
+    fn id(number: u64) -> PublicationId {
+        let publisher = NodeRun { node: NodeId(1), incarnation: 1 };
+        PublicationId { publisher, topic: TopicId(1), number }
+    }
+
+    #[test]
+    fn expired_messages_make_room() {
+        let (began, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
+        for number in 1..100 {
+            let now = began + Duration::from_secs(number);
+            copy.on_numbered(
+                now,
+                LIMITS,
+                number,
+                None,
+                (frame(), Some(now + Duration::from_secs(1))),
+            );
+            assert!(copy.size().0 <= LIMITS.messages_max, "{number}");
+        }
+    }
+
+    #[test]
+    fn a_burst_ends_the_connection_only_while_a_message_is_missing() {
+        for (numbered, is_recoverable) in [(3, false), (4, true)] {
+            let (now, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
+            (1..=4).for_each(|number| copy.on_published(now, LIMITS, id(number), (frame(), None)));
+            for number in 1..=numbered {
+                copy.on_numbered(now, LIMITS, number, Some(id(number)), (frame(), None));
+                copy.on_acknowledged(number);
+            }
+            assert_eq!(copy.take_over(now, LIMITS).0.is_recoverable(), is_recoverable);
+        }
     }
 }

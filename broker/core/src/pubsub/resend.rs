@@ -68,15 +68,20 @@ impl ResendBuffer {
         frame: SharedFrame,
         expires_at: Option<Instant>,
     ) -> Pushed {
-        if !self.has_room(limits, &frame) {
-            self.remove_expired(now);
-        }
+        self.make_room(now, limits, &frame);
         if self.has_overflowed || !self.has_room(limits, &frame) {
             self.overflow();
             return Pushed::Overflow;
         }
         self.push_numbered(self.last + 1, frame, expires_at);
         Pushed::Sent(self.last)
+    }
+
+    /// Drops expired messages if this one would not fit.
+    pub(super) fn make_room(&mut self, now: Instant, limits: ResendLimits, frame: &SharedFrame) {
+        if !self.has_room(limits, frame) {
+            self.remove_expired(now);
+        }
     }
 
     /// Adds a message that the owner of the connection has numbered, within its limits.
@@ -92,7 +97,7 @@ impl ResendBuffer {
     }
 
     /// From now on, the buffer accepts no messages.
-    pub(super) fn overflow(&mut self) {
+    pub fn overflow(&mut self) {
         *self = ResendBuffer { has_overflowed: true, last: self.last, ..Self::default() };
     }
 

@@ -2,3 +2,4 @@
 
 mod entrances;
 mod harness;
+mod queues;

@@ -113,6 +113,11 @@ impl SharedFrame {
         Some(SharedFrame { message, fields_at })
     }
 
+    /// The same frame in other memory. `payload` must equal that of its message.
+    pub fn with_payload(&self, payload: Bytes) -> SharedFrame {
+        SharedFrame { message: Message::new(self.message.kind, payload), fields_at: self.fields_at }
+    }
+
     /// Where the fields begin in the message, for [`SharedFrame::from_parts`].
     pub fn fields_at(&self) -> usize {
         self.fields_at

@@ -328,7 +328,7 @@ impl World {
             Record::Message { number, id } => {
                 let known = (self.bug != Some(Bug::ForgetsReceived)).then_some(id);
                 if !(copy.is_taking_over && accepts) {
-                    copy.messages.on_numbered(now, number, known, (frame_of(id), None));
+                    copy.messages.on_numbered(now, LIMITS, number, known, (frame_of(id), None));
                 }
             }
             Record::Acknowledged(number) => copy.messages.on_acknowledged(number),
