@@ -40,7 +40,8 @@ use crate::config::node::ApiSettings;
 use crate::exchange::Gateway;
 use crate::exchange::outcome::DeliverError;
 use crate::exchange::publishers::Publisher;
-use crate::exchange::request::{AudienceCommand, AudienceRequest, Reached};
+use crate::exchange::request::AudienceCommand::{self, Change};
+use crate::exchange::request::{AudienceRequest, ConnectionChange, Reached};
 
 const PUBLISH: &str = "posthorn.v1.GroupService/Publish";
 const PUBLISH_MANY: &str = "posthorn.v1.GroupService/PublishMany";
@@ -128,7 +129,7 @@ impl GroupService for Groups {
         request: Request<AddToGroupsRequest>,
     ) -> Result<Response<AddToGroupsResponse>, Status> {
         let add = |AddToGroupsRequest { audience, groups }| {
-            Ok((audience, AudienceCommand::AddToGroups(groups_of(groups)?)))
+            Ok((audience, Change(ConnectionChange::AddToGroups(groups_of(groups)?))))
         };
         let reached = self.call(request, Verb::Group, add).await?;
         Ok(Response::new(AddToGroupsResponse { reached: Some(reached.into()) }))
@@ -139,7 +140,7 @@ impl GroupService for Groups {
         request: Request<RemoveFromGroupsRequest>,
     ) -> Result<Response<RemoveFromGroupsResponse>, Status> {
         let remove = |RemoveFromGroupsRequest { audience, groups }| {
-            Ok((audience, AudienceCommand::RemoveFromGroups(groups_of(groups)?)))
+            Ok((audience, Change(ConnectionChange::RemoveFromGroups(groups_of(groups)?))))
         };
         let reached = self.call(request, Verb::Group, remove).await?;
         Ok(Response::new(RemoveFromGroupsResponse { reached: Some(reached.into()) }))
@@ -155,7 +156,7 @@ impl GroupService for Groups {
                 checked.set(name, value).map_err(BadRequest::Tag)?;
             }
             let tags = tags.into_iter().map(|(name, value)| (name.into(), value.into()));
-            Ok((audience, AudienceCommand::SetTags(tags.collect())))
+            Ok((audience, Change(ConnectionChange::SetTags(tags.collect()))))
         };
         let reached = self.call(request, Verb::Group, set).await?;
         Ok(Response::new(SetTagsResponse { reached: Some(reached.into()) }))
@@ -167,7 +168,7 @@ impl GroupService for Groups {
     ) -> Result<Response<CloseConnectionsResponse>, Status> {
         let close = |CloseConnectionsRequest { audience, close_code, close_reason }| {
             let frame = close_frame_of(close_code, &close_reason)?;
-            Ok((audience, AudienceCommand::Close(frame)))
+            Ok((audience, Change(ConnectionChange::Close(frame))))
         };
         let reached = self.call(request, Verb::Delete, close).await?;
         Ok(Response::new(CloseConnectionsResponse { reached: Some(reached.into()) }))
@@ -407,7 +408,8 @@ impl Target {
     ) {
         match self {
             Target::Audience { topic, except, filter } => {
-                let request = AudienceRequest { topic, except, filter, command };
+                let request =
+                    AudienceRequest { topic, except, filter, command, taken_over_after: None };
                 gateway.send_to_audience(request, publisher, respond);
             }
             Target::Connection { id, scope } => {

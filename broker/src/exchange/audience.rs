@@ -7,6 +7,8 @@
 //!   appears while requests wait for the synchronization gets all of these, in order.
 //! * Published messages have numbers, so that a connection with a standby receives each once, whichever node has it then.
 //!   A node without a run cannot number them, and rejects them.
+//! * Other requests act only at a connection's owner. Once all nodes have answered, those with copies are asked again, for
+//!   the connections that they have taken over meanwhile. So a connection that moves is not missed.
 //! * A paused node still delivers what others publish. Otherwise its clients would have a gap when it continues.
 //! * The publish of a client outlasts a pause, because the client may never learn of a failure.
 
@@ -17,35 +19,27 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::Directory;
-use posthorn_core::connection::CloseCause;
-use posthorn_core::connection::outbox::Progress;
 use posthorn_core::ids::{NodeId, NodeRun};
-use posthorn_core::pubsub::downstream::Source;
 use posthorn_core::pubsub::publication::PublicationId;
-use posthorn_core::pubsub::topic::{Audience, Topic, TopicId};
+use posthorn_core::pubsub::topic::TopicId;
+use tokio::sync::oneshot;
 
 use crate::consensus::Consensus;
-use crate::exchange::delivery_trace::{begin_forwarding, begin_publishing, end_publishing};
-use crate::exchange::frames::Frames;
-use crate::exchange::members::Members;
-use crate::exchange::outboxes::Outboxes;
-use crate::exchange::outcome::{DeliverError, Responder, Unavailable};
-use crate::exchange::pacer::{Pacer, Recipients};
-use crate::exchange::post::Post;
-use crate::exchange::registry::ConnectionHandle;
-use crate::exchange::request::{AudienceCommand, AudienceRequest, Reached};
-use crate::exchange::wire::{decode_reached, encode_audience_request, is_fenced, with_owner};
+use crate::exchange::answers::{decode_reached, is_fenced};
+use crate::exchange::delivery_trace::{begin_forwarding, end_publishing};
+use crate::exchange::fan_out::FanOut;
+use crate::exchange::outcome::{DeliverError, Unavailable};
+use crate::exchange::request::{AudienceRequest, Reached};
+use crate::exchange::wire::{encode_audience_request, with_owner};
 use crate::fabric::{Fabric, PostError};
-use crate::load::Load;
 
 /// Requests that wait for the synchronization. Further ones are rejected as busy. Clients have their own limits.
 const WAITING_MAX: usize = 16 * 1024;
 /// A replica that takes longer to catch up may have a slow disk.
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
-/// How much publishers are slowed when the queues of clients are full, or memory is short.
-const FULL_DELAY: Duration = Duration::from_secs(4);
 /// How long a node that serves without a quorum waits for another one.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -54,12 +48,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub type AudienceResponder = Box<dyn FnOnce(Result<Reached, DeliverError>) + Send>;
 
 pub struct Audiences {
-    members: Arc<Members>,
+    fan_out: Arc<FanOut>,
     consensus: Consensus,
     fabric: Fabric,
-    pacer: Arc<Pacer>,
-    outboxes: Arc<Outboxes>,
-    load: Arc<Load>,
     topics: Mutex<HashMap<TopicId, Arc<Mutex<Unsettled>>>>,
     waiting: AtomicUsize,
     /// Number of requests so far.
@@ -100,25 +91,17 @@ struct SpreadState {
 
 impl Audiences {
     pub(super) fn new(
-        members: &Arc<Members>,
+        fan_out: &Arc<FanOut>,
         consensus: &Consensus,
         fabric: &Fabric,
-        outboxes: &Arc<Outboxes>,
-        load: &Arc<Load>,
     ) -> Arc<Audiences> {
-        let (members, consensus, fabric) = (members.clone(), consensus.clone(), fabric.clone());
-        let (pacer, outboxes, load) = (Arc::default(), outboxes.clone(), load.clone());
-        let (topics, waiting, sent) = (Mutex::default(), AtomicUsize::new(0), AtomicU64::new(0));
         Arc::new(Audiences {
-            members,
-            consensus,
-            fabric,
-            pacer,
-            outboxes,
-            load,
-            topics,
-            waiting,
-            sent,
+            fan_out: fan_out.clone(),
+            consensus: consensus.clone(),
+            fabric: fabric.clone(),
+            topics: Mutex::default(),
+            waiting: AtomicUsize::new(0),
+            sent: AtomicU64::new(0),
             silent: Mutex::default(),
         })
     }
@@ -139,6 +122,10 @@ impl Audiences {
             return responder(Err(DeliverError::Unavailable(Unavailable::Busy)));
         }
         let topic = request.topic.id();
+        let responder = match request.is_publish() {
+            true => responder,
+            false => self.clone().after_standbys(request.clone(), deadline, responder),
+        };
         let spread = Arc::new(Spread::new(request, (deadline, client_of), responder));
         loop {
             let (unsettled, is_new) = self.unsettled(topic);
@@ -160,6 +147,45 @@ impl Audiences {
             }
             return;
         }
+    }
+
+    /// Delays a response until the nodes with copies have answered a second time.
+    fn after_standbys(
+        self: Arc<Audiences>,
+        request: AudienceRequest,
+        deadline: Instant,
+        responder: AudienceResponder,
+    ) -> AudienceResponder {
+        Box::new(move |outcome| match outcome {
+            Ok(mut reached) if !reached.standbys.is_empty() => drop(tokio::spawn(async move {
+                let ask = |(run, takeovers)| {
+                    let taken_over_after = Some(takeovers);
+                    self.ask(run, AudienceRequest { taken_over_after, ..request.clone() }, deadline)
+                };
+                let answers = join_all(mem::take(&mut reached.standbys).into_iter().map(ask)).await;
+                answers.into_iter().for_each(|answer| reached.add(answer));
+                responder(Ok(reached));
+            })),
+            outcome => responder(outcome),
+        })
+    }
+
+    /// Sends a request to one run. Its connections may continue elsewhere if it is evicted, so the outcome is unknown then.
+    async fn ask(
+        self: &Arc<Audiences>,
+        run: NodeRun,
+        request: AudienceRequest,
+        deadline: Instant,
+    ) -> Reached {
+        let (respond, answered) = oneshot::channel();
+        let responder = Box::new(|outcome| drop(respond.send(outcome)));
+        let spread = Arc::new(Spread::new(request, (deadline, None), responder));
+        self.send_to(run, &spread);
+        spread.on_answer(Ok(Reached::default()));
+        drop(spread);
+        let reached = answered.await.ok().and_then(Result::ok);
+        let is_current = self.consensus.replica().read(|directory| directory.is_current(run));
+        reached.filter(|_| is_current).unwrap_or_else(Reached::unknown_node)
     }
 
     fn unsettled(&self, topic: TopicId) -> (Arc<Mutex<Unsettled>>, bool) {
@@ -257,7 +283,12 @@ impl Audiences {
             return match self.run_for(&spread.request) {
                 Some(current) if current == run => {
                     let respond = move |reached| reply.on_answer(Ok(reached));
-                    self.apply(&spread.request, spread.publication.get().copied(), respond);
+                    self.fan_out.apply(
+                        run,
+                        &spread.request,
+                        spread.publication.get().copied(),
+                        respond,
+                    );
                 }
                 _ if spread.request.is_publish() && self.consensus.lease().left() == Some(run) => {
                     reply.on_answer(Ok(Reached::default()));
@@ -277,7 +308,7 @@ impl Audiences {
         let order = (run.incarnation, spread.request.topic.id().0);
         let lease = self.consensus.lease();
         if lease.serves_without_quorum() && lease.is_paused() && spread.request.is_publish() {
-            let answer = self.answer_without_quorum(run.node, reply);
+            let answer = self.answer_without_quorum(run, reply);
             return self.fabric.post(&peer, order, frame, answer, timeout.min(SILENCE_MAX));
         }
         let answer = move |outcome| {
@@ -296,15 +327,16 @@ impl Audiences {
     /// Nobody evicts a dead node now. So a publish succeeds without it, and the next ones do not wait for it.
     fn answer_without_quorum(
         self: &Arc<Audiences>,
-        node: NodeId,
+        run: NodeRun,
         spread: Arc<Spread>,
     ) -> impl FnOnce(Result<Bytes, PostError>) + use<> {
+        let node = run.node;
         let (audiences, waits) = (self.clone(), !self.silent.lock().contains(&node));
         if !waits {
             spread.on_answer(Ok(Reached::default()));
         }
         move |outcome| {
-            let reached = outcome.ok().as_ref().and_then(decode_reached);
+            let reached = outcome.ok().and_then(|answer| decode_reached(run, &answer));
             match reached {
                 Some(_) => audiences.silent.lock().remove(&node),
                 None => audiences.silent.lock().insert(node),
@@ -333,7 +365,7 @@ impl Audiences {
         outcome: Result<Bytes, PostError>,
     ) -> Reached {
         match outcome {
-            Ok(answer) => decode_reached(&answer).unwrap_or_else(|| {
+            Ok(answer) => decode_reached(run, &answer).unwrap_or_else(|| {
                 // Only a run that has ended rejects a publish.
                 let has_ended = request.is_publish() && is_fenced(&answer);
                 if has_ended { Reached::default() } else { Reached::unknown_node() }
@@ -350,137 +382,6 @@ impl Audiences {
     pub(super) fn run_for(&self, request: &AudienceRequest) -> Option<NodeRun> {
         let lease = self.consensus.lease();
         if request.is_publish() { lease.run() } else { lease.may_act() }
-    }
-
-    /// How much this node wants publishers to slow down, apart from the connections that wait for their turn.
-    fn busy(&self, backlog: u64) -> Duration {
-        let fullness =
-            if self.load.is_short_of_memory() { 1.0 } else { self.outboxes.fullness(backlog) };
-        self.load.delay() + FULL_DELAY.mul_f64(fullness * fullness)
-    }
-
-    /// Applies a request to the connections of this node. Calls `respond` once their outcome is known, or never.
-    pub(super) fn apply(
-        &self,
-        request: &AudienceRequest,
-        publication: Option<PublicationId>,
-        respond: impl FnOnce(Reached) + Send + 'static,
-    ) {
-        let mut audience = Vec::new();
-        let AudienceRequest { topic, except, filter, command } = request;
-        let mut span = begin_publishing(command.trace(), topic);
-        let respond = move |reached: Reached| {
-            end_publishing(&mut span, &reached);
-            drop(span);
-            respond(reached);
-        };
-        let mut reached = Reached::default();
-        let is_wanted = |handle: &ConnectionHandle| {
-            !except.contains(&handle.info.connection)
-                && filter.as_ref().is_none_or(|filter| handle.matches(filter))
-        };
-        match command {
-            AudienceCommand::Publish { content, from_user, progress, trace: _ } => {
-                let frames = Frames::new(source_of(topic, from_user.as_deref()), content);
-                let frames = frames.published(publication);
-                let (mut recipients, mut backlog) = (Recipients::default(), 0);
-                self.members.for_each(topic, |handle| {
-                    reached.members_seen += 1;
-                    if !is_wanted(handle) {
-                    } else if *progress == Progress::Accepted || !handle.is_open() {
-                        reached.count(handle.publish(&frames, &mut backlog));
-                        recipients.add(handle);
-                    } else {
-                        audience.push(handle.clone());
-                    }
-                });
-                reached.busy = self.pacer.wake(&topic.api, recipients) + self.busy(backlog);
-                if audience.is_empty() {
-                    return respond(reached);
-                }
-            }
-            AudienceCommand::Close(frame) => {
-                let frame = Arc::new(frame.clone());
-                self.members.for_each(topic, |handle| {
-                    if is_wanted(handle) {
-                        reached.count(handle.close(CloseCause::ByBackend(frame.clone())));
-                    }
-                });
-                return respond(reached);
-            }
-            AudienceCommand::Count => {
-                self.members.for_each(topic, |handle| {
-                    reached.accepted += u64::from(handle.is_open() && is_wanted(handle));
-                });
-                return respond(reached);
-            }
-            AudienceCommand::List { after, members_max } => {
-                self.members.for_each(topic, |handle| {
-                    let id = handle.info.connection;
-                    if Some(id) > *after && handle.is_open() && is_wanted(handle) {
-                        reached.members.add(id, handle.user_id(), *members_max);
-                    }
-                });
-                return respond(reached);
-            }
-            AudienceCommand::AddToGroups(_)
-            | AudienceCommand::RemoveFromGroups(_)
-            | AudienceCommand::SetTags(_) => {
-                self.members.for_each(topic, |handle| {
-                    if handle.is_open() && is_wanted(handle) {
-                        audience.push(handle.clone());
-                    }
-                });
-            }
-        }
-        self.apply_to_each(audience, (command, publication), reached, respond);
-    }
-
-    /// Applies a command whose outcome for a connection may take time.
-    fn apply_to_each(
-        &self,
-        audience: Vec<Arc<ConnectionHandle>>,
-        (command, publication): (&AudienceCommand, Option<PublicationId>),
-        reached: Reached,
-        respond: impl FnOnce(Reached) + Send + 'static,
-    ) {
-        let tally = Arc::new(Tally::new(audience.len(), reached, respond));
-        for handle in audience {
-            match command {
-                AudienceCommand::Publish { content, progress, .. } => {
-                    let post = Post::of(content, *progress, publication);
-                    let tally = tally.clone();
-                    let responder: Responder =
-                        Box::new(move |outcome| tally.count(outcome.map(drop)));
-                    handle.post(Instant::now(), &post, responder);
-                }
-                AudienceCommand::AddToGroups(groups) => {
-                    let joined = self.members.join_groups(&handle, groups);
-                    let tally = tally.clone();
-                    tokio::spawn(async move { tally.count(joined.await) });
-                }
-                AudienceCommand::RemoveFromGroups(groups) => {
-                    let (left, tally) = (self.members.leave_groups(&handle, groups), tally.clone());
-                    tokio::spawn(async move {
-                        left.await;
-                        tally.count(Ok(()));
-                    });
-                }
-                AudienceCommand::SetTags(tags) => tally.count(handle.change_tags(tags)),
-                AudienceCommand::Close(_)
-                | AudienceCommand::Count
-                | AudienceCommand::List { .. } => tally.count(Ok(())),
-            }
-        }
-        // It holds one place itself, so that an empty audience is answered, too.
-        tally.release();
-    }
-}
-
-fn source_of<'s>(topic: &'s Topic, from_user: Option<&'s str>) -> Source<'s> {
-    match &topic.audience {
-        Audience::Group(group) => Source::Group { group, from_user },
-        Audience::Everyone | Audience::User(_) => Source::Server,
     }
 }
 
@@ -510,34 +411,6 @@ impl Spread {
             let outcome = state.error.map_or(Ok(mem::take(&mut state.reached)), Err);
             drop(state);
             responder(outcome);
-        }
-    }
-}
-
-/// Counts the outcomes of several connections, and responds after the last one.
-struct Tally<F> {
-    state: Mutex<(usize, Reached, Option<F>)>,
-}
-
-impl<F: FnOnce(Reached)> Tally<F> {
-    fn new(connections: usize, reached: Reached, respond: F) -> Tally<F> {
-        Tally { state: Mutex::new((connections + 1, reached, Some(respond))) }
-    }
-
-    fn count(&self, outcome: Result<(), DeliverError>) {
-        self.state.lock().1.count(outcome);
-        self.release();
-    }
-
-    fn release(&self) {
-        let mut state = self.state.lock();
-        state.0 -= 1;
-        if state.0 == 0
-            && let Some(respond) = state.2.take()
-        {
-            let reached = mem::take(&mut state.1);
-            drop(state);
-            respond(reached);
         }
     }
 }

@@ -18,8 +18,8 @@ use crate::exchange::post::Post;
 use crate::exchange::presence::MemberWatch;
 use crate::exchange::publishers::Publisher;
 use crate::exchange::request::{
-    AudienceCommand, AudienceRequest, ConnectionCommand, ConnectionRequest, PermissionCommand,
-    Reached,
+    AudienceCommand, AudienceRequest, ConnectionChange, ConnectionCommand, ConnectionRequest,
+    PermissionCommand, Reached,
 };
 use crate::exchange::tail::{NoTail, Tail};
 use crate::exchange::{Found, Gateway};
@@ -105,8 +105,10 @@ impl Gateway {
         frame: CloseFrame,
         deadline: Instant,
     ) -> Outcome {
-        let request =
-            ConnectionRequest { connection: id, command: ConnectionCommand::Close(frame) };
+        let request = ConnectionRequest {
+            connection: id,
+            command: ConnectionCommand::Change(ConnectionChange::Close(frame)),
+        };
         self.outbound.ask(request, scope, deadline).await.map(|_| ())
     }
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use posthorn_core::pubsub::permissions::Permissions;
+use parking_lot::Mutex;
+use posthorn_core::pubsub::permissions::{Permission, Permissions};
 use posthorn_core::pubsub::protection::Protection;
 use posthorn_core::pubsub::tags::{TagError, Tags};
 use tokio::sync::oneshot;
@@ -14,7 +15,7 @@ use crate::exchange::details::{Details, GROUPS_MAX};
 use crate::exchange::frames::HubSnapshot;
 use crate::exchange::outcome::{DeliverError, Outcome};
 use crate::exchange::recovery::{RELEASE_MAX, RecoveryRequest, Released};
-use crate::exchange::registry::{ConnectionHandle, respond_unfinished};
+use crate::exchange::registry::ConnectionHandle;
 use crate::exchange::request::TagChanges;
 use crate::exchange::tail::TailEventKind;
 
@@ -36,10 +37,22 @@ impl ConnectionHandle {
     }
 
     pub(super) fn set_connection_state(&self, state: &str) {
-        if let Some(hub) = &self.hub {
-            *hub.connection_state.lock() = Some(state.into());
+        let Some(hub) = &self.hub else { return };
+        let before = hub.connection_state.lock().replace(state.into());
+        if before.as_deref() != Some(state) {
             drop(self.send_state());
         }
+    }
+
+    /// `None` if the client cannot use groups by itself.
+    pub(super) fn permissions(&self) -> Option<&Mutex<Permissions>> {
+        let of_sender = || self.raw_sender.as_ref().map(|sender| &sender.permissions);
+        self.hub.as_ref().map(|hub| &hub.permissions).or_else(of_sender)
+    }
+
+    /// Whether the client has a permission now. Backends can take it away at any time.
+    pub(super) fn may(&self, permission: Permission, group: &str) -> bool {
+        self.permissions().is_some_and(|own| own.lock().allows(permission, group))
     }
 
     pub(super) fn hub_snapshot(&self) -> Option<HubSnapshot> {
@@ -65,7 +78,7 @@ impl ConnectionHandle {
         let changes = changes.iter().map(|(name, value)| (&**name, &**value));
         // The names and values are valid, so there are too many.
         self.set_tags(changes).map_err(|_| DeliverError::TooManyGroups)?;
-        drop(self.send_state());
+        self.on_changed();
         Ok(())
     }
 
@@ -82,10 +95,10 @@ impl ConnectionHandle {
     /// Applies what a handler of a hub answered to `$connect`.
     pub(super) fn on_connect_answer(&self, roles: Option<&[String]>, state: Option<&str>) {
         state.into_iter().for_each(|state| self.set_connection_state(state));
-        let (Some(hub), Some(roles)) = (&self.hub, roles) else { return };
+        let (Some(own), Some(roles)) = (self.permissions(), roles) else { return };
         // A client with an invalid role has no permissions.
         let permissions = Permissions::from_roles(roles.iter().map(|role| &**role));
-        *hub.permissions.lock() = permissions.unwrap_or_else(|error| {
+        *own.lock() = permissions.unwrap_or_else(|error| {
             let (api, connection) = (&self.info.endpoint.api_id, self.info.connection);
             info!(%api, %connection, %error, "the answer to $connect has an invalid role");
             Permissions::default()
@@ -133,7 +146,8 @@ impl ConnectionHandle {
         if !was_suspended {
             self.tails.show(|_| TailEventKind::Suspended);
         }
-        respond_unfinished(unfinished);
+        // The messages are kept, so the client may still get them.
+        unfinished.into_iter().for_each(|(responder, _)| responder(Err(DeliverError::Unknown)));
     }
 
     /// The client has returned. Queues what it has not acknowledged.

@@ -458,10 +458,7 @@ impl State {
         let response = |Cancelled { effect, may_be_known }| match (effect, may_be_known) {
             (Held::Message(_), _) => None,
             (Held::Response(_, responder), true) => Some((responder, Err(DeliverError::Unknown))),
-            (Held::Response(_, responder), false) => {
-                let moved = DeliverError::Unavailable(Unavailable::OwnerUnreachable);
-                Some((responder, Err(moved)))
-            }
+            (Held::Response(_, responder), false) => Some((responder, Err(DeliverError::MOVED))),
         };
         cancelled.filter_map(response).collect()
     }
@@ -522,10 +519,14 @@ impl State {
         outboxes.keep(before, copy.size().0);
     }
 
-    /// This node owns the connection now. Returns the number of the former owner's last record.
-    pub(super) fn take_over(&mut self, now: Instant, outboxes: &Outboxes) -> Option<u64> {
-        let copy = self.copy.take()?;
-        let (before, record) = (copy.size().0, copy.record());
+    pub(super) fn is_copy(&self) -> bool {
+        self.copy.is_some()
+    }
+
+    /// This node owns the connection now.
+    pub(super) fn take_over(&mut self, now: Instant, outboxes: &Outboxes) {
+        let Some(copy) = self.copy.take() else { return };
+        let before = copy.size().0;
         let (messages, received) = copy.take_over(now, outboxes.unacknowledged);
         outboxes.keep(before, messages.len());
         if !messages.is_recoverable() {
@@ -535,7 +536,6 @@ impl State {
         let unacknowledged = Unacknowledged { messages, received, suspended_at, ..<_>::default() };
         self.unacknowledged = Some(Box::new(unacknowledged));
         self.is_shut = false;
-        Some(record)
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, join_all};
@@ -37,6 +38,8 @@ pub(super) struct Copies {
     outboxes: Arc<Outboxes>,
     metrics: Arc<Metrics>,
     by_id: Mutex<HashMap<ConnectionId, Copy>>,
+    /// Number of connections that this node has taken over so far.
+    takeovers: AtomicU64,
     /// Connections that this node has taken over. Bounded by the number of copies.
     taken_over: mpsc::UnboundedSender<Arc<ConnectionHandle>>,
 }
@@ -73,6 +76,7 @@ impl Copies {
             outboxes: outboxes.clone(),
             metrics: metrics.clone(),
             by_id: Mutex::default(),
+            takeovers: AtomicU64::new(0),
             taken_over,
         };
         (Arc::new(copies), receiver)
@@ -262,6 +266,21 @@ impl Copies {
         ended.is_ok_and(|outcome| *outcome == Some(true))
     }
 
+    pub(super) fn takeovers(&self) -> u64 {
+        self.takeovers.load(Ordering::SeqCst)
+    }
+
+    /// Waits until this node has those of these connections that it is taking over, or whose owner was evicted.
+    pub(super) async fn finish_takeovers(self: &Arc<Copies>, mut ids: Vec<ConnectionId>) {
+        let current: BTreeSet<_> = self
+            .consensus
+            .replica()
+            .read(|directory| directory.current_runs().map(|(run, _)| run).collect());
+        let is_moving = |copy: &Copy| copy.outcome.is_some() || !current.contains(&copy.owner);
+        ids.retain(|id| self.by_id.lock().get(id).is_some_and(is_moving));
+        join_all(ids.into_iter().map(|id| self.take_over(id))).await;
+    }
+
     /// Returns false if the owner has named another standby before, or if this run is over.
     async fn become_owner(&self, handle: &ConnectionHandle) -> bool {
         let (id, run) = (handle.info.connection, handle.owner);
@@ -275,7 +294,7 @@ impl Copies {
     fn finish(&self, handle: &Arc<ConnectionHandle>, is_owner: bool) {
         let id = handle.info.connection;
         if is_owner {
-            handle.take_over();
+            handle.take_over(self.takeovers.fetch_add(1, Ordering::SeqCst) + 1);
             self.registry.insert(handle.clone());
             if self.consensus.lease().run() != Some(handle.owner) {
                 // The run has ended meanwhile, and its other connections may have been closed already. An error

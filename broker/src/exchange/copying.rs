@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 use crate::exchange::connection_state::{Due, Held, State};
 use crate::exchange::frames::HubState;
 use crate::exchange::outboxes::Outboxes;
+use crate::exchange::outcome::{DeliverError, Outcome};
 use crate::exchange::records::{CopyRecord, Record};
 use crate::exchange::registry::ConnectionHandle;
 use crate::exchange::standby_link::StandbyLink;
@@ -74,16 +75,53 @@ impl ConnectionHandle {
         self.state.lock().ask(Record::State(state))
     }
 
-    /// Like [`ConnectionHandle::send_state`]. The future resolves once a node that takes over knows the change.
-    pub(super) fn replicate(self: &Arc<Self>) -> impl Future<Output = ()> + Send + use<> {
-        let sent = self.send_state().map(|sent| (sent, self.clone()));
-        async {
-            let Some((sent, handle)) = sent else { return };
-            if sent.await.is_err() {
-                // It must not take over with the previous state.
-                handle.standby_settled().await;
-            }
+    /// Groups, tags, permissions or states have changed. [`ConnectionHandle::replicate`] tells the standby.
+    pub(super) fn on_changed(&self) {
+        if let Some(hub) = &self.hub {
+            hub.changes.fetch_add(1, Ordering::SeqCst);
         }
+    }
+
+    /// The future resolves once a node that takes over knows all changes so far, or fails if one may have without them.
+    /// Only one state of a connection is on its way at a time, and later changes share the next.
+    pub(super) fn replicate(self: &Arc<Self>) -> impl Future<Output = Outcome> + Send + use<> {
+        let handle = self.had_standby().then(|| self.clone());
+        let own = self.hub.as_ref().map_or(0, |hub| hub.changes.load(Ordering::SeqCst));
+        async move {
+            let Some(handle) = handle else { return Ok(()) };
+            let Some(hub) = &handle.hub else { return Ok(()) };
+            let mut replicated = hub.replicated.lock().await;
+            if *replicated < own {
+                let all = hub.changes.load(Ordering::SeqCst);
+                handle.confirm_state().await?;
+                *replicated = all;
+            }
+            Ok(())
+        }
+    }
+
+    async fn confirm_state(&self) -> Outcome {
+        if is_done(self.send_state()).await {
+            return Ok(());
+        }
+        // The standby must not take over with the previous state.
+        self.standby_settled().await;
+        let is_owner = self.state.lock().protection().is_some_and(|own| !own.has_moved());
+        is_owner.then_some(()).ok_or(DeliverError::MOVED)
+    }
+
+    /// Asks the standby to drop its copy of a connection that is closing for good. The future tells whether there is none.
+    pub(super) fn drop_copy(&self) -> impl Future<Output = bool> + Send + use<> {
+        let asked = self.had_standby().then(|| self.state.lock().ask(Record::End));
+        async {
+            let Some(asked) = asked else { return true };
+            is_done(asked).await
+        }
+    }
+
+    /// A connection that has ended here is not gone if another node has it.
+    pub(super) fn unless_moved(&self, error: DeliverError) -> DeliverError {
+        if error == DeliverError::Gone && self.has_moved() { DeliverError::MOVED } else { error }
     }
 
     /// Waits while the connection gets or loses a standby. Returns whether it has one.
@@ -215,11 +253,27 @@ impl ConnectionHandle {
         hub.subscriptions.lock().clone_from(&copied.subscriptions);
     }
 
-    /// This node owns the connection now. Its client has no socket yet. Returns the number of the former owner's last
-    /// record.
-    pub(super) fn take_over(&self) -> Option<u64> {
-        self.state.lock().take_over(Instant::now(), &self.outboxes)
+    /// This node owns the connection now, as the `takeover`th that it has taken over. Its client has no socket yet.
+    pub(super) fn take_over(&self, takeover: u64) {
+        self.hub.iter().for_each(|hub| hub.takeover.store(takeover, Ordering::SeqCst));
+        self.state.lock().take_over(Instant::now(), &self.outboxes);
     }
+
+    /// Whether this node is the connection's standby.
+    pub(super) fn is_copy(&self) -> bool {
+        self.hub.is_some() && self.state.lock().is_copy()
+    }
+
+    /// Whether this node has taken the connection over after this many others.
+    pub(super) fn was_taken_over_after(&self, takeovers: u64) -> bool {
+        self.hub.as_ref().is_some_and(|hub| hub.takeover.load(Ordering::SeqCst) > takeovers)
+    }
+}
+
+/// Whether a standby was asked, and has done it.
+async fn is_done(asked: Option<oneshot::Receiver<()>>) -> bool {
+    let Some(asked) = asked else { return false };
+    asked.await.is_ok()
 }
 
 #[cfg(test)]

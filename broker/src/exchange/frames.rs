@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use posthorn_core::pubsub::acks::{AckIds, PendingAcks};
 use posthorn_core::pubsub::content::{Content, DataType};
 use posthorn_core::pubsub::downstream::{SharedFrame, Source};
 use posthorn_core::pubsub::group_state::GroupStates;
-use posthorn_core::pubsub::permissions::{Permission, Permissions};
+use posthorn_core::pubsub::permissions::Permissions;
 use posthorn_core::pubsub::protocol::{Encoding, Protocol};
 use posthorn_core::pubsub::publication::PublicationId;
 use posthorn_core::pubsub::streams::Streams;
@@ -56,6 +56,12 @@ pub struct HubState {
     pub(super) standby_changed: Notify,
     /// Locked while the state is sent to the standby, so that changes arrive in order.
     pub(super) copying: Mutex<()>,
+    /// Number of changes of the state so far.
+    pub(super) changes: AtomicU64,
+    /// Number of changes that the standby has confirmed. Locked while a state is on its way.
+    pub(super) replicated: tokio::sync::Mutex<u64>,
+    /// The place of the connection among those that this node has taken over. 0 if it began here.
+    pub(super) takeover: AtomicU64,
 }
 
 /// A client of a hub, for its `$disconnect` call.
@@ -69,14 +75,14 @@ pub(super) struct HubSnapshot {
 pub struct RawSender {
     pub group: Arc<str>,
     pub no_echo: bool,
-    pub is_allowed: bool,
+    pub permissions: Mutex<Permissions>,
 }
 
 impl RawSender {
     pub(super) fn new(client: &HubClient) -> Option<RawSender> {
         let (group, no_echo) = client.sends_to_group.as_ref()?;
-        let is_allowed = client.permissions.allows(Permission::SendToGroup, group);
-        Some(RawSender { group: group.as_str().into(), no_echo: *no_echo, is_allowed })
+        let permissions = Mutex::new(client.permissions.clone());
+        Some(RawSender { group: group.as_str().into(), no_echo: *no_echo, permissions })
     }
 }
 
@@ -134,6 +140,9 @@ impl HubState {
             has_moved: AtomicBool::new(false),
             standby_changed: Notify::new(),
             copying: Mutex::default(),
+            changes: AtomicU64::new(0),
+            replicated: tokio::sync::Mutex::default(),
+            takeover: AtomicU64::new(0),
         }
     }
 }

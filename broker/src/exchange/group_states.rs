@@ -60,7 +60,9 @@ impl GroupStates {
         if subscriptions.len() >= SUBSCRIPTIONS_MAX && !subscriptions.contains(&group) {
             return Err(DeliverError::TooManyGroups);
         }
-        subscriptions.insert(group.clone());
+        if subscriptions.insert(group.clone()) {
+            handle.on_changed();
+        }
         let topic = handle.topic(Audience::Group(group));
         let mut by_topic = self.by_topic.lock();
         let subscribers = by_topic.entry(topic.clone()).or_insert_with(|| {
@@ -78,6 +80,7 @@ impl GroupStates {
     pub(super) fn unsubscribe(&self, handle: &ConnectionHandle, group: &str) {
         let Some(hub) = &handle.hub else { return };
         if hub.subscriptions.lock().remove(group) {
+            handle.on_changed();
             self.remove(handle, group.into());
         }
     }

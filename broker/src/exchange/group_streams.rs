@@ -19,19 +19,24 @@ pub(super) struct GroupStreams {
 }
 
 impl GroupStreams {
-    /// `group` is absent if the client may not send to the group.
+    /// Rejects a request for a stream. If the stream is open, it ends.
+    pub(super) fn refuse(&self, request: InFlight, id: &str, error: AckError) {
+        let (handle, error) =
+            (request.handle.clone(), StreamError::new(error.name(), &error.to_string()));
+        match handle.hub.as_ref().and_then(|hub| hub.streams.lock().group(id)) {
+            Some(_) => self.end(&handle, id, Some(&error), Some(request)),
+            None => send(&handle, requests::stream_closed(id, Some(&error))),
+        }
+    }
+
     pub(super) fn open(
         &self,
         handle: &Arc<ConnectionHandle>,
         id: &str,
-        group: Option<(Arc<str>, bool)>,
+        group: (Arc<str>, bool),
         pause_max: Duration,
     ) {
         let Some(hub) = &handle.hub else { return };
-        let Some(group) = group else {
-            let error = StreamError::new("Forbidden", &AckError::Forbidden.to_string());
-            return send(handle, requests::stream_closed(id, Some(&error)));
-        };
         let (now, mut streams) = (Instant::now(), hub.streams.lock());
         let is_new = streams.ends_at(id).is_none();
         let answer = match streams.open(now, id, group, pause_max) {

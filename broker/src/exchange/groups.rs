@@ -43,10 +43,9 @@ impl GroupNames {
         self.has_ended
     }
 
-    pub(super) fn remove(&mut self, name: &str) {
-        if let Some(names) = &mut self.names {
-            names.remove(name);
-        }
+    /// Returns whether the connection was a member.
+    pub(super) fn remove(&mut self, name: &str) -> bool {
+        self.names.as_mut().is_some_and(|names| names.remove(name))
     }
 
     /// The connection has ended. Returns the groups that it must leave.

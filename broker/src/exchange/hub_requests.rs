@@ -42,29 +42,25 @@ impl HubRequests {
         if ack_id_of(&frame).is_some_and(|ack_id| !in_flight.begin_request(hub, ack_id)) {
             return;
         }
-        let may = |permission, group: &str| hub.permissions.lock().allows(permission, group);
         match frame {
             ClientFrame::Ping => handle.send_frame(ServerFrame::Pong),
             ClientFrame::SequenceAck { sequence_id } => handle.on_acknowledged(sequence_id),
             ClientFrame::JoinGroup { group, .. } => {
-                if !may(Permission::JoinLeaveGroup, &group) {
+                if !handle.may(Permission::JoinLeaveGroup, &group) {
                     return in_flight.acknowledge(Err(AckError::Forbidden));
                 }
                 let joined = self.members.join_groups(&handle, &[group.into()]);
                 tokio::spawn(async move { in_flight.acknowledge(result_of(joined.await)) });
             }
             ClientFrame::LeaveGroup { group, .. } => {
-                if !may(Permission::JoinLeaveGroup, &group) {
+                if !handle.may(Permission::JoinLeaveGroup, &group) {
                     return in_flight.acknowledge(Err(AckError::Forbidden));
                 }
                 let left = self.members.leave_groups(&handle, &[group.into()]);
-                tokio::spawn(async move {
-                    left.await;
-                    in_flight.acknowledge(Ok(()));
-                });
+                tokio::spawn(async move { in_flight.acknowledge(result_of(left.await)) });
             }
             ClientFrame::SendToGroup { group, content, no_echo, .. } => {
-                if !may(Permission::SendToGroup, &group) {
+                if !handle.may(Permission::SendToGroup, &group) {
                     return in_flight.acknowledge(Err(AckError::Forbidden));
                 }
                 self.publishers.publish_from(
@@ -86,10 +82,10 @@ impl HubRequests {
             // The client ignores the reply.
             ClientFrame::CancelInvocation => (),
             ClientFrame::Stream { stream_id, request } => {
-                self.on_stream(in_flight, hub, stream_id, request);
+                self.on_stream(in_flight, stream_id, request);
             }
             ClientFrame::GroupState { group, request, .. } => {
-                self.on_group_state(&in_flight, hub, &group, request);
+                self.on_group_state(in_flight, &group, request);
             }
             ClientFrame::Event { event, content, .. } => {
                 in_flight.message = content.plain();
@@ -99,57 +95,56 @@ impl HubRequests {
         }
     }
 
-    fn on_stream(&self, in_flight: InFlight, hub: &HubState, id: Box<str>, request: StreamRequest) {
-        let handle = &in_flight.handle;
+    fn on_stream(&self, in_flight: InFlight, id: Box<str>, request: StreamRequest) {
+        let handle = in_flight.handle.clone();
+        let open = handle.hub.as_ref().and_then(|hub| hub.streams.lock().group(&id));
+        if open.is_some_and(|group| !handle.may(Permission::SendToGroup, &group)) {
+            return self.streams.refuse(in_flight, &id, AckError::Forbidden);
+        }
         match request {
+            StreamRequest::Open { group, .. } if !handle.may(Permission::SendToGroup, &group) => {
+                self.streams.refuse(in_flight, &id, AckError::Forbidden);
+            }
             StreamRequest::Open { group, no_echo, pause_max } => {
-                let is_allowed = hub.permissions.lock().allows(Permission::SendToGroup, &group);
-                let group = is_allowed.then(|| (group.into(), no_echo));
-                self.streams.open(handle, &id, group, pause_max);
+                self.streams.open(&handle, &id, (group.into(), no_echo), pause_max);
             }
             StreamRequest::Piece(piece) => self.streams.on_piece(in_flight, id, piece),
             StreamRequest::End(error) => {
-                self.streams.end(&handle.clone(), &id, error.as_ref(), Some(in_flight));
+                self.streams.end(&handle, &id, error.as_ref(), Some(in_flight));
             }
         }
     }
 
-    fn on_group_state(
-        &self,
-        in_flight: &InFlight,
-        hub: &HubState,
-        group: &str,
-        request: StateRequest,
-    ) {
-        let handle = &in_flight.handle;
+    fn on_group_state(&self, mut in_flight: InFlight, group: &str, request: StateRequest) {
+        let handle = in_flight.handle.clone();
         match request {
             StateRequest::Set(texts) => {
-                in_flight.acknowledge(self.members.set_state(handle, group, texts));
+                if let Err(error) = self.members.set_state(&handle, group, texts) {
+                    return in_flight.acknowledge(Err(error));
+                }
             }
             StateRequest::Subscribe => {
                 let is_member = handle.groups.lock().names().contains(group);
-                let may = |permission| hub.permissions.lock().allows(permission, group);
-                if !is_member && !may(Permission::JoinLeaveGroup) {
+                if !is_member && !handle.may(Permission::JoinLeaveGroup, group) {
                     return in_flight.acknowledge(Err(AckError::Forbidden));
                 }
+                // The acknowledgement must precede the states, so it cannot wait for the standby.
                 let acknowledge = || in_flight.acknowledge(Ok(()));
-                if self.states.subscribe(handle, group.into(), acknowledge).is_err() {
-                    in_flight.acknowledge(Err(AckError::InternalServerError));
+                if self.states.subscribe(&handle, group.into(), acknowledge).is_err() {
+                    return in_flight.acknowledge(Err(AckError::InternalServerError));
                 }
-                drop(handle.send_state());
+                in_flight.release_ack_id();
             }
-            StateRequest::Unsubscribe => {
-                self.states.unsubscribe(handle, group);
-                drop(handle.send_state());
-                in_flight.acknowledge(Ok(()));
-            }
+            StateRequest::Unsubscribe => self.states.unsubscribe(&handle, group),
         }
+        let replicated = handle.replicate();
+        tokio::spawn(async move { in_flight.acknowledge(result_of(replicated.await)) });
     }
 
     /// Sends a message of a client without a subprotocol to its group.
     pub(super) fn on_raw_message(&self, sender: &RawSender, in_flight: InFlight) {
         let handle = in_flight.handle.clone();
-        if !sender.is_allowed {
+        if !handle.may(Permission::SendToGroup, &sender.group) {
             let reason = "the client has no permission to send to the group".into();
             let frame = CloseFrame { code: 1008, reason };
             // An error means that the connection is already closing.

@@ -119,6 +119,11 @@ impl InFlight {
         self.handle.send_message(requests::invoke_response(id, Ok(content.as_ref())))
     }
 
+    /// The request was acknowledged, but stays in flight. The client may use its ID again.
+    pub(super) fn release_ack_id(&mut self) {
+        self.ack_id = None;
+    }
+
     /// Tells the client the result of its request, if it asked for an acknowledgement.
     pub(super) fn acknowledge(&self, result: Result<(), AckError>) {
         if let (Some(id), Err(error)) = (&self.invocation_id, result) {

@@ -85,8 +85,7 @@ impl Members {
             for join in joins {
                 join.await?;
             }
-            replicated.await;
-            Ok(())
+            replicated.await
         }
     }
 
@@ -95,7 +94,7 @@ impl Members {
         &self,
         handle: &Arc<ConnectionHandle>,
         groups: &[Arc<str>],
-    ) -> impl Future<Output = ()> + Send + use<> {
+    ) -> impl Future<Output = Result<(), DeliverError>> + Send + use<> {
         let all = || handle.groups.lock().names().iter().cloned().collect();
         let groups = if groups.is_empty() { all() } else { groups.to_vec() };
         for group in groups {
@@ -124,6 +123,9 @@ impl Members {
                 None => same_id.topics.push_mut((topic, Connections::new())),
             };
         let is_new = connections.replace(ById(handle.clone())).is_none();
+        if is_new {
+            handle.on_changed();
+        }
         if is_new && handle.is_visible() {
             let member = || handle.member_of(&topic.audience);
             self.feeds.on_change(topic, || MemberEvent::Joined(member()));
@@ -177,16 +179,17 @@ impl Members {
         set.map_err(|TooLong| AckError::InternalServerError)?;
         let member = || handle.member_of(&topic.audience);
         self.feeds.on_change(&topic, || MemberEvent::Changed(member()));
-        drop(handle.send_state());
+        handle.on_changed();
         Ok(())
     }
 
     /// Removes a connection from a group. From now on, no message for the group reaches it.
     pub(super) fn leave(&self, handle: &ConnectionHandle, topic: &Topic) {
         let mut shard = self.shard(topic.id()).write();
-        if let Audience::Group(name) = &topic.audience {
-            handle.groups.lock().remove(name);
-        }
+        let was_member = match &topic.audience {
+            Audience::Group(name) => handle.groups.lock().remove(name),
+            Audience::Everyone | Audience::User(_) => false,
+        };
         let Some(same_id) = shard.get_mut(&topic.id()) else { return };
         for (other, connections) in &mut same_id.topics {
             if other == topic {
@@ -207,6 +210,9 @@ impl Members {
         }
         if let (Audience::Group(group), Some(hub)) = (&topic.audience, &handle.hub) {
             hub.group_states.lock().remove(group);
+        }
+        if was_member {
+            handle.on_changed();
         }
         same_id.topics.retain(|(_, connections)| !connections.is_empty());
         if same_id.topics.is_empty() {

@@ -3,8 +3,10 @@
 //!
 //! All retries between clients and backends happen in this module.
 
+mod answers;
 pub mod audience;
 mod calls;
+mod changes;
 mod client_state;
 pub mod connect_answer;
 mod connection_state;
@@ -14,6 +16,7 @@ mod cut_off;
 mod delivery_trace;
 pub mod details;
 mod disconnects;
+mod fan_out;
 mod feeds;
 pub mod frames;
 mod group_states;
@@ -30,6 +33,7 @@ pub mod outbound;
 pub mod outboxes;
 pub mod outcome;
 mod pacer;
+mod peer_requests;
 pub mod post;
 pub mod presence;
 mod protector;
@@ -50,7 +54,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use posthorn_core::cluster::drain::Phase;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::{CloseCause, Verdict};
@@ -66,10 +69,12 @@ use crate::auth::hubs::HubClient;
 use crate::consensus::{Consensus, LeaseState};
 use crate::draining::Draining;
 use crate::exchange::audience::Audiences;
+use crate::exchange::changes::Changes;
 use crate::exchange::connect_answer::ConnectAnswer;
 use crate::exchange::copies::Copies;
 use crate::exchange::details::Details;
 use crate::exchange::disconnects::DisconnectRetrier;
+use crate::exchange::fan_out::FanOut;
 use crate::exchange::feeds::Feeds;
 use crate::exchange::frames::{HubState, RawSender};
 use crate::exchange::group_states::GroupStates;
@@ -80,15 +85,12 @@ use crate::exchange::listing::Listings;
 use crate::exchange::members::Members;
 use crate::exchange::outbound::Outbound;
 use crate::exchange::outboxes::Outboxes;
-use crate::exchange::outcome::{CommandResult, DeliverError, Responder, Unavailable};
 use crate::exchange::presence::Presence;
 use crate::exchange::protector::Protector;
 use crate::exchange::publishers::Publishers;
 use crate::exchange::registry::{ConnectionHandle, ConnectionRegistry};
-use crate::exchange::request::PeerRequest;
 use crate::exchange::tail::TAILS_MAX;
-use crate::exchange::wire::{decode_request, encode_answer, encode_reached, malformed_answer};
-use crate::fabric::{Fabric, PeerIdentity, PeerStream, PostService, Reply};
+use crate::fabric::{Fabric, PeerStream};
 use crate::load::Load;
 use crate::stages::{Stage, Stages, request_record};
 use crate::telemetry::Metrics;
@@ -104,6 +106,7 @@ pub struct Gateway {
     registry: Arc<ConnectionRegistry>,
     members: Arc<Members>,
     audiences: Arc<Audiences>,
+    fan_out: Arc<FanOut>,
     publishers: Arc<Publishers>,
     presence: Arc<Presence>,
     outbound: Arc<Outbound>,
@@ -179,16 +182,18 @@ impl Gateway {
         let presence = Presence::new(members.clone(), feeds, consensus.clone(), fabric.clone());
         let presence = Arc::new(presence);
         let states = Arc::new(GroupStates::new(presence.clone()));
-        let audiences = Audiences::new(&members, &consensus, &fabric, &outboxes, &load);
-        let publishers = Publishers::new(&audiences, &consensus, &load);
         let Limits { reply_bytes_max, disconnect_retry_max, standby_timeout } = limits;
         let (copies, taken_over) =
             Copies::new(&registry, &members, &consensus, &outboxes, &metrics);
         let own = (&fabric, &metrics);
         let protector = Protector::new(&registry, &consensus, own, standby_timeout);
+        let changes = Changes { members: members.clone(), protector: protector.clone() };
+        let fan_out = FanOut::new(&changes, &copies, &consensus, &outboxes, &load);
+        let audiences = Audiences::new(&fan_out, &consensus, &fabric);
+        let publishers = Publishers::new(&audiences, &consensus, &load);
         let outbound = Outbound::new(
             registry.clone(),
-            (members.clone(), copies.clone()),
+            (changes, copies.clone()),
             consensus.clone(),
             fabric.clone(),
             metrics.clone(),
@@ -207,6 +212,7 @@ impl Gateway {
             registry,
             members,
             audiences,
+            fan_out,
             publishers,
             presence,
             outbound: Arc::new(outbound),
@@ -518,50 +524,6 @@ impl Gateway {
     /// Number of this node's own connections that have ended and whose `$disconnect` call is not finished.
     pub fn disconnects_under_way(&self) -> usize {
         self.disconnects.of_own()
-    }
-}
-
-impl PostService for Gateway {
-    fn on_frame(&self, _from: &PeerIdentity, frame: Bytes, reply: Reply) {
-        match decode_request(frame) {
-            Ok((owner, PeerRequest::Connection(request))) => {
-                let responder: Responder =
-                    Box::new(move |answered| reply.send(encode_answer(&answered)));
-                self.outbound.on_request(owner, request, responder);
-            }
-            Ok((owner, PeerRequest::Audience(request, publication))) => {
-                match self.audiences.run_for(&request) {
-                    Some(run) if run == owner => {
-                        let respond = move |reached| reply.send(encode_reached(&reached));
-                        self.audiences.apply(&request, publication, respond);
-                    }
-                    Some(_) | None => {
-                        let error = DeliverError::Unavailable(Unavailable::Fenced);
-                        reply.send(encode_answer(&Err(error)));
-                    }
-                }
-            }
-            Ok((owner, PeerRequest::Presence(request))) => {
-                let done = self.presence.on_request(owner, request);
-                reply.send(encode_answer(&done.map(|()| CommandResult::Done)));
-            }
-            Ok((_, PeerRequest::Records(owner, records))) => self.on_records(owner, records, reply),
-            Ok((_, PeerRequest::Flush(to))) => {
-                let protector = self.protector.clone();
-                tokio::spawn(async move {
-                    let done = protector.on_flush(to).await;
-                    let done =
-                        if done { Ok(CommandResult::Done) } else { Err(DeliverError::Unknown) };
-                    reply.send(encode_answer(&done));
-                });
-            }
-            Err(_) => reply.send(malformed_answer()),
-        }
-    }
-
-    fn on_client(&self, _from: &PeerIdentity, stream: PeerStream) {
-        // If the queue is full, the client tries again.
-        let _ = self.relayed.0.try_send(stream);
     }
 }
 

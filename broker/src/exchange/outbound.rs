@@ -6,8 +6,8 @@
 //! * A connection outside the sender's scope looks like one that does not exist: the response and its delay are the
 //!   same.
 //! * A request that still waits for synchronization at its deadline is never sent, and is reported as not delivered.
-//! * When the owner is evicted, requests to it fail at once. Those not sent yet are reported as gone, the others as
-//!   unknown.
+//! * When the owner is evicted, requests to it fail at once. Those not sent yet are reported as gone, unless a standby
+//!   continues the connection. The others are reported as unknown.
 //! * Nothing is sent twice. A request passed to the fabric is not repeated, because only the fabric knows how far it
 //!   got.
 
@@ -20,20 +20,19 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::StoredEntry;
 use posthorn_core::cluster::placement::{self, Located, Route};
-use posthorn_core::connection::CloseCause;
 use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::pubsub::permissions::TooManyExceptions;
 use tokio::sync::oneshot;
 
 use crate::auth::scope::Scope;
 use crate::consensus::Consensus;
+use crate::exchange::answers::decode_answer;
+use crate::exchange::changes::{Changes, apply_permission};
 use crate::exchange::copies::Copies;
 use crate::exchange::delivery_trace::{self, begin_forwarding};
-use crate::exchange::members::Members;
 use crate::exchange::outcome::{CommandResult, DeliverError, Responder, Unavailable, label};
 use crate::exchange::registry::{ConnectionHandle, ConnectionRegistry};
-use crate::exchange::request::{ConnectionCommand, ConnectionRequest, PermissionCommand};
-use crate::exchange::wire::{decode_answer, encode_request};
+use crate::exchange::request::{ConnectionCommand, ConnectionRequest};
+use crate::exchange::wire::encode_request;
 use crate::fabric::{Fabric, Peer, PostError, PostRefused};
 use crate::telemetry::{Metrics, TraceSpan};
 
@@ -44,7 +43,7 @@ const DEADLINE_RESOLUTION: Duration = Duration::from_millis(100);
 
 pub struct Outbound {
     registry: Arc<ConnectionRegistry>,
-    members: Arc<Members>,
+    changes: Changes,
     copies: Arc<Copies>,
     consensus: Consensus,
     fabric: Fabric,
@@ -105,14 +104,14 @@ enum Tried {
 impl Outbound {
     pub(super) fn new(
         registry: Arc<ConnectionRegistry>,
-        (members, copies): (Arc<Members>, Arc<Copies>),
+        (changes, copies): (Changes, Arc<Copies>),
         consensus: Consensus,
         fabric: Fabric,
         metrics: Arc<Metrics>,
     ) -> Outbound {
         Outbound {
             registry,
-            members,
+            changes,
             copies,
             consensus,
             fabric,
@@ -184,7 +183,7 @@ impl Outbound {
             }
             // This node has just taken it over.
             Route::Ended if self.registry.get(connection).is_some() => {
-                return Tried::Unknown(pending);
+                return self.try_send(pending);
             }
             Route::Ended => match self.absent(connection) {
                 // It may have moved since this replica was synchronized.
@@ -200,9 +199,7 @@ impl Outbound {
     fn deliver(&self, handle: &Arc<ConnectionHandle>, pending: PendingRequest) {
         let PendingRequest { request, responder, .. } = pending;
         match self.consensus.may_act() {
-            Some(_) if handle.has_moved() => {
-                responder(Err(DeliverError::Unavailable(Unavailable::OwnerUnreachable)));
-            }
+            Some(_) if handle.has_moved() => responder(Err(DeliverError::MOVED)),
             Some(run) if run == handle.owner => self.apply(handle, request.command, responder),
             Some(_) | None => responder(Err(DeliverError::Unavailable(Unavailable::Fenced))),
         }
@@ -218,39 +215,20 @@ impl Outbound {
             ConnectionCommand::Post(post) => {
                 handle.post(Instant::now(), &post, responder);
             }
-            ConnectionCommand::Close(frame) => {
-                let closed = handle.close(CloseCause::ByBackend(frame.into()));
-                responder(closed.map(|()| CommandResult::Done));
+            ConnectionCommand::Get if !handle.is_open() => {
+                responder(Err(handle.unless_moved(DeliverError::Gone)));
             }
-            ConnectionCommand::Get if !handle.is_open() => responder(Err(DeliverError::Gone)),
             ConnectionCommand::Get => responder(Ok(CommandResult::Found {
                 info: Arc::new(handle.info.clone()),
                 details: Box::new(handle.details()),
             })),
-            ConnectionCommand::AddToGroups(groups) => {
-                let joined = self.members.join_groups(handle, &groups);
-                tokio::spawn(async { responder(joined.await.map(|()| CommandResult::Done)) });
+            ConnectionCommand::Change(change) => {
+                let lasting = self.changes.apply(handle, &change);
+                tokio::spawn(async { responder(lasting.await.map(|()| CommandResult::Done)) });
             }
-            ConnectionCommand::RemoveFromGroups(groups) => {
-                let left = self.members.leave_groups(handle, &groups);
-                tokio::spawn(async {
-                    left.await;
-                    responder(Ok(CommandResult::Done));
-                });
-            }
-            ConnectionCommand::SetTags(tags) => {
-                responder(handle.change_tags(&tags).map(|()| CommandResult::Done));
-            }
-            ConnectionCommand::Permission(PermissionCommand { action, permission, group }) => {
-                // Clients without a subprotocol for groups have no permissions.
-                let Some(hub) = &handle.hub else { return responder(Err(DeliverError::Gone)) };
-                let has = hub.permissions.lock().apply(action, permission, &group);
-                drop(handle.send_state());
-                responder(match has {
-                    Ok(true) => Ok(CommandResult::Done),
-                    Ok(false) => Ok(CommandResult::LacksPermission),
-                    Err(TooManyExceptions) => Err(DeliverError::TooManyGroups),
-                });
+            ConnectionCommand::Permission(command) => {
+                let lasting = apply_permission(handle, &command);
+                tokio::spawn(async { responder(lasting.await) });
             }
         }
     }
@@ -270,8 +248,8 @@ impl Outbound {
             responder,
         };
         match self.registry.get(pending.request.connection) {
-            Some(handle) if handle.owner == owner => self.deliver(&handle, pending),
-            Some(_) => (pending.responder)(Err(DeliverError::Gone)),
+            // A later run of this node may have taken it over.
+            Some(handle) => self.deliver(&handle, pending),
             None => match self.consensus.known_run() {
                 // The handle is gone, so the connection has ended or moved.
                 Some(run) if run == owner => {
@@ -303,7 +281,7 @@ impl Outbound {
         });
         // In the second case, this node is taking it over, or just has.
         match has_moved || self.copies.continues(connection) {
-            true => DeliverError::Unavailable(Unavailable::OwnerUnreachable),
+            true => DeliverError::MOVED,
             false => DeliverError::Gone,
         }
     }
@@ -349,8 +327,9 @@ impl Outbound {
             Err(PostError::Refused(
                 PostRefused::TooLarge(_) | PostRefused::TooManyPeers | PostRefused::Closed,
             )) => Err(unreachable),
-            // The end of the owner's run ended its connections.
-            Err(PostError::NotSent) if !self.is_current(forwarded.owner) => Err(DeliverError::Gone),
+            Err(PostError::NotSent) if !self.is_current(forwarded.owner) => {
+                Err(self.absent(forwarded.connection))
+            }
             Err(PostError::NotSent) => Err(unreachable),
             Err(PostError::Unknown) => Err(DeliverError::Unknown),
         };

@@ -70,6 +70,9 @@ pub enum Unavailable {
 }
 
 impl DeliverError {
+    /// Another node has the connection, or is about to.
+    pub const MOVED: DeliverError = DeliverError::Unavailable(Unavailable::OwnerUnreachable);
+
     pub fn label(self) -> Posted {
         match self {
             DeliverError::Gone => Posted::Gone,

@@ -21,11 +21,12 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::consensus::Consensus;
+use crate::exchange::answers::decode_outcome;
 use crate::exchange::feeds::{Feed, Feeds, Overflow, Watcher};
 use crate::exchange::members::Members;
 use crate::exchange::outcome::{DeliverError, Unavailable};
 use crate::exchange::request::PresenceRequest;
-use crate::exchange::wire::{decode_outcome, encode_presence_request};
+use crate::exchange::wire::encode_presence_request;
 use crate::fabric::Fabric;
 
 /// Maximum number of members in an update.

@@ -17,10 +17,11 @@ use posthorn_core::pubsub::protection::{Change, Protection};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::consensus::Consensus;
+use crate::exchange::answers::decode_outcome;
 use crate::exchange::records::{Record, Refused, decode_refused, encode_records};
 use crate::exchange::registry::{ConnectionHandle, ConnectionRegistry};
 use crate::exchange::standby_link::{Queued, StandbyLink};
-use crate::exchange::wire::{decode_outcome, encode_flush};
+use crate::exchange::wire::encode_flush;
 use crate::fabric::{Fabric, LANES, PostError};
 use crate::telemetry::{GaugeGuard, Metrics};
 

@@ -119,6 +119,7 @@ impl Publishers {
             topic: sender.topic(Audience::Group(group)),
             except: no_echo.then_some(sender.info.connection).into_iter().collect(),
             filter: None,
+            taken_over_after: None,
             command: AudienceCommand::Publish {
                 content,
                 from_user: sender.user_id().map(Box::from),

@@ -14,7 +14,7 @@ use std::time::Instant;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use posthorn_core::connection::CloseCause;
 use posthorn_core::connection::message::{Message, Volume};
-use posthorn_core::connection::outbox::{Position, Progress, Unfinished};
+use posthorn_core::connection::outbox::{Position, Progress};
 use posthorn_core::connection::recent::Seen;
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::gateway::event::context::Origin;
@@ -238,6 +238,7 @@ impl ConnectionHandle {
             Err(error) => {
                 let is_to_be_closed = state.close_request.is_some();
                 drop(state);
+                let error = self.unless_moved(error);
                 delivery_trace::end::<()>(&mut span, &Err(error));
                 self.tails.show(|with_payload| TailEventKind::Refused {
                     message: MessagePreview::of(&post.message, with_payload),
@@ -347,6 +348,11 @@ impl ConnectionHandle {
         !self.state.lock().is_shut
     }
 
+    /// Whether the connection has ended, or will for good.
+    pub(super) fn is_over(&self) -> bool {
+        self.state.lock().is_over()
+    }
+
     /// A message was sent or received.
     pub fn on_active(&self, now_ms: u64) {
         self.last_active_at_ms.store(now_ms, Ordering::Relaxed);
@@ -440,15 +446,13 @@ impl ConnectionHandle {
         state.is_shut = true;
         let unfinished = state.empty(&self.outboxes);
         drop(state);
-        respond_unfinished(unfinished);
+        for (responder, unfinished) in unfinished {
+            // The standby may continue the connection, with the message.
+            let error = if self.had_standby() { DeliverError::Unknown } else { unfinished.into() };
+            responder(Err(error));
+        }
         self.on_unprotected();
         self.hub.iter().for_each(|hub| hub.standby_changed.notify_waiters());
-    }
-}
-
-pub(super) fn respond_unfinished(unfinished: Vec<(Responder, Unfinished)>) {
-    for (responder, unfinished) in unfinished {
-        responder(Err(unfinished.into()));
     }
 }
 

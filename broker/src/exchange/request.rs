@@ -30,15 +30,21 @@ pub struct ConnectionRequest {
 #[derive(Debug, Clone)]
 pub enum ConnectionCommand {
     Post(Post),
-    Close(CloseFrame),
     Get,
+    Change(ConnectionChange),
+    /// For clients whose subprotocol has groups.
+    Permission(PermissionCommand),
+}
+
+/// A change of one connection, or of each of an audience. Making it twice has the same effect as making it once.
+#[derive(Debug, Clone)]
+pub enum ConnectionChange {
     AddToGroups(Vec<Arc<str>>),
     /// If empty, from all groups.
     RemoveFromGroups(Vec<Arc<str>>),
     /// Empty values remove their tags.
     SetTags(TagChanges),
-    /// For clients whose subprotocol has groups.
-    Permission(PermissionCommand),
+    Close(CloseFrame),
 }
 
 /// Values by the names of tags.
@@ -72,6 +78,8 @@ pub struct AudienceRequest {
     /// Connections must fulfil it.
     pub filter: Option<Filter>,
     pub command: AudienceCommand,
+    /// If set, only for the connections that the node has taken over since it reported this number in [`Reached::standbys`].
+    pub taken_over_after: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -84,12 +92,7 @@ pub enum AudienceCommand {
         /// The span of the sender.
         trace: Option<TraceContext>,
     },
-    AddToGroups(Vec<Arc<str>>),
-    /// If empty, from all groups.
-    RemoveFromGroups(Vec<Arc<str>>),
-    /// Empty values remove their tags.
-    SetTags(TagChanges),
-    Close(CloseFrame),
+    Change(ConnectionChange),
     Count,
     /// Lists the connections with the lowest IDs.
     List {
@@ -114,6 +117,8 @@ pub struct Reached {
     pub accepted: u64,
     /// For example because their outbound queue is full.
     pub rejected: u64,
+    /// Those of `rejected` that are closed for it. So their clients know that they may have missed something.
+    pub closed: u64,
     /// Nodes that did not answer. The request may have reached their connections.
     pub nodes_unknown: u32,
     /// For [`AudienceCommand::List`] only.
@@ -122,6 +127,8 @@ pub struct Reached {
     pub members_seen: u64,
     /// For publishes only: how far the slowest node is behind.
     pub busy: Duration,
+    /// Not for publishes: the runs that have copies of members, and how many connections each had taken over by then.
+    pub standbys: Vec<(NodeRun, u64)>,
 }
 
 impl AudienceRequest {
@@ -145,12 +152,9 @@ impl AudienceCommand {
     pub(super) fn trace(&self) -> Option<TraceContext> {
         match self {
             AudienceCommand::Publish { trace, .. } => *trace,
-            AudienceCommand::AddToGroups(_)
-            | AudienceCommand::RemoveFromGroups(_)
-            | AudienceCommand::SetTags(_)
-            | AudienceCommand::Close(_)
-            | AudienceCommand::Count
-            | AudienceCommand::List { .. } => None,
+            AudienceCommand::Change(_) | AudienceCommand::Count | AudienceCommand::List { .. } => {
+                None
+            }
         }
     }
 }
@@ -162,12 +166,7 @@ impl From<AudienceCommand> for ConnectionCommand {
                 let trace = trace.map(Box::new);
                 ConnectionCommand::Post(Post { trace, ..Post::of(&content, progress, None) })
             }
-            AudienceCommand::AddToGroups(groups) => ConnectionCommand::AddToGroups(groups),
-            AudienceCommand::RemoveFromGroups(groups) => {
-                ConnectionCommand::RemoveFromGroups(groups)
-            }
-            AudienceCommand::SetTags(tags) => ConnectionCommand::SetTags(tags),
-            AudienceCommand::Close(frame) => ConnectionCommand::Close(frame),
+            AudienceCommand::Change(change) => ConnectionCommand::Change(change),
             AudienceCommand::Count | AudienceCommand::List { .. } => ConnectionCommand::Get,
         }
     }
@@ -181,6 +180,8 @@ impl Reached {
     pub(super) fn add(&mut self, other: Reached) {
         self.accepted += other.accepted;
         self.rejected += other.rejected;
+        self.closed += other.closed;
+        self.standbys.extend(other.standbys);
         self.nodes_unknown += other.nodes_unknown;
         self.members_seen += other.members_seen;
         self.busy = self.busy.max(other.busy);

@@ -8,7 +8,6 @@ use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::connection::recent::IdempotencyKey;
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_core::pubsub::content::{Content, DataType};
 use posthorn_core::pubsub::group_state::GroupState;
@@ -22,7 +21,6 @@ use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::audience_request::{
     Audience as WireAudience, Command as TopicCommand,
 };
-use posthorn_proto::cluster::v1::owner_reply::Outcome;
 use posthorn_proto::cluster::v1::owner_request::Command as WireCommand;
 use posthorn_proto::cluster::v1::permission_command::{
     Action as WireAction, Permission as WirePermission,
@@ -31,14 +29,13 @@ use posthorn_proto::cluster::v1::post_command::Payload;
 use prost::Message as _;
 
 use crate::exchange::delivery_trace;
-use crate::exchange::details::Details;
 use crate::exchange::feeds::Watcher;
-use crate::exchange::outcome::{CommandResult, DeliverError, Unavailable};
 use crate::exchange::post::Post;
 use crate::exchange::records::{decode_publication, decode_records, encode_publication};
+use crate::exchange::request::ConnectionChange::{AddToGroups, Close, RemoveFromGroups, SetTags};
 use crate::exchange::request::{
     AudienceCommand, AudienceRequest, ConnectionCommand, ConnectionRequest, PeerRequest,
-    PermissionCommand, PresenceRequest, Reached, TagChanges,
+    PermissionCommand, PresenceRequest, TagChanges,
 };
 use crate::telemetry::TraceSpan;
 
@@ -54,13 +51,13 @@ pub(super) fn encode_request(
 ) -> Bytes {
     let command = match &request.command {
         ConnectionCommand::Post(post) => WireCommand::Post(encode_post(post)),
-        ConnectionCommand::Close(frame) => WireCommand::Close(encode_close(frame)),
         ConnectionCommand::Get => WireCommand::Get(wire::GetCommand {}),
-        ConnectionCommand::AddToGroups(groups) => WireCommand::AddToGroups(encode_groups(groups)),
-        ConnectionCommand::RemoveFromGroups(groups) => {
-            WireCommand::RemoveFromGroups(encode_groups(groups))
-        }
-        ConnectionCommand::SetTags(tags) => WireCommand::SetTags(encode_tags(tags)),
+        ConnectionCommand::Change(change) => match change {
+            AddToGroups(groups) => WireCommand::AddToGroups(encode_groups(groups)),
+            RemoveFromGroups(groups) => WireCommand::RemoveFromGroups(encode_groups(groups)),
+            SetTags(tags) => WireCommand::SetTags(encode_tags(tags)),
+            Close(frame) => WireCommand::Close(encode_close(frame)),
+        },
         ConnectionCommand::Permission(command) => {
             WireCommand::Permission(encode_permission(command))
         }
@@ -74,7 +71,7 @@ pub(super) fn encode_request(
 
 /// The request without the run that it is for: see [`with_owner`].
 pub(super) fn encode_audience_request(request: &AudienceRequest) -> Bytes {
-    let AudienceRequest { topic, except, filter, command } = request;
+    let AudienceRequest { topic, except, filter, command, taken_over_after } = request;
     let command = match command {
         AudienceCommand::Publish { content, from_user, progress, trace: _ } => {
             let metadata = content.metadata.iter();
@@ -90,14 +87,12 @@ pub(super) fn encode_audience_request(request: &AudienceRequest) -> Bytes {
                 stream: content.stream.as_ref().map(ToString::to_string),
             }))
         }
-        AudienceCommand::Close(frame) => Some(TopicCommand::Close(encode_close(frame))),
-        AudienceCommand::AddToGroups(groups) => {
-            Some(TopicCommand::AddToGroups(encode_groups(groups)))
-        }
-        AudienceCommand::RemoveFromGroups(groups) => {
-            Some(TopicCommand::RemoveFromGroups(encode_groups(groups)))
-        }
-        AudienceCommand::SetTags(tags) => Some(TopicCommand::SetTags(encode_tags(tags))),
+        AudienceCommand::Change(change) => Some(match change {
+            AddToGroups(groups) => TopicCommand::AddToGroups(encode_groups(groups)),
+            RemoveFromGroups(groups) => TopicCommand::RemoveFromGroups(encode_groups(groups)),
+            SetTags(tags) => TopicCommand::SetTags(encode_tags(tags)),
+            Close(frame) => TopicCommand::Close(encode_close(frame)),
+        }),
         AudienceCommand::Count => None,
         AudienceCommand::List { after, members_max } => {
             Some(TopicCommand::List(wire::ListCommand {
@@ -110,6 +105,7 @@ pub(super) fn encode_audience_request(request: &AudienceRequest) -> Bytes {
         except: except.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect(),
         filter: filter.as_ref().map_or(String::new(), ToString::to_string),
         command,
+        taken_over_after: *taken_over_after,
         ..encode_topic(topic)
     };
     let command = Some(WireCommand::Audience(request));
@@ -225,18 +221,17 @@ pub(super) fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Mal
     let request = wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?;
     let owner = decode_run(request.owner)?;
     let trace = delivery_trace::decode(request.trace);
+    let change = ConnectionCommand::Change;
     let command = match request.command.ok_or(Malformed)? {
         WireCommand::Post(post) => {
             let trace = trace.map(Box::new);
             ConnectionCommand::Post(Post { trace, ..decode_post(post)? })
         }
-        WireCommand::Close(close) => ConnectionCommand::Close(decode_close(close)?),
         WireCommand::Get(wire::GetCommand {}) => ConnectionCommand::Get,
-        WireCommand::AddToGroups(groups) => ConnectionCommand::AddToGroups(decode_groups(groups)),
-        WireCommand::RemoveFromGroups(groups) => {
-            ConnectionCommand::RemoveFromGroups(decode_groups(groups))
-        }
-        WireCommand::SetTags(tags) => ConnectionCommand::SetTags(decode_tags(tags)),
+        WireCommand::AddToGroups(groups) => change(AddToGroups(decode_groups(groups))),
+        WireCommand::RemoveFromGroups(groups) => change(RemoveFromGroups(decode_groups(groups))),
+        WireCommand::SetTags(tags) => change(SetTags(decode_tags(tags))),
+        WireCommand::Close(close) => change(Close(decode_close(close)?)),
         WireCommand::Permission(command) => {
             ConnectionCommand::Permission(decode_permission(command)?)
         }
@@ -272,6 +267,7 @@ fn decode_audience_request(
         Some(WireAudience::UserId(user)) => Audience::User(user.into()),
         Some(WireAudience::Group(group)) => Audience::Group(group.into()),
     };
+    let change = AudienceCommand::Change;
     let command = match request.command {
         None => AudienceCommand::Count,
         Some(TopicCommand::Publish(publish)) => {
@@ -288,14 +284,12 @@ fn decode_audience_request(
                 trace,
             }
         }
-        Some(TopicCommand::Close(close)) => AudienceCommand::Close(decode_close(close)?),
-        Some(TopicCommand::AddToGroups(groups)) => {
-            AudienceCommand::AddToGroups(decode_groups(groups))
-        }
+        Some(TopicCommand::AddToGroups(groups)) => change(AddToGroups(decode_groups(groups))),
         Some(TopicCommand::RemoveFromGroups(groups)) => {
-            AudienceCommand::RemoveFromGroups(decode_groups(groups))
+            change(RemoveFromGroups(decode_groups(groups)))
         }
-        Some(TopicCommand::SetTags(tags)) => AudienceCommand::SetTags(decode_tags(tags)),
+        Some(TopicCommand::SetTags(tags)) => change(SetTags(decode_tags(tags))),
+        Some(TopicCommand::Close(close)) => change(Close(decode_close(close)?)),
         Some(TopicCommand::List(wire::ListCommand { after, members_max })) => {
             let members_max = (members_max as usize).min(MemberPage::MEMBERS_MAX);
             AudienceCommand::List { after: decode_id(&after)?, members_max }
@@ -306,7 +300,13 @@ fn decode_audience_request(
     let topic = Topic { api: request.api_id.into(), stage: request.stage.into(), audience };
     let filter = Some(&*request.filter).filter(|filter| !filter.is_empty());
     let filter = filter.map(str::parse).transpose().map_err(|_| Malformed)?;
-    Ok(AudienceRequest { topic, except, filter, command })
+    Ok(AudienceRequest {
+        topic,
+        except,
+        filter,
+        command,
+        taken_over_after: request.taken_over_after,
+    })
 }
 
 fn encode_post(post: &Post) -> wire::PostCommand {
@@ -439,159 +439,11 @@ fn decode_permission(command: wire::PermissionCommand) -> Result<PermissionComma
 }
 
 /// None is encoded as nothing.
-fn encode_id(id: Option<ConnectionId>) -> Bytes {
+pub(super) fn encode_id(id: Option<ConnectionId>) -> Bytes {
     id.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default()
 }
 
-fn decode_id(id: &[u8]) -> Result<Option<ConnectionId>, Malformed> {
+pub(super) fn decode_id(id: &[u8]) -> Result<Option<ConnectionId>, Malformed> {
     let id = Some(id).filter(|id| !id.is_empty());
     id.map(ConnectionId::try_from).transpose().map_err(|_| Malformed)
-}
-
-pub(super) fn encode_reached(reached: &Reached) -> Bytes {
-    let Reached { accepted, rejected, nodes_unknown: _, members, members_seen, busy } = reached;
-    let (members, end) = members.parts();
-    let members = members.map(|(id, user)| wire::Member {
-        connection_id: encode_id(Some(id)),
-        user_id: user.map(str::to_owned),
-    });
-    let reply = wire::OwnerReply {
-        accepted: *accepted,
-        rejected: *rejected,
-        members: members.collect(),
-        members_end: encode_id(end),
-        members_seen: *members_seen,
-        busy_ms: busy.as_millis() as u32,
-        ..Default::default()
-    };
-    reply.encode_to_vec().into()
-}
-
-/// `None` if the node did not apply the request.
-pub(super) fn decode_reached(answer: &Bytes) -> Option<Reached> {
-    let answer = wire::OwnerReply::decode(&answer[..]).ok()?;
-    if answer.outcome() != Outcome::Ok {
-        return None;
-    }
-    let wire::OwnerReply { accepted, rejected, members, members_end, .. } = answer;
-    let members = members.into_iter().map(|wire::Member { connection_id, user_id }| {
-        let connection = ConnectionId::try_from(&*connection_id).ok()?;
-        Some((connection, user_id.map(Box::from)))
-    });
-    let members = members.collect::<Option<Vec<_>>>()?;
-    let members = MemberPage::from_parts(members, decode_id(&members_end).ok()?);
-    let members_seen = answer.members_seen.max(accepted);
-    let busy = Duration::from_millis(answer.busy_ms.into());
-    Some(Reached { accepted, rejected, nodes_unknown: 0, members, members_seen, busy })
-}
-
-pub(super) fn is_fenced(answer: &Bytes) -> bool {
-    wire::OwnerReply::decode(&answer[..]).is_ok_and(|answer| answer.outcome() == Outcome::Fenced)
-}
-
-pub(super) fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> Bytes {
-    let (outcome, connection) = match answered {
-        // The most frequent answer is encoded as an empty message.
-        Ok(CommandResult::Done) => return Bytes::new(),
-        Ok(CommandResult::LacksPermission) => {
-            let reply = wire::OwnerReply { lacks_permission: true, ..Default::default() };
-            return reply.encode_to_vec().into();
-        }
-        Ok(CommandResult::Found { info, details }) => (Outcome::Ok, Some(details.encode(info))),
-        Err(DeliverError::Gone) => (Outcome::Gone, None),
-        Err(DeliverError::TooSlow) => (Outcome::TooSlow, None),
-        Err(DeliverError::KeyReused) => (Outcome::KeyReused, None),
-        Err(DeliverError::TooManyGroups) => (Outcome::TooManyGroups, None),
-        Err(DeliverError::Unavailable(Unavailable::Busy) | DeliverError::Overloaded) => {
-            (Outcome::Busy, None)
-        }
-        // Only `Fenced` can come from an owner. The other two mean that the owner was not reached.
-        Err(DeliverError::Unavailable(
-            Unavailable::Fenced | Unavailable::OwnerUnreachable | Unavailable::NoQuorum,
-        )) => (Outcome::Fenced, None),
-        Err(DeliverError::Unknown) => (Outcome::Unknown, None),
-    };
-    wire::OwnerReply { outcome: outcome.into(), connection, ..Default::default() }
-        .encode_to_vec()
-        .into()
-}
-
-/// Whether a request that has no other result succeeded.
-pub(super) fn decode_outcome(answer: &Bytes) -> Result<(), DeliverError> {
-    let answer = wire::OwnerReply::decode(&answer[..]).map_err(|_| DeliverError::Unknown)?;
-    match answer.outcome() {
-        Outcome::Ok => Ok(()),
-        Outcome::Gone => Err(DeliverError::Gone),
-        _ => Err(DeliverError::Unknown),
-    }
-}
-
-pub(super) fn malformed_answer() -> Bytes {
-    let answer = wire::OwnerReply { outcome: Outcome::Malformed.into(), ..Default::default() };
-    answer.encode_to_vec().into()
-}
-
-pub(super) fn decode_answer(
-    connection_id: ConnectionId,
-    answer: Bytes,
-) -> Result<CommandResult, DeliverError> {
-    // If the answer is unreadable, the request has arrived but its outcome is unknown.
-    let answer = wire::OwnerReply::decode(answer).map_err(|_| DeliverError::Unknown)?;
-    // The same applies to outcomes that only later releases know.
-    let outcome = Outcome::try_from(answer.outcome).map_err(|_| DeliverError::Unknown)?;
-    match outcome {
-        Outcome::Ok => Ok(match answer.connection {
-            None if answer.lacks_permission => CommandResult::LacksPermission,
-            None => CommandResult::Done,
-            Some(details) => CommandResult::Found {
-                info: ConnectionInfo::decode(connection_id, &details.context)
-                    .map(Arc::new)
-                    .map_err(|_| DeliverError::Unknown)?,
-                details: Box::new(Details::decode(details)),
-            },
-        }),
-        Outcome::Gone => Err(DeliverError::Gone),
-        Outcome::TooSlow => Err(DeliverError::TooSlow),
-        Outcome::KeyReused => Err(DeliverError::KeyReused),
-        Outcome::TooManyGroups => Err(DeliverError::TooManyGroups),
-        Outcome::Fenced => Err(DeliverError::Unavailable(Unavailable::Fenced)),
-        Outcome::Busy => Err(DeliverError::Unavailable(Unavailable::Busy)),
-        // The nodes disagree: the owner does not know yet that this node joined, or this node does not know yet that it
-        // was removed.
-        Outcome::NotAMember => Err(DeliverError::Unavailable(Unavailable::OwnerUnreachable)),
-        Outcome::Unknown | Outcome::Malformed => Err(DeliverError::Unknown),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn encoded_outcomes_decode_to_equal_values() {
-        let connection = ConnectionId::from_random([7; ConnectionId::BYTES]);
-        for error in [
-            DeliverError::Gone,
-            DeliverError::TooSlow,
-            DeliverError::KeyReused,
-            DeliverError::TooManyGroups,
-            DeliverError::Unavailable(Unavailable::Fenced),
-            DeliverError::Unavailable(Unavailable::Busy),
-            DeliverError::Unknown,
-        ] {
-            let answer = decode_answer(connection, encode_answer(&Err(error)));
-            assert_eq!(answer.err(), Some(error));
-        }
-        assert!(matches!(
-            decode_answer(connection, encode_answer(&Ok(CommandResult::Done))),
-            Ok(CommandResult::Done)
-        ));
-    }
-
-    #[test]
-    fn an_outcome_of_a_later_release_is_unknown() {
-        let connection = ConnectionId::from_random([7; ConnectionId::BYTES]);
-        let answer = wire::OwnerReply { outcome: 99, ..Default::default() }.encode_to_vec();
-        assert_eq!(decode_answer(connection, answer.into()).err(), Some(DeliverError::Unknown));
-    }
 }

@@ -96,6 +96,11 @@ impl Streams {
         self.open.get(id).map(|stream| stream.active_at + stream.pause_max)
     }
 
+    /// `None` if the stream is not open.
+    pub fn group(&self, id: &str) -> Option<Arc<str>> {
+        self.open.get(id).map(|stream| stream.group.clone())
+    }
+
     pub fn end(&mut self, id: &str) -> Option<Stream> {
         self.open.remove(id)
     }

@@ -49,12 +49,15 @@ use crate::config::node::ApiSettings;
 use crate::exchange::Gateway;
 use crate::exchange::outcome::DeliverError;
 use crate::exchange::publishers::Publisher;
-use crate::exchange::request::{AudienceCommand, PermissionCommand, Reached};
+use crate::exchange::request::AudienceCommand::{self, Change};
+use crate::exchange::request::{ConnectionChange, PermissionCommand, Reached};
 use crate::stages::Stage;
 
 const ROUTE: &str = "/api/hubs/{hub}/{*operation}";
 /// Maximum time for a body to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// As many as a connection can be in.
+const GROUPS_MAX: usize = 1000;
 /// A year.
 const MINUTES_MAX: u64 = 365 * 24 * 60;
 const VERSIONS: [&str; 5] = ["2021-10-01", "2022-11-01", "2023-07-01", "2024-01-01", "2024-12-01"];
@@ -161,7 +164,7 @@ impl Hubs {
                 let reason: Arc<str> = call.query.last("reason").unwrap_or_default().into();
                 let end = reason.floor_char_boundary(CloseFrame::REASON_BYTES_MAX);
                 let frame = CloseFrame { code: 1000, reason: reason[..end].into() };
-                call.send(Verb::Delete, who, AudienceCommand::Close(frame)).await?;
+                call.send(Verb::Delete, who, Change(ConnectionChange::Close(frame))).await?;
                 StatusCode::NO_CONTENT
             }
             Operation::Exists(who) => {
@@ -173,7 +176,7 @@ impl Hubs {
             }
             Operation::Join(who, group) => {
                 let missing = who.missing();
-                let join = AudienceCommand::AddToGroups(vec![group_of(&group)?]);
+                let join = Change(ConnectionChange::AddToGroups(vec![group_of(&group)?]));
                 match call.send(Verb::Group, who, join).await?.accepted {
                     0 => return Err(Refusal::NotFound(missing)),
                     _ => StatusCode::OK,
@@ -181,7 +184,8 @@ impl Hubs {
             }
             Operation::Leave(who, group) => {
                 let groups = group.as_deref().map(group_of).transpose()?.into_iter().collect();
-                call.send(Verb::Group, who, AudienceCommand::RemoveFromGroups(groups)).await?;
+                call.send(Verb::Group, who, Change(ConnectionChange::RemoveFromGroups(groups)))
+                    .await?;
                 StatusCode::NO_CONTENT
             }
             Operation::JoinMany | Operation::LeaveMany => {
@@ -190,14 +194,14 @@ impl Hubs {
                 let GroupChange { groups, filter } = change
                     .ok_or(Refusal::MediaType)?
                     .map_err(|error| Refusal::bad(error.to_string()))?;
-                if groups.is_empty() {
-                    return Err(Refusal::bad("`groups` must have at least one name"));
+                if !(1..=GROUPS_MAX).contains(&groups.len()) {
+                    return Err(Refusal::bad("`groups` must have 1 to 1000 names"));
                 }
                 let groups = groups.iter().map(|group| group_of(group));
                 let groups = groups.collect::<Result<_, _>>()?;
                 let command = match operation {
-                    Operation::JoinMany => AudienceCommand::AddToGroups(groups),
-                    _ => AudienceCommand::RemoveFromGroups(groups),
+                    Operation::JoinMany => Change(ConnectionChange::AddToGroups(groups)),
+                    _ => Change(ConnectionChange::RemoveFromGroups(groups)),
                 };
                 call.send_filtered(Verb::Group, Who::Everyone, command, filter.as_deref()).await?;
                 StatusCode::OK
@@ -243,8 +247,13 @@ impl Call<'_> {
         });
         let reached = tokio::time::timeout_at(deadline.into(), reached).await;
         match reached.ok().and_then(Result::ok).unwrap_or(Err(DeliverError::Unknown)) {
-            Ok(reached) if reached.nodes_unknown == 0 => Ok(reached),
-            Ok(_) => Err(Refusal::Unavailable(DeliverError::Unknown)),
+            Ok(Reached { nodes_unknown: 1.., .. }) => {
+                Err(Refusal::Unavailable(DeliverError::Unknown))
+            }
+            Ok(Reached { accepted, rejected, closed, .. }) if rejected > closed => {
+                Err(Refusal::Partial { accepted, rejected })
+            }
+            Ok(reached) => Ok(reached),
             Err(DeliverError::Overloaded) => {
                 Err(Refusal::Throttled(Throttled { retry_after: Some(Duration::from_secs(1)) }))
             }

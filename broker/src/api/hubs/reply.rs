@@ -19,6 +19,11 @@ pub(super) enum Refusal {
     /// Contains the error code.
     NotFound(&'static str),
     Unavailable(DeliverError),
+    /// Some connections stay open without the effect. SDKs do not repeat the call, which would reach the others twice.
+    Partial {
+        accepted: u64,
+        rejected: u64,
+    },
     /// The principal or the account exceeds its rate limit, or the nodes are overloaded.
     Throttled(Throttled),
 }
@@ -56,6 +61,13 @@ impl IntoResponse for Refusal {
                     response.headers_mut().insert(header::RETRY_AFTER, seconds);
                 }
                 return response;
+            }
+            Refusal::Partial { accepted, rejected } => {
+                let message = format!(
+                    "{accepted} connections accepted the call and {rejected} rejected it: they read too slowly, \
+                     or are in too many groups"
+                );
+                (StatusCode::CONFLICT, "Error.Connection.Conflict", message)
             }
             Refusal::Unavailable(error @ DeliverError::TooManyGroups) => {
                 (StatusCode::CONFLICT, "Error.Connection.Conflict", error.to_string())

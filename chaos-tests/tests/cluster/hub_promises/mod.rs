@@ -2,4 +2,5 @@
 
 mod entrances;
 mod harness;
+mod moves;
 mod queues;
