@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use posthorn_core::pubsub::member_view::{Member, MemberEvent};
+use posthorn_core::pubsub::member_view::{Member, MemberEvent, batch_size};
 use posthorn_proto::v1::watch_members_response::News;
 use posthorn_proto::v1::{Member as WireMember, MemberList, WatchMembersResponse};
 use tokio::sync::mpsc;
@@ -15,7 +15,7 @@ use crate::exchange::presence::{MemberNews, MemberWatch, Unread};
 
 /// Responses on their way to the caller. At this limit, further changes are queued in the watch.
 pub(super) const RESPONSES_MAX: usize = 16;
-/// Members in one response.
+/// Members in one response, if they are small.
 const MEMBERS_MAX: usize = 1000;
 /// How long a caller may leave responses unread before the stream is closed.
 const UNREAD_TIME_MAX: Duration = Duration::from_secs(60);
@@ -55,14 +55,16 @@ async fn pass_on(watch: &mut MemberWatch, responses: &Responses) -> ApiError {
 }
 
 /// At least one list, which may be empty.
-fn lists_of(members: &[Member]) -> Vec<News> {
-    let count = members.len().div_ceil(MEMBERS_MAX).max(1);
-    let list = |index: usize| {
-        let part = members.iter().skip(index * MEMBERS_MAX).take(MEMBERS_MAX);
-        let (members, has_more) = (part.map(wire).collect(), index + 1 < count);
-        News::Members(MemberList { members, has_more })
-    };
-    (0..count).map(list).collect()
+fn lists_of(mut members: &[Member]) -> Vec<News> {
+    let mut lists = Vec::new();
+    while lists.is_empty() || !members.is_empty() {
+        let (part, rest) = members.split_at(batch_size(members.iter().take(MEMBERS_MAX)));
+        let has_more = !rest.is_empty();
+        lists
+            .push(News::Members(MemberList { members: part.iter().map(wire).collect(), has_more }));
+        members = rest;
+    }
+    lists
 }
 
 fn news_of(event: &MemberEvent) -> Option<News> {

@@ -15,7 +15,7 @@ use crate::auth::scope::Scope;
 use crate::exchange::listing::Wanted;
 use crate::exchange::outcome::{CommandResult, DeliverError, Outcome, Responder, label};
 use crate::exchange::post::Post;
-use crate::exchange::presence::MemberWatch;
+use crate::exchange::presence::{MemberWatch, Share};
 use crate::exchange::publishers::Publisher;
 use crate::exchange::request::{
     AudienceCommand, AudienceRequest, ConnectionChange, ConnectionCommand, ConnectionRequest,
@@ -166,7 +166,9 @@ impl Gateway {
 
     /// Shows the connections of a topic, and then every change.
     pub async fn watch_members(&self, topic: Topic) -> Result<MemberWatch, DeliverError> {
-        self.presence.watch(topic).await
+        let api = Some(topic.api.clone()).filter(|api| self.stages().has_api(api));
+        let place = self.presence.reserve(Share::Backends(api))?;
+        self.presence.watch(topic, place).await
     }
 
     /// Lists connections, including those whose `$connect` call is in progress.

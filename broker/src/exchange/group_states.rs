@@ -2,12 +2,14 @@
 //!
 //! All clients that subscribe to one group share a watch of its members. It ends with the last of them.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use posthorn_core::connection::{CloseCause, CloseFrame};
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::pubsub::downstream::group_state;
 use posthorn_core::pubsub::member_view::MemberEvent;
@@ -16,8 +18,9 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::exchange::outcome::DeliverError;
-use crate::exchange::presence::{MemberNews, MemberWatch, Presence};
+use crate::exchange::presence::{MemberNews, MemberWatch, Presence, Share};
 use crate::exchange::registry::ConnectionHandle;
+use crate::stages::count_limit::CountPermit;
 
 /// Maximum number of groups to whose states one client subscribes.
 const SUBSCRIPTIONS_MAX: usize = 100;
@@ -60,16 +63,21 @@ impl GroupStates {
         if subscriptions.len() >= SUBSCRIPTIONS_MAX && !subscriptions.contains(&group) {
             return Err(DeliverError::TooManyGroups);
         }
-        if subscriptions.insert(group.clone()) {
+        let topic = handle.topic(Audience::Group(group.clone()));
+        let mut by_topic = self.by_topic.lock();
+        let subscribers = match by_topic.entry(topic.clone()) {
+            Entry::Occupied(subscribers) => subscribers.into_mut(),
+            Entry::Vacant(vacant) => {
+                let place = self.presence.reserve(Share::Clients(topic.api.clone()))?;
+                let changed = Arc::new(Notify::new());
+                let task = tokio::spawn(self.clone().follow(topic, place, changed.clone()));
+                let _task = AbortOnDropHandle::new(task);
+                vacant.insert(Subscribers { clients: HashMap::new(), changed, _task })
+            }
+        };
+        if subscriptions.insert(group) {
             handle.on_changed();
         }
-        let topic = handle.topic(Audience::Group(group));
-        let mut by_topic = self.by_topic.lock();
-        let subscribers = by_topic.entry(topic.clone()).or_insert_with(|| {
-            let changed = Arc::new(Notify::new());
-            let task = tokio::spawn(self.clone().follow(topic, changed.clone()));
-            Subscribers { clients: HashMap::new(), changed, _task: AbortOnDropHandle::new(task) }
-        });
         acknowledge();
         let subscriber = Subscriber { handle: handle.clone(), needs_all: true };
         subscribers.clients.insert(handle.info.connection, subscriber);
@@ -97,8 +105,11 @@ impl GroupStates {
         let Some(hub) = &handle.hub else { return };
         let subscriptions: BTreeSet<_> = hub.subscriptions.lock().clone();
         for group in subscriptions {
-            // An error means that the connection has ended.
-            let _ = self.subscribe(handle, group, || ());
+            if self.subscribe(handle, group, || ()).is_err() {
+                // The client opens a new connection, and then learns that it cannot subscribe. It may have ended already.
+                let frame = CloseFrame { code: 1008, reason: "Too many subscriptions".into() };
+                let _ = handle.close(CloseCause::InvalidFrame(frame.into()));
+            }
         }
     }
 
@@ -127,12 +138,18 @@ impl GroupStates {
     }
 
     /// Runs until no client subscribes to the group.
-    async fn follow(self: Arc<GroupStates>, topic: Topic, changed: Arc<Notify>) {
+    async fn follow(
+        self: Arc<GroupStates>,
+        topic: Topic,
+        place: Arc<CountPermit>,
+        changed: Arc<Notify>,
+    ) {
         loop {
-            if let Ok(mut watch) = self.presence.watch(topic.clone()).await {
+            if let Ok(mut watch) = self.presence.watch(topic.clone(), place.clone()).await {
+                let mut is_behind = false;
                 // The watch ends if this node has not kept up with the changes.
-                while let Some(events) = next(&mut watch, &changed).await {
-                    self.send(&topic, &watch, &events);
+                while let Some(events) = next(&mut watch, &changed, is_behind).await {
+                    is_behind = self.send(&topic, &watch, &events);
                 }
             }
             self.for_each(&topic, |client| client.needs_all = true);
@@ -140,8 +157,10 @@ impl GroupStates {
         }
     }
 
-    fn send(&self, topic: &Topic, watch: &MemberWatch, events: &[MemberEvent]) {
-        let Audience::Group(group) = &topic.audience else { return };
+    /// Returns whether a client with a socket had no room.
+    fn send(&self, topic: &Topic, watch: &MemberWatch, events: &[MemberEvent]) -> bool {
+        let Audience::Group(group) = &topic.audience else { return false };
+        let mut is_behind = false;
         let update = group_state::update(group, events);
         // It may contain changes that follow later, too. Their repetition is harmless.
         let mut all = None;
@@ -153,9 +172,12 @@ impl GroupStates {
             };
             if let Some(message) = message.clone() {
                 // A client that was not reached gets all states later.
-                client.needs_all = client.handle.send_message(message).is_err();
+                let sent = client.handle.send_message(message);
+                client.needs_all = sent.is_err();
+                is_behind |= sent.is_err_and(|error| error != DeliverError::Gone);
             }
         });
+        is_behind
     }
 
     fn for_each(&self, topic: &Topic, visit: impl FnMut(&mut Subscriber)) {
@@ -165,13 +187,18 @@ impl GroupStates {
     }
 }
 
-/// Waits for changes of the members or of the subscribed clients. `None` if changes were lost.
-async fn next(watch: &mut MemberWatch, changed: &Notify) -> Option<Vec<MemberEvent>> {
+/// Waits for changes of the members or of the subscribed clients, or to try a client again. `None` if changes were lost.
+async fn next(
+    watch: &mut MemberWatch,
+    changed: &Notify,
+    is_behind: bool,
+) -> Option<Vec<MemberEvent>> {
     tokio::select! {
         news = watch.next() => match news.ok()? {
             MemberNews::All(_) => Some(Vec::new()),
             MemberNews::Changes(events) => Some(events),
         },
         () = changed.notified() => Some(Vec::new()),
+        () = tokio::time::sleep(RETRY_PAUSE), if is_behind => Some(Vec::new()),
     }
 }

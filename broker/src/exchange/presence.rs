@@ -4,21 +4,25 @@
 //!   changes in order. [`MemberView`] joins these.
 //! * The list includes every connection that joined before the watch began: the replica is synchronized first, and then
 //!   names every run that can have such connections.
-//! * When a run is evicted, all its members have left.
-//! * A feed ends when the watching node no longer knows the watch.
+//! * When a run is evicted, its members have left, except those that a standby continues.
+//! * A feed ends when the watching node says so, or no longer knows the watch.
 
 use std::collections::{BTreeSet, HashMap};
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use parking_lot::Mutex;
-use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::member_view::{Member, MemberEvent, MemberUpdate, MemberView};
+use posthorn_core::cluster::placement::{self, Located};
+use posthorn_core::ids::{ConnectionId, NodeRun};
+use posthorn_core::pubsub::member_view::{
+    Member, MemberEvent, MemberUpdate, MemberView, batch_size,
+};
 use posthorn_core::pubsub::topic::Topic;
 use tokio::sync::{Notify, oneshot};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::consensus::Consensus;
 use crate::exchange::answers::decode_outcome;
@@ -28,13 +32,16 @@ use crate::exchange::outcome::{DeliverError, Unavailable};
 use crate::exchange::request::PresenceRequest;
 use crate::exchange::wire::encode_presence_request;
 use crate::fabric::Fabric;
+use crate::stages::count_limit::{CountPermit, Shares};
 
-/// Maximum number of members in an update.
-const MEMBERS_MAX: usize = 500;
-/// Maximum number of watches of this node's callers and clients.
-const WATCHES_MAX: usize = 4096;
+/// Maximum number of watches at this node, for each [`Share`].
+const WATCHES_MAX: u64 = 4096;
 /// Changes that a caller may leave unread.
 const UNREAD_MAX: usize = 100_000;
+const UNREAD_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// How long a member of an evicted run stays while the directory names another node for it, which has not sent it yet.
+const TAKEOVER_MAX: Duration = Duration::from_secs(10);
+const TAKEOVER_INTERVAL: Duration = Duration::from_millis(500);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// After this time without changes, a feed checks whether its watch still exists.
@@ -48,6 +55,16 @@ pub(super) struct Presence {
     /// The watches of this node's callers and clients.
     watches: Mutex<HashMap<u64, Arc<Watch>>>,
     last_watch: AtomicU64,
+    shares: Shares<Share>,
+}
+
+/// Watchers that share a limit.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Share {
+    /// The clients of an API.
+    Clients(Arc<str>),
+    /// The backends of an API. `None` for all APIs that do not exist.
+    Backends(Option<Arc<str>>),
 }
 
 /// A watch of a topic. Ends when dropped.
@@ -55,7 +72,8 @@ pub struct MemberWatch {
     presence: Arc<Presence>,
     number: u64,
     watch: Arc<Watch>,
-    _follows: AbortOnDropHandle<()>,
+    _follows: DropGuard,
+    _place: Arc<CountPermit>,
 }
 
 /// The next news for a caller.
@@ -81,6 +99,7 @@ struct WatchState {
     awaited: BTreeSet<NodeRun>,
     has_begun: bool,
     unread: Vec<MemberEvent>,
+    unread_bytes: usize,
 }
 
 impl Presence {
@@ -91,37 +110,71 @@ impl Presence {
         fabric: Fabric,
     ) -> Presence {
         let (watches, last_watch) = (Mutex::default(), AtomicU64::new(0));
-        Presence { members, feeds, consensus, fabric, watches, last_watch }
+        Presence {
+            members,
+            feeds,
+            consensus,
+            fabric,
+            watches,
+            last_watch,
+            shares: Shares::default(),
+        }
+    }
+
+    /// Reserves the place for a watch.
+    pub(super) fn reserve(&self, share: Share) -> Result<Arc<CountPermit>, DeliverError> {
+        let place = self.shares.enter(share, Some(WATCHES_MAX));
+        place.map(Arc::new).ok_or(DeliverError::Unavailable(Unavailable::Busy))
     }
 
     pub(super) async fn watch(
         self: &Arc<Presence>,
         topic: Topic,
+        place: Arc<CountPermit>,
     ) -> Result<MemberWatch, DeliverError> {
         if self.consensus.barrier().await.is_err() {
             return Err(DeliverError::Unavailable(Unavailable::NoQuorum));
         }
         let watch = Arc::new(Watch::new(self.current_runs()));
         let number = self.last_watch.fetch_add(1, Ordering::Relaxed) + 1;
-        {
-            let mut watches = self.watches.lock();
-            if watches.len() >= WATCHES_MAX {
-                return Err(DeliverError::Unavailable(Unavailable::Busy));
-            }
-            watches.insert(number, watch.clone());
-        }
-        let follows = tokio::spawn(self.clone().follow(topic, number, watch.clone()));
-        let _follows = AbortOnDropHandle::new(follows);
-        Ok(MemberWatch { presence: self.clone(), number, watch, _follows })
+        self.watches.lock().insert(number, watch.clone());
+        let ended = CancellationToken::new();
+        tokio::spawn(self.clone().serve(topic, (number, watch.clone()), ended.clone()));
+        let (presence, _follows) = (self.clone(), ended.drop_guard());
+        Ok(MemberWatch { presence, number, watch, _follows, _place: place })
+    }
+
+    /// Keeps a watch fed until it has ended, and then ends its feeds.
+    async fn serve(
+        self: Arc<Presence>,
+        topic: Topic,
+        (number, watch): (u64, Arc<Watch>),
+        ended: CancellationToken,
+    ) {
+        ended.run_until_cancelled(self.follow(&topic, (number, &watch), &ended)).await;
+        let Some(run) = self.consensus.lease().run() else { return };
+        let request =
+            PresenceRequest::Watch { topic, watcher: Watcher { run, watch: number }, ends: true };
+        // A feed that misses this ends with its next update.
+        join_all(self.current_runs().into_iter().map(|to| self.send(to, &request))).await;
     }
 
     /// Asks each new run for its members, and removes those of evicted runs. Never returns.
-    async fn follow(self: Arc<Presence>, topic: Topic, number: u64, watch: Arc<Watch>) {
+    async fn follow(
+        self: &Arc<Presence>,
+        topic: &Topic,
+        (number, watch): (u64, &Watch),
+        ended: &CancellationToken,
+    ) {
         let mut epoch = self.consensus.replica().watch_epoch();
-        let (mut own, mut asked) = (None, BTreeSet::new());
+        let (mut own, mut asked, mut changed_at) = (None, BTreeSet::new(), Instant::now());
         loop {
             let current = self.current_runs();
-            watch.on_runs(&current);
+            let has_orphans = watch.on_runs(&current, |id| {
+                let located =
+                    self.consensus.replica().read(|directory| placement::locate(directory, id));
+                matches!(located, Located::At(_)) && changed_at.elapsed() < TAKEOVER_MAX
+            });
             let own_now = current.iter().find(|run| run.node == self.consensus.node()).copied();
             if own_now != own {
                 // The feeds of the previous run have ended.
@@ -131,13 +184,19 @@ impl Presence {
             if let Some(run) = own {
                 let watcher = Watcher { run, watch: number };
                 for run in current.difference(&asked) {
-                    let request = PresenceRequest::Watch { topic: topic.clone(), watcher };
-                    tokio::spawn(self.clone().tell(*run, watcher, request));
+                    let request =
+                        PresenceRequest::Watch { topic: topic.clone(), watcher, ends: false };
+                    let told = self.clone().tell(*run, watcher, request);
+                    tokio::spawn(ended.clone().run_until_cancelled_owned(told));
                 }
                 asked = current;
             }
-            if epoch.changed().await.is_err() {
-                return;
+            tokio::select! {
+                changed = epoch.changed() => match changed {
+                    Ok(()) => changed_at = Instant::now(),
+                    Err(_) => return,
+                },
+                () = tokio::time::sleep(TAKEOVER_INTERVAL), if has_orphans => (),
             }
         }
     }
@@ -200,9 +259,16 @@ impl Presence {
             return Err(DeliverError::Unavailable(Unavailable::Fenced));
         }
         match request {
-            PresenceRequest::Watch { topic, watcher } => {
-                if let Some(feed) = self.feeds.attach(&topic, watcher) {
-                    tokio::spawn(self.clone().feed(to, topic, feed));
+            PresenceRequest::Watch { topic, watcher, ends: true } => {
+                self.feeds.detach(&topic, watcher);
+                Ok(())
+            }
+            PresenceRequest::Watch { topic, watcher, ends: false } => {
+                if let Some(feed) = self.feeds.attach(&topic, watcher)? {
+                    let ended = feed.ended.clone();
+                    tokio::spawn(
+                        ended.run_until_cancelled_owned(self.clone().feed(to, topic, feed)),
+                    );
                 }
                 Ok(())
             }
@@ -227,18 +293,19 @@ impl Presence {
         };
         'lists: loop {
             feed.restart();
-            let mut members = self.members.list(&topic).into_iter().peekable();
+            let mut members = self.members.list(&topic).into_iter();
             let mut begins = true;
-            while begins || members.peek().is_some() {
-                let events = members.by_ref().take(MEMBERS_MAX).map(MemberEvent::Joined).collect();
-                let is_complete = members.peek().is_none();
+            while begins || members.len() > 0 {
+                let count = batch_size(members.as_slice());
+                let events = members.by_ref().take(count).map(MemberEvent::Joined).collect();
+                let is_complete = members.len() == 0;
                 if !send(MemberUpdate { number: 0, begins, is_complete, events }).await {
                     break 'lists;
                 }
                 begins = false;
             }
             loop {
-                match feed.next(MEMBERS_MAX, SILENCE_MAX).await {
+                match feed.next(SILENCE_MAX).await {
                     Ok(events) => {
                         if !send(MemberUpdate { events, ..MemberUpdate::default() }).await {
                             break 'lists;
@@ -255,7 +322,8 @@ impl Presence {
 impl Watch {
     fn new(awaited: BTreeSet<NodeRun>) -> Watch {
         let (view, unread) = (MemberView::default(), Vec::new());
-        let state = Mutex::new(WatchState { view, awaited, has_begun: false, unread });
+        let state =
+            Mutex::new(WatchState { view, awaited, has_begun: false, unread, unread_bytes: 0 });
         Watch { state, changed: Notify::new() }
     }
 
@@ -270,17 +338,24 @@ impl Watch {
         self.changed.notify_one();
     }
 
-    fn on_runs(&self, current: &BTreeSet<NodeRun>) {
+    /// Returns whether members of evicted runs are left.
+    fn on_runs(
+        &self,
+        current: &BTreeSet<NodeRun>,
+        continues: impl Fn(ConnectionId) -> bool,
+    ) -> bool {
         let mut state = self.state.lock();
         state.awaited.retain(|run| current.contains(run));
         for run in state.view.runs() {
             if !current.contains(&run) {
-                let events = state.view.on_run_ended(run);
+                let events = state.view.on_run_ended(run, &continues);
                 state.add(events);
             }
         }
+        let has_orphans = state.view.runs().iter().any(|run| !current.contains(run));
         drop(state);
         self.changed.notify_one();
+        has_orphans
     }
 
     fn take(&self) -> Result<Option<MemberNews>, Unread> {
@@ -290,9 +365,10 @@ impl Watch {
             let all = || MemberNews::All(state.view.members().cloned().collect());
             return Ok(state.has_begun.then(all));
         }
-        if state.unread.len() > UNREAD_MAX {
+        if state.is_full() {
             return Err(Unread);
         }
+        state.unread_bytes = 0;
         let unread = mem::take(&mut state.unread);
         Ok(Some(unread).filter(|unread| !unread.is_empty()).map(MemberNews::Changes))
     }
@@ -301,9 +377,14 @@ impl Watch {
 impl WatchState {
     /// Before the caller has seen all members, changes only affect these.
     fn add(&mut self, events: Vec<MemberEvent>) {
-        if self.has_begun && self.unread.len() <= UNREAD_MAX {
+        if self.has_begun && !self.is_full() {
+            self.unread_bytes += events.iter().map(|event| event.member().bytes()).sum::<usize>();
             self.unread.extend(events);
         }
+    }
+
+    fn is_full(&self) -> bool {
+        self.unread.len() > UNREAD_MAX || self.unread_bytes > UNREAD_BYTES_MAX
     }
 }
 

@@ -105,8 +105,8 @@ pub enum AudienceCommand {
 /// A request between nodes about a watch.
 #[derive(Debug, Clone)]
 pub enum PresenceRequest {
-    /// Feed this watcher with the members of a topic.
-    Watch { topic: Topic, watcher: Watcher },
+    /// Feed this watcher with the members of a topic, or no longer if it `ends`.
+    Watch { topic: Topic, watcher: Watcher, ends: bool },
     /// Members of `run`, for the watch with this number.
     Update { watch: u64, run: NodeRun, update: MemberUpdate },
 }

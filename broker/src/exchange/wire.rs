@@ -124,17 +124,16 @@ fn encode_topic(Topic { api, stage, audience }: &Topic) -> wire::AudienceRequest
 
 pub(super) fn encode_presence_request(to: NodeRun, request: &PresenceRequest) -> Bytes {
     let command = match request {
-        PresenceRequest::Watch { topic, watcher } => WireCommand::Watch(wire::WatchCommand {
+        PresenceRequest::Watch { topic, watcher, ends } => WireCommand::Watch(wire::WatchCommand {
             topic: Some(encode_topic(topic)),
             watcher: Some(encode_run(watcher.run)),
             watch: watcher.watch,
+            ends: *ends,
         }),
         PresenceRequest::Update { watch, run, update } => {
             let MemberUpdate { number, begins, is_complete, events } = update;
             let event = |event: &MemberEvent| {
-                let (MemberEvent::Joined(member)
-                | MemberEvent::Changed(member)
-                | MemberEvent::Left(member)) = event;
+                let member = event.member();
                 let connection_id = encode_id(Some(member.connection));
                 let user_id = member.user.as_ref().map(ToString::to_string);
                 let state = member.state.as_ref().map(|state| wire::GroupState {
@@ -166,7 +165,11 @@ pub(super) fn encode_presence_request(to: NodeRun, request: &PresenceRequest) ->
 fn decode_watch(watch: wire::WatchCommand) -> Result<PresenceRequest, Malformed> {
     let topic = decode_audience_request(watch.topic.ok_or(Malformed)?, None)?.topic;
     let run = decode_run(watch.watcher)?;
-    Ok(PresenceRequest::Watch { topic, watcher: Watcher { run, watch: watch.watch } })
+    Ok(PresenceRequest::Watch {
+        topic,
+        watcher: Watcher { run, watch: watch.watch },
+        ends: watch.ends,
+    })
 }
 
 fn decode_members(update: wire::MemberUpdate) -> Result<PresenceRequest, Malformed> {

@@ -1,7 +1,10 @@
-//! Counts connections, and enforces a maximum.
+//! Counts connections and other things, and enforces a maximum.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 
 #[derive(Debug, Clone, Default)]
 pub struct CountLimit(Arc<AtomicU64>);
@@ -21,6 +24,27 @@ impl CountLimit {
 
     pub(super) fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
+    }
+}
+
+/// A separate limit for each key, so that one user of a resource cannot take it from the others.
+#[derive(Debug)]
+pub struct Shares<K>(Mutex<BTreeMap<K, CountLimit>>);
+
+impl<K> Default for Shares<K> {
+    fn default() -> Shares<K> {
+        Shares(Mutex::default())
+    }
+}
+
+impl<K: Ord> Shares<K> {
+    /// Returns `None` if `max` is reached for this key.
+    pub fn enter(&self, key: K, max: Option<u64>) -> Option<CountPermit> {
+        let mut shares = self.0.lock();
+        if !shares.contains_key(&key) {
+            shares.retain(|_, share| share.is_shared());
+        }
+        shares.entry(key).or_default().enter(max)
     }
 }
 

@@ -214,6 +214,10 @@ impl Stages {
         }
     }
 
+    pub fn has_api(&self, api: &str) -> bool {
+        self.by_api.contains_key(api)
+    }
+
     /// Whether a `Host` header names this machine or a configured domain.
     pub fn is_own_host(&self, host: &str) -> bool {
         self.addresses.is_own_host(host)

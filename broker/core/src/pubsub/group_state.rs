@@ -54,7 +54,7 @@ impl GroupStates {
 }
 
 impl GroupState {
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         /// Memory of an entry without its texts.
         const ENTRY: usize = 64;
         let texts = self.texts.iter().flatten();

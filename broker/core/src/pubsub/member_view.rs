@@ -16,6 +16,9 @@ use std::sync::Arc;
 use crate::ids::{ConnectionId, NodeRun};
 use crate::pubsub::group_state::GroupState;
 
+/// Limit for the members that are sent together, unless there is only one.
+const BATCH_BYTES_MAX: usize = 256 * 1024;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub connection: ConnectionId,
@@ -59,6 +62,37 @@ struct Source {
     unconfirmed: BTreeSet<ConnectionId>,
 }
 
+impl Member {
+    /// At least its size in a message.
+    pub fn bytes(&self) -> usize {
+        /// The ID, and the keys and lengths of all fields.
+        const FIXED: usize = 64;
+        FIXED
+            + self.user.as_deref().map_or(0, str::len)
+            + self.state.as_deref().map_or(0, GroupState::bytes)
+    }
+}
+
+impl MemberEvent {
+    pub fn member(&self) -> &Member {
+        let (MemberEvent::Joined(member)
+        | MemberEvent::Changed(member)
+        | MemberEvent::Left(member)) = self;
+        member
+    }
+}
+
+/// How many of these members can be sent together: at least one, if there is any.
+pub fn batch_size<'m>(members: impl IntoIterator<Item = &'m Member>) -> usize {
+    let mut bytes = 0;
+    let fits = |member: &&Member| {
+        let is_first = bytes == 0;
+        bytes += member.bytes();
+        is_first || bytes <= BATCH_BYTES_MAX
+    };
+    members.into_iter().take_while(fits).count()
+}
+
 impl MemberView {
     /// Returns the events that change the members.
     pub fn on_update(&mut self, run: NodeRun, update: MemberUpdate) -> Vec<MemberEvent> {
@@ -73,10 +107,7 @@ impl MemberView {
         }
         let mut effective = Vec::new();
         for event in update.events {
-            let (MemberEvent::Joined(member)
-            | MemberEvent::Changed(member)
-            | MemberEvent::Left(member)) = &event;
-            source.unconfirmed.remove(&member.connection);
+            source.unconfirmed.remove(&event.member().connection);
             effective.extend(match event {
                 MemberEvent::Joined(member) | MemberEvent::Changed(member) => {
                     match self.members.insert(member.connection, (run, member.clone())) {
@@ -107,11 +138,19 @@ impl MemberView {
         effective
     }
 
-    /// All connections of this run have ended.
-    pub fn on_run_ended(&mut self, run: NodeRun) -> Vec<MemberEvent> {
-        self.sources.remove(&run);
-        let ended = self.members.extract_if(.., |_, (owner, _)| *owner == run);
-        ended.map(|(_, (_, member))| MemberEvent::Left(member)).collect()
+    /// The members of this run leave, except those that may continue at another node. The run stays among
+    /// [`MemberView::runs`] until a later call finds none of them: their new nodes have sent them, or they have ended.
+    pub fn on_run_ended(
+        &mut self,
+        run: NodeRun,
+        continues: impl Fn(ConnectionId) -> bool,
+    ) -> Vec<MemberEvent> {
+        let ended = self.members.extract_if(.., |id, (owner, _)| *owner == run && !continues(*id));
+        let left = ended.map(|(_, (_, member))| MemberEvent::Left(member)).collect();
+        if !self.members.values().any(|(owner, _)| *owner == run) {
+            self.sources.remove(&run);
+        }
+        left
     }
 
     /// Whether the members of this run are known.
@@ -144,8 +183,8 @@ mod tests {
         assert!(view.is_complete(run(0)) && !view.is_complete(run(1)));
         assert_eq!(view.on_update(run(1), list(1, &[1, 2])), [joined(2)]);
         assert_eq!(view.on_update(run(0), change(2, left(1))), []);
-        assert_eq!(view.on_run_ended(run(0)), []);
-        assert_eq!(view.on_run_ended(run(1)), [left(1), left(2)]);
+        assert_eq!(view.on_run_ended(run(0), |_| false), []);
+        assert_eq!(view.on_run_ended(run(1), |_| false), [left(1), left(2)]);
     }
 
     #[test]
@@ -171,7 +210,7 @@ mod tests {
         assert_eq!(view.on_update(run(0), news), [MemberEvent::Changed(with_state())]);
         let repeated = change(3, MemberEvent::Joined(with_state()));
         assert_eq!(view.on_update(run(0), repeated), []);
-        assert_eq!(view.on_run_ended(run(0)), [MemberEvent::Left(with_state())]);
+        assert_eq!(view.on_run_ended(run(0), |_| false), [MemberEvent::Left(with_state())]);
     }
 
     proptest! {

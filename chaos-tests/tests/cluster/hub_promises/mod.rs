@@ -2,5 +2,6 @@
 
 mod entrances;
 mod harness;
+mod members;
 mod moves;
 mod queues;
