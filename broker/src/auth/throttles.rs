@@ -14,7 +14,16 @@ use posthorn_core::auth::throttle::{Throttle, Throttled, TokenBucket};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     Account,
-    Route { api: Arc<str>, stage: Arc<str>, key: Box<str> },
+    Route {
+        api: Arc<str>,
+        stage: Arc<str>,
+        key: Box<str>,
+    },
+    /// The requests of hub clients for groups.
+    Groups {
+        api: Arc<str>,
+        stage: Arc<str>,
+    },
 }
 
 /// The token buckets of everything that has a rate limit.

@@ -30,7 +30,9 @@ pub(super) enum Compression {
     None,
     /// Each message by itself.
     Message,
-    /// The client allows only a small window, or messages may refer to earlier ones.
+    /// Only the client's messages, each by itself. Its window is too small for the shared compressors.
+    Received,
+    /// Messages may refer to earlier ones.
     Connection(Box<Context>),
 }
 
@@ -43,8 +45,9 @@ pub(super) struct Context {
 impl Compression {
     pub(super) fn new(agreement: Agreement) -> Compression {
         let Agreement { keeps_sent, keeps_received, .. } = agreement;
-        if !keeps_sent && !keeps_received && agreement.window_bits() >= SHARED_WINDOW_BITS {
-            return Compression::Message;
+        if !keeps_sent && !keeps_received {
+            let can_share = agreement.window_bits() >= SHARED_WINDOW_BITS;
+            return if can_share { Compression::Message } else { Compression::Received };
         }
         let compress = compressor(agreement.window_bits());
         let decompress = Decompress::new(false);
@@ -54,7 +57,7 @@ impl Compression {
     /// Returns the compressed payload, or `None` if the message is to be sent as it is.
     pub(super) fn compress(&mut self, message: &Message) -> Option<Bytes> {
         match self {
-            Compression::None => None,
+            Compression::None | Compression::Received => None,
             Compression::Message => compress_alone(message),
             Compression::Connection(_) if message.payload.len() < BYTES_MIN => None,
             Compression::Connection(context) => {
@@ -205,6 +208,13 @@ mod tests {
         assert!(compressed.len() < 100_000);
         let decompressed = compression.decompress(MessageKind::Binary, &compressed, Some(128_000));
         assert_eq!(decompressed, Err(FrameFault::TooBig));
+    }
+
+    #[test]
+    fn a_client_with_a_small_window_gets_no_compressor_of_its_own() {
+        let mut compression = Compression::new(agreement(Some(SHARED_WINDOW_BITS - 1), false));
+        assert!(!matches!(compression, Compression::Connection(_)));
+        assert_eq!(compression.compress(&Message::text("hello ".repeat(100))), None);
     }
 
     /// RFC 7692 section 7.2.3.4.

@@ -10,10 +10,13 @@ use posthorn_core::connection::CloseCause;
 use posthorn_core::pubsub::permissions::{PermissionAction, TooManyExceptions};
 
 use crate::exchange::members::Members;
-use crate::exchange::outcome::{CommandResult, DeliverError, Outcome};
+use crate::exchange::outcome::{CommandResult, DeliverError, Outcome, Unavailable};
 use crate::exchange::protector::Protector;
 use crate::exchange::registry::ConnectionHandle;
 use crate::exchange::request::{ConnectionChange, PermissionCommand};
+
+/// A connection joins no group while this many calls of backends wait for it, such as `$joined`. That also limits `$left`.
+const CALLS_MAX: u32 = 2000;
 
 #[derive(Clone)]
 pub(super) struct Changes {
@@ -29,6 +32,9 @@ impl Changes {
         change: &ConnectionChange,
     ) -> BoxFuture<'static, Outcome> {
         let lasting = match change {
+            ConnectionChange::AddToGroups(_) if handle.state.lock().in_flight >= CALLS_MAX => {
+                Err(DeliverError::Unavailable(Unavailable::Busy))
+            }
             ConnectionChange::AddToGroups(groups) => {
                 Ok(self.members.join_groups(handle, groups).boxed())
             }

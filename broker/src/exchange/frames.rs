@@ -18,6 +18,7 @@ use posthorn_core::pubsub::protocol::{Encoding, Protocol};
 use posthorn_core::pubsub::publication::PublicationId;
 use posthorn_core::pubsub::streams::Streams;
 use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::auth::hubs::HubClient;
 use crate::exchange::outboxes::Outboxes;
@@ -37,6 +38,7 @@ pub struct HubState {
     /// The principal whose key signed the client's token. Absent if the copy came from release 0.2.
     pub(super) principal: Option<Arc<str>>,
     pub(super) streams: Mutex<Streams>,
+    pub(super) stream_timer: Mutex<Option<AbortOnDropHandle<()>>>,
     /// A text that a backend has attached to the connection.
     pub(super) connection_state: Mutex<Option<Arc<str>>>,
     pub(super) group_states: Mutex<GroupStates>,
@@ -130,6 +132,7 @@ impl HubState {
             reconnection_token,
             principal: None,
             streams: Mutex::default(),
+            stream_timer: Mutex::default(),
             connection_state: Mutex::default(),
             group_states: Mutex::default(),
             subscriptions: Mutex::default(),

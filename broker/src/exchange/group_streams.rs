@@ -8,6 +8,7 @@ use posthorn_core::pubsub::content::{Content, DataType};
 use posthorn_core::pubsub::downstream::AckError;
 use posthorn_core::pubsub::downstream::requests::{self, StreamError, USER_ERROR};
 use posthorn_core::pubsub::streams::{Piece, Stream, TooMany};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::exchange::in_flight::InFlight;
 use crate::exchange::publishers::Publishers;
@@ -38,12 +39,12 @@ impl GroupStreams {
     ) {
         let Some(hub) = &handle.hub else { return };
         let (now, mut streams) = (Instant::now(), hub.streams.lock());
-        let is_new = streams.ends_at(id).is_none();
+        let is_new = streams.group(id).is_none();
         let answer = match streams.open(now, id, group, pause_max) {
             Ok(next) => {
                 if is_new {
-                    let watched = self.clone().end_after_pause(Arc::downgrade(handle), id.into());
-                    tokio::spawn(watched);
+                    let timer = tokio::spawn(self.clone().end_after_pauses(Arc::downgrade(handle)));
+                    *hub.stream_timer.lock() = Some(AbortOnDropHandle::new(timer));
                 }
                 requests::stream_ack(id, next)
             }
@@ -124,21 +125,17 @@ impl GroupStreams {
         }
     }
 
-    async fn end_after_pause(self, handle: Weak<ConnectionHandle>, id: Box<str>) {
-        loop {
-            let Some(handle) = handle.upgrade() else { return };
-            let ends_at = handle.hub.as_ref().and_then(|hub| hub.streams.lock().ends_at(&id));
-            match ends_at {
-                None => return,
-                Some(ends_at) if ends_at <= Instant::now() => {
-                    let error =
-                        StreamError::new("IdleTimeout", "the sender has paused for too long");
-                    return self.end(&handle, &id, Some(&error), None);
-                }
-                Some(ends_at) => {
-                    drop(handle);
-                    tokio::time::sleep_until(ends_at.into()).await;
-                }
+    /// Ends the streams of a client that pause for too long. A new stream replaces this task.
+    async fn end_after_pauses(self, handle: Weak<ConnectionHandle>) {
+        while let Some(handle) = handle.upgrade() {
+            let next = handle.hub.as_ref().and_then(|hub| hub.streams.lock().next_to_end());
+            let Some((ends_at, id)) = next else { return };
+            if ends_at <= Instant::now() {
+                let error = StreamError::new("IdleTimeout", "the sender has paused for too long");
+                self.end(&handle, &id, Some(&error), None);
+            } else {
+                drop(handle);
+                tokio::time::sleep_until(ends_at.into()).await;
             }
         }
     }

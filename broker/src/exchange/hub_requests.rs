@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use posthorn_core::connection::{CloseCause, CloseFrame};
+use posthorn_core::gateway::route::error_frame::ErrorFrame;
+use posthorn_core::gateway::route::table::RouteKey;
 use posthorn_core::pubsub::downstream::{AckError, ServerFrame};
 use posthorn_core::pubsub::permissions::Permission;
 use posthorn_core::pubsub::upstream::{ClientFrame, StateRequest, StreamRequest};
@@ -11,10 +13,12 @@ use crate::exchange::frames::{HubState, RawSender, content_of};
 use crate::exchange::group_states::GroupStates;
 use crate::exchange::group_streams::GroupStreams;
 use crate::exchange::in_flight::InFlight;
-use crate::exchange::inbound::Inbound;
+use crate::exchange::inbound::{Inbound, is_granted, reply_error};
 use crate::exchange::members::Members;
 use crate::exchange::outcome::DeliverError;
 use crate::exchange::publishers::Publishers;
+use crate::exchange::registry::ConnectionHandle;
+use crate::ids::request;
 use crate::stages::Stages;
 
 pub(super) struct HubRequests {
@@ -42,6 +46,19 @@ impl HubRequests {
         if ack_id_of(&frame).is_some_and(|ack_id| !in_flight.begin_request(hub, ack_id)) {
             return;
         }
+        if is_for_group(&frame) && !is_within_rate(stages, &handle) {
+            return match frame {
+                ClientFrame::Stream { stream_id, .. } => {
+                    self.streams.refuse(in_flight, &stream_id, AckError::TooManyRequests);
+                }
+                _ => in_flight.acknowledge(Err(AckError::TooManyRequests)),
+            };
+        }
+        self.perform(stages, in_flight, frame);
+    }
+
+    fn perform(&self, stages: &Stages, mut in_flight: InFlight, frame: ClientFrame) {
+        let handle = in_flight.handle.clone();
         match frame {
             ClientFrame::Ping => handle.send_frame(ServerFrame::Pong),
             ClientFrame::SequenceAck { sequence_id } => handle.on_acknowledged(sequence_id),
@@ -50,14 +67,14 @@ impl HubRequests {
                     return in_flight.acknowledge(Err(AckError::Forbidden));
                 }
                 let joined = self.members.join_groups(&handle, &[group.into()]);
-                tokio::spawn(async move { in_flight.acknowledge(result_of(joined.await)) });
+                acknowledge_change(stages, in_flight, joined);
             }
             ClientFrame::LeaveGroup { group, .. } => {
                 if !handle.may(Permission::JoinLeaveGroup, &group) {
                     return in_flight.acknowledge(Err(AckError::Forbidden));
                 }
                 let left = self.members.leave_groups(&handle, &[group.into()]);
-                tokio::spawn(async move { in_flight.acknowledge(result_of(left.await)) });
+                acknowledge_change(stages, in_flight, left);
             }
             ClientFrame::SendToGroup { group, content, no_echo, .. } => {
                 if !handle.may(Permission::SendToGroup, &group) {
@@ -142,7 +159,7 @@ impl HubRequests {
     }
 
     /// Sends a message of a client without a subprotocol to its group.
-    pub(super) fn on_raw_message(&self, sender: &RawSender, in_flight: InFlight) {
+    pub(super) fn on_raw_message(&self, stages: &Stages, sender: &RawSender, in_flight: InFlight) {
         let handle = in_flight.handle.clone();
         if !handle.may(Permission::SendToGroup, &sender.group) {
             let reason = "the client has no permission to send to the group".into();
@@ -151,9 +168,57 @@ impl HubRequests {
             let _ = handle.close(CloseCause::InvalidFrame(frame.into()));
             return;
         }
+        if !is_within_rate(stages, &handle) {
+            let frame = ErrorFrame::TooManyRequests(request(None).id);
+            return reply_error(&in_flight, &handle.metrics.unrouted, frame);
+        }
         let (group, content) = (sender.group.clone(), content_of(&in_flight.message));
         self.publishers
             .publish_from(&handle, group, content, sender.no_echo, move |_| drop(in_flight));
+    }
+}
+
+/// Answers a request to join or leave a group. It stays in flight until the backend has been told, so that a client cannot
+/// cause calls faster than they are made.
+fn acknowledge_change(
+    stages: &Stages,
+    mut in_flight: InFlight,
+    changed: impl Future<Output = Result<(), DeliverError>> + Send + 'static,
+) {
+    let notifies = stages.of(&in_flight.handle.info).is_some_and(|stage| {
+        [RouteKey::JOINED, RouteKey::LEFT]
+            .iter()
+            .any(|key| stage.routes.notification(key).is_some())
+    });
+    let turn = notifies.then(|| in_flight.handle.take_turn());
+    tokio::spawn(async move {
+        in_flight.acknowledge(result_of(changed.await));
+        in_flight.release_ack_id();
+        if let Some(mut turn) = turn {
+            turn.begin().await;
+        }
+    });
+}
+
+/// Takes a token for a request that has no route.
+fn is_within_rate(stages: &Stages, handle: &ConnectionHandle) -> bool {
+    let limiter = stages.of(&handle.info).and_then(|stage| stage.group_limiter.as_ref());
+    is_granted(handle, stages.account(), limiter)
+}
+
+fn is_for_group(frame: &ClientFrame) -> bool {
+    match frame {
+        ClientFrame::JoinGroup { .. }
+        | ClientFrame::LeaveGroup { .. }
+        | ClientFrame::SendToGroup { .. }
+        | ClientFrame::GroupState { .. }
+        | ClientFrame::Stream { .. } => true,
+        // Events have the limits of their routes.
+        ClientFrame::Event { .. }
+        | ClientFrame::Invoke { .. }
+        | ClientFrame::CancelInvocation
+        | ClientFrame::SequenceAck { .. }
+        | ClientFrame::Ping => false,
     }
 }
 

@@ -344,7 +344,7 @@ fn begin_span() -> TraceSpan {
 }
 
 /// Whether a message is within its rate limits. Disconnects a client that exceeds them too many times in a row.
-fn is_granted(
+pub(super) fn is_granted(
     handle: &ConnectionHandle,
     account: Option<&Limiter>,
     route: Option<&Limiter>,
@@ -477,13 +477,16 @@ fn frame_of(error: &CallError, request: RequestId) -> ErrorFrame {
     }
 }
 
-fn reply_error(in_flight: &InFlight, metrics: &RouteMetrics, frame: ErrorFrame) {
+pub(super) fn reply_error(in_flight: &InFlight, metrics: &RouteMetrics, frame: ErrorFrame) {
     let InFlight { handle, message, .. } = in_flight;
     if in_flight.is_notification {
         return;
     }
     if handle.hub.is_some() {
-        return in_flight.acknowledge(Err(AckError::InternalServerError));
+        return in_flight.acknowledge(Err(match frame {
+            ErrorFrame::TooManyRequests(_) => AckError::TooManyRequests,
+            _ => AckError::InternalServerError,
+        }));
     }
     let text = frame.text(handle.info.connection, client_request_id(message));
     // The message is lost if the client's queue is full.

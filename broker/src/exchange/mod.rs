@@ -419,7 +419,9 @@ impl Gateway {
         let in_flight = handle.on_message(message);
         match (&handle.hub, &handle.raw_sender) {
             (Some(hub), _) => self.hub_requests.on_message(&self.stages.load(), hub, in_flight),
-            (None, Some(sender)) => self.hub_requests.on_raw_message(sender, in_flight),
+            (None, Some(sender)) => {
+                self.hub_requests.on_raw_message(&self.stages.load(), sender, in_flight);
+            }
             (None, None) => self.inbound.dispatch(&self.stages.load(), in_flight),
         }
     }

@@ -77,6 +77,8 @@ pub struct Stage {
     accepts_hub_clients: bool,
     /// Rate limit of the whole account.
     pub account: Option<Limiter>,
+    /// Rate limit for the requests of hub clients for groups.
+    pub group_limiter: Option<Limiter>,
     /// Connections to this stage at this node, including those that are opening.
     pub connections: CountLimit,
     pub connections_max: Option<u64>,
@@ -340,6 +342,11 @@ impl StageBuilder<'_> {
             accepts_plain_clients: settings.accepts(ClientKind::Plain),
             accepts_hub_clients: settings.accepts(ClientKind::Hub),
             account: self.account.clone(),
+            group_limiter: settings.group_throttle.map(|throttle| {
+                self.reload_state
+                    .throttles
+                    .limiter(Place::Groups { api: api.id.clone(), stage: name.clone() }, throttle)
+            }),
             connections: self.reload_state.population(&api.id, name),
             connections_max: settings.connections_max,
             connection_copies: settings.connection_copies,

@@ -91,9 +91,10 @@ impl Streams {
         Some(stream.unpublished)
     }
 
-    /// When the stream ends, unless the client sends something before. `None` if it has ended.
-    pub fn ends_at(&self, id: &str) -> Option<Instant> {
-        self.open.get(id).map(|stream| stream.active_at + stream.pause_max)
+    /// The stream that ends first unless the client sends something before, and when.
+    pub fn next_to_end(&self) -> Option<(Instant, Box<str>)> {
+        let ends = self.open.iter().map(|(id, stream)| (stream.active_at + stream.pause_max, id));
+        ends.min().map(|(ends_at, id)| (ends_at, id.clone()))
     }
 
     /// `None` if the stream is not open.
@@ -128,7 +129,7 @@ mod tests {
         let group = || ("room".into(), false);
         assert_eq!(streams.open(start, "a", group(), PAUSE), Ok(1));
         assert_eq!(streams.on_piece(start + PAUSE, "a", None), Piece::KeptOpen);
-        assert_eq!(streams.ends_at("a"), Some(start + 2 * PAUSE));
+        assert_eq!(streams.next_to_end(), Some((start + 2 * PAUSE, "a".into())));
         assert!(streams.end("a").is_some() && streams.end("a").is_none());
         assert_eq!(streams.on_piece(start, "a", Some(1)), Piece::Unknown);
         for id in 0..STREAMS_MAX {

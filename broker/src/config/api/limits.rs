@@ -80,6 +80,11 @@ impl RawStage {
 }
 
 impl RawRouteSettings {
+    /// The throttle of a default. Its errors are reported with the routes.
+    pub(super) fn alone(&self) -> Option<Throttle> {
+        self.throttle("", self).ok().flatten()
+    }
+
     /// Missing values are taken from `default`.
     fn throttle(&self, place: &str, default: &RawRouteSettings) -> Result<Option<Throttle>, Fault> {
         let rate = self.throttling_rate_limit.or(default.throttling_rate_limit);

@@ -112,6 +112,8 @@ pub struct StageSettings {
     pub api_key: Option<ApiKeySource>,
     /// Throttles of the routes that have one. `$connect` may have one without being a route.
     pub throttles: BTreeMap<RouteKey, Throttle>,
+    /// Throttle of the requests of hub clients that have no route.
+    pub group_throttle: Option<Throttle>,
     pub binary_messages: BinaryMessages,
     pub access_log: Option<AccessLogSettings>,
 }
@@ -296,7 +298,7 @@ struct RawStage {
     #[serde(default)]
     binary_messages: BinaryMessages,
     /// Rate limit of every route at each node: of handshakes for `$connect`, and of messages for other
-    /// routes.
+    /// routes. The requests of hub clients for groups together count as one more route.
     #[serde(default)]
     default_route_settings: RawRouteSettings,
     /// Rate limits of single routes, by route key. Missing values are taken from `default_route_settings`.
@@ -394,6 +396,7 @@ impl RawStage {
             integrations,
             api_key: api_key.and_then(|source| findings.accept(source)).flatten(),
             throttles: self.throttles(&place, api, findings),
+            group_throttle: self.default_route_settings.alone(),
             clients: self.clients.clone(),
             authorization: authorization.unwrap_or_default(),
             allowed_origins: findings.accept(self.origin_rules(&place)).flatten(),

@@ -2,6 +2,7 @@
 
 mod entrances;
 mod harness;
+mod limits;
 mod members;
 mod moves;
 mod queues;

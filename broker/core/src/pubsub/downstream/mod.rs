@@ -45,6 +45,8 @@ pub enum AckError {
     /// Clients treat this as success.
     #[error("a request with this ackId already succeeded")]
     Duplicate,
+    #[error("the request exceeds a rate limit")]
+    TooManyRequests,
     /// The client is not told the cause.
     #[error("the request could not be handled")]
     InternalServerError,
@@ -86,6 +88,7 @@ impl AckError {
         match self {
             AckError::Forbidden => "Forbidden",
             AckError::Duplicate => "Duplicate",
+            AckError::TooManyRequests => "TooManyRequests",
             AckError::InternalServerError => "InternalServerError",
         }
     }

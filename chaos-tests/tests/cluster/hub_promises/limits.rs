@@ -1,0 +1,54 @@
+//! Requests without a route have limits, too.
+
+use posthorn_chaos::eventually;
+use serde_json::json;
+
+use super::harness::{Hubs, Setup, about, event, to_group};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn throttles_apply_to_all_requests_of_clients() {
+    let stage =
+        "default_route_settings: { throttling_rate_limit: 0.001, throttling_burst_limit: 2 }";
+    let hubs = Hubs::start(1, Setup { stage, ..Setup::default() }).await;
+    let mut ann = hubs.connect(0, "ann", &[]).await;
+    for request in [to_group("room", "x"), event("move", "x")] {
+        for expected in ["ok", "ok", "TooManyRequests"] {
+            assert_eq!(ann.ask(request.clone()).await, expected, "{request}");
+        }
+    }
+    for kind in ["joinGroup", "leaveGroup", "subscribeGroupState"] {
+        assert_eq!(ann.ask(about(kind, "room")).await, "TooManyRequests", "{kind}");
+    }
+    ann.send(&json!({ "type": "sendToGroup", "group": "room", "stream": { "streamId": "s" } }))
+        .await;
+    assert_eq!(ann.next("streamClosed").await["error"]["name"], "TooManyRequests");
+    ann.send(&json!({ "type": "ping" })).await;
+    ann.next("pong").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn joins_wait_for_a_backend_that_is_behind_with_their_calls() {
+    let routes = &["$joined", "$left", "$disconnect"];
+    let hubs =
+        Hubs::start(1, Setup { routes, edge: ", messages_in_flight_max: 4", ..Setup::default() })
+            .await;
+    let mut ann = hubs.connect(0, "ann", &[]).await;
+    let _ben = hubs.connect(0, "ben", &[]).await;
+    hubs.webhook.answers.send_replace(false);
+    for number in 0..4 {
+        assert_eq!(ann.ask(about("joinGroup", &format!("g{number}"))).await, "ok");
+    }
+    ann.send(&about("joinGroup", "unread")).await;
+
+    let names: Vec<_> = (0..1000).map(|number| number.to_string()).collect();
+    let change = json!({ "groups": names, "filter": "userId eq 'ben'" }).to_string();
+    for (path, status) in [(":addToGroups", 200), (":removeFromGroups", 200), (":addToGroups", 409)]
+    {
+        assert_eq!(hubs.rest(0, "POST", path, &change).await.status, status);
+    }
+    assert_eq!(hubs.rest(0, "HEAD", "groups/unread", "").await.status, 404);
+    hubs.webhook.answers.send_replace(true);
+    let has_joined =
+        || async { (hubs.rest(0, "HEAD", "groups/unread", "").await.status == 200).then_some(()) };
+    eventually("the client to be read", has_joined).await;
+}
