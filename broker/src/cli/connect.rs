@@ -85,13 +85,13 @@ fn show(message: &Message, is_json: bool) -> Result<(), Exit> {
         return json_of(message).map_or(Ok(()), |line| print::json(&line));
     }
     match message {
-        Message::Text(text) => print::line(text),
+        Message::Text(text) => print::line(&print::harmless(text)),
         Message::Binary(payload) => {
             let hex: String = payload.iter().map(|byte| format!("{byte:02x}")).collect();
             print::line(&format!("binary {hex}"))
         }
         Message::Close(Some(frame)) => {
-            eprintln!("closed: {} {}", u16::from(frame.code), frame.reason);
+            eprintln!("closed: {} {}", u16::from(frame.code), print::plain(&frame.reason));
             Ok(())
         }
         Message::Close(None) => {

@@ -239,7 +239,7 @@ async fn watch(arguments: &MemberListArguments) -> Result<Exit, Exit> {
 
 fn text_of(connection_id: &str, user_id: Option<&str>) -> String {
     match user_id {
-        Some(user_id) => format!("{connection_id}  {user_id}"),
+        Some(user_id) => format!("{connection_id}  {}", print::plain(user_id)),
         None => connection_id.to_owned(),
     }
 }

@@ -147,6 +147,15 @@ pub(super) fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
+/// Like [`plain`], but keeps lines and tabs. Output that is not a terminal gets the text as it is.
+pub(super) fn harmless(text: &str) -> String {
+    let is_kept = |c: char| !c.is_control() || matches!(c, '\n' | '\t');
+    match io::IsTerminal::is_terminal(&io::stdout()) {
+        true => text.chars().map(|c| if is_kept(c) { c } else { '\u{fffd}' }).collect(),
+        false => text.to_owned(),
+    }
+}
+
 /// A duration in its two largest units.
 pub(super) fn duration(ms: u64) -> String {
     let s = ms / 1000;

@@ -7,6 +7,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use posthorn_core::pubsub::permissions::{Permission, Permissions};
 use posthorn_core::pubsub::protection::Protection;
+use posthorn_core::pubsub::protocol::Protocol;
 use posthorn_core::pubsub::tags::{TagError, Tags};
 use tokio::sync::oneshot;
 use tracing::info;
@@ -57,7 +58,9 @@ impl ConnectionHandle {
 
     pub(super) fn hub_snapshot(&self) -> Option<HubSnapshot> {
         let (user_id, state) = (self.user_id().map(Box::from), self.connection_state());
-        Some(HubSnapshot { user_id, subprotocol: self.protocol()?.name(), state })
+        let subprotocol = self.protocol().map(Protocol::name);
+        let is_needed = subprotocol.is_some() || self.user_id() != self.info.user_id();
+        is_needed.then_some(HubSnapshot { user_id, subprotocol, state })
     }
 
     /// Changes some tags. Empty values remove theirs.

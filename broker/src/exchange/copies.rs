@@ -28,6 +28,8 @@ use crate::telemetry::Metrics;
 
 /// How long a copy is kept that the directory does not name.
 const UNNAMED_MAX: Duration = Duration::from_secs(30);
+/// An owner that fails may have sent more events than its standby knows. Their numbers are skipped.
+const UNKNOWN_EVENTS_MAX: u64 = 1 << 32;
 /// How often to look for copies to take over or to drop, in addition to each time a run joins or leaves.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -48,6 +50,8 @@ struct Copy {
     handle: Arc<ConnectionHandle>,
     owner: NodeRun,
     since: Instant,
+    /// The owner has sent everything, including the number of its last event.
+    is_handed_over: bool,
     /// Set once this node takes the connection over. The value is whether it has succeeded.
     outcome: Option<watch::Receiver<Option<bool>>>,
 }
@@ -173,6 +177,7 @@ impl Copies {
             }
             Record::HandOver => {
                 drop(state);
+                self.by_id.lock().entry(id).and_modify(|copy| copy.is_handed_over = true);
                 let copies = self.clone();
                 return Applied::Later(Box::pin(async move { copies.take_over(id).await }));
             }
@@ -205,7 +210,7 @@ impl Copies {
             ConnectionHandle::of_copy((info, run), (record, copy), metrics, outboxes)?;
         let handle = Arc::new(handle);
         let (since, outcome) = (Instant::now(), None);
-        let copy = Copy { handle: handle.clone(), owner, since, outcome };
+        let copy = Copy { handle: handle.clone(), owner, since, is_handed_over: false, outcome };
         let mut by_id = self.by_id.lock();
         if by_id.get(&id).is_some_and(|other| other.outcome.is_some()) {
             return None;
@@ -294,6 +299,9 @@ impl Copies {
     fn finish(&self, handle: &Arc<ConnectionHandle>, is_owner: bool) {
         let id = handle.info.connection;
         if is_owner {
+            if !self.by_id.lock().get(&id).is_some_and(|copy| copy.is_handed_over) {
+                handle.events.fetch_add(UNKNOWN_EVENTS_MAX, Ordering::Relaxed);
+            }
             handle.take_over(self.takeovers.fetch_add(1, Ordering::SeqCst) + 1);
             self.registry.insert(handle.clone());
             if self.consensus.lease().run() != Some(handle.owner) {

@@ -67,7 +67,7 @@ struct PendingCall {
     cause: CloseCause,
     /// Includes the run that is responsible for the call. No other run may make it.
     origin: Origin,
-    /// Only for clients of hubs whose node is alive.
+    /// Only if the node of the connection is alive.
     hub: Option<Box<HubSnapshot>>,
     /// The span of the first call, to which later calls belong.
     trace: OnceLock<TraceContext>,

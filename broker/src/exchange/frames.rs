@@ -66,10 +66,10 @@ pub struct HubState {
     pub(super) takeover: AtomicU64,
 }
 
-/// A client of a hub, for its `$disconnect` call.
+/// The facts for a `$disconnect` call that the directory does not have.
 pub(super) struct HubSnapshot {
     pub(super) user_id: Option<Box<str>>,
-    pub(super) subprotocol: &'static str,
+    pub(super) subprotocol: Option<&'static str>,
     pub(super) state: Option<Arc<str>>,
 }
 
@@ -92,7 +92,7 @@ impl HubSnapshot {
     pub(super) fn facts(&self) -> HubFacts<'_> {
         HubFacts {
             user_id: self.user_id.as_deref(),
-            subprotocol: Some(self.subprotocol),
+            subprotocol: self.subprotocol,
             state: self.state.as_deref(),
             event: None,
         }
@@ -204,10 +204,11 @@ impl<'p> Frames<'p> {
     }
 }
 
-/// The type is guessed if the sender has not given it.
+/// The type is guessed if the sender has not given it, or if the payload does not have its form.
 pub(super) fn content_with(message: &Message, data_type: Option<DataType>) -> Content {
-    let typed = |data_type| Content::new(data_type, message.payload.clone());
-    data_type.map_or_else(|| content_of(message), typed)
+    let typed =
+        data_type.and_then(|data_type| Content::parse(data_type, message.payload.clone()).ok());
+    typed.unwrap_or_else(|| content_of(message))
 }
 
 /// The content of a message whose sender knows only text and binary messages.

@@ -1,6 +1,7 @@
 //! `CLOUD_EVENT`: calls a webhook with CloudEvents over HTTP, in binary mode: attributes are headers, and the body is the
 //! data. Handlers that were written for Azure Web PubSub understand these events.
 
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::gateway::event::fields::{AllValues, Fields};
 use posthorn_core::gateway::event::proxy::{ConnectEvent, Event, HubFacts};
@@ -21,6 +22,8 @@ pub const STATE_HEADER: &str = "ce-connectionstate";
 const METADATA_PREFIX: &str = "x-webpubsub-metadata-";
 /// The event of clients whose subprotocol has none.
 const PLAIN_EVENT: &str = "message";
+/// The ID of a connection's last event, whichever node sends it. It is the largest integer that JavaScript can tell apart.
+const LAST_ID: u64 = (1 << 53) - 1;
 
 pub(super) struct CloudEvent {
     pub(super) target: HttpTarget,
@@ -51,7 +54,10 @@ impl CloudEvent {
     pub(super) async fn call(&self, event: &Event<'_>) -> Result<Answer, CallError> {
         let (info, outgoing) = (event.info(), outgoing(event));
         let (connection, hub) = (info.connection.to_string(), facts(event));
-        let sequence = event.origin().map_or(0, |origin| origin.sequence.saturating_sub(1));
+        let sequence = match event {
+            Event::Disconnect(_) => LAST_ID,
+            _ => event.origin().map_or(0, |origin| origin.sequence.saturating_sub(1)),
+        };
         let signatures = self.keys.iter().map(|key| key.sign_connection(&connection));
         let signatures: Vec<_> =
             signatures.map(|signature| format!("sha256={signature}")).collect();
@@ -72,7 +78,7 @@ impl CloudEvent {
             ("x-ms-client-request-id", event.request().id.to_string()),
         ];
         let user =
-            hub.user_id.or_else(|| info.user_id()).map(|user| ("ce-userid", user.to_owned()));
+            hub.user_id.or_else(|| info.user_id()).map(|user| ("ce-userid", header_text(user)));
         headers.extend(user);
         // The middleware for Express logs an error if the state is empty.
         headers.extend(hub.state.map(|state| (STATE_HEADER, state.to_owned())));
@@ -98,6 +104,17 @@ impl CloudEvent {
             }
         }
     }
+}
+
+/// Percent-encodes what a header cannot carry, as the HTTP binding of CloudEvents says. Inner spaces stay as they are,
+/// because the handlers' libraries do not decode.
+fn header_text(text: &str) -> String {
+    const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
+    let inner = text.trim_matches(' ');
+    let before = text.len() - text.trim_start_matches(' ').len();
+    let [before, after] =
+        [before, text.len() - inner.len() - before].map(|spaces| "%20".repeat(spaces));
+    format!("{before}{}{after}", utf8_percent_encode(inner, ENCODED))
 }
 
 fn facts<'e>(event: &Event<'e>) -> HubFacts<'e> {

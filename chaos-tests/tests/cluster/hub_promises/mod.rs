@@ -6,3 +6,4 @@ mod limits;
 mod members;
 mod moves;
 mod queues;
+mod texts;
