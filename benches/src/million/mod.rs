@@ -6,6 +6,7 @@ mod costs;
 mod failures;
 mod memory;
 
+use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -19,6 +20,7 @@ use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::{AddToGroupsRequest, ListConnectionsRequest, PublishRequest};
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use self::backend::Backend;
 use self::costs::{Idle, Used};
@@ -43,6 +45,7 @@ const CONCURRENT: usize = 64;
 const MEMBERS: usize = 100;
 const GROUP_MESSAGES: usize = 2000;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+const REPEAT_PAUSE: Duration = Duration::from_millis(500);
 /// Without a new connection for this long, the measurement ends.
 const STALLED_MAX: Duration = Duration::from_secs(60);
 /// The allocators return the memory of handshakes with a delay. So memory is measured after both of these.
@@ -65,6 +68,8 @@ struct Fleet {
     connections: u64,
     /// Connections whose nodes were killed or restarted.
     displaced: u64,
+    /// Calls that were repeated because a node was paused.
+    repeated: Cell<u64>,
     backend: Backend,
 }
 
@@ -116,7 +121,16 @@ impl Fleet {
         eprintln!("  {nodes} nodes are ready");
         let leader = cluster.leader().await;
         let (holders, idle) = (Vec::new(), Idle::default());
-        Ok(Fleet { cluster, leader, idle, holders, connections, displaced: 0, backend })
+        Ok(Fleet {
+            cluster,
+            leader,
+            idle,
+            holders,
+            connections,
+            displaced: 0,
+            repeated: Cell::new(0),
+            backend,
+        })
     }
 
     async fn measure_idle(&mut self) -> Figure {
@@ -132,7 +146,10 @@ impl Fleet {
         figures.push(self.publish_to_group().await?);
         eprintln!("  sending a message to all");
         figures.push(self.publish().await?);
-        eprintln!("  starting a new node");
+        eprintln!(
+            "  starting a new node; {} clients were closed so far",
+            count(self.held().await?.ended)
+        );
         figures.push(self.join().await);
         // First, while the clients are spread evenly. The voters must survive, and the other nodes must have room for the clients.
         let third = self.cluster.len() / 3;
@@ -154,9 +171,28 @@ impl Fleet {
         figures.push(Figure {
             what: "  clients that a running node closed".to_owned(),
             value: count(self.held().await?.ended.saturating_sub(self.displaced)),
-            limit: format!("in all steps; nodes paused {pauses} times"),
+            limit: format!(
+                "in all steps; nodes paused {pauses} times, {} calls were repeated",
+                self.repeated.get()
+            ),
         });
         Ok(())
+    }
+
+    /// Repeats a call that was not delivered, as a backend would.
+    async fn call<T>(&self, mut call: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
+        let began = Instant::now();
+        loop {
+            match call().await {
+                Err(status)
+                    if status.code() == Code::Unavailable && began.elapsed() < STALLED_MAX =>
+                {
+                    self.repeated.set(self.repeated.get() + 1);
+                    tokio::time::sleep(REPEAT_PAUSE).await;
+                }
+                outcome => return outcome,
+            }
+        }
     }
 
     fn used(&self) -> Used {
@@ -251,12 +287,14 @@ impl Fleet {
     /// IDs are random, so the first page has connections of all nodes.
     async fn some_ids(&self) -> Result<Vec<String>, LoadError> {
         let page = ListConnectionsRequest { page_size: 1000, ..Default::default() };
-        let listed = self.cluster.grpc(0).await.list_connections(page).await?.into_inner();
+        let mut api = self.cluster.grpc(0).await;
+        let listed =
+            self.call(async || api.list_connections(page.clone()).await).await?.into_inner();
         Ok(listed.connections.into_iter().map(|connection| connection.connection_id).collect())
     }
 
     /// Posts to connections of all nodes, through all nodes.
-    async fn post(&mut self) -> Result<Vec<Figure>, LoadError> {
+    async fn post(&self) -> Result<Vec<Figure>, LoadError> {
         let (ids, mut callers) = (self.some_ids().await?, Vec::new());
         for node in self.cluster.running() {
             callers.push(connect(self.api(node)).await?);
@@ -266,14 +304,17 @@ impl Fleet {
         for number in 0..POSTS {
             let sent_at = Instant::now();
             let request = post(&ids[number % ids.len()], "hello");
-            callers[number % nodes].post_to_connection(request).await?;
+            self.call(async || callers[number % nodes].post_to_connection(request.clone()).await)
+                .await?;
             times.record(sent_at.elapsed());
         }
         let before = self.used();
         let posts = stream::iter(0..CONCURRENT_POSTS).map(|number| {
             let mut caller = callers[number % nodes].clone();
             let request = post(&ids[number % ids.len()], "hello");
-            async move { caller.post_to_connection(request).await.map(drop) }
+            async move {
+                self.call(async || caller.post_to_connection(request.clone()).await.map(drop)).await
+            }
         });
         posts.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
         let posts = CONCURRENT_POSTS as u64;
@@ -288,18 +329,22 @@ impl Fleet {
     }
 
     /// The members are connected to many nodes.
-    async fn publish_to_group(&mut self) -> Result<Figure, LoadError> {
+    async fn publish_to_group(&self) -> Result<Figure, LoadError> {
         let mut groups = GroupServiceClient::new(connect(self.api(0)).await?);
         for id in self.some_ids().await?.into_iter().take(MEMBERS) {
             let (members, groups_joined) = (Members::ConnectionId(id), vec!["some".to_owned()]);
             let audience = Some(audience(Some(members)));
-            groups.add_to_groups(AddToGroupsRequest { audience, groups: groups_joined }).await?;
+            let request = AddToGroupsRequest { audience, groups: groups_joined };
+            self.call(async || groups.add_to_groups(request.clone()).await).await?;
         }
         let before = self.used();
-        let messages = stream::iter(0..GROUP_MESSAGES).map(|_| {
-            let mut groups = groups.clone();
-            async move { groups.publish(publish_to("some".to_owned())).await }
-        });
+        let messages =
+            stream::iter(0..GROUP_MESSAGES).map(|_| {
+                let mut groups = groups.clone();
+                async move {
+                    self.call(async || groups.publish(publish_to("some".to_owned())).await).await
+                }
+            });
         let answers: Vec<_> = messages.buffer_unordered(CONCURRENT).try_collect().await?;
         let reached = answers.into_iter().filter_map(|answer| answer.into_inner().reached);
         let accepted: u64 = reached.map(|reached| reached.accepted).sum();
