@@ -22,8 +22,8 @@ use crate::exchange::tail::TailEventKind;
 
 impl ConnectionHandle {
     pub(super) fn details(&self) -> Details {
-        let groups = self.groups.lock();
-        let groups = groups.names().iter().take(GROUPS_MAX).map(ToString::to_string).collect();
+        let groups =
+            self.groups.lock().names().iter().take(GROUPS_MAX).map(ToString::to_string).collect();
         Details {
             last_active_at_ms: self.last_active_at_ms(),
             user_id: self.user_id().map(str::to_owned),

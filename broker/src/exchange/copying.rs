@@ -199,17 +199,25 @@ impl ConnectionHandle {
     }
 
     fn copied_state(&self, hub: &HubState) -> Bytes {
+        // One lock at a time: others take these in any order.
+        let groups = self.groups.lock().names().clone();
+        let tags = self.read_tags(|tags| (!tags.is_empty()).then(|| Box::new(tags.clone())));
+        let permissions = hub.permissions.lock().clone();
+        let acks = hub.acks.lock().clone();
+        let connection_state = hub.connection_state.lock().clone();
+        let group_states = hub.group_states.lock().clone();
+        let subscriptions = hub.subscriptions.lock().clone();
         let state = CopiedState {
             user: self.user_id().map(Box::from),
-            groups: self.groups.lock().names().clone(),
-            tags: self.read_tags(|tags| (!tags.is_empty()).then(|| Box::new(tags.clone()))),
+            groups,
+            tags,
             subprotocol: hub.subprotocol.clone(),
             reconnection_token: hub.reconnection_token.clone(),
-            permissions: hub.permissions.lock().clone(),
-            acks: hub.acks.lock().clone(),
-            connection_state: hub.connection_state.lock().clone(),
-            group_states: hub.group_states.lock().clone(),
-            subscriptions: hub.subscriptions.lock().clone(),
+            permissions,
+            acks,
+            connection_state,
+            group_states,
+            subscriptions,
             events: self.events.load(Ordering::Relaxed),
             principal: hub.principal.clone(),
         };

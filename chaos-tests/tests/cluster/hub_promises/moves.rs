@@ -194,3 +194,20 @@ async fn a_call_names_no_more_groups_than_a_connection_can_join() {
         assert_eq!(added.status, status, "{count}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_changes_its_state_while_that_is_copied() {
+    let hubs = Hubs::start(3, Setup { stage: TWO_COPIES, ..Setup::default() }).await;
+    let mut ann = hubs.connect(0, "ann", &[]).await;
+    await_copies(&hubs.cluster, 1).await;
+    for batch in 0..20 {
+        for number in 0..100 {
+            let kind = ["subscribeGroupState", "unsubscribeGroupState"][number % 2];
+            ann.send(&json!({ "type": kind, "group": "room", "ackId": batch * 100 + number }))
+                .await;
+        }
+        for _ in 0..100 {
+            assert_eq!(ann.next("ack").await["success"], true);
+        }
+    }
+}
