@@ -26,6 +26,7 @@ pub(super) fn encode_reached(reached: &Reached) -> Bytes {
         members_seen,
         busy,
         standbys,
+        is_incomplete,
     } = reached;
     if *nodes_unknown > 0 {
         return encode_answer(&Err(DeliverError::Unknown));
@@ -39,6 +40,7 @@ pub(super) fn encode_reached(reached: &Reached) -> Bytes {
         accepted: *accepted,
         rejected: *rejected,
         closed: *closed,
+        is_incomplete: *is_incomplete,
         takeovers: standbys.first().map(|(_, takeovers)| *takeovers),
         members: members.collect(),
         members_end: encode_id(end),
@@ -75,6 +77,7 @@ pub(super) fn decode_reached(run: NodeRun, answer: &Bytes) -> Option<Reached> {
         members_seen,
         busy,
         standbys,
+        is_incomplete: answer.is_incomplete,
     })
 }
 

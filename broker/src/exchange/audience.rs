@@ -8,7 +8,8 @@
 //! * Published messages have numbers, so that a connection with a standby receives each once, whichever node has it then.
 //!   A node without a run cannot number them, and rejects them.
 //! * Other requests act only at a connection's owner. Once all nodes have answered, those with copies are asked again, for
-//!   the connections that they have taken over meanwhile. So a connection that moves is not missed.
+//!   the connections that they have taken over meanwhile. The whole request is repeated if a node ended, or lost a member, while
+//!   it was applied. So a connection that moves is not missed.
 //! * A paused node still delivers what others publish. Otherwise its clients would have a gap when it continues.
 //! * The publish of a client outlasts a pause, because the client may never learn of a failure.
 
@@ -32,7 +33,7 @@ use crate::exchange::answers::{decode_reached, is_fenced};
 use crate::exchange::delivery_trace::{begin_forwarding, end_publishing};
 use crate::exchange::fan_out::FanOut;
 use crate::exchange::outcome::{DeliverError, Unavailable};
-use crate::exchange::request::{AudienceRequest, Reached};
+use crate::exchange::request::{AudienceCommand, AudienceRequest, ConnectionChange, Reached};
 use crate::exchange::wire::{encode_audience_request, with_owner};
 use crate::fabric::{Fabric, PostError};
 
@@ -42,6 +43,7 @@ const WAITING_MAX: usize = 16 * 1024;
 const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 /// How long a node that serves without a quorum waits for another one.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
+const REPEAT_PAUSE: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Called once with the outcome.
@@ -113,6 +115,20 @@ impl Audiences {
         (deadline, client_of): (Instant, Option<NodeRun>),
         responder: AudienceResponder,
     ) {
+        if request.is_publish() {
+            return self.spread(request, (deadline, client_of), responder);
+        }
+        let applied = self.clone().command(request, deadline);
+        tokio::spawn(async { responder(applied.await) });
+    }
+
+    /// Sends a request once to each node with members.
+    fn spread(
+        self: &Arc<Audiences>,
+        request: AudienceRequest,
+        (deadline, client_of): (Instant, Option<NodeRun>),
+        responder: AudienceResponder,
+    ) {
         let lease = self.consensus.lease();
         let Some(publisher) = client_of.or_else(|| lease.may_act()).or(lease.left()) else {
             return responder(Err(DeliverError::Unavailable(Unavailable::NoQuorum)));
@@ -122,10 +138,6 @@ impl Audiences {
             return responder(Err(DeliverError::Unavailable(Unavailable::Busy)));
         }
         let topic = request.topic.id();
-        let responder = match request.is_publish() {
-            true => responder,
-            false => self.clone().after_standbys(request.clone(), deadline, responder),
-        };
         let spread = Arc::new(Spread::new(request, (deadline, client_of), responder));
         loop {
             let (unsettled, is_new) = self.unsettled(topic);
@@ -149,25 +161,40 @@ impl Audiences {
         }
     }
 
-    /// Delays a response until the nodes with copies have answered a second time.
-    fn after_standbys(
+    /// Applies a request other than a publish, also to the members that move meanwhile.
+    async fn command(
         self: Arc<Audiences>,
         request: AudienceRequest,
         deadline: Instant,
-        responder: AudienceResponder,
-    ) -> AudienceResponder {
-        Box::new(move |outcome| match outcome {
-            Ok(mut reached) if !reached.standbys.is_empty() => drop(tokio::spawn(async move {
-                let ask = |(run, takeovers)| {
-                    let taken_over_after = Some(takeovers);
-                    self.ask(run, AudienceRequest { taken_over_after, ..request.clone() }, deadline)
-                };
-                let answers = join_all(mem::take(&mut reached.standbys).into_iter().map(ask)).await;
-                answers.into_iter().for_each(|answer| reached.add(answer));
-                responder(Ok(reached));
-            })),
-            outcome => responder(outcome),
-        })
+    ) -> Result<Reached, DeliverError> {
+        // A repetition finds the same members again, unless they were closed.
+        let adds_up =
+            matches!(request.command, AudienceCommand::Change(ConnectionChange::Close(_)));
+        let mut closed = 0;
+        loop {
+            let (respond, answered) = oneshot::channel();
+            self.spread(
+                request.clone(),
+                (deadline, None),
+                Box::new(|outcome| drop(respond.send(outcome))),
+            );
+            let mut reached = answered.await.unwrap_or(Err(DeliverError::Unknown))?;
+            let ask = |(run, takeovers)| {
+                let taken_over_after = Some(takeovers);
+                self.ask(run, AudienceRequest { taken_over_after, ..request.clone() }, deadline)
+            };
+            let answers = join_all(mem::take(&mut reached.standbys).into_iter().map(ask)).await;
+            answers.into_iter().for_each(|answer| reached.add(answer));
+            reached.accepted += closed;
+            if !reached.is_incomplete {
+                return Ok(reached);
+            }
+            if Instant::now() + REPEAT_PAUSE >= deadline {
+                return Err(DeliverError::Unknown);
+            }
+            closed = if adds_up { reached.accepted } else { 0 };
+            tokio::time::sleep(REPEAT_PAUSE).await;
+        }
     }
 
     /// Sends a request to one run. Its connections may continue elsewhere if it is evicted, so the outcome is unknown then.
@@ -370,8 +397,10 @@ impl Audiences {
                 let has_ended = request.is_publish() && is_fenced(&answer);
                 if has_ended { Reached::default() } else { Reached::unknown_node() }
             }),
-            // Its connections have ended. Those with a standby get the message there.
-            Err(_) if !self.consensus.replica().read(|d| d.is_current(run)) => Reached::default(),
+            // Its connections have ended. Those with a standby get a message there.
+            Err(_) if !self.consensus.replica().read(|d| d.is_current(run)) => {
+                Reached { is_incomplete: !request.is_publish(), ..Reached::default() }
+            }
             Err(PostError::NotSent | PostError::Refused(_) | PostError::Unknown) => {
                 Reached::unknown_node()
             }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, join_all};
@@ -40,8 +40,8 @@ pub(super) struct Copies {
     outboxes: Arc<Outboxes>,
     metrics: Arc<Metrics>,
     by_id: Mutex<HashMap<ConnectionId, Copy>>,
-    /// Number of connections that this node has taken over so far.
-    takeovers: AtomicU64,
+    /// Number of connections that this node has taken over so far. Locked while a copy becomes a connection.
+    takeovers: Mutex<u64>,
     /// Connections that this node has taken over. Bounded by the number of copies.
     taken_over: mpsc::UnboundedSender<Arc<ConnectionHandle>>,
 }
@@ -80,7 +80,7 @@ impl Copies {
             outboxes: outboxes.clone(),
             metrics: metrics.clone(),
             by_id: Mutex::default(),
-            takeovers: AtomicU64::new(0),
+            takeovers: Mutex::default(),
             taken_over,
         };
         (Arc::new(copies), receiver)
@@ -272,7 +272,7 @@ impl Copies {
     }
 
     pub(super) fn takeovers(&self) -> u64 {
-        self.takeovers.load(Ordering::SeqCst)
+        *self.takeovers.lock()
     }
 
     /// Waits until this node has those of these connections that it is taking over, or whose owner was evicted.
@@ -302,7 +302,10 @@ impl Copies {
             if !self.by_id.lock().get(&id).is_some_and(|copy| copy.is_handed_over) {
                 handle.events.fetch_add(UNKNOWN_EVENTS_MAX, Ordering::Relaxed);
             }
-            handle.take_over(self.takeovers.fetch_add(1, Ordering::SeqCst) + 1);
+            let mut takeovers = self.takeovers.lock();
+            *takeovers += 1;
+            handle.take_over(*takeovers);
+            drop(takeovers);
             self.registry.insert(handle.clone());
             if self.consensus.lease().run() != Some(handle.owner) {
                 // The run has ended meanwhile, and its other connections may have been closed already. An error

@@ -62,10 +62,7 @@ impl FanOut {
     ) {
         let AudienceCommand::Publish { content, from_user, progress, trace } = &request.command
         else {
-            let (fan_out, request) = (self.clone(), request.clone());
-            return drop(tokio::spawn(
-                async move { respond(fan_out.command(run, &request).await) },
-            ));
+            return self.command(run, request, respond);
         };
         let mut span = begin_publishing(*trace, &request.topic);
         let respond = move |reached: Reached| {
@@ -134,10 +131,41 @@ impl FanOut {
     }
 
     /// Applies any request but a publish.
-    async fn command(&self, run: NodeRun, request: &AudienceRequest) -> Reached {
-        if request.taken_over_after.is_some() && !self.finish_takeovers(&request.topic).await {
-            return Reached::unknown_node();
-        }
+    fn command(
+        self: &Arc<FanOut>,
+        run: NodeRun,
+        request: &AudienceRequest,
+        respond: impl FnOnce(Reached) + Send + 'static,
+    ) {
+        // At once, while no member can have moved to a node that the sender does not know of.
+        let found = request.taken_over_after.is_none().then(|| self.find(run, request));
+        let (fan_out, request) = (self.clone(), request.clone());
+        tokio::spawn(async move {
+            let (mut reached, changed) = match found {
+                Some(found) => found,
+                None if fan_out.finish_takeovers(&request.topic).await => {
+                    fan_out.find(run, &request)
+                }
+                None => return respond(Reached::unknown_node()),
+            };
+            if let AudienceCommand::Change(change) = &request.command {
+                for outcome in fan_out.change_all(changed, change).await {
+                    match outcome {
+                        Err(DeliverError::MOVED) => reached.is_incomplete = true,
+                        outcome => reached.count(outcome),
+                    }
+                }
+            }
+            respond(reached);
+        });
+    }
+
+    /// Counts or lists the members that this node owns, or returns them to be changed.
+    fn find(
+        &self,
+        run: NodeRun,
+        request: &AudienceRequest,
+    ) -> (Reached, Vec<Arc<ConnectionHandle>>) {
         let (mut reached, mut changed) = (Reached::default(), Vec::new());
         let (takeovers, mut has_copies) = (self.copies.takeovers(), false);
         self.changes.members.for_each(&request.topic, |handle| {
@@ -162,11 +190,7 @@ impl FanOut {
         if has_copies && request.taken_over_after.is_none() {
             reached.standbys.push((run, takeovers));
         }
-        if let AudienceCommand::Change(change) = &request.command {
-            let outcomes = self.change_all(changed, change).await;
-            outcomes.into_iter().for_each(|outcome| reached.count(outcome));
-        }
-        reached
+        (reached, changed)
     }
 
     /// Waits for the members that are moving to this node. False if this node cannot find out which are.
@@ -189,10 +213,7 @@ impl FanOut {
     ) -> Vec<Outcome> {
         let mut outcomes = Vec::with_capacity(handles.len());
         for handle in handles {
-            let lasting = self.changes.apply(&handle, change);
-            // The node that has taken a connection over counts it, when it is asked again.
-            let count = move |error| if handle.has_moved() { DeliverError::Gone } else { error };
-            outcomes.push(async move { lasting.await.map_err(count) });
+            outcomes.push(self.changes.apply(&handle, change));
             tokio::task::coop::consume_budget().await;
         }
         join_all(outcomes).await

@@ -82,10 +82,12 @@ impl Members {
         let joins: Vec<_> = groups.iter().map(|group| self.join(handle, topic(group))).collect();
         let replicated = handle.replicate();
         async {
+            let mut joined = Ok(());
             for join in joins {
-                join.await?;
+                joined = joined.and(join.await);
             }
-            replicated.await
+            // Also if only some have succeeded.
+            replicated.await.and(joined)
         }
     }
 

@@ -129,6 +129,8 @@ pub struct Reached {
     pub busy: Duration,
     /// Not for publishes: the runs that have copies of members, and how many connections each had taken over by then.
     pub standbys: Vec<(NodeRun, u64)>,
+    /// Not for publishes: a member may have left its node without the effect, so the request must be repeated.
+    pub is_incomplete: bool,
 }
 
 impl AudienceRequest {
@@ -181,6 +183,7 @@ impl Reached {
         self.accepted += other.accepted;
         self.rejected += other.rejected;
         self.closed += other.closed;
+        self.is_incomplete |= other.is_incomplete;
         self.standbys.extend(other.standbys);
         self.nodes_unknown += other.nodes_unknown;
         self.members_seen += other.members_seen;

@@ -211,3 +211,28 @@ async fn a_client_changes_its_state_while_that_is_copied() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_call_reaches_the_members_that_move_while_it_runs() {
+    const MEMBERS: usize = 100;
+    let mut hubs = Hubs::start(3, Setup::default()).await;
+    let mut peers = Vec::new();
+    while peers.len() < MEMBERS {
+        peers.extend(join_all((0..20).map(|_| hubs.connect(2, "ann", &[]))).await);
+    }
+    drop(peers);
+    let node = hubs.cluster.take(2);
+    node.signal(Signal::SIGTERM);
+    let has_begun = || async { (hubs.metric(0, "posthorn_connections").await > 0.0).then_some(()) };
+    eventually("the first connection to move", has_begun).await;
+    let names: Vec<_> = (0..100).map(|number| format!("g{number}")).collect();
+    let change = json!({ "groups": names }).to_string();
+    let added = || async {
+        Some(hubs.rest(0, "POST", ":addToGroups", &change).await.status)
+            .filter(|status| *status != 503)
+    };
+    assert_eq!(eventually("the call", added).await, 200);
+    node.wait().await;
+    assert_eq!(call(&hubs, "HEAD", "users/ann?filter='g99'%20in%20groups").await, 200);
+    assert_eq!(call(&hubs, "HEAD", "users/ann?filter=not%20('g99'%20in%20groups)").await, 404);
+}
