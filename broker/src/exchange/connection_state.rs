@@ -23,12 +23,13 @@ use posthorn_core::pubsub::downstream::SharedFrame;
 use posthorn_core::pubsub::protection::{Cancelled, Change, Next, Protection};
 use posthorn_core::pubsub::publication::{PublicationId, Received};
 use posthorn_core::pubsub::resend::{Pushed, ResendBuffer};
+use posthorn_core::pubsub::unwritten::Unwritten;
 use tokio::sync::oneshot;
 
 use crate::config::node::SlowClients;
 use crate::exchange::details::Session;
 use crate::exchange::frames::Outgoing;
-use crate::exchange::outboxes::{Outboxes, cost};
+use crate::exchange::outboxes::{Backlog, Outboxes, cost};
 use crate::exchange::outcome::{CommandResult, DeliverError, Responder, Unavailable};
 use crate::exchange::post::Post;
 use crate::exchange::records::{CopyRecord, MessageRecord, Numbered, Record};
@@ -63,6 +64,7 @@ pub(super) struct State {
 #[derive(Default)]
 struct Unacknowledged {
     messages: ResendBuffer,
+    unwritten: Unwritten,
     received: Received,
     /// Since when the client has had no socket.
     suspended_at: Option<Instant>,
@@ -219,8 +221,7 @@ impl State {
         Identity { publication, key, is_repeatable }: Identity,
     ) -> Result<Position, DeliverError> {
         let (now, is_shut) = (Instant::now(), self.is_shut);
-        let written = if self.is_suspended() { 0 } else { frame.bytes() };
-        let has_room = self.has_room_for_numbered(now, outboxes, written);
+        let has_room = self.has_room_for_numbered(now, outboxes, frame.bytes());
         let unacknowledged = self.unacknowledged.as_mut().filter(|_| !is_shut);
         let unacknowledged = unacknowledged.filter(|own| !own.protection.has_moved());
         let Some(unacknowledged) = unacknowledged else { return Err(DeliverError::Gone) };
@@ -255,9 +256,13 @@ impl State {
         if unacknowledged.suspended_at.is_some() {
             return Ok(KEPT);
         }
-        let message = frame.numbered(number);
-        outboxes.hold(1, message.payload.len());
-        Ok(self.outbox.push_always(message, expires_at))
+        Ok(queue_numbered(
+            &mut self.outbox,
+            &mut unacknowledged.unwritten,
+            outboxes,
+            (number, frame),
+            expires_at,
+        ))
     }
 
     /// Checks the limits that acknowledgements do not affect.
@@ -267,16 +272,21 @@ impl State {
         outboxes: &Outboxes,
         bytes: usize,
     ) -> Result<(), DeliverError> {
+        let Some(own) = &mut self.unacknowledged else { return Ok(()) };
         let limits = outboxes.numbered_limits();
-        if !self.outbox.has_room(limits, bytes) {
+        let fits = |outbox: &Outbox<_>, waiting: &Unwritten| {
+            outbox.has_room(limits, waiting.bytes() + bytes)
+        };
+        if !fits(&self.outbox, &own.unwritten) {
             let (count, before) = (self.outbox.len(), self.outbox.bytes());
             self.outbox.drop_expired(now);
+            own.unwritten.discard(self.outbox.taken());
             outboxes.release(count - self.outbox.len(), before - self.outbox.bytes());
         }
-        if !self.outbox.has_room(limits, bytes) {
+        if !fits(&self.outbox, &own.unwritten) {
             return Err(DeliverError::TooSlow);
         }
-        let has_room = outboxes.has_room_for_numbered(bytes, self.queued_bytes());
+        let has_room = outboxes.has_room_for_numbered(bytes, self.backlog().bytes());
         has_room.then_some(()).ok_or(DeliverError::Unavailable(Unavailable::Busy))
     }
 
@@ -338,8 +348,13 @@ impl State {
         let messages = &mut unacknowledged.messages;
         let before = messages.len();
         for message in messages.resend(now, last) {
-            outboxes.hold(1, message.payload.len());
-            self.outbox.push_always(message, None);
+            queue_numbered(
+                &mut self.outbox,
+                &mut unacknowledged.unwritten,
+                outboxes,
+                message,
+                None,
+            );
         }
         outboxes.keep(before, messages.len());
     }
@@ -362,14 +377,23 @@ impl State {
         unfinished
     }
 
-    /// The bytes that wait for the client, if this node owns the connection. Other clients may share some.
-    pub(super) fn queued_bytes(&self) -> u64 {
-        let kept = self.unacknowledged.as_ref().map(|kept| &kept.messages);
-        cost(self.outbox.len(), self.outbox.bytes())
-            + kept.map_or(0, |kept| cost(kept.len(), kept.bytes()))
+    /// The bytes that wait for the client, if this node owns the connection.
+    pub(super) fn backlog(&self) -> Backlog {
+        let (kept, shared) = self.unacknowledged.as_ref().map_or((0, 0), |own| {
+            (own.messages.len(), own.messages.bytes().max(own.unwritten.bytes()))
+        });
+        Backlog { own: cost(self.outbox.len() + kept, self.outbox.bytes()), shared: shared as u64 }
+    }
+
+    /// Returns the next message to write.
+    pub(super) fn take_message(&mut self, now: Instant) -> Option<Message> {
+        let (message, taken) = (self.outbox.take(now), self.outbox.taken());
+        let numbered = self.unacknowledged.as_mut().and_then(|own| own.unwritten.take(taken));
+        message.map(|message| numbered.unwrap_or(message))
     }
 
     fn empty_outbox(&mut self, outboxes: &Outboxes) -> Vec<(Responder, Unfinished)> {
+        self.unacknowledged.iter_mut().for_each(|own| own.unwritten = Unwritten::default());
         outboxes.release(self.outbox.len(), self.outbox.bytes());
         self.outbox.close().collect()
     }
@@ -464,13 +488,17 @@ impl State {
     }
 
     fn write(&mut self, outboxes: &Outboxes, number: u64) {
-        let Some(unacknowledged) = &self.unacknowledged else { return };
+        let Some(unacknowledged) = &mut self.unacknowledged else { return };
         let message =
             unacknowledged.messages.get(number).filter(|_| unacknowledged.suspended_at.is_none());
         if let Some((frame, expires_at)) = message {
-            let message = frame.numbered(number);
-            outboxes.hold(1, message.payload.len());
-            self.outbox.push_always(message, expires_at);
+            queue_numbered(
+                &mut self.outbox,
+                &mut unacknowledged.unwritten,
+                outboxes,
+                (number, frame),
+                expires_at,
+            );
         }
     }
 
@@ -537,6 +565,20 @@ impl State {
         self.unacknowledged = Some(Box::new(unacknowledged));
         self.is_shut = false;
     }
+}
+
+/// The payload of the frame is counted already.
+fn queue_numbered(
+    outbox: &mut Outbox<Responder>,
+    unwritten: &mut Unwritten,
+    outboxes: &Outboxes,
+    (number, frame): (u64, &SharedFrame),
+    expires_at: Option<Instant>,
+) -> Position {
+    outboxes.hold(1, 0);
+    let position = outbox.push_always(Message::binary(Bytes::new()), expires_at);
+    unwritten.push(position, number, frame.clone());
+    position
 }
 
 impl Unacknowledged {

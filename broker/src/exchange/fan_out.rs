@@ -19,7 +19,7 @@ use crate::exchange::changes::Changes;
 use crate::exchange::copies::Copies;
 use crate::exchange::delivery_trace::{begin_publishing, end_publishing};
 use crate::exchange::frames::Frames;
-use crate::exchange::outboxes::Outboxes;
+use crate::exchange::outboxes::{Backlog, Outboxes};
 use crate::exchange::outcome::{DeliverError, Outcome};
 use crate::exchange::pacer::{Pacer, Recipients};
 use crate::exchange::post::Post;
@@ -105,7 +105,7 @@ impl FanOut {
         progress: Progress,
     ) -> (Reached, Vec<Arc<ConnectionHandle>>) {
         let (mut reached, mut awaited) = (Reached::default(), Vec::new());
-        let (mut recipients, mut backlog) = (Recipients::default(), 0);
+        let (mut recipients, mut backlog) = (Recipients::default(), Backlog::default());
         self.changes.members.for_each(&request.topic, |handle| {
             reached.members_seen += 1;
             if !is_for(request, handle) {
@@ -119,7 +119,7 @@ impl FanOut {
                 awaited.push(handle.clone());
             }
         });
-        reached.busy = self.pacer.wake(&request.topic.api, recipients) + self.busy(backlog);
+        reached.busy = self.pacer.wake(&request.topic.api, recipients) + self.busy(backlog.bytes());
         (reached, awaited)
     }
 

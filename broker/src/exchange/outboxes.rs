@@ -34,6 +34,25 @@ pub struct Outboxes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct NoRoom;
 
+/// The bytes that wait for one client or several.
+#[derive(Default, Clone, Copy)]
+pub(super) struct Backlog {
+    pub(super) own: u64,
+    /// Payloads that the members of a group keep together.
+    pub(super) shared: u64,
+}
+
+impl Backlog {
+    pub(super) fn add(&mut self, other: Backlog) {
+        self.own += other.own;
+        self.shared = self.shared.max(other.shared);
+    }
+
+    pub(super) fn bytes(self) -> u64 {
+        self.own + self.shared
+    }
+}
+
 /// A payload that is counted once, for as long as any client keeps it.
 struct Charged {
     payload: Bytes,
@@ -87,10 +106,11 @@ impl Outboxes {
         }
     }
 
-    /// Whether a client with a reliable subprotocol, for which `backlog` bytes wait, may have `bytes` more.
+    /// Whether a client with a reliable subprotocol, for which `backlog` bytes wait, may keep a message of this size. Its payload
+    /// is counted already.
     pub(super) fn has_room_for_numbered(&self, bytes: usize, backlog: u64) -> bool {
         let reserve = |max| if backlog < SMALL_BACKLOG_BYTES { max / 4 } else { 0 };
-        let has_room = |max: u64| self.bytes() + cost(1, bytes) <= max.saturating_add(reserve(max));
+        let has_room = |max: u64| self.bytes() <= max.saturating_add(reserve(max));
         backlog + cost(1, bytes) <= ALLOWANCE_BYTES || self.bytes_max.is_none_or(has_room)
     }
 

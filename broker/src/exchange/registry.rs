@@ -32,7 +32,7 @@ use crate::exchange::connection_state::{HELD, Identity, KEPT, State};
 use crate::exchange::delivery_trace::{self, begin_delivery, end_kept, end_when_written};
 use crate::exchange::frames::{Frames, HubState, Outgoing, RawSender, content_with};
 use crate::exchange::groups::GroupNames;
-use crate::exchange::outboxes::Outboxes;
+use crate::exchange::outboxes::{Backlog, Outboxes};
 use crate::exchange::outcome::{CommandResult, DeliverError, Outcome, Responder};
 use crate::exchange::post::Post;
 use crate::exchange::tail::{MessagePreview, TailEventKind, TailSubscribers};
@@ -254,11 +254,11 @@ impl ConnectionHandle {
 
     /// Queues a message that was published to many connections. The caller must wake the task. Adds the bytes that were
     /// queued before to `backlog`.
-    pub(super) fn publish(&self, frames: &Frames<'_>, backlog: &mut u64) -> Outcome {
+    pub(super) fn publish(&self, frames: &Frames<'_>, backlog: &mut Backlog) -> Outcome {
         let outgoing = frames.outgoing(self.protocol(), &self.outboxes);
         let identity = Identity { publication: frames.publication, ..Identity::default() };
         let mut state = self.state.lock();
-        *backlog += state.queued_bytes();
+        backlog.add(state.backlog());
         let published = state.push(&self.outboxes, outgoing, frames.expires_at(), identity);
         drop(state);
         if published.is_ok() {
@@ -400,9 +400,11 @@ impl ConnectionHandle {
         let mut work = Work { handled: std::mem::take(&mut state.handled), ..Work::default() };
         if bytes_max > 0 {
             let before = (state.outbox.len(), state.outbox.bytes());
-            while before.1 - state.outbox.bytes() < bytes_max
-                && let Some(message) = state.outbox.take(now)
+            let mut bytes = 0;
+            while bytes < bytes_max
+                && let Some(message) = state.take_message(now)
             {
+                bytes += message.payload.len();
                 work.messages.push(message);
             }
             // This includes messages that have expired.

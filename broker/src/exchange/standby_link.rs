@@ -69,10 +69,14 @@ impl StandbyLink {
     fn take(&self) -> Option<Vec<Queued>> {
         let mut queue = self.queue.lock();
         let queue = queue.as_mut()?;
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let (mut taken, mut bytes, mut last) = (Vec::new(), 0, None);
         while let Some(next) = queue.pop_front_if(|next| taken.is_empty() || next.done.is_none()) {
             if let Record::Message(message) = &next.record.record {
-                bytes += message.frame.bytes();
+                // A payload that follows itself is sent once.
+                let payload = Some(message.frame.message().payload.as_ptr_range());
+                if std::mem::replace(&mut last, payload.clone()) != payload {
+                    bytes += message.frame.bytes();
+                }
             }
             let is_alone = next.done.is_some();
             taken.push(next);

@@ -230,7 +230,7 @@ impl<T> Outbox<T> {
     }
 
     /// The position of the last message that was taken.
-    fn taken(&self) -> Position {
+    pub fn taken(&self) -> Position {
         self.accepted - self.queue.len() as u64
     }
 

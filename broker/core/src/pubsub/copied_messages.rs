@@ -75,6 +75,9 @@ impl CopiedMessages {
         id: Option<PublicationId>,
         (frame, expires_at): (SharedFrame, Option<Instant>),
     ) {
+        // The frame from the publisher is shared with the other copies at this node.
+        let published = self.unnumbered.iter().find(|other| Some(other.id) == id);
+        let frame = published.map_or(frame, |published| published.frame.clone());
         // The owner has done the same, without a record.
         self.numbered.make_room(now, limits, &frame);
         self.numbered.push_numbered(number, frame, expires_at);

@@ -21,4 +21,5 @@ pub mod resend;
 pub mod streams;
 pub mod tags;
 pub mod topic;
+pub mod unwritten;
 pub mod upstream;

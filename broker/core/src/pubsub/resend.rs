@@ -9,7 +9,6 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use crate::connection::message::Message;
 use crate::pubsub::downstream::SharedFrame;
 
 #[derive(Debug, Default)]
@@ -117,11 +116,11 @@ impl ResendBuffer {
 
     /// The messages up to number `last` that have not expired, in order. The client gets them first after it has
     /// reconnected.
-    pub fn resend(&mut self, now: Instant, last: u64) -> impl Iterator<Item = Message> {
+    pub fn resend(&mut self, now: Instant, last: u64) -> impl Iterator<Item = (u64, &SharedFrame)> {
         self.remove_expired(now);
         let sent =
             self.unacknowledged.iter().take_while(move |message| message.sequence_id <= last);
-        sent.map(|message| message.frame.numbered(message.sequence_id))
+        sent.map(|message| (message.sequence_id, &message.frame))
     }
 
     /// The message with this number. `None` if it was acknowledged or has expired.
@@ -180,6 +179,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::connection::message::Message;
     use crate::pubsub::content::{Content, DataType};
     use crate::pubsub::downstream::Source;
     use crate::pubsub::protocol::Encoding;
@@ -197,7 +197,13 @@ mod tests {
         buffer.on_acknowledged(1);
         let expected: Vec<_> = (2..=3).map(|number| frame(number).numbered(number)).collect();
         for _ in 0..2 {
-            assert_eq!(buffer.resend(now, u64::MAX).collect::<Vec<_>>(), expected);
+            assert_eq!(
+                buffer
+                    .resend(now, u64::MAX)
+                    .map(|(number, frame)| frame.numbered(number))
+                    .collect::<Vec<_>>(),
+                expected
+            );
         }
         // A number that was never assigned.
         buffer.on_acknowledged(100);
@@ -300,7 +306,7 @@ mod tests {
                             receive(&mut received, messages);
                         }
                     }
-                    Step::Reconnect => in_flight = Some(buffer.resend(now, u64::MAX).collect()),
+                    Step::Reconnect => in_flight = Some(buffer.resend(now, u64::MAX).map(|(number, frame)| frame.numbered(number)).collect()),
                     Step::Wait => now += SECOND,
                 }
             }

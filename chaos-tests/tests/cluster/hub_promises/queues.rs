@@ -45,6 +45,17 @@ async fn a_full_node_closes_the_client_that_would_miss_a_message() {
         assert_eq!(away[0].data().await, text(number), "a shared message counts once");
     }
 
+    // Together, they read more than the node could hold.
+    let mut readers = Vec::new();
+    for _ in 0..20 {
+        readers.push(hubs.connect(0, "reader", &[]).await);
+    }
+    let large = "x".repeat(100_000);
+    assert_eq!(hubs.rest(0, "POST", "users/reader/:send", &large).await.status, 202);
+    for reader in &mut readers {
+        assert_eq!(reader.data().await, large);
+    }
+
     // This client does not acknowledge, and fills the node long before its own limit.
     let mut greedy = hubs.connect(0, "greedy", &[]).await;
     for number in 0.. {
@@ -60,7 +71,7 @@ async fn a_full_node_closes_the_client_that_would_miss_a_message() {
     }
     drop(greedy);
     assert_eq!(hubs.rest(0, "POST", ":closeConnections", "").await.status, 204);
-    drop(away);
+    drop((away, readers));
     hubs.cluster.await_metric(0, QUEUED, 0.0).await;
 }
 

@@ -402,7 +402,13 @@ impl World {
         self.client.at = Some(at);
         self.client.socket += 1;
         let (now, owned) = (self.instant(), self.nodes[at].owned.as_mut());
-        let missed = owned.map(|owned| owned.messages.resend(now, owned.written).collect());
+        let missed = owned.map(|owned| {
+            owned
+                .messages
+                .resend(now, owned.written)
+                .map(|(number, frame)| frame.numbered(number))
+                .collect()
+        });
         let missed: Vec<_> = missed.unwrap_or_default();
         missed.into_iter().for_each(|message| self.deliver(message));
     }
