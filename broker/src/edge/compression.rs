@@ -7,7 +7,7 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 use flate2::{Compress, Decompress, FlushCompress, FlushDecompress, Status};
-use posthorn_core::connection::compression::Agreement;
+use posthorn_core::connection::compression::{Agreement, WINDOW_BITS_MIN};
 use posthorn_core::connection::frames::FrameFault;
 use posthorn_core::connection::message::{Message, MessageKind};
 
@@ -20,6 +20,7 @@ const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
 
 thread_local! {
     static COMPRESS: RefCell<Compress> = RefCell::new(compressor(SHARED_WINDOW_BITS));
+    static COMPRESS_SMALL: RefCell<Compress> = RefCell::new(compressor(WINDOW_BITS_MIN));
     static DECOMPRESS: RefCell<Decompress> = RefCell::new(Decompress::new(false));
 }
 
@@ -30,8 +31,8 @@ pub(super) enum Compression {
     None,
     /// Each message by itself.
     Message,
-    /// Only the client's messages, each by itself. Its window is too small for the shared compressors.
-    Received,
+    /// Each message by itself, for a client that allows only a small window.
+    SmallWindow,
     /// Messages may refer to earlier ones.
     Connection(Box<Context>),
 }
@@ -47,7 +48,7 @@ impl Compression {
         let Agreement { keeps_sent, keeps_received, .. } = agreement;
         if !keeps_sent && !keeps_received {
             let can_share = agreement.window_bits() >= SHARED_WINDOW_BITS;
-            return if can_share { Compression::Message } else { Compression::Received };
+            return if can_share { Compression::Message } else { Compression::SmallWindow };
         }
         let compress = compressor(agreement.window_bits());
         let decompress = Decompress::new(false);
@@ -57,9 +58,17 @@ impl Compression {
     /// Returns the compressed payload, or `None` if the message is to be sent as it is.
     pub(super) fn compress(&mut self, message: &Message) -> Option<Bytes> {
         match self {
-            Compression::None | Compression::Received => None,
+            Compression::None => None,
             Compression::Message => compress_alone(message),
-            Compression::Connection(_) if message.payload.len() < BYTES_MIN => None,
+            Compression::SmallWindow | Compression::Connection(_)
+                if message.payload.len() < BYTES_MIN =>
+            {
+                None
+            }
+            Compression::SmallWindow => COMPRESS_SMALL.with_borrow_mut(|shared| {
+                shared.reset();
+                compress(shared, &message.payload).map(Bytes::from)
+            }),
             Compression::Connection(context) => {
                 if !context.agreement.keeps_sent {
                     context.compress.reset();
@@ -214,7 +223,7 @@ mod tests {
     fn a_client_with_a_small_window_gets_no_compressor_of_its_own() {
         let mut compression = Compression::new(agreement(Some(SHARED_WINDOW_BITS - 1), false));
         assert!(!matches!(compression, Compression::Connection(_)));
-        assert_eq!(compression.compress(&Message::text("hello ".repeat(100))), None);
+        assert!(compression.compress(&Message::text("hello ".repeat(100))).is_some());
     }
 
     /// RFC 7692 section 7.2.3.4.

@@ -8,7 +8,7 @@ const CLIENT_ALONE: &str = "client_no_context_takeover";
 const SERVER_WINDOW: &str = "server_max_window_bits";
 const CLIENT_WINDOW: &str = "client_max_window_bits";
 /// Compressors do not support the smallest window of the protocol, which has 8 bits.
-const WINDOW_BITS_MIN: u8 = 9;
+pub const WINDOW_BITS_MIN: u8 = 9;
 const WINDOW_BITS_MAX: u8 = 15;
 
 /// How messages are compressed. Formatted, it is the value of the response's `Sec-WebSocket-Extensions` header.
