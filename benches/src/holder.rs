@@ -149,7 +149,7 @@ async fn open(shared: Arc<Shared>) {
     let [mut pause, pause_max] = RETRY_PAUSES;
     loop {
         let turn = shared.attempts.fetch_add(1, Ordering::Relaxed);
-        let source = Ipv4Addr::new(127, 100 + (turn % 2) as u8, high, low.clamp(1, 254));
+        let source = Ipv4Addr::new(127, 100 + (turn % 2) as u8, high, low);
         let edge = {
             let edges = shared.edges.read().expect("no thread panics");
             edges[turn % edges.len()]
