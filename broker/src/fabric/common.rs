@@ -13,6 +13,7 @@ use super::hello::{ClusterId, Introduction, PeerIdentity, ProtocolVersions};
 use super::refusals::Refusals;
 use super::settings::FabricSettings;
 use super::tls::TlsIdentity;
+use super::usage::OpenLinks;
 use crate::telemetry::FabricMetrics;
 
 /// Queued requests to drop connections. A connection whose task falls further behind closes, to be
@@ -26,6 +27,7 @@ pub(super) struct Common {
     /// The data directory that this process holds. Set once the directory is open.
     pub(super) disk: OnceLock<DiskId>,
     pub(super) contacts: Contacts,
+    pub(super) open_links: OpenLinks,
     pub(super) tls_identity: watch::Sender<Arc<TlsIdentity>>,
     pub(super) cluster: watch::Sender<Option<ClusterId>>,
     /// The protocol version that the cluster uses.
@@ -55,6 +57,7 @@ impl Common {
             process,
             disk: OnceLock::new(),
             contacts: Contacts::default(),
+            open_links: OpenLinks::default(),
             tls_identity: watch::Sender::new(Arc::new(tls_identity)),
             cluster: watch::Sender::new(None),
             version: watch::Sender::new(versions.min),

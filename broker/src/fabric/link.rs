@@ -2,7 +2,7 @@
 //! and publishes its state.
 //!
 //! ```text
-//!   Down --wanted--> dialing --> Up --lost--> Down
+//!   Down --wanted--> dialing --> Up --lost or unused--> Down
 //!     ^                 |
 //!     |              Failed: callers get the error at once
 //!     +---- pause ------+
@@ -29,6 +29,7 @@ use super::hello::Rejection;
 use super::peering::{Established, IntroductionError, Watch, introduce_as_dialer};
 use super::tls::{TlsSetupError, Verdict};
 use super::traffic::Traffic;
+use super::usage::{InUse, OpenLink, Users, UsersHandle};
 use super::wire::CloseCode;
 use crate::telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
 
@@ -79,6 +80,7 @@ pub(super) struct Link {
     /// Requests to connect, each with the peer's address. Holds one request, which serves all callers.
     wanted: mpsc::Sender<Arc<str>>,
     state: watch::Receiver<LinkState>,
+    users: UsersHandle,
 }
 
 enum LinkState {
@@ -101,6 +103,7 @@ struct LinkTask {
     purpose: Purpose,
     wanted: mpsc::Receiver<Arc<str>>,
     state: watch::Sender<LinkState>,
+    users: Users,
     /// Consecutive failures.
     failures: u32,
 }
@@ -123,13 +126,20 @@ impl Link {
             purpose,
             wanted: wishes,
             state: publisher,
+            users: Users::default(),
             failures: 0,
         };
+        let users = task.users.handle();
         let closing = common.closing.clone();
         common.spawn_control(async move {
             closing.run_until_cancelled(task.run()).await;
         });
-        Link { wanted, state }
+        Link { wanted, state, users }
+    }
+
+    /// Call this before [`Link::connection`], and keep the result while an answer is outstanding.
+    pub(super) fn keep_open(&self) -> InUse {
+        self.users.add()
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -186,6 +196,7 @@ impl LinkTask {
         let mut watch = Watch::new(&self.common, &established);
         let common = self.common.clone();
         let mut traffic = Traffic::new(&connection, &common.metrics);
+        let open = common.open_links.add(self.purpose, (self.node, self.disk));
         self.state.send_replace(LinkState::Up(established));
         let error = tokio::select! {
             error = connection.closed() => error.to_string(),
@@ -196,6 +207,15 @@ impl LinkTask {
             () = restarted(&mut self.contact, process) => {
                 connection.close(CloseCode::Done.into(), b"");
                 "the peer restarted".to_owned()
+            }
+            () = retire(&open, &connection, &common, &self.users, &self.state) => {
+                connection.close(CloseCode::Done.into(), b"unused");
+                tracing::debug!(node = %self.node, purpose = self.purpose.name(), "closed an unused connection");
+                self.failures = 0;
+                // A caller whose request is dropped here is woken, and asks again.
+                while self.wanted.try_recv().is_ok() {}
+                self.state.send_replace(LinkState::Down);
+                return;
             }
             never = traffic.count() => match never {},
         };
@@ -307,6 +327,30 @@ impl LinkTask {
             return Err(DialError::Replaced);
         }
         Ok(established)
+    }
+}
+
+/// Returns when the connection is not needed, and no caller can get it any more.
+async fn retire(
+    open: &OpenLink<'_>,
+    connection: &Connection,
+    common: &Common,
+    users: &Users,
+    state: &watch::Sender<LinkState>,
+) {
+    // Under the lock of the state: a caller is either counted already, or finds the link down.
+    let take_down = |state: &mut LinkState| {
+        let is_unused = users.are_none();
+        if is_unused {
+            *state = LinkState::Down;
+        }
+        is_unused
+    };
+    loop {
+        open.spare(connection, common.settings.unused_max).await;
+        if state.send_if_modified(take_down) {
+            return;
+        }
     }
 }
 

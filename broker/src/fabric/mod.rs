@@ -42,6 +42,7 @@ mod settings;
 mod tests;
 mod tls;
 mod traffic;
+mod usage;
 mod wire;
 
 use std::collections::BTreeMap;

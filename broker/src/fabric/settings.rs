@@ -25,6 +25,8 @@ pub struct FabricSettings {
     pub keep_alive: Duration,
     /// A connection is lost if nothing was received for this long.
     pub idle_timeout: Duration,
+    /// In a large cluster, a connection is closed if it has carried nothing for this long, or up to twice as long.
+    pub unused_max: Duration,
     /// Maximum time from the first packet to the peer's introduction.
     pub dial_timeout: Duration,
     /// A lane without a connection is forgotten after this time. Frames that were sent on it and
@@ -105,6 +107,7 @@ impl FabricSettings {
             versions: PROTOCOL_VERSIONS,
             keep_alive: Duration::from_secs(1),
             idle_timeout: Duration::from_secs(5),
+            unused_max: Duration::from_secs(10),
             dial_timeout: Duration::from_secs(2),
             lane_forgotten_after: Duration::from_secs(60),
             limits: FabricLimits::default(),

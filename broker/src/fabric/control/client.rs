@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::super::after;
 use super::super::common::Common;
 use super::super::link::{DialError, Link};
+use super::super::usage::InUse;
 use super::{
     CALL, CallError, REFUSAL, REFUSAL_BYTES_MAX, REPLY, Receiving, Refusal, Sending, StreamError,
     UPLOAD, with_length,
@@ -26,6 +27,7 @@ pub struct Upload {
     recv: Receiving,
     patience: Duration,
     response_bytes_max: usize,
+    _in_use: InUse,
 }
 
 pub(in crate::fabric) async fn call(
@@ -35,6 +37,7 @@ pub(in crate::fabric) async fn call(
     (method, request): (u8, Bytes),
     deadline: Instant,
 ) -> Result<Bytes, CallError> {
+    let _in_use = link.keep_open();
     let established = link.connection(address, deadline).await?;
     call_on(common, &established.connection, (method, request), deadline).await
 }
@@ -61,11 +64,11 @@ pub(in crate::fabric) async fn open_upload(
     (method, header): (u8, Bytes),
     patience: Duration,
 ) -> Result<Upload, CallError> {
-    let deadline = after(patience);
+    let (deadline, _in_use) = (after(patience), link.keep_open());
     let connection = link.connection(address, deadline).await?.connection;
     let (send, recv) = open(common, &connection, (UPLOAD, method, header), deadline).await?;
     let response_bytes_max = common.settings.limits.call_bytes_max;
-    Ok(Upload { send, recv, patience, response_bytes_max })
+    Ok(Upload { send, recv, patience, response_bytes_max, _in_use })
 }
 
 async fn open(
@@ -115,7 +118,7 @@ impl Upload {
 
     /// Ends the body and waits for the response, at most for the `patience` of the upload.
     pub async fn finish(self) -> Result<Bytes, CallError> {
-        let Upload { send, mut recv, patience, response_bytes_max } = self;
+        let Upload { send, mut recv, patience, response_bytes_max, _in_use } = self;
         send.finish();
         match timeout(patience, recv.reply(response_bytes_max)).await {
             Ok(response) => response,

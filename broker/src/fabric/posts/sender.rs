@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::super::common::Common;
 use super::super::lane::{Held, LaneBroken, Record, SenderLane, Session, Terms};
 use super::super::link::{DialError, Link};
+use super::super::usage::InUse;
 use super::super::wire::{CloseCode, MessageError, read_message, write_message};
 use super::stream::{LaneStream, StreamEvent, StreamLost};
 use super::{Budget, PostResponder, wire_size};
@@ -53,6 +54,8 @@ pub(super) struct Inbox {
 pub(super) struct LaneTask {
     common: Arc<Common>,
     link: Link,
+    /// Some while a frame or an answer is outstanding.
+    in_use: Option<InUse>,
     inbox: Inbox,
     node: NodeId,
     number: usize,
@@ -127,6 +130,7 @@ impl LaneTask {
         LaneTask {
             common: common.clone(),
             link: link.clone(),
+            in_use: None,
             inbox,
             node,
             number,
@@ -215,6 +219,9 @@ impl LaneTask {
             bytes: self.charged.bytes - held.bytes,
         });
         self.charged = held;
+        if self.lane.is_idle() == self.in_use.is_some() {
+            self.in_use = (!self.lane.is_idle()).then(|| self.link.keep_open());
+        }
         if let Attachment::Detached { until, since } = self.attachment
             && !self.lane.is_idle()
             && until <= Instant::now()
@@ -266,6 +273,9 @@ impl LaneTask {
         tracing::debug!(node = %self.node, lane = self.number, %error, "lost the stream of a lane");
         if let StreamLost::Broken(_) = error {
             self.common.metrics.lanes_broken.increment(1);
+            self.lane.lose_session();
+        } else if self.lane.is_idle() {
+            // There is nothing to resume. Later frames must not fail because one side has forgotten the session by then.
             self.lane.lose_session();
         }
         let until = match &self.attachment {

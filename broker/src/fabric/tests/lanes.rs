@@ -243,3 +243,59 @@ async fn closing_reports_an_outcome_for_every_pending_post() {
 fn unknown() -> Result<Bytes, PostError> {
     Err(PostError::Unknown)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unused_connections_close_except_a_few_and_those_with_outstanding_answers() {
+    const KEPT: u64 = crate::fabric::usage::KEPT as u64;
+    let town = Town::new();
+    let brief = |node| {
+        let time = Duration::from_millis(50);
+        let settings = town.settings(node);
+        Node::start(FabricSettings { unused_max: time, ..settings })
+    };
+    let one = brief(1);
+    let others: Vec<_> = (2..KEPT as u32 + 5).map(brief).collect();
+    let [.., unused, holding, waiting] = &others[..] else { unreachable!() };
+    for other in &others {
+        one.call(&other.peer(), ECHO, "").await.unwrap();
+        one.post(&other.peer(), 0, "first").await.unwrap();
+    }
+    *holding.service.manner.lock() = Manner::Hold;
+    let held = one.post_frame(&holding.peer(), (0, 0), Bytes::from("held"), PATIENCE);
+    let to = waiting.peer();
+    let closing = async {
+        let open = |node: &Node| (node.open(Purpose::Control), node.open(Purpose::Posts));
+        until("the post has arrived", || holding.service.held.lock().len() == 1).await;
+        until("the call has arrived", || waiting.service.froms.lock().len() == 2).await;
+        let dialed = one.dialed(Purpose::Posts);
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        until("unused connections are closed", || open(&one) == (KEPT + 1, KEPT + 1)).await;
+        until("their peers know it", || open(unused) == (0, 0)).await;
+        assert_eq!(one.dialed(Purpose::Posts), dialed);
+        assert_eq!(open(&others[0]), (1, 1));
+        waiting.service.gate.open();
+    };
+    let (answer, ()) = tokio::join!(one.call(&to, WAIT, "waited"), closing);
+    assert_eq!(answer.unwrap(), "waited");
+    for (reply, post) in holding.service.take_held() {
+        reply.send(post);
+    }
+    assert_eq!(within(held).await.unwrap().unwrap(), "held");
+    assert_eq!(one.post(&unused.peer(), 0, "second").await.unwrap(), "second");
+    assert_eq!(one.call(&unused.peer(), ECHO, "again").await.unwrap(), "again");
+    assert_eq!(*unused.service.posts.lock(), ["first", "second"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_post_arrives_although_the_receiver_has_forgotten_an_idle_lane() {
+    let town = Town::new();
+    let forgetful =
+        FabricSettings { lane_forgotten_after: Duration::from_secs(1), ..town.settings(2) };
+    let (one, two) = (town.start(1), Node::start(forgetful));
+    one.post(&two.peer(), 0, "first").await.unwrap();
+    one.fabric.drop_connections(NodeId(2));
+    until("no connection is left", || two.open(Purpose::Posts) == 0).await;
+    tokio::time::sleep(Duration::from_millis(1500)).await;
+    assert_eq!(one.post(&two.peer(), 0, "second").await.unwrap(), "second");
+    assert_eq!(one.count("lanes_lost"), 0);
+}

@@ -1,0 +1,101 @@
+//! Decides when to close a connection that is not needed.
+//!
+//! An open connection costs a keep-alive each second, and connections between all nodes grow with the square of their
+//! number. So a node keeps unused ones only to the few peers with the lowest IDs, which are usually the voters.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use posthorn_core::ids::{DiskId, NodeId};
+use quinn::Connection;
+
+use crate::telemetry::Purpose;
+
+/// Unused connections that stay open, for each purpose.
+pub(super) const KEPT: usize = 5;
+
+type PeerId = (NodeId, DiskId);
+
+/// The peers that this node has dialed and is connected to.
+#[derive(Default)]
+pub(super) struct OpenLinks {
+    control: Mutex<BTreeSet<PeerId>>,
+    posts: Mutex<BTreeSet<PeerId>>,
+}
+
+/// An entry of [`OpenLinks`], until it is dropped.
+pub(super) struct OpenLink<'links> {
+    /// None for relayed clients, which may be silent for hours.
+    peers: Option<&'links Mutex<BTreeSet<PeerId>>>,
+    peer: PeerId,
+}
+
+/// Counts the calls and lanes that wait for something on a link.
+#[derive(Default)]
+pub(super) struct Users(Arc<()>);
+
+#[derive(Clone)]
+pub(super) struct UsersHandle(Weak<()>);
+
+/// Keeps a link's connection open until it is dropped.
+pub(super) struct InUse {
+    _user: Option<Arc<()>>,
+}
+
+impl OpenLinks {
+    pub(super) fn add(&self, purpose: Purpose, peer: PeerId) -> OpenLink<'_> {
+        let peers = match purpose {
+            Purpose::Control => Some(&self.control),
+            Purpose::Posts => Some(&self.posts),
+            Purpose::Clients => None,
+        };
+        if let Some(peers) = peers {
+            peers.lock().insert(peer);
+        }
+        OpenLink { peers, peer }
+    }
+}
+
+impl OpenLink<'_> {
+    /// Returns once the connection has carried nothing for `time`, unless it is one of those that stay open.
+    pub(super) async fn spare(&self, connection: &Connection, time: Duration) {
+        let frames = || {
+            let stats = connection.stats();
+            stats.frame_tx.stream + stats.frame_rx.stream
+        };
+        loop {
+            let before = frames();
+            tokio::time::sleep(time).await;
+            let lower = self.peers.map_or(0, |peers| peers.lock().range(..self.peer).count());
+            if lower >= KEPT && frames() == before {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for OpenLink<'_> {
+    fn drop(&mut self) {
+        if let Some(peers) = self.peers {
+            peers.lock().remove(&self.peer);
+        }
+    }
+}
+
+impl Users {
+    pub(super) fn handle(&self) -> UsersHandle {
+        UsersHandle(Arc::downgrade(&self.0))
+    }
+
+    pub(super) fn are_none(&self) -> bool {
+        Arc::strong_count(&self.0) == 1
+    }
+}
+
+impl UsersHandle {
+    pub(super) fn add(&self) -> InUse {
+        InUse { _user: self.0.upgrade() }
+    }
+}
