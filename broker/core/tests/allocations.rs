@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use posthorn_core::cluster::directory::{Command, Directory, Update};
+use posthorn_core::cluster::orphan_scan::OrphanScan;
 use posthorn_core::connection::message::Message;
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::gateway::route::expression::{Expression, Purpose};
@@ -40,6 +41,36 @@ fn a_connection_takes_at_most_64_bytes_in_the_directory() {
     let bytes = (change.bytes_allocated - change.bytes_deallocated) / CONNECTIONS as usize;
     assert!((48..=64).contains(&bytes), "{bytes} bytes");
     assert_eq!(directory.len(), u64::from(CONNECTIONS));
+}
+
+/// All nodes look for orphans at once, while the clients of the lost node reconnect.
+#[test]
+fn the_directory_is_not_copied_if_it_changes_during_a_scan_for_orphans() {
+    let _alone = ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let [lost, other] = [1, 2].map(|node| NodeRun { node: NodeId(node), incarnation: 1 });
+    let open = |run, number, numbers: std::ops::Range<u32>| {
+        let opened = numbers.map(info).map(|info| (info.connection, info.encode().into()));
+        Command::Update {
+            run,
+            update: Update { number, opened: opened.collect(), ..Update::default() },
+        }
+    };
+    let mut directory = Directory::default();
+    for run in [lost, other] {
+        directory.apply(&Command::Join { run, disk: DiskId(1), fabric_address: "a:1".into() });
+    }
+    directory.apply(&open(lost, 1, 0..5000));
+    directory.apply(&open(other, 1, 5000..100_000));
+    directory.apply(&Command::Evict { run: lost });
+    let (mut scan, reconnects) = (OrphanScan::default(), open(other, 2, 100_000..105_000));
+    let region = Region::new(ALLOCATOR);
+    let first = scan.next_part(&directory).expect("there are orphans");
+    directory.apply(&reconnects);
+    let change = region.change();
+    let bytes = change.bytes_allocated - change.bytes_deallocated;
+    assert!(bytes < 1_000_000, "{bytes} bytes, and the directory has about 6,000,000");
+    let rest = std::iter::from_fn(|| scan.next_part(&directory));
+    assert_eq!([first].into_iter().chain(rest).flat_map(|part| part.orphans()).count(), 5000);
 }
 
 #[test]

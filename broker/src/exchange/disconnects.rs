@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use posthorn_core::cluster::backlog::{Backlog, Call, Limits};
-use posthorn_core::cluster::directory::{Context, StoredEntry};
+use posthorn_core::cluster::directory::Context;
+use posthorn_core::cluster::orphan_scan::{OrphanScan, Part};
 use posthorn_core::cluster::placement;
 use posthorn_core::connection::CloseCause;
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, ConnectionInfoError};
@@ -39,7 +40,7 @@ use crate::telemetry::{Metrics, SpanKind, TraceSpan};
 
 /// Maximum number of pending calls. Each takes about 200 bytes here, and as much in every node's directory.
 const ENTRIES_MAX: usize = 1_000_000;
-/// How often to look for connections of dead runs, in addition to each time a run joins or leaves.
+/// How often to look for connections of dead runs that were left for later.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct DisconnectRetrier {
@@ -174,16 +175,25 @@ impl DisconnectRetrier {
         let mut ready = self.consensus.watch_ready();
         // This includes pending calls of this node's previous run.
         let (mut successor, mut queued) = (None, BTreeSet::new());
+        // Only a join or an eviction gives this run further orphans.
+        let mut complete_at = None;
         loop {
+            let now = *epoch.borrow_and_update();
             if let Some(run) = self.consensus.may_act() {
                 if successor.replace(run) != Some(run) {
-                    queued.clear();
+                    (queued, complete_at) = (BTreeSet::new(), None);
                 }
                 // Scanning millions of entries would delay the other tasks of this thread.
                 let retrier = self.clone();
-                let scan = tokio::task::spawn_blocking(move || retrier.inherit_as(run, queued));
+                let scan = tokio::task::spawn_blocking(move || {
+                    let replica = retrier.consensus.replica();
+                    queued.retain(|id| replica.read(|directory| directory.entry(*id).is_some()));
+                    let is_complete =
+                        complete_at == Some(now) || retrier.inherit_as(run, &mut queued);
+                    (queued, is_complete.then_some(now))
+                });
                 // Without the set, calls are repeated, which backends must expect.
-                queued = scan.await.unwrap_or_default();
+                (queued, complete_at) = scan.await.unwrap_or_default();
             }
             tokio::select! {
                 _ = epoch.changed() => (),
@@ -193,39 +203,38 @@ impl DisconnectRetrier {
         }
     }
 
-    /// `queued` has the connections of dead runs that were queued earlier and are still in the directory. Returns
-    /// it with the new ones.
-    fn inherit_as(
-        &self,
-        run: NodeRun,
-        mut queued: BTreeSet<ConnectionId>,
-    ) -> BTreeSet<ConnectionId> {
-        // A clone is cheap. Without it, updates of the directory would wait for this scan.
-        let directory = self.consensus.replica().read(Clone::clone);
-        queued.retain(|id| directory.entry(*id).is_some());
-        let is_ours = |id, entry: StoredEntry<'_>| {
-            // As the standby, this node continues the connection, unless it has lost the copy.
-            let continues = directory.holder(entry) == Some(run) && self.copies.has(id);
-            !continues && placement::successor(&directory, id, entry.owner) == Some(run)
+    /// `queued` has the connections of dead runs that were queued earlier, and gets the new ones. False if some that
+    /// this run is responsible for were left for later.
+    fn inherit_as(&self, run: NodeRun, queued: &mut BTreeSet<ConnectionId>) -> bool {
+        let replica = self.consensus.replica();
+        let ours = |id| {
+            replica.read(|directory| {
+                let entry = directory.entry(id)?;
+                let is_ours = placement::successor(directory, id, entry.owner) == Some(run);
+                is_ours.then(|| (entry.context(), directory.holder(entry) == Some(run)))
+            })
         };
-        let orphans = directory.orphans().filter(|(id, entry)| is_ours(*id, *entry));
-        let new = orphans.filter(|(id, _)| !queued.contains(id));
+        let mut scan = OrphanScan::default();
+        let parts = std::iter::from_fn(|| replica.read(|directory| scan.next_part(directory)));
         // The directory keeps the other connections until there is room.
         let room = self.backlog.lock().room();
-        let mut orphans: Vec<_> = new
-            .take(room)
-            .map(|(id, entry)| PendingCall::of_orphan(id, entry.context(), run))
-            .collect();
-        // Those without a copy may have been taken over during the scan.
-        let directory = self.consensus.replica().read(Clone::clone);
-        let is_orphan = |entry: StoredEntry<'_>| !directory.is_current(entry.owner);
-        orphans.retain(|pending| directory.entry(pending.connection).is_some_and(is_orphan));
+        let (mut orphans, mut is_complete) = (Vec::new(), true);
+        for id in parts.flat_map(Part::orphans).filter(|id| !queued.contains(id)) {
+            let Some((context, is_standby)) = ours(id) else { continue };
+            // As the standby, this node continues the connection, unless it has lost the copy.
+            if orphans.len() >= room || (is_standby && self.copies.has(id)) {
+                is_complete = false;
+            } else if !is_standby || ours(id).is_some() {
+                // A standby looks again, because it also has no copy once it has taken the connection over.
+                orphans.push(PendingCall::of_orphan(id, context, run));
+            }
+        }
         if !orphans.is_empty() {
             info!(orphans = orphans.len(), %run, "calling $disconnect for connections of dead runs");
             queued.extend(orphans.iter().map(|pending| pending.connection));
             self.push(orphans);
         }
-        queued
+        is_complete
     }
 
     fn push(&self, entries: impl IntoIterator<Item = PendingCall>) {

@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::orphan_scan::OrphanScan;
 use super::shard::{CommonParts, Shard};
 pub use super::shard::{Context, Entry, StoredEntry};
 use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
@@ -267,6 +268,10 @@ impl Directory {
         self.shards.iter().flat_map(|shard| shard.iter_after(None))
     }
 
+    pub(super) fn share_shard(&self, shard: usize) -> Option<Arc<Shard>> {
+        self.shards.get(shard).cloned()
+    }
+
     /// The entries of a shard in order, starting after `behind` if given.
     pub(crate) fn shard(
         &self,
@@ -276,11 +281,11 @@ impl Directory {
         self.shards.get(shard).into_iter().flat_map(move |shard| shard.iter_after(behind))
     }
 
-    /// All orphaned entries, in the same order on every replica. If there are any, iterates over the whole directory.
+    /// The orphaned connections, in the same order on every replica.
     pub fn orphans(&self) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
-        let evicted: Vec<_> = self.indebted_runs().map(|(run, _)| run).collect();
-        let entries = (!evicted.is_empty()).then(|| self.entries());
-        entries.into_iter().flatten().filter(move |(_, entry)| evicted.contains(&entry.owner))
+        let mut scan = OrphanScan::default();
+        let ids = std::iter::from_fn(move || scan.next_part(self)).flat_map(|part| part.orphans());
+        ids.filter_map(|id| Some((id, self.entry(id)?)))
     }
 
     pub fn header(&self) -> Header {

@@ -8,6 +8,7 @@ pub mod group;
 pub mod listing;
 pub mod liveness;
 pub mod membership;
+pub mod orphan_scan;
 pub mod pacing;
 pub mod placement;
 pub mod run_lifecycle;

@@ -1,0 +1,39 @@
+//! Finds the connections of evicted runs, while the directory changes.
+//!
+//! The scan holds one shard at a time. A clone of the whole directory would be simpler. But the clients of a lost node
+//! reconnect at this moment, so nearly every shard changes and is copied, on all nodes at once.
+
+use std::sync::Arc;
+
+use crate::cluster::directory::Directory;
+use crate::cluster::shard::Shard;
+use crate::ids::{ConnectionId, NodeRun};
+
+#[derive(Debug, Default)]
+pub struct OrphanScan {
+    next_shard: usize,
+}
+
+/// A small part of the directory at one moment. It can be searched without a lock.
+#[derive(Debug)]
+pub struct Part {
+    shard: Arc<Shard>,
+    evicted: Vec<NodeRun>,
+}
+
+impl OrphanScan {
+    /// None at the end, or once the directory has no orphans.
+    pub fn next_part(&mut self, directory: &Directory) -> Option<Part> {
+        let evicted: Vec<_> = directory.indebted_runs().map(|(run, _)| run).collect();
+        let shard = directory.share_shard(self.next_shard).filter(|_| !evicted.is_empty())?;
+        self.next_shard += 1;
+        Some(Part { shard, evicted })
+    }
+}
+
+impl Part {
+    pub fn orphans(self) -> Vec<ConnectionId> {
+        let entries = self.shard.iter_after(None);
+        entries.filter(|(_, entry)| self.evicted.contains(&entry.owner)).map(|(id, _)| id).collect()
+    }
+}
