@@ -1,6 +1,6 @@
 //! Sends clients with a second copy away from a node that may be cut off.
 //!
-//! A paused node that reaches no other cannot tell whether the cluster is down or has evicted it. In the second case, standbys
+//! A paused node that reaches few others cannot tell whether the cluster is down or has evicted it. In the second case, standbys
 //! have taken its connections over and wait for their clients, but not for as long as a pause may last. So the node closes these
 //! sockets and keeps the connections: each client continues at its standby, or here when the pause ends.
 
@@ -54,9 +54,11 @@ impl Gateway {
         let mut standbys = BTreeSet::new();
         self.registry.for_each(|handle| standbys.extend(self.standby_of(handle)));
         // A standby that answers would also report an eviction.
-        let probe = async |run| (!self.consensus.reaches(run).await).then_some(run);
-        let unreachable = join_all(standbys.into_iter().map(probe)).await;
-        let unreachable = Arc::new(unreachable.into_iter().flatten().collect::<BTreeSet<_>>());
+        let mut unreachable = self.unreachable(standbys).await;
+        if !unreachable.is_empty() && self.reaches_half().await {
+            unreachable.clear();
+        }
+        let unreachable = Arc::new(unreachable);
         if !unreachable.is_subset(&self.unreachable_standbys.swap(unreachable.clone())) {
             warn!(
                 standbys = unreachable.len(),
@@ -69,6 +71,21 @@ impl Gateway {
                 let _ = handle.close(CloseCause::CutOff);
             }
         });
+    }
+
+    /// If so, the silent nodes are the ones that are cut off or down, and clients would find no standby.
+    async fn reaches_half(&self) -> bool {
+        let others: BTreeSet<_> = self.consensus.replica().read(|directory| {
+            let runs = directory.current_runs().map(|(run, _)| run);
+            runs.filter(|run| run.node != self.consensus.node()).collect()
+        });
+        let count = others.len();
+        2 * self.unreachable(others).await.len() <= count
+    }
+
+    async fn unreachable(&self, runs: BTreeSet<NodeRun>) -> BTreeSet<NodeRun> {
+        let probe = async |run| (!self.consensus.reaches(run).await).then_some(run);
+        join_all(runs.into_iter().map(probe)).await.into_iter().flatten().collect()
     }
 
     fn standby_of(&self, handle: &ConnectionHandle) -> Option<NodeRun> {

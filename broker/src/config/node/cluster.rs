@@ -53,8 +53,8 @@ pub struct ClusterSettings {
     /// How long a node without a lease keeps its connections. It closes them earlier if it learns that it was evicted.
     #[serde(default = "defaults::pause_max_s")]
     pub pause_max_s: Seconds,
-    /// After a pause of this length, a node sends away the clients whose second copy is at a node that it cannot reach.
-    /// They continue there, or here when the pause ends. At most two thirds of `edge.recovery_timeout_s` apply.
+    /// After a pause of this length, a node sends away the clients whose second copy is at a node that it cannot reach,
+    /// unless it reaches half of the other nodes. They continue there, or here when the pause ends. At most two thirds of `edge.recovery_timeout_s` apply.
     #[serde(default = "defaults::pause_failover_s")]
     pub pause_failover_s: Seconds,
     /// A paused node goes on with the connections and members that it knows. A backend may then get a message after its

@@ -87,7 +87,7 @@ impl Hubs {
              principals:\n  chat: {{ permissions: ['chat/*/*'], hub_keys: [{{ key_file: chat.key }}] }}\n  \
              other: {{ permissions: ['other-hub/*/*'], hub_keys: [{{ key_file: other.key }}] }}\n"
         );
-        let founding = Founding { voters: nodes as usize, keys: cluster.to_owned() };
+        let founding = Founding { voters: nodes.min(3) as usize, keys: cluster.to_owned() };
         let mut cluster = Cluster::prepare_founded(Options { nodes, apis, settings }, founding);
         for (file, key) in
             [("chat.key", HUB_KEY), ("other.key", OTHER_KEY), ("new.key", &"n".repeat(32))]

@@ -236,3 +236,20 @@ async fn a_long_call_reaches_the_members_that_move_while_it_runs() {
     assert_eq!(call(&hubs, "HEAD", "users/ann?filter='g99'%20in%20groups").await, 200);
     assert_eq!(call(&hubs, "HEAD", "users/ann?filter=not%20('g99'%20in%20groups)").await, 404);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_keep_their_sockets_if_their_standbys_are_away_with_the_quorum() {
+    let cluster = "  pause_failover_s: 1\n";
+    let hubs = Hubs::start(5, Setup { stage: TWO_COPIES, cluster, ..Setup::default() }).await;
+    let mut peers = join_all((0..20).map(|_| hubs.connect(4, "ann", &[]))).await;
+    hubs.cluster.await_metric(4, "posthorn_connections_protected", 20.0).await;
+    let signal_voters = |signal| (0..2).for_each(|node| hubs.cluster.node(node).signal(signal));
+    signal_voters(Signal::SIGSTOP);
+    hubs.cluster.await_metric(4, "posthorn_paused", 1.0).await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    signal_voters(Signal::SIGCONT);
+    hubs.cluster.await_metric(4, "posthorn_paused", 0.0).await;
+    for peer in &mut peers {
+        assert_eq!(peer.ask(about("joinGroup", "room")).await, "ok");
+    }
+}
