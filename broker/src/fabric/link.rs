@@ -29,7 +29,7 @@ use super::hello::Rejection;
 use super::peering::{Established, IntroductionError, Watch, introduce_as_dialer};
 use super::tls::{TlsSetupError, Verdict};
 use super::traffic::Traffic;
-use super::usage::{InUse, OpenLink, Users, UsersHandle};
+use super::usage::{InUse, OpenLink, Users, UsersHandle, expire_soon};
 use super::wire::CloseCode;
 use crate::telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
 
@@ -348,7 +348,7 @@ async fn retire(
     };
     loop {
         open.spare(connection, common.settings.unused_max).await;
-        if state.send_if_modified(take_down) {
+        if !expire_soon(common.tls_identity().expires_at_s) && state.send_if_modified(take_down) {
             return;
         }
     }

@@ -11,10 +11,14 @@ use parking_lot::Mutex;
 use posthorn_core::ids::{DiskId, NodeId};
 use quinn::Connection;
 
+use crate::clock::epoch_ms;
 use crate::telemetry::Purpose;
 
 /// Unused connections that stay open, for each purpose.
 pub(super) const KEPT: usize = 5;
+
+/// Once a certificate has expired, a connection that was closed cannot be opened again.
+const EXPIRY_MARGIN_S: u64 = 2 * 24 * 60 * 60;
 
 type PeerId = (NodeId, DiskId);
 
@@ -42,6 +46,11 @@ pub(super) struct UsersHandle(Weak<()>);
 /// Keeps a link's connection open until it is dropped.
 pub(super) struct InUse {
     _user: Option<Arc<()>>,
+}
+
+/// Whether all connections must stay open, because this node's certificates are about to expire.
+pub(super) fn expire_soon(expires_at_s: Option<u64>) -> bool {
+    expires_at_s.is_some_and(|at_s| at_s <= epoch_ms() / 1000 + EXPIRY_MARGIN_S)
 }
 
 impl OpenLinks {

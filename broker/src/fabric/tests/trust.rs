@@ -154,3 +154,23 @@ fn refused_by_us(error: CallError) -> Rejection {
         other => panic!("{other}"),
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unused_connections_stay_open_while_a_certificate_is_about_to_expire() {
+    let town = Town::new();
+    let settings = FabricSettings { unused_max: Duration::from_millis(20), ..town.settings(1) };
+    let mut params = town.authority.node_params(NodeId(1)).unwrap();
+    params.not_after = time::OffsetDateTime::now_utc() + Duration::from_secs(3600);
+    let expiring = town.authority.sign(params).unwrap();
+    town.authority.write_identity(town.tls_identity.path(), NodeId(1), &expiring).unwrap();
+    let (one, others) = (Node::start(settings), (2..9).map(|node| town.start(node)));
+    let others: Vec<_> = others.collect();
+    for other in &others {
+        one.call(&other.peer(), ECHO, "").await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert_eq!(one.open(Purpose::Control), 7);
+    town.settings(1);
+    one.fabric.reload().unwrap();
+    until("unused connections are closed", || one.open(Purpose::Control) == 5).await;
+}
