@@ -4,17 +4,21 @@
 use std::alloc::System;
 use std::collections::BTreeMap;
 use std::hint::black_box;
+use std::io::Cursor;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use posthorn_core::cluster::directory::{Command, Directory, Update};
 use posthorn_core::cluster::orphan_scan::OrphanScan;
+use posthorn_core::connection::frames::{FrameLimits, FrameReader};
 use posthorn_core::connection::message::Message;
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::gateway::route::expression::{Expression, Purpose};
 use posthorn_core::gateway::route::table::{RouteKey, RouteTable, Selected};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
+use tungstenite::WebSocket;
+use tungstenite::protocol::{Role, WebSocketConfig};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -133,5 +137,33 @@ fn info(number: u32) -> ConnectionInfo {
         api_key: None,
         authorized: None,
         signer: None,
+    }
+}
+
+/// The reasons why `connection/frames` collects payloads itself. If this fails, the library may be able to do it.
+#[test]
+fn the_reader_of_tungstenite_takes_memory_that_ours_does_not() {
+    let _alone = ONE_TEST_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let header = |length: u64| [&[0x82, 0xff][..], &length.to_be_bytes(), &[0; 4]].concat();
+    let message = [header(32 << 10), vec![0; 32 << 10]].concat();
+    let kept = |region: &Region<'_, System>| {
+        let change = region.change();
+        change.bytes_allocated.saturating_sub(change.bytes_deallocated)
+    };
+    for (what, sent, least) in
+        [("idle", message, 32 << 10), ("a header", header(128 << 10), 128 << 10)]
+    {
+        let smallest = WebSocketConfig::default().read_buffer_size(128).write_buffer_size(0);
+        let stream = Cursor::new(sent.clone());
+        let region = Region::new(ALLOCATOR);
+        let mut socket = WebSocket::from_raw_socket(stream, Role::Server, Some(smallest));
+        while socket.read().is_ok() {}
+        let theirs = size_of::<WebSocket<()>>() + kept(&region);
+        let region = Region::new(ALLOCATOR);
+        let mut reader = FrameReader::default();
+        drop(reader.read(&FrameLimits::default(), &mut &*sent, None).expect("the frame is valid"));
+        let ours = size_of::<FrameReader>() + kept(&region);
+        println!("{what}: tungstenite has {theirs} bytes, Posthorn {ours}");
+        assert!(theirs > least && ours < 4096, "{what}: {theirs} and {ours} bytes");
     }
 }

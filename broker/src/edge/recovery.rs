@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use posthorn_core::cluster::drain::Phase;
 use posthorn_core::connection::CloseFrame;
-use posthorn_core::connection::compression::Agreement;
 use posthorn_core::ids::NodeRun;
 use posthorn_core::pubsub::protocol::Protocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -24,6 +23,7 @@ use crate::edge::compression::Compression;
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::places::Places;
 use crate::edge::reply::{Reply, refuse};
+use crate::edge::request::switching_protocols;
 use crate::edge::returning::Returning;
 use crate::edge::session::Session;
 use crate::edge::socket::Socket;
@@ -307,21 +307,4 @@ where
     };
     // A client that does not read in time misses the Close frame, and tries again.
     let _ = tokio::time::timeout(REFUSAL_MAX, ended).await;
-}
-
-/// The response that opens a WebSocket.
-pub(super) fn switching_protocols(
-    key: &str,
-    subprotocol: Option<&str>,
-    agreement: Option<Agreement>,
-) -> String {
-    let accept = tungstenite::handshake::derive_accept_key(key.as_bytes());
-    let subprotocol =
-        subprotocol.map_or(String::new(), |name| format!("Sec-WebSocket-Protocol: {name}\r\n"));
-    let extensions = agreement
-        .map_or(String::new(), |agreement| format!("Sec-WebSocket-Extensions: {agreement}\r\n"));
-    format!(
-        "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-         Sec-WebSocket-Accept: {accept}\r\n{subprotocol}{extensions}\r\n"
-    )
 }

@@ -1,4 +1,4 @@
-//! Reads and validates the headers of a request that opens a WebSocket. Of a call of the
+//! Reads and validates the headers of a request that opens a WebSocket, and accepts it. Of a call of the
 //! `@connections` API, it reads only what the edge must know.
 //!
 //! This module parses requests itself, instead of using a server library, because backends receive
@@ -6,8 +6,16 @@
 //! own status.
 
 use httparse::{EMPTY_HEADER, Status};
+use posthorn_core::connection::compression::Agreement;
 use posthorn_core::gateway::address::is_host;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tungstenite::Error;
+use tungstenite::error::ProtocolError::{
+    MissingConnectionUpgradeHeader, MissingSecWebSocketVersionHeader, MissingUpgradeWebSocketHeader,
+};
+use tungstenite::handshake::derive_accept_key;
+use tungstenite::handshake::server::{Request as Handshake, create_response};
+use tungstenite::http::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
 
 use crate::api::is_for_api;
 
@@ -165,11 +173,13 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
         return Err(BadHead::UrlTooLong);
     }
     let fields = Fields(request.headers);
-    if let Err(fault) = authorize(&request) {
-        let is_call = is_for_api(url.split('?').next().unwrap_or_default());
-        let headers = fields.owned();
-        return is_call.then_some(Request::Call(CallHead { headers, read, fault })).ok_or(fault);
-    }
+    let key = match key_of(&request) {
+        Ok(key) => key,
+        Err(fault) if is_for_api(url.split('?').next().unwrap_or_default()) => {
+            return Ok(Request::Call(CallHead { headers: fields.owned(), read, fault }));
+        }
+        Err(fault) => return Err(fault),
+    };
     let (path, query) = match url.split_once('?') {
         Some((path, query)) => (path, Some(query.to_owned())),
         None => (url, None),
@@ -178,7 +188,7 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
         path: path.to_owned(),
         query,
         host: fields.host()?,
-        key: fields.key()?,
+        key,
         subprotocols: fields.list("sec-websocket-protocol").map(str::to_owned).collect(),
         extensions: fields.list("sec-websocket-extensions").collect::<Vec<_>>().join(","),
         headers: fields.owned(),
@@ -186,8 +196,8 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
     Ok(Request::Handshake(head, read[end..].to_vec()))
 }
 
-/// Checks that the request is a valid WebSocket handshake (RFC 6455 section 4.2.1).
-fn authorize(request: &httparse::Request<'_, '_>) -> Result<(), BadHead> {
+/// Returns the `Sec-WebSocket-Key` if the request is a valid WebSocket handshake (RFC 6455 section 4.2.1).
+fn key_of(request: &httparse::Request<'_, '_>) -> Result<String, BadHead> {
     let fields = Fields(request.headers);
     if request.method != Some("GET") {
         return Err(BadHead::NotGet);
@@ -205,20 +215,50 @@ fn authorize(request: &httparse::Request<'_, '_>) -> Result<(), BadHead> {
     {
         return Err(BadHead::Malformed("a WebSocket handshake has no body"));
     }
-    let upgrade: Vec<_> = fields.list("upgrade").collect();
-    if upgrade.is_empty() {
+    if fields.list("upgrade").next().is_none() {
         return Err(BadHead::NotWebSocket);
     }
-    if !upgrade.iter().any(|token| token.eq_ignore_ascii_case("websocket")) {
-        return Err(BadHead::Malformed("the Upgrade header must contain websocket"));
+    // The library takes one value of each header, and no lists.
+    let member =
+        |name, wanted: &str| fields.list(name).find(|one| one.eq_ignore_ascii_case(wanted));
+    let key = fields.only("sec-websocket-key");
+    let mut handshake = Handshake::new(());
+    for (name, value) in [
+        (CONNECTION, member("connection", "upgrade")),
+        (UPGRADE, member("upgrade", "websocket")),
+        (SEC_WEBSOCKET_VERSION, fields.only("sec-websocket-version")),
+        (SEC_WEBSOCKET_KEY, key),
+    ] {
+        handshake.headers_mut().extend(value.and_then(|value| Some((name, value.parse().ok()?))));
     }
-    if !fields.list("connection").any(|token| token.eq_ignore_ascii_case("upgrade")) {
-        return Err(BadHead::NotWebSocket);
+    match create_response(&handshake) {
+        Ok(_) => Ok(key.unwrap_or_default().to_owned()),
+        Err(Error::Protocol(MissingConnectionUpgradeHeader)) => Err(BadHead::NotWebSocket),
+        Err(Error::Protocol(MissingUpgradeWebSocketHeader)) => {
+            Err(BadHead::Malformed("the Upgrade header must contain websocket"))
+        }
+        Err(Error::Protocol(MissingSecWebSocketVersionHeader)) => Err(BadHead::WrongVersion),
+        Err(_) => {
+            Err(BadHead::Malformed("it must have one Sec-WebSocket-Key, with 16 bytes in base64"))
+        }
     }
-    match fields.all("sec-websocket-version").collect::<Vec<_>>()[..] {
-        [version] if version.trim_ascii() == b"13" => Ok(()),
-        _ => Err(BadHead::WrongVersion),
-    }
+}
+
+/// The response that opens a WebSocket. The library would write the names in lower case, and clients may depend on this spelling.
+pub(super) fn switching_protocols(
+    key: &str,
+    subprotocol: Option<&str>,
+    agreement: Option<Agreement>,
+) -> String {
+    let accept = derive_accept_key(key.as_bytes());
+    let subprotocol =
+        subprotocol.map_or(String::new(), |name| format!("Sec-WebSocket-Protocol: {name}\r\n"));
+    let extensions = agreement
+        .map_or(String::new(), |agreement| format!("Sec-WebSocket-Extensions: {agreement}\r\n"));
+    format!(
+        "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         Sec-WebSocket-Accept: {accept}\r\n{subprotocol}{extensions}\r\n"
+    )
 }
 
 struct Fields<'a>(&'a [httparse::Header<'a>]);
@@ -234,23 +274,15 @@ impl<'a> Fields<'a> {
         values.flat_map(|value| value.split(',')).map(str::trim).filter(|member| !member.is_empty())
     }
 
-    fn host(&self) -> Result<String, BadHead> {
-        let bad = BadHead::Malformed("it must have one Host header, with a valid host");
-        let [host] = self.all("host").collect::<Vec<_>>()[..] else { return Err(bad) };
-        let host = str::from_utf8(host).map_err(|_| bad)?.trim();
-        is_host(host).then(|| host.to_ascii_lowercase()).ok_or(bad)
+    /// None if the header is missing or repeated.
+    fn only(&self, name: &'static str) -> Option<&'a str> {
+        let [value] = self.all(name).collect::<Vec<_>>()[..] else { return None };
+        Some(str::from_utf8(value).ok()?.trim_ascii())
     }
 
-    /// The `Sec-WebSocket-Key`: 16 bytes in base64 (RFC 6455 section 4.1).
-    fn key(&self) -> Result<String, BadHead> {
-        let bad = BadHead::Malformed("it must have one Sec-WebSocket-Key, with 16 bytes in base64");
-        let [key] = self.all("sec-websocket-key").collect::<Vec<_>>()[..] else { return Err(bad) };
-        let key = str::from_utf8(key).map_err(|_| bad)?.trim();
-        let decoded = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, key);
-        match decoded {
-            Ok(bytes) if bytes.len() == 16 => Ok(key.to_owned()),
-            Ok(_) | Err(_) => Err(bad),
-        }
+    fn host(&self) -> Result<String, BadHead> {
+        let host = self.only("host").filter(|host| is_host(host)).map(str::to_ascii_lowercase);
+        host.ok_or(BadHead::Malformed("it must have one Host header, with a valid host"))
     }
 
     fn owned(&self) -> Headers {

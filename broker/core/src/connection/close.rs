@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use tungstenite::protocol::frame::coding::CloseCode;
+
 /// A status code and a reason (RFC 6455 section 7.1.5 and 7.1.6).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CloseFrame {
@@ -16,7 +18,8 @@ impl CloseFrame {
 
     /// Whether an endpoint may send this code (RFC 6455 section 7.4, and later registrations).
     pub fn is_code_allowed(code: u16) -> bool {
-        matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
+        // The library does not know 1014, "Bad Gateway".
+        CloseCode::from(code).is_allowed() || code == 1014
     }
 }
 
@@ -70,25 +73,28 @@ pub enum CloseCause {
 impl CloseCause {
     /// RFC 6455 section 7.4.1. The codes 1005 and 1006 are only reported: no frame may carry them.
     pub fn code(&self) -> u16 {
-        match self {
-            CloseCause::ByClient(None) => 1005,
+        let code = match self {
+            CloseCause::ByClient(None) => CloseCode::Status,
             CloseCause::ByClient(Some(frame))
             | CloseCause::ByBackend(frame)
             | CloseCause::InvalidFrame(frame)
-            | CloseCause::Drained(frame) => frame.code,
-            CloseCause::Idle | CloseCause::Lifetime => 1001,
-            CloseCause::Unresponsive | CloseCause::Lost => 1006,
-            CloseCause::TooSlow => 1013,
-            CloseCause::ProtocolError => 1002,
-            CloseCause::NotUtf8 => 1007,
-            CloseCause::MessageTooBig => 1009,
+            | CloseCause::Drained(frame) => frame.code.into(),
+            CloseCause::Idle | CloseCause::Lifetime => CloseCode::Away,
+            CloseCause::Unresponsive | CloseCause::Lost => CloseCode::Abnormal,
+            CloseCause::TooSlow => CloseCode::Again,
+            CloseCause::ProtocolError => CloseCode::Protocol,
+            CloseCause::NotUtf8 => CloseCode::Invalid,
+            CloseCause::MessageTooBig => CloseCode::Size,
             CloseCause::TooManyFragments
             | CloseCause::Unfinished
-            | CloseCause::TooManyControlFrames => 1008,
-            CloseCause::BinaryRefused => 1003,
-            CloseCause::Throttled | CloseCause::Expired | CloseCause::Unacknowledged => 1008,
-            CloseCause::CutOff | CloseCause::Fenced | CloseCause::Moved => 1012,
-        }
+            | CloseCause::TooManyControlFrames => CloseCode::Policy,
+            CloseCause::BinaryRefused => CloseCode::Unsupported,
+            CloseCause::Throttled | CloseCause::Expired | CloseCause::Unacknowledged => {
+                CloseCode::Policy
+            }
+            CloseCause::CutOff | CloseCause::Fenced | CloseCause::Moved => CloseCode::Restart,
+        };
+        code.into()
     }
 
     /// Uses API Gateway's words for `disconnectReason` where they are known.

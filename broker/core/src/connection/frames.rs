@@ -1,4 +1,5 @@
-//! WebSocket frames (RFC 6455 section 5): reads and checks those of a client, and writes those of a node.
+//! WebSocket frames (RFC 6455 section 5): reads and checks those of a client, and writes those of a node. tungstenite
+//! parses and writes the headers. This module collects the payloads, which the library does with too much memory.
 //!
 //! Invariants:
 //!
@@ -6,7 +7,11 @@
 //! * A payload takes memory for the bytes that have arrived, not for the length that its header announces.
 //! * Between two messages, a reader has no buffers.
 
+use std::io::Cursor;
 use std::time::Instant;
+
+use tungstenite::protocol::frame::FrameHeader;
+use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use crate::connection::CloseFrame;
 use crate::connection::message::{Message, MessageKind};
@@ -65,7 +70,9 @@ struct Unfinished {
 
 #[derive(Debug, Clone, Copy)]
 struct Frame {
-    first: u8,
+    opcode: OpCode,
+    is_final: bool,
+    is_compressed: bool,
     /// Begins with the byte for the next byte of the payload.
     mask: [u8; 4],
     /// Payload bytes that have not arrived yet.
@@ -84,22 +91,14 @@ struct Fragments {
 
 /// Applies even without configured limits, because a frame is buffered as a whole.
 const FRAME_BYTES_MAX: u64 = 1 << 30;
-const CONTROL_BYTES_MAX: u8 = 125;
+/// The header of a payload with at most 125 bytes, which is the limit of control frames.
+const SHORT_HEADER_BYTES: usize = 6;
 const HEADER_BYTES_MAX: usize = 14;
+const MASK_BYTES: usize = 4;
 
-const FINAL: u8 = 0x80;
-const COMPRESSED: u8 = 0x40;
-const RESERVED_BITS: u8 = 0x70;
-const OPCODE: u8 = 0x0f;
-const CONTROL: u8 = 0x08;
-const MASKED: u8 = 0x80;
-
-const CONTINUATION: u8 = 0;
-const TEXT: u8 = 1;
-const BINARY: u8 = 2;
-const CLOSE: u8 = 8;
-const PING: u8 = 9;
-const PONG: u8 = 10;
+const CLOSE: OpCode = OpCode::Control(Control::Close);
+const PING: OpCode = OpCode::Control(Control::Ping);
+const PONG: OpCode = OpCode::Control(Control::Pong);
 
 impl FrameReader {
     /// Reads up to the end of the next message or control frame, and removes what it has read. `None` if more bytes are
@@ -158,12 +157,12 @@ fn read_single_frame(
     may_compress: bool,
 ) -> Result<Option<Message>, FrameFault> {
     let header = parse_header(bytes, may_compress, limits, None)?;
-    let Some((Frame { first, mask, left }, length)) = header else { return Ok(None) };
-    let kind = match first ^ FINAL {
-        TEXT => MessageKind::Text,
-        BINARY => MessageKind::Binary,
-        _ => return Ok(None),
+    let Some((frame @ Frame { is_final: true, is_compressed: false, mask, left, .. }, length)) =
+        header
+    else {
+        return Ok(None);
     };
+    let Some(kind) = frame.kind() else { return Ok(None) };
     let left = usize::try_from(left).unwrap_or(usize::MAX);
     let Some((part, rest)) = bytes[length..].split_at_checked(left) else { return Ok(None) };
     let mut payload = Vec::new();
@@ -177,47 +176,37 @@ fn read_single_frame(
 
 /// Whether a frame that begins with these bytes is a Close frame.
 pub fn is_close(frame: &[u8]) -> bool {
-    frame.first().is_some_and(|first| first & OPCODE == CLOSE)
+    frame.first().is_some_and(|first| OpCode::from(first & 0x0f) == CLOSE)
 }
 
 pub fn write_message(buffer: &mut Vec<u8>, kind: MessageKind, is_compressed: bool, payload: &[u8]) {
     let opcode = match kind {
-        MessageKind::Text => TEXT,
-        MessageKind::Binary => BINARY,
+        MessageKind::Text => Data::Text,
+        MessageKind::Binary => Data::Binary,
     };
-    write(buffer, opcode | if is_compressed { COMPRESSED } else { 0 }, payload);
+    write(buffer, OpCode::Data(opcode), is_compressed, payload);
 }
 
 /// The payload has at most 125 bytes.
 pub fn write_ping(buffer: &mut Vec<u8>, payload: &[u8]) {
-    write(buffer, PING, payload);
+    write(buffer, PING, false, payload);
 }
 
 /// The payload is that of the Ping.
 pub fn write_pong(buffer: &mut Vec<u8>, payload: &[u8]) {
-    write(buffer, PONG, payload);
+    write(buffer, PONG, false, payload);
 }
 
 pub fn write_close(buffer: &mut Vec<u8>, frame: Option<&CloseFrame>) {
     let payload =
         frame.map(|CloseFrame { code, reason }| [&code.to_be_bytes(), reason.as_bytes()].concat());
-    write(buffer, CLOSE, &payload.unwrap_or_default());
+    write(buffer, CLOSE, false, &payload.unwrap_or_default());
 }
 
-fn write(buffer: &mut Vec<u8>, first: u8, payload: &[u8]) {
+fn write(buffer: &mut Vec<u8>, opcode: OpCode, is_compressed: bool, payload: &[u8]) {
     buffer.reserve(HEADER_BYTES_MAX + payload.len());
-    buffer.push(FINAL | first);
-    match payload.len() {
-        length @ 0..126 => buffer.push(length as u8),
-        length @ 126..0x1_0000 => {
-            buffer.push(126);
-            buffer.extend((length as u16).to_be_bytes());
-        }
-        length => {
-            buffer.push(127);
-            buffer.extend((length as u64).to_be_bytes());
-        }
-    }
+    let header = FrameHeader { opcode, rsv1: is_compressed, ..FrameHeader::default() };
+    header.format(payload.len() as u64, buffer).expect("writing to memory does not fail");
     buffer.extend_from_slice(payload);
 }
 
@@ -280,7 +269,7 @@ impl Unfinished {
         let length = usize::try_from(frame.left).unwrap_or(usize::MAX).min(bytes.len());
         let (part, rest) = bytes.split_at(length);
         *bytes = rest;
-        let Frame { first, mut mask, left } = frame;
+        let Frame { mut mask, left, .. } = frame;
         match self.message.as_mut().filter(|_| !frame.is_control()) {
             Some(message) => {
                 unmask(&mut message.payload, part, mask);
@@ -292,7 +281,7 @@ impl Unfinished {
         if left > 0 {
             mask.rotate_left(length % 4);
         }
-        Ok(Frame { first, mask, left })
+        Ok(Frame { mask, left, ..frame })
     }
 
     /// All bytes of the frame have arrived.
@@ -301,11 +290,11 @@ impl Unfinished {
         frame: Frame,
         decompress: &mut Decompress<'_>,
     ) -> Result<Option<Incoming>, FrameFault> {
-        match frame.first & OPCODE {
+        match frame.opcode {
             CLOSE => close_frame(&std::mem::take(&mut self.control)).map(Incoming::Close).map(Some),
             PING => Ok(Some(Incoming::Ping(std::mem::take(&mut self.control)))),
             PONG => Ok(Some(Incoming::Pong(std::mem::take(&mut self.control)))),
-            _ if frame.first & FINAL == 0 => Ok(None),
+            _ if !frame.is_final => Ok(None),
             _ => {
                 let whole = self.message.take().map(|message| message.whole(decompress));
                 whole.transpose().map(|message| message.map(Incoming::Message))
@@ -316,15 +305,23 @@ impl Unfinished {
 
 impl Frame {
     fn is_control(&self) -> bool {
-        self.first & CONTROL != 0
+        matches!(self.opcode, OpCode::Control(_))
+    }
+
+    /// None unless a message begins with this frame.
+    fn kind(&self) -> Option<MessageKind> {
+        match self.opcode {
+            OpCode::Data(Data::Text) => Some(MessageKind::Text),
+            OpCode::Data(Data::Binary) => Some(MessageKind::Binary),
+            OpCode::Data(_) | OpCode::Control(_) => None,
+        }
     }
 }
 
 impl Fragments {
     fn new(frame: Frame) -> Fragments {
-        let kind =
-            if frame.first & OPCODE == TEXT { MessageKind::Text } else { MessageKind::Binary };
-        let is_compressed = frame.first & COMPRESSED != 0;
+        let (kind, is_compressed) =
+            (frame.kind().unwrap_or(MessageKind::Binary), frame.is_compressed);
         Fragments { kind, is_compressed, payload: Vec::new(), checked: 0, count: 0 }
     }
 
@@ -366,43 +363,37 @@ fn parse_header(
     limits: &FrameLimits,
     message: Option<&Fragments>,
 ) -> Result<Option<(Frame, usize)>, FrameFault> {
-    let Some((&first, rest)) = header.split_first() else { return Ok(None) };
-    let is_first_of_message = matches!(first & OPCODE, TEXT | BINARY);
-    let is_fitting = match first & OPCODE {
-        TEXT | BINARY => message.is_none(),
-        CONTINUATION => message.is_some(),
-        CLOSE | PING | PONG => first & FINAL != 0,
-        _ => false,
-    };
-    let allowed = if may_compress && is_first_of_message { COMPRESSED } else { 0 };
-    if !is_fitting || first & RESERVED_BITS & !allowed != 0 {
-        return Err(FrameFault::Protocol);
+    if header.is_empty() {
+        return Ok(None);
     }
-    let Some((&second, rest)) = rest.split_first() else { return Ok(None) };
-    let (is_control, short) = (first & CONTROL != 0, second & !MASKED);
+    // The library waits for a whole header. Harmless bytes complete it, so that a fault is found at once.
+    let mut completed = [0; HEADER_BYTES_MAX];
+    completed[1] = 0x80;
+    let arrived = header.len().min(HEADER_BYTES_MAX);
+    completed[..arrived].copy_from_slice(&header[..arrived]);
+    let mut cursor = Cursor::new(completed);
+    let (parsed, left) =
+        FrameHeader::parse(&mut cursor).ok().flatten().ok_or(FrameFault::Protocol)?;
+    let length = cursor.position() as usize;
     // RFC 6455 section 5.1: a client must mask every frame.
-    if second & MASKED == 0 || is_control && short > CONTROL_BYTES_MAX {
+    let FrameHeader { opcode, is_final, rsv1, rsv2: false, rsv3: false, mask: Some(mask) } = parsed
+    else {
         return Err(FrameFault::Protocol);
-    }
-    let length_bytes = match short {
-        126 => 2,
-        127 => 8,
-        _ => 0,
+    };
+    let frame = Frame { opcode, is_final, is_compressed: rsv1, mask, left };
+    let is_fitting = match frame.kind() {
+        Some(_) => message.is_none() && (may_compress || !rsv1),
+        None if frame.is_control() => is_final && !rsv1 && length == SHORT_HEADER_BYTES,
+        None => message.is_some() && !rsv1,
     };
     // RFC 6455 section 5.2: the highest bit of a long length is 0.
-    if length_bytes == 8 && rest.first().is_some_and(|byte| byte & 0x80 != 0) {
+    if !is_fitting || left >> 63 != 0 {
         return Err(FrameFault::Protocol);
     }
-    let Some((length, rest)) = rest.split_at_checked(length_bytes) else { return Ok(None) };
-    let left = match length {
-        [] => u64::from(short),
-        length => length.iter().fold(0, |length, byte| length << 8 | u64::from(*byte)),
-    };
-    if !is_control {
+    if !frame.is_control() && arrived + MASK_BYTES >= length {
         check_length(limits, left, message)?;
     }
-    let frame = |mask: &[u8; 4]| (Frame { first, mask: *mask, left }, 6 + length_bytes);
-    Ok(rest.first_chunk().map(frame))
+    Ok((arrived >= length).then_some((frame, length)))
 }
 
 /// Checks the length of the next fragment of a message.

@@ -144,7 +144,7 @@ fn written_frames_can_be_read() {
         write_message(&mut buffer, MessageKind::Binary, false, &payload);
         let header = buffer.len() - length;
         // A client would send it masked.
-        buffer[1] |= MASKED;
+        buffer[1] |= 0x80;
         buffer.splice(header..header, [0; 4]);
         let limits = FrameLimits::default();
         let read = FrameReader::default().read(&limits, &mut &*buffer, None);
