@@ -9,6 +9,7 @@ mod conformance;
 mod console;
 mod costs;
 mod hubs;
+mod long_use;
 mod real_clients;
 mod recovery;
 mod signatures;
