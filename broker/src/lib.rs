@@ -36,3 +36,6 @@ mod reload;
 pub mod node;
 
 pub mod cli;
+
+#[cfg(any(test, feature = "fuzz"))]
+pub mod fuzz;

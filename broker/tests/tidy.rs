@@ -16,7 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["operator"],
     &["api", "edge"],
     &["reload", "node"],
-    &["cli"],
+    &["cli", "fuzz"],
 ];
 
 /// Libraries, each with the only module that may use it.

@@ -9,6 +9,8 @@
 //! * A node may act only while it holds a lease: [`Consensus::lease`].
 
 mod directory;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod lease;
 mod membership;
 mod proposals;

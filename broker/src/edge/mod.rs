@@ -3,6 +3,8 @@
 
 mod admission;
 mod compression;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod guard;
 mod handshake;
 mod handshake_span;

@@ -19,6 +19,8 @@ mod disconnects;
 mod fan_out;
 mod feeds;
 pub mod frames;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod group_states;
 mod group_streams;
 mod groups;

@@ -28,6 +28,8 @@ mod contacts;
 mod control;
 mod dev_ca;
 mod endpoint;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
 mod hello;
 mod issued;
 mod lane;

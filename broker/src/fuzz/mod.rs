@@ -1,0 +1,64 @@
+//! Checks of the parsers that take any input. `broker/fuzz/run` looks for inputs that fail them.
+//!
+//! A check panics if the parser does, or if its result contradicts a promise. Parsers that are private to a module have
+//! their checks there.
+
+mod frames;
+mod texts;
+
+use crate::{consensus, edge, exchange, fabric};
+
+pub struct Target {
+    pub name: &'static str,
+    pub check: fn(&[u8]),
+    /// Valid inputs to begin with.
+    pub seeds: fn() -> Vec<Vec<u8>>,
+}
+
+pub const TARGETS: &[Target] = &[
+    Target { name: "request", check: edge::fuzz::request, seeds: edge::fuzz::seeds },
+    Target { name: "frames", check: frames::check, seeds: frames::seeds },
+    Target { name: "hub", check: texts::hub, seeds: texts::hub_seeds },
+    Target { name: "filter", check: texts::filter, seeds: texts::filter_seeds },
+    Target { name: "template", check: texts::template, seeds: texts::template_seeds },
+    Target { name: "token", check: texts::token, seeds: texts::token_seeds },
+    Target { name: "records", check: records, seeds: record_seeds },
+];
+
+fn records(input: &[u8]) {
+    fabric::fuzz::lane(input);
+    exchange::fuzz::message(input);
+    consensus::fuzz::message(input);
+}
+
+fn record_seeds() -> Vec<Vec<u8>> {
+    [fabric::fuzz::seeds(), exchange::fuzz::seeds(), consensus::fuzz::seeds()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::Index;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn changed_seeds_pass_their_checks(
+            seed in any::<Index>(),
+            changes in prop::collection::vec((any::<Index>(), 0..3_usize, any::<Option<u8>>()), 0..4),
+        ) {
+            for target in TARGETS {
+                let mut input = seed.get(&(target.seeds)()).clone();
+                for (at, removed, added) in &changes {
+                    let at = at.index(input.len() + 1);
+                    input.splice(at..input.len().min(at + removed), *added);
+                }
+                (target.check)(&input);
+            }
+        }
+    }
+}
