@@ -96,7 +96,7 @@ async fn a_large_group_is_listed_watched_and_closed() {
                 .unwrap()
             {
                 News::Members(list) => {
-                    present.extend(list.members.into_iter().map(|one| one.user_id))
+                    present.extend(list.members.into_iter().map(|one| one.user_id));
                 }
                 News::Joined(member) => assert!(present.insert(member.user_id)),
                 News::Left(member) => {
