@@ -13,6 +13,7 @@ const services = endpoints.map((endpoint) => {
   return new WebPubSubServiceClient(connection, "chat", { allowInsecureConnection: true, retryOptions: { maxRetries: 0 } });
 });
 const watchdog = setTimeout(() => assert.fail("no progress for a minute"), 60_000);
+let isClosing = false;
 
 async function connect(node, userId, groups) {
   const roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
@@ -20,6 +21,7 @@ async function connect(node, userId, groups) {
   const client = new WebPubSubClient(url, { autoReconnect: false, messageRetryOptions: { maxRetries: 0 } });
   const id = new Promise((resolve) => client.on("connected", (event) => resolve(event.connectionId)));
   client.ended = new Promise((resolve) => client.on("stopped", resolve));
+  client.on("disconnected", ({ message }) => assert.ok(isClosing, `${userId} was disconnected: ${message?.message}`));
   client.received = 0;
   for (const kind of ["group-message", "server-message"]) client.on(kind, () => { client.received += 1; });
   await client.start();
@@ -40,6 +42,12 @@ async function repeat(what, request, atOnce = 16) {
   console.log(`${count} × ${what}: ${(Date.now() - began) / 1000} s`);
 }
 
+/** The SDK acknowledges once a second, and a client with 1,000 unacknowledged messages is closed. So this makes at most 500 messages a second. */
+function repeatPaced(what, request, atOnce = 16, messages = 1) {
+  const pause = () => new Promise((resolve) => setTimeout(resolve, 2 * atOnce * messages));
+  return repeat(what, (number) => Promise.all([request(number), pause()]), atOnce);
+}
+
 /** Waits until the client has received this many further messages. */
 async function receives(client, messages) {
   while (client.received < messages) await new Promise((resolve) => setTimeout(resolve, 10));
@@ -50,28 +58,24 @@ async function receives(client, messages) {
 async function requests() {
   const [client, reader] = [await connect(0, "ann", []), await connect(1, "bob", ["room"])];
   const [service, text] = [services[2], { contentType: "text/plain" }];
-  await repeat("joinGroup and leaveGroup", async (number) => {
-    await client.joinGroup(`group-${number}`);
-    await client.leaveGroup(`group-${number}`);
-  });
-  await repeat("sendToGroup", (number) => client.sendToGroup("room", { number }, "json"));
+  await repeatPaced("sendToGroup", (number) => client.sendToGroup("room", { number }, "json"));
   await receives(reader, count);
-  await repeat("sendEvent", (number) => client.sendEvent("echo", `${number}`, "text"));
+  await repeatPaced("sendEvent", (number) => client.sendEvent("echo", `${number}`, "text"));
   await receives(client, count);
   await repeat("invokeEvent", async (number) => {
     assert.deepEqual((await client.invokeEvent("echo", { number }, "json")).data, { number });
   });
   let pieces = 0;
   reader.onGroupStream(async (stream) => { for await (const { data } of stream) if (data !== "") pieces += 1; });
-  await repeat("a stream of one piece", async (number) => {
+  await repeatPaced("a stream of one piece", async (number) => {
     const stream = await client.openGroupStream("room");
     await stream.write(`${number}`, "text");
     await stream.end();
-  }, 8);
+  }, 8, 2);
   while (pieces < count) await new Promise((resolve) => setTimeout(resolve, 10));
   assert.equal(pieces, count);
-  await repeat("sendToConnection", () => service.sendToConnection(client.id, "a", text));
-  await repeat("sendToUser", () => service.sendToUser("ann", "a", text));
+  await repeatPaced("sendToConnection", () => service.sendToConnection(client.id, "a", text));
+  await repeatPaced("sendToUser", () => service.sendToUser("ann", "a", text));
   await receives(client, 2 * count);
   await repeat("addConnection and removeConnection", async (number) => {
     await service.group(`group-${number}`).addConnection(client.id);
@@ -81,7 +85,12 @@ async function requests() {
     await service.revokePermission(client.id, "sendToGroup", { targetName: `group-${number}` });
     await service.grantPermission(client.id, "sendToGroup", { targetName: `group-${number}` });
   });
+  await repeat("joinGroup and leaveGroup", async (number) => {
+    await client.joinGroup(`group-${number}`);
+    await client.leaveGroup(`group-${number}`);
+  });
   assert.equal(await service.connectionExists(client.id), true);
+  isClosing = true;
   await service.closeAllConnections();
   await Promise.all([client.ended, reader.ended]);
 }
@@ -102,6 +111,7 @@ async function members() {
   assert.equal(unlisted.size, 0);
   await room.sendToAll({ to: "all" });
   for (const client of clients.values()) await receives(client, 1);
+  isClosing = true;
   await room.closeAllConnections();
   await Promise.all([...clients.values()].map((client) => client.ended));
   assert.equal(await services[0].groupExists("room"), false);
