@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use posthorn_core::pubsub::client_token::AccessKey;
+use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use posthorn_proto::v1::audience::Members as Who;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;

@@ -5,7 +5,7 @@ use posthorn_core::cluster::directory::{
 };
 use posthorn_core::cluster::placement::{self, Located, Route};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::topic::TopicId;
 
 #[test]
 fn a_restart_evicts_the_earlier_run_and_rejects_its_late_commands() {

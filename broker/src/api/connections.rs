@@ -29,12 +29,12 @@ use crate::api::guard::caller_of;
 use crate::api::listing;
 use crate::api::status::{ApiError, BadRequest};
 use crate::auth::callers::Caller;
-use crate::auth::scope::Scope;
 use crate::config::node::ApiSettings;
 use crate::exchange::details::Details;
 use crate::exchange::post::Post;
 use crate::exchange::{Found, Gateway};
 use crate::telemetry::TraceSpan;
+use posthorn_core::auth::scope::Scope;
 
 pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection";

@@ -7,11 +7,11 @@ use posthorn_proto::v1::{Connection, ListConnectionsRequest, ListConnectionsResp
 
 use crate::api::status::{ApiError, BadRequest};
 use crate::auth::callers::Caller;
-use crate::auth::scope::Scope;
 use crate::clock;
 use crate::exchange::Gateway;
 use crate::exchange::listing::Wanted;
 use crate::exchange::outcome::{DeliverError, Unavailable};
+use posthorn_core::auth::scope::Scope;
 
 const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1000;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::http::{HeaderMap, header};
 use posthorn_core::auth::throttle::Throttled;
 use posthorn_core::cluster::listing::token::TokenError;
-use posthorn_core::pubsub::filter::FilterError;
-use posthorn_core::pubsub::tags::TagError;
+use posthorn_core::message::filter::FilterError;
+use posthorn_core::message::tags::TagError;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 

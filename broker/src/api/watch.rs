@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use posthorn_core::pubsub::member_view::{Member, MemberEvent, batch_size};
+use posthorn_core::message::member_view::{Member, MemberEvent, batch_size};
 use posthorn_proto::v1::watch_members_response::News;
 use posthorn_proto::v1::{Member as WireMember, MemberList, WatchMembersResponse};
 use tokio::sync::mpsc;

@@ -19,12 +19,12 @@ use posthorn_core::auth::throttle::{Throttle, Throttled, TokenBucket};
 use tokio::sync::Semaphore;
 use tracing::warn;
 
-use crate::auth::scope::Scope;
 use crate::clock;
 use crate::config::jwt::JwtSettings;
 use crate::config::node::ApiSettings;
 use crate::config::principals::{JwtRule, PrincipalSettings};
 use crate::integration::key_sets::{IssuerKeys, KeySets, NotVerified};
+use posthorn_core::auth::scope::Scope;
 
 /// Maximum number of calls that wait for the keys of one issuer, because anyone can name an issuer.
 /// Further calls get an error that asks them to retry.

@@ -22,7 +22,7 @@ use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::gateway::event::proxy::AuthorizerEvent;
 use posthorn_core::gateway::mapping::declared::RequiredParameters;
-use posthorn_core::pubsub::client_token::AccessError;
+use posthorn_core::protocol::web_pubsub::client_token::AccessError;
 use tracing::field::display;
 use tracing::info;
 

@@ -9,11 +9,13 @@ use posthorn_core::auth::principal::{Principal, Verb, bearer_token};
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::ids::ConnectionId;
-use posthorn_core::pubsub::client_token::{AccessError, AccessKey, ClientToken, verify_call};
-use posthorn_core::pubsub::names;
-use posthorn_core::pubsub::permissions::{Permissions, RoleError};
-use posthorn_core::pubsub::protocol::Protocol;
-use posthorn_core::pubsub::reconnection_token::{self, ReconnectionError};
+use posthorn_core::message::names;
+use posthorn_core::message::permissions::{Permissions, RoleError};
+use posthorn_core::protocol::web_pubsub::client_token::{
+    AccessError, AccessKey, ClientToken, verify_call,
+};
+use posthorn_core::protocol::web_pubsub::reconnection_token::{self, ReconnectionError};
+use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 
 use crate::auth::StageIdentity;
 use crate::config::principals::PrincipalSettings;
@@ -33,7 +35,7 @@ pub struct HubClient {
     /// The principal whose key signed the token.
     pub principal: Arc<str>,
     /// The first subprotocol with groups that the client offers, and its name as the client wrote it.
-    pub protocol: Option<(Protocol, Box<str>)>,
+    pub protocol: Option<(Subprotocol, Box<str>)>,
     /// With it, the client can recover its connection. Only for reliable subprotocols.
     pub reconnection_token: Option<Box<str>>,
     /// For clients without a subprotocol that send all their messages to a group: its name, and whether they do not want
@@ -98,7 +100,8 @@ impl HubKeys {
         let permissions = Permissions::from_roles(token.roles.iter().map(|role| &**role))?;
         match self.principals[token.key].may(Verb::Connect, &stage.api_id, &stage.name) {
             true => {
-                let protocol = |name: &String| Some((Protocol::named(name)?, name.as_str().into()));
+                let protocol =
+                    |name: &String| Some((Subprotocol::named(name)?, name.as_str().into()));
                 let protocol = parts.subprotocols.iter().find_map(protocol);
                 let is_reliable = protocol.as_ref().is_some_and(|(one, _)| one.is_reliable());
                 let key = &self.keys[token.key];

@@ -7,7 +7,6 @@ pub mod callers;
 pub mod clients;
 pub mod hubs;
 mod jwt;
-pub mod scope;
 mod sigv4;
 pub mod throttles;
 

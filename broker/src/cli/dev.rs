@@ -7,7 +7,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use posthorn_core::ids::{ClusterName, NodeId, NotAClusterName};
-use posthorn_core::pubsub::client_token::AccessKey;
+use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use posthorn_core::auth::hash::{NotASha256, Sha256};
 use posthorn_core::auth::principal::{AccessKey, Permission, Principal, Principals, Proofs};
 use posthorn_core::auth::throttle::Throttle;
-use posthorn_core::pubsub::client_token::AccessKey as SigningKey;
+use posthorn_core::protocol::web_pubsub::client_token::AccessKey as SigningKey;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -13,11 +13,10 @@ use futures_util::future::BoxFuture;
 use posthorn_core::cluster::drain::Phase;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::protocol::Protocol;
+use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tracing::info;
 
-use crate::auth::scope::Scope;
 use crate::edge::Edge;
 use crate::edge::compression::Compression;
 use crate::edge::guard::ConnectionGuard;
@@ -32,6 +31,7 @@ use crate::exchange::registry::ConnectionHandle;
 use crate::exchange::returning::Whereabouts;
 use crate::fabric::PeerStream;
 use crate::telemetry::Refused;
+use posthorn_core::auth::scope::Scope;
 
 /// Maximum time to find a connection that is moving.
 const SEARCH_MAX: Duration = Duration::from_secs(5);
@@ -128,7 +128,7 @@ async fn release(
     handle: &Arc<ConnectionHandle>,
 ) -> Result<Released, Unreleased> {
     let protocol = handle.protocol().filter(|protocol| protocol.is_reliable());
-    if protocol.is_none() || protocol != Protocol::named(&client.subprotocol) {
+    if protocol.is_none() || protocol != Subprotocol::named(&client.subprotocol) {
         return Err(Unreleased::Over);
     }
     if !edge.gateway.may_return(handle, client.token.as_deref()) {

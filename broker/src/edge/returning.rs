@@ -4,7 +4,7 @@
 
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::ids::ConnectionId;
-use posthorn_core::pubsub::protocol::Protocol;
+use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use posthorn_proto::cluster::v1::ClientHeader;
 use prost::Message as _;
 use tokio::io::AsyncReadExt as _;
@@ -12,11 +12,11 @@ use tracing::info;
 
 use crate::auth::clients::Refusal;
 use crate::auth::hubs::{self, Signature};
-use crate::auth::scope::Scope;
 use crate::clock::epoch_ms;
 use crate::edge::request::Head;
 use crate::fabric::PeerStream;
 use crate::stages::Stages;
+use posthorn_core::auth::scope::Scope;
 
 const HEADER_BYTES_MAX: usize = 1024;
 /// Longer offers of extensions are ignored, so that they fit into the header.
@@ -44,7 +44,7 @@ pub(super) enum Rejected {
 impl Returning {
     /// A client whose connection is not known before [`Returning::authorize`].
     pub(super) fn new(head: &Head) -> Returning {
-        let subprotocol = head.subprotocols.iter().find(|name| Protocol::named(name).is_some());
+        let subprotocol = head.subprotocols.iter().find(|name| Subprotocol::named(name).is_some());
         let extensions = Some(&head.extensions).filter(|text| text.len() <= EXTENSIONS_BYTES_MAX);
         Returning {
             connection: ConnectionId::from_random([0; ConnectionId::BYTES]),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::pubsub::member_page::MemberPage;
+use posthorn_core::message::member_page::MemberPage;
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::owner_reply::Outcome;
 use prost::Message as _;

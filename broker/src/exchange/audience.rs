@@ -24,8 +24,8 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::Directory;
 use posthorn_core::ids::{NodeId, NodeRun};
-use posthorn_core::pubsub::publication::PublicationId;
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::publication::PublicationId;
+use posthorn_core::message::topic::TopicId;
 use tokio::sync::oneshot;
 
 use crate::consensus::Consensus;

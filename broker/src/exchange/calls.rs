@@ -9,9 +9,8 @@ use posthorn_core::cluster::placement::{self, Located};
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::ids::ConnectionId;
-use posthorn_core::pubsub::topic::Topic;
+use posthorn_core::message::topic::Topic;
 
-use crate::auth::scope::Scope;
 use crate::exchange::listing::Wanted;
 use crate::exchange::outcome::{CommandResult, DeliverError, Outcome, Responder, label};
 use crate::exchange::post::Post;
@@ -23,6 +22,7 @@ use crate::exchange::request::{
 };
 use crate::exchange::tail::{NoTail, Tail};
 use crate::exchange::{Found, Gateway};
+use posthorn_core::auth::scope::Scope;
 
 impl Gateway {
     /// Takes a token from the account's rate limit for a call of the management API.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, ready};
 use posthorn_core::connection::CloseCause;
-use posthorn_core::pubsub::permissions::{PermissionAction, TooManyExceptions};
+use posthorn_core::message::permissions::{PermissionAction, TooManyExceptions};
 
 use crate::exchange::members::Members;
 use crate::exchange::outcome::{CommandResult, DeliverError, Outcome, Unavailable};

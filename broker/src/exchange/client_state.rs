@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use posthorn_core::pubsub::permissions::{Permission, Permissions};
-use posthorn_core::pubsub::protection::Protection;
-use posthorn_core::pubsub::protocol::Protocol;
-use posthorn_core::pubsub::tags::{TagError, Tags};
+use posthorn_core::message::permissions::{Permission, Permissions};
+use posthorn_core::message::tags::{TagError, Tags};
+use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
+use posthorn_core::session::protection::Protection;
 use tokio::sync::oneshot;
 use tracing::info;
 
@@ -58,7 +58,7 @@ impl ConnectionHandle {
 
     pub(super) fn hub_snapshot(&self) -> Option<HubSnapshot> {
         let (user_id, state) = (self.user_id().map(Box::from), self.connection_state());
-        let subprotocol = self.protocol().map(Protocol::name);
+        let subprotocol = self.protocol().map(Subprotocol::name);
         let is_needed = subprotocol.is_some() || self.user_id() != self.info.user_id();
         is_needed.then_some(HubSnapshot { user_id, subprotocol, state })
     }

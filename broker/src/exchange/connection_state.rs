@@ -18,12 +18,12 @@ use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::connection::outbox::{Outbox, Position, Progress, Unfinished};
 use posthorn_core::connection::recent::{Fingerprint, IdempotencyKey, Recent, Seen};
 use posthorn_core::ids::ConnectionId;
-use posthorn_core::pubsub::copied_messages::CopiedMessages;
-use posthorn_core::pubsub::downstream::SharedFrame;
-use posthorn_core::pubsub::protection::{Cancelled, Change, Next, Protection};
-use posthorn_core::pubsub::publication::{PublicationId, Received};
-use posthorn_core::pubsub::resend::{Pushed, ResendBuffer};
-use posthorn_core::pubsub::unwritten::Unwritten;
+use posthorn_core::message::publication::{PublicationId, Received};
+use posthorn_core::protocol::web_pubsub::downstream::SharedFrame;
+use posthorn_core::session::copied_messages::CopiedMessages;
+use posthorn_core::session::protection::{Cancelled, Change, Next, Protection};
+use posthorn_core::session::resend::{Pushed, ResendBuffer};
+use posthorn_core::session::unwritten::Unwritten;
 use tokio::sync::oneshot;
 
 use crate::config::node::SlowClients;

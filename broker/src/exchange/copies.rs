@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use posthorn_core::connection::CloseCause;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::pubsub::topic::Audience;
+use posthorn_core::message::topic::Audience;
 use tokio::sync::{mpsc, watch};
 use tracing::info;
 

@@ -16,12 +16,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::acks::AckIds;
-use posthorn_core::pubsub::group_state::GroupStates;
-use posthorn_core::pubsub::permissions::Permissions;
-use posthorn_core::pubsub::protection::{Change, Next, Protection};
-use posthorn_core::pubsub::protocol::Protocol;
-use posthorn_core::pubsub::tags::Tags;
+use posthorn_core::message::group_state::GroupStates;
+use posthorn_core::message::permissions::Permissions;
+use posthorn_core::message::tags::Tags;
+use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
+use posthorn_core::session::acks::AckIds;
+use posthorn_core::session::protection::{Change, Next, Protection};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -236,7 +236,7 @@ impl ConnectionHandle {
     ) -> Option<(ConnectionHandle, CopiedState)> {
         let copied: CopiedState = serde_json::from_slice(&copy.state).ok()?;
         let hub = HubState::restored(
-            Protocol::named(&copied.subprotocol)?,
+            Subprotocol::named(&copied.subprotocol)?,
             copied.subprotocol.clone(),
             copied.reconnection_token.clone(),
         );
@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn copies_in_the_released_encoding_keep_their_meaning() {
-        use posthorn_core::pubsub::permissions::Permission::{JoinLeaveGroup, SendToGroup};
+        use posthorn_core::message::permissions::Permission::{JoinLeaveGroup, SendToGroup};
 
         let state: CopiedState = serde_json::from_str(FULL).unwrap();
         let may_join = |group| state.permissions.allows(JoinLeaveGroup, group);

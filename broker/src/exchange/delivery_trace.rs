@@ -2,7 +2,7 @@
 
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::NodeId;
-use posthorn_core::pubsub::topic::{Audience, Topic};
+use posthorn_core::message::topic::{Audience, Topic};
 use posthorn_core::trace::{TraceContext, TraceId};
 use posthorn_proto::cluster::v1 as wire;
 

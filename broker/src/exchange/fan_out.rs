@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::downstream::Source;
-use posthorn_core::pubsub::publication::PublicationId;
-use posthorn_core::pubsub::topic::{Audience, Topic};
+use posthorn_core::message::publication::PublicationId;
+use posthorn_core::message::topic::{Audience, Topic};
+use posthorn_core::protocol::web_pubsub::downstream::Source;
 use tokio::sync::oneshot;
 
 use crate::consensus::Consensus;

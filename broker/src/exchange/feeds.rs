@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use posthorn_core::ids::{NodeId, NodeRun};
-use posthorn_core::pubsub::member_view::{MemberEvent, batch_size};
-use posthorn_core::pubsub::topic::Topic;
+use posthorn_core::message::member_view::{MemberEvent, batch_size};
+use posthorn_core::message::topic::Topic;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 

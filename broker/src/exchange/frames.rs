@@ -9,14 +9,14 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::gateway::event::proxy::HubFacts;
-use posthorn_core::pubsub::acks::{AckIds, PendingAcks};
-use posthorn_core::pubsub::content::{Content, DataType};
-use posthorn_core::pubsub::downstream::{SharedFrame, Source};
-use posthorn_core::pubsub::group_state::GroupStates;
-use posthorn_core::pubsub::permissions::Permissions;
-use posthorn_core::pubsub::protocol::{Encoding, Protocol};
-use posthorn_core::pubsub::publication::PublicationId;
-use posthorn_core::pubsub::streams::Streams;
+use posthorn_core::message::content::{Content, DataType};
+use posthorn_core::message::group_state::GroupStates;
+use posthorn_core::message::permissions::Permissions;
+use posthorn_core::message::publication::PublicationId;
+use posthorn_core::protocol::web_pubsub::downstream::{SharedFrame, Source};
+use posthorn_core::protocol::web_pubsub::streams::Streams;
+use posthorn_core::protocol::web_pubsub::subprotocol::{Encoding, Subprotocol};
+use posthorn_core::session::acks::{AckIds, PendingAcks};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -27,7 +27,7 @@ use crate::telemetry::GaugeGuard;
 
 /// The state of a client whose subprotocol has groups and acknowledgements.
 pub struct HubState {
-    pub protocol: Protocol,
+    pub protocol: Subprotocol,
     /// The subprotocol's name, as the client wrote it.
     pub subprotocol: Box<str>,
     pub permissions: Mutex<Permissions>,
@@ -119,7 +119,7 @@ impl HubState {
 impl HubState {
     /// The state of a connection of another node, without what changes.
     pub(super) fn restored(
-        protocol: Protocol,
+        protocol: Subprotocol,
         subprotocol: Box<str>,
         reconnection_token: Option<Box<str>>,
     ) -> HubState {
@@ -182,7 +182,7 @@ impl<'p> Frames<'p> {
     /// The message for one client.
     pub(super) fn outgoing(
         &self,
-        protocol: Option<Protocol>,
+        protocol: Option<Subprotocol>,
         outboxes: &Arc<Outboxes>,
     ) -> Outgoing {
         let Some(protocol) = protocol else { return Outgoing::Plain(self.plain.clone()) };

@@ -5,10 +5,10 @@ use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::{ConnectionId, NodeId, NodeRun};
-use posthorn_core::pubsub::content::{Content, DataType};
-use posthorn_core::pubsub::downstream::{SharedFrame, Source};
-use posthorn_core::pubsub::protocol::Encoding;
-use posthorn_core::pubsub::topic::{Audience, Topic};
+use posthorn_core::message::content::{Content, DataType};
+use posthorn_core::message::topic::{Audience, Topic};
+use posthorn_core::protocol::web_pubsub::downstream::{SharedFrame, Source};
+use posthorn_core::protocol::web_pubsub::subprotocol::Encoding;
 
 use crate::exchange::answers::{decode_answer, decode_outcome, decode_reached};
 use crate::exchange::copying::CopiedState;

@@ -11,9 +11,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use posthorn_core::connection::{CloseCause, CloseFrame};
 use posthorn_core::ids::ConnectionId;
-use posthorn_core::pubsub::downstream::group_state;
-use posthorn_core::pubsub::member_view::MemberEvent;
-use posthorn_core::pubsub::topic::{Audience, Topic};
+use posthorn_core::message::member_view::MemberEvent;
+use posthorn_core::message::topic::{Audience, Topic};
+use posthorn_core::protocol::web_pubsub::downstream::group_state;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 

@@ -4,10 +4,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use posthorn_core::connection::message::Message;
-use posthorn_core::pubsub::content::{Content, DataType};
-use posthorn_core::pubsub::downstream::AckError;
-use posthorn_core::pubsub::downstream::requests::{self, StreamError, USER_ERROR};
-use posthorn_core::pubsub::streams::{Piece, Stream, TooMany};
+use posthorn_core::message::content::{Content, DataType};
+use posthorn_core::protocol::web_pubsub::downstream::AckError;
+use posthorn_core::protocol::web_pubsub::downstream::requests::{self, StreamError, USER_ERROR};
+use posthorn_core::protocol::web_pubsub::streams::{Piece, Stream, TooMany};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::exchange::in_flight::InFlight;

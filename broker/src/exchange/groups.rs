@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use posthorn_core::pubsub::topic::Audience;
+use posthorn_core::message::topic::Audience;
 
 use crate::exchange::outcome::DeliverError;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use posthorn_core::connection::{CloseCause, CloseFrame};
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
 use posthorn_core::gateway::route::table::RouteKey;
-use posthorn_core::pubsub::downstream::{AckError, ServerFrame};
-use posthorn_core::pubsub::permissions::Permission;
-use posthorn_core::pubsub::upstream::{ClientFrame, StateRequest, StreamRequest};
+use posthorn_core::message::permissions::Permission;
+use posthorn_core::protocol::web_pubsub::downstream::{AckError, ServerFrame};
+use posthorn_core::protocol::web_pubsub::upstream::{ClientFrame, StateRequest, StreamRequest};
 
 use crate::exchange::frames::{HubState, RawSender, content_of};
 use crate::exchange::group_states::GroupStates;

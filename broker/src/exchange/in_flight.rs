@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use posthorn_core::connection::message::{Message, Volume};
-use posthorn_core::pubsub::content::{Content, DataType};
-use posthorn_core::pubsub::downstream::{AckError, ServerFrame, requests};
+use posthorn_core::message::content::{Content, DataType};
+use posthorn_core::protocol::web_pubsub::downstream::{AckError, ServerFrame, requests};
 use tokio::sync::oneshot;
 
 use crate::exchange::frames::{HubState, content_with};

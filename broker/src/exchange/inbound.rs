@@ -19,8 +19,8 @@ use posthorn_core::gateway::event::proxy::{
 use posthorn_core::gateway::model::ValidationError;
 use posthorn_core::gateway::route::error_frame::{ErrorFrame, client_request_id};
 use posthorn_core::gateway::route::table::{RouteKey, Selected};
-use posthorn_core::pubsub::downstream::AckError;
-use posthorn_core::pubsub::protocol::Protocol;
+use posthorn_core::protocol::web_pubsub::downstream::AckError;
+use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use posthorn_core::trace::TraceContext;
 use tracing::field::display;
 use tracing::info;
@@ -314,7 +314,7 @@ impl MessageCall {
             shows_origin: stage.has_legacy_events,
             hub: HubFacts {
                 user_id: handle.user_id(),
-                subprotocol: handle.protocol().map(Protocol::name),
+                subprotocol: handle.protocol().map(Subprotocol::name),
                 state: state.as_deref(),
                 event: in_flight.event.as_deref().map(|(name, content)| (&**name, content)),
             },

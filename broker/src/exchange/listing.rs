@@ -8,9 +8,9 @@ use std::time::Instant;
 use posthorn_core::cluster::listing::{self, Filter, Limits, Page, Position};
 use tokio::sync::Semaphore;
 
-use crate::auth::scope::Scope;
 use crate::consensus::Consensus;
 use crate::exchange::outcome::{DeliverError, Unavailable};
+use posthorn_core::auth::scope::Scope;
 
 /// Pages built at the same time. Further requests wait.
 const PAGES_AT_ONCE: usize = 2;

@@ -16,10 +16,10 @@ use parking_lot::RwLock;
 use posthorn_core::cluster::directory::TopicChange;
 use posthorn_core::cluster::update_batcher::ChangeNumber;
 use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::downstream::AckError;
-use posthorn_core::pubsub::group_state::{Texts, TooLong};
-use posthorn_core::pubsub::member_view::{Member, MemberEvent};
-use posthorn_core::pubsub::topic::{Audience, Topic, TopicId};
+use posthorn_core::message::group_state::{Texts, TooLong};
+use posthorn_core::message::member_view::{Member, MemberEvent};
+use posthorn_core::message::topic::{Audience, Topic, TopicId};
+use posthorn_core::protocol::web_pubsub::downstream::AckError;
 use tracing::info;
 
 use crate::clock::epoch_ms;

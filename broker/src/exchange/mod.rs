@@ -63,7 +63,7 @@ use posthorn_core::gateway::event::connection_info::{ConnectionInfo, TAGS};
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::gateway::route::table::RouteKey;
 use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::pubsub::topic::Audience;
+use posthorn_core::message::topic::Audience;
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
 use crate::auth::clients::{Accepted, Rejection};

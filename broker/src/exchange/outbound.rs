@@ -23,7 +23,6 @@ use posthorn_core::cluster::placement::{self, Located, Route};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use tokio::sync::oneshot;
 
-use crate::auth::scope::Scope;
 use crate::consensus::Consensus;
 use crate::exchange::answers::decode_answer;
 use crate::exchange::changes::{Changes, apply_permission};
@@ -35,6 +34,7 @@ use crate::exchange::request::{ConnectionCommand, ConnectionRequest};
 use crate::exchange::wire::encode_request;
 use crate::fabric::{Fabric, Peer, PostError, PostRefused};
 use crate::telemetry::{Metrics, TraceSpan};
+use posthorn_core::auth::scope::Scope;
 
 /// Maximum number of requests waiting in one queue. Further ones are rejected as busy.
 const WAITING_MAX: usize = 16 * 1024;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::OutboxLimits;
-use posthorn_core::pubsub::downstream::SharedFrame;
-use posthorn_core::pubsub::resend::ResendLimits;
+use posthorn_core::protocol::web_pubsub::downstream::SharedFrame;
+use posthorn_core::session::resend::ResendLimits;
 
 use crate::config::node::{EdgeSettings, SlowClients};
 use crate::striped_sum::StripedSum;

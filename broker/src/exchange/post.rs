@@ -5,8 +5,8 @@ use std::time::Duration;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::connection::recent::IdempotencyKey;
-use posthorn_core::pubsub::content::{Content, DataType};
-use posthorn_core::pubsub::publication::PublicationId;
+use posthorn_core::message::content::{Content, DataType};
+use posthorn_core::message::publication::PublicationId;
 use posthorn_core::trace::TraceContext;
 
 #[derive(Debug, Clone)]

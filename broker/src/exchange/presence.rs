@@ -17,10 +17,10 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use posthorn_core::cluster::placement::{self, Located};
 use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::pubsub::member_view::{
+use posthorn_core::message::member_view::{
     Member, MemberEvent, MemberUpdate, MemberView, batch_size,
 };
-use posthorn_core::pubsub::topic::Topic;
+use posthorn_core::message::topic::Topic;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 

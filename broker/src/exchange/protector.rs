@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use posthorn_core::cluster::placement;
 use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::pubsub::protection::{Change, Protection};
+use posthorn_core::session::protection::{Change, Protection};
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::consensus::Consensus;

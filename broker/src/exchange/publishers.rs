@@ -13,8 +13,8 @@ use posthorn_core::connection::outbox::Progress;
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::limits::publish_window::{PublishWindow, Ticket, WINDOW, cost};
 use posthorn_core::limits::topic_sizes::TopicSizes;
-use posthorn_core::pubsub::content::Content;
-use posthorn_core::pubsub::topic::{Audience, TopicId};
+use posthorn_core::message::content::Content;
+use posthorn_core::message::topic::{Audience, TopicId};
 use tokio::sync::{Notify, oneshot};
 
 use crate::consensus::Consensus;

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::connection::recent::{Fingerprint, IdempotencyKey};
 use posthorn_core::ids::{ConnectionId, NodeId, NodeRun};
-use posthorn_core::pubsub::downstream::SharedFrame;
-use posthorn_core::pubsub::publication::PublicationId;
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::publication::PublicationId;
+use posthorn_core::message::topic::TopicId;
+use posthorn_core::protocol::web_pubsub::downstream::SharedFrame;
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::owner_request::Command as WireCommand;
 use posthorn_proto::cluster::v1::standby_record::Record as WireRecord;
@@ -230,9 +230,9 @@ fn decode_message(
 
 #[cfg(test)]
 mod tests {
-    use posthorn_core::pubsub::content::{Content, DataType};
-    use posthorn_core::pubsub::downstream::Source;
-    use posthorn_core::pubsub::protocol::Encoding;
+    use posthorn_core::message::content::{Content, DataType};
+    use posthorn_core::protocol::web_pubsub::downstream::Source;
+    use posthorn_core::protocol::web_pubsub::subprotocol::Encoding;
 
     use super::*;
 

@@ -19,13 +19,13 @@ use posthorn_core::connection::recent::Seen;
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::gateway::event::context::Origin;
 use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::pubsub::content::DataType;
-use posthorn_core::pubsub::downstream::{ServerFrame, Source};
-use posthorn_core::pubsub::filter::{Fields, Filter};
-use posthorn_core::pubsub::member_view::Member;
-use posthorn_core::pubsub::protocol::Protocol;
-use posthorn_core::pubsub::tags::Tags;
-use posthorn_core::pubsub::topic::{Audience, Topic};
+use posthorn_core::message::content::DataType;
+use posthorn_core::message::filter::{Fields, Filter};
+use posthorn_core::message::member_view::Member;
+use posthorn_core::message::tags::Tags;
+use posthorn_core::message::topic::{Audience, Topic};
+use posthorn_core::protocol::web_pubsub::downstream::{ServerFrame, Source};
+use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use smallvec::SmallVec;
 
 use crate::exchange::connection_state::{HELD, Identity, KEPT, State};
@@ -169,7 +169,7 @@ impl ConnectionHandle {
             filter.matches(&Fields {
                 connection_id: &id,
                 user_id: self.user_id(),
-                protocol: self.protocol().map(Protocol::name),
+                protocol: self.protocol().map(Subprotocol::name),
                 groups: groups.names(),
                 tags,
             })
@@ -177,7 +177,7 @@ impl ConnectionHandle {
     }
 
     /// The client's subprotocol, if it has groups.
-    pub fn protocol(&self) -> Option<Protocol> {
+    pub fn protocol(&self) -> Option<Subprotocol> {
         self.hub.as_ref().map(|hub| hub.protocol)
     }
 

@@ -9,12 +9,12 @@ use std::time::Duration;
 use posthorn_core::cluster::placement::{self, Route};
 use posthorn_core::gateway::event::connection_info::Endpoint;
 use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::pubsub::reconnection_token;
+use posthorn_core::protocol::web_pubsub::reconnection_token;
 
-use crate::auth::scope::Scope;
 use crate::exchange::Gateway;
 use crate::exchange::registry::ConnectionHandle;
 use crate::fabric::PeerStream;
+use posthorn_core::auth::scope::Scope;
 
 /// Maximum time to reach another node.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);

@@ -26,7 +26,7 @@ use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::proxy::Event;
 use posthorn_core::gateway::mapping::facts::Facts;
 use posthorn_core::gateway::mapping::parameters::{Mapped, RequestParameters};
-use posthorn_core::pubsub::content::DataType;
+use posthorn_core::message::content::DataType;
 
 use crate::config::api::{IntegrationKind, IntegrationSettings, MockResponse};
 use crate::config::aws::AwsSettings;

@@ -17,12 +17,12 @@ use prost::Message as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::info;
 
-use crate::auth::scope::Scope;
 use crate::exchange::outcome::DeliverError;
 use crate::exchange::tail::{Event, MessagePreview, NoTail, Tail, TailEventKind};
 use crate::fabric::{CallError, Peer, Refusal};
 use crate::operator::{Operator, OperatorError};
 use crate::telemetry::{Closed, Label as _};
+use posthorn_core::auth::scope::Scope;
 
 /// How long finding the connection may take.
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);

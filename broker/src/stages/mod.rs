@@ -15,7 +15,7 @@ use posthorn_core::gateway::failures::{FailedRequest, FailureKind, FailureLog, F
 use posthorn_core::gateway::model::RequestModels;
 use posthorn_core::gateway::route::table::{RouteKey, RouteTable};
 use posthorn_core::ids::ConnectionId;
-use posthorn_core::pubsub::client_token::AccessKey;
+use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 
 use crate::auth::StageIdentity;
 use crate::auth::api_keys::ApiKeys;

@@ -11,6 +11,7 @@ pub mod pattern;
 pub mod policy;
 pub mod principal;
 pub mod quota;
+pub mod scope;
 pub mod sigv4;
 pub mod throttle;
 pub mod token_source;

@@ -24,7 +24,7 @@ use super::orphan_scan::OrphanScan;
 use super::shard::{CommonParts, Shard};
 pub use super::shard::{Context, Entry, StoredEntry};
 use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use crate::pubsub::topic::TopicId;
+use crate::message::topic::TopicId;
 
 /// Enough shards that copying one causes no noticeable pause, and that an update copies few of them.
 pub(crate) const SHARDS: usize = 2048;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::pubsub::topic::TopicId;
+use crate::message::topic::TopicId;
 
 /// A topic replaces the one in its slot.
 const SLOTS: usize = 4096;

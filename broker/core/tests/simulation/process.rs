@@ -14,7 +14,7 @@ use posthorn_core::cluster::update_batcher::UpdateBatcher;
 use posthorn_core::connection::message::Volume;
 use posthorn_core::connection::{Action, CloseCause, CloseFrame, Connection, Limits, Verdict};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::topic::TopicId;
 
 pub(crate) const TIMING: Timing = Timing {
     lease_max: Duration::from_millis(2000),

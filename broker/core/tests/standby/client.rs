@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use posthorn_core::connection::message::Message;
 use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::content::{Content, DataType};
-use posthorn_core::pubsub::downstream::{SharedFrame, Source};
-use posthorn_core::pubsub::protocol::Encoding;
-use posthorn_core::pubsub::publication::PublicationId;
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::content::{Content, DataType};
+use posthorn_core::message::publication::PublicationId;
+use posthorn_core::message::topic::TopicId;
+use posthorn_core::protocol::web_pubsub::downstream::{SharedFrame, Source};
+use posthorn_core::protocol::web_pubsub::subprotocol::Encoding;
 
 /// The client drops messages whose numbers are not larger than the largest it has seen.
 #[derive(Default)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::publication::{PublicationId, Received};
+use posthorn_core::message::publication::{PublicationId, Received};
 
 use crate::chance::Chance;
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use posthorn_core::cluster::directory::Directory;
 use posthorn_core::cluster::update_batcher::{ChangeNumber, UpdateBatcher};
 use posthorn_core::ids::NodeRun;
-use posthorn_core::pubsub::copied_messages::CopiedMessages;
-use posthorn_core::pubsub::protection::Protection;
-use posthorn_core::pubsub::publication::{PublicationId, Received};
-use posthorn_core::pubsub::resend::ResendBuffer;
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::publication::{PublicationId, Received};
+use posthorn_core::message::topic::TopicId;
+use posthorn_core::session::copied_messages::CopiedMessages;
+use posthorn_core::session::protection::Protection;
+use posthorn_core::session::resend::ResendBuffer;
 
 use crate::client::id_of;
 

@@ -2,7 +2,7 @@
 
 use axum::http::Method;
 use percent_encoding::percent_decode_str;
-use posthorn_core::pubsub::permissions::{Permission, PermissionAction};
+use posthorn_core::message::permissions::{Permission, PermissionAction};
 
 use crate::api::hubs::reply::Refusal;
 

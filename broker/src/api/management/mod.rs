@@ -41,7 +41,6 @@ use crate::api::slot::on_authenticated;
 use crate::api::status::is_grpc;
 use crate::auth::StageIdentity;
 use crate::auth::callers::{Caller, Callers, Denied, Known};
-use crate::auth::scope::Scope;
 use crate::config::node::{ApiCallers, ApiSettings, NonUtf8Payload};
 use crate::exchange::Gateway;
 use crate::exchange::outcome::DeliverError;
@@ -49,6 +48,7 @@ use crate::exchange::post::Post;
 use crate::ids;
 use crate::stages::Stage;
 use crate::telemetry::TraceSpan;
+use posthorn_core::auth::scope::Scope;
 
 /// An ID that AWS's SDKs create for each call and repeat in its retries.
 const INVOCATION_ID: &str = "amz-sdk-invocation-id";

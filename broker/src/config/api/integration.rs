@@ -12,7 +12,7 @@ use posthorn_core::gateway::mapping::custom::CustomMapping;
 use posthorn_core::gateway::mapping::parameters::RequestParameters;
 use posthorn_core::gateway::mapping::service::ServiceUri;
 use posthorn_core::gateway::mapping::uri::UriTemplate;
-use posthorn_core::pubsub::client_token::AccessKey;
+use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

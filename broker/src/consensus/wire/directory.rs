@@ -8,7 +8,7 @@ use posthorn_core::cluster::directory::{
 };
 use posthorn_core::gateway::event::connection_info::migration::migrate;
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::topic::TopicId;
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::applied::Outcome;
 use posthorn_proto::cluster::v1::command::Command as Kind;

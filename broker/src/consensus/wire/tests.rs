@@ -10,7 +10,7 @@ use posthorn_core::cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::topic::TopicId;
 use posthorn_proto::cluster::v1 as proto;
 use proptest::collection::{btree_map, vec};
 use proptest::option;

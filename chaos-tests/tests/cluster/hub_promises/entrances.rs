@@ -3,8 +3,8 @@
 use posthorn_chaos::hub_key::HUB_KEY;
 use posthorn_chaos::management::now_ms;
 use posthorn_chaos::reliable::{RELIABLE, await_copies};
-use posthorn_core::pubsub::client_token::AccessKey;
-use posthorn_core::pubsub::reconnection_token;
+use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
+use posthorn_core::protocol::web_pubsub::reconnection_token;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::{Audience, CountConnectionsRequest};
 use serde_json::json;

@@ -17,7 +17,7 @@ use crate::gateway::event::context::{Occasion, Origin, Request, RequestContext};
 use crate::gateway::event::fields::{AllValues, Fields, LastValues};
 use crate::gateway::event::handshake::{Handshake, disconnect_headers};
 use crate::gateway::event::ids::MessageId;
-use crate::pubsub::content::Content;
+use crate::message::content::Content;
 
 /// The variables that are configured for a stage.
 pub type StageVariables = BTreeMap<String, String>;

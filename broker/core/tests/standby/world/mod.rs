@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use posthorn_core::cluster::directory::{Applied, Command, Directory, TopicChange};
 use posthorn_core::cluster::update_batcher::ChangeNumber;
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use posthorn_core::pubsub::copied_messages::CopiedMessages;
-use posthorn_core::pubsub::protection::{Change, Next, Protection};
-use posthorn_core::pubsub::publication::{PublicationId, Received};
-use posthorn_core::pubsub::resend::{Pushed, ResendBuffer, ResendLimits};
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::publication::{PublicationId, Received};
+use posthorn_core::message::topic::TopicId;
+use posthorn_core::session::copied_messages::CopiedMessages;
+use posthorn_core::session::protection::{Change, Next, Protection};
+use posthorn_core::session::resend::{Pushed, ResendBuffer, ResendLimits};
 
 use crate::chance::Chance;
 use crate::client::{Client, frame_of};

@@ -14,7 +14,7 @@ use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use posthorn_core::cluster::directory::{Directory, Header, RestoreError};
-use posthorn_core::pubsub::topic::TopicId;
+use posthorn_core::message::topic::TopicId;
 use posthorn_proto::cluster::v1 as proto;
 use prost::Message as _;
 

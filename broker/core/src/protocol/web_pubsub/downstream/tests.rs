@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::pubsub::content::parse_metadata;
+use crate::message::content::parse_metadata;
 
 #[test]
 fn messages_about_the_connection_are_encoded_as_json() {

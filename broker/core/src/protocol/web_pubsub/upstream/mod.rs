@@ -1,4 +1,4 @@
-//! Parses the messages that clients of a [`Protocol`](super::protocol::Protocol) send.
+//! Parses the messages that clients of a [`Subprotocol`](super::subprotocol::Subprotocol) send.
 
 mod json;
 mod protobuf;
@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::connection::message::{Message, MessageKind};
-use crate::pubsub::content::{self, Content, ContentError, DataType, MetadataError};
-use crate::pubsub::downstream::requests::StreamError;
-use crate::pubsub::group_state::Texts;
-use crate::pubsub::names;
-use crate::pubsub::protocol::Encoding;
+use crate::message::content::{self, Content, ContentError, DataType, MetadataError};
+use crate::message::group_state::Texts;
+use crate::message::names;
+use crate::protocol::web_pubsub::downstream::requests::StreamError;
+use crate::protocol::web_pubsub::subprotocol::Encoding;
 
 /// One message of a client.
 ///

@@ -12,7 +12,7 @@ use ring::hmac;
 use serde_json::Value;
 
 use crate::auth::jwt::{self, Claims, ClaimsError, TokenError};
-use crate::pubsub::names;
+use crate::message::names;
 
 /// Maximum difference between the clocks of backends and of this node.
 const LEEWAY_S: u64 = 5 * 60;

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use crate::pubsub::downstream::SharedFrame;
+use crate::protocol::web_pubsub::downstream::SharedFrame;
 
 #[derive(Debug, Default)]
 pub struct ResendBuffer {
@@ -180,9 +180,9 @@ mod tests {
 
     use super::*;
     use crate::connection::message::Message;
-    use crate::pubsub::content::{Content, DataType};
-    use crate::pubsub::downstream::Source;
-    use crate::pubsub::protocol::Encoding;
+    use crate::message::content::{Content, DataType};
+    use crate::protocol::web_pubsub::downstream::Source;
+    use crate::protocol::web_pubsub::subprotocol::Encoding;
     use proptest::prelude::*;
 
     const SECOND: Duration = Duration::from_secs(1);

@@ -88,21 +88,12 @@ pub(super) enum Payload {
     Text(Bytes),
     #[prost(bytes = "bytes", tag = "2")]
     Binary(Bytes),
-    /// A message of type [`Any`].
+    /// A message of type `google.protobuf.Any`.
     #[prost(bytes = "bytes", tag = "3")]
     Protobuf(Bytes),
     /// A `string`.
     #[prost(bytes = "bytes", tag = "4")]
     Json(Bytes),
-}
-
-/// `google.protobuf.Any`.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Any {
-    #[prost(string, tag = "1")]
-    pub type_url: String,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub value: Bytes,
 }
 
 #[derive(Clone, PartialEq, Message)]

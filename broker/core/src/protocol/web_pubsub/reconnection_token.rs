@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::{digest, hmac};
 
 use crate::ids::ConnectionId;
-use crate::pubsub::client_token::AccessKey;
+use crate::protocol::web_pubsub::client_token::AccessKey;
 
 /// How long a token is valid.
 const AGE_MAX_S: u64 = 7 * 24 * 60 * 60;

@@ -13,9 +13,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::pubsub::downstream::SharedFrame;
-use crate::pubsub::publication::{PublicationId, Received};
-use crate::pubsub::resend::{Pushed, ResendBuffer, ResendLimits};
+use crate::message::publication::{PublicationId, Received};
+use crate::protocol::web_pubsub::downstream::SharedFrame;
+use crate::session::resend::{Pushed, ResendBuffer, ResendLimits};
 
 /// A message that the owner has not numbered after this time was rejected there.
 const UNNUMBERED_MAX: Duration = Duration::from_secs(60);
@@ -155,10 +155,10 @@ fn is_recent(now: Instant, since: Instant) -> bool {
 mod tests {
     use super::*;
     use crate::ids::{NodeId, NodeRun};
-    use crate::pubsub::content::{Content, DataType};
-    use crate::pubsub::downstream::Source;
-    use crate::pubsub::protocol::Encoding;
-    use crate::pubsub::topic::TopicId;
+    use crate::message::content::{Content, DataType};
+    use crate::message::topic::TopicId;
+    use crate::protocol::web_pubsub::downstream::Source;
+    use crate::protocol::web_pubsub::subprotocol::Encoding;
 
     const LIMITS: ResendLimits = ResendLimits { messages_max: 2, bytes_max: 1000 };
 

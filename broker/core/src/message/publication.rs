@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use crate::ids::NodeRun;
-use crate::pubsub::topic::TopicId;
+use crate::message::topic::TopicId;
 
 /// Longer than a message is on its way to a node.
 const AGE_MAX: Duration = Duration::from_secs(60);

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::pubsub::names;
-use crate::pubsub::pattern::{Pattern, PatternError};
+use crate::message::names;
+use crate::message::pattern::{Pattern, PatternError};
 
 /// By default, nothing is allowed.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

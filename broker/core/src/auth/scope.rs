@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use posthorn_core::auth::principal::{Principal, Verb};
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
+use crate::auth::principal::{Principal, Verb};
+use crate::gateway::event::connection_info::ConnectionInfo;
 
 /// Covers the connections that meet all conditions.
 #[derive(Debug, Clone, Default)]
@@ -64,10 +64,10 @@ impl Scope {
 mod tests {
     use std::net::IpAddr;
 
-    use posthorn_core::ids::ConnectionId;
+    use crate::ids::ConnectionId;
 
     use super::*;
-    use posthorn_core::gateway::event::connection_info::Endpoint;
+    use crate::gateway::event::connection_info::Endpoint;
 
     #[test]
     fn a_scope_treats_local_and_encoded_connections_alike() {

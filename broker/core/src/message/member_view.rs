@@ -14,7 +14,7 @@ use std::mem;
 use std::sync::Arc;
 
 use crate::ids::{ConnectionId, NodeRun};
-use crate::pubsub::group_state::GroupState;
+use crate::message::group_state::GroupState;
 
 /// Limit for the members that are sent together, unless there is only one.
 const BATCH_BYTES_MAX: usize = 256 * 1024;

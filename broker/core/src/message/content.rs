@@ -9,7 +9,6 @@ use prost::Message as _;
 
 use crate::connection::message::{Message, MessageKind};
 use crate::gateway::route::json;
-use crate::pubsub::protobuf::Any;
 
 /// A payload with its type. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,6 +58,15 @@ pub enum MetadataError {
     Value,
     #[error("the metadata has more than 8192 bytes")]
     TooLong,
+}
+
+/// `google.protobuf.Any`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Any {
+    #[prost(string, tag = "1")]
+    type_url: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
 }
 
 impl Content {

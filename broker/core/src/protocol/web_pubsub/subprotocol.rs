@@ -2,7 +2,7 @@
 
 /// A WebSocket subprotocol (RFC 6455 section 1.9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Protocol {
+pub enum Subprotocol {
     Json,
     ReliableJson,
     Protobuf,
@@ -18,33 +18,37 @@ pub enum Encoding {
     Protobuf,
 }
 
-impl Protocol {
-    pub const ALL: [Protocol; 4] =
-        [Protocol::Json, Protocol::ReliableJson, Protocol::Protobuf, Protocol::ReliableProtobuf];
+impl Subprotocol {
+    pub const ALL: [Subprotocol; 4] = [
+        Subprotocol::Json,
+        Subprotocol::ReliableJson,
+        Subprotocol::Protobuf,
+        Subprotocol::ReliableProtobuf,
+    ];
 
     /// Ignores case. The handshake's response must repeat the name as the client wrote it.
-    pub fn named(name: &str) -> Option<Protocol> {
-        Protocol::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(name))
+    pub fn named(name: &str) -> Option<Subprotocol> {
+        Subprotocol::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(name))
     }
 
     pub fn name(self) -> &'static str {
         match self {
-            Protocol::Json => "json.webpubsub.azure.v1",
-            Protocol::ReliableJson => "json.reliable.webpubsub.azure.v1",
-            Protocol::Protobuf => "protobuf.webpubsub.azure.v1",
-            Protocol::ReliableProtobuf => "protobuf.reliable.webpubsub.azure.v1",
+            Subprotocol::Json => "json.webpubsub.azure.v1",
+            Subprotocol::ReliableJson => "json.reliable.webpubsub.azure.v1",
+            Subprotocol::Protobuf => "protobuf.webpubsub.azure.v1",
+            Subprotocol::ReliableProtobuf => "protobuf.reliable.webpubsub.azure.v1",
         }
     }
 
     /// Whether published messages are numbered, acknowledged, and sent again after a reconnection.
     pub fn is_reliable(self) -> bool {
-        matches!(self, Protocol::ReliableJson | Protocol::ReliableProtobuf)
+        matches!(self, Subprotocol::ReliableJson | Subprotocol::ReliableProtobuf)
     }
 
     pub fn encoding(self) -> Encoding {
         match self {
-            Protocol::Json | Protocol::ReliableJson => Encoding::Json,
-            Protocol::Protobuf | Protocol::ReliableProtobuf => Encoding::Protobuf,
+            Subprotocol::Json | Subprotocol::ReliableJson => Encoding::Json,
+            Subprotocol::Protobuf | Subprotocol::ReliableProtobuf => Encoding::Protobuf,
         }
     }
 }
@@ -61,11 +65,11 @@ mod tests {
             ("protobuf.webpubsub.azure.v1", Encoding::Protobuf, false),
             ("protobuf.reliable.webpubsub.azure.V1", Encoding::Protobuf, true),
         ] {
-            let protocol = Protocol::named(name).unwrap();
+            let protocol = Subprotocol::named(name).unwrap();
             assert_eq!((protocol.encoding(), protocol.is_reliable()), (encoding, is_reliable));
         }
         for name in ["", "json", "json.webpubsub.azure.v2", " json.webpubsub.azure.v1"] {
-            assert_eq!(Protocol::named(name), None, "{name}");
+            assert_eq!(Subprotocol::named(name), None, "{name}");
         }
     }
 }

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::{AckError, JSON, JsonError, data_type_name, with_data};
 use crate::connection::message::Message;
-use crate::pubsub::content::Content;
+use crate::message::content::Content;
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]

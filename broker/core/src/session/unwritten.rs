@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use crate::connection::message::Message;
 use crate::connection::outbox::Position;
-use crate::pubsub::downstream::SharedFrame;
+use crate::protocol::web_pubsub::downstream::SharedFrame;
 
 #[derive(Debug, Default)]
 pub struct Unwritten {

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::parse::{CALL_DEPTH_MAX, DEPTH_MAX};
 use super::*;
-use crate::pubsub::tags::Tags;
+use crate::message::tags::Tags;
 
 /// Whether the filter matches a connection of Ann's, in the groups `room` and `it's`, without a subprotocol.
 fn matches(filter: &str) -> bool {

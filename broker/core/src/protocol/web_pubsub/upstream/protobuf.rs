@@ -4,8 +4,8 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::{ClientFrame, FrameError, content, event, group, with_ttl};
-use crate::pubsub::content::{Content, DataType};
-use crate::pubsub::protobuf::{self, Data, Payload, Request, Upstream};
+use crate::message::content::{Content, DataType};
+use crate::protocol::web_pubsub::protobuf::{self, Data, Payload, Request, Upstream};
 
 /// Copies payloads, so that a small one does not keep a large message in memory.
 pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {

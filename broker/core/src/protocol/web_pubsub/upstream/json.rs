@@ -13,8 +13,8 @@ use super::{
     with_ttl,
 };
 use crate::gateway::route::json::{self, Kind, Value};
-use crate::pubsub::content::{Content, DataType};
-use crate::pubsub::downstream::requests::{StreamError, USER_ERROR};
+use crate::message::content::{Content, DataType};
+use crate::protocol::web_pubsub::downstream::requests::{StreamError, USER_ERROR};
 
 /// Maximum time between two pieces of a stream.
 const PAUSE_MS_MAX: u64 = 300_000;

@@ -1,4 +1,4 @@
-//! Encodes the messages that clients of a [`Protocol`](super::protocol::Protocol) receive.
+//! Encodes the messages that clients of a [`Subprotocol`](super::subprotocol::Subprotocol) receive.
 
 pub mod group_state;
 pub mod requests;
@@ -10,9 +10,9 @@ use prost::Message as _;
 use serde::{Serialize, Serializer};
 
 use crate::connection::message::{Message, MessageKind};
-use crate::pubsub::content::{Content, DataType, Metadata};
-use crate::pubsub::protobuf::{self, Response, SystemEvent};
-use crate::pubsub::protocol::Encoding;
+use crate::message::content::{Content, DataType, Metadata};
+use crate::protocol::web_pubsub::protobuf::{self, Response, SystemEvent};
+use crate::protocol::web_pubsub::subprotocol::Encoding;
 
 const JSON: &str = "texts and numbers can be serialized to JSON";
 

@@ -4,8 +4,8 @@ use serde::Serialize;
 
 use super::JSON;
 use crate::connection::message::Message;
-use crate::pubsub::group_state::Texts;
-use crate::pubsub::member_view::{Member, MemberEvent};
+use crate::message::group_state::Texts;
+use crate::message::member_view::{Member, MemberEvent};
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "camelCase")]

@@ -1,7 +1,7 @@
 //! Parses filters and checks the types of all values.
 
-use crate::pubsub::filter::tree::{Condition, Expression, Number, Substring, Text};
-use crate::pubsub::filter::{CLAUSES_MAX, FilterFault, TEXT_BYTES_MAX, evaluate};
+use crate::message::filter::tree::{Condition, Expression, Number, Substring, Text};
+use crate::message::filter::{CLAUSES_MAX, FilterFault, TEXT_BYTES_MAX, evaluate};
 
 /// Maximum nesting of parentheses and `not`. Programs often add a pair of parentheses with each clause.
 pub(super) const DEPTH_MAX: usize = CLAUSES_MAX;

@@ -4,8 +4,8 @@
 
 use std::borrow::Cow;
 
-use crate::pubsub::filter::Fields;
-use crate::pubsub::filter::tree::{Condition, Expression, Number, Substring, Text};
+use crate::message::filter::Fields;
+use crate::message::filter::tree::{Condition, Expression, Number, Substring, Text};
 
 #[derive(PartialEq)]
 enum Value<'a> {

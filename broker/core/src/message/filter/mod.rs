@@ -31,8 +31,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::pubsub::filter::tree::Condition;
-use crate::pubsub::tags::Tags;
+use crate::message::filter::tree::Condition;
+use crate::message::tags::Tags;
 
 pub const TEXT_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of conditions that are joined by `and` and `or`.

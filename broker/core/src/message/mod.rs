@@ -1,0 +1,13 @@
+//! The words of delivery: messages, the sets of connections that get them, commands and their outcomes.
+
+pub mod content;
+pub mod filter;
+pub mod group_state;
+pub mod member_page;
+pub mod member_view;
+pub mod names;
+pub mod pattern;
+pub mod permissions;
+pub mod publication;
+pub mod tags;
+pub mod topic;

@@ -1,0 +1,3 @@
+//! The protocols that clients speak in their messages.
+
+pub mod web_pubsub;
