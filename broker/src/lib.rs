@@ -24,7 +24,11 @@ pub mod consensus;
 pub mod auth;
 pub mod stages;
 
-pub mod exchange;
+pub mod backends;
+pub mod delivery;
+pub mod gateway;
+pub mod sessions;
+mod web_pubsub;
 
 mod operator;
 

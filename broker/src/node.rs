@@ -26,9 +26,8 @@ use crate::consensus::{Consensus, Failure, Fence, StartError, Started};
 use crate::descriptors::Shares;
 use crate::draining::Draining;
 use crate::edge::{self, Edge};
-use crate::exchange::outboxes::Outboxes;
-use crate::exchange::{Gateway, Limits};
 use crate::fabric::{Fabric, FabricError, FabricSettings, ProtocolVersions, TlsFiles};
+use crate::gateway::{Gateway, Limits};
 use crate::integration::egress::EgressPolicy;
 use crate::load::Load;
 use crate::node::control_plane::ControlPlane;
@@ -147,13 +146,12 @@ impl Node {
             disconnect_retry_max: config.cluster.disconnect_retry_max_s.0,
             standby_timeout: config.cluster.node_timeout_ms.0 / 5,
         };
-        let outboxes = Arc::new(Outboxes::new(&config.edge));
         let consensus = started.consensus.clone();
         let gateway = Gateway::new(
             consensus,
             fabric.clone(),
             stages,
-            outboxes,
+            &config.edge,
             limits,
             (load, metrics.clone()),
         );

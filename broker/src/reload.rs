@@ -18,8 +18,8 @@ use tracing::{error, info, warn};
 
 use crate::auth::callers::Callers;
 use crate::config::Config;
-use crate::exchange::Gateway;
 use crate::fabric::Fabric;
+use crate::gateway::Gateway;
 use crate::stages::{ReloadState, Stages};
 use crate::telemetry::{Metrics, ReloadMetrics, Reloaded};
 use crate::tls::ServerTls;

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 
+use posthorn_core::session::budget::Sum;
+
 /// If there are more threads, some share a number.
 const STRIPES: usize = 8;
 
@@ -20,15 +22,15 @@ pub struct StripedSum([Stripe; STRIPES]);
 #[repr(align(128))]
 struct Stripe(AtomicI64);
 
-impl StripedSum {
+impl Sum for StripedSum {
     /// Adds to the number of the current thread.
-    pub fn add(&self, by: i64) {
+    fn add(&self, by: i64) {
         let Stripe(stripe) = &self.0[STRIPE.with(|stripe| *stripe)];
         stripe.fetch_add(by, Ordering::Relaxed);
     }
 
     /// While other threads add and subtract, this may miss some of it. So it may even be negative.
-    pub fn total(&self) -> i64 {
+    fn total(&self) -> i64 {
         self.0.iter().map(|Stripe(stripe)| stripe.load(Ordering::Relaxed)).sum()
     }
 }

@@ -12,7 +12,9 @@ const LAYERS: &[&[&str]] = &[
     &["load", "fabric", "integration"],
     &["consensus"],
     &["auth", "stages"],
-    &["exchange"],
+    &["sessions", "delivery"],
+    &["backends", "web_pubsub"],
+    &["gateway"],
     &["operator"],
     &["api", "edge"],
     &["reload", "node"],
@@ -109,6 +111,28 @@ fn the_core_is_pure() {
                     path.display()
                 );
             }
+        }
+    }
+}
+
+#[test]
+fn delivery_in_the_core_knows_no_protocol_and_uses_only_the_folders_before_it() {
+    const ORDER: &[&str] = &["message", "cluster", "session", "delivery", "protocol"];
+    for (path, text) in sources("core/src").filter(|(path, _)| !path.ends_with("tests.rs")) {
+        let is_in = |folder: &&str| path.starts_with(root().join("core/src").join(folder));
+        // Other folders come between `cluster` and `session`.
+        let later = &ORDER[ORDER.iter().position(is_in).unwrap_or(1) + 1..];
+        let is_general = ["session", "delivery"].iter().any(is_in);
+        for (number, line) in code_of(&text) {
+            let place = format!("{}:{number}", path.display());
+            for used in line.split("crate::").skip(1).map(first_word) {
+                assert!(!later.contains(&&*used), "{place}: uses `{used}`, which comes later");
+            }
+            let names = |word| line.to_lowercase().replace('_', "").contains(word);
+            assert!(
+                !is_general || !["pubsub", "hub"].into_iter().any(names),
+                "{place}: a protocol"
+            );
         }
     }
 }

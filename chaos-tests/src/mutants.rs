@@ -33,9 +33,9 @@ pub enum Test {
 pub const ALL: &[Mutant] = &[
     Mutant {
         name: "ack-before-enqueue",
-        file: "broker/src/exchange/registry.rs",
-        old: "                responder(Err(error));\n",
-        new: "                drop(error);\n                responder(Ok(()));\n",
+        file: "broker/core/src/delivery/handle.rs",
+        old: "(Some(sender), Err(error)) => out.answer(sender, Err(error)),",
+        new: "(Some(sender), Err(_)) => out.answer(sender, Ok(())),",
         caught_by: Test::File("cluster", "outcomes::a_full_outbound_queue_rejects"),
     },
     Mutant {
@@ -126,8 +126,8 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "reorder-messages",
-        file: "broker/src/exchange/inbound.rs",
-        old: "(!route.is_concurrent).then(|| handle.take_turn())",
+        file: "broker/src/backends/inbound.rs",
+        old: "(!route.is_concurrent).then(|| in_flight.take_turn())",
         new: "None",
         caught_by: Test::File("cluster", "messages::messages_are_handled_in_order"),
     },
@@ -154,15 +154,15 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "gone-without-barrier",
-        file: "broker/src/exchange/outbound.rs",
-        old: "Route::Unknown => return Tried::Unknown(pending),",
-        new: "Route::Unknown => (pending.responder)(Err(DeliverError::Gone)),",
+        file: "broker/core/src/delivery/posts.rs",
+        old: "Place::Nowhere => return Some((pending, Reason::Unknown)),",
+        new: "Place::Nowhere => pending.fail(DeliverError::Gone),",
         caught_by: Test::File("cluster", "outcomes::a_post_can_be_retried"),
     },
     Mutant {
         name: "deliver-by-slot",
-        file: "broker/src/exchange/registry.rs",
-        old: "self.shard(id).read().get(&id)",
+        file: "broker/core/src/delivery/registry.rs",
+        old: "self.shard(id).read().find(id.spread(), |handle| handle.info.connection == id)",
         new: "self.shard(id).read().iter().next()",
         caught_by: Test::Row("kill-owner"),
     },
@@ -191,7 +191,7 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "remove-the-entry-before-disconnect",
-        file: "broker/src/exchange/disconnects.rs",
+        file: "broker/src/backends/disconnects.rs",
         old: "        match self.disconnects.attempt(",
         new: "        let run = call.pending.origin.run;\n        \
               self.disconnects.consensus.registrar().close(run, call.pending.connection);\n        \

@@ -6,6 +6,7 @@
 pub mod auth;
 pub mod cluster;
 pub mod connection;
+pub mod delivery;
 pub mod gateway;
 pub mod ids;
 pub mod limits;

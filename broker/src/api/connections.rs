@@ -5,18 +5,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use posthorn_core::auth::principal::Verb;
+use posthorn_core::auth::scope::Scope;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::connection::recent::IdempotencyKey;
 use posthorn_core::ids::ConnectionId;
+use posthorn_core::message::outcome::Details;
+use posthorn_core::message::post::Post;
 use posthorn_proto::v1::connection_service_server::ConnectionService;
 use posthorn_proto::v1::post_to_connection_request::Payload;
 use posthorn_proto::v1::{
     Connection, DeleteConnectionRequest, DeleteConnectionResponse, GetConnectionRequest,
     GetConnectionResponse, ListConnectionsRequest, ListConnectionsResponse,
     PostToConnectionRequest, PostToConnectionResponse, PostToConnectionsRequest,
-    PostToConnectionsResponse, Session, WaitFor,
+    PostToConnectionsResponse, WaitFor,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -30,11 +33,9 @@ use crate::api::listing;
 use crate::api::status::{ApiError, BadRequest};
 use crate::auth::callers::Caller;
 use crate::config::node::ApiSettings;
-use crate::exchange::details::Details;
-use crate::exchange::post::Post;
-use crate::exchange::{Found, Gateway};
+use crate::delivery::wire::answers::encode_session;
+use crate::gateway::{Found, Gateway};
 use crate::telemetry::TraceSpan;
-use posthorn_core::auth::scope::Scope;
 
 pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection";
@@ -147,7 +148,7 @@ impl ConnectionService for Connections {
             node_id: owner.node.0,
             user_id,
             groups,
-            session: session.map(Session::from),
+            session: session.map(encode_session),
         };
         Ok(Response::new(GetConnectionResponse { connection: Some(connection) }))
     }

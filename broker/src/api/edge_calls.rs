@@ -38,7 +38,7 @@ use crate::api::management::{self, Management};
 use crate::api::slot::Deposit;
 use crate::auth::callers::Callers;
 use crate::config::node::{ApiCallers, ApiSettings, EdgeSettings};
-use crate::exchange::Gateway;
+use crate::gateway::Gateway;
 
 /// Minimum buffer size that hyper accepts.
 const BUFFER_BYTES_MIN: usize = 8192;

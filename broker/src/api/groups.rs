@@ -5,11 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_core::auth::principal::Verb;
+use posthorn_core::auth::scope::Scope;
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::ids::ConnectionId;
+use posthorn_core::message::command::{AudienceRequest, Change, Command};
 use posthorn_core::message::content::{Content, DataType};
 use posthorn_core::message::filter::Filter;
 use posthorn_core::message::member_page::MemberPage;
+use posthorn_core::message::outcome::DeliverError;
+use posthorn_core::message::outcome::Reached;
+use posthorn_core::message::post::{Body, Post};
 use posthorn_core::message::tags::Tags;
 use posthorn_core::message::topic::{Audience as Members, Topic};
 use posthorn_core::protocol::web_pubsub::upstream::TTL_MAX_S;
@@ -36,12 +41,8 @@ use crate::api::status::{ApiError, BadRequest};
 use crate::api::watch;
 use crate::auth::callers::{Caller, Denied};
 use crate::config::node::ApiSettings;
-use crate::exchange::Gateway;
-use crate::exchange::outcome::DeliverError;
-use crate::exchange::publishers::Publisher;
-use crate::exchange::request::AudienceCommand::{self, Change};
-use crate::exchange::request::{AudienceRequest, ConnectionChange, Reached};
-use posthorn_core::auth::scope::Scope;
+use crate::delivery::publishers::Publisher;
+use crate::gateway::Gateway;
 
 const PUBLISH: &str = "posthorn.v1.GroupService/Publish";
 const PUBLISH_MANY: &str = "posthorn.v1.GroupService/PublishMany";
@@ -73,7 +74,7 @@ impl Groups {
         &self,
         request: Request<T>,
         verb: Verb,
-        parse: impl FnOnce(T) -> Result<(Option<Audience>, AudienceCommand), BadRequest>,
+        parse: impl FnOnce(T) -> Result<(Option<Audience>, Command), BadRequest>,
     ) -> Result<Reached, Status> {
         let (caller, deadline) = (caller_of(&request)?, deadline_of(&request, self.timeout));
         let charged = caller.take().and_then(|()| self.gateway.charge_call());
@@ -102,7 +103,7 @@ impl GroupService for Groups {
         let reached = self.call(request, Verb::Post, publish).await;
         end_grpc(span, &reached);
         let reached = reached?;
-        Ok(Response::new(PublishResponse { reached: Some(reached.into()) }))
+        Ok(Response::new(PublishResponse { reached: Some(reached_of(&reached)) }))
     }
 
     type PublishManyStream = ReceiverStream<Result<PublishManyResponse, Status>>;
@@ -129,10 +130,10 @@ impl GroupService for Groups {
         request: Request<AddToGroupsRequest>,
     ) -> Result<Response<AddToGroupsResponse>, Status> {
         let add = |AddToGroupsRequest { audience, groups }| {
-            Ok((audience, Change(ConnectionChange::AddToGroups(groups_of(groups)?))))
+            Ok((audience, Command::Change(Change::AddToGroups(groups_of(groups)?))))
         };
         let reached = self.call(request, Verb::Group, add).await?;
-        Ok(Response::new(AddToGroupsResponse { reached: Some(reached.into()) }))
+        Ok(Response::new(AddToGroupsResponse { reached: Some(reached_of(&reached)) }))
     }
 
     async fn remove_from_groups(
@@ -140,10 +141,10 @@ impl GroupService for Groups {
         request: Request<RemoveFromGroupsRequest>,
     ) -> Result<Response<RemoveFromGroupsResponse>, Status> {
         let remove = |RemoveFromGroupsRequest { audience, groups }| {
-            Ok((audience, Change(ConnectionChange::RemoveFromGroups(groups_of(groups)?))))
+            Ok((audience, Command::Change(Change::RemoveFromGroups(groups_of(groups)?))))
         };
         let reached = self.call(request, Verb::Group, remove).await?;
-        Ok(Response::new(RemoveFromGroupsResponse { reached: Some(reached.into()) }))
+        Ok(Response::new(RemoveFromGroupsResponse { reached: Some(reached_of(&reached)) }))
     }
 
     async fn set_tags(
@@ -156,10 +157,10 @@ impl GroupService for Groups {
                 checked.set(name, value).map_err(BadRequest::Tag)?;
             }
             let tags = tags.into_iter().map(|(name, value)| (name.into(), value.into()));
-            Ok((audience, Change(ConnectionChange::SetTags(tags.collect()))))
+            Ok((audience, Command::Change(Change::SetTags(tags.collect()))))
         };
         let reached = self.call(request, Verb::Group, set).await?;
-        Ok(Response::new(SetTagsResponse { reached: Some(reached.into()) }))
+        Ok(Response::new(SetTagsResponse { reached: Some(reached_of(&reached)) }))
     }
 
     async fn close_connections(
@@ -168,17 +169,17 @@ impl GroupService for Groups {
     ) -> Result<Response<CloseConnectionsResponse>, Status> {
         let close = |CloseConnectionsRequest { audience, close_code, close_reason }| {
             let frame = close_frame_of(close_code, &close_reason)?;
-            Ok((audience, Change(ConnectionChange::Close(frame))))
+            Ok((audience, Command::Change(Change::Close(frame))))
         };
         let reached = self.call(request, Verb::Delete, close).await?;
-        Ok(Response::new(CloseConnectionsResponse { reached: Some(reached.into()) }))
+        Ok(Response::new(CloseConnectionsResponse { reached: Some(reached_of(&reached)) }))
     }
 
     async fn count_connections(
         &self,
         request: Request<CountConnectionsRequest>,
     ) -> Result<Response<CountConnectionsResponse>, Status> {
-        let count = |CountConnectionsRequest { audience }| Ok((audience, AudienceCommand::Count));
+        let count = |CountConnectionsRequest { audience }| Ok((audience, Command::Get));
         let Reached { accepted, nodes_unknown, .. } = self.call(request, Verb::List, count).await?;
         let (connections, unknown_nodes) = (accepted, nodes_unknown);
         Ok(Response::new(CountConnectionsResponse { connections, unknown_nodes }))
@@ -206,7 +207,7 @@ impl GroupService for Groups {
             let after = after.map(str::parse).transpose();
             let after =
                 after.map_err(|_| BadRequest::Invalid("page_token: not one of this call"))?;
-            Ok((audience, AudienceCommand::List { after, members_max }))
+            Ok((audience, Command::List { after, members_max }))
         };
         let reached = self.call(request, Verb::List, list).await?;
         let (members, next) = reached.members.finish(members_max);
@@ -309,7 +310,7 @@ impl PublishStream {
         &self,
         publish: PublishRequest,
         trace: Option<TraceContext>,
-    ) -> Result<(Target, AudienceCommand), ApiError> {
+    ) -> Result<(Target, Command), ApiError> {
         self.caller.take().and_then(|()| self.gateway.charge_call())?;
         let (audience, command) = publish_of(publish, self.payload_bytes_max, trace)?;
         Ok((Target::new(&self.caller, Verb::Post, audience)?, command))
@@ -319,7 +320,7 @@ impl PublishStream {
 fn answer_of(sequence: u64, reached: Result<Reached, ApiError>) -> PublishManyResponse {
     match reached {
         Ok(reached) => {
-            let reached = Some(reached.into());
+            let reached = Some(reached_of(&reached));
             PublishManyResponse { sequence, reached, ..Default::default() }
         }
         Err(ApiError { code, reason, message, retry_after: _ }) => PublishManyResponse {
@@ -336,7 +337,7 @@ fn publish_of(
     request: PublishRequest,
     payload_bytes_max: usize,
     trace: Option<TraceContext>,
-) -> Result<(Option<Audience>, AudienceCommand), BadRequest> {
+) -> Result<(Option<Audience>, Command), BadRequest> {
     let progress = progress_of(request.wait_for());
     let content = match request.payload {
         Some(Payload::Text(text)) => Content::new(DataType::Text, text),
@@ -354,8 +355,8 @@ fn publish_of(
     if bytes > payload_bytes_max {
         return Err(BadRequest::PayloadTooLarge { bytes, bytes_max: payload_bytes_max });
     }
-    let publish = AudienceCommand::Publish { content, from_user: None, progress, trace };
-    Ok((request.audience, publish))
+    let post = Post { progress, trace: trace.map(Box::new), ..Post::from(Body::Typed(content)) };
+    Ok((request.audience, Command::Post(post)))
 }
 
 /// The connections that a call is for.
@@ -402,7 +403,7 @@ impl Target {
     pub(super) fn send(
         self,
         gateway: &Gateway,
-        command: AudienceCommand,
+        command: Command,
         publisher: Publisher,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
@@ -410,7 +411,7 @@ impl Target {
             Target::Audience { topic, except, filter } => {
                 let request =
                     AudienceRequest { topic, except, filter, command, taken_over_after: None };
-                gateway.send_to_audience(request, publisher, respond);
+                gateway.publishers.send(request, publisher, Box::new(respond));
             }
             Target::Connection { id, scope } => {
                 gateway.send_to_connection(id, scope, command, publisher.deadline(), respond);
@@ -435,8 +436,6 @@ fn group_of(name: String) -> Result<Arc<str>, BadRequest> {
     Ok(name.into())
 }
 
-impl From<Reached> for WireReached {
-    fn from(Reached { accepted, rejected, nodes_unknown, .. }: Reached) -> WireReached {
-        WireReached { accepted, rejected, unknown_nodes: nodes_unknown }
-    }
+fn reached_of(Reached { accepted, rejected, nodes_unknown, .. }: &Reached) -> WireReached {
+    WireReached { accepted: *accepted, rejected: *rejected, unknown_nodes: *nodes_unknown }
 }

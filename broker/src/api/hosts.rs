@@ -17,7 +17,7 @@ use tonic::Status;
 
 use crate::api::status::is_grpc;
 use crate::auth::callers::Callers;
-use crate::exchange::Gateway;
+use crate::gateway::Gateway;
 
 const REFUSAL: &str = "without a credential, the Host header must be an IP address, localhost or one of \
                        domain_names";

@@ -1,17 +1,17 @@
 //! `ListConnections`: parses requests, and converts pages to replies with page tokens.
 
+use posthorn_core::auth::scope::Scope;
 use posthorn_core::cluster::listing::token::{Question, TokenKey};
 use posthorn_core::cluster::listing::{Filter, Listed, Page, Position};
 use posthorn_core::ids::NodeId;
+use posthorn_core::message::outcome::{DeliverError, Unavailable};
 use posthorn_proto::v1::{Connection, ListConnectionsRequest, ListConnectionsResponse};
 
 use crate::api::status::{ApiError, BadRequest};
 use crate::auth::callers::Caller;
 use crate::clock;
-use crate::exchange::Gateway;
-use crate::exchange::listing::Wanted;
-use crate::exchange::outcome::{DeliverError, Unavailable};
-use posthorn_core::auth::scope::Scope;
+use crate::delivery::listing::Wanted;
+use crate::gateway::Gateway;
 
 const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1000;

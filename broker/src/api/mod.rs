@@ -50,7 +50,7 @@ use crate::api::management::is_for_connections;
 use crate::auth::callers::Callers;
 use crate::config::Config;
 use crate::config::node::{ApiCallers, ApiSettings};
-use crate::exchange::Gateway;
+use crate::gateway::Gateway;
 use crate::operator::Operator;
 use crate::tls::ServerTls;
 

@@ -7,12 +7,12 @@ use axum::http::{HeaderMap, header};
 use posthorn_core::auth::throttle::Throttled;
 use posthorn_core::cluster::listing::token::TokenError;
 use posthorn_core::message::filter::FilterError;
+use posthorn_core::message::outcome::{DeliverError, Unavailable};
 use posthorn_core::message::tags::TagError;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::auth::callers::{Denied, Unauthenticated};
-use crate::exchange::outcome::{DeliverError, Unavailable};
 use crate::operator::{OperatorError, TailError};
 
 const DOMAIN: &str = "posthorn";

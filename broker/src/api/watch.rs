@@ -10,8 +10,8 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use crate::api::status::ApiError;
-use crate::exchange::Gateway;
-use crate::exchange::presence::{MemberNews, MemberWatch, Unread};
+use crate::delivery::presence::{MemberNews, MemberWatch, Unread};
+use crate::gateway::Gateway;
 
 /// Responses on their way to the caller. At this limit, further changes are queued in the watch.
 pub(super) const RESPONSES_MAX: usize = 16;

@@ -15,6 +15,7 @@ use futures_util::FutureExt as _;
 use parking_lot::{Mutex, RwLock};
 use posthorn_core::auth::jwt;
 use posthorn_core::auth::principal::{Principal, Principals, Verb, bearer_token};
+use posthorn_core::auth::scope::Scope;
 use posthorn_core::auth::throttle::{Throttle, Throttled, TokenBucket};
 use tokio::sync::Semaphore;
 use tracing::warn;
@@ -24,7 +25,6 @@ use crate::config::jwt::JwtSettings;
 use crate::config::node::ApiSettings;
 use crate::config::principals::{JwtRule, PrincipalSettings};
 use crate::integration::key_sets::{IssuerKeys, KeySets, NotVerified};
-use posthorn_core::auth::scope::Scope;
 
 /// Maximum number of calls that wait for the keys of one issuer, because anyone can name an issuer.
 /// Further calls get an error that asks them to retry.

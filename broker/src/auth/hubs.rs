@@ -16,6 +16,7 @@ use posthorn_core::protocol::web_pubsub::client_token::{
 };
 use posthorn_core::protocol::web_pubsub::reconnection_token::{self, ReconnectionError};
 use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
+use posthorn_core::session::protocol::Protocol as _;
 
 use crate::auth::StageIdentity;
 use crate::config::principals::PrincipalSettings;

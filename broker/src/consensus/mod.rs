@@ -28,9 +28,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config as RaftConfig, SnapshotPolicy};
-use posthorn_core::cluster::directory::{Command, StoredEntry};
+use posthorn_core::cluster::directory::Command;
 use posthorn_core::cluster::run_lifecycle::Timing;
-use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+use posthorn_core::ids::{DiskId, NodeId, NodeRun};
 use posthorn_proto::cluster::v1::Method;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -291,19 +291,6 @@ impl Consensus {
     /// Like [`Consensus::barrier`], but only for the current runs. A replica with a slow disk passes it, too.
     pub async fn runs_barrier(&self) -> Result<(), NoQuorum> {
         self.runs_barrier.wait().await
-    }
-
-    /// Whether a run of this node owns a connection, once the replica has everything that was committed before the call.
-    /// False if the run is over.
-    pub async fn owns(&self, run: NodeRun, connection: ConnectionId) -> bool {
-        while self.barrier().await.is_err() {
-            if self.lease_state.run() != Some(run) {
-                return false;
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-        let is_own = |entry: StoredEntry<'_>| entry.owner == run;
-        self.replica.read(|directory| directory.entry(connection).is_some_and(is_own))
     }
 
     /// Keeps this node out of elections, except while the others elect no leader: its log may be the only complete one.

@@ -1,15 +1,19 @@
 //! Ties a connection's state machine to its entries in the registry and the directory.
 
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Instant;
 
+use posthorn_core::connection::message::Message;
 use posthorn_core::connection::{Action, CloseCause, Connection, Verdict};
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::NodeRun;
+use posthorn_core::session::Session;
 
 use crate::auth::hubs::HubClient;
-use crate::exchange::Gateway;
-use crate::exchange::registry::ConnectionHandle;
+use crate::delivery::ConnectionHandle;
+use crate::gateway::Gateway;
+use crate::sessions::tail::TailEventKind;
 use crate::stages::Stage;
 
 /// A connection from its registration at this node until its socket is closed. Dropping the guard
@@ -52,15 +56,35 @@ impl ConnectionGuard {
         self.machine.take()
     }
 
-    /// Counts the connection as open, when the 101 is sent.
-    pub(super) fn on_opened(&mut self) {
-        self.gateway.on_opened(&self.handle);
+    /// Counts the connection as open, when the 101 is sent. Returns the first message for the client.
+    pub(super) fn on_opened(&mut self) -> Option<Message> {
         self.is_open = true;
+        self.gateway.on_opened(&self.handle)
+    }
+
+    /// Takes a request to close the connection. Otherwise, the task is woken when there is any work.
+    pub(super) fn poll_close_request(&self, cx: &Context<'_>) -> Poll<CloseCause> {
+        self.handle.attachment.waker.register(cx);
+        self.handle
+            .with(|session, _| session.take_close_request())
+            .map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// The client has lost its socket or is about to, and may return.
+    pub(super) fn suspend(&self) {
+        if !self.handle.read(Session::is_suspended) {
+            self.handle.attachment.tails.show(|_| TailEventKind::Suspended);
+        }
+        self.handle.with(|session, out| session.suspend(Instant::now(), out));
+    }
+
+    /// Accepts no more messages. Those accepted before are still sent.
+    pub(super) fn shut(&self) {
+        self.handle.with(|session, _| session.shut());
     }
 
     /// Performs [`Action::Retire`].
     pub(super) fn retire(&mut self, disconnect: Option<CloseCause>) {
-        self.handle.end();
         if let Some(cause) = disconnect.as_ref().filter(|_| self.is_open) {
             self.is_open = false;
             self.gateway.on_closed(cause);
@@ -70,16 +94,15 @@ impl ConnectionGuard {
 
     /// Performs [`Action::Forget`].
     pub(super) fn forget(&mut self) {
-        self.handle.end();
         if std::mem::take(&mut self.is_open) {
             self.gateway.on_closed(&CloseCause::Moved);
         }
-        self.gateway.forget(&self.handle);
+        self.handle.attachment.tails.end(None);
+        self.let_go();
     }
 
     /// Stops accepting posts to the connection.
     pub(super) fn let_go(&self) {
-        self.handle.end();
         self.gateway.let_go(&self.handle);
     }
 }
@@ -125,9 +148,8 @@ mod tests {
     use crate::config::Config;
     use crate::consensus::Consensus;
     use crate::edge::{Edge, Peer};
-    use crate::exchange::Limits;
-    use crate::exchange::outboxes::Outboxes;
     use crate::fabric::{DevAuthority, Fabric, FabricSettings};
+    use crate::gateway::Limits;
     use crate::integration::egress::EgressPolicy;
     use crate::stages::{ReloadState, Stages};
     use crate::telemetry::{Metrics, Registry};
@@ -214,7 +236,7 @@ mod tests {
             consensus.clone(),
             fabric.clone(),
             Stages::new(config, &reload_state, &metrics),
-            Arc::new(Outboxes::new(&config.edge)),
+            &config.edge,
             Limits {
                 reply_bytes_max: 1024,
                 disconnect_retry_max: PATIENCE,

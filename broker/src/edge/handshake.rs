@@ -16,6 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::auth::clients::{self, Refusal, Rejection};
 use crate::auth::hubs::{self, HubClient};
+use crate::backends::connect_answer::ConnectAnswer;
 use crate::clock::epoch_ms;
 use crate::edge::compression::Compression;
 use crate::edge::guard::ConnectionGuard;
@@ -29,8 +30,7 @@ use crate::edge::returning::{Rejected, Returning};
 use crate::edge::session::Session;
 use crate::edge::socket::Socket;
 use crate::edge::{Edge, Peer, handshake_span};
-use crate::exchange::connect_answer::ConnectAnswer;
-use crate::exchange::{Admission, Admitted};
+use crate::gateway::clients::{Admission, Admitted};
 use crate::stages::Stage;
 use crate::telemetry::{Refused, TraceSpan};
 
@@ -346,10 +346,10 @@ where
                 None => std::future::pending().await,
             }
         };
-        let handle = &self.guard.handle;
+        let guard = &self.guard;
         tokio::select! {
             event = asked => event,
-            cause = std::future::poll_fn(|cx| handle.poll_close_request(cx)) => Event::CloseRequested(cause),
+            cause = std::future::poll_fn(|cx| guard.poll_close_request(cx)) => Event::CloseRequested(cause),
             () = left => Event::Left,
         }
     }
@@ -418,7 +418,7 @@ where
         };
         self.guard.gateway.metrics().edge.refused.at(label).increment(1);
         // Once the client has read the response, no message for it is accepted.
-        self.guard.handle.shut();
+        self.guard.shut();
         reply.send(stream).await;
     }
 
@@ -426,7 +426,7 @@ where
         let (mut stream, mut places) = self.client.take()?;
         let subprotocol = self.answer.take().and_then(|answer| answer.subprotocol);
         let response = switching_protocols(&self.key, subprotocol.as_deref(), self.agreement);
-        self.guard.on_opened();
+        let greeting = self.guard.on_opened();
         handshake_span::end(&mut self.span, 101);
         drop(self.span);
         // If this fails, the session notices it when it reads.
@@ -435,7 +435,7 @@ where
         places.handshake = None;
         let compression = self.agreement.map(Compression::new).unwrap_or_default();
         let mut socket = Socket::new(stream, self.early, edge.client_limits.clone(), compression);
-        if let Some(first) = self.guard.handle.first_message() {
+        if let Some(first) = greeting {
             socket.queue(&first);
         }
         edge.gateway.metrics().edge.handshake_seconds.record(self.started_at.elapsed());

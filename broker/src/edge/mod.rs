@@ -46,8 +46,8 @@ use crate::edge::recovery::{Recovered, accept_relayed};
 use crate::edge::request::HeadLimits;
 use crate::edge::session::Session;
 use crate::edge::socket::ClientLimits;
-use crate::exchange::Gateway;
 use crate::fabric::PeerStream;
+use crate::gateway::Gateway;
 use crate::telemetry::Refused;
 use crate::tls::{ServerTls, TlsStream, begins_with_tls};
 

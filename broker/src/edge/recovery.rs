@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use posthorn_core::auth::scope::Scope;
 use posthorn_core::cluster::drain::Phase;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::ids::NodeRun;
-use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tracing::info;
 
+use crate::delivery::{ConnectionHandle, later};
 use crate::edge::Edge;
 use crate::edge::compression::Compression;
 use crate::edge::guard::ConnectionGuard;
@@ -26,12 +27,10 @@ use crate::edge::request::switching_protocols;
 use crate::edge::returning::Returning;
 use crate::edge::session::Session;
 use crate::edge::socket::Socket;
-use crate::exchange::recovery::Released;
-use crate::exchange::registry::ConnectionHandle;
-use crate::exchange::returning::Whereabouts;
 use crate::fabric::PeerStream;
+use crate::gateway::returning::Whereabouts;
+use crate::sessions::recovery::Released;
 use crate::telemetry::Refused;
-use posthorn_core::auth::scope::Scope;
 
 /// Maximum time to find a connection that is moving.
 const SEARCH_MAX: Duration = Duration::from_secs(5);
@@ -127,8 +126,8 @@ async fn release(
     client: &Returning,
     handle: &Arc<ConnectionHandle>,
 ) -> Result<Released, Unreleased> {
-    let protocol = handle.protocol().filter(|protocol| protocol.is_reliable());
-    if protocol.is_none() || protocol != Subprotocol::named(&client.subprotocol) {
+    let own = handle.read(|session| session.profile.protocol().filter(|own| own.is_reliable()));
+    if !own.is_some_and(|own| own.name().eq_ignore_ascii_case(&client.subprotocol)) {
         return Err(Unreleased::Over);
     }
     if !edge.gateway.may_return(handle, client.token.as_deref()) {
@@ -140,12 +139,23 @@ async fn release(
     if edge.gateway.is_cut_off(handle) {
         return Err(Unreleased::Busy);
     }
-    match handle.recover().await {
-        Some(released) => Ok(released),
-        None if handle.has_moved() || !edge.gateway.may_act_for(handle) => Err(Unreleased::Moved),
-        None if handle.is_open() => Err(Unreleased::Busy),
-        None => Err(Unreleased::Over),
+    if !handle.is_over()
+        && let Some(released) = handle.attachment.recover().await
+    {
+        return Ok(released);
     }
+    if handle.has_moved() || !edge.gateway.may_act_for(handle) {
+        return Err(Unreleased::Moved);
+    }
+    if !handle.is_over() {
+        return Err(Unreleased::Busy);
+    }
+    let ended = later(|then| handle.with(|session, out| session.when_ended(then, Ok(()), out)));
+    Err(match tokio::time::timeout(ANSWER_MAX, ended).await {
+        Ok(Some(Ok(_))) => Unreleased::Over,
+        Ok(_) => Unreleased::Moved,
+        Err(_) => Unreleased::Busy,
+    })
 }
 
 /// Continues a connection of this node with a new socket.

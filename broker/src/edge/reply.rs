@@ -7,8 +7,8 @@ use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use crate::auth::clients::{ACCESS_DENIED, Refusal, Rejection};
+use crate::backends::connect_answer::ConnectAnswer;
 use crate::edge::{Edge, lingering_close};
-use crate::exchange::connect_answer::ConnectAnswer;
 use crate::telemetry::Refused;
 
 /// Maximum time for a client to read a rejection.

@@ -2,6 +2,7 @@
 //!
 //! It passes the checks of a new client, except that its reconnection token replaces the credentials.
 
+use posthorn_core::auth::scope::Scope;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
@@ -16,7 +17,6 @@ use crate::clock::epoch_ms;
 use crate::edge::request::Head;
 use crate::fabric::PeerStream;
 use crate::stages::Stages;
-use posthorn_core::auth::scope::Scope;
 
 const HEADER_BYTES_MAX: usize = 1024;
 /// Longer offers of extensions are ignored, so that they fit into the header.

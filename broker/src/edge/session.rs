@@ -10,6 +10,7 @@ use posthorn_core::connection::frames::Incoming;
 use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::connection::outbox::Position;
 use posthorn_core::connection::{Action, CloseCause, CloseFrame};
+use posthorn_core::session::Work;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Sleep;
 use tracing::{Span, debug_span};
@@ -17,8 +18,7 @@ use tracing::{Span, debug_span};
 use crate::clock::epoch_ms_coarse;
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::socket::Socket;
-use crate::exchange::registry::Work;
-use crate::exchange::tail::{MessagePreview, TailEventKind};
+use crate::sessions::tail::{MessagePreview, TailEventKind};
 
 /// Written to the socket before other events are handled, so that one busy connection cannot occupy
 /// its thread.
@@ -77,7 +77,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
     /// Handles events until the connection has lost its socket. Returns whether the client may return to its connection with
     /// another one. If not, [`Session::let_go`] follows.
     pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
-        self.guard.handle.register(cx);
+        self.guard.handle.attachment.waker.register(cx);
         let mut now = Instant::now();
         // The message that the state machine is about to dispatch.
         let mut received = None;
@@ -90,7 +90,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
                     Action::Dispatch => {
                         if let Some(message) = received.take() {
                             self.on_active();
-                            self.guard.handle.on_busy();
+                            self.guard.handle.attachment.waker.set_busy(true);
                             self.guard.gateway.dispatch(&self.guard.handle, message);
                         }
                     }
@@ -142,9 +142,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
         // Taken even while the client does not read, because the node may now read its socket again, or close it.
         let is_flushed = self.socket.is_flushed();
         let bytes_max = if is_flushed { BATCH_BYTES_MAX } else { 0 };
-        if let Some(work) = self.guard.handle.take_work(*now, has_written, bytes_max) {
+        let handle = &self.guard.handle;
+        handle.attachment.waker.set_busy(false);
+        let work = handle.with(|own, out| own.take_work(*now, (has_written, bytes_max), out));
+        if let Some(work) = work {
             self.on_work(*now, work);
-        } else if self.guard.handle.has_recovery_request() {
+        } else if handle.attachment.has_recovery_request() {
             // The client has noticed before this node that the socket is lost.
             self.end(*now, CloseCause::Lost);
         } else if is_flushed && self.close_frame.is_some() {
@@ -219,20 +222,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
                 return Some(message);
             }
             Ok(Incoming::Ping(_)) => {
-                self.guard.handle.tails.show(|_| TailEventKind::PingReceived);
+                self.guard.handle.attachment.tails.show(|_| TailEventKind::PingReceived);
                 self.guard.machine.on_ping(now);
                 self.on_control_frame(now);
             }
             Ok(Incoming::Pong(payload)) => {
-                self.guard.handle.tails.show(|_| TailEventKind::PongReceived);
+                self.guard.handle.attachment.tails.show(|_| TailEventKind::PongReceived);
                 self.guard.machine.on_pong(now);
                 let number = payload.try_into().map(Position::from_be_bytes);
-                if !number.is_ok_and(|number| self.guard.handle.on_pong(number)) {
+                let handle = &self.guard.handle;
+                if !number.is_ok_and(|number| handle.with(|own, out| own.on_pong(number, out))) {
                     self.on_control_frame(now);
                 }
             }
             Ok(Incoming::Close(frame)) => {
-                self.guard.handle.tails.show(|_| TailEventKind::CloseReceived(frame.clone()));
+                self.guard
+                    .handle
+                    .attachment
+                    .tails
+                    .show(|_| TailEventKind::CloseReceived(frame.clone()));
                 self.guard.machine.on_ended(now, CloseCause::ByClient(frame.map(Arc::new)));
             }
             Err(cause) => self.end(now, cause),
@@ -287,7 +295,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
     }
 
     fn on_work(&mut self, now: Instant, Work { handled, messages, ping, close }: Work) {
-        if handled != Volume::default() {
+        if let Some(handled) = handled {
             self.guard.machine.on_handled(now, handled);
         }
         if !messages.is_empty() {
@@ -317,8 +325,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
             Action::Ping => self.ping(None),
             Action::SendClose(frame) => {
                 match self.guard.machine.may_return() {
-                    true => self.guard.handle.on_suspended(),
-                    false => self.guard.handle.shut(),
+                    true => self.guard.suspend(),
+                    false => self.guard.shut(),
                 }
                 self.close_frame = Some(frame);
             }
@@ -333,23 +341,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
 
     /// Shows sent messages to `posthorn tail`.
     fn show_sent(&self, messages: &[Message]) {
-        if self.guard.handle.tails.is_on() {
+        if self.guard.handle.attachment.tails.is_on() {
             for message in messages {
                 let sent =
                     |with_payload| TailEventKind::Sent(MessagePreview::of(message, with_payload));
-                self.guard.handle.tails.show(sent);
+                self.guard.handle.attachment.tails.show(sent);
             }
         }
     }
 
     fn ping(&mut self, number: Option<u64>) {
-        self.guard.handle.tails.show(|_| TailEventKind::PingSent);
+        self.guard.handle.attachment.tails.show(|_| TailEventKind::PingSent);
         self.socket.queue_ping(number);
     }
 
     fn send_close_frame(&mut self) {
         let Some(frame) = self.close_frame.take() else { return };
-        self.guard.handle.tails.show(|_| TailEventKind::CloseSent((*frame).clone()));
+        self.guard.handle.attachment.tails.show(|_| TailEventKind::CloseSent((*frame).clone()));
         self.socket.queue_close(Some(&frame));
     }
 
@@ -396,9 +404,9 @@ mod tests {
     use tokio_util::task::TaskTracker;
 
     use super::*;
+    use crate::delivery::ConnectionHandle;
     use crate::edge::places::Places;
     use crate::edge::until_end;
-    use crate::exchange::registry::ConnectionHandle;
 
     /// Each value is the most that fits into a size class of the allocator, together with what tokio and `Arc` add. A value
     /// that fills its class exactly gets the next one, unless the size is a power of two.

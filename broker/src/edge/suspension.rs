@@ -9,7 +9,7 @@ use posthorn_core::connection::message::Volume;
 use posthorn_core::connection::{Action, CloseCause};
 
 use crate::edge::guard::ConnectionGuard;
-use crate::exchange::recovery::{RecoveryRequest, Released};
+use crate::sessions::recovery::{RecoveryRequest, Released};
 use crate::stages::count_limit::CountPermit;
 use crate::telemetry::GaugeGuard;
 
@@ -24,7 +24,7 @@ enum Event {
 /// `place` is the connection's place in its stage.
 pub(super) async fn wait(mut guard: ConnectionGuard, mut place: Option<CountPermit>) {
     let _suspended = GaugeGuard::new(&guard.gateway.metrics().edge.suspended);
-    guard.handle.on_suspended();
+    guard.suspend();
     loop {
         while let Some(action) = guard.machine.poll_action() {
             match action {
@@ -70,14 +70,14 @@ async fn next_event(guard: &ConnectionGuard) -> Event {
     let due = guard.machine.poll_timeout().unwrap_or_else(Instant::now);
     let mut timer = pin!(tokio::time::sleep_until(due.into()));
     std::future::poll_fn(|cx| {
-        guard.handle.register(cx);
-        if let Some(request) = guard.handle.take_recovery_request() {
+        guard.handle.attachment.waker.register(cx);
+        if let Some(request) = guard.handle.attachment.take_recovery_request() {
             return Poll::Ready(Event::Returned(request));
         }
-        if let Some(handled) = guard.handle.take_handled() {
+        if let Some(handled) = guard.handle.with(|session, _| session.calls.take_handled()) {
             return Poll::Ready(Event::Handled(handled));
         }
-        if let Poll::Ready(cause) = guard.handle.poll_close_request(cx) {
+        if let Poll::Ready(cause) = guard.poll_close_request(cx) {
             return Poll::Ready(Event::CloseRequested(cause));
         }
         timer.as_mut().poll(cx).map(|()| Event::TimedOut)

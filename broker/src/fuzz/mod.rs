@@ -6,7 +6,7 @@
 mod frames;
 mod texts;
 
-use crate::{consensus, edge, exchange, fabric};
+use crate::{consensus, delivery, edge, fabric};
 
 pub struct Target {
     pub name: &'static str,
@@ -27,12 +27,12 @@ pub const TARGETS: &[Target] = &[
 
 fn records(input: &[u8]) {
     fabric::fuzz::lane(input);
-    exchange::fuzz::message(input);
+    delivery::wire::fuzz::message(input);
     consensus::fuzz::message(input);
 }
 
 fn record_seeds() -> Vec<Vec<u8>> {
-    [fabric::fuzz::seeds(), exchange::fuzz::seeds(), consensus::fuzz::seeds()].concat()
+    [fabric::fuzz::seeds(), delivery::wire::fuzz::seeds(), consensus::fuzz::seeds()].concat()
 }
 
 #[cfg(test)]

@@ -12,9 +12,10 @@ use posthorn_core::gateway::template::{Dialect, Limits, Source, Template};
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::filter::{self, Filter};
 use posthorn_core::message::permissions::{Permission, Permissions};
+use posthorn_core::message::post;
 use posthorn_core::message::tags::Tags;
 use posthorn_core::protocol::web_pubsub::client_token::{AccessKey, ClientToken};
-use posthorn_core::protocol::web_pubsub::downstream::{self, SharedFrame};
+use posthorn_core::protocol::web_pubsub::downstream::{numbered, shared};
 use posthorn_core::protocol::web_pubsub::reconnection_token;
 use posthorn_core::protocol::web_pubsub::subprotocol::Encoding;
 use posthorn_core::protocol::web_pubsub::upstream::{ClientFrame, StreamRequest};
@@ -50,9 +51,9 @@ pub(super) fn hub(input: &[u8]) {
                     continue;
                 }
             };
-        let source = downstream::Source::Group { group: &group, from_user: Some("ann") };
-        SharedFrame::new(Encoding::Protobuf, source, &content).numbered(7);
-        let message = SharedFrame::new(Encoding::Json, source, &content).numbered(7);
+        let source = post::Source::Group { group: &group, from_user: Some("ann") };
+        numbered(&shared(Encoding::Protobuf, source, &content), 7);
+        let message = numbered(&shared(Encoding::Json, source, &content), 7);
         let text = str::from_utf8(&message.payload).expect("a text message is UTF-8");
         let expected =
             Delivered { r#type: "message".into(), from_user_id: "ann".into(), sequence_id: 7 };

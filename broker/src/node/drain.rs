@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::config::drain::DrainSettings;
 use crate::consensus::Consensus;
 use crate::draining::Progress;
-use crate::exchange::Gateway;
+use crate::gateway::Gateway;
 
 /// Maximum time to close all connections, in addition to the time that each may take.
 const CLOSE_GRACE: Duration = Duration::from_secs(2);

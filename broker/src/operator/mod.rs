@@ -23,11 +23,11 @@ use tokio::sync::Semaphore;
 use tracing::info;
 
 use crate::consensus::{Consensus, NOT_A_MEMBER, NotReady};
-use crate::exchange::Gateway;
-use crate::exchange::tail::TAILS_MAX;
 use crate::fabric::{ControlService, Fabric, PeerIdentity, Refusal, UploadReader};
+use crate::gateway::Gateway;
 use crate::operator::tail::AllWatched;
 pub(crate) use crate::operator::tail::{TailError, TailSubscriber};
+use crate::sessions::tail::TAILS_MAX;
 
 /// Answers operators' requests, and the control calls that other nodes send on behalf of operators.
 pub(crate) struct Operator {

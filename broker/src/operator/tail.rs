@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use posthorn_core::auth::scope::Scope;
 use posthorn_core::connection::close::CloseFrame;
 use posthorn_core::connection::message::MessageKind;
 use posthorn_core::ids::{ConnectionId, NodeId};
+use posthorn_core::message::outcome::DeliverError;
 use posthorn_proto::cluster::v1::tail_answer::Outcome;
 use posthorn_proto::cluster::v1::{Method, TailAnswer, TailCall};
 use posthorn_proto::v1::{TailEvent, TailResponse};
@@ -17,12 +19,10 @@ use prost::Message as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::info;
 
-use crate::exchange::outcome::DeliverError;
-use crate::exchange::tail::{Event, MessagePreview, NoTail, Tail, TailEventKind};
 use crate::fabric::{CallError, Peer, Refusal};
 use crate::operator::{Operator, OperatorError};
+use crate::sessions::tail::{Event, MessagePreview, NoTail, Tail, TailEventKind};
 use crate::telemetry::{Closed, Label as _};
-use posthorn_core::auth::scope::Scope;
 
 /// How long finding the connection may take.
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use metrics::Counter;
 use parking_lot::Mutex;
+use posthorn_core::session::budget::Sum as _;
 
 use crate::striped_sum::StripedSum;
 

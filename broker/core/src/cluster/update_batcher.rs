@@ -29,11 +29,14 @@ pub struct UpdateBatcher {
 pub type ChangeNumber = u64;
 
 #[derive(Debug)]
-enum Change {
+pub enum Change {
     Opened(ConnectionId, Context),
+    /// This run takes over a connection, as its standby.
     TakenOver(ConnectionId),
+    /// A connection of this run gets another standby, or none.
     Standby(ConnectionId, Option<NodeRun>),
     Closed(ConnectionId),
+    /// This run has its first connection of a topic, or has none any more.
     Topic(TopicChange),
 }
 
@@ -42,28 +45,9 @@ impl UpdateBatcher {
         self.push(Change::Opened(connection, context))
     }
 
-    /// This run takes over a connection, as its standby.
-    pub fn on_take_over(&mut self, connection: ConnectionId) -> ChangeNumber {
-        self.push(Change::TakenOver(connection))
-    }
-
-    /// A connection of this run gets another standby, or none.
-    pub fn on_standby(
-        &mut self,
-        connection: ConnectionId,
-        standby: Option<NodeRun>,
-    ) -> ChangeNumber {
-        self.push(Change::Standby(connection, standby))
-    }
-
     /// A connection of this run has ended, or its `$disconnect` was called on behalf of an evicted run.
     pub fn on_close(&mut self, connection: ConnectionId) -> ChangeNumber {
         self.push(Change::Closed(connection))
-    }
-
-    /// This run has its first connection of a topic, or has none any more.
-    pub fn on_topic(&mut self, change: TopicChange) -> ChangeNumber {
-        self.push(Change::Topic(change))
     }
 
     /// The update to propose now, unless one is in flight or there are no changes.
@@ -99,7 +83,7 @@ impl UpdateBatcher {
         self.waiting.len()
     }
 
-    fn push(&mut self, change: Change) -> ChangeNumber {
+    pub fn push(&mut self, change: Change) -> ChangeNumber {
         self.waiting.push_back(change);
         self.queued += 1;
         self.queued

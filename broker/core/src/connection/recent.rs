@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use crate::auth::hash::Sha256;
 use crate::connection::message::{Message, MessageKind};
-use crate::connection::outbox::Position;
 
 /// Keys remembered per connection. The oldest is dropped first.
 pub const KEYS_MAX: usize = 64;
@@ -27,27 +26,28 @@ pub struct IdempotencyKey([u8; 16]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint(pub u64);
 
-#[derive(Debug, Default)]
-pub struct Recent {
+/// `P` says where a post was queued.
+#[derive(Debug)]
+pub struct Recent<P> {
     /// Oldest first.
-    posts: VecDeque<Post>,
+    posts: VecDeque<Post<P>>,
 }
 
 /// Whether the key of a new post was used before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum Seen<P> {
     Never,
     /// The same post was accepted, at this position.
-    Accepted(Position),
+    Accepted(P),
     /// The key was used with another payload.
     Otherwise,
 }
 
 #[derive(Debug)]
-struct Post {
+struct Post<P> {
     key: IdempotencyKey,
     fingerprint: Fingerprint,
-    position: Position,
+    position: P,
     accepted_at: Instant,
 }
 
@@ -75,9 +75,15 @@ impl TryFrom<&[u8]> for IdempotencyKey {
     }
 }
 
-impl Recent {
-    pub fn look_up(&mut self, now: Instant, key: IdempotencyKey, message: &Message) -> Seen {
-        let is_old = |post: &Post| now.saturating_duration_since(post.accepted_at) > AGE_MAX;
+impl<P> Default for Recent<P> {
+    fn default() -> Recent<P> {
+        Recent { posts: VecDeque::new() }
+    }
+}
+
+impl<P: Copy> Recent<P> {
+    pub fn look_up(&mut self, now: Instant, key: IdempotencyKey, message: &Message) -> Seen<P> {
+        let is_old = |post: &Post<P>| now.saturating_duration_since(post.accepted_at) > AGE_MAX;
         while self.posts.front().is_some_and(is_old) {
             self.posts.pop_front();
         }
@@ -95,7 +101,7 @@ impl Recent {
         now: Instant,
         key: IdempotencyKey,
         fingerprint: Fingerprint,
-        position: Position,
+        position: P,
     ) {
         if self.posts.len() >= KEYS_MAX {
             self.posts.pop_front();

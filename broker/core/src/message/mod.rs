@@ -1,13 +1,17 @@
 //! The words of delivery: messages, the sets of connections that get them, commands and their outcomes.
 
+pub mod command;
 pub mod content;
 pub mod filter;
+pub mod frame;
 pub mod group_state;
 pub mod member_page;
 pub mod member_view;
 pub mod names;
+pub mod outcome;
 pub mod pattern;
 pub mod permissions;
+pub mod post;
 pub mod publication;
 pub mod tags;
 pub mod topic;

@@ -13,8 +13,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use crate::message::frame::SharedFrame;
 use crate::message::publication::{PublicationId, Received};
-use crate::protocol::web_pubsub::downstream::SharedFrame;
 use crate::session::resend::{Pushed, ResendBuffer, ResendLimits};
 
 /// A message that the owner has not numbered after this time was rejected there.
@@ -59,11 +59,6 @@ impl CopiedMessages {
         let is_next = number == self.record + 1;
         self.record += u64::from(is_next);
         is_next
-    }
-
-    /// Number of the owner's last record.
-    pub fn record(&self) -> u64 {
-        self.record
     }
 
     /// The owner has numbered a message. `id` is absent if it was sent only to this connection.
@@ -156,14 +151,15 @@ mod tests {
     use super::*;
     use crate::ids::{NodeId, NodeRun};
     use crate::message::content::{Content, DataType};
+    use crate::message::post::Source;
     use crate::message::topic::TopicId;
-    use crate::protocol::web_pubsub::downstream::Source;
+    use crate::protocol::web_pubsub::downstream::shared;
     use crate::protocol::web_pubsub::subprotocol::Encoding;
 
     const LIMITS: ResendLimits = ResendLimits { messages_max: 2, bytes_max: 1000 };
 
     fn frame() -> SharedFrame {
-        SharedFrame::new(Encoding::Json, Source::Server, &Content::new(DataType::Text, "x"))
+        shared(Encoding::Json, Source::Server, &Content::new(DataType::Text, "x"))
     }
 
     fn id(number: u64) -> PublicationId {

@@ -128,9 +128,14 @@ impl<T> Protection<T> {
         }
     }
 
-    /// Whether the standby has this record.
-    pub fn is_confirmed(&self, record: u64) -> bool {
-        record <= self.confirmed
+    /// Whether the standby was asked to take over.
+    pub fn is_handing_over(&self) -> bool {
+        matches!(self.state, State::HandingOver { .. })
+    }
+
+    /// The number that the next record gets.
+    pub fn upcoming_record(&self) -> u64 {
+        self.sent + 1
     }
 
     /// Chooses a standby. The caller then sends it `records`, which contain all that it must know. Returns the number of the
@@ -185,6 +190,16 @@ impl<T> Protection<T> {
         *last = Some(self.sent);
         let standby = *standby;
         self.on_confirmed(standby, 0)
+    }
+
+    /// The copy that begins with this record will not be synchronized.
+    pub fn on_unsynchronized(&mut self, first: u64) -> Next<T> {
+        match self.state {
+            State::Copying { standby, first: own, .. } if own == first => {
+                self.on_failed(standby, None)
+            }
+            _ => Next::nothing(),
+        }
     }
 
     /// The standby has all records up to this one.

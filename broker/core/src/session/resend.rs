@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use crate::protocol::web_pubsub::downstream::SharedFrame;
+use crate::message::frame::SharedFrame;
 
 #[derive(Debug, Default)]
 pub struct ResendBuffer {
@@ -181,7 +181,8 @@ mod tests {
     use super::*;
     use crate::connection::message::Message;
     use crate::message::content::{Content, DataType};
-    use crate::protocol::web_pubsub::downstream::Source;
+    use crate::message::post::Source;
+    use crate::protocol::web_pubsub::downstream::{numbered, shared};
     use crate::protocol::web_pubsub::subprotocol::Encoding;
     use proptest::prelude::*;
 
@@ -195,12 +196,12 @@ mod tests {
             assert_eq!(buffer.push(now, limits, frame(number), None), Pushed::Sent(number));
         }
         buffer.on_acknowledged(1);
-        let expected: Vec<_> = (2..=3).map(|number| frame(number).numbered(number)).collect();
+        let expected: Vec<_> = (2..=3).map(|number| numbered(&frame(number), number)).collect();
         for _ in 0..2 {
             assert_eq!(
                 buffer
                     .resend(now, u64::MAX)
-                    .map(|(number, frame)| frame.numbered(number))
+                    .map(|(number, frame)| numbered(frame, number))
                     .collect::<Vec<_>>(),
                 expected
             );
@@ -289,7 +290,7 @@ mod tests {
                             Pushed::Sent(sequence_id) => prop_assert_eq!(sequence_id, number),
                             Pushed::Overflow => return Ok(()),
                         }
-                        let message = frame(number).numbered(number);
+                        let message = numbered(&frame(number), number);
                         published.push((message.clone(), expires_at.is_some()));
                         in_flight.iter_mut().for_each(|messages| messages.push(message.clone()));
                     }
@@ -306,7 +307,7 @@ mod tests {
                             receive(&mut received, messages);
                         }
                     }
-                    Step::Reconnect => in_flight = Some(buffer.resend(now, u64::MAX).map(|(number, frame)| frame.numbered(number)).collect()),
+                    Step::Reconnect => in_flight = Some(buffer.resend(now, u64::MAX).map(|(number, frame)| numbered(frame, number)).collect()),
                     Step::Wait => now += SECOND,
                 }
             }
@@ -323,7 +324,7 @@ mod tests {
 
     fn frame(number: u64) -> SharedFrame {
         let content = Content::new(DataType::Json, (number % 10).to_string());
-        SharedFrame::new(Encoding::Json, Source::Server, &content)
+        shared(Encoding::Json, Source::Server, &content)
     }
 
     fn number_of(message: &Message) -> u64 {

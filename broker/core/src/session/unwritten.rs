@@ -5,9 +5,8 @@
 
 use std::collections::VecDeque;
 
-use crate::connection::message::Message;
 use crate::connection::outbox::Position;
-use crate::protocol::web_pubsub::downstream::SharedFrame;
+use crate::message::frame::SharedFrame;
 
 #[derive(Debug, Default)]
 pub struct Unwritten {
@@ -23,10 +22,10 @@ impl Unwritten {
     }
 
     /// The messages up to this position have left the outbox. Returns the one at this position, if it is numbered.
-    pub fn take(&mut self, taken: Position) -> Option<Message> {
+    pub fn take(&mut self, taken: Position) -> Option<(u64, SharedFrame)> {
         self.discard(taken.saturating_sub(1));
         let (_, number, frame) = self.queue.front().filter(|(position, ..)| *position == taken)?;
-        let message = frame.numbered(*number);
+        let message = (*number, frame.clone());
         self.discard(taken);
         Some(message)
     }

@@ -10,7 +10,7 @@ use posthorn_core::cluster::drain::{self, Drain, Left, Pace, Phase};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::placement;
 use posthorn_core::cluster::run_lifecycle::{self, RunLifecycle, Timing};
-use posthorn_core::cluster::update_batcher::UpdateBatcher;
+use posthorn_core::cluster::update_batcher::{Change, UpdateBatcher};
 use posthorn_core::connection::message::Volume;
 use posthorn_core::connection::{Action, CloseCause, CloseFrame, Connection, Limits, Verdict};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
@@ -450,7 +450,7 @@ impl Process {
         let count = self.members.entry(topic).or_default();
         *count += 1;
         if *count == 1 {
-            self.update_batcher.on_topic(TopicChange { topic, is_added: true });
+            self.update_batcher.push(Change::Topic(TopicChange { topic, is_added: true }));
         }
     }
 
@@ -459,7 +459,7 @@ impl Process {
         *count -= 1;
         if *count == 0 {
             self.members.remove(&topic);
-            self.update_batcher.on_topic(TopicChange { topic, is_added: false });
+            self.update_batcher.push(Change::Topic(TopicChange { topic, is_added: false }));
         }
     }
 

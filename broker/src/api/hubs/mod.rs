@@ -19,15 +19,19 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, head};
 use http_body_util::{BodyExt as _, Limited};
 use posthorn_core::auth::principal::{Principal, Verb};
+use posthorn_core::auth::scope::Scope;
 use posthorn_core::auth::throttle::Throttled;
 use posthorn_core::connection::CloseFrame;
-use posthorn_core::connection::outbox::Progress;
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::ids::ConnectionId;
+use posthorn_core::message::command::{Change, Command, PermissionCommand};
 use posthorn_core::message::content::{Content, DataType, parse_metadata};
 use posthorn_core::message::member_page::MemberPage;
 use posthorn_core::message::names;
+use posthorn_core::message::outcome::DeliverError;
+use posthorn_core::message::outcome::Reached;
 use posthorn_core::message::permissions::{Permission, PermissionAction};
+use posthorn_core::message::post::{self, Post};
 use posthorn_core::message::topic::{Audience, Topic};
 use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use posthorn_core::protocol::web_pubsub::upstream::TTL_MAX_S;
@@ -45,13 +49,9 @@ use crate::api::slot::on_authenticated;
 use crate::auth::callers::{Callers, token_of};
 use crate::clock::epoch_ms;
 use crate::config::node::ApiSettings;
-use crate::exchange::Gateway;
-use crate::exchange::outcome::DeliverError;
-use crate::exchange::publishers::Publisher;
-use crate::exchange::request::AudienceCommand::{self, Change};
-use crate::exchange::request::{ConnectionChange, PermissionCommand, Reached};
+use crate::delivery::publishers::Publisher;
+use crate::gateway::Gateway;
 use crate::stages::Stage;
-use posthorn_core::auth::scope::Scope;
 
 const ROUTE: &str = "/api/hubs/{hub}/{*operation}";
 /// Maximum time for a body to arrive.
@@ -154,29 +154,27 @@ impl Hubs {
             }
             Operation::Send(who) => {
                 let content = content_of(&head.headers, body)?.with_time_to_live(call.ttl_s()?);
-                let progress = Progress::Accepted;
-                let publish =
-                    AudienceCommand::Publish { content, from_user: None, progress, trace };
-                call.send(Verb::Post, who, publish).await?;
+                let post = Post { trace: trace.map(Box::new), ..post::Body::Typed(content).into() };
+                call.send(Verb::Post, who, Command::Post(post)).await?;
                 StatusCode::ACCEPTED
             }
             Operation::Close(who) => {
                 let reason: Arc<str> = call.query.last("reason").unwrap_or_default().into();
                 let end = reason.floor_char_boundary(CloseFrame::REASON_BYTES_MAX);
                 let frame = CloseFrame { code: 1000, reason: reason[..end].into() };
-                call.send(Verb::Delete, who, Change(ConnectionChange::Close(frame))).await?;
+                call.send(Verb::Delete, who, Command::Change(Change::Close(frame))).await?;
                 StatusCode::NO_CONTENT
             }
             Operation::Exists(who) => {
                 let missing = who.missing();
-                match call.send(Verb::Get, who, AudienceCommand::Count).await?.accepted {
+                match call.send(Verb::Get, who, Command::Get).await?.accepted {
                     0 => return Err(Refusal::NotFound(missing)),
                     _ => StatusCode::OK,
                 }
             }
             Operation::Join(who, group) => {
                 let missing = who.missing();
-                let join = Change(ConnectionChange::AddToGroups(vec![group_of(&group)?]));
+                let join = Command::Change(Change::AddToGroups(vec![group_of(&group)?]));
                 match call.send(Verb::Group, who, join).await?.accepted {
                     0 => return Err(Refusal::NotFound(missing)),
                     _ => StatusCode::OK,
@@ -184,7 +182,7 @@ impl Hubs {
             }
             Operation::Leave(who, group) => {
                 let groups = group.as_deref().map(group_of).transpose()?.into_iter().collect();
-                call.send(Verb::Group, who, Change(ConnectionChange::RemoveFromGroups(groups)))
+                call.send(Verb::Group, who, Command::Change(Change::RemoveFromGroups(groups)))
                     .await?;
                 StatusCode::NO_CONTENT
             }
@@ -200,8 +198,8 @@ impl Hubs {
                 let groups = groups.iter().map(|group| group_of(group));
                 let groups = groups.collect::<Result<_, _>>()?;
                 let command = match operation {
-                    Operation::JoinMany => Change(ConnectionChange::AddToGroups(groups)),
-                    _ => Change(ConnectionChange::RemoveFromGroups(groups)),
+                    Operation::JoinMany => Command::Change(Change::AddToGroups(groups)),
+                    _ => Command::Change(Change::RemoveFromGroups(groups)),
                 };
                 call.send_filtered(Verb::Group, Who::Everyone, command, filter.as_deref()).await?;
                 StatusCode::OK
@@ -220,12 +218,7 @@ struct Call<'c> {
 }
 
 impl Call<'_> {
-    async fn send(
-        &self,
-        verb: Verb,
-        who: Who,
-        command: AudienceCommand,
-    ) -> Result<Reached, Refusal> {
+    async fn send(&self, verb: Verb, who: Who, command: Command) -> Result<Reached, Refusal> {
         self.send_filtered(verb, who, command, self.query.last("filter")).await
     }
 
@@ -233,7 +226,7 @@ impl Call<'_> {
         &self,
         verb: Verb,
         who: Who,
-        command: AudienceCommand,
+        command: Command,
         filter: Option<&str>,
     ) -> Result<Reached, Refusal> {
         let target = self.target(verb, who, filter)?;
@@ -276,7 +269,7 @@ impl Call<'_> {
         let after = after.map_err(|_| Refusal::bad("`continuationToken` is invalid"))?;
         let page_size = page_size.unwrap_or(MemberPage::MEMBERS_MAX);
         let members_max = page_size.min(top.unwrap_or(usize::MAX));
-        let list = AudienceCommand::List { after, members_max };
+        let list = Command::List { after, members_max };
         let reached = self.send_filtered(Verb::List, Who::Group(group.to_owned()), list, None);
         let (members, next) = reached.await?.members.finish(members_max);
         let top = top.map(|top| top - members.len());

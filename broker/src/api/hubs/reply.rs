@@ -3,10 +3,10 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use posthorn_core::auth::throttle::Throttled;
+use posthorn_core::message::outcome::DeliverError;
 use serde_json::json;
 
 use crate::auth::callers::seconds_of;
-use crate::exchange::outcome::DeliverError;
 
 #[derive(Debug)]
 pub(super) enum Refusal {

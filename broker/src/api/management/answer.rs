@@ -8,13 +8,13 @@ use axum::response::Response;
 use posthorn_core::auth::sigv4::VerifyError;
 use posthorn_core::auth::throttle::Throttled;
 use posthorn_core::gateway::event::ids::RequestId;
+use posthorn_core::message::outcome::DeliverError;
 use posthorn_core::timestamps::IsoTime;
 use serde_json::json;
 
 use crate::auth::callers::{TokenFault, seconds_of};
 use crate::clock;
-use crate::exchange::Found;
-use crate::exchange::outcome::DeliverError;
+use crate::gateway::Found;
 
 pub(super) const ERROR_TYPE: &str = "x-amzn-errortype";
 /// How much of a malformed connection ID the response repeats.

@@ -42,13 +42,13 @@ use crate::api::status::is_grpc;
 use crate::auth::StageIdentity;
 use crate::auth::callers::{Caller, Callers, Denied, Known};
 use crate::config::node::{ApiCallers, ApiSettings, NonUtf8Payload};
-use crate::exchange::Gateway;
-use crate::exchange::outcome::DeliverError;
-use crate::exchange::post::Post;
+use crate::gateway::Gateway;
 use crate::ids;
 use crate::stages::Stage;
 use crate::telemetry::TraceSpan;
 use posthorn_core::auth::scope::Scope;
+use posthorn_core::message::outcome::DeliverError;
+use posthorn_core::message::post::Post;
 
 /// An ID that AWS's SDKs create for each call and repeat in its retries.
 const INVOCATION_ID: &str = "amz-sdk-invocation-id";

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_core::cluster::directory::{Applied, Command, Context, TopicChange, Update};
-use posthorn_core::cluster::update_batcher::{ChangeNumber, UpdateBatcher};
+use posthorn_core::cluster::directory::{Applied, Command, Context, Update};
+use posthorn_core::cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -52,35 +52,23 @@ impl Registrar {
         connection: ConnectionId,
         context: Context,
     ) -> impl Future<Output = bool> + Send + use<> {
-        let change = self.change(run, |updates| updates.on_open(connection, context));
+        let change = self.change(run, Change::Opened(connection, context));
         self.committed(run, change)
     }
 
     /// Removes a connection from the directory: one of this run, or one of a dead run whose `$disconnect` was called.
     /// Does nothing if the run is over: other nodes clean up then.
     pub fn close(&self, run: NodeRun, connection: ConnectionId) {
-        self.change(run, |updates| updates.on_close(connection));
+        self.change(run, Change::Closed(connection));
     }
 
-    /// Takes a connection over, if `run` is its standby. Returns the number of the change, for [`Registrar::committed`].
-    pub fn take_over(&self, run: NodeRun, connection: ConnectionId) -> Option<ChangeNumber> {
-        self.change(run, |updates| updates.on_take_over(connection))
-    }
-
-    /// Changes the standby of a connection of `run`. Returns the number of the change.
-    pub fn set_standby(
-        &self,
-        run: NodeRun,
-        connection: ConnectionId,
-        standby: Option<NodeRun>,
-    ) -> Option<ChangeNumber> {
-        self.change(run, |updates| updates.on_standby(connection, standby))
-    }
-
-    /// Adds a topic to the run, or removes it. Returns the number of the change, for [`Registrar::committed`]. `None`
-    /// if the run is over.
-    pub fn change_topic(&self, run: NodeRun, change: TopicChange) -> Option<ChangeNumber> {
-        self.change(run, |updates| updates.on_topic(change))
+    /// Queues a change. Returns its number, for [`Registrar::committed`]. `None` if the run is over.
+    pub fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
+        let mut pending = self.pending_updates.lock();
+        let pending = pending.as_mut().filter(|pending| pending.run == run)?;
+        let number = pending.update_batcher.push(change);
+        self.changed.notify_one();
+        Some(number)
     }
 
     /// True once the change is committed; false if the run ends first.
@@ -194,19 +182,6 @@ impl Registrar {
             // If the receiver is gone, the caller closes the connection.
             let _ = waiting.send(());
         }
-    }
-
-    /// Queues a change, unless the run is over.
-    fn change(
-        &self,
-        run: NodeRun,
-        change: impl FnOnce(&mut UpdateBatcher) -> ChangeNumber,
-    ) -> Option<ChangeNumber> {
-        let mut pending = self.pending_updates.lock();
-        let pending = pending.as_mut().filter(|pending| pending.run == run)?;
-        let number = change(&mut pending.update_batcher);
-        self.changed.notify_one();
-        Some(number)
     }
 }
 

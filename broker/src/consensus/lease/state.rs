@@ -8,6 +8,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::run_lifecycle::Phase;
+use posthorn_core::delivery::host::Standing;
 use posthorn_core::ids::{NodeId, NodeRun};
 use tokio::sync::{Notify, watch};
 
@@ -58,6 +59,16 @@ impl LeaseState {
     pub fn held(&self) -> Option<NodeRun> {
         let is_valid = micros(boot_now()) < self.ends_at.load(Ordering::SeqCst);
         is_valid.then(|| self.run()).flatten()
+    }
+
+    pub fn standing(&self) -> Standing {
+        let held = self.held();
+        Standing {
+            run: held.or_else(|| self.run()),
+            is_held: held.is_some(),
+            left: self.left(),
+            serves_without_quorum: self.serves_without_quorum,
+        }
     }
 
     /// The run under which this node may accept a message or start a call right now.

@@ -1,5 +1,13 @@
 //! The subprotocols with groups, acknowledgements and, if reliable, recovery of lost connections.
 
+use crate::connection::CloseFrame;
+use crate::connection::message::Message;
+use crate::message::content::Content;
+use crate::message::frame::SharedFrame;
+use crate::message::post::Source;
+use crate::protocol::web_pubsub::downstream::{self, ServerFrame};
+use crate::session::protocol::Protocol;
+
 /// A WebSocket subprotocol (RFC 6455 section 1.9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Subprotocol {
@@ -31,7 +39,21 @@ impl Subprotocol {
         Subprotocol::ALL.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(name))
     }
 
-    pub fn name(self) -> &'static str {
+    /// The same subprotocol, as sessions use it.
+    pub fn as_protocol(self) -> &'static dyn Protocol {
+        &Subprotocol::ALL[self as usize]
+    }
+
+    pub fn encoding(self) -> Encoding {
+        match self {
+            Subprotocol::Json | Subprotocol::ReliableJson => Encoding::Json,
+            Subprotocol::Protobuf | Subprotocol::ReliableProtobuf => Encoding::Protobuf,
+        }
+    }
+}
+
+impl Protocol for Subprotocol {
+    fn name(&self) -> &'static str {
         match self {
             Subprotocol::Json => "json.webpubsub.azure.v1",
             Subprotocol::ReliableJson => "json.reliable.webpubsub.azure.v1",
@@ -40,16 +62,25 @@ impl Subprotocol {
         }
     }
 
-    /// Whether published messages are numbered, acknowledged, and sent again after a reconnection.
-    pub fn is_reliable(self) -> bool {
+    fn is_reliable(&self) -> bool {
         matches!(self, Subprotocol::ReliableJson | Subprotocol::ReliableProtobuf)
     }
 
-    pub fn encoding(self) -> Encoding {
-        match self {
-            Subprotocol::Json | Subprotocol::ReliableJson => Encoding::Json,
-            Subprotocol::Protobuf | Subprotocol::ReliableProtobuf => Encoding::Protobuf,
-        }
+    fn encode(&self, source: Source<'_>, content: &Content) -> SharedFrame {
+        downstream::shared(self.encoding(), source, content)
+    }
+
+    fn number(&self, frame: &SharedFrame, number: u64) -> Message {
+        downstream::numbered(frame, number)
+    }
+
+    fn farewell(&self, frame: &CloseFrame) -> Option<Message> {
+        let closed = "Application server closed the connection.".to_owned();
+        let reason = match &*frame.reason {
+            "" => closed,
+            reason => format!("{closed} Reason: {reason}"),
+        };
+        Some(ServerFrame::Disconnected { reason: &reason }.encode(self.encoding()))
     }
 }
 

@@ -11,6 +11,8 @@ use serde::{Serialize, Serializer};
 
 use crate::connection::message::{Message, MessageKind};
 use crate::message::content::{Content, DataType, Metadata};
+use crate::message::frame::SharedFrame;
+use crate::message::post::Source;
 use crate::protocol::web_pubsub::protobuf::{self, Response, SystemEvent};
 use crate::protocol::web_pubsub::subprotocol::Encoding;
 
@@ -52,23 +54,6 @@ pub enum AckError {
     InternalServerError,
 }
 
-/// The sender of a published message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source<'s> {
-    /// A member of a group, or the backend, which has no user ID.
-    Group { group: &'s str, from_user: Option<&'s str> },
-    /// The backend, to a connection, a user or everyone.
-    Server,
-}
-
-/// A published message, encoded once for all clients with the same encoding. Cheap to clone.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SharedFrame {
-    message: Message,
-    /// Where the fields begin. A sequence number can be inserted before or after them.
-    fields_at: usize,
-}
-
 impl ServerFrame<'_> {
     pub fn encode(self, encoding: Encoding) -> Message {
         match encoding {
@@ -94,66 +79,36 @@ impl AckError {
     }
 }
 
-impl SharedFrame {
-    pub fn new(encoding: Encoding, source: Source<'_>, content: &Content) -> SharedFrame {
-        match encoding {
-            Encoding::Json => {
-                let message = Message::text(json(source, content)).for_many();
-                SharedFrame { message, fields_at: 1 }
-            }
-            Encoding::Protobuf => {
-                let fields = delivery(source, content).encode_to_vec();
-                let message = Message::binary(delivery_frame(&fields, &[])).for_many();
-                let fields_at = message.payload.len() - fields.len();
-                SharedFrame { message, fields_at }
-            }
+/// Encodes a message for all clients with this encoding. A sequence number can be inserted before or after its fields.
+pub fn shared(encoding: Encoding, source: Source<'_>, content: &Content) -> SharedFrame {
+    let (message, fields_at) = match encoding {
+        Encoding::Json => (Message::text(json(source, content)), 1),
+        Encoding::Protobuf => {
+            let fields = delivery(source, content).encode_to_vec();
+            let frame = delivery_frame(&fields, &[]);
+            let fields_at = frame.len() - fields.len();
+            (Message::binary(frame), fields_at)
         }
-    }
+    };
+    SharedFrame::new(message.for_many(), fields_at).expect("the fields are part of the message")
+}
 
-    /// A frame that another node has encoded. `None` if it is invalid.
-    pub fn from_parts(message: Message, fields_at: usize) -> Option<SharedFrame> {
-        message.payload.get(fields_at..)?;
-        Some(SharedFrame { message, fields_at })
-    }
-
-    /// The same frame in other memory. `payload` must equal that of its message.
-    pub fn with_payload(&self, payload: Bytes) -> SharedFrame {
-        SharedFrame { message: Message::new(self.message.kind, payload), fields_at: self.fields_at }
-    }
-
-    /// Where the fields begin in the message, for [`SharedFrame::from_parts`].
-    pub fn fields_at(&self) -> usize {
-        self.fields_at
-    }
-
-    /// The message for subprotocols that are not reliable.
-    pub fn message(&self) -> &Message {
-        &self.message
-    }
-
-    /// The size without a number.
-    pub fn bytes(&self) -> usize {
-        self.message.payload.len()
-    }
-
-    /// The message for one connection with a reliable subprotocol.
-    pub fn numbered(&self, sequence_id: u64) -> Message {
-        let fields = &self.message.payload[self.fields_at..];
-        let payload = match self.message.kind {
-            MessageKind::Text => {
-                let number = format!("{{\"sequenceId\":{sequence_id},");
-                [number.as_bytes(), fields].concat()
-            }
-            MessageKind::Binary => {
-                let number = protobuf::Delivery {
-                    sequence_id: Some(sequence_id),
-                    ..protobuf::Delivery::default()
-                };
-                delivery_frame(fields, &number.encode_to_vec())
-            }
-        };
-        Message::new(self.message.kind, payload)
-    }
+/// The message for one connection with a reliable subprotocol.
+pub fn numbered(frame: &SharedFrame, sequence_id: u64) -> Message {
+    let Message { kind, payload, .. } = frame.message();
+    let fields = &payload[frame.fields_at()..];
+    let payload = match kind {
+        MessageKind::Text => {
+            let number = format!("{{\"sequenceId\":{sequence_id},");
+            [number.as_bytes(), fields].concat()
+        }
+        MessageKind::Binary => {
+            let sequence_id = Some(sequence_id);
+            let number = protobuf::Delivery { sequence_id, ..protobuf::Delivery::default() };
+            delivery_frame(fields, &number.encode_to_vec())
+        }
+    };
+    Message::new(*kind, payload)
 }
 
 #[derive(Serialize)]

@@ -98,9 +98,9 @@ fn published_messages_are_encoded_as_json() {
         ),
     ] {
         let content = Content::new(data_type, Bytes::from_static(payload));
-        let frame = SharedFrame::new(Encoding::Json, source, &content);
+        let frame = shared(Encoding::Json, source, &content);
         assert_eq!(*frame.message(), Message::text(format!("{{{json}")));
-        assert_eq!(frame.numbered(7), Message::text(format!("{{\"sequenceId\":7,{json}")));
+        assert_eq!(numbered(&frame, 7), Message::text(format!("{{\"sequenceId\":7,{json}")));
     }
 }
 
@@ -109,11 +109,11 @@ fn metadata_is_encoded_as_an_object() {
     let entries = [("b", "1"), ("a", "2")].map(|(key, value)| (key.into(), value.into()));
     let metadata = parse_metadata(entries.into()).unwrap();
     let content = Content::new(DataType::Json, "1").with_metadata(metadata);
-    let frame = SharedFrame::new(Encoding::Json, Source::Server, &content);
+    let frame = shared(Encoding::Json, Source::Server, &content);
     let json: Value = serde_json::from_slice(&frame.message().payload).unwrap();
     assert_eq!(json["metadata"], json!({ "a": "2", "b": "1" }));
 
-    let frame = SharedFrame::new(Encoding::Protobuf, Source::Server, &content);
+    let frame = shared(Encoding::Protobuf, Source::Server, &content);
     let fields =
         b"\x0a\x06server\x1a\x03\x22\x011\x2a\x06\x0a\x01a\x12\x012\x2a\x06\x0a\x01b\x12\x011";
     let bytes = [&[0x12, fields.len() as u8], &fields[..]].concat();
@@ -128,21 +128,21 @@ proptest! {
     ) {
         let content = Content::new(DataType::Binary, payload);
         let source = Source::Group { group: "room", from_user: Some("ann") };
-        let frame = SharedFrame::new(Encoding::Protobuf, source, &content);
+        let frame = shared(Encoding::Protobuf, source, &content);
         let expected = |sequence_id| {
             let delivery = protobuf::Delivery { sequence_id, ..delivery(source, &content) };
             protobuf::Downstream { response: Some(Response::Delivery(delivery)) }
         };
         let decode = |message: &Message| protobuf::Downstream::decode(&*message.payload).unwrap();
         prop_assert_eq!(decode(frame.message()), expected(None));
-        prop_assert_eq!(decode(&frame.numbered(sequence_id)), expected(Some(sequence_id)));
+        prop_assert_eq!(decode(&numbered(&frame, sequence_id)), expected(Some(sequence_id)));
     }
 
     #[test]
     fn any_text_is_valid_json_for_clients(group: String, user: String, text: String) {
         let source = Source::Group { group: &group, from_user: Some(&user) };
         let content = Content::new(DataType::Text, text.clone());
-        let message = SharedFrame::new(Encoding::Json, source, &content).numbered(1);
+        let message = numbered(&shared(Encoding::Json, source, &content), 1);
         let json: Value = serde_json::from_slice(&message.payload).unwrap();
         prop_assert_eq!(json, json!({
             "sequenceId": 1, "type": "message", "from": "group", "group": group,

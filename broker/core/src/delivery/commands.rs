@@ -1,0 +1,111 @@
+//! Applies a command to a connection of this node.
+//!
+//! Once a change has succeeded, it also holds at any node that continues the connection.
+
+use std::sync::Arc;
+
+use crate::connection::CloseCause;
+use crate::delivery::Delivery;
+use crate::delivery::handle::Handle;
+use crate::delivery::host::{Host, Responder};
+use crate::delivery::tally::Tally;
+use crate::message::command::{Change, Command, PermissionCommand};
+use crate::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
+use crate::message::permissions::{PermissionAction, TooManyExceptions};
+use crate::message::topic::Audience;
+use crate::session::outgoing::Outgoing;
+use crate::session::profile::Profile;
+
+/// A backend adds a connection to no group while this many calls wait for it, such as `$joined`. That also limits `$left`.
+const CALLS_MAX: u32 = 2000;
+
+impl<H: Host> Delivery<H> {
+    /// For backends. The command takes effect before this returns.
+    pub(super) fn apply(&self, handle: &Arc<Handle<H>>, command: &Command, responder: Responder) {
+        match command {
+            Command::Post(post) => {
+                let outgoing = (self.host.now(), &Outgoing::for_one(post));
+                // The responder gets the outcome.
+                let _ = handle.with(|own, out| handle.queue((own, out), outgoing, Some(responder)));
+            }
+            Command::Get | Command::List { .. } if handle.is_over() => gone(handle, responder),
+            Command::Get | Command::List { .. } => {
+                let (info, details) = (Arc::new(handle.info.clone()), Box::new(handle.details()));
+                responder(Ok(CommandResult::Found { info, details }));
+            }
+            Command::Change(Change::AddToGroups(_))
+                if handle.read(|session| session.calls.in_flight()) >= CALLS_MAX =>
+            {
+                responder(Err(DeliverError::BUSY));
+            }
+            Command::Change(change) => self.change(handle, change, responder),
+        }
+    }
+
+    /// Makes a change at once, and answers when it is certain to last.
+    pub fn change(&self, handle: &Arc<Handle<H>>, change: &Change, responder: Responder) {
+        if handle.is_over() {
+            return gone(handle, responder);
+        }
+        let changed = match change {
+            Change::AddToGroups(groups) => return self.add_to_groups(handle, groups, responder),
+            Change::RemoveFromGroups(groups) => {
+                let all = || handle.read(|own| own.profile.groups().iter().cloned().collect());
+                for group in if groups.is_empty() { all() } else { groups.clone() } {
+                    self.members.leave(handle, Audience::Group(group));
+                }
+                Ok(CommandResult::Done)
+            }
+            Change::SetTags(tags) => {
+                let tags = tags.iter().map(|(name, value)| (&**name, &**value));
+                let set = handle.with(|session, _| session.profile.set_tags(tags));
+                // The names and values are valid, so there are too many.
+                set.map(|()| CommandResult::Done).map_err(|_| DeliverError::TooManyGroups)
+            }
+            Change::Permission(command) => {
+                handle.with(|session, _| apply_permission(&mut session.profile, command))
+            }
+            Change::Close(frame) => {
+                let is_closed = handle.close(CloseCause::ByBackend(Arc::new(frame.clone())));
+                let outcome = is_closed.then_some(()).ok_or(DeliverError::Gone);
+                // The client may take seconds to answer. If this node fails meanwhile, no other may continue.
+                return handle.with(|session, out| session.when_ended(responder, outcome, out));
+            }
+        };
+        let confirmed = Box::new(|confirmed: Answered| responder(confirmed.and(changed)));
+        handle.with(|session, out| session.confirm(confirmed, out));
+    }
+
+    fn add_to_groups(&self, handle: &Arc<Handle<H>>, groups: &[Arc<str>], responder: Responder) {
+        let joins = self.members.join(handle, groups.iter().cloned().map(Audience::Group));
+        let ended = handle.clone();
+        let joined = Tally::new(Ok(()), move |outcome: Outcome| match outcome {
+            Err(DeliverError::Gone) => gone(&ended, responder),
+            outcome => responder(outcome.map(|()| CommandResult::Done)),
+        });
+        let copied = joined.split();
+        // Also if only some have succeeded.
+        let copied = Box::new(|answer: Answered| copied.add(|all| *all = answer.and(*all)));
+        handle.with(|session, out| session.confirm(copied, out));
+        self.members.when_joined(handle, joins, |own| joined.add(|all| *all = all.and(own)));
+    }
+}
+
+/// A connection that has ended here is not gone if another node has it.
+fn gone<H: Host>(handle: &Arc<Handle<H>>, responder: Responder) {
+    handle.with(|session, out| session.when_ended(responder, Err(DeliverError::Gone), out));
+}
+
+fn apply_permission(profile: &mut Profile, command: &PermissionCommand) -> Answered {
+    let PermissionCommand { action, permission, group } = command;
+    // Only clients that can use groups by themselves have permissions.
+    let has = match action {
+        PermissionAction::Check => profile.client().map(|_| Ok(profile.may(*permission, group))),
+        PermissionAction::Grant | PermissionAction::Revoke => {
+            profile.client_mut().map(|own| own.permissions.apply(*action, *permission, group))
+        }
+    };
+    let has = has.ok_or(DeliverError::Gone)?;
+    let has = has.map_err(|TooManyExceptions| DeliverError::TooManyGroups)?;
+    Ok(if has { CommandResult::Done } else { CommandResult::LacksPermission })
+}

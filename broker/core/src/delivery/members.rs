@@ -1,0 +1,242 @@
+//! The connections of this node by topic, including copies.
+//!
+//! * While a topic has connections here, the directory names their run for it.
+//! * A message for a topic reaches exactly the connections that are members at that moment: joining, leaving and
+//!   delivering take the same lock, before that of a session.
+
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
+
+use indexmap::IndexSet;
+use parking_lot::RwLock;
+
+use crate::cluster::directory::TopicChange;
+use crate::cluster::update_batcher::{Change, ChangeNumber};
+use crate::delivery::handle::Handle;
+use crate::delivery::host::{Host, Then};
+use crate::ids::{ConnectionId, NodeRun};
+use crate::message::group_state::{Texts, TooLong};
+use crate::message::member_view::{Member, MemberEvent};
+use crate::message::outcome::{DeliverError, Outcome};
+use crate::message::topic::{Audience, Topic, TopicId};
+
+const SHARDS: usize = 64;
+
+pub struct Members<H: Host> {
+    host: Arc<H>,
+    shards: [RwLock<Shard<H>>; SHARDS],
+}
+
+type Shard<H> = BTreeMap<TopicId, SameId<H>>;
+
+/// The topics with one ID. There is nearly always one topic.
+struct SameId<H: Host> {
+    run: NodeRun,
+    /// The change that adds the ID to the directory.
+    added: Option<ChangeNumber>,
+    topics: Vec<(Topic, IndexSet<ById<H>>)>,
+}
+
+/// Joins that have begun. Messages from other nodes may miss the connection until they are committed.
+#[derive(Clone, Copy)]
+#[must_use]
+pub(super) struct Joins {
+    /// Changes are committed in order, so this is the only one to wait for.
+    last: Option<ChangeNumber>,
+    outcome: Outcome,
+}
+
+/// Why a member's state was not set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StateError {
+    NotMember,
+    TooLong,
+}
+
+impl<H: Host> Members<H> {
+    pub(super) fn new(host: &Arc<H>) -> Members<H> {
+        Members { host: host.clone(), shards: std::array::from_fn(|_| RwLock::default()) }
+    }
+
+    /// Joins as many as possible.
+    pub(super) fn join(
+        &self,
+        handle: &Arc<Handle<H>>,
+        audiences: impl IntoIterator<Item = Audience>,
+    ) -> Joins {
+        let mut joins = Joins { last: None, outcome: Ok(()) };
+        for audience in audiences {
+            match self.add(handle, handle.topic(audience)) {
+                Ok(change) => joins.last = joins.last.max(Some(change)),
+                Err(error) => joins.outcome = joins.outcome.and(Err(error)),
+            }
+        }
+        joins
+    }
+
+    /// Continues once every message that is published later reaches the connection.
+    pub(super) fn when_joined(&self, handle: &Handle<H>, joins: Joins, then: impl Then<Outcome>) {
+        let Joins { last: Some(last), outcome } = joins else { return then(joins.outcome) };
+        self.host.when_committed(handle.owner, Some(last), move |is_committed| {
+            then(if is_committed { outcome } else { Err(DeliverError::FENCED) });
+        });
+    }
+
+    fn add(&self, handle: &Arc<Handle<H>>, topic: Topic) -> Result<ChangeNumber, DeliverError> {
+        let (id, run) = (topic.id(), handle.owner);
+        let mut shard = self.shard(id).write();
+        let is_visible = handle.with(|session, _| {
+            session.profile.join(&topic.audience).map(|()| session.profile.is_visible)
+        })?;
+        let same_id = shard.entry(id).or_insert(SameId { run, added: None, topics: Vec::new() });
+        if same_id.added.is_none() || same_id.run != run {
+            let change = Change::Topic(TopicChange { topic: id, is_added: true });
+            (same_id.run, same_id.added) = (run, self.host.change(run, change));
+        }
+        let (topic, connections) =
+            match same_id.topics.iter_mut().position(|(other, _)| *other == topic) {
+                Some(place) => &mut same_id.topics[place],
+                None => same_id.topics.push_mut((topic, IndexSet::new())),
+            };
+        if connections.replace(ById(handle.clone())).is_none() && is_visible {
+            self.host.on_member(topic, || MemberEvent::Joined(member(handle, topic)));
+            if let Audience::Group(group) = &topic.audience {
+                self.host.on_group(handle, group, true);
+            }
+        }
+        same_id.added.ok_or(DeliverError::FENCED)
+    }
+
+    /// From now on, no message for the audience reaches the connection.
+    pub(super) fn leave(&self, handle: &Arc<Handle<H>>, audience: Audience) {
+        let topic = handle.topic(audience);
+        let mut shard = self.shard(topic.id()).write();
+        let Some(same_id) = shard.get_mut(&topic.id()) else { return };
+        let Some((_, connections)) = same_id.topics.iter_mut().find(|(own, _)| *own == topic)
+        else {
+            return;
+        };
+        let id = handle.info.connection;
+        // This node may have a later copy of the connection.
+        if !connections.get(&id).is_some_and(|ById(own)| Arc::ptr_eq(own, handle)) {
+            return;
+        }
+        connections.swap_remove(&id);
+        let (is_visible, is_over) = handle.read(|own| (own.profile.is_visible, own.is_over()));
+        if is_visible {
+            self.host.on_member(&topic, || MemberEvent::Left(member(handle, &topic)));
+        }
+        handle.with(|session, _| session.profile.leave(&topic.audience));
+        // The end of a connection says that it has left all groups.
+        if let (Audience::Group(group), true) = (&topic.audience, is_visible && !is_over) {
+            self.host.on_group(handle, group, false);
+        }
+        same_id.topics.retain(|(_, connections)| !connections.is_empty());
+        if same_id.topics.is_empty() {
+            let change = TopicChange { topic: topic.id(), is_added: false };
+            self.host.change(same_id.run, Change::Topic(change));
+            shard.remove(&topic.id());
+        }
+    }
+
+    /// The connection has ended.
+    pub(super) fn leave_all(&self, handle: &Arc<Handle<H>>) {
+        for audience in handle.with(|session, _| session.profile.end(&handle.info)) {
+            self.leave(handle, audience);
+        }
+    }
+
+    /// Sets what a member says about itself to a group. Without texts, clears it.
+    pub fn set_state(
+        &self,
+        handle: &Arc<Handle<H>>,
+        (now_ms, group): (u64, &str),
+        texts: Option<Texts>,
+    ) -> Result<(), StateError> {
+        let topic = handle.topic(Audience::Group(group.into()));
+        let _unchanged = self.shard(topic.id()).write();
+        handle.with(|session, _| {
+            let is_member = session.profile.groups().contains(group);
+            let client = session.profile.client_mut().filter(|_| is_member);
+            let states = &mut client.ok_or(StateError::NotMember)?.group_states;
+            states.set(now_ms, group, texts).map_err(|TooLong| StateError::TooLong)
+        })?;
+        self.host.on_member(&topic, || MemberEvent::Changed(member(handle, &topic)));
+        Ok(())
+    }
+
+    /// From now on, watchers see the connection.
+    pub fn show(&self, handle: &Arc<Handle<H>>) {
+        handle.with(|session, _| session.profile.is_visible = true);
+        if !self.host.is_watched() {
+            return;
+        }
+        for audience in handle.read(|session| session.profile.audiences(&handle.info)) {
+            let topic = handle.topic(audience);
+            let shard = self.shard(topic.id()).read();
+            if find(&shard, &topic).is_some_and(|all| all.contains(&handle.info.connection)) {
+                self.host.on_member(&topic, || MemberEvent::Joined(member(handle, &topic)));
+            }
+        }
+    }
+
+    /// The members of a topic that watchers see.
+    pub fn list(&self, topic: &Topic) -> Vec<Member> {
+        let mut members = Vec::new();
+        self.for_each(topic, |handle| {
+            if handle.read(|session| session.profile.is_visible) {
+                members.push(member(handle, topic));
+            }
+        });
+        members
+    }
+
+    pub(super) fn for_each(&self, topic: &Topic, visit: impl FnMut(&Arc<Handle<H>>)) {
+        let shard = self.shard(topic.id()).read();
+        find(&shard, topic).into_iter().flatten().map(|ById(handle)| handle).for_each(visit);
+    }
+
+    /// Number of topic IDs with members.
+    pub(super) fn topics(&self) -> usize {
+        self.shards.iter().map(|shard| shard.read().len()).sum()
+    }
+
+    fn shard(&self, TopicId(hash): TopicId) -> &RwLock<Shard<H>> {
+        // The directory uses the lowest bits.
+        &self.shards[(hash >> 32) as usize % SHARDS]
+    }
+}
+
+fn member<H: Host>(handle: &Handle<H>, topic: &Topic) -> Member {
+    handle.read(|session| session.profile.member(&handle.info, &topic.audience))
+}
+
+fn find<'s, H: Host>(shard: &'s Shard<H>, topic: &Topic) -> Option<&'s IndexSet<ById<H>>> {
+    let mut topics = shard.get(&topic.id())?.topics.iter();
+    topics.find(|(other, _)| other == topic).map(|(_, connections)| connections)
+}
+
+/// A handle in a set, where it is found by its connection's ID. A map would store the ID once more.
+struct ById<H: Host>(Arc<Handle<H>>);
+
+impl<H: Host> Borrow<ConnectionId> for ById<H> {
+    fn borrow(&self) -> &ConnectionId {
+        &self.0.info.connection
+    }
+}
+
+impl<H: Host> Hash for ById<H> {
+    fn hash<S: Hasher>(&self, state: &mut S) {
+        self.0.info.connection.hash(state);
+    }
+}
+
+impl<H: Host> PartialEq for ById<H> {
+    fn eq(&self, other: &ById<H>) -> bool {
+        self.0.info.connection == other.0.info.connection
+    }
+}
+
+impl<H: Host> Eq for ById<H> {}

@@ -1,0 +1,220 @@
+//! Decides where messages and commands go, and moves connections between nodes.
+//!
+//! A [`Delivery`] is one node's part. It learns of the world and acts on it only through its [`Host`], so the simulation runs
+//! the same code as a node. Each file has one machine, with its own locks: none is for the whole node.
+//!
+//! Locks are taken in this order: a topic's requests, the copies, the members, a session, the queue of records.
+
+mod commands;
+mod copies;
+mod fan_out;
+mod flush;
+pub mod handle;
+pub mod host;
+pub mod members;
+mod posts;
+mod records;
+pub mod registry;
+mod spread;
+mod standbys;
+mod tally;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::auth::scope::Scope;
+use crate::delivery::copies::Copies;
+use crate::delivery::flush::Flushes;
+use crate::delivery::handle::Handle;
+use crate::delivery::host::{BoxThen, Host, Known, Then};
+use crate::delivery::members::Members;
+use crate::delivery::posts::Posts;
+use crate::delivery::records::Records;
+use crate::delivery::registry::Registry;
+use crate::delivery::spread::Spreads;
+use crate::delivery::standbys::Standbys;
+use crate::gateway::event::connection_info::ConnectionInfo;
+use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+use crate::message::outcome::Outcome;
+use crate::message::topic::Audience;
+use crate::session::Session;
+use crate::session::budget::Budget;
+use crate::session::profile::Client;
+
+/// How often to call [`Delivery::review`].
+pub const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+pub struct Delivery<H: Host> {
+    pub host: Arc<H>,
+    pub budget: Arc<Budget>,
+    pub registry: Registry<H>,
+    pub members: Members<H>,
+    settings: Settings,
+    posts: Posts,
+    spreads: Spreads,
+    records: Records<H>,
+    standbys: Standbys<H>,
+    flushes: Flushes,
+    copies: Copies<H>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    pub node: NodeId,
+    /// A node that was replaced has a new data directory, and does not have its predecessor's connections.
+    pub disk: DiskId,
+    /// Maximum time for a standby to confirm a message.
+    pub standby_timeout: Duration,
+}
+
+/// Where a connection is, as far as this node knows.
+pub enum Place<H: Host> {
+    Here(Arc<Handle<H>>),
+    At {
+        owner: NodeRun,
+        standby: Option<NodeRun>,
+    },
+    /// This node is taking it over, or had it in an earlier run.
+    Moving {
+        owner: NodeRun,
+        standby: Option<NodeRun>,
+    },
+    /// Outside the scope.
+    Foreign,
+    /// It has ended, unless the replica is behind.
+    Nowhere,
+}
+
+impl<H: Host> Delivery<H> {
+    pub fn new(host: Arc<H>, budget: Arc<Budget>, settings: Settings) -> Arc<Delivery<H>> {
+        Arc::new(Delivery {
+            members: Members::new(&host),
+            host,
+            budget,
+            registry: Registry::default(),
+            settings,
+            posts: Posts::default(),
+            spreads: Spreads::default(),
+            records: Records::default(),
+            standbys: Standbys::default(),
+            flushes: Flushes::default(),
+            copies: Copies::default(),
+        })
+    }
+
+    /// Accepts messages for a new connection. Its topics are committed before any later change of the directory.
+    pub fn open(
+        self: &Arc<Self>,
+        (info, owner): (ConnectionInfo, NodeRun),
+        client: Option<Client>,
+        groups: impl IntoIterator<Item = Arc<str>>,
+        attachment: H::Attachment,
+    ) -> Arc<Handle<H>> {
+        let handle =
+            Handle::new(self, (info, owner), Session::new(&self.budget, client), attachment);
+        self.registry.insert(handle.clone());
+        let own = handle.read(|session| session.profile.audiences(&handle.info));
+        let groups = handle.info.groups().map(Arc::from).chain(groups).map(Audience::Group);
+        let _ = self.members.join(&handle, own.into_iter().chain(groups));
+        handle
+    }
+
+    /// Replaces the user of the credentials, before the connection is shown.
+    pub fn set_user(&self, handle: &Arc<Handle<H>>, user: &str, then: impl Then<Outcome>) {
+        if let Some(before) = handle.user_id() {
+            self.members.leave(handle, Audience::User(before.into()));
+        }
+        handle.with(|session, _| session.profile.set_user(user));
+        let user = Some(user).filter(|user| !user.is_empty());
+        let joins = self.members.join(handle, user.map(|user| Audience::User(user.into())));
+        self.members.when_joined(handle, joins, then);
+    }
+
+    /// The connection has ended at this node, or has moved. It may be called again.
+    pub fn end(self: &Arc<Self>, handle: &Arc<Handle<H>>) {
+        let had_standby = handle.with(|session, out| {
+            session.end(out);
+            // For watchers, it stays in its groups.
+            session.profile.is_visible &= !session.has_moved();
+            session.had_standby()
+        });
+        self.members.leave_all(handle);
+        if !had_standby {
+            return self.registry.remove(handle);
+        }
+        let (delivery, ended) = (self.clone(), handle.clone());
+        let remove = Box::new(move |_| delivery.registry.remove(&ended));
+        handle.with(|session, out| session.when_ended(remove, Ok(()), out));
+    }
+
+    pub fn find(&self, id: ConnectionId, scope: &Scope) -> Place<H> {
+        let here = |handle: Arc<Handle<H>>| match scope.covers(&handle.info) {
+            true => Place::Here(handle),
+            false => Place::Foreign,
+        };
+        if let Some(handle) = self.registry.get(id) {
+            return here(handle);
+        }
+        let found = self.host.directory(|directory| {
+            let entry = directory.entry(id).ok_or(Place::Nowhere)?;
+            if !scope.covers_encoded(entry.common) {
+                return Err(Place::Foreign);
+            }
+            let (holder, standby) = (directory.holder(entry).ok_or(Place::Nowhere)?, entry.standby);
+            match directory.run(holder).is_some_and(|run| run.disk == self.settings.disk) {
+                true => Ok((holder, entry.owner, standby)),
+                false => Err(Place::At { owner: holder, standby }),
+            }
+        });
+        let (holder, owner, standby) = match found {
+            Ok(own) => own,
+            Err(place) => return place,
+        };
+        if self.copies.has(id) || self.host.standing().known() != Some(holder) {
+            return Place::Moving { owner, standby };
+        }
+        // A connection that was taken over is registered before its copy is removed.
+        self.registry.get(id).map_or(Place::Nowhere, here)
+    }
+
+    /// Call this when a run joins or is evicted, when a pause ends, and every [`REVIEW_INTERVAL`].
+    pub fn review(self: &Arc<Self>) {
+        self.review_standbys();
+        self.review_copies();
+    }
+
+    /// Everything that this node holds or waits for, by name. All of it is zero at rest, without connections.
+    pub fn counters(&self) -> [(&'static str, usize); 8] {
+        [
+            ("connections", self.registry.len()),
+            ("topics", self.members.topics()),
+            ("copies", self.copies.len()),
+            ("bytes", self.budget.bytes() as usize),
+            ("posts", self.posts.len()),
+            ("publishes", self.spreads.len()),
+            ("records", self.records.len()),
+            ("standbys", self.standbys.len() + self.flushes.len()),
+        ]
+    }
+
+    /// Whether the run of a handle owns its connection, once the replica has all that was committed before the call. False if
+    /// the run is over.
+    fn when_owned(self: &Arc<Self>, handle: Arc<Handle<H>>, then: BoxThen<bool>) {
+        let delivery = self.clone();
+        self.host.synchronize(None, move |known| {
+            let (id, run, host) = (handle.info.connection, handle.owner, delivery.host.clone());
+            if known == Known::Everything {
+                then(host.directory(|all| all.entry(id).is_some_and(|entry| entry.owner == run)));
+            } else if host.standing().run == Some(run) {
+                host.after(RETRY_PAUSE, move || delivery.when_owned(handle, then));
+            } else {
+                then(false);
+            }
+        });
+    }
+
+    fn is_current(&self, run: NodeRun) -> bool {
+        self.host.directory(|directory| directory.is_current(run))
+    }
+}

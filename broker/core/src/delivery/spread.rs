@@ -1,0 +1,357 @@
+//! Sends a command to all nodes with connections of a topic.
+//!
+//! * A request goes at once to the nodes that this replica knows to have connections of the topic, once to each.
+//! * It also goes to the nodes that the replica learns of until it is synchronized with the cluster. So it reaches every
+//!   connection that joined before the request, even if this replica is behind.
+//! * Requests from this node for one topic arrive at each node in the order of the calls, without gaps: a node that
+//!   appears while requests wait for the synchronization gets all of these, in order.
+//! * Published messages have numbers, so that a connection with a standby receives each once, whichever node has it then.
+//!   A node without a run cannot number them, and rejects them.
+//! * Other requests act only at a connection's owner. Once all nodes have answered, those with copies are asked again, for
+//!   the connections that they have taken over meanwhile. The whole request is repeated if a node ended, or lost a member, while
+//!   it was applied. So a connection that moves is not missed.
+//! * A paused node still delivers what others publish. Otherwise its clients would have a gap when it continues.
+//! * The publish of a client outlasts a pause, because the client may never learn of a failure.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::cluster::directory::Directory;
+use crate::delivery::host::{BoxThen, Host, Known, Lost, Spread, Standing};
+use crate::delivery::tally::Tally;
+use crate::delivery::{Delivery, RETRY_PAUSE};
+use crate::ids::{NodeId, NodeRun};
+use crate::message::command::{AudienceRequest, Change, Command};
+use crate::message::outcome::{DeliverError, Reached};
+use crate::message::publication::PublicationId;
+use crate::message::topic::TopicId;
+
+/// Requests that wait for the synchronization. Further ones are rejected as busy. Clients have their own limits.
+const WAITING_MAX: usize = 16 * 1024;
+/// A replica that takes longer to catch up may have a slow disk.
+const CATCH_UP_MAX: Duration = Duration::from_millis(250);
+/// How long a node that serves without a quorum waits for another one.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+type Total = Result<Reached, DeliverError>;
+
+#[derive(Default)]
+pub(super) struct Spreads {
+    topics: Mutex<BTreeMap<TopicId, Arc<Mutex<Unsettled>>>>,
+    waiting: AtomicUsize,
+    /// Number of requests so far.
+    sent: AtomicU64,
+    /// Nodes for which publishes without a quorum do not wait.
+    silent: Mutex<BTreeSet<NodeId>>,
+}
+
+/// The requests for a topic that wait for the synchronization.
+struct Unsettled {
+    /// The runs that have got all of `requests`.
+    runs: BTreeSet<NodeRun>,
+    requests: VecDeque<Sent>,
+    /// No longer in the map: take another.
+    is_over: bool,
+}
+
+struct Sent {
+    spread: Spread,
+    deadline: Instant,
+    /// The run of the client that publishes it.
+    client_of: Option<NodeRun>,
+    /// The answer of the synchronization. So the caller is never answered while its topic is locked.
+    tally: Tally<Total>,
+}
+
+impl<H: Host> Delivery<H> {
+    /// Sends a request to all connections of its topic. `client_of` is the run of the client that publishes it.
+    pub fn send_to_audience(
+        self: &Arc<Self>,
+        request: AudienceRequest,
+        (deadline, client_of): (Instant, Option<NodeRun>),
+        then: BoxThen<Total>,
+    ) {
+        match request.is_publish() {
+            true => self.spread(request, (deadline, client_of), then),
+            false => self.spread_until_whole(request, deadline, 0, then),
+        }
+    }
+
+    /// Applies a request other than a publish, also to members that move meanwhile. `closed` were closed in earlier rounds.
+    fn spread_until_whole(
+        self: &Arc<Self>,
+        request: AudienceRequest,
+        deadline: Instant,
+        closed: u64,
+        then: BoxThen<Total>,
+    ) {
+        let (delivery, again) = (self.clone(), request.clone());
+        let on_round = move |total: Total| match total {
+            Ok(Reached { is_incomplete: true, .. })
+                if delivery.host.now() + RETRY_PAUSE >= deadline =>
+            {
+                then(Err(DeliverError::Unknown));
+            }
+            Ok(Reached { is_incomplete: true, accepted, .. }) => {
+                // A repetition finds the same members again, unless they were closed.
+                let adds_up = matches!(again.command, Command::Change(Change::Close(_)));
+                let closed = if adds_up { closed + accepted } else { 0 };
+                delivery.host.clone().after(RETRY_PAUSE, move || {
+                    delivery.spread_until_whole(again, deadline, closed, then);
+                });
+            }
+            total => then(total.map(|sum| Reached { accepted: sum.accepted + closed, ..sum })),
+        };
+        let (delivery, again) = (self.clone(), request.clone());
+        let on_owners = move |mut total: Total| {
+            let standbys = total.as_mut().map(|reached| mem::take(&mut reached.standbys));
+            let (standbys, tally) = (standbys.unwrap_or_default(), Tally::new(total, on_round));
+            for (run, takeovers) in standbys {
+                let request =
+                    AudienceRequest { taken_over_after: Some(takeovers), ..again.clone() };
+                delivery.ask_again(run, request, deadline, tally.split());
+            }
+            tally.finish();
+        };
+        self.spread(request, (deadline, None), Box::new(on_owners));
+    }
+
+    /// The connections of the run may continue elsewhere if it is evicted, so the outcome is unknown then.
+    fn ask_again(
+        self: &Arc<Self>,
+        run: NodeRun,
+        request: AudienceRequest,
+        deadline: Instant,
+        total: Tally<Total>,
+    ) {
+        let delivery = self.clone();
+        let tally = Tally::new(Ok(Reached::default()), move |reached: Total| {
+            let reached = reached.ok().filter(|_| delivery.is_current(run));
+            add(total, reached.unwrap_or_else(Reached::unknown_node));
+        });
+        let spread = Spread { request, publication: None, encoded: OnceLock::new() };
+        let sent = Sent { spread, deadline, client_of: None, tally };
+        self.send_to(run, &sent);
+        sent.tally.finish();
+    }
+
+    /// Sends a request once to each node with members.
+    fn spread(
+        self: &Arc<Self>,
+        request: AudienceRequest,
+        (deadline, client_of): (Instant, Option<NodeRun>),
+        then: BoxThen<Total>,
+    ) {
+        let (standing, spreads) = (self.host.standing(), &self.spreads);
+        let Some(publisher) = client_of.or(standing.may_act()).or(standing.left) else {
+            return then(Err(DeliverError::NO_QUORUM));
+        };
+        if spreads.waiting.fetch_add(1, Ordering::AcqRel) >= WAITING_MAX && client_of.is_none() {
+            spreads.waiting.fetch_sub(1, Ordering::AcqRel);
+            return then(Err(DeliverError::BUSY));
+        }
+        let topic = request.topic.id();
+        loop {
+            let (shared, is_new) = self.unsettled(topic);
+            let mut unsettled = shared.lock();
+            if unsettled.is_over {
+                continue;
+            }
+            // Numbers of a topic grow in the order in which its requests are sent.
+            let number = spreads.sent.fetch_add(1, Ordering::Relaxed) + 1;
+            let publication = Some(PublicationId { publisher, topic, number });
+            let spread = Spread { request, publication, encoded: OnceLock::new() };
+            let tally = Tally::new(Ok(Reached::default()), then);
+            let sent = Sent { spread, deadline, client_of, tally };
+            unsettled.runs.iter().for_each(|run| self.send_to(*run, &sent));
+            unsettled.requests.push_back(sent);
+            drop(unsettled);
+            if is_new {
+                self.settle_topic(topic, shared);
+            }
+            return;
+        }
+    }
+
+    fn unsettled(&self, topic: TopicId) -> (Arc<Mutex<Unsettled>>, bool) {
+        let mut topics = self.spreads.topics.lock();
+        if let Some(unsettled) = topics.get(&topic) {
+            return (unsettled.clone(), false);
+        }
+        let (runs, requests) = (self.runs_with(topic), VecDeque::new());
+        let unsettled = Arc::new(Mutex::new(Unsettled { runs, requests, is_over: false }));
+        topics.insert(topic, unsettled.clone());
+        (unsettled, true)
+    }
+
+    fn runs_with(&self, topic: TopicId) -> BTreeSet<NodeRun> {
+        self.host.directory(|directory| directory.runs_with(topic).map(|(run, _)| run).collect())
+    }
+
+    /// Synchronizes the replica until no request for the topic waits.
+    fn settle_topic(self: &Arc<Self>, topic: TopicId, shared: Arc<Mutex<Unsettled>>) {
+        let mut topics = self.spreads.topics.lock();
+        let mut unsettled = shared.lock();
+        let covered = unsettled.requests.len();
+        if covered == 0 {
+            unsettled.is_over = true;
+            topics.remove(&topic);
+            return;
+        }
+        drop((unsettled, topics));
+        let delivery = self.clone();
+        let then = move |known| match delivery.on_synchronized((topic, &shared), covered, known) {
+            true => delivery.settle_topic(topic, shared),
+            false => {
+                let host = delivery.host.clone();
+                host.after(RETRY_INTERVAL, move || delivery.settle_topic(topic, shared));
+            }
+        };
+        match self.host.standing().is_paused() {
+            true => self.host.after(Duration::ZERO, || then(Known::Nothing)),
+            false => self.host.synchronize(Some(CATCH_UP_MAX), then),
+        }
+    }
+
+    /// Sends all waiting requests to the runs that the replica has learned of. Settles the first `covered` ones, which were
+    /// sent before the synchronization began. False if some of them wait for a quorum.
+    fn on_synchronized(
+        self: &Arc<Self>,
+        (topic, shared): (TopicId, &Mutex<Unsettled>),
+        covered: usize,
+        known: Known,
+    ) -> bool {
+        let all = |directory: &Directory| directory.current_runs().map(|(run, _)| run).collect();
+        let runs = match known {
+            Known::Everything => self.runs_with(topic),
+            Known::Runs => self.host.directory(all),
+            Known::Nothing => BTreeSet::new(),
+        };
+        let (standing, now) = (self.host.standing(), self.host.now());
+        let is_settled = |sent: &Sent| {
+            known != Known::Nothing
+                || standing.serves_without_quorum && sent.spread.request.is_publish()
+        };
+        let waits = |sent: &Sent| {
+            let is_own = sent.client_of.is_some_and(|run| standing.run == Some(run));
+            !is_settled(sent) && is_own && now < sent.deadline
+        };
+        let mut unsettled = shared.lock();
+        let new: Vec<_> = runs.difference(&unsettled.runs).copied().collect();
+        for run in new {
+            unsettled.requests.iter().for_each(|sent| self.send_to(run, sent));
+            unsettled.runs.insert(run);
+        }
+        let (waiting, ended): (Vec<_>, _) = unsettled.requests.drain(..covered).partition(waits);
+        waiting.into_iter().rev().for_each(|sent| unsettled.requests.push_front(sent));
+        drop(unsettled);
+        let is_all = ended.len() == covered;
+        for sent in ended {
+            self.spreads.waiting.fetch_sub(1, Ordering::AcqRel);
+            match is_settled(&sent) {
+                true => sent.tally.finish(),
+                false => sent.tally.add(|total| *total = Err(DeliverError::NO_QUORUM)),
+            }
+        }
+        is_all
+    }
+
+    fn send_to(self: &Arc<Self>, run: NodeRun, sent: &Sent) {
+        let (Sent { spread, deadline, client_of, .. }, tally) = (sent, sent.tally.split());
+        let (standing, is_publish) = (self.host.standing(), spread.request.is_publish());
+        if run.node == self.settings.node {
+            return match run_for(standing, &spread.request) == Some(run) {
+                true => self.fan_out(run, spread, Box::new(|reached| add(tally, reached))),
+                // Its connections have ended.
+                false if is_publish && standing.left == Some(run) => tally.finish(),
+                false => add(tally, Reached::unknown_node()),
+            };
+        }
+        let timeout = deadline.saturating_duration_since(self.host.now());
+        if standing.serves_without_quorum && standing.is_paused() && is_publish {
+            return self.send_without_quorum(run, spread, timeout.min(SILENCE_MAX), tally);
+        }
+        let (delivery, deadline, outlasts) = (self.clone(), *deadline, client_of.is_some());
+        self.host.spread(run, spread, timeout, move |answer| match answer {
+            Ok(Ok(reached)) => add(tally, reached),
+            // Only a run that has ended rejects a publish.
+            Ok(Err(DeliverError::FENCED)) if is_publish => tally.finish(),
+            // Its connections have ended. Those with a standby get a message there.
+            Err(_) if !delivery.is_current(run) => {
+                add(tally, Reached { is_incomplete: !is_publish, ..Reached::default() });
+            }
+            Err(Lost::NotSent | Lost::Unknown) if outlasts => {
+                delivery.answer_after_end(run, deadline, tally);
+            }
+            Ok(Err(_)) | Err(_) => add(tally, Reached::unknown_node()),
+        });
+    }
+
+    /// Nobody evicts a dead node now. So a publish succeeds without it, and the next ones do not wait for it.
+    fn send_without_quorum(
+        self: &Arc<Self>,
+        run: NodeRun,
+        spread: &Spread,
+        timeout: Duration,
+        tally: Tally<Total>,
+    ) {
+        let is_silent = self.spreads.silent.lock().contains(&run.node);
+        let (delivery, awaited) = (self.clone(), (!is_silent).then(|| tally.split()));
+        tally.finish();
+        self.host.spread(run, spread, timeout, move |answer| {
+            let reached = answer.ok().and_then(Result::ok);
+            match reached {
+                Some(_) => delivery.spreads.silent.lock().remove(&run.node),
+                None => delivery.spreads.silent.lock().insert(run.node),
+            };
+            if let Some(tally) = awaited {
+                add(tally, reached.unwrap_or_default());
+            }
+        });
+    }
+
+    /// The node has probably restarted. Then no member is left that could miss the message.
+    fn answer_after_end(self: Arc<Self>, run: NodeRun, deadline: Instant, tally: Tally<Total>) {
+        if !self.is_current(run) {
+            tally.finish();
+        } else if self.host.now() >= deadline {
+            add(tally, Reached::unknown_node());
+        } else {
+            let host = self.host.clone();
+            host.after(RETRY_INTERVAL, move || self.answer_after_end(run, deadline, tally));
+        }
+    }
+
+    /// Handles a request from another node for the members of `run`.
+    pub fn on_spread(self: &Arc<Self>, run: NodeRun, spread: &Spread, then: BoxThen<Total>) {
+        match run_for(self.host.standing(), &spread.request) == Some(run) {
+            true => self.fan_out(run, spread, Box::new(|reached| then(Ok(reached)))),
+            false => then(Err(DeliverError::FENCED)),
+        }
+    }
+}
+
+impl Spreads {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.load(Ordering::Acquire) + self.topics.lock().len()
+    }
+}
+
+/// The run under which this node may apply a request.
+fn run_for(standing: Standing, request: &AudienceRequest) -> Option<NodeRun> {
+    if request.is_publish() { standing.run } else { standing.may_act() }
+}
+
+fn add(tally: Tally<Total>, reached: Reached) {
+    tally.add(|total| {
+        if let Ok(sum) = total {
+            sum.add(reached);
+        }
+    });
+}

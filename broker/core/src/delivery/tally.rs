@@ -1,0 +1,44 @@
+//! Adds up answers that arrive in any order.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::delivery::host::{BoxThen, Then};
+
+/// One answer that is still to come. After the last, the sum is passed on.
+pub(super) struct Tally<T>(Arc<Mutex<State<T>>>);
+
+/// The number of open answers, and the sum with its receiver.
+type State<T> = (usize, Option<(T, BoxThen<T>)>);
+
+impl<T> Tally<T> {
+    pub(super) fn new(sum: T, then: impl Then<T>) -> Tally<T> {
+        Tally(Arc::new(Mutex::new((1, Some((sum, Box::new(then)))))))
+    }
+
+    /// Expects one more answer.
+    pub(super) fn split(&self) -> Tally<T> {
+        self.0.lock().0 += 1;
+        Tally(self.0.clone())
+    }
+
+    pub(super) fn add(self, add: impl FnOnce(&mut T)) {
+        let mut state = self.0.lock();
+        let (open, rest) = &mut *state;
+        *open -= 1;
+        if let Some((sum, _)) = rest {
+            add(sum);
+        }
+        let finished = rest.take_if(|_| *open == 0);
+        drop(state);
+        if let Some((sum, then)) = finished {
+            then(sum);
+        }
+    }
+
+    /// This answer adds nothing.
+    pub(super) fn finish(self) {
+        self.add(|_| ());
+    }
+}

@@ -1,0 +1,88 @@
+//! Commands of backends and clients: for one connection, or for all of a topic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::connection::CloseFrame;
+use crate::ids::ConnectionId;
+use crate::message::filter::Filter;
+use crate::message::permissions::{Permission, PermissionAction};
+use crate::message::post::Post;
+use crate::message::topic::Topic;
+
+#[derive(Debug, Clone)]
+pub enum Command {
+    Post(Post),
+    /// Describes a connection, or counts those of a topic.
+    Get,
+    /// Lists the connections of a topic with the lowest IDs.
+    List {
+        /// Only connections with higher IDs.
+        after: Option<ConnectionId>,
+        members_max: usize,
+    },
+    Change(Change),
+}
+
+/// Making a change twice has the same effect as making it once.
+#[derive(Debug, Clone)]
+pub enum Change {
+    AddToGroups(Vec<Arc<str>>),
+    /// If empty, from all groups.
+    RemoveFromGroups(Vec<Arc<str>>),
+    /// Empty values remove their tags.
+    SetTags(TagChanges),
+    Close(CloseFrame),
+    /// Only for one connection.
+    Permission(PermissionCommand),
+}
+
+/// Values by the names of tags.
+pub type TagChanges = BTreeMap<Box<str>, Box<str>>;
+
+/// Checks or changes what a client may do with a group.
+#[derive(Debug, Clone)]
+pub struct PermissionCommand {
+    pub action: PermissionAction,
+    pub permission: Permission,
+    pub group: Arc<str>,
+}
+
+#[derive(Debug, Clone)]
+pub struct ConnectionRequest {
+    pub connection: ConnectionId,
+    pub command: Command,
+}
+
+/// A request to all connections of a topic.
+#[derive(Debug, Clone)]
+pub struct AudienceRequest {
+    pub topic: Topic,
+    /// Connections to leave out.
+    pub except: BTreeSet<ConnectionId>,
+    /// Connections must fulfil it.
+    pub filter: Option<Filter>,
+    pub command: Command,
+    /// If set, only for the connections that the node has taken over since it reported this number.
+    pub taken_over_after: Option<u64>,
+}
+
+impl Command {
+    pub fn post(&self) -> Option<&Post> {
+        match self {
+            Command::Post(post) => Some(post),
+            Command::Get | Command::List { .. } | Command::Change(_) => None,
+        }
+    }
+}
+
+impl AudienceRequest {
+    pub fn new(topic: Topic, command: Command) -> AudienceRequest {
+        let except = BTreeSet::new();
+        AudienceRequest { topic, except, filter: None, command, taken_over_after: None }
+    }
+
+    pub fn is_publish(&self) -> bool {
+        self.command.post().is_some()
+    }
+}

@@ -1,0 +1,39 @@
+//! A message in the encoding of a client's protocol.
+
+use bytes::Bytes;
+
+use crate::connection::message::Message;
+
+/// Encoded once for all clients with the same protocol. Cheap to clone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SharedFrame {
+    message: Message,
+    fields_at: usize,
+}
+
+impl SharedFrame {
+    /// `fields_at` tells the protocol where it can insert a client's number. `None` if that is outside the message.
+    pub fn new(message: Message, fields_at: usize) -> Option<SharedFrame> {
+        message.payload.get(fields_at..)?;
+        Some(SharedFrame { message, fields_at })
+    }
+
+    /// The same frame in other memory. `payload` must equal that of its message.
+    pub fn with_payload(&self, payload: Bytes) -> SharedFrame {
+        SharedFrame { message: Message::new(self.message.kind, payload), fields_at: self.fields_at }
+    }
+
+    pub fn fields_at(&self) -> usize {
+        self.fields_at
+    }
+
+    /// The message without a number.
+    pub fn message(&self) -> &Message {
+        &self.message
+    }
+
+    /// The size without a number.
+    pub fn bytes(&self) -> usize {
+        self.message.payload.len()
+    }
+}

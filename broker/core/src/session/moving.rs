@@ -1,0 +1,191 @@
+//! The calls of a session that give it a standby and move it: at its owner, and at the standby.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use crate::connection::CloseCause;
+use crate::gateway::event::connection_info::ConnectionInfo;
+use crate::ids::NodeRun;
+use crate::message::outcome::{DeliverError, SessionDetails};
+use crate::session::budget::Budget;
+use crate::session::effects::Effects;
+use crate::session::profile::{Client, CopiedProfile};
+use crate::session::protection::Protection;
+use crate::session::protocol::Protocol;
+use crate::session::record::{CopyRecord, MessageRecord, Record};
+use crate::session::replication::Held;
+use crate::session::standby::Standby;
+use crate::session::{Applied, Queued, Role, Session, StandbyEvent};
+
+impl<R> Session<R> {
+    // ---- at the owner ----
+
+    /// The node that gets the records.
+    pub fn standby(&self) -> Option<NodeRun> {
+        self.protection()?.standby()
+    }
+
+    /// Whether the connection would continue at another node if this one failed.
+    pub fn is_protected(&self) -> bool {
+        self.protection().is_some_and(|own| own.is_protected() || own.is_handing_over())
+    }
+
+    pub fn has_moved(&self) -> bool {
+        self.protection().is_some_and(Protection::has_moved)
+    }
+
+    /// Whether this node has taken the connection over after this many others.
+    pub fn was_taken_over_after(&self, takeovers: u64) -> bool {
+        self.owner().is_some_and(|owner| owner.takeover > takeovers)
+    }
+
+    /// `None` if the client cannot return to the connection.
+    pub fn details(&self, now: Instant) -> Option<SessionDetails> {
+        let owner = self.owner()?;
+        Some(SessionDetails {
+            away: owner.suspended_at.map(|since| now.saturating_duration_since(since)),
+            unacknowledged: owner.messages.len(),
+            standby: self.standby().filter(|_| self.is_protected()).map(|standby| standby.node),
+        })
+    }
+
+    /// From now on, a lost standby must be replaced.
+    pub fn keep_protected(&mut self) {
+        if let Role::Owner(owner) = &mut self.role {
+            owner.wants_standby = true;
+        }
+    }
+
+    pub fn needs_standby(&self) -> bool {
+        self.owner().is_some_and(|owner| owner.wants_standby) && self.next_copy().is_some()
+    }
+
+    /// The number of the first record of a new copy. `None` if the connection has a standby, is over, or cannot have one.
+    pub fn next_copy(&self) -> Option<u64> {
+        let is_alone = self.protection().is_none_or(Protection::is_alone);
+        let first = self.protection().map_or(1, Protection::upcoming_record);
+        (is_alone && self.is_reliable() && !self.is_over()).then_some(first)
+    }
+
+    /// Sends a copy, if [`Session::next_copy`] allows it. The caller is answered once the standby has joined the topics.
+    pub fn copy_to(
+        &mut self,
+        now: Instant,
+        (standby, info): (NodeRun, &ConnectionInfo),
+        caller: R,
+        out: &mut Effects<R>,
+    ) {
+        let Role::Owner(owner) = &mut self.role else { return };
+        // The copy has the user even if the credentials name it.
+        let user = Box::<str>::from(self.profile.user(info).unwrap_or_default());
+        self.profile.set_user(&user);
+        let (messages, keys) = (&owner.messages, self.recent.iter().flat_map(|keys| keys.iter()));
+        let copy = Record::Copy(Box::new(CopyRecord {
+            context: Bytes::from(info.encode()),
+            state: self.profile.copy(),
+            last: messages.iter().next().map_or(messages.last(), |(first, ..)| first - 1),
+            received: owner.received.iter().collect(),
+            keys: keys.map(|(key, print, at)| (key, print, now.duration_since(at))).collect(),
+        }));
+        let messages = messages.iter().map(|(number, frame, expires_at)| {
+            let (frame, publication, key) = (frame.clone(), None, None);
+            Record::Message(Box::new(MessageRecord { number, frame, expires_at, publication, key }))
+        });
+        let records = [copy].into_iter().chain(messages).collect();
+        owner.replication.get_or_insert_default().begin(standby, records, caller, out);
+    }
+
+    pub fn on_standby(&mut self, event: StandbyEvent, out: &mut Effects<R>) {
+        let Role::Owner(owner) = &mut self.role else { return };
+        let Some(replication) = &mut owner.replication else { return };
+        let released = replication.on(event, &mut self.profile, out);
+        owner.release(&mut self.outbox, released, out);
+        if matches!(event, StandbyEvent::Moved) && self.has_moved() {
+            (self.close_request, out.wakes) = (Some(CloseCause::Moved), true);
+        }
+    }
+
+    /// Answers once all changes of the profile so far hold at any node that continues the connection.
+    pub fn confirm(&mut self, caller: R, out: &mut Effects<R>) {
+        match self.role.replication() {
+            Some(replication) => replication.confirm(&mut self.profile, caller, out),
+            None => out.answer(caller, Ok(())),
+        }
+    }
+
+    /// Answers once the connection has a standby, or with an error once it has none.
+    pub fn when_settled(&mut self, caller: R, out: &mut Effects<R>) {
+        match self.role.replication() {
+            Some(replication) => replication.when_settled(&mut self.profile, caller, out),
+            None => out.answer(caller, Err(DeliverError::Unknown)),
+        }
+    }
+
+    /// Asks the standby to take over, and answers whether it has. The client must have no socket.
+    pub fn hand_over(&mut self, caller: R, out: &mut Effects<R>) {
+        match self.role.replication() {
+            Some(replication) => replication.hand_over(&mut self.profile, caller, out),
+            None => out.answer(caller, Err(DeliverError::Unknown)),
+        }
+    }
+
+    fn protection(&self) -> Option<&Protection<Held<R>>> {
+        self.owner()?.protection()
+    }
+
+    // ---- at the standby ----
+
+    /// The copy of a connection of `owner`, and the groups that it must join. `None` if the record is malformed.
+    pub fn of_copy(
+        (now, budget): (Instant, &Arc<Budget>),
+        (owner, number, copy): (NodeRun, u64, &CopyRecord),
+        protocol: impl FnOnce(&str) -> Option<&'static dyn Protocol>,
+    ) -> Option<(Session<R>, BTreeSet<Arc<str>>)> {
+        let copied = CopiedProfile::decode(&copy.state)?;
+        let client = Client { protocol: Some(protocol(&copied.subprotocol)?), ..Client::default() };
+        let mut session = Session::new(budget, Some(client));
+        let recent = session.recent.insert(Box::default());
+        for (key, fingerprint, age) in &copy.keys {
+            let at = now.checked_sub(*age).unwrap_or(now);
+            recent.on_accepted(at, *key, *fingerprint, Queued::Kept);
+        }
+        session.role = Role::Standby(Box::new(Standby::new(now, owner, number, copy)));
+        session.is_shut = true;
+        let groups = session.profile.restore(copied);
+        Some((session, groups))
+    }
+
+    /// Applies a record of an owner, with its number. `None` if it is refused.
+    pub fn on_record(&mut self, now: Instant, record: (NodeRun, u64, Record)) -> Option<Applied> {
+        let Role::Standby(standby) = &mut self.role else { return None };
+        let (limits, recent) = (self.charge.budget.limits, self.recent.get_or_insert_default());
+        let applied =
+            standby.apply((now, limits.unacknowledged), record, &mut self.profile, recent);
+        if applied == Some(Applied::Ended) {
+            self.role = Role::Simple;
+        }
+        applied
+    }
+
+    /// Refuses all further records. False if the copy was dropped before.
+    pub fn begin_takeover(&mut self) -> bool {
+        let Role::Standby(standby) = &mut self.role else { return false };
+        standby.is_taking_over = true;
+        true
+    }
+
+    /// This node owns the connection now, as the `takeover`th that it has taken over.
+    pub fn take_over(&mut self, now: Instant, takeover: u64) {
+        let Role::Standby(standby) = mem::replace(&mut self.role, Role::Simple) else { return };
+        let limits = self.charge.budget.limits.unacknowledged;
+        let owner = standby.into_owner((now, limits), takeover, &mut self.profile);
+        if !owner.messages.is_recoverable() {
+            self.close_request = Some(CloseCause::Unacknowledged);
+        }
+        (self.role, self.is_shut) = (Role::Owner(Box::new(owner)), false);
+    }
+}

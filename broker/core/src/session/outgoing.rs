@@ -1,0 +1,74 @@
+//! A message on its way into the queues of this node's clients.
+
+use std::cell::{OnceCell, RefCell};
+use std::sync::Arc;
+
+use crate::connection::message::Message;
+use crate::message::frame::SharedFrame;
+use crate::message::post::{Body, Post, Source};
+use crate::message::publication::PublicationId;
+use crate::message::topic::{Audience, Topic};
+use crate::session::budget::Budget;
+use crate::session::protocol::Protocol;
+
+/// It is encoded at most once for each protocol.
+pub struct Outgoing<'p> {
+    pub post: &'p Post,
+    /// Absent if the message is for one connection.
+    pub topic: Option<&'p Topic>,
+    pub publication: Option<PublicationId>,
+    plain: OnceCell<Message>,
+    /// By the name of the protocol.
+    frames: RefCell<Vec<(&'static str, SharedFrame)>>,
+}
+
+/// The message for one client.
+pub(super) enum Encoded {
+    Plain(Message),
+    /// It gets the next number of a reliable client.
+    Numbered(SharedFrame),
+}
+
+impl<'p> Outgoing<'p> {
+    pub fn for_one(post: &'p Post) -> Outgoing<'p> {
+        let (plain, frames) = (OnceCell::new(), RefCell::default());
+        Outgoing { post, topic: None, publication: None, plain, frames }
+    }
+
+    pub fn for_topic(
+        post: &'p Post,
+        topic: &'p Topic,
+        publication: Option<PublicationId>,
+    ) -> Outgoing<'p> {
+        Outgoing { topic: Some(topic), publication, ..Outgoing::for_one(post) }
+    }
+
+    pub(super) fn encode(&self, protocol: Option<&dyn Protocol>, budget: &Arc<Budget>) -> Encoded {
+        let body = &self.post.body;
+        match protocol.filter(|_| !matches!(body, Body::Encoded(_))) {
+            None if self.topic.is_none() => Encoded::Plain(body.plain()),
+            None => Encoded::Plain(self.plain.get_or_init(|| body.plain().for_many()).clone()),
+            Some(protocol) => {
+                let mut frames = self.frames.borrow_mut();
+                let frame = match frames.iter().position(|(name, _)| *name == protocol.name()) {
+                    Some(known) => &frames[known].1,
+                    None => &frames.push_mut((protocol.name(), self.frame(protocol, budget))).1,
+                };
+                match protocol.is_reliable() {
+                    true => Encoded::Numbered(frame.clone()),
+                    false => Encoded::Plain(frame.message().clone()),
+                }
+            }
+        }
+    }
+
+    fn frame(&self, protocol: &dyn Protocol, budget: &Arc<Budget>) -> SharedFrame {
+        let from_user = self.post.from_user.as_deref();
+        let source = match self.topic.map(|topic| &topic.audience) {
+            Some(Audience::Group(group)) => Source::Group { group, from_user },
+            Some(Audience::Everyone | Audience::User(_)) | None => Source::Server,
+        };
+        let frame = protocol.encode(source, &self.post.body.content());
+        if protocol.is_reliable() { budget.charge(&frame) } else { frame }
+    }
+}

@@ -1,0 +1,24 @@
+//! The seam between a session and the protocol that its client speaks.
+
+use crate::connection::CloseFrame;
+use crate::connection::message::Message;
+use crate::message::content::Content;
+use crate::message::frame::SharedFrame;
+use crate::message::post::Source;
+
+/// Encodes what a session sends. A client without a protocol gets payloads as they are.
+pub trait Protocol: Sync {
+    fn name(&self) -> &'static str;
+
+    /// Whether the client acknowledges numbered messages. Only then can it return, and its connection move.
+    fn is_reliable(&self) -> bool;
+
+    /// Called once for all clients of a node that get a message.
+    fn encode(&self, source: Source<'_>, content: &Content) -> SharedFrame;
+
+    /// Adds the number of one reliable client.
+    fn number(&self, frame: &SharedFrame, number: u64) -> Message;
+
+    /// The last message of a connection that a backend closes.
+    fn farewell(&self, frame: &CloseFrame) -> Option<Message>;
+}

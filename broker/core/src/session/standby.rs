@@ -1,0 +1,95 @@
+//! The copy of a connection at its standby.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::connection::recent::Recent;
+use crate::ids::NodeRun;
+use crate::message::publication::Received;
+use crate::session::copied_messages::CopiedMessages;
+use crate::session::owner::{Owner, Queued};
+use crate::session::profile::{CopiedProfile, Profile};
+use crate::session::record::{CopyRecord, MessageRecord, Record};
+use crate::session::resend::ResendLimits;
+
+/// An owner that fails may have sent more events than its standby knows. Their numbers are skipped.
+const UNKNOWN_EVENTS_MAX: u64 = 1 << 32;
+
+pub(super) struct Standby {
+    pub(super) messages: CopiedMessages,
+    owner: NodeRun,
+    /// The owner has sent everything, including the number of its last event.
+    is_handed_over: bool,
+    /// From now on, the owner can accept nothing for the connection.
+    pub(super) is_taking_over: bool,
+}
+
+/// The work that is left before a record may be confirmed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Applied {
+    Done,
+    /// The copy must be a member of exactly these groups.
+    Groups(BTreeSet<Arc<str>>),
+    TakeOver,
+    /// The copy must be dropped.
+    Ended,
+}
+
+impl Standby {
+    /// `record` is the number of the copy.
+    pub(super) fn new(now: Instant, owner: NodeRun, record: u64, copy: &CopyRecord) -> Standby {
+        let mut received = Received::default();
+        for id in &copy.received {
+            received.on_received(now, *id);
+        }
+        let messages = CopiedMessages::new(record, copy.last, received);
+        Standby { messages, owner, is_handed_over: false, is_taking_over: false }
+    }
+
+    /// `None` if the record is refused: an earlier one is missing, or this node takes the connection over.
+    pub(super) fn apply(
+        &mut self,
+        (now, limits): (Instant, ResendLimits),
+        (owner, number, record): (NodeRun, u64, Record),
+        profile: &mut Profile,
+        recent: &mut Recent<Queued>,
+    ) -> Option<Applied> {
+        if owner != self.owner || self.is_taking_over || !self.messages.accept_record(number) {
+            return None;
+        }
+        match record {
+            Record::Copy(_) => return None,
+            Record::Message(message) => {
+                let MessageRecord { number, frame, expires_at, publication, key } = *message;
+                self.messages.on_numbered(now, limits, number, publication, (frame, expires_at));
+                if let Some((key, fingerprint)) = key {
+                    recent.on_accepted(now, key, fingerprint, Queued::Kept);
+                }
+            }
+            Record::Acknowledged(number) => self.messages.on_acknowledged(number),
+            Record::Succeeded(ack_id) => profile.on_succeeded(ack_id),
+            Record::State(state) => {
+                return Some(Applied::Groups(profile.restore(CopiedProfile::decode(&state)?)));
+            }
+            Record::HandOver => {
+                self.is_handed_over = true;
+                return Some(Applied::TakeOver);
+            }
+            Record::End => return Some(Applied::Ended),
+        }
+        Some(Applied::Done)
+    }
+
+    /// The client has no socket yet.
+    pub(super) fn into_owner<R>(
+        self,
+        (now, limits): (Instant, ResendLimits),
+        takeover: u64,
+        profile: &mut Profile,
+    ) -> Owner<R> {
+        profile.events += if self.is_handed_over { 0 } else { UNKNOWN_EVENTS_MAX };
+        let (messages, received) = self.messages.take_over(now, limits);
+        Owner { messages, received, suspended_at: Some(now), takeover, ..Owner::default() }
+    }
+}

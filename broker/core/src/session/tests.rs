@@ -1,0 +1,157 @@
+//! Orders of events that are too rare for the simulation, and the limits of memory.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use super::*;
+use crate::connection::CloseFrame;
+use crate::connection::outbox::OutboxLimits;
+use crate::gateway::event::connection_info::{ConnectionInfo, Endpoint};
+use crate::ids::{ConnectionId, NodeId, NodeRun};
+use crate::session::budget::{BudgetLimits, Sum};
+use crate::session::resend::ResendLimits;
+
+const STANDBY: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
+
+type Caller = &'static str;
+
+#[test]
+fn the_total_size_of_outbound_queues_is_limited() {
+    let budget = budget();
+    let [mut one, mut other] = [(); 2].map(|()| Session::new(&budget, None));
+    assert_eq!(post(&mut one, 9000), Ok(()));
+    assert_eq!(post(&mut other, 9000), Err(DeliverError::BUSY));
+    assert_eq!(budget.bytes(), 9064, "a rejected message takes nothing");
+    assert!(budget.fullness(9064) > 0.9 && budget.fullness(64) < 0.1);
+    // Empty messages count, too. Each client has an allowance.
+    assert!((0..64).all(|_| post(&mut other, 0).is_ok()));
+    assert_eq!(post(&mut other, 0), Err(DeliverError::BUSY));
+    drop(one);
+    assert_eq!(post(&mut other, 0), Ok(()));
+    drop(other);
+    assert_eq!(budget.bytes(), 0);
+}
+
+#[test]
+fn changes_share_a_profile_while_one_is_on_its_way() {
+    let mut session = protected();
+    let mut out = Effects::default();
+    for caller in ["first", "second", "third"] {
+        session.profile.set_tags([("by", caller)]).unwrap();
+        session.confirm(caller, &mut out);
+    }
+    assert_eq!((out.records.len(), answers(&mut out)), (1, vec![]));
+    session.on_standby(confirmed(2), &mut out);
+    assert_eq!((out.records.len(), answers(&mut out)), (2, vec![("first", Ok(()))]));
+    session.on_standby(confirmed(3), &mut out);
+    assert_eq!(answers(&mut out), [("second", Ok(())), ("third", Ok(()))]);
+}
+
+#[test]
+fn a_closed_connection_is_gone_only_if_its_standby_has_not_taken_over() {
+    let refused = StandbyEvent::Answered { standby: STANDBY, last: 2, result: Err(Some(2)) };
+    for (events, outcome) in [
+        (vec![confirmed(2)], DeliverError::Gone),
+        (vec![refused, StandbyEvent::Removed], DeliverError::Gone),
+        (vec![refused, StandbyEvent::Moved], DeliverError::MOVED),
+    ] {
+        let (mut session, mut out) = (protected(), Effects::default());
+        let frame = Arc::new(CloseFrame { code: 1000, reason: "".into() });
+        assert!(session.close(Instant::now(), CloseCause::ByBackend(frame), &mut out));
+        session.when_ended("post", Err(DeliverError::Gone), &mut out);
+        for event in events {
+            assert_eq!(answers(&mut out), []);
+            session.on_standby(event, &mut out);
+        }
+        assert_eq!(answers(&mut out), [("post", Err(outcome))]);
+    }
+}
+
+#[test]
+fn a_message_that_is_sent_again_keeps_its_time_to_live() {
+    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let time_to_live = Duration::from_secs(1);
+    let post = Post { time_to_live: Some(time_to_live), ..Post::new(Message::text("1")) };
+    session.suspend(now, &mut out);
+    session.queue(now, &Outgoing::for_one(&post), &mut out).unwrap();
+    session.resume(now);
+    assert!(session.take_work(now + time_to_live, (true, 100), &mut out).is_none());
+}
+
+#[test]
+fn turns_begin_in_order() {
+    let (mut calls, mut out) = (Calls::default(), Effects::default());
+    for caller in ["first", "second", "third"] {
+        calls.begin();
+        calls.take_turn(|| caller);
+    }
+    calls.when_quiet("quiet", &mut out);
+    for next in ["second", "third", "quiet"] {
+        calls.end_turn(&mut out);
+        calls.end(Volume::default(), &mut out);
+        assert_eq!(answers(&mut out), [(next, Ok(()))]);
+    }
+}
+
+fn budget() -> Arc<Budget> {
+    struct Plain(AtomicI64);
+    impl Sum for Plain {
+        fn add(&self, by: i64) {
+            self.0.fetch_add(by, Ordering::Relaxed);
+        }
+
+        fn total(&self) -> i64 {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+    let limits = BudgetLimits {
+        outbox: OutboxLimits { bytes_max: 100_000, messages_max: 1000 },
+        closes_slow_clients: false,
+        unacknowledged: ResendLimits::default(),
+        bytes_max: Some(10_000),
+    };
+    Budget::new(limits, Plain(AtomicI64::new(0)))
+}
+
+fn reliable() -> Session<Caller> {
+    let protocol = crate::protocol::named("json.reliable.webpubsub.azure.v1");
+    Session::new(&budget(), Some(Client { protocol, ..Client::default() }))
+}
+
+/// Its copy is record 1.
+fn protected() -> Session<Caller> {
+    let [api_id, stage, domain_name, host] = ["api", "stage", "host", "host"].map(Arc::from);
+    let info = ConnectionInfo {
+        connection: ConnectionId::from_random([1; 16]),
+        endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
+        source_ip: [127, 0, 0, 1].into(),
+        user_agent: None,
+        connected_at_ms: 0,
+        api_key: None,
+        authorized: None,
+        signer: None,
+    };
+    let (mut session, mut out) = (reliable(), Effects::default());
+    session.copy_to(Instant::now(), (STANDBY, &info), "copy", &mut out);
+    let flushed = StandbyEvent::Flushed { first: 1, is_flushed: true };
+    for event in [confirmed(1), flushed, StandbyEvent::Named(STANDBY)] {
+        session.on_standby(event, &mut out);
+    }
+    assert!(session.is_protected());
+    session
+}
+
+fn confirmed(last: u64) -> StandbyEvent {
+    StandbyEvent::Answered { standby: STANDBY, last, result: Ok(()) }
+}
+
+fn post(session: &mut Session<Caller>, bytes: usize) -> Outcome {
+    let post = Post::new(Message::binary(vec![0; bytes]));
+    let queued = session.queue(Instant::now(), &Outgoing::for_one(&post), &mut Effects::default());
+    session.charge();
+    queued.map(drop)
+}
+
+fn answers(out: &mut Effects<Caller>) -> Vec<(Caller, Outcome)> {
+    out.answers.drain(..).map(|(caller, answered)| (caller, answered.map(drop))).collect()
+}

@@ -1,0 +1,8 @@
+//! Calls backends for the events of clients. All retries of such calls happen here.
+
+pub mod connect_answer;
+pub mod disconnects;
+mod facts;
+pub mod in_flight;
+pub mod inbound;
+mod notifications;

@@ -1,0 +1,316 @@
+//! Gives the core's delivery this node's clock, log, fabric and tasks. It makes no decisions.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use posthorn_core::cluster::directory::Directory;
+use posthorn_core::cluster::update_batcher::{Change, ChangeNumber};
+use posthorn_core::delivery::handle::Handle;
+use posthorn_core::delivery::host::{
+    BoxThen, Host, Known, Lost, Report, Responder, Spread, Standing, Then,
+};
+use posthorn_core::gateway::event::connection_info::ConnectionInfo;
+use posthorn_core::ids::NodeRun;
+use posthorn_core::message::command::{AudienceRequest, ConnectionRequest};
+use posthorn_core::message::member_view::MemberEvent;
+use posthorn_core::message::outcome::{DeliverError, Reached};
+use posthorn_core::message::topic::Topic;
+use posthorn_core::session::Accepted;
+use posthorn_core::session::outgoing::Outgoing;
+use posthorn_core::session::protocol::Protocol;
+use posthorn_core::session::record::{Numbered, Refused};
+use tokio::sync::mpsc;
+use tracing::info;
+
+use crate::consensus::Consensus;
+use crate::delivery::feeds::Feeds;
+use crate::delivery::pacer::{Pacer, Recipients};
+use crate::delivery::wire::{answers, records};
+use crate::delivery::{trace, wire};
+use crate::draining::Draining;
+use crate::fabric::{Fabric, LANES, PostError, PostRefused};
+use crate::load::Load;
+use crate::sessions::Attachment;
+use crate::sessions::tail::{MessagePreview, TailEventKind};
+use crate::stages::Stages;
+use crate::telemetry::{Metrics, Posted};
+
+/// How much publishers are slowed when the queues of clients are full, or memory is short.
+const FULL_DELAY: Duration = Duration::from_secs(4);
+
+pub struct Driver {
+    pub consensus: Consensus,
+    pub fabric: Fabric,
+    pub stages: ArcSwap<Stages>,
+    pub draining: Draining,
+    pub load: Arc<Load>,
+    pub metrics: Arc<Metrics>,
+    /// Called with a connection that is open and the name of a group, when it has joined (true) or left.
+    pub on_group: OnceLock<Box<OnGroup>>,
+    pub(super) feeds: Feeds,
+    pacer: Arc<Pacer<Driver>>,
+    /// Bounded by the number of copies.
+    taken_over: mpsc::UnboundedSender<Arc<Handle<Driver>>>,
+    runtime: tokio::runtime::Handle,
+}
+
+type OnGroup = dyn Fn(&Arc<Handle<Driver>>, &str, bool) + Send + Sync;
+
+impl Driver {
+    /// The receiver gets the connections that this node takes over.
+    pub fn new(
+        (consensus, fabric): (Consensus, Fabric),
+        stages: Stages,
+        (load, metrics): (Arc<Load>, Arc<Metrics>),
+    ) -> (Driver, mpsc::UnboundedReceiver<Arc<Handle<Driver>>>) {
+        let (taken_over, receiver) = mpsc::unbounded_channel();
+        let driver = Driver {
+            consensus,
+            fabric,
+            stages: ArcSwap::from_pointee(stages),
+            draining: Draining::default(),
+            load,
+            metrics,
+            on_group: OnceLock::new(),
+            feeds: Feeds::default(),
+            pacer: Arc::default(),
+            taken_over,
+            runtime: tokio::runtime::Handle::current(),
+        };
+        (driver, receiver)
+    }
+
+    /// Frames with the same `order` arrive in order.
+    pub(super) fn send(
+        &self,
+        (to, order): (NodeRun, u64),
+        frame: Bytes,
+        timeout: Duration,
+        then: impl Then<Result<Bytes, Lost>>,
+    ) {
+        let Some(peer) = self.consensus.peer(to) else { return then(Err(Lost::NotSent)) };
+        let reply = |outcome: Result<Bytes, PostError>| {
+            then(outcome.map_err(|error| match error {
+                PostError::Refused(PostRefused::LaneFull) => Lost::Busy,
+                PostError::Refused(_) => Lost::Refused,
+                PostError::NotSent => Lost::NotSent,
+                PostError::Unknown => Lost::Unknown,
+            }));
+        };
+        self.fabric.post(&peer, (to.incarnation, order), frame, reply, timeout);
+    }
+}
+
+impl Host for Driver {
+    type Attachment = Attachment;
+    type Recipients = Recipients<Driver>;
+    const LANES: u64 = LANES as u64;
+
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static) {
+        match delay.is_zero() {
+            true => self.runtime.spawn(async { then() }),
+            false => self.runtime.spawn(async move {
+                tokio::time::sleep(delay).await;
+                then();
+            }),
+        };
+    }
+
+    fn standing(&self) -> Standing {
+        self.consensus.lease().standing()
+    }
+
+    fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {
+        self.consensus.replica().read(read)
+    }
+
+    fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
+        self.consensus.registrar().change(run, change)
+    }
+
+    fn when_committed(&self, run: NodeRun, change: Option<ChangeNumber>, then: impl Then<bool>) {
+        let committed = self.consensus.registrar().committed(run, change);
+        self.runtime.spawn(async { then(committed.await) });
+    }
+
+    fn synchronize(&self, patience: Option<Duration>, then: impl Then<Known>) {
+        let consensus = self.consensus.clone();
+        self.runtime.spawn(async move {
+            let knows_runs = async {
+                tokio::time::sleep(patience?).await;
+                consensus.runs_barrier().await.ok()
+            };
+            then(tokio::select! {
+                passed = consensus.barrier() => passed.map_or(Known::Nothing, |()| Known::Everything),
+                Some(()) = knows_runs => Known::Runs,
+            });
+        });
+    }
+
+    fn forward(
+        &self,
+        to: NodeRun,
+        request: &ConnectionRequest,
+        timeout: Duration,
+        explain: impl FnOnce(Lost) -> DeliverError + Send + 'static,
+        responder: Responder,
+    ) {
+        let (connection, post) = (request.connection, request.command.post());
+        let mut span = trace::begin_forwarding(post, to.node);
+        // Only messages are counted.
+        let counted = post.map(|_| (self.metrics.clone(), Instant::now()));
+        let frame = wire::encode_request(to, request, &span);
+        self.send((to, connection.spread()), frame, timeout, move |answer| {
+            let answered = answer.map_err(explain);
+            let answered = answered.and_then(|answer| answers::decode_answer(connection, answer));
+            if let Some((metrics, started)) = counted {
+                metrics.posts.forwarded.at(label(&answered)).increment(1);
+                metrics.posts.forward_seconds.at(label(&answered)).record(started.elapsed());
+            }
+            trace::end(&mut span, &answered);
+            responder(answered);
+        });
+    }
+
+    fn spread(
+        &self,
+        to: NodeRun,
+        spread: &Spread,
+        timeout: Duration,
+        then: impl Then<Result<Result<Reached, DeliverError>, Lost>>,
+    ) {
+        let mut span = trace::begin_forwarding(spread.request.command.post(), to.node);
+        let frame = wire::encode_spread(to, spread, &span);
+        self.send((to, spread.request.topic.id().0), frame, timeout, move |answer| {
+            let answer = answer.map(|answer| answers::decode_reached(to, &answer));
+            let reached = answer.as_ref().ok().and_then(|reached| reached.as_ref().ok());
+            trace::end_publishing(&mut span, reached.unwrap_or(&Reached::unknown_node()));
+            drop(span);
+            then(answer);
+        });
+    }
+
+    fn send_records(
+        &self,
+        from: NodeRun,
+        to: (NodeRun, u64),
+        records: Vec<Numbered>,
+        timeout: Duration,
+        then: impl Then<Option<Refused>>,
+    ) {
+        self.send(to, records::encode_records(to.0, from, &records), timeout, |answer| {
+            then(answer.ok().and_then(|answer| records::decode_refused(&answer)));
+        });
+    }
+
+    fn ask_flush(
+        &self,
+        from: NodeRun,
+        to: NodeRun,
+        timeout: Duration,
+        then: impl Then<Option<bool>>,
+    ) {
+        self.send((to, 0), wire::encode_flush(to, from), timeout, |answer| {
+            then(answer.ok().map(|answer| answers::decode_outcome(&answer).is_ok()));
+        });
+    }
+
+    fn wake(&self, handle: &Handle<Driver>) {
+        handle.attachment.waker.wake();
+    }
+
+    fn add_recipient(&self, recipients: &mut Recipients<Driver>, handle: &Arc<Handle<Driver>>) {
+        recipients.add(handle);
+    }
+
+    fn wake_recipients(
+        &self,
+        topic: &Topic,
+        recipients: Recipients<Driver>,
+        fullness: f64,
+    ) -> Duration {
+        let fullness = if self.load.is_short_of_memory() { 1.0 } else { fullness };
+        let busy = self.load.delay() + FULL_DELAY.mul_f64(fullness * fullness);
+        self.pacer.wake(&topic.api, recipients) + busy
+    }
+
+    fn protocol(&self, name: &str) -> Option<&'static dyn Protocol> {
+        posthorn_core::protocol::named(name)
+    }
+
+    fn attach_copy(&self, info: &ConnectionInfo) -> Option<Attachment> {
+        let stages = self.stages.load();
+        let stage = stages.of(info).filter(|_| self.draining.phase().is_none())?;
+        Some(Attachment::new(stage.metrics.clone(), true))
+    }
+
+    fn on_taken_over(&self, handle: Arc<Handle<Driver>>) {
+        // The receiver lives as long as the node.
+        let _ = self.taken_over.send(handle);
+    }
+
+    fn on_queued(
+        &self,
+        handle: &Handle<Driver>,
+        outgoing: &Outgoing<'_>,
+        outcome: Result<Accepted, DeliverError>,
+    ) -> Option<Responder> {
+        match outcome {
+            Ok(Accepted { is_repeated: true, .. }) => (),
+            Ok(_) => handle.attachment.metrics.unrouted.messages_sent.increment(1),
+            Err(why) => handle.attachment.tails.show(|with_payload| TailEventKind::Refused {
+                message: MessagePreview::of(&outgoing.post.body.plain(), with_payload),
+                why,
+            }),
+        }
+        let is_traced = outgoing.topic.is_none() && outgoing.post.trace.is_some();
+        is_traced.then(|| trace::on_queued(outgoing.post, &handle.info, outcome))?
+    }
+
+    fn on_fan_out(&self, request: &AudienceRequest) -> Option<BoxThen<Reached>> {
+        trace::begin_publishing(request)
+    }
+
+    fn is_watched(&self) -> bool {
+        !self.feeds.is_empty()
+    }
+
+    fn on_member(&self, topic: &Topic, event: impl FnOnce() -> MemberEvent) {
+        self.feeds.on_change(topic, event);
+    }
+
+    fn on_group(&self, handle: &Arc<Handle<Driver>>, group: &str, has_joined: bool) {
+        self.on_group.get().into_iter().for_each(|notify| notify(handle, group, has_joined));
+    }
+
+    fn on_report(&self, report: Report) {
+        match report {
+            Report::Protected(true) => self.metrics.edge.protected.increment(1),
+            Report::Protected(false) => self.metrics.edge.protected.decrement(1),
+            Report::Copies(count) => self.metrics.edge.copies.set(count as f64),
+            Report::Orphans(run, connections) => {
+                info!(connections, %run, "taking over connections of dead runs");
+            }
+        }
+    }
+}
+
+/// The label of an outcome in metrics.
+pub fn label<T>(outcome: &Result<T, DeliverError>) -> Posted {
+    match outcome.as_ref().map_err(|error| *error) {
+        Ok(_) => Posted::Ok,
+        Err(DeliverError::Gone) => Posted::Gone,
+        Err(DeliverError::TooSlow) => Posted::TooSlow,
+        Err(DeliverError::KeyReused) => Posted::KeyReused,
+        Err(DeliverError::BUSY | DeliverError::Overloaded) => Posted::Busy,
+        Err(DeliverError::Unavailable(_)) => Posted::Unavailable,
+        // No message has the first outcome.
+        Err(DeliverError::TooManyGroups | DeliverError::Unknown) => Posted::Unknown,
+    }
+}

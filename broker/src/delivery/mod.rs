@@ -1,0 +1,55 @@
+//! Runs the core's [`Delivery`](posthorn_core::delivery::Delivery) on this node, and admits publishes and watches.
+
+pub mod driver;
+mod feeds;
+pub mod listing;
+mod pacer;
+pub mod presence;
+pub mod publishers;
+pub mod trace;
+pub mod wire;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use posthorn_core::delivery::REVIEW_INTERVAL;
+use posthorn_core::delivery::handle::Handle;
+use posthorn_core::delivery::host::BoxThen;
+use tokio::sync::oneshot;
+
+use crate::delivery::driver::Driver;
+
+pub type Delivery = posthorn_core::delivery::Delivery<Driver>;
+pub type ConnectionHandle = Handle<Driver>;
+
+/// Makes a call now. The future resolves to its result, or to `None` if the node stops before.
+pub fn later<T: Send + 'static, C: FnOnce(BoxThen<T>)>(
+    call: C,
+) -> impl Future<Output = Option<T>> + Send + use<T, C> {
+    let (sender, receiver) = oneshot::channel();
+    call(Box::new(|result| drop(sender.send(result))));
+    async { receiver.await.ok() }
+}
+
+/// Fails requests to runs that were evicted, and lets `delivery` replace them. Never returns.
+pub async fn follow_evictions(delivery: Arc<Delivery>) {
+    let Driver { consensus, fabric, .. } = &*delivery.host;
+    let (mut epoch, mut ready) = (consensus.replica().watch_epoch(), consensus.watch_ready());
+    let mut known = BTreeSet::new();
+    loop {
+        let current: BTreeSet<_> = consensus.replica().read(|directory| {
+            directory.current_runs().map(|(run, known)| (run, known.disk)).collect()
+        });
+        for (run, disk) in known.difference(&current) {
+            fabric.give_up(run.node, *disk, run.incarnation);
+        }
+        known = current;
+        delivery.review();
+        // Both senders live as long as this node.
+        tokio::select! {
+            _ = epoch.changed() => (),
+            _ = ready.changed() => (),
+            () = tokio::time::sleep(REVIEW_INTERVAL) => (),
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! The life of a connection, for the edge: from its handshake until it ends or moves.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_core::cluster::drain::Phase;
+use posthorn_core::connection::message::Message;
+use posthorn_core::connection::{CloseCause, Verdict};
+use posthorn_core::gateway::event::connection_info::{ConnectionInfo, TAGS};
+use posthorn_core::gateway::event::handshake::HandshakeParts;
+use posthorn_core::gateway::route::table::RouteKey;
+use posthorn_core::ids::NodeRun;
+use tracing::info;
+
+use crate::auth::clients::{Accepted, Rejection};
+use crate::auth::hubs::HubClient;
+use crate::backends::connect_answer::{ConnectAnswer, add_tags};
+use crate::backends::in_flight::InFlight;
+use crate::delivery::{ConnectionHandle, later};
+use crate::gateway::Gateway;
+use crate::sessions::Attachment;
+use crate::sessions::tail::TailEventKind;
+use crate::stages::count_limit::CountPermit;
+use crate::stages::{Stage, request_record};
+use crate::web_pubsub::WebPubSub;
+
+/// Whether a handshake may continue.
+pub enum Admission {
+    Admitted(Admitted),
+    UnknownStage,
+    /// This node cannot register connections at the moment.
+    NotReady,
+    /// This node is draining and accepts no new connections.
+    Draining,
+}
+
+/// The stage and the node run for a handshake that may continue.
+pub struct Admitted {
+    pub stage: Arc<Stage>,
+    pub owner: NodeRun,
+}
+
+impl Gateway {
+    /// Whether this node is drained, and its connections must move or end.
+    pub fn is_leaving(&self) -> bool {
+        self.draining().phase() >= Some(Phase::Closing)
+    }
+
+    /// Finds the stage of a handshake. `hub` is the name in the path of a hub's client.
+    pub fn admit(&self, host: &str, path: &str, hub: Option<&str>) -> Admission {
+        let stages = self.stages();
+        let stage = match hub {
+            Some(hub) => stages.for_hub_client(hub),
+            None => stages.for_plain_client(host, path),
+        };
+        let Some(stage) = stage else { return Admission::UnknownStage };
+        if self.is_leaving() {
+            return Admission::Draining;
+        }
+        match self.lease().held() {
+            Some(owner) => Admission::Admitted(Admitted { stage: stage.clone(), owner }),
+            None => Admission::NotReady,
+        }
+    }
+
+    /// Authorizes a client's handshake. Credentials for the broker itself are removed from `parts`.
+    pub fn authorize<'a>(
+        &self,
+        stage: &'a Stage,
+        info: &'a ConnectionInfo,
+        parts: &'a mut HandshakeParts,
+        hub: Option<&'a str>,
+    ) -> impl Future<Output = Result<Accepted, Rejection>> + Send + use<'a> {
+        let stages = self.stages();
+        async move {
+            let hub = hub.map(|hub| (&stages.hub_keys, hub));
+            let authorized = stage.clients.authorize(info, parts, hub).await;
+            authorized.inspect_err(|rejection| request_record::rejection(stage, info, rejection))
+        }
+    }
+
+    /// Creates the handle of a new connection. From now on, this node accepts messages for it.
+    pub fn begin(
+        &self,
+        owner: NodeRun,
+        info: ConnectionInfo,
+        stage: &Stage,
+        client: Option<HubClient>,
+    ) -> Arc<ConnectionHandle> {
+        let groups = client.iter().flat_map(|client| &client.token.groups);
+        let groups: Vec<_> = groups.map(|group| Arc::from(&**group)).collect();
+        let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
+        let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
+        let (client, mode) = client.and_then(WebPubSub::client).unzip();
+        mode.into_iter().for_each(|mode| mode.attach(&attachment));
+        let handle = self.delivery.open((info, owner), client, groups, attachment);
+        add_tags(&handle, handle.info.context(TAGS));
+        handle
+    }
+
+    /// Adds a connection to the directory. Returns true once that and its groups are committed, and false if they never
+    /// will be.
+    pub fn register(
+        &self,
+        handle: &Arc<ConnectionHandle>,
+    ) -> impl Future<Output = bool> + Send + 'static {
+        let id = handle.info.connection;
+        self.consensus.registrar().open(handle.owner, id, handle.info.encode().into())
+    }
+
+    /// Calls `$connect`, and adds the connection to the user and the groups that the backend answers.
+    pub fn call_connect(
+        &self,
+        stage: Arc<Stage>,
+        handle: &Arc<ConnectionHandle>,
+        parts: HandshakeParts,
+    ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
+        let connected = self.inbound.connect(stage, handle.clone(), parts);
+        // Boxed, because the handshake keeps the future.
+        let connected = Box::pin(connected);
+        let (delivery, handle) = (self.delivery.clone(), handle.clone());
+        async move {
+            let mut answer = connected.await;
+            if answer.verdict == Verdict::Accepted {
+                answer.apply(&delivery, &handle).await;
+            }
+            handle.read(|session| {
+                if let Some(client) = session.profile.client().filter(|own| own.protocol.is_some())
+                {
+                    answer.subprotocol = Some(client.subprotocol.to_string());
+                }
+            });
+            answer
+        }
+    }
+
+    /// The handshake is answered with status 101. Returns the first message for the client, if its protocol has one.
+    pub fn on_opened(&self, handle: &Arc<ConnectionHandle>) -> Option<Message> {
+        self.delivery.members.show(handle);
+        self.protect_if_wanted(handle);
+        self.inbound.notify(&self.stages(), handle, RouteKey::CONNECTED, None);
+        self.metrics().edge.opened.increment(1);
+        self.metrics().edge.connections.increment(1);
+        WebPubSub::greeting(handle)
+    }
+
+    /// The client has returned to its connection with another socket. Queues what it has missed.
+    pub fn on_recovered(&self, handle: &Arc<ConnectionHandle>, now: Instant) {
+        handle.attachment.tails.show(|_| TailEventKind::Recovered);
+        handle.with(|session, _| session.resume(now));
+        self.web_pubsub.on_recovered(handle);
+        self.metrics().edge.recovered.increment(1);
+    }
+
+    /// Passes a client's message to its protocol, or to its route.
+    pub fn dispatch(&self, handle: &Arc<ConnectionHandle>, message: Message) {
+        self.metrics().edge.messages_received.increment(1);
+        let stages = self.delivery.host.stages.load();
+        if let Some(routed) = self.web_pubsub.on_message(&stages, InFlight::new(handle, message)) {
+            self.inbound.dispatch(&stages, routed);
+        }
+    }
+
+    /// A connection of this node has ended. Calls `$disconnect` if a cause is given, then removes the connection from
+    /// the directory.
+    pub fn retire(&self, handle: &Arc<ConnectionHandle>, disconnect: Option<CloseCause>) {
+        self.let_go(handle);
+        handle.attachment.tails.end(disconnect.as_ref());
+        match disconnect {
+            Some(cause) => self.disconnects.on_ended(handle, cause),
+            None => self.consensus.registrar().close(handle.owner, handle.info.connection),
+        }
+    }
+
+    /// An open connection has ended.
+    pub fn on_closed(&self, cause: &CloseCause) {
+        self.metrics().edge.connections.decrement(1);
+        self.metrics().edge.closed.at(cause.into()).increment(1);
+    }
+
+    /// The connection has ended or moved. It may be called again.
+    pub fn let_go(&self, handle: &Arc<ConnectionHandle>) {
+        self.delivery.end(handle);
+        self.web_pubsub.on_ended(handle);
+        // A client that waits for the connection looks for it again.
+        drop(handle.attachment.take_recovery_request());
+    }
+
+    /// Gives a connection whose client has no socket to another node. Returns false if no other node can take it.
+    pub async fn hand_over(&self, handle: &Arc<ConnectionHandle>) -> bool {
+        let has_moved = later(|then| self.delivery.hand_over(handle, then)).await;
+        if has_moved != Some(true) {
+            let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
+            info!(%api, %connection, "no other node could continue a connection");
+        }
+        has_moved == Some(true)
+    }
+
+    /// The next connection that this node has taken over, and its place in the stage. Only one task may call this.
+    pub async fn taken_over(&self) -> Option<(Arc<ConnectionHandle>, Option<CountPermit>)> {
+        let handle = self.taken_over.lock().await.recv().await?;
+        self.metrics().edge.taken_over.increment(1);
+        self.metrics().edge.connections.increment(1);
+        self.web_pubsub.on_taken_over(&handle);
+        self.protect_if_wanted(&handle);
+        // It is not a new client, so the limit does not apply.
+        let place = self.stages().of(&handle.info).and_then(|stage| stage.connections.enter(None));
+        Some((handle, place))
+    }
+
+    /// Begins to give the connection a standby if its stage says so.
+    fn protect_if_wanted(&self, handle: &Arc<ConnectionHandle>) {
+        if self.stages().of(&handle.info).is_some_and(|stage| stage.connection_copies > 1) {
+            self.delivery.keep_protected(handle);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Wakes the task of a connection when there is work for it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Context;
+
+use futures_util::task::AtomicWaker;
+
+/// While the task is busy, nothing wakes it, because it looks for more work before it waits.
+///
+/// Work is added and looked for under one lock. So a thread that adds some after the task has looked
+/// sees that the task is no longer busy.
+#[derive(Debug, Default)]
+pub struct TaskWaker {
+    waker: AtomicWaker,
+    is_busy: AtomicBool,
+    is_deferred: AtomicBool,
+}
+
+impl TaskWaker {
+    /// Called by the task each time it runs, before it looks for work.
+    pub fn register(&self, context: &Context<'_>) {
+        self.set_busy(false);
+        self.waker.register(context.waker());
+    }
+
+    /// Called by the task before it adds work itself, and again before it looks for some.
+    pub fn set_busy(&self, is_busy: bool) {
+        self.is_busy.store(is_busy, Ordering::Relaxed);
+    }
+
+    /// Called after work was added.
+    pub fn wake(&self) {
+        if !self.is_busy.load(Ordering::Relaxed) {
+            self.waker.wake();
+        }
+    }
+
+    /// Called after work was added that can wait. If true, the caller must call [`TaskWaker::wake_deferred`] later.
+    pub fn defer(&self) -> bool {
+        !self.is_deferred.swap(true, Ordering::AcqRel)
+    }
+
+    pub fn wake_deferred(&self) {
+        self.is_deferred.swap(false, Ordering::AcqRel);
+        self.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::task::Poll;
+    use std::time::Duration;
+
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn no_work_is_missed_while_the_task_adds_some_itself() {
+        const WORK: u32 = 200_000;
+        let shared = Arc::new((TaskWaker::default(), Mutex::new(0)));
+        let add = |(waker, work): &(TaskWaker, Mutex<u32>)| {
+            *work.lock() += 1;
+            waker.wake();
+        };
+        let others = shared.clone();
+        let (mut done, mut own) = (0, 0);
+        let all_done = std::future::poll_fn(move |context| {
+            let (waker, work) = &*shared;
+            waker.register(context);
+            loop {
+                waker.set_busy(false);
+                match std::mem::take(&mut *work.lock()) {
+                    0 if done == WORK + own => return Poll::Ready(()),
+                    0 => return Poll::Pending,
+                    found => done += found,
+                }
+                waker.set_busy(true);
+                // Not always, so that the task also waits.
+                if done % 2 == 1 {
+                    own += 1;
+                    add(&shared);
+                }
+            }
+        });
+        // A task of its own, so that nothing else polls it.
+        let task = tokio::spawn(all_done);
+        (0..WORK).for_each(|_| add(&others));
+        let done = tokio::time::timeout(Duration::from_secs(60), task).await;
+        done.expect("no work is missed").expect("the task does not panic");
+    }
+}

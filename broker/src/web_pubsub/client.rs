@@ -1,0 +1,155 @@
+//! The state of a hub's client that stays at this node, and the answers to its requests.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use posthorn_core::gateway::route::error_frame::ErrorFrame;
+use posthorn_core::message::outcome::Outcome;
+use posthorn_core::message::permissions::Permission;
+use posthorn_core::message::post::Body;
+use posthorn_core::protocol::web_pubsub::downstream::{AckError, ServerFrame, requests};
+use posthorn_core::protocol::web_pubsub::streams::Streams;
+use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
+use posthorn_core::session::acks::PendingAcks;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::backends::in_flight::{Reply, Ticket, send_reply};
+use crate::delivery::ConnectionHandle;
+use crate::sessions::Attachment;
+use crate::telemetry::RouteMetrics;
+
+/// How a client uses groups.
+pub(crate) enum Mode {
+    Hub(Hub),
+    /// It has no subprotocol, and each of its messages is sent to a group.
+    Sender {
+        group: Arc<str>,
+        no_echo: bool,
+    },
+}
+
+/// A client with a subprotocol.
+pub(crate) struct Hub {
+    pub(super) subprotocol: Subprotocol,
+    pub(super) streams: Mutex<Streams>,
+    pub(super) stream_timer: Mutex<Option<AbortOnDropHandle<()>>>,
+    pending_acks: Mutex<PendingAcks>,
+}
+
+/// The answer that a client expects to a request.
+pub(super) struct Ack {
+    handle: Arc<ConnectionHandle>,
+    ack_id: Option<u64>,
+    /// Set if the client expects the reply in a response to its invocation.
+    pub(super) invocation_id: Option<Box<str>>,
+    /// Then the client may use the ID again.
+    is_sent: AtomicBool,
+}
+
+impl Mode {
+    pub(crate) fn attach(self, attachment: &Attachment) {
+        attachment.protocol_state.get_or_init(|| Box::new(self));
+    }
+
+    pub(super) fn of(handle: &ConnectionHandle) -> Option<&Mode> {
+        handle.attachment.protocol_state.get()?.downcast_ref()
+    }
+}
+
+impl Hub {
+    pub(super) fn new(subprotocol: Subprotocol) -> Hub {
+        let (streams, stream_timer, pending_acks) = Default::default();
+        Hub { subprotocol, streams, stream_timer, pending_acks }
+    }
+}
+
+pub(super) fn hub_of(handle: &ConnectionHandle) -> Option<&Hub> {
+    let Mode::Hub(hub) = Mode::of(handle)? else { return None };
+    Some(hub)
+}
+
+pub(super) fn may(handle: &ConnectionHandle, permission: Permission, group: &str) -> bool {
+    handle.read(|session| session.profile.may(permission, group))
+}
+
+pub(super) fn send_frame(handle: &Arc<ConnectionHandle>, frame: ServerFrame<'_>) {
+    if let Some(hub) = hub_of(handle) {
+        // A client that does not read misses it.
+        let _ = handle.tell(frame.encode(hub.subprotocol.encoding()));
+    }
+}
+
+impl Ack {
+    /// `None` if the request repeats one that has succeeded or is in progress. It then needs no other answer.
+    pub(super) fn begin(
+        handle: &Arc<ConnectionHandle>,
+        hub: &Hub,
+        ack_id: Option<u64>,
+    ) -> Option<Ack> {
+        if ack_id.is_some_and(|ack_id| !hub.pending_acks.lock().begin(ack_id)) {
+            return None;
+        }
+        let (handle, is_sent) = (handle.clone(), AtomicBool::new(false));
+        let ack = Ack { handle, ack_id, invocation_id: None, is_sent };
+        let has_succeeded = |id| {
+            ack.handle.read(|own| own.profile.client().is_some_and(|own| own.acks.contains(id)))
+        };
+        if ack_id.is_some_and(has_succeeded) {
+            ack.send(Err(AckError::Duplicate));
+            return None;
+        }
+        Some(ack)
+    }
+
+    /// Tells the client the result of its request, if it asked for one. Only the first call counts.
+    pub(super) fn send(&self, result: Result<(), AckError>) {
+        let handle = &self.handle;
+        if self.is_sent.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        if let (Some(id), Err(error)) = (&self.invocation_id, result) {
+            // A client that does not read misses it.
+            let _ = handle.tell(requests::invoke_response(id, Err(error)));
+        }
+        let (Some(ack_id), Some(hub)) = (self.ack_id, hub_of(handle)) else { return };
+        if result.is_ok() {
+            handle.with(|session, out| session.on_succeeded(ack_id, out));
+        }
+        let repeats = hub.pending_acks.lock().end(ack_id);
+        send_frame(handle, ServerFrame::Ack { ack_id, result });
+        let result = result.and(Err(AckError::Duplicate));
+        (0..repeats).for_each(|_| send_frame(handle, ServerFrame::Ack { ack_id, result }));
+    }
+}
+
+impl Ticket for Ack {
+    /// The client gets the reply before the acknowledgement, or with the response to its invocation.
+    fn on_replied(&self, reply: Option<Reply>, metrics: &RouteMetrics) -> Outcome {
+        let Some(id) = &self.invocation_id else {
+            let replied = send_reply(&self.handle, reply, metrics);
+            self.send(Ok(()));
+            return replied;
+        };
+        let body = reply.map(|(message, data_type)| Body::Unchecked(message, data_type));
+        let content = body.as_ref().map(Body::content);
+        self.handle.tell(requests::invoke_response(id, Ok(content.as_deref())))
+    }
+
+    fn on_failed(&self, error: ErrorFrame) {
+        self.send(Err(match error {
+            ErrorFrame::TooManyRequests(_) => AckError::TooManyRequests,
+            _ => AckError::InternalServerError,
+        }));
+    }
+}
+
+impl Drop for Ack {
+    fn drop(&mut self) {
+        if let (Some(ack_id), Some(hub), false) =
+            (self.ack_id, hub_of(&self.handle), *self.is_sent.get_mut())
+        {
+            hub.pending_acks.lock().end(ack_id);
+        }
+    }
+}
