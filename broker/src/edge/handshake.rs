@@ -18,7 +18,6 @@ use crate::auth::clients::{self, Refusal, Rejection};
 use crate::auth::hubs::{self, HubClient};
 use crate::backends::connect_answer::ConnectAnswer;
 use crate::clock::epoch_ms;
-use crate::edge::compression::Compression;
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::http::{self, Client};
 use crate::edge::places::Places;
@@ -27,8 +26,10 @@ use crate::edge::reply::{Reply, refuse};
 use crate::edge::request::Head;
 use crate::edge::request::switching_protocols;
 use crate::edge::returning::{Rejected, Returning};
-use crate::edge::session::Session;
-use crate::edge::socket::Socket;
+use crate::edge::task::Task;
+use crate::edge::transport::compression::Compression;
+use crate::edge::transport::websocket::WebSocket;
+use crate::edge::transport::{Output, Transport as _};
 use crate::edge::{Edge, Peer, handshake_span};
 use crate::gateway::clients::{Admission, Admitted};
 use crate::stages::Stage;
@@ -318,7 +319,7 @@ impl<S> Opening<S>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    async fn run(mut self: Box<Self>, edge: &Edge) -> Option<(Session<S>, Places)> {
+    async fn run(mut self: Box<Self>, edge: &Edge) -> Option<(Task<WebSocket<S>>, Places)> {
         loop {
             while let Some(action) = self.guard.machine.poll_action() {
                 match action {
@@ -422,7 +423,7 @@ where
         reply.send(stream).await;
     }
 
-    async fn upgrade(mut self: Box<Self>, edge: &Edge) -> Option<(Session<S>, Places)> {
+    async fn upgrade(mut self: Box<Self>, edge: &Edge) -> Option<(Task<WebSocket<S>>, Places)> {
         let (mut stream, mut places) = self.client.take()?;
         let subprotocol = self.answer.take().and_then(|answer| answer.subprotocol);
         let response = switching_protocols(&self.key, subprotocol.as_deref(), self.agreement);
@@ -434,11 +435,12 @@ where
         let _ = stream.flush().await;
         places.handshake = None;
         let compression = self.agreement.map(Compression::new).unwrap_or_default();
-        let mut socket = Socket::new(stream, self.early, edge.client_limits.clone(), compression);
+        let mut socket =
+            WebSocket::new(stream, self.early, edge.client_limits.clone(), compression);
         if let Some(first) = greeting {
-            socket.queue(&first);
+            socket.queue(Output::Message(&first));
         }
         edge.gateway.metrics().edge.handshake_seconds.record(self.started_at.elapsed());
-        Some((Session::new(self.guard, socket), places))
+        Some((Task::new(self.guard, socket), places))
     }
 }

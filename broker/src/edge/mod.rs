@@ -2,7 +2,6 @@
 //! `@connections` API.
 
 mod admission;
-mod compression;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod guard;
@@ -15,9 +14,9 @@ mod recovery;
 mod reply;
 mod request;
 mod returning;
-mod session;
-mod socket;
 mod suspension;
+mod task;
+mod transport;
 
 use std::io;
 use std::net::SocketAddr;
@@ -44,8 +43,9 @@ use crate::edge::guard::ConnectionGuard;
 use crate::edge::places::Places;
 use crate::edge::recovery::{Recovered, accept_relayed};
 use crate::edge::request::HeadLimits;
-use crate::edge::session::Session;
-use crate::edge::socket::ClientLimits;
+use crate::edge::task::Task;
+use crate::edge::transport::Transport;
+use crate::edge::transport::websocket::ClientLimits;
 use crate::fabric::PeerStream;
 use crate::gateway::Gateway;
 use crate::telemetry::Refused;
@@ -259,10 +259,7 @@ impl Edge {
 }
 
 /// Runs a session in a new task, which frees the memory that the handshake needed.
-fn run<S>(session: Session<S>, places: Places, tasks: &TaskTracker)
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+fn run<T: Transport>(session: Task<T>, places: Places, tasks: &TaskTracker) {
     let span = session.span();
     let run = until_end(session, places, tasks.clone());
     // A disabled span would also cost memory.
@@ -276,14 +273,11 @@ where
 ///
 /// Every idle connection stores this future. So its rare parts are boxed, and it is no `async fn`, because these store their
 /// arguments twice.
-fn until_end<S>(
-    mut session: Session<S>,
+fn until_end<T: Transport>(
+    mut session: Task<T>,
     places: Places,
     tasks: TaskTracker,
-) -> impl Future<Output = ()> + Send
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) -> impl Future<Output = ()> + Send {
     let Places { socket, stage, handshake: _ } = places;
     async move {
         if std::future::poll_fn(|cx| session.poll_end(cx)).await {

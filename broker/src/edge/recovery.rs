@@ -19,14 +19,15 @@ use tracing::info;
 
 use crate::delivery::{ConnectionHandle, later};
 use crate::edge::Edge;
-use crate::edge::compression::Compression;
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::places::Places;
 use crate::edge::reply::{Reply, refuse};
 use crate::edge::request::switching_protocols;
 use crate::edge::returning::Returning;
-use crate::edge::session::Session;
-use crate::edge::socket::Socket;
+use crate::edge::task::Task;
+use crate::edge::transport::compression::Compression;
+use crate::edge::transport::websocket::WebSocket;
+use crate::edge::transport::{Output, Transport as _};
 use crate::fabric::PeerStream;
 use crate::gateway::returning::Whereabouts;
 use crate::sessions::recovery::Released;
@@ -48,7 +49,7 @@ const RELAY_BYTES: usize = 4096;
 
 pub(super) enum Recovered<S> {
     /// This node owns the connection.
-    Here(Box<(Session<S>, Places)>),
+    Here(Box<(Task<WebSocket<S>>, Places)>),
     /// Relays the client's bytes until the client or the owner has closed the stream.
     Relayed(BoxFuture<'static, ()>),
 }
@@ -166,7 +167,7 @@ async fn attach<S>(
     client: &Returning,
     (handle, Released { mut machine, place }): (Arc<ConnectionHandle>, Released),
     mut places: Places,
-) -> (Session<S>, Places)
+) -> (Task<WebSocket<S>>, Places)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -182,8 +183,8 @@ where
     let _ = stream.flush().await;
     edge.gateway.on_recovered(&handle, now);
     let compression = agreement.map(Compression::new).unwrap_or_default();
-    let socket = Socket::new(stream, early, edge.client_limits.clone(), compression);
-    (Session::new(guard, socket), places)
+    let socket = WebSocket::new(stream, early, edge.client_limits.clone(), compression);
+    (Task::new(guard, socket), places)
 }
 
 /// Continues a connection of this node for a client that another node relays. If the connection is not here any more, the
@@ -191,7 +192,7 @@ where
 pub(super) async fn accept_relayed(
     edge: &Edge,
     mut stream: PeerStream,
-) -> Option<(Session<PeerStream>, Places)> {
+) -> Option<(Task<WebSocket<PeerStream>>, Places)> {
     let header = tokio::time::timeout(HEADER_TIMEOUT, Returning::read(&mut stream)).await;
     let (client, takes_over) = header.ok()??;
     if takes_over {
@@ -308,11 +309,9 @@ where
     let ended = async {
         stream.write_all(response.as_bytes()).await.ok()?;
         let limits = edge.client_limits.clone();
-        let mut socket = Socket::new(stream, Vec::new(), limits, Compression::None);
-        socket.queue_close(Some(&frame));
-        std::future::poll_fn(|cx| socket.poll_flush(cx)).await.ok()?;
-        std::future::poll_fn(|cx| socket.poll_shutdown(cx)).await.ok()?;
-        std::future::poll_fn(|cx| socket.poll_drain(cx)).await;
+        let mut socket = WebSocket::new(stream, Vec::new(), limits, Compression::None);
+        socket.queue(Output::Close(&frame));
+        socket.finish().await;
         Some(())
     };
     // A client that does not read in time misses the Close frame, and tries again.

@@ -11,13 +11,12 @@ use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::connection::outbox::Position;
 use posthorn_core::connection::{Action, CloseCause, CloseFrame};
 use posthorn_core::session::Work;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Sleep;
 use tracing::{Span, debug_span};
 
 use crate::clock::epoch_ms_coarse;
 use crate::edge::guard::ConnectionGuard;
-use crate::edge::socket::Socket;
+use crate::edge::transport::{Input, Output, Transport};
 use crate::sessions::tail::{MessagePreview, TailEventKind};
 
 /// Written to the socket before other events are handled, so that one busy connection cannot occupy
@@ -30,9 +29,9 @@ const TURN_MAX: Duration = Duration::from_micros(250);
 /// How long a client may continue to send after the connection was closed.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
-pub(super) struct Session<S> {
+pub(super) struct Task<T> {
     guard: ConnectionGuard,
-    socket: Socket<S>,
+    socket: T,
     control_frames: ControlFrames,
     timer: Option<Pin<Box<Sleep>>>,
     /// The Close frame to send after all accepted messages.
@@ -53,10 +52,10 @@ struct ControlFrames {
     count: u64,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
-    /// Starts a session after the 101 was written.
-    pub(super) fn new(guard: ConnectionGuard, socket: Socket<S>) -> Session<S> {
-        Session {
+impl<T: Transport> Task<T> {
+    /// Starts the task after the 101 was written.
+    pub(super) fn new(guard: ConnectionGuard, socket: T) -> Task<T> {
+        Task {
             guard,
             socket,
             control_frames: ControlFrames::default(),
@@ -75,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
     }
 
     /// Handles events until the connection has lost its socket. Returns whether the client may return to its connection with
-    /// another one. If not, [`Session::let_go`] follows.
+    /// another one. If not, [`Task::let_go`] follows.
     pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         self.guard.handle.attachment.waker.register(cx);
         let mut now = Instant::now();
@@ -168,9 +167,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
         let reads =
             machine.wants_messages() || machine.may_read_ahead() && gateway.lease().is_paused();
         if !reads || self.is_faulty {
-            self.socket.pause();
+            self.socket.pause_input();
             self.control_frames.on_pause();
-        } else if let Poll::Ready(result) = self.socket.poll_read(cx) {
+        } else if let Poll::Ready(result) = self.socket.poll_input(cx) {
             return Poll::Ready(self.on_read(*now, result));
         } else {
             self.control_frames.on_all_read();
@@ -183,12 +182,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
     }
 
     /// Returns a message that has arrived together with the last one, so that the replies are written together.
-    fn read_buffered(&mut self) -> Option<Result<Incoming, CloseCause>> {
+    fn read_buffered(&mut self) -> Option<Input> {
         let may_read = self.read_together < READ_TOGETHER_MAX
             && self.guard.machine.wants_messages()
             && self.close_frame.is_none()
             && !self.is_faulty;
-        let received = may_read.then(|| self.socket.read_buffered()).flatten();
+        let received = may_read.then(|| self.socket.buffered_input()).flatten();
         self.read_together = if received.is_some() { self.read_together + 1 } else { 0 };
         received
     }
@@ -196,7 +195,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
     /// The timer is not reset each time that a message extends the deadline. If it fires too early,
     /// the state machine returns the next deadline.
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let due = [self.guard.machine.poll_timeout(), self.socket.message_due()]
+        let due = [self.guard.machine.poll_timeout(), self.socket.input_due()]
             .into_iter()
             .flatten()
             .min();
@@ -215,7 +214,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
     }
 
     /// Returns the client's message, if it is one.
-    fn on_read(&mut self, now: Instant, read: Result<Incoming, CloseCause>) -> Option<Message> {
+    fn on_read(&mut self, now: Instant, read: Input) -> Option<Message> {
         match read {
             Ok(Incoming::Message(message)) => {
                 self.guard.machine.on_message(now, Volume::of(&message));
@@ -249,7 +248,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
     }
 
     fn on_timeout(&mut self, now: Instant) {
-        match self.socket.message_due().is_some_and(|due| due <= now) {
+        match self.socket.input_due().is_some_and(|due| due <= now) {
             true => self.end(now, CloseCause::Unfinished),
             false => self.guard.machine.handle_timeout(now),
         }
@@ -257,7 +256,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
 
     fn on_control_frame(&mut self, now: Instant) {
         let per_s = self.control_frames.on_one(now);
-        if self.socket.limits().control_frames_per_s_max.is_some_and(|max| per_s > max) {
+        if self.socket.control_frames_per_s_max().is_some_and(|max| per_s > max) {
             self.end(now, CloseCause::TooManyControlFrames);
         }
     }
@@ -303,7 +302,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
             self.on_active();
             self.guard.gateway.metrics().edge.messages_sent.increment(messages.len() as u64);
             self.show_sent(&messages);
-            messages.iter().for_each(|message| self.socket.queue(message));
+            messages.iter().for_each(|message| self.socket.queue(Output::Message(message)));
         }
         if ping.is_some() {
             self.ping(ping);
@@ -352,27 +351,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Session<S> {
 
     fn ping(&mut self, number: Option<u64>) {
         self.guard.handle.attachment.tails.show(|_| TailEventKind::PingSent);
-        self.socket.queue_ping(number);
+        self.socket.queue(Output::Ping(number));
     }
 
     fn send_close_frame(&mut self) {
         let Some(frame) = self.close_frame.take() else { return };
         self.guard.handle.attachment.tails.show(|_| TailEventKind::CloseSent((*frame).clone()));
-        self.socket.queue_close(Some(&frame));
+        self.socket.queue(Output::Close(&frame));
     }
 
-    /// Sends what is still queued, such as the reply to the client's Close frame, and closes the
-    /// socket. If it were closed with unread bytes, the kernel would reset the connection and
-    /// discard the Close frame.
+    /// Sends what is still queued, such as the reply to the client's Close frame, and closes the socket.
     pub(super) async fn let_go(&mut self) {
         self.guard.let_go();
-        let close_frame = async {
-            let _ = std::future::poll_fn(|cx| self.socket.poll_flush(cx)).await;
-            let _ = std::future::poll_fn(|cx| self.socket.poll_shutdown(cx)).await;
-            std::future::poll_fn(|cx| self.socket.poll_drain(cx)).await;
-        };
         // A client that does not read in time misses the Close frame.
-        let _ = tokio::time::timeout(LINGER_MAX, close_frame).await;
+        let _ = tokio::time::timeout(LINGER_MAX, self.socket.finish()).await;
     }
 }
 
@@ -406,13 +398,14 @@ mod tests {
     use super::*;
     use crate::delivery::ConnectionHandle;
     use crate::edge::places::Places;
+    use crate::edge::transport::websocket::WebSocket;
     use crate::edge::until_end;
 
     /// Each value is the most that fits into a size class of the allocator, together with what tokio and `Arc` add. A value
     /// that fills its class exactly gets the next one, unless the size is a power of two.
     #[test]
     fn an_idle_connection_needs_little_memory() {
-        fn bytes_of<F>(_: fn(Session<TcpStream>, Places, TaskTracker) -> F) -> usize {
+        fn bytes_of<F>(_: fn(Task<WebSocket<TcpStream>>, Places, TaskTracker) -> F) -> usize {
             size_of::<F>()
         }
         let future = bytes_of(until_end);

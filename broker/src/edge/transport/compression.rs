@@ -26,7 +26,7 @@ thread_local! {
 
 /// How a connection's messages are compressed.
 #[derive(Default)]
-pub(super) enum Compression {
+pub(in crate::edge) enum Compression {
     #[default]
     None,
     /// Each message by itself.
@@ -37,14 +37,14 @@ pub(super) enum Compression {
     Connection(Box<Context>),
 }
 
-pub(super) struct Context {
+pub(in crate::edge) struct Context {
     agreement: Agreement,
     compress: Compress,
     decompress: Decompress,
 }
 
 impl Compression {
-    pub(super) fn new(agreement: Agreement) -> Compression {
+    pub(in crate::edge) fn new(agreement: Agreement) -> Compression {
         let Agreement { keeps_sent, keeps_received, .. } = agreement;
         if !keeps_sent && !keeps_received {
             let can_share = agreement.window_bits() >= SHARED_WINDOW_BITS;
@@ -56,7 +56,7 @@ impl Compression {
     }
 
     /// Returns the compressed payload, or `None` if the message is to be sent as it is.
-    pub(super) fn compress(&mut self, message: &Message) -> Option<Bytes> {
+    pub(in crate::edge) fn compress(&mut self, message: &Message) -> Option<Bytes> {
         match self {
             Compression::None => None,
             Compression::Message => compress_alone(message),
@@ -79,7 +79,7 @@ impl Compression {
     }
 
     /// Returns a client's message. It may have at most `bytes_max` bytes.
-    pub(super) fn decompress(
+    pub(in crate::edge) fn decompress(
         &mut self,
         kind: MessageKind,
         payload: &[u8],

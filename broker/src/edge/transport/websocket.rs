@@ -4,7 +4,7 @@
 //! connection has none while it is idle.
 
 use std::cell::{Cell, RefCell};
-use std::io;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -14,12 +14,12 @@ use bytes::{Buf, Bytes};
 use posthorn_core::connection::frames::{
     self, Decompress, FrameFault, FrameLimits, FrameReader, Incoming,
 };
-use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::Position;
 use posthorn_core::connection::{CloseCause, CloseFrame};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::edge::compression::Compression;
+use crate::edge::transport::compression::Compression;
+use crate::edge::transport::{Input, Output, Transport};
 
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 /// A thread keeps no larger buffer for writing.
@@ -36,15 +36,15 @@ thread_local! {
 
 /// Limits for what a client sends.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ClientLimits {
-    pub(super) frames: FrameLimits,
+pub(in crate::edge) struct ClientLimits {
+    pub(in crate::edge) frames: FrameLimits,
     /// Maximum time for the rest of a message, from when the node starts to wait for it.
-    pub(super) message_max: Option<Duration>,
+    pub(in crate::edge) message_max: Option<Duration>,
     /// Limit for Pings, and for Pongs that answer none of this node's Pings.
-    pub(super) control_frames_per_s_max: Option<u64>,
+    pub(in crate::edge) control_frames_per_s_max: Option<u64>,
 }
 
-pub(super) struct Socket<S> {
+pub(in crate::edge) struct WebSocket<S> {
     stream: S,
     limits: Arc<ClientLimits>,
     reader: FrameReader,
@@ -58,15 +58,15 @@ pub(super) struct Socket<S> {
     has_sent_close: bool,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
     /// `early` contains the bytes that the client sent after its handshake.
-    pub(super) fn new(
+    pub(in crate::edge) fn new(
         stream: S,
         early: Vec<u8>,
         limits: Arc<ClientLimits>,
         compression: Compression,
-    ) -> Socket<S> {
-        Socket {
+    ) -> WebSocket<S> {
+        WebSocket {
             stream,
             limits,
             reader: FrameReader::default(),
@@ -79,9 +79,108 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         }
     }
 
-    /// Returns the client's next message or control frame, or why there are no more. Queues the reply to a Ping or a Close
-    /// frame.
-    pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Incoming, CloseCause>> {
+    fn read_unread(&mut self) -> Option<Result<Incoming, CloseCause>> {
+        let mut unread = self.unread.take()?;
+        let mut rest = &**unread;
+        let incoming = self.read(&mut rest).transpose();
+        unread.advance(unread.len() - rest.len());
+        self.unread = Some(unread).filter(|unread| !unread.is_empty());
+        incoming
+    }
+
+    fn read(&mut self, bytes: &mut &[u8]) -> Result<Option<Incoming>, CloseCause> {
+        let WebSocket { reader, compression, .. } = self;
+        let limits = &self.limits.frames;
+        let may_compress = !matches!(compression, Compression::None);
+        let mut decompress =
+            |kind, payload: &_| compression.decompress(kind, payload, limits.message_bytes_max);
+        let decompress: Decompress<'_> = may_compress.then_some(&mut decompress);
+        let incoming = reader.read(limits, bytes, decompress).map_err(cause_of)?;
+        match &incoming {
+            Some(Incoming::Ping(payload)) => {
+                self.queue_with(|buffer| frames::write_pong(buffer, payload));
+                self.unwritten_pongs += 1;
+            }
+            Some(Incoming::Close(frame)) => self.queue_close(frame.as_ref()),
+            Some(Incoming::Message(_) | Incoming::Pong(_)) | None => (),
+        }
+        Ok(incoming)
+    }
+
+    fn queue_close(&mut self, frame: Option<&CloseFrame>) {
+        self.queue_with(|buffer| frames::write_close(buffer, frame));
+        self.has_sent_close = true;
+    }
+
+    /// Nothing follows a Close frame (RFC 6455 section 5.5.1).
+    fn queue_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        if self.has_sent_close {
+            return;
+        }
+        if self.unwritten.capacity() == 0 {
+            self.unwritten = WRITE_BUFFER.take();
+        }
+        write(&mut self.unwritten);
+        self.is_flushed = false;
+    }
+
+    /// Reads and drops what the client still sends. Ready when the client closes its side.
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut scrap = [0; 512];
+        loop {
+            let mut buffer = ReadBuf::new(&mut scrap);
+            match ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer)) {
+                Ok(()) if !buffer.filled().is_empty() => (),
+                Ok(()) | Err(_) => return Poll::Ready(()),
+            }
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for WebSocket<S> {
+    fn queue(&mut self, output: Output<'_>) {
+        match output {
+            Output::Message(message) => {
+                let compressed = self.compression.compress(message);
+                let payload = compressed.as_ref().unwrap_or(&message.payload);
+                self.queue_with(|buffer| {
+                    frames::write_message(buffer, message.kind, compressed.is_some(), payload);
+                });
+            }
+            Output::Ping(number) => {
+                let payload = number.map(Position::to_be_bytes);
+                let payload = payload.as_ref().map_or(&[][..], |payload| payload);
+                self.queue_with(|buffer| frames::write_ping(buffer, payload));
+            }
+            Output::Close(frame) => self.queue_close(Some(frame)),
+        }
+    }
+
+    fn is_flushed(&self) -> bool {
+        self.is_flushed
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseCause>> {
+        while !self.unwritten.is_empty() {
+            let written = Pin::new(&mut self.stream).poll_write(cx, &self.unwritten);
+            match ready!(written) {
+                Ok(0) | Err(_) => return Poll::Ready(Err(CloseCause::Lost)),
+                Ok(written) if written == self.unwritten.len() => self.unwritten.clear(),
+                Ok(written) => drop(self.unwritten.drain(..written)),
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_flush(cx)).map_err(|_| CloseCause::Lost)?;
+        let buffer = std::mem::take(&mut self.unwritten);
+        if (1..=WRITE_BUFFER_BYTES_MAX).contains(&buffer.capacity()) {
+            WRITE_BUFFER.set(buffer);
+        }
+        self.unwritten_pongs = 0;
+        self.is_flushed = true;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Queues the reply to a Ping or a Close frame.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
         if self.unwritten_pongs > UNWRITTEN_PONGS_MAX {
             ready!(self.poll_flush(cx))?;
         }
@@ -110,129 +209,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Socket<S> {
         })
     }
 
-    /// Returns the next message or control frame if it has already arrived. Not a Close frame, because nothing can be written
-    /// after that is read.
-    pub(super) fn read_buffered(&mut self) -> Option<Result<Incoming, CloseCause>> {
+    fn buffered_input(&mut self) -> Option<Input> {
         if self.unread.as_ref().is_some_and(|unread| frames::is_close(unread)) {
             return None;
         }
         self.read_unread()
     }
 
-    fn read_unread(&mut self) -> Option<Result<Incoming, CloseCause>> {
-        let mut unread = self.unread.take()?;
-        let mut rest = &**unread;
-        let incoming = self.read(&mut rest).transpose();
-        unread.advance(unread.len() - rest.len());
-        self.unread = Some(unread).filter(|unread| !unread.is_empty());
-        incoming
-    }
-
-    fn read(&mut self, bytes: &mut &[u8]) -> Result<Option<Incoming>, CloseCause> {
-        let Socket { reader, compression, .. } = self;
-        let limits = &self.limits.frames;
-        let may_compress = !matches!(compression, Compression::None);
-        let mut decompress =
-            |kind, payload: &_| compression.decompress(kind, payload, limits.message_bytes_max);
-        let decompress: Decompress<'_> = may_compress.then_some(&mut decompress);
-        let incoming = reader.read(limits, bytes, decompress).map_err(cause_of)?;
-        match &incoming {
-            Some(Incoming::Ping(payload)) => {
-                self.queue_with(|buffer| frames::write_pong(buffer, payload));
-                self.unwritten_pongs += 1;
-            }
-            Some(Incoming::Close(frame)) => self.queue_close(frame.as_ref()),
-            Some(Incoming::Message(_) | Incoming::Pong(_)) | None => (),
-        }
-        Ok(incoming)
-    }
-
-    pub(super) fn limits(&self) -> &ClientLimits {
-        &self.limits
-    }
-
-    /// The deadline for the rest of an unfinished message.
-    pub(super) fn message_due(&self) -> Option<Instant> {
-        Some(self.reader.waiting_since()? + self.limits.message_max?)
-    }
-
-    /// Stops the time limit for an unfinished message while the node does not read.
-    pub(super) fn pause(&mut self) {
+    fn pause_input(&mut self) {
         self.reader.on_pause();
     }
 
-    /// Writes everything that is queued to the kernel.
-    pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseCause>> {
-        while !self.unwritten.is_empty() {
-            let written = Pin::new(&mut self.stream).poll_write(cx, &self.unwritten);
-            match ready!(written) {
-                Ok(0) | Err(_) => return Poll::Ready(Err(CloseCause::Lost)),
-                Ok(written) if written == self.unwritten.len() => self.unwritten.clear(),
-                Ok(written) => drop(self.unwritten.drain(..written)),
-            }
-        }
-        ready!(Pin::new(&mut self.stream).poll_flush(cx)).map_err(|_| CloseCause::Lost)?;
-        let buffer = std::mem::take(&mut self.unwritten);
-        if (1..=WRITE_BUFFER_BYTES_MAX).contains(&buffer.capacity()) {
-            WRITE_BUFFER.set(buffer);
-        }
-        self.unwritten_pongs = 0;
-        self.is_flushed = true;
-        Poll::Ready(Ok(()))
+    fn input_due(&self) -> Option<Instant> {
+        Some(self.reader.waiting_since()? + self.limits.message_max?)
     }
 
-    /// Whether the kernel has taken everything that was queued.
-    pub(super) fn is_flushed(&self) -> bool {
-        self.is_flushed
+    fn control_frames_per_s_max(&self) -> Option<u64> {
+        self.limits.control_frames_per_s_max
     }
 
-    pub(super) fn queue(&mut self, message: &Message) {
-        let compressed = self.compression.compress(message);
-        let payload = compressed.as_ref().unwrap_or(&message.payload);
-        self.queue_with(|buffer| {
-            frames::write_message(buffer, message.kind, compressed.is_some(), payload);
-        });
-    }
-
-    /// Queues a Ping. If it has a number, the client's Pong returns it.
-    pub(super) fn queue_ping(&mut self, number: Option<Position>) {
-        let payload = number.map(Position::to_be_bytes);
-        let payload = payload.as_ref().map_or(&[][..], |payload| payload);
-        self.queue_with(|buffer| frames::write_ping(buffer, payload));
-    }
-
-    pub(super) fn queue_close(&mut self, frame: Option<&CloseFrame>) {
-        self.queue_with(|buffer| frames::write_close(buffer, frame));
-        self.has_sent_close = true;
-    }
-
-    /// Nothing follows a Close frame (RFC 6455 section 5.5.1).
-    fn queue_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.has_sent_close {
-            return;
-        }
-        if self.unwritten.capacity() == 0 {
-            self.unwritten = WRITE_BUFFER.take();
-        }
-        write(&mut self.unwritten);
-        self.is_flushed = false;
-    }
-
-    /// Closes the sending side of the connection.
-    pub(super) fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-
-    /// Reads and drops what the client still sends. Ready when the client closes its side.
-    pub(super) fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut scrap = [0; 512];
-        loop {
-            let mut buffer = ReadBuf::new(&mut scrap);
-            match ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer)) {
-                Ok(()) if !buffer.filled().is_empty() => (),
-                Ok(()) | Err(_) => return Poll::Ready(()),
-            }
-        }
+    /// If the socket were closed with unread bytes, the kernel would reset the connection and discard the Close frame.
+    async fn finish(&mut self) {
+        let _ = poll_fn(|cx| self.poll_flush(cx)).await;
+        let _ = poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx)).await;
+        poll_fn(|cx| self.poll_drain(cx)).await;
     }
 }
 
