@@ -211,7 +211,7 @@ impl Gateway {
 
     /// Number of connections of this node, including those that are opening or closing.
     pub fn connections(&self) -> usize {
-        self.delivery.registry.len()
+        self.delivery.connections()
     }
 
     /// Updates the gauge of bytes in outbound queues.

@@ -184,9 +184,8 @@ fn subscriptions(handle: &ConnectionHandle) -> BTreeSet<Arc<str>> {
 
 fn add_subscription(handle: &Arc<ConnectionHandle>, group: Arc<str>) -> Result<(), DeliverError> {
     handle.with(|session, _| {
-        let has_left = session.profile.has_left();
-        let client =
-            session.profile.client_mut().filter(|_| !has_left).ok_or(DeliverError::Gone)?;
+        let is_over = session.is_over();
+        let client = session.profile.client_mut().filter(|_| !is_over).ok_or(DeliverError::Gone)?;
         if client.subscriptions.len() >= SUBSCRIPTIONS_MAX && !client.subscriptions.contains(&group)
         {
             return Err(DeliverError::TooManyGroups);

@@ -80,7 +80,7 @@ pub enum Action {
 enum State {
     Announced { until: Instant },
     Closing(Closing),
-    Settling { until: Instant },
+    Settling { until: Instant, stragglers: usize },
     Leaving { at: Instant },
 }
 
@@ -118,7 +118,7 @@ impl Drain {
         match &self.state {
             State::Announced { until } => *until + window + straggling_max + settling_max,
             State::Closing(closing) => closing.until + settling_max,
-            State::Settling { until } => *until,
+            State::Settling { until, .. } => *until,
             State::Leaving { at } => *at,
         }
     }
@@ -134,13 +134,15 @@ impl Drain {
         }
         if let State::Closing(closing) = &mut self.state {
             if left.connections == 0 || closing.until <= now {
-                self.state = State::Settling { until: now + self.pace.settling_max };
+                let (until, stragglers) = (now + self.pace.settling_max, left.connections);
+                self.state = State::Settling { until, stragglers };
             } else {
                 self.actions.extend(closing.due(now, chance));
             }
         }
-        if let State::Settling { until } = self.state
-            && (left.unsettled == 0 || until <= now)
+        // As a standby, this node may still get a connection, which it must then pass on.
+        if let State::Settling { until, stragglers } = self.state
+            && (left.unsettled == 0 && left.connections <= stragglers || until <= now)
         {
             self.state = State::Leaving { at: now };
             self.actions.push_back(Action::Leave);
@@ -150,7 +152,7 @@ impl Drain {
     /// When to call [`Drain::handle_timeout`] next, even if nothing changes.
     pub fn poll_timeout(&self) -> Option<Instant> {
         match &self.state {
-            State::Announced { until } | State::Settling { until } => Some(*until),
+            State::Announced { until } | State::Settling { until, .. } => Some(*until),
             State::Closing(Closing { slots_left: 0, until, .. }) => Some(*until),
             State::Closing(closing) => Some(closing.due_at),
             State::Leaving { .. } => None,
@@ -205,6 +207,18 @@ mod tests {
         straggling_max: Duration::from_secs(7),
         settling_max: Duration::from_secs(10),
     };
+
+    #[test]
+    fn a_node_does_not_leave_with_a_connection_that_it_has_just_taken_over() {
+        let mut drain = Drain::begin(Instant::now(), PACE);
+        let now = Instant::now() + PACE.grace;
+        for (connections, unsettled, phase) in
+            [(0, 1, Phase::Settling), (1, 0, Phase::Settling), (0, 0, Phase::Leaving)]
+        {
+            drain.handle_timeout(now, Left { connections, unsettled }, 0);
+            assert_eq!(drain.phase(), phase);
+        }
+    }
 
     #[test]
     fn without_clients_a_drain_ends_after_the_grace_period() {

@@ -32,6 +32,10 @@ struct State<H: Host> {
     by_id: BTreeMap<ConnectionId, Copy<H>>,
     /// Number of connections that this node has taken over so far.
     takeovers: u64,
+    /// Number of takeovers in progress.
+    arriving: usize,
+    /// The last takeover that has moved on to another node.
+    passed_on: u64,
     /// The epoch of the directory at the last review, and when that was.
     reviewed: Option<(u64, Instant)>,
 }
@@ -46,7 +50,13 @@ struct Copy<H: Host> {
 
 impl<H: Host> Default for Copies<H> {
     fn default() -> Copies<H> {
-        Copies(Mutex::new(State { by_id: BTreeMap::new(), takeovers: 0, reviewed: None }))
+        Copies(Mutex::new(State {
+            by_id: BTreeMap::new(),
+            takeovers: 0,
+            arriving: 0,
+            passed_on: 0,
+            reviewed: None,
+        }))
     }
 }
 
@@ -61,6 +71,20 @@ impl<H: Host> Copies<H> {
 
     pub(super) fn takeovers(&self) -> u64 {
         self.0.lock().takeovers
+    }
+
+    pub(super) fn arriving(&self) -> usize {
+        self.0.lock().arriving
+    }
+
+    pub(super) fn passed_on(&self) -> u64 {
+        self.0.lock().passed_on
+    }
+
+    /// The connection with this number among the takeovers has moved to another node.
+    pub(super) fn on_passed_on(&self, takeover: u64) {
+        let passed_on = &mut self.0.lock().passed_on;
+        *passed_on = takeover.max(*passed_on);
     }
 }
 
@@ -181,12 +205,16 @@ impl<H: Host> Delivery<H> {
             return;
         }
         let (delivery, handle) = (self.clone(), copy.handle.clone());
+        state.arriving += 1;
         drop(state);
         // The directory ignores this if the owner has named another standby before.
         let change = self.host.change(handle.owner, Change::TakenOver(id));
         self.host.when_committed(handle.owner, change, move |is_committed| {
             let (finisher, own) = (delivery.clone(), handle.clone());
-            let finish = Box::new(move |is_owner| finisher.finish_takeover(&own, is_owner));
+            let finish = Box::new(move |is_owner| {
+                finisher.finish_takeover(&own, is_owner);
+                finisher.copies.0.lock().arriving -= 1;
+            });
             if is_committed { delivery.when_owned(handle, finish) } else { finish(false) }
         });
     }

@@ -98,7 +98,7 @@ impl<H: Host> Delivery<H> {
         self.members.for_each(&request.topic, |handle| {
             handle.read(|session| {
                 has_copies |= session.is_copy();
-                let is_new = |after| session.was_taken_over_after(after);
+                let is_new = |after| session.takeover() > after;
                 let is_wanted = request.taken_over_after.is_none_or(is_new);
                 if session.is_copy() || !is_wanted || !is_for(request, handle, session) {
                     return;
@@ -119,6 +119,9 @@ impl<H: Host> Delivery<H> {
         if has_copies && request.taken_over_after.is_none() {
             reached.standbys.push((run, takeovers));
         }
+        // A member may have come and gone again since this node was first asked.
+        let has_passed_on = |after| self.copies.passed_on() > after;
+        reached.is_incomplete = request.taken_over_after.is_some_and(has_passed_on);
         self.clone().change_all(changed, request.command.clone(), Tally::new(reached, then));
     }
 

@@ -35,7 +35,7 @@ use crate::delivery::spread::Spreads;
 use crate::delivery::standbys::Standbys;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use crate::message::outcome::Outcome;
+use crate::message::outcome::{Answered, Outcome};
 use crate::message::topic::Audience;
 use crate::session::Session;
 use crate::session::budget::Budget;
@@ -135,16 +135,23 @@ impl<H: Host> Delivery<H> {
     pub fn end(self: &Arc<Self>, handle: &Arc<Handle<H>>) {
         let had_standby = handle.with(|session, out| {
             session.end(out);
-            // For watchers, it stays in its groups.
-            session.profile.is_visible &= !session.has_moved();
             session.had_standby()
         });
-        self.members.leave_all(handle);
         if !had_standby {
+            self.members.leave_all(handle);
             return self.registry.remove(handle);
         }
-        let (delivery, ended) = (self.clone(), handle.clone());
-        let remove = Box::new(move |_| delivery.registry.remove(&ended));
+        // Until then, requests find it and learn whether it has ended or moved.
+        let (delivery, own) = (self.clone(), handle.clone());
+        let remove = Box::new(move |ended: Answered| {
+            if ended.is_err() {
+                // For watchers, it stays in its groups.
+                own.with(|session, _| session.profile.is_visible = false);
+                delivery.copies.on_passed_on(own.read(Session::takeover));
+            }
+            delivery.members.leave_all(&own);
+            delivery.registry.remove(&own);
+        });
         handle.with(|session, out| session.when_ended(remove, Ok(()), out));
     }
 
@@ -184,10 +191,15 @@ impl<H: Host> Delivery<H> {
         self.review_copies();
     }
 
+    /// Number of connections of this node, including those that are opening, closing or moving here.
+    pub fn connections(&self) -> usize {
+        self.copies.arriving() + self.registry.len()
+    }
+
     /// Everything that this node holds or waits for, by name. All of it is zero at rest, without connections.
     pub fn counters(&self) -> [(&'static str, usize); 8] {
         [
-            ("connections", self.registry.len()),
+            ("connections", self.connections()),
             ("topics", self.members.topics()),
             ("copies", self.copies.len()),
             ("bytes", self.budget.bytes() as usize),

@@ -38,9 +38,9 @@ impl<R> Session<R> {
         self.protection().is_some_and(Protection::has_moved)
     }
 
-    /// Whether this node has taken the connection over after this many others.
-    pub fn was_taken_over_after(&self, takeovers: u64) -> bool {
-        self.owner().is_some_and(|owner| owner.takeover > takeovers)
+    /// The place of the connection among those that this node has taken over. 0 if it began here.
+    pub fn takeover(&self) -> u64 {
+        self.owner().map_or(0, |owner| owner.takeover)
     }
 
     /// `None` if the client cannot return to the connection.

@@ -123,11 +123,6 @@ impl Profile {
         self.labels.as_ref().map_or(Tags::NONE, |labels| &labels.tags)
     }
 
-    /// Whether the connection has left all topics for good.
-    pub fn has_left(&self) -> bool {
-        self.has_left
-    }
-
     /// Whether the client has a permission now. Backends can take it away at any time.
     pub fn may(&self, permission: Permission, group: &str) -> bool {
         self.client().is_some_and(|client| client.permissions.allows(permission, group))

@@ -480,3 +480,20 @@ pub(super) fn decode_id(id: &[u8]) -> Result<Option<ConnectionId>, Malformed> {
     let id = Some(id).filter(|id| !id.is_empty());
     id.map(ConnectionId::try_from).transpose().map_err(|_| Malformed)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_for_one_connection_keeps_its_type_and_metadata() {
+        let metadata = decode_metadata([("key".to_owned(), "value".to_owned())].into());
+        let content = Content::new(DataType::Text, "1").with_metadata(metadata);
+        let command = Command::Post(Body::Typed(content.clone()).into());
+        let request = ConnectionRequest { connection: ConnectionId::from_random([1; 16]), command };
+        let owner = NodeRun { node: NodeId(1), incarnation: 1 };
+        let decoded = decode_request(encode_request(owner, &request, &TraceSpan::default()));
+        let Ok((_, PeerRequest::Connection(request))) = decoded else { panic!("not a request") };
+        assert_eq!(*request.command.post().unwrap().body.content(), content);
+    }
+}
