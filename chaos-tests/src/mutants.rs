@@ -201,8 +201,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "leave-before-disconnect-calls",
         file: "broker/core/src/cluster/drain.rs",
-        old: "&& (left.unsettled == 0 || until <= now)",
-        new: "&& (left.unsettled == 0 || until <= now || true)",
+        old: "left.unsettled == 0 && left.connections <= stragglers",
+        new: "left.connections <= stragglers",
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -254,6 +254,111 @@ pub const ALL: &[Mutant] = &[
         new: "acting == disk && nodes.contains_key(&acting)",
         caught_by: Test::Simulation,
     },
+    Mutant {
+        name: "gone-although-a-standby-continues",
+        file: "broker/core/src/delivery/posts.rs",
+        old: "Lost::NotSent if !delivery.is_current(owner) => delivery.absent(connection),",
+        new: "Lost::NotSent if !delivery.is_current(owner) => DeliverError::Gone,",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "gone-before-the-standby-knows",
+        file: "broker/core/src/session/mod.rs",
+        old: "let released = replication.end(&mut self.profile, Some((caller, outcome)), out);",
+        new: "out.answer(caller, outcome);\nlet released = replication.end(&mut self.profile, None, out);",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "answer-a-change-before-the-standby-has-it",
+        file: "broker/core/src/session/replication.rs",
+        old: "        self.changes.push((self.profile.filter(|_| !profile.is_changed), caller));",
+        new: "self.send_profile(profile, out);\nout.answer(caller, Ok(()));",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "write-before-the-standby-has-it",
+        file: "broker/core/src/session/owner.rs",
+        old: "if replication.protection.hold(Held::Message(number)).is_none() {",
+        new: "if false {",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "name-a-standby-without-a-flush",
+        file: "broker/core/src/delivery/standbys.rs",
+        old: "Ok(_) => self.flush(on_flushed),",
+        new: "Ok(_) => on_flushed(true),",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "accept-records-while-taking-over",
+        file: "broker/core/src/session/standby.rs",
+        old: "|| self.is_taking_over ||",
+        new: "||",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "number-a-message-twice",
+        file: "broker/core/src/session/owner.rs",
+        old: "publication.is_some_and(|id| self.received.has_received(id))",
+        new: "false",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "copies-drop-published-messages",
+        file: "broker/core/src/session/mod.rs",
+        old: "standby.messages.on_published(now, limits, id, (frame, expires_at));",
+        new: "",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "ask-only-owners",
+        file: "broker/core/src/delivery/fan_out.rs",
+        old: "reached.standbys.push((run, takeovers));",
+        new: "",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "miss-a-member-that-moves-twice",
+        file: "broker/core/src/delivery/fan_out.rs",
+        old: "self.copies.passed_on() > after",
+        new: "false",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "publish-without-a-barrier",
+        file: "broker/core/src/delivery/spread.rs",
+        old: "Known::Everything => self.runs_with(topic),",
+        new: "Known::Everything => BTreeSet::new(),",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "lose-the-group-of-an-awaited-publish",
+        file: "broker/core/src/session/outgoing.rs",
+        old: "Some(Audience::Group(group)) => Source::Group { group, from_user },",
+        new: "Some(Audience::Group(_)) if self.post.progress != Default::default() => Source::Server,\nSome(Audience::Group(group)) => Source::Group { group, from_user },",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "ignore-the-time-to-live",
+        file: "broker/core/src/session/mod.rs",
+        old: "|time_to_live| now + time_to_live",
+        new: "|time_to_live| now + time_to_live * 100",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "overflow-without-a-sign",
+        file: "broker/core/src/session/owner.rs",
+        old: "else {\n            return Err(DeliverError::TooSlow);\n        };\n        if let Some(id)",
+        new: "else {\nself.messages = ResendBuffer::after(self.messages.last());\nreturn Err(DeliverError::TooSlow);\n};\nif let Some(id)",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "keep-a-charge",
+        file: "broker/core/src/session/budget.rs",
+        old: "        self.set(0);\n",
+        new: "",
+        caught_by: Test::Simulation,
+    },
 ];
 
 impl Mutant {
@@ -278,9 +383,7 @@ impl Test {
     pub fn commands(self, target: &str) -> (String, String) {
         let cluster = |file: &str| format!("cargo test --workspace --test tidy --test {file}");
         let (build, arguments) = match self {
-            Test::Simulation => {
-                ("cargo test -p posthorn -p posthorn-core --test simulation".to_owned(), "")
-            }
+            Test::Simulation => ("cargo test -p posthorn-core --test simulation".to_owned(), ""),
             Test::Unit(name) => ("cargo test -p posthorn -p posthorn-core --lib".to_owned(), name),
             Test::File(file, name) => (cluster(file), name),
             Test::Row(name) => {

@@ -20,6 +20,10 @@ impl Chance {
         self.below(bound) == 0
     }
 
+    pub(crate) fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
+        all.get(self.below(all.len().max(1) as u64) as usize).cloned()
+    }
+
     pub(crate) fn up_to(&mut self, longest: Duration) -> Duration {
         Duration::from_micros(self.below(longest.as_micros() as u64 + 1))
     }

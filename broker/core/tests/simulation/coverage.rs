@@ -33,6 +33,17 @@ pub(crate) enum Happened {
     /// A paused run continued.
     Resumed,
     PausedTooLong,
+    /// A standby has become the owner.
+    TakenOver,
+    /// A node that is drained has given a connection to its standby.
+    GivenAway,
+    Received,
+    LeftGroup,
+    CalledGone,
+    /// A post was rejected for lack of room.
+    QueueFull,
+    /// A reliable client was closed for lack of room.
+    Overflowed,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +74,13 @@ impl Coverage {
         Happened::Returned,
         Happened::Resumed,
         Happened::PausedTooLong,
+        Happened::TakenOver,
+        Happened::GivenAway,
+        Happened::Received,
+        Happened::LeftGroup,
+        Happened::CalledGone,
+        Happened::QueueFull,
+        Happened::Overflowed,
     ];
 
     pub(crate) fn count(&mut self, happened: Happened) {

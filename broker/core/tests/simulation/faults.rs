@@ -1,16 +1,25 @@
-//! Faults (crashes, cut-off nodes, lost disks), clients that come and go, and the operator's actions.
+//! Faults (crashes, cut-off nodes, lost disks) and the operator's actions.
 
-use posthorn_core::ids::{ConnectionId, DiskId, NodeId};
+use std::time::Duration;
+
+use posthorn_core::ids::{DiskId, NodeId};
 
 use crate::coverage::Happened;
 use crate::process::Process;
-use crate::world::{Disk, World};
+use crate::world::{Disk, Machine, World};
 
 impl World {
     pub(crate) fn disturb(&mut self, index: usize) {
         let is_member = self.is_member(index);
+        let acts = |(index, machine): (usize, &Machine)| {
+            let process = machine.process.as_ref().filter(|process| !process.is_draining());
+            machine.cut_at.is_none()
+                && process.is_some_and(|own| own.may_act(self.boot(index)).is_some())
+        };
+        let is_spared = self.is_gentle && !self.machines.iter().enumerate().all(acts);
+        let peace = if self.is_gentle { 1 } else { self.peace };
         let machine = &mut self.machines[index];
-        if !self.calm && self.chance.one_in(1200) {
+        if !self.calm && !self.is_gentle && self.chance.one_in(1200) {
             machine.is_wanted = !machine.is_wanted;
         }
         match &machine.process {
@@ -25,14 +34,15 @@ impl World {
                 self.crash(index);
             }
             Some(_) if self.calm => (),
-            Some(_) if self.chance.one_in(400 * self.peace) => self.crash(index),
-            Some(_) if self.chance.one_in(800 * self.peace) => self.lose_disk(index),
-            Some(_) if self.chance.one_in(400) => self.terminate(index),
-            Some(_) if machine.cut_at.is_none() && self.chance.one_in(300 * self.peace) => {
-                machine.cut_at = Some(self.now);
-            }
             Some(_) if machine.cut_at.is_some() && self.chance.one_in(100) => {
                 machine.cut_at = None;
+            }
+            Some(_) if is_spared => self.move_clients(index),
+            Some(_) if self.chance.one_in(400 * peace) => self.crash(index),
+            Some(_) if !self.is_gentle && self.chance.one_in(800 * peace) => self.lose_disk(index),
+            Some(_) if self.chance.one_in(400) => self.terminate(index),
+            Some(_) if machine.cut_at.is_none() && self.chance.one_in(300 * peace) => {
+                machine.cut_at = Some(self.now);
             }
             Some(_) => self.move_clients(index),
         }
@@ -60,11 +70,13 @@ impl World {
     }
 
     pub(crate) fn crash(&mut self, index: usize) {
-        if let Some(process) = self.machines[index].process.take() {
-            for id in process.connections.keys() {
-                self.backend.entry(*id).or_default().open = false;
-            }
-        }
+        let Some(process) = self.machines[index].process.take() else { return };
+        self.trace(format_args!("machine {index} stops"));
+        // Handles keep their node's memory. Those that wait for a call never get an answer.
+        self.calls.iter_mut().for_each(|call| call.is_open &= call.life != process.life);
+        let outcomes = self.outcomes.lock().len();
+        process.delivery.registry.iter().for_each(|handle| process.delivery.end(&handle));
+        self.outcomes.lock().truncate(outcomes);
     }
 
     fn start(&mut self, index: usize) {
@@ -77,7 +89,8 @@ impl World {
         let machine = &mut self.machines[index];
         machine.disk = Some(disk);
         let identity = (NodeId(index as u32), disk.id);
-        machine.process = Some(Process::new(identity, life, disk.incarnation, boot));
+        machine.process =
+            Some(Process::new(identity, life, disk.incarnation, (boot, self.start + self.now)));
     }
 
     /// Creates a disk with a new Raft ID and an empty log.
@@ -111,21 +124,13 @@ impl World {
         }
     }
 
-    fn move_clients(&mut self, index: usize) {
-        let (boot, now) = (self.boot(index), self.start + self.now);
-        let Some(process) = &mut self.machines[index].process else { return };
-        let ids: Vec<_> = process.connections.keys().copied().collect();
-        let effects = if process.lets_in(boot) && self.chance.one_in(6) {
-            process.open(ConnectionId::from_random(self.chance.bits()))
-        } else if !ids.is_empty() && self.chance.one_in(8) {
-            let id = ids[self.chance.below(ids.len() as u64) as usize];
-            if process.on_returned(id, now) {
-                return self.coverage.count(Happened::Returned);
-            }
-            process.on_left(id, now)
-        } else {
-            return;
-        };
-        self.grant(index, effects);
+    /// One direction between two machines fails for a while. Both keep their leases.
+    pub(crate) fn cut_link(&mut self) {
+        if !self.calm && self.chance.one_in(30 * self.peace) {
+            let [from, to] =
+                [(); 2].map(|()| self.chance.below(self.machines.len() as u64) as usize);
+            let until = self.now + self.chance.up_to(Duration::from_secs(3));
+            self.fabric.cuts.insert((from, to), until);
+        }
     }
 }

@@ -97,7 +97,8 @@ impl World {
         if process.applied < leader.begins_at {
             return None;
         }
-        let known = process.replica.run(run).filter(|known| known.evicted_at.is_none());
+        let known = process.state.lock().replica.run(run).cloned();
+        let known = known.filter(|known| known.evicted_at.is_none());
         let is_member = known.is_some_and(|known| self.raft.members.contains_key(&known.disk));
         let boot = self.boot(leader.machine);
         Some(is_member && self.leader.as_mut()?.detector.on_beat(boot, run))
@@ -121,7 +122,8 @@ impl World {
         let (group, boot) = self.look()?;
         let leader = self.leader.as_mut()?;
         leader.membership.on_seen(boot, &group);
-        let replica = &self.machines[leader.machine].process.as_ref()?.replica;
+        let replica = &self.machines[leader.machine].process.as_ref()?.state.clone();
+        let replica = &replica.lock().replica.clone();
         match leader
             .membership
             .admit(candidate, &group, replica)
@@ -173,7 +175,9 @@ impl World {
         else {
             return;
         };
-        leader.detector.watch(boot, process.replica.current_runs().map(|(run, _)| run));
+        leader
+            .detector
+            .watch(boot, process.state.lock().replica.current_runs().map(|(run, _)| run));
         let silent = leader.detector.check(boot);
         let term = leader.term;
         for run in silent {
@@ -198,7 +202,13 @@ impl World {
             }
         };
         let Raft { voters, members, .. } = &self.raft;
-        let group = Group::seen(leader.disk, voters.clone(), members, &process.replica, following);
+        let group = Group::seen(
+            leader.disk,
+            voters.clone(),
+            members,
+            &process.state.lock().replica,
+            following,
+        );
         Some((group, self.boot(leader.machine)))
     }
 

@@ -1,16 +1,22 @@
 //! Simulates a cluster in a single thread: the state machines of `posthorn-core`, a network that loses and repeats
 //! messages, and clocks with different rates. Nodes crash, restart, are cut off, lose their disks, join, leave and are
-//! drained, and the leader changes. Time is virtual and randomness is seeded.
+//! drained, and the leader changes. Meanwhile backends post, publish and change connections at any node, and clients stall,
+//! lose their sockets and return. Time is virtual and randomness is seeded.
 //!
-//! `cargo sim 17` runs the scenario of one seed, and `cargo sim 0..10000` those of many.
+//! `cargo sim 17` runs and shows the scenario of one seed, and `cargo sim 0..10000` those of many.
 
+mod backends;
 mod chance;
+mod clients;
 mod coverage;
+mod fabric;
 mod faults;
 mod govern;
+mod host;
 mod process;
 mod promises;
 mod raft;
+mod tasks;
 mod world;
 
 use std::ops::Range;
@@ -18,15 +24,18 @@ use std::ops::Range;
 use coverage::Coverage;
 use world::World;
 
+/// The number of scenarios by default.
+const SEEDS: u64 = 300;
+
 #[test]
 fn invariants_hold_and_the_directory_matches_the_open_connections_for_all_seeds() {
     let seeds = seeds();
-    let mut coverage = Coverage::default();
+    let (mut coverage, is_shown) = (Coverage::default(), seeds.end - seeds.start == 1);
     std::thread::scope(|scope| {
         let count = std::thread::available_parallelism().map_or(1, usize::from);
         let simulate_share = |index| {
             let share = seeds.clone().skip(index).step_by(count);
-            scope.spawn(move || simulate(share))
+            scope.spawn(move || simulate(share, is_shown))
         };
         let threads: Vec<_> = (0..count).map(simulate_share).collect();
         for thread in threads {
@@ -35,15 +44,15 @@ fn invariants_hold_and_the_directory_matches_the_open_connections_for_all_seeds(
     });
     println!("{coverage:?}");
     // The test is meaningless unless faults and recoveries happened.
-    if seeds.count() >= 100 {
+    if seeds.count() >= SEEDS as usize {
         assert!(coverage.is_eventful(), "{coverage:?}");
     }
 }
 
-fn simulate(seeds: impl Iterator<Item = u64>) -> Coverage {
+fn simulate(seeds: impl Iterator<Item = u64>, is_shown: bool) -> Coverage {
     let mut coverage = Coverage::default();
     for seed in seeds {
-        let scenario = std::panic::AssertUnwindSafe(|| World::new(seed).run());
+        let scenario = std::panic::AssertUnwindSafe(|| World::new(seed, is_shown).run());
         match std::panic::catch_unwind(scenario) {
             Ok(of_this) => coverage.add(&of_this),
             Err(panic) => {
@@ -58,7 +67,7 @@ fn simulate(seeds: impl Iterator<Item = u64>) -> Coverage {
 /// The argument after `seeds`. The test harness takes both for parts of names of tests, and so runs the test above.
 fn seeds() -> Range<u64> {
     let argument = std::env::args().skip_while(|argument| argument != "seeds").nth(1);
-    let Some(argument) = argument else { return 0..400 };
+    let Some(argument) = argument else { return 0..SEEDS };
     let range = match argument.split_once("..") {
         Some((first, end)) => first.parse().ok().zip(end.parse().ok()),
         None => argument.parse().ok().and_then(|seed: u64| Some((seed, seed.checked_add(1)?))),

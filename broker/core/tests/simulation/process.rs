@@ -1,20 +1,31 @@
 //! One process of a node. It drives the state machines like the modules of `posthorn`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use posthorn_core::cluster::admission::{Admission, Candidate};
-use posthorn_core::cluster::directory::{Command, Context, Directory, TopicChange};
+use posthorn_core::cluster::directory::Command;
 use posthorn_core::cluster::drain::{self, Drain, Left, Pace, Phase};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::placement;
 use posthorn_core::cluster::run_lifecycle::{self, RunLifecycle, Timing};
-use posthorn_core::cluster::update_batcher::{Change, UpdateBatcher};
-use posthorn_core::connection::message::Volume;
-use posthorn_core::connection::{Action, CloseCause, CloseFrame, Connection, Limits, Verdict};
+use posthorn_core::cluster::update_batcher::UpdateBatcher;
+use posthorn_core::connection::message::Message;
+use posthorn_core::connection::outbox::{OutboxLimits, Position};
+use posthorn_core::connection::{CloseCause, CloseFrame};
+use posthorn_core::delivery::host::Standing;
+use posthorn_core::delivery::{REVIEW_INTERVAL, Settings};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use posthorn_core::message::topic::TopicId;
+use posthorn_core::session::budget::{Budget, BudgetLimits};
+use posthorn_core::session::resend::ResendLimits;
+
+use crate::chance::Chance;
+use crate::coverage::Happened;
+use crate::host::{Bytes, Delivery, SimulatedHost, State};
+use crate::tasks::Task;
 
 pub(crate) const TIMING: Timing = Timing {
     lease_max: Duration::from_millis(2000),
@@ -22,8 +33,13 @@ pub(crate) const TIMING: Timing = Timing {
     join_interval: Duration::from_millis(700),
     pause_max: Duration::from_millis(5000),
 };
-/// How long a client may be without a socket.
-const ABSENCE_MAX: Duration = Duration::from_millis(1000);
+/// Small, so that queues are often full.
+const BUDGET: BudgetLimits = BudgetLimits {
+    outbox: OutboxLimits { bytes_max: 1000, messages_max: 6 },
+    closes_slow_clients: false,
+    unacknowledged: ResendLimits { messages_max: 16, bytes_max: 10_000 },
+    bytes_max: Some(10_000),
+};
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(400);
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time without a lease, a member asks whether it is still a member.
@@ -32,7 +48,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(1500);
 const PACE: Pace = Pace {
     grace: Duration::from_millis(100),
     window: Duration::from_millis(1000),
-    straggling_max: Duration::from_millis(1500),
+    straggling_max: Duration::from_millis(3000),
     settling_max: Duration::from_millis(1200),
 };
 
@@ -45,30 +61,23 @@ pub(crate) struct Process {
     /// The process's run, paused or not, and when its lease ends.
     standing: Option<(NodeRun, BootTime)>,
     /// Calls of backends that wait for the lease.
-    held: Vec<Effect>,
+    pub(crate) held: Arc<Mutex<Vec<Effect>>>,
     paused_at: Option<BootTime>,
-    pub(crate) replica: Directory,
+    pub(crate) state: Arc<Mutex<State>>,
+    pub(crate) delivery: Arc<Delivery>,
+    /// The epoch and the lease at the last review, and when that was.
+    reviewed: ((u64, bool), Instant),
     pub(crate) applied: usize,
-    pub(crate) connections: BTreeMap<ConnectionId, Client>,
-    /// The number of connections of each topic.
-    members: BTreeMap<TopicId, usize>,
+    pub(crate) connections: BTreeMap<ConnectionId, Task>,
     /// Other runs' connections whose `$disconnect` was called, until the directory has removed them.
     settling: BTreeSet<ConnectionId>,
     /// This run's own connections whose `$disconnect` is being called.
-    ending: BTreeSet<ConnectionId>,
-    update_batcher: UpdateBatcher,
+    pub(crate) ending: Arc<Mutex<BTreeSet<ConnectionId>>>,
     proposed_at: Option<BootTime>,
     is_member: bool,
     asked_at: Option<BootTime>,
     acted_at: BootTime,
     leave: Option<Leave>,
-}
-
-pub(crate) struct Client {
-    pub(crate) machine: Connection,
-    pub(crate) upgraded: bool,
-    /// The client has lost its socket, and may return.
-    pub(crate) is_suspended: bool,
 }
 
 /// The state of a shutdown.
@@ -107,23 +116,23 @@ pub(crate) enum Effect {
     Settle(ConnectionId),
     /// The client has received status 101.
     Opened(ConnectionId),
-    /// A client has lost its socket, and may return.
-    Suspended,
+    Write {
+        id: ConnectionId,
+        messages: Vec<Message>,
+        ping: Option<Position>,
+    },
     /// A Close frame was sent, which the client should answer.
     SendClose(ConnectionId),
-    /// The handshake was rejected, or the socket was closed.
-    Closed(ConnectionId),
+    /// The connection has ended at this node, although the node has not failed.
+    Ended(ConnectionId),
     /// The process has shut down. `run` is set if that run was evicted from the directory, and `left` is the
     /// unfinished work.
     Drained {
         run: Option<NodeRun>,
         left: Left,
     },
-    /// A paused run continues.
-    Resumed,
-    /// A run was paused for too long.
-    PausedTooLong,
-    /// A run closes its connections for another reason.
+    Happened(Happened),
+    /// A run closes its connections, although it was not paused for too long.
     Fenced(NodeRun),
     /// The process ends because it is no longer a member.
     End,
@@ -134,23 +143,26 @@ impl Process {
         (node, disk): (NodeId, DiskId),
         life: u64,
         on_disk: Option<u32>,
-        boot: BootTime,
+        (boot, now): (BootTime, Instant),
     ) -> Process {
+        let state = Arc::new(Mutex::new(State::new(now)));
+        let host = Arc::new(SimulatedHost(Arc::downgrade(&state)));
+        let settings = Settings { node, disk, standby_timeout: Duration::from_millis(500) };
         Process {
             node,
             disk,
             life,
             run_lifecycle: RunLifecycle::new(node, on_disk, TIMING),
             standing: None,
-            held: Vec::new(),
+            held: Arc::default(),
             paused_at: None,
-            replica: Directory::default(),
+            state,
+            delivery: Delivery::new(host, Budget::new(BUDGET, Bytes::default()), settings),
+            reviewed: ((0, false), now),
             applied: 0,
             connections: BTreeMap::new(),
-            members: BTreeMap::new(),
             settling: BTreeSet::new(),
-            ending: BTreeSet::new(),
-            update_batcher: UpdateBatcher::default(),
+            ending: Arc::default(),
             proposed_at: None,
             is_member: false,
             asked_at: None,
@@ -168,12 +180,6 @@ impl Process {
         self.standing.map(|(run, _)| run)
     }
 
-    pub(crate) fn lets_in(&self, now: BootTime) -> bool {
-        let is_open =
-            self.leave.as_ref().is_none_or(|leave| leave.machine.phase() == Phase::Announced);
-        is_open && self.may_act(now).is_some()
-    }
-
     /// Whether the process must give up leadership.
     pub(crate) fn is_closing(&self) -> bool {
         self.leave.as_ref().is_some_and(|leave| leave.machine.phase() >= Phase::Closing)
@@ -188,62 +194,24 @@ impl Process {
         self.leave.is_some()
     }
 
-    pub(crate) fn open(&mut self, id: ConnectionId) -> Vec<Effect> {
-        let limits = Limits {
-            idle_max: None,
-            ping_interval: None,
-            pong_max: Duration::from_secs(1),
-            closing_max: Duration::from_secs(1),
-            absence_max: ABSENCE_MAX,
-            in_flight_max: Volume { messages: 1, bytes: usize::MAX },
-        };
-        let mut machine = Connection::new(Arc::new(limits), None);
-        if id.spread().is_multiple_of(2) {
-            machine.allow_recovery();
-        }
-        let client = Client { machine, upgraded: false, is_suspended: false };
-        self.connections.insert(id, client);
-        self.join(topic_of(id));
-        self.drain_connection(id)
-    }
-
-    pub(crate) fn on_verdict(
-        &mut self,
-        id: ConnectionId,
-        now: Instant,
-        verdict: Verdict,
-    ) -> Vec<Effect> {
-        self.with(id, |machine| machine.on_verdict(now, verdict))
-    }
-
-    pub(crate) fn on_left(&mut self, id: ConnectionId, now: Instant) -> Vec<Effect> {
-        self.with(id, |machine| machine.on_ended(now, CloseCause::Lost))
-    }
-
-    /// A client that has lost its socket returns. False if it has a socket.
-    pub(crate) fn on_returned(&mut self, id: ConnectionId, now: Instant) -> bool {
-        let client = self.connections.get_mut(&id).filter(|client| client.is_suspended);
-        let Some(client) = client else { return false };
-        client.machine.on_resumed(now);
-        client.is_suspended = false;
-        true
-    }
-
     /// The backend answered `$disconnect`, so the entry can be removed.
     pub(crate) fn on_disconnected(&mut self, id: ConnectionId) {
-        if self.settling.contains(&id) || self.ending.remove(&id) {
-            self.update_batcher.on_close(id);
+        if self.settling.contains(&id) || self.ending.lock().remove(&id) {
+            self.state.lock().batcher.on_close(id);
         }
     }
 
     pub(crate) fn on_committed(&mut self, number: u64) -> Vec<Effect> {
-        if self.update_batcher.in_flight().map(|update| update.number) != Some(number) {
+        let mut state = self.state.lock();
+        if state.batcher.in_flight().map(|update| update.number) != Some(number) {
             return Vec::new();
         }
         self.proposed_at = None;
-        let update = self.update_batcher.on_committed().expect("an update is in flight");
+        let update = state.batcher.on_committed().expect("an update is in flight");
+        state.release_commits();
+        drop(state);
         let ids = update.opened.into_iter().map(|(id, _)| id);
-        ids.flat_map(|id| self.with(id, |machine| machine.on_registered())).collect()
+        ids.flat_map(|id| self.with(id, |machine, _| machine.on_registered())).collect()
     }
 
     pub(crate) fn on_admission(&mut self, now: BootTime, admission: Admission) -> Option<Effect> {
@@ -278,27 +246,31 @@ impl Process {
     }
 
     /// Runs one iteration of each of the process's loops.
-    pub(crate) fn turn(&mut self, boot: BootTime, now: Instant, chance: u64) -> Vec<Effect> {
+    pub(crate) fn turn(
+        &mut self,
+        boot: BootTime,
+        now: Instant,
+        chance: &mut Chance,
+    ) -> Vec<Effect> {
         let mut effects = Vec::new();
-        if let Some(run) = self.run().filter(|run| self.replica.is_over(*run)) {
+        if let Some(run) = self.run().filter(|run| self.state.lock().replica.is_over(*run)) {
             self.run_lifecycle.on_fenced(run);
         }
         self.run_lifecycle.handle_timeout(boot);
         while let Some(action) = self.run_lifecycle.poll_action() {
             self.perform(action, boot, now, &mut effects);
         }
-        self.take_leave(boot, now, chance, &mut effects);
-        let late: Vec<_> =
-            self.connections.iter().filter(|(_, client)| client.is_late(now)).collect();
-        for id in late.into_iter().map(|(id, _)| *id).collect::<Vec<_>>() {
-            effects.extend(self.with(id, |machine| machine.handle_timeout(now)));
-        }
+        self.publish(boot, now);
+        self.take_leave(boot, now, chance.below(u64::MAX), &mut effects);
+        self.publish(boot, now);
+        self.turn_delivery(now, chance);
+        self.turn_tasks(now, &mut effects);
         if let Some(run) = self.run() {
             self.propose(run, boot, &mut effects);
         }
         if let Some(run) = self.may_act(boot) {
             self.acted_at = boot;
-            effects.append(&mut self.held);
+            effects.append(&mut self.held.lock());
             self.settle(run, &mut effects);
         }
         self.ask(boot, &mut effects);
@@ -324,29 +296,58 @@ impl Process {
             run_lifecycle::Action::Serve { run, ends_at }
             | run_lifecycle::Action::Extend { run, ends_at } => {
                 self.standing = Some((run, ends_at));
-                out.extend(self.paused_at.take().map(|_| Effect::Resumed));
+                out.extend(self.paused_at.take().map(|_| Effect::Happened(Happened::Resumed)));
             }
             run_lifecycle::Action::Pause { .. } => self.paused_at = Some(boot),
             run_lifecycle::Action::Fence { run } => {
                 let is_late = self.paused_at.take().is_some_and(|at| at + TIMING.pause_max <= boot);
-                out.push(if is_late { Effect::PausedTooLong } else { Effect::Fenced(run) });
-                self.end_all(now, out);
+                let late = Effect::Happened(Happened::PausedTooLong);
+                out.push(if is_late { late } else { Effect::Fenced(run) });
+                self.end_all(boot, now);
                 self.run_lifecycle.on_ended();
             }
         }
     }
 
-    fn end_all(&mut self, now: Instant, out: &mut Vec<Effect>) {
-        for (id, mut client) in std::mem::take(&mut self.connections) {
-            client.machine.on_fenced(now);
-            out.push(Effect::Closed(id));
+    /// Tells the delivery the time and the state of the run.
+    pub(crate) fn publish(&self, boot: BootTime, now: Instant) {
+        let left = self.leave.as_ref().and_then(|leave| leave.run.as_ref()).map(|own| own.run);
+        let (run, is_held) = (self.run(), self.may_act(boot).is_some());
+        let mut state = self.state.lock();
+        state.standing = Standing { run, is_held, left, serves_without_quorum: false };
+        (state.now, state.accepts_copies) = (now, self.leave.is_none());
+        if run.is_none() {
+            state.release_commits();
         }
-        self.members.clear();
-        self.held.clear();
+    }
+
+    /// Continues calls that are due. Like the threads of a node, it may leave any of them for later.
+    fn turn_delivery(&mut self, now: Instant, chance: &mut Chance) {
+        let state = self.state.lock();
+        let seen = (state.replica.epoch(), state.standing.is_held);
+        drop(state);
+        if self.reviewed.0 != seen || self.reviewed.1 + REVIEW_INTERVAL <= now {
+            self.reviewed = (seen, now);
+            self.delivery.review();
+        }
+        for _ in 0..3 {
+            let due = |_: &_, _: &mut _| !chance.one_in(3);
+            let due: Vec<_> = self.state.lock().timers.extract_if(..(now, u64::MAX), due).collect();
+            due.into_iter().for_each(|(_, job)| job());
+        }
+    }
+
+    fn end_all(&mut self, boot: BootTime, now: Instant) {
         self.standing = None;
+        self.publish(boot, now);
+        for task in mem::take(&mut self.connections).into_values() {
+            self.delivery.end(&task.handle);
+        }
+        self.delivery.registry.iter().for_each(|handle| _ = handle.close(CloseCause::Fenced));
+        self.held.lock().clear();
         self.settling.clear();
-        self.ending.clear();
-        self.update_batcher = UpdateBatcher::default();
+        self.ending.lock().clear();
+        self.state.lock().batcher = UpdateBatcher::default();
         self.proposed_at = None;
     }
 
@@ -398,16 +399,16 @@ impl Process {
         }
         let close_frame = Arc::new(CloseFrame { code: 1012, reason: "drained".into() });
         for id in to_close {
-            let cause = CloseCause::Drained(close_frame.clone());
-            out.extend(self.with(id, |machine| machine.close(now, cause)));
+            if let Some(task) = self.connections.get(&id) {
+                self.delivery.drain(task.handle.clone(), CloseCause::Drained(close_frame.clone()));
+            }
         }
     }
 
     fn left(&self) -> Left {
-        let in_flight = self.update_batcher.in_flight();
-        let in_flight = in_flight.map_or(0, |update| update.opened.len() + update.closed.len());
-        let unsettled = self.ending.len() + self.update_batcher.waiting() + in_flight;
-        Left { connections: self.connections.len(), unsettled }
+        let (connections, batcher) = (self.delivery.connections(), &self.state.lock().batcher);
+        let in_flight = batcher.in_flight().map_or(0, |update| update.len());
+        Left { connections, unsettled: self.ending.lock().len() + batcher.waiting() + in_flight }
     }
 
     /// Asks whether the process is a member, if it is not one yet or may no longer be one.
@@ -423,10 +424,11 @@ impl Process {
     /// Proposes the next update, or repeats the one in flight if its answer is late.
     fn propose(&mut self, run: NodeRun, boot: BootTime, out: &mut Vec<Effect>) {
         let is_overdue = self.proposed_at.is_some_and(|at| at + PROPOSAL_INTERVAL <= boot);
-        let update = match self.update_batcher.in_flight() {
+        let batcher = &mut self.state.lock().batcher;
+        let update = match batcher.in_flight() {
             Some(update) if is_overdue => Some(update),
             Some(_) => None,
-            None => self.update_batcher.poll_update(),
+            None => batcher.poll_update(),
         };
         if let Some(update) = update.cloned() {
             self.proposed_at = Some(boot);
@@ -435,86 +437,16 @@ impl Process {
     }
 
     fn settle(&mut self, run: NodeRun, out: &mut Vec<Effect>) {
-        let replica = &self.replica;
+        let replica = &self.state.lock().replica;
         self.settling.retain(|id| replica.entry(*id).is_some());
         for (id, entry) in replica.orphans() {
             if placement::successor(replica, id, entry.owner) == Some(run)
+                // As the standby, it continues the connection.
+                && !(replica.holder(entry) == Some(run) && self.delivery.copy(id).is_some())
                 && self.settling.insert(id)
             {
                 out.push(Effect::Settle(id));
             }
         }
-    }
-
-    fn join(&mut self, topic: TopicId) {
-        let count = self.members.entry(topic).or_default();
-        *count += 1;
-        if *count == 1 {
-            self.update_batcher.push(Change::Topic(TopicChange { topic, is_added: true }));
-        }
-    }
-
-    fn leave(&mut self, topic: TopicId) {
-        let Some(count) = self.members.get_mut(&topic) else { return };
-        *count -= 1;
-        if *count == 0 {
-            self.members.remove(&topic);
-            self.update_batcher.push(Change::Topic(TopicChange { topic, is_added: false }));
-        }
-    }
-
-    fn with(&mut self, id: ConnectionId, change: impl FnOnce(&mut Connection)) -> Vec<Effect> {
-        let Some(client) = self.connections.get_mut(&id) else { return Vec::new() };
-        change(&mut client.machine);
-        self.drain_connection(id)
-    }
-
-    fn drain_connection(&mut self, id: ConnectionId) -> Vec<Effect> {
-        let mut effects = Vec::new();
-        while let Some(client) = self.connections.get_mut(&id)
-            && let Some(action) = client.machine.poll_action()
-        {
-            match action {
-                Action::Register => {
-                    self.update_batcher.on_open(id, Context::from(*b"context"));
-                }
-                Action::CallConnect => self.held.push(Effect::CallConnect(id)),
-                Action::Upgrade => {
-                    client.upgraded = true;
-                    effects.push(Effect::Opened(id));
-                }
-                Action::Retire { disconnect: Some(_) } => {
-                    self.ending.insert(id);
-                    self.held.push(Effect::CallDisconnect(id));
-                }
-                Action::Retire { disconnect: None } => {
-                    self.update_batcher.on_close(id);
-                }
-                Action::SendClose(_) => effects.push(Effect::SendClose(id)),
-                Action::Suspend => {
-                    client.is_suspended = true;
-                    effects.push(Effect::Suspended);
-                }
-                Action::Drop => {
-                    self.connections.remove(&id);
-                    self.leave(topic_of(id));
-                    effects.push(Effect::Closed(id));
-                }
-                // Connections of this simulation have no standby.
-                Action::Refuse { .. } | Action::Dispatch | Action::Ping | Action::Forget => (),
-            }
-        }
-        effects
-    }
-}
-
-/// The topic of a connection. Several connections share one.
-pub(crate) fn topic_of(id: ConnectionId) -> TopicId {
-    TopicId(id.spread() % 5)
-}
-
-impl Client {
-    fn is_late(&self, now: Instant) -> bool {
-        self.machine.poll_timeout().is_some_and(|due| due <= now)
     }
 }

@@ -1,14 +1,19 @@
 //! The invariants: checked at each step, at the end of each drain, and once all faults are over.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use posthorn_core::cluster::drain::Left;
 use posthorn_core::cluster::placement::{self, Located};
 use posthorn_core::connection::Verdict;
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+use posthorn_core::message::permissions::Permission;
+use posthorn_core::message::topic::TopicId;
+use posthorn_core::session::Session;
 
 use crate::coverage::Happened;
-use crate::process::topic_of;
+use crate::host::Handle;
+use crate::process::Process;
 use crate::world::{Called, World};
 
 impl World {
@@ -18,25 +23,86 @@ impl World {
             let Some(process) = &machine.process else { continue };
             let Some(run) = process.may_act(self.boot(index)) else { continue };
             assert!(self.truth.is_current(run), "{run} acts although it was evicted");
-            for (id, client) in &process.connections {
-                if client.upgraded {
+            for (id, task) in &process.connections {
+                // An owner may not have noticed yet that its standby has taken over.
+                if task.upgraded
+                    && task.handle.owner == run
+                    && !task.handle.read(Session::had_standby)
+                {
                     let located = placement::locate(&self.truth, *id);
                     assert_eq!(located, Located::At(run), "{id} is open but not in the directory");
-                    let is_found = self.truth.runs_with(topic_of(*id)).any(|(one, _)| one == run);
-                    assert!(is_found, "a message for the topic of {id} would not reach it");
                 }
             }
         }
+        self.living().for_each(|handle| self.assert_outcomes_hold(handle));
     }
 
-    /// Another node calls `$disconnect`. A node that still has the socket is paused.
+    /// The open connections, at the nodes that own them.
+    pub(crate) fn living(&self) -> impl Iterator<Item = &Arc<Handle>> {
+        let tasks = self.processes().flat_map(|process| process.connections.values());
+        tasks.filter(|task| task.upgraded).map(|task| &task.handle).filter(|handle| {
+            let owner = self.truth.entry(handle.info.connection).map(|entry| entry.owner);
+            owner == Some(handle.owner) && self.truth.is_current(handle.owner) && !handle.is_over()
+        })
+    }
+
+    /// All that backends were told about a connection is true, wherever it is now.
+    fn assert_outcomes_hold(&self, handle: &Handle) {
+        let (id, run) = (handle.info.connection, handle.owner);
+        let Some(client) = self.clients.get(&id) else { return };
+        assert_eq!(client.is_dead, None, "{id} lives at {run}");
+        handle.read(|Session { profile, .. }| {
+            for (group, is_member) in &client.groups {
+                assert_eq!(
+                    profile.groups().contains(group),
+                    *is_member,
+                    "{id} at {run} in {group}"
+                );
+            }
+            let allowed =
+                client.revoked.iter().find(|group| profile.may(Permission::SendToGroup, group));
+            assert_eq!(allowed, None, "{id} has a revoked permission again at {run}");
+        });
+    }
+
+    /// Another node calls `$disconnect`. A node that still has the socket is paused, or has lost the connection before.
     pub(crate) fn assert_not_served(&self, id: ConnectionId) {
         for (index, machine) in self.machines.iter().enumerate() {
             let Some(process) = &machine.process else { continue };
-            let serves = process.connections.contains_key(&id)
-                && process.may_act(self.boot(index)).is_some();
+            let (task, run) = (process.connections.get(&id), process.may_act(self.boot(index)));
+            let serves = task.is_some_and(|task| {
+                run == Some(task.handle.owner) && !task.handle.read(Session::had_standby)
+            });
             assert!(!serves, "{id}: another node called $disconnect for an open connection");
         }
+    }
+
+    /// A standby calls `$disconnect` for a connection that it could have continued.
+    pub(crate) fn assert_not_lost(&self, id: ConnectionId) {
+        let holder = self.truth.entry(id).and_then(|entry| self.truth.holder(entry));
+        let is_alive = self.processes().any(|process| holder.is_some() && process.run() == holder);
+        let may_end = self.clients.get(&id).is_none_or(|client| client.has_ended);
+        assert!(!is_alive || may_end, "{id} has ended, although {holder:?} was its standby");
+    }
+
+    /// Everything that nodes still hold, and calls without an outcome.
+    pub(crate) fn leftovers(&self) -> Vec<String> {
+        let mut all = Vec::new();
+        for process in self.processes() {
+            let protected = ("protected", process.state.lock().protected as usize);
+            let counters = process.delivery.counters().into_iter().chain([protected]);
+            let counters = counters.filter(|(_, count)| *count != 0);
+            all.extend(counters.map(|(name, count)| format!("{count} {name} at {}", process.node)));
+        }
+        let topics = self.truth.current_runs().filter(|(_, run)| run.topics().next().is_some());
+        all.extend(topics.map(|(run, _)| format!("topics of {run}")));
+        all.extend(self.truth.entries().map(|(id, _)| format!("the entry of {id}")));
+        all.extend(self.calls.iter().filter(|call| call.is_open).map(|call| format!("{call:?}")));
+        all
+    }
+
+    fn processes(&self) -> impl Iterator<Item = &Process> {
+        self.machines.iter().filter_map(|machine| machine.process.as_ref())
     }
 
     pub(crate) fn assert_given_up(&self, run: NodeRun) {
@@ -52,42 +118,37 @@ impl World {
         }
         self.coverage.count(Happened::Drained);
         for (id, called) in self.backend.iter().filter(|(_, called)| called.by == run) {
-            assert!(
-                !called.is_owed() || called.disconnects > 0,
-                "{id}: drained without $disconnect"
-            );
-            let held = self.truth.entry(*id);
-            assert!(held.is_none(), "{id}: drained, but still in the directory: {held:?}");
+            let owner = self.truth.entry(*id).map(|entry| entry.owner);
+            assert_ne!(owner, run, "{id}: drained, but still in the directory");
+            let is_settled = !called.is_owed() || called.disconnects > 0 || owner.is_some();
+            assert!(is_settled, "{id}: drained without $disconnect");
         }
     }
 
     /// Once all faults are over, the directory contains exactly the open connections, every `$disconnect` was called,
     /// and the members and voters are the wanted ones.
     pub(crate) fn assert_settled(&self) {
-        for process in self.machines.iter().filter_map(|machine| machine.process.as_ref()) {
-            assert!(!process.is_draining(), "the drain of {} does not end", process.node);
-            let node = process.node;
-            assert!(process.replica == self.truth, "the replica of {node} differs from the log");
+        for process in self.processes() {
+            let (node, replica) = (process.node, &process.state.lock().replica);
+            assert!(!process.is_draining(), "the drain of {node} does not end");
+            assert!(*replica == self.truth, "the replica of {node} differs from the log");
         }
-        let open = |(id, called): (&ConnectionId, &Called)| called.open.then_some(*id);
-        let opened: BTreeSet<_> = self.backend.iter().filter_map(open).collect();
+        let open: BTreeSet<_> = self.living().map(|handle| handle.info.connection).collect();
         let held: BTreeSet<_> = self.truth.entries().map(|(id, _)| id).collect();
-        assert_eq!(held, opened, "the directory does not match the open sockets");
-        for (run, known) in self.truth.current_runs() {
-            let own = self.truth.entries().filter(|(_, entry)| entry.owner == run);
-            let topics: BTreeSet<_> = own.map(|(id, _)| topic_of(id)).collect();
-            let known: BTreeSet<_> = known.topics().collect();
-            assert_eq!(known, topics, "{run} has other topics than the directory says");
+        assert_eq!(held, open, "the directory does not match the open connections");
+        for handle in self.living() {
+            let (id, run) = (handle.info.connection, handle.owner);
+            let audiences = handle.read(|session| session.profile.audiences(&handle.info));
+            let is_found = |topic: TopicId| self.truth.runs_with(topic).any(|(own, _)| own == run);
+            let mut topics = audiences.into_iter().map(|audience| handle.topic(audience).id());
+            assert!(topics.all(is_found), "a message for a topic of {id} would not reach it");
+            let client = &self.clients[&id];
+            let missing: Vec<_> = client.owed.keys().map(|call| &self.calls[*call]).collect();
+            assert!(client.at.is_none() || missing.is_empty(), "{id} never got {missing:?}");
         }
         for (id, called) in &self.backend {
-            assert!(
-                !called.is_owed() || called.open || called.disconnects > 0,
-                "{id}: no $disconnect"
-            );
-            assert!(
-                !called.open || called.disconnects == 0,
-                "{id}: $disconnect was called for an open connection"
-            );
+            let is_settled = !called.is_owed() || open.contains(id) || called.disconnects > 0;
+            assert!(is_settled, "{id}: no $disconnect");
         }
         self.assert_group();
     }

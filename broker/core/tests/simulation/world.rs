@@ -1,16 +1,23 @@
 //! The simulated machines, the network between them, and the backend.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use posthorn_core::cluster::admission::{Admission, Candidate};
 use posthorn_core::cluster::directory::{Applied, Command, Directory};
 use posthorn_core::cluster::liveness::BootTime;
-use posthorn_core::connection::Verdict;
+use posthorn_core::connection::{CloseCause, Verdict};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+use posthorn_core::message::outcome::{DeliverError, Reached};
 
+use crate::backends::{Call, CallId};
 use crate::chance::Chance;
+use crate::clients::Client;
 use crate::coverage::{Coverage, Happened};
+use crate::fabric::Fabric;
 use crate::govern::Leader;
 use crate::process::{Effect, Process};
 use crate::raft::Raft;
@@ -23,6 +30,8 @@ const STEPS: u64 = 1200;
 /// Several times the sum of the leader's patience, the longest delay and a few calls, because one change of the
 /// membership may have to wait for another.
 const SETTLING_STEPS: u64 = 1500;
+/// Longer than a copy is kept that nobody needs.
+const RESTING_STEPS: u64 = 2000;
 /// Maximum number of log entries that a disk receives per step.
 const CAUGHT_UP_MAX: usize = 40;
 
@@ -46,8 +55,19 @@ pub(crate) struct World {
     network: BTreeMap<(Duration, u64), Packet>,
     packets: u64,
     pub(crate) backend: BTreeMap<ConnectionId, Called>,
+    pub(crate) fabric: Fabric,
+    /// From their status 101 until the directory has no entry for them.
+    pub(crate) clients: BTreeMap<ConnectionId, Client>,
+    pub(crate) calls: Vec<Call>,
+    /// Outcomes of calls that the backends have not looked at yet.
+    pub(crate) outcomes: Arc<Mutex<Vec<(CallId, Result<Reached, DeliverError>)>>>,
+    /// The groups that connections were certain to be in at some time.
+    pub(crate) joined: BTreeSet<(ConnectionId, Arc<str>)>,
+    is_shown: bool,
     /// Divides the frequency of faults.
     pub(crate) peace: u64,
+    /// One node fails at a time, and the members stay. So connections live longer, and move often.
+    pub(crate) is_gentle: bool,
     pub(crate) calm: bool,
     pub(crate) coverage: Coverage,
 }
@@ -74,8 +94,6 @@ pub(crate) struct Disk {
 pub(crate) struct Called {
     pub(crate) verdict: Option<Verdict>,
     pub(crate) disconnects: u32,
-    /// The client has received status 101, and the connection has not ended.
-    pub(crate) open: bool,
     /// The run that called `$connect`.
     pub(crate) by: Option<NodeRun>,
 }
@@ -139,10 +157,15 @@ pub(crate) enum Packet {
 }
 
 impl World {
-    pub(crate) fn new(seed: u64) -> World {
+    pub(crate) fn new(seed: u64, is_shown: bool) -> World {
         let mut chance = Chance::new(seed);
-        let size = [1, 3, 3, 5][chance.below(4) as usize];
-        let machines = (0..size + 2).map(|index| Machine {
+        let is_gentle = seed % 2 == 1;
+        let size = if is_gentle {
+            3 + chance.below(2) as usize
+        } else {
+            [1, 3, 3, 5][chance.below(4) as usize]
+        };
+        let machines = (0..size + if is_gentle { 0 } else { 2 }).map(|index| Machine {
             // The fastest clock is 1.4 times as fast as the slowest. The limit is patience / lease.
             rate: 850 + chance.below(341),
             offset: Duration::from_secs(chance.below(1000)),
@@ -153,7 +176,8 @@ impl World {
         });
         let mut world = World {
             machines: machines.collect(),
-            voters_max: [1, 3, 5][chance.below(3) as usize],
+            voters_max: if is_gentle { 3 } else { [1, 3, 5][chance.below(3) as usize] },
+            is_gentle,
             peace: 1 + chance.below(6),
             chance,
             start: Instant::now(),
@@ -168,6 +192,12 @@ impl World {
             network: BTreeMap::new(),
             packets: 0,
             backend: BTreeMap::new(),
+            fabric: Fabric::default(),
+            clients: BTreeMap::new(),
+            calls: Vec::new(),
+            outcomes: Arc::default(),
+            joined: BTreeSet::new(),
+            is_shown,
             calm: false,
             coverage: Coverage::default(),
         };
@@ -182,28 +212,58 @@ impl World {
     }
 
     pub(crate) fn run(mut self) -> Coverage {
-        for _ in 0..STEPS {
+        // Without changes of the members, the cluster settles sooner.
+        let (steps, settling_steps) =
+            if self.is_gentle { (SETTLING_STEPS * 2, STEPS / 2) } else { (STEPS, SETTLING_STEPS) };
+        for _ in 0..steps {
             self.step();
         }
         self.calm = true;
         for machine in &mut self.machines {
             machine.cut_at = None;
+            let tasks = machine.process.iter_mut().flat_map(|own| own.connections.values_mut());
+            tasks.for_each(|task| task.is_stalled = false);
         }
         if !self.machines.iter().any(|machine| machine.is_wanted) {
             self.machines[0].is_wanted = true;
         }
-        for _ in 0..SETTLING_STEPS {
+        for _ in 0..settling_steps {
             self.step();
         }
         self.assert_settled();
+        for _ in 0..RESTING_STEPS {
+            // Again and again, because a connection may be moving.
+            self.close_all();
+            self.step();
+            if self.leftovers().is_empty() {
+                break;
+            }
+        }
+        assert_eq!(self.leftovers(), [""; 0], "counters are not back at zero");
         self.coverage
+    }
+
+    fn close_all(&mut self) {
+        let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
+        let handles = processes.flat_map(|process| process.delivery.registry.iter());
+        handles.for_each(|handle| _ = handle.close(CloseCause::Expired));
+    }
+
+    pub(crate) fn trace(&self, what: fmt::Arguments<'_>) {
+        if self.is_shown {
+            println!("{:7.2} {what}", self.now.as_secs_f64());
+        }
     }
 
     fn step(&mut self) {
         self.now += STEP;
         for index in 0..self.machines.len() {
+            if let Some(process) = &self.machines[index].process {
+                process.publish(self.boot(index), self.start + self.now);
+            }
             self.disturb(index);
         }
+        self.cut_link();
         self.disturb_leader();
         self.elect();
         self.deliver();
@@ -211,8 +271,12 @@ impl World {
         self.operate();
         for index in 0..self.machines.len() {
             self.replicate(index);
+            self.pass_barriers(index);
             self.turn(index);
         }
+        self.carry_requests();
+        self.turn_clients();
+        self.turn_backends();
         self.assert_promises();
     }
 
@@ -275,6 +339,7 @@ impl World {
                 "a command of an evicted run changed the directory: {command:?}"
             );
         }
+        self.trace(format_args!("{applied:?}: {command:?}"));
         self.raft.log.push(command);
         self.raft.acknowledge(&self.reached(), &mut self.chance);
         match applied {
@@ -297,16 +362,15 @@ impl World {
         *log = (*log).max(committed.saturating_sub(behind).min(*log + CAUGHT_UP_MAX));
         let known = committed.saturating_sub(behind).min(*log);
         while process.applied < known {
-            process.replica.apply(&self.raft.log[process.applied]);
+            process.state.lock().replica.apply(&self.raft.log[process.applied]);
             process.applied += 1;
         }
     }
 
     fn turn(&mut self, index: usize) {
         let (boot, now) = (self.boot(index), self.start + self.now);
-        let chance = self.chance.below(u64::MAX);
         if let Some(process) = &mut self.machines[index].process {
-            let effects = process.turn(boot, now, chance);
+            let effects = process.turn(boot, now, &mut self.chance);
             self.grant(index, effects);
         }
     }
@@ -350,18 +414,22 @@ impl World {
                 Effect::CallDisconnect(id) => self.call_disconnect(index, life, id),
                 Effect::Settle(id) => {
                     self.assert_not_served(id);
+                    self.assert_not_lost(id);
                     self.coverage.count(Happened::SuccessorCalled);
                     self.call_disconnect(index, life, id);
                 }
                 Effect::Opened(id) => {
                     self.coverage.count(Happened::Opened);
-                    self.backend.entry(id).or_default().open = true;
+                    self.clients.entry(id).or_default().at = Some((index, life));
                 }
-                Effect::Resumed => self.coverage.count(Happened::Resumed),
-                Effect::PausedTooLong => self.coverage.count(Happened::PausedTooLong),
+                Effect::Write { id, messages, ping } => {
+                    self.write(id, (index, life), messages, ping);
+                }
+                Effect::Happened(happened) => self.coverage.count(happened),
                 Effect::Fenced(run) => self.assert_given_up(run),
-                Effect::Suspended => self.coverage.count(Happened::Suspended),
-                Effect::Closed(id) => self.backend.entry(id).or_default().open = false,
+                Effect::Ended(id) => {
+                    self.clients.entry(id).and_modify(|client| client.has_ended = true);
+                }
                 Effect::SendClose(_) if self.chance.one_in(8) => (),
                 Effect::SendClose(id) => self.later(Packet::Left { to: index, life, id }),
                 Effect::Drained { run, left } => {
@@ -378,12 +446,15 @@ impl World {
 
     fn call_disconnect(&mut self, index: usize, life: u64, id: ConnectionId) {
         self.backend.entry(id).or_default().disconnects += 1;
+        self.clients
+            .entry(id)
+            .and_modify(|client| client.is_dead = Some("had its $disconnect".into()));
         self.later(Packet::Disconnected { to: index, life, id });
     }
 
     /// Sends a packet between nodes, which may be lost, delayed or repeated.
     fn send(&mut self, node: usize, packet: Packet) {
-        let is_lost = !self.calm && self.chance.one_in(8);
+        let is_lost = !self.calm && self.chance.one_in(if self.is_gentle { 40 } else { 8 });
         if self.machines[node].cut_at.is_some() && !self.is_leader(node) || is_lost {
             return;
         }
@@ -398,7 +469,8 @@ impl World {
     }
 
     pub(crate) fn later(&mut self, packet: Packet) {
-        let delay = self.chance.up_to(DELAY_MAX);
+        let is_quick = self.is_gentle && !self.chance.one_in(4);
+        let delay = self.chance.up_to(if is_quick { STEP } else { DELAY_MAX });
         self.deliver_at(self.now + delay, packet);
     }
 
@@ -457,8 +529,7 @@ impl World {
             }
             Packet::Verdict { to, life, id } => self.check(to, life, id),
             Packet::Left { to, life, id } => {
-                let now = self.start + self.now;
-                let effects = self.process(to, life).map(|process| process.on_left(id, now));
+                let effects = self.process(to, life).map(|own| own.on_left(id, CloseCause::Lost));
                 self.grant(to, effects.unwrap_or_default());
             }
             Packet::Ask { from, life, candidate } => {
@@ -493,7 +564,7 @@ impl World {
     }
 
     /// Whether this node can reach a leader that can commit.
-    fn leads(&self, from: usize) -> bool {
+    pub(crate) fn leads(&self, from: usize) -> bool {
         let is_up = |leader: &Leader| self.machines[leader.machine].cut_at.is_none();
         let reaches = self.machines[from].cut_at.is_none();
         let has_quorum = self.raft.has_quorum(&self.reached());
@@ -522,14 +593,13 @@ impl World {
             _ => Verdict::Accepted,
         };
         self.backend.entry(id).or_default().verdict = Some(verdict);
-        let now = self.start + self.now;
         if let Some(process) = self.process(to, life) {
-            let effects = process.on_verdict(id, now, verdict);
+            let effects = process.on_verdict(id, verdict);
             self.grant(to, effects);
         }
     }
 
-    fn process(&mut self, index: usize, life: u64) -> Option<&mut Process> {
+    pub(crate) fn process(&mut self, index: usize, life: u64) -> Option<&mut Process> {
         self.machines[index].process.as_mut().filter(|process| process.life == life)
     }
 

@@ -1,0 +1,139 @@
+//! Requests between nodes, and barriers. The requests of a lane arrive in order, or fail at their deadline.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use posthorn_core::delivery::host::{BoxThen, Known, Lost};
+use posthorn_core::ids::NodeRun;
+
+use crate::host::{Answer, Delivery, Question, Request};
+use crate::process::TIMING;
+use crate::world::World;
+
+#[derive(Default)]
+pub(crate) struct Fabric {
+    /// By the sending machine and its process, the receiver and the number of the lane.
+    lanes: BTreeMap<(usize, u64, NodeRun, u64), VecDeque<Frame>>,
+    /// Until when nothing gets from one machine to another.
+    pub(crate) cuts: BTreeMap<(usize, usize), Duration>,
+}
+
+struct Frame {
+    /// Until it has arrived or is lost.
+    question: Option<Question>,
+    is_sent: bool,
+    deadline: Instant,
+    answer: Arc<Mutex<Option<Answer>>>,
+    /// Until the sender has a result.
+    then: Option<BoxThen<Result<Answer, Lost>>>,
+}
+
+impl World {
+    pub(crate) fn carry_requests(&mut self) {
+        for (index, machine) in self.machines.iter().enumerate() {
+            let Some(process) = &machine.process else { continue };
+            for Request { to, lane, deadline, question, then } in
+                mem::take(&mut process.state.lock().requests)
+            {
+                let (question, answer, then) = (Some(question), Arc::default(), Some(then));
+                let frame = Frame { question, is_sent: false, deadline, answer, then };
+                let key = (index, process.life, to, lane);
+                self.fabric.lanes.entry(key).or_default().push_back(frame);
+            }
+        }
+        let mut lanes = mem::take(&mut self.fabric.lanes);
+        lanes.retain(|(from, life, to, _), frames| {
+            self.carry_lane((*from, *life), *to, frames);
+            !frames.is_empty()
+        });
+        self.fabric.lanes = lanes;
+    }
+
+    fn carry_lane(
+        &mut self,
+        (from, life): (usize, u64),
+        to: NodeRun,
+        frames: &mut VecDeque<Frame>,
+    ) {
+        let (index, now) = (to.node.0 as usize, self.start + self.now);
+        let receiver = self.machines[index].process.as_ref().map(|own| own.delivery.clone());
+        let (there, back) = (self.is_linked(from, index), self.is_linked(index, from));
+        let is_given_up = self.process(from, life).map(|own| own.state.lock().replica.is_over(to));
+        // A frame that is held up delays those behind it.
+        let mut arrives = there;
+        for frame in frames.iter_mut() {
+            frame.is_sent |= there && receiver.is_some() && is_given_up == Some(false);
+            if frame.question.is_some() {
+                arrives &= frame.is_sent && !self.chance.one_in(4);
+            }
+            if let Some(receiver) = receiver.as_ref().filter(|_| arrives)
+                && let Some(question) = frame.question.take()
+            {
+                answer(receiver, to, question, frame.answer.clone());
+            }
+            let answer = frame.answer.lock().take_if(|_| back && !self.chance.one_in(4));
+            let result = match answer {
+                Some(answer) => Ok(answer),
+                None if now < frame.deadline && is_given_up == Some(false) => continue,
+                None => Err(if frame.is_sent { Lost::Unknown } else { Lost::NotSent }),
+            };
+            if let Some(then) = frame.then.take() {
+                // A frame that was sent may still arrive.
+                frame.question.take_if(|_| !frame.is_sent || self.chance.one_in(2));
+                if is_given_up.is_some() {
+                    then(result);
+                }
+            }
+        }
+        frames
+            .retain(|frame| frame.then.is_some() || frame.question.is_some() && receiver.is_some());
+    }
+
+    /// Whether something that one machine sends gets to another.
+    pub(crate) fn is_linked(&self, from: usize, to: usize) -> bool {
+        let is_cut = self.fabric.cuts.get(&(from, to)).is_some_and(|until| self.now < *until);
+        !is_cut && [from, to].iter().all(|index| self.machines[*index].cut_at.is_none())
+    }
+
+    /// The leader confirms how far the log is committed, and the replica catches up.
+    pub(crate) fn pass_barriers(&mut self, index: usize) {
+        let is_confirmed = self.leads(index) && self.is_governed() && !self.chance.one_in(3);
+        let committed = is_confirmed.then(|| (self.raft.log.len(), self.truth.epoch()));
+        let Some(process) = &self.machines[index].process else { return };
+        let state = &mut *process.state.lock();
+        for mut barrier in mem::take(&mut state.barriers) {
+            barrier.confirmed = barrier.confirmed.or(committed);
+            let waited = state.now - barrier.since;
+            let is_patient = barrier.patience.is_none_or(|patience| waited < patience);
+            let known = match barrier.confirmed {
+                Some((length, _)) if process.applied >= length => Known::Everything,
+                Some((_, epoch)) if state.replica.epoch() >= epoch && !is_patient => Known::Runs,
+                _ if waited >= TIMING.lease_max => Known::Nothing,
+                _ => {
+                    state.barriers.push(barrier);
+                    continue;
+                }
+            };
+            state.after(Duration::ZERO, move || (barrier.then)(known));
+        }
+    }
+}
+
+fn answer(node: &Arc<Delivery>, to: NodeRun, question: Question, slot: Arc<Mutex<Option<Answer>>>) {
+    let send = move |answer| *slot.lock() = Some(answer);
+    match question {
+        Question::Connection(request) => {
+            node.on_request(to, &request, Box::new(move |own| send(Answer::Connection(own))));
+        }
+        Question::Spread(spread) => {
+            node.on_spread(to, &spread, Box::new(move |own| send(Answer::Spread(own))));
+        }
+        Question::Records(owner, records) => {
+            node.on_records(owner, records, move |refused| send(Answer::Records(refused)));
+        }
+        Question::Flush(asker) => node.on_flush(asker, move |is_done| send(Answer::Flush(is_done))),
+    }
+}

@@ -1,0 +1,246 @@
+//! The connections of one process. Like the edge, it passes events to their state machines and sessions.
+
+use std::mem;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use posthorn_core::cluster::update_batcher::Change;
+use posthorn_core::connection::message::Volume;
+use posthorn_core::connection::{Action, CloseCause, Connection, Limits, Verdict};
+use posthorn_core::delivery::host::Host as _;
+use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
+use posthorn_core::ids::{ConnectionId, NodeRun};
+use posthorn_core::message::outcome::Answered;
+use posthorn_core::message::permissions::Permissions;
+use posthorn_core::session::profile::Client;
+use posthorn_core::session::{Session, Work};
+
+use crate::clients::{Kind, user_of};
+use crate::coverage::Happened;
+use crate::host::Handle;
+use crate::process::{Effect, Process};
+
+const RELIABLE: &str = "json.reliable.webpubsub.azure.v1";
+
+pub(crate) struct Task {
+    pub(crate) machine: Connection,
+    pub(crate) handle: Arc<Handle>,
+    pub(crate) upgraded: bool,
+    /// The client has lost its socket, and may return.
+    pub(crate) is_suspended: bool,
+    /// The client does not read.
+    pub(crate) is_stalled: bool,
+    /// Set while the connection is handed over. It gets whether that has succeeded.
+    handed_over: Option<Arc<Mutex<Option<bool>>>>,
+}
+
+impl Task {
+    fn new(machine: Connection, handle: Arc<Handle>, was_taken_over: bool) -> Task {
+        let (upgraded, is_suspended) = (was_taken_over, was_taken_over);
+        Task { machine, handle, upgraded, is_suspended, is_stalled: false, handed_over: None }
+    }
+}
+
+impl Process {
+    pub(crate) fn open(&mut self, id: ConnectionId, run: NodeRun) -> Vec<Effect> {
+        let (mut machine, mut client) = (Connection::new(limits(), None), None);
+        if Kind::of(id) != Kind::Plain {
+            machine.allow_recovery();
+            client = Some(Client {
+                protocol: posthorn_core::protocol::named(RELIABLE),
+                subprotocol: RELIABLE.into(),
+                permissions: Permissions::from_roles(["webpubsub.sendToGroup"]).expect("a role"),
+                ..Client::default()
+            });
+        }
+        let handle = self.delivery.open((info(id), run), client, [], ());
+        // The connection's entry is committed after this.
+        self.delivery.set_user(&handle, &user_of(id), |_| ());
+        self.connections.insert(id, Task::new(machine, handle, false));
+        self.perform_actions(id)
+    }
+
+    pub(crate) fn on_verdict(&mut self, id: ConnectionId, verdict: Verdict) -> Vec<Effect> {
+        self.with(id, |machine, now| machine.on_verdict(now, verdict))
+    }
+
+    /// The socket has ended.
+    pub(crate) fn on_left(&mut self, id: ConnectionId, cause: CloseCause) -> Vec<Effect> {
+        self.with(id, |machine, now| machine.on_ended(now, cause))
+    }
+
+    /// A client asks for its connection with another socket. False if it does not get it.
+    pub(crate) fn on_returned(&mut self, id: ConnectionId, out: &mut Vec<Effect>) -> bool {
+        if self.is_closing() || self.connections.get(&id).is_none_or(|own| own.handle.is_over()) {
+            return false;
+        }
+        out.extend(self.on_left(id, CloseCause::Lost));
+        let now = self.delivery.host.now();
+        let task = self.connections.get_mut(&id).filter(|task| task.is_suspended);
+        let Some(task) = task else { return false };
+        task.machine.on_resumed(now);
+        task.handle.with(|session, _| session.resume(now));
+        (task.is_suspended, task.is_stalled) = (false, false);
+        true
+    }
+
+    /// Lets the task of each connection look for work.
+    pub(crate) fn turn_tasks(&mut self, now: Instant, out: &mut Vec<Effect>) {
+        let taken_over = mem::take(&mut self.state.lock().taken_over);
+        for handle in taken_over {
+            let (id, machine) =
+                (handle.info.connection, Connection::taken_over(now, limits(), None));
+            self.protect_if_wanted(&handle);
+            self.connections.insert(id, Task::new(machine, handle, true));
+            out.push(Effect::Happened(Happened::TakenOver));
+        }
+        for id in self.connections.keys().copied().collect::<Vec<_>>() {
+            self.turn_task(id, now, out);
+            out.extend(self.perform_actions(id));
+        }
+    }
+
+    fn turn_task(&mut self, id: ConnectionId, now: Instant, out: &mut Vec<Effect>) {
+        let is_closing = self.is_closing();
+        let Some(task) = self.connections.get_mut(&id) else { return };
+        if task.handle.is_over() && !task.handle.has_moved() {
+            out.push(Effect::Ended(id));
+        }
+        if task.is_suspended && is_closing {
+            let result = task.handed_over.get_or_insert_with(|| {
+                let result = Arc::<Mutex<_>>::default();
+                let own = result.clone();
+                self.delivery
+                    .hand_over(&task.handle, Box::new(move |moved| *own.lock() = Some(moved)));
+                result
+            });
+            match *result.lock() {
+                Some(true) => {
+                    task.machine.close(now, CloseCause::Moved);
+                    out.push(Effect::Happened(Happened::GivenAway));
+                }
+                Some(false) => task.machine.end_absence(),
+                None => (),
+            }
+            return;
+        }
+        let writes = task.upgraded && !task.is_suspended && !task.is_stalled;
+        let bytes_max = if writes { 1000 } else { 0 };
+        let work = task.handle.with(|own, out| own.take_work(now, (writes, bytes_max), out));
+        let Work { messages, ping, close, .. } = work.unwrap_or_default();
+        if !messages.is_empty() || ping.is_some() {
+            out.push(Effect::Write { id, messages: messages.into_vec(), ping });
+        }
+        match close {
+            Some(CloseCause::Fenced) => task.machine.on_fenced(now),
+            Some(cause) => {
+                let is_full = cause == CloseCause::Unacknowledged;
+                out.extend(is_full.then_some(Effect::Happened(Happened::Overflowed)));
+                task.machine.close(now, cause);
+            }
+            None => task.machine.handle_timeout(now),
+        }
+    }
+
+    fn protect_if_wanted(&self, handle: &Arc<Handle>) {
+        if Kind::of(handle.info.connection) == Kind::TwoCopies {
+            self.delivery.keep_protected(handle);
+        }
+    }
+
+    pub(crate) fn with(
+        &mut self,
+        id: ConnectionId,
+        change: impl FnOnce(&mut Connection, Instant),
+    ) -> Vec<Effect> {
+        let Some(task) = self.connections.get_mut(&id) else { return Vec::new() };
+        change(&mut task.machine, self.delivery.host.now());
+        self.perform_actions(id)
+    }
+
+    fn perform_actions(&mut self, id: ConnectionId) -> Vec<Effect> {
+        let (mut effects, host) = (Vec::new(), self.delivery.host.clone());
+        while let Some(task) = self.connections.get_mut(&id)
+            && let Some(action) = task.machine.poll_action()
+        {
+            let (handle, now) = (task.handle.clone(), host.now());
+            match action {
+                Action::Register => {
+                    host.change(handle.owner, Change::Opened(id, handle.info.encode().into()));
+                }
+                Action::CallConnect => self.held.lock().push(Effect::CallConnect(id)),
+                Action::Upgrade => {
+                    task.upgraded = true;
+                    self.protect_if_wanted(&handle);
+                    effects.push(Effect::Opened(id));
+                }
+                Action::Retire { disconnect: Some(_) } => {
+                    self.retire(&handle);
+                    effects.push(Effect::Ended(id));
+                }
+                Action::Retire { disconnect: None } => {
+                    _ = host.change(handle.owner, Change::Closed(id));
+                }
+                Action::SendClose(_) => {
+                    match task.machine.may_return() {
+                        true => handle.with(|session, out| session.suspend(now, out)),
+                        false => handle.with(|session, _| Session::shut(session)),
+                    }
+                    effects.push(Effect::SendClose(id));
+                }
+                Action::Suspend => {
+                    task.is_suspended = true;
+                    handle.with(|session, out| session.suspend(now, out));
+                    effects.push(Effect::Happened(Happened::Suspended));
+                }
+                Action::Drop => {
+                    self.connections.remove(&id);
+                    self.delivery.end(&handle);
+                }
+                Action::Refuse { .. } | Action::Dispatch | Action::Ping | Action::Forget => (),
+            }
+        }
+        effects
+    }
+
+    /// Calls `$disconnect`, unless another node has the connection.
+    fn retire(&self, handle: &Arc<Handle>) {
+        let (id, run, host) = (handle.info.connection, handle.owner, self.delivery.host.clone());
+        let (held, ending) = (self.held.clone(), self.ending.clone());
+        self.delivery.end(handle);
+        let call = move |ended: Answered| {
+            if ended.is_ok() && host.standing().run == Some(run) {
+                ending.lock().insert(id);
+                held.lock().push(Effect::CallDisconnect(id));
+            }
+        };
+        handle.with(|session, out| session.when_ended(Box::new(call), Ok(()), out));
+    }
+}
+
+fn limits() -> Arc<Limits> {
+    Arc::new(Limits {
+        idle_max: None,
+        ping_interval: None,
+        pong_max: Duration::from_secs(1),
+        closing_max: Duration::from_secs(1),
+        absence_max: Duration::from_secs(3),
+        in_flight_max: Volume { messages: 1, bytes: usize::MAX },
+    })
+}
+
+fn info(connection: ConnectionId) -> ConnectionInfo {
+    let [api_id, stage, domain_name, host] = ["api", "stage", "host", "host"].map(Arc::from);
+    ConnectionInfo {
+        connection,
+        endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
+        source_ip: Ipv4Addr::LOCALHOST.into(),
+        user_agent: None,
+        connected_at_ms: 0,
+        api_key: None,
+        authorized: None,
+        signer: None,
+    }
+}
