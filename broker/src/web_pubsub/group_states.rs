@@ -80,7 +80,11 @@ impl GroupStates {
 
     pub(super) fn unsubscribe(&self, handle: &Arc<ConnectionHandle>, group: &str) {
         let remove = |client: &mut Client| client.subscriptions.remove(group);
-        if handle.with(|session, _| session.profile.client_mut().is_some_and(remove)) {
+        // `client_mut` sends the profile to the standby.
+        let has = |client: &Client| client.subscriptions.contains(group);
+        if handle.read(|session| session.profile.client().is_some_and(has))
+            && handle.with(|session, _| session.profile.client_mut().is_some_and(remove))
+        {
             self.remove(handle, group.into());
         }
     }

@@ -100,7 +100,9 @@ impl<H: Host> Delivery<H> {
                 has_copies |= session.is_copy();
                 let is_new = |after| session.takeover() > after;
                 let is_wanted = request.taken_over_after.is_none_or(is_new);
-                if session.is_copy() || !is_wanted || !is_for(request, handle, session) {
+                // One that has moved stays a member until its old socket is closed.
+                let is_elsewhere = session.is_copy() || session.has_moved();
+                if is_elsewhere || !is_wanted || !is_for(request, handle, session) {
                     return;
                 }
                 let id = handle.info.connection;

@@ -112,7 +112,7 @@ impl<H: Host> Handle<H> {
                 Some(_) => Body::Unchecked(message, data_type),
                 None => Body::Encoded(message),
             });
-            session.queue(now, &Outgoing::for_one(&post), out).map(drop)
+            session.queue(now, &Outgoing::reply(&post), out).map(drop)
         })
     }
 

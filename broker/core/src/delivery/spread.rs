@@ -243,6 +243,8 @@ impl<H: Host> Delivery<H> {
             !is_settled(sent) && is_own && now < sent.deadline
         };
         let mut unsettled = shared.lock();
+        // The requests for a busy topic never end, and each would find again that such a run has ended.
+        unsettled.runs.retain(|run| runs.contains(run) || self.is_current(*run));
         let new: Vec<_> = runs.difference(&unsettled.runs).copied().collect();
         for run in new {
             unsettled.requests.iter().for_each(|sent| self.send_to(run, sent));

@@ -159,6 +159,7 @@ impl<R> Session<R> {
             }
             (Encoded::Numbered(frame), Role::Owner(owner), _) => {
                 let message = MessageRecord { number: 0, frame, expires_at, publication, key };
+                let message = (message, outgoing.is_repeatable);
                 let queued = owner.push(now, (&mut self.outbox, budget), message, out);
                 if !owner.messages.is_recoverable() {
                     self.request_close(CloseCause::Unacknowledged, out);
@@ -252,7 +253,11 @@ impl<R> Session<R> {
             work.messages.push(message);
         }
         work.ping = if bytes_max > 0 { self.outbox.poll_ping() } else { None };
-        if bytes_max == 0 || self.outbox.is_empty() {
+        let awaits_standby = || {
+            matches!(self.close_request, Some(CloseCause::ByBackend(_)))
+                && self.owner().is_some_and(|owner| owner.first_held().is_some())
+        };
+        if bytes_max == 0 || self.outbox.is_empty() && !awaits_standby() {
             work.close = self.take_close_request();
         }
         let Work { handled, messages, ping, close } = &work;

@@ -17,6 +17,8 @@ pub struct Outgoing<'p> {
     /// Absent if the message is for one connection.
     pub topic: Option<&'p Topic>,
     pub publication: Option<PublicationId>,
+    /// Whether its sender learns that it was rejected, and can repeat it for that client alone.
+    pub(super) is_repeatable: bool,
     plain: OnceCell<Message>,
     /// By the name of the protocol.
     frames: RefCell<Vec<(&'static str, SharedFrame)>>,
@@ -32,7 +34,12 @@ pub(super) enum Encoded {
 impl<'p> Outgoing<'p> {
     pub fn for_one(post: &'p Post) -> Outgoing<'p> {
         let (plain, frames) = (OnceCell::new(), RefCell::default());
-        Outgoing { post, topic: None, publication: None, plain, frames }
+        Outgoing { post, topic: None, publication: None, is_repeatable: true, plain, frames }
+    }
+
+    /// A backend's reply to a message of the client.
+    pub fn reply(post: &'p Post) -> Outgoing<'p> {
+        Outgoing { is_repeatable: false, ..Outgoing::for_one(post) }
     }
 
     pub fn for_topic(
@@ -40,7 +47,8 @@ impl<'p> Outgoing<'p> {
         topic: &'p Topic,
         publication: Option<PublicationId>,
     ) -> Outgoing<'p> {
-        Outgoing { topic: Some(topic), publication, ..Outgoing::for_one(post) }
+        let is_repeatable = publication.is_none();
+        Outgoing { topic: Some(topic), publication, is_repeatable, ..Outgoing::for_one(post) }
     }
 
     pub(super) fn encode(&self, protocol: Option<&dyn Protocol>, budget: &Arc<Budget>) -> Encoded {

@@ -69,7 +69,7 @@ impl<R> Owner<R> {
         &mut self,
         now: Instant,
         (outbox, budget): (&mut Outbox<R>, &Budget),
-        mut message: MessageRecord,
+        (mut message, is_repeatable): (MessageRecord, bool),
         out: &mut Effects<R>,
     ) -> Result<Queued, DeliverError> {
         let MessageRecord { ref frame, expires_at, publication, .. } = message;
@@ -79,8 +79,7 @@ impl<R> Owner<R> {
         }
         match self.make_room(now, outbox, budget, frame.bytes()) {
             Ok(()) => (),
-            // The sender can repeat it for this client alone.
-            Err(error) if publication.is_none() => return Err(error),
+            Err(error) if is_repeatable => return Err(error),
             Err(_) => self.messages.overflow(),
         }
         let limits = budget.limits.unacknowledged;
@@ -150,7 +149,10 @@ impl<R> Owner<R> {
     ) {
         for held in held {
             match held {
-                Held::Message(number) => out.wakes |= self.write(outbox, number).is_some(),
+                Held::Message(number) => {
+                    self.write(outbox, number);
+                    out.wakes |= self.suspended_at.is_none();
+                }
                 // The message is kept, but may expire or be lost.
                 Held::Answer(Progress::Written | Progress::Answered, caller)
                     if self.suspended_at.is_some() =>
@@ -175,14 +177,19 @@ impl<R> Owner<R> {
     /// The client has returned. Queues what it has not acknowledged, except what the standby does not have yet.
     pub(super) fn resume(&mut self, now: Instant, outbox: &mut Outbox<R>) {
         self.suspended_at = None;
-        let held = self.protection().into_iter().flat_map(Protection::held).find_map(|held| {
-            let Held::Message(number) = held else { return None };
-            Some(*number)
-        });
+        let held = self.first_held();
         let resent = self.messages.resend(now, held.map_or(u64::MAX, |first| first - 1));
         for number in resent.map(|(number, _)| number).collect::<Vec<_>>() {
             self.write(outbox, number);
         }
+    }
+
+    /// The number of the first message that waits until the standby has it.
+    pub(super) fn first_held(&self) -> Option<u64> {
+        self.protection().into_iter().flat_map(Protection::held).find_map(|held| {
+            let Held::Message(number) = held else { return None };
+            Some(*number)
+        })
     }
 
     /// `None` if the client is away, or the message is no longer kept.

@@ -79,6 +79,28 @@ fn a_message_that_is_sent_again_keeps_its_time_to_live() {
 }
 
 #[test]
+fn a_client_that_would_miss_a_reply_is_closed() {
+    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    while post(&mut session, 30_000).is_ok() {}
+    assert!(!session.is_over(), "the sender of a post can repeat it");
+    let reply = Post::new(Message::binary(vec![0; 30_000]));
+    assert!(session.queue(now, &Outgoing::reply(&reply), &mut out).is_err());
+    assert!(session.is_over());
+}
+
+#[test]
+fn a_close_does_not_overtake_a_message_that_waits_for_the_standby() {
+    let (mut session, mut out, now) = (protected(), Effects::default(), Instant::now());
+    assert_eq!(post(&mut session, 1), Ok(()));
+    let frame = Arc::new(CloseFrame { code: 1000, reason: "".into() });
+    session.close(now, CloseCause::ByBackend(frame), &mut out);
+    assert!(session.take_work(now, (true, 1000), &mut out).unwrap().close.is_none());
+    session.on_standby(confirmed(2), &mut out);
+    let work = session.take_work(now, (true, 1000), &mut out).unwrap();
+    assert_eq!((work.messages.len(), work.close.is_some()), (1, true));
+}
+
+#[test]
 fn turns_begin_in_order() {
     let (mut calls, mut out) = (Calls::default(), Effects::default());
     for caller in ["first", "second", "third"] {

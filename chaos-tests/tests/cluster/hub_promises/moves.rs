@@ -253,3 +253,23 @@ async fn clients_keep_their_sockets_if_their_standbys_are_away_with_the_quorum()
         assert_eq!(peer.ask(about("joinGroup", "room")).await, "ok");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_silent_socket_of_a_moved_connection_does_not_hold_up_calls() {
+    let (stage, edge) = ("connection_copies: 2", ", close_timeout_ms: 600000");
+    let hubs = Hubs::start(3, Setup { stage, edge, ..Setup::default() }).await;
+    let mut ann = hubs.connect(2, "ann", &[]).await;
+    await_copies(&hubs.cluster, 1).await;
+    let standby = usize::from(hubs.metric(1, "posthorn_connection_copies").await == 1.0);
+    let other = hubs.connect(standby, "ben", &[]).await.client;
+    let _silent = std::mem::replace(&mut ann.client, other);
+    hubs.cluster.node(2).pause().await;
+    hubs.reconnect(standby, &mut ann).await;
+    hubs.cluster.node(2).signal(Signal::SIGCONT);
+    // This tells the former owner that the connection has moved.
+    let send = || async {
+        (hubs.rest(standby, "POST", "users/ann/:send", "1").await.status == 202).then_some(())
+    };
+    eventually("the former owner to answer", send).await;
+    assert_eq!(hubs.rest(standby, "PUT", "users/ann/groups/room", "").await.status, 200);
+}
