@@ -4,25 +4,21 @@
 use serde_json::{Map, Value};
 
 use crate::import::functions::{Functions, kind_of};
-use crate::import::{Kind, Note, Parameters, Resource, snake_case};
+use crate::import::{Kind, Note, Notes, Parameters, Resource, snake_case};
 
 /// Properties whose members have names of CloudFormation. These are converted to snake case, too.
 const GROUPS: &[&str] = &["access_log_settings", "default_route_settings", "jwt_configuration"];
 /// Properties whose members have names of the user, and contain such a group each.
 const MAPS_OF_GROUPS: &[&str] = &["request_parameters", "route_settings"];
 
-pub(super) fn resources(
-    template: &Value,
-    given: &Parameters,
-    notes: &mut Vec<Note>,
-) -> Vec<Resource> {
+pub(super) fn resources(template: &Value, given: &Parameters, notes: &mut Notes) -> Vec<Resource> {
     let functions = Functions::new(template, given);
     let written = template["Resources"].as_object().into_iter().flatten();
     let mut resources = Vec::new();
     for (id, written) in written {
         let Some(kind) = kind_of(written) else {
             if let Some(text) = needs_processing(id, written) {
-                notes.push(Note::new(id, "", text));
+                notes.errors.push(Note::new(id, "", text));
             }
             continue;
         };
@@ -32,10 +28,7 @@ pub(super) fn resources(
                 resources.push(resource(id, kind, &properties));
             }
             Ok(false) => (),
-            Err(why) => {
-                let text = format!("is omitted, because its condition cannot be evaluated: {why}");
-                notes.push(Note::new(id, "condition", text));
-            }
+            Err(why) => notes.errors.push(Note::new(id, "condition", why)),
         }
     }
     for function in functions.nameless.take() {
@@ -43,7 +36,7 @@ pub(super) fn resources(
             "the template does not name this function, so `{function}` is used. To set its name, add \
              --resources, or --parameter {function}=NAME"
         );
-        notes.push(Note::new(&function, "", text));
+        notes.warnings.push(Note::new(&function, "", text));
     }
     resources
 }
@@ -74,8 +67,8 @@ fn renamed(members: &Map<String, Value>) -> Value {
 
 /// The reason why a macro, which CloudFormation replaces by other resources, is not converted.
 fn needs_processing(id: &str, written: &Value) -> Option<&'static str> {
-    let is_macro =
-        id.starts_with("Fn::ForEach") || written["Type"] == "AWS::Serverless::WebSocketApi";
+    let is_macro = id == "Fn::Transform"
+        || id.starts_with("Fn::ForEach") && written.to_string().contains("AWS::ApiGatewayV2::");
     is_macro.then_some(
         "CloudFormation replaces this by other resources: import the output of `aws cloudformation \
          get-template --template-stage Processed` instead",

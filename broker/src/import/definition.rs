@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use posthorn_core::gateway::access_log::Format;
+use posthorn_core::gateway::access_log::{Format, FormatError};
 use serde_json::{Map, Value, json};
 
 use crate::import::functions::text_of;
 use crate::import::gaps::reason;
-use crate::import::{Converted, ImportError, Kind, Note, Resource};
+use crate::import::{Converted, ImportError, Kind, Note, Notes, Resource};
 
 const CONNECT: &str = "$connect";
 const DISCONNECT: &str = "$disconnect";
@@ -27,17 +27,20 @@ pub(super) struct DefinitionBuilder<'a> {
     errors: Vec<Note>,
 }
 
-pub(super) fn convert(resources: &[Resource], notes: Vec<Note>) -> Result<Converted, ImportError> {
-    let mut builder = DefinitionBuilder { resources, notes, errors: Vec::new() };
+pub(super) fn convert(resources: &[Resource], notes: Notes) -> Result<Converted, ImportError> {
+    let mut builder = DefinitionBuilder { resources, notes: notes.warnings, errors: notes.errors };
     let (mut apis, mut domain_names) = (Map::new(), BTreeMap::<String, Vec<Value>>::new());
     for api in resources.iter().filter(|resource| resource.kind == Kind::Api) {
-        match api.text("protocol_type").is_some_and(|kind| kind.eq_ignore_ascii_case("WEBSOCKET")) {
+        match builder
+            .need(api, "protocol_type")
+            .is_some_and(|kind| kind.eq_ignore_ascii_case("WEBSOCKET"))
+        {
             true => drop(apis.insert(api.key.clone(), builder.api(api))),
             false => builder.note(api, "protocol_type", "only WebSocket APIs are converted"),
         }
     }
     builder.note_orphans();
-    if apis.is_empty() {
+    if apis.is_empty() && builder.errors.is_empty() {
         return Err(ImportError::NoApi(builder.notes));
     }
     for mapping in resources.iter().filter(|resource| resource.kind == Kind::ApiMapping) {
@@ -89,7 +92,7 @@ impl<'a> DefinitionBuilder<'a> {
     }
 
     /// A required text. If it is missing, this is recorded and the result is None.
-    fn need(&mut self, resource: &Resource, name: &str) -> Option<String> {
+    pub(super) fn need(&mut self, resource: &Resource, name: &str) -> Option<String> {
         let value = self.carry(resource, &[name]).remove(name);
         if value.is_none() && !resource.properties.contains_key(name) {
             self.errors.push(Note::new(&resource.address, name, "is missing"));
@@ -178,10 +181,9 @@ impl<'a> DefinitionBuilder<'a> {
                 DISCONNECT => self.carry(route, &["operation_name"]),
                 _ => self.message_route(route, models),
             };
-            // API Gateway requires both.
             let responses = self.below(Kind::RouteResponse, "route_id", route).count();
             let expression = "route_response_selection_expression";
-            let is_two_way = is_message && responses > 0 && route.text(expression).is_some();
+            let is_two_way = is_message && (responses > 0 || route.text(expression).is_some());
             if is_two_way {
                 definition.insert(expression.to_owned(), DEFAULT.into());
             }
@@ -193,7 +195,8 @@ impl<'a> DefinitionBuilder<'a> {
                 }
             }
             if definitions.insert(key, definition.into()).is_some() {
-                self.note(route, "route_key", "duplicate route: the last one is used");
+                let text = "another route of this API has the same key";
+                self.errors.push(Note::new(&route.address, "route_key", text));
             }
         }
         (definitions, answered)
@@ -307,7 +310,7 @@ impl<'a> DefinitionBuilder<'a> {
             }
         }
         if let Some(log) = stage.properties.get("access_log_settings") {
-            definition.extend(self.access_log(stage, &log["format"]));
+            definition.extend(self.access_log(stage, log.get("format").unwrap_or(log)));
         }
         definition
     }
@@ -316,11 +319,19 @@ impl<'a> DefinitionBuilder<'a> {
         let name = "access_log_settings";
         let parsed = match reason(format) {
             Some(why) => Err(why.to_owned()),
-            None => Format::parse(&text_of(format)).map_err(|error| error.to_string()),
+            None => {
+                let replaced = |filler| without_unknown_variables(text_of(format), filler);
+                replaced("-").or_else(|_| replaced("null")).map_err(|error| error.to_string())
+            }
         };
-        if let Err(why) = parsed {
-            self.note(stage, name, format!("is omitted: {why}"));
-            return None;
+        let parsed = parsed.inspect_err(|why| self.note(stage, name, format!("is omitted: {why}")));
+        let (format, unknown) = parsed.ok()?;
+        if !unknown.is_empty() {
+            self.note(
+                stage,
+                name,
+                format!("these variables have no value: {}", unknown.join(", ")),
+            );
         }
         self.note(
             stage,
@@ -351,7 +362,8 @@ impl<'a> DefinitionBuilder<'a> {
         Some((name, definition.into()))
     }
 
-    /// Adds a note for each resource whose API is not in the file, because it is omitted.
+    /// Adds a note for each resource whose API is not in the file, because it is omitted. It is an error if only its route or
+    /// integration is missing.
     fn note_orphans(&mut self) {
         let resources = self.resources;
         let is_known = |id| resources.iter().any(|one| one.kind == Kind::Api && one.id == id);
@@ -360,7 +372,43 @@ impl<'a> DefinitionBuilder<'a> {
             if id.is_some_and(|id| !is_known(id)) {
                 let text = "is omitted: its API is not in this file";
                 self.notes.push(Note::new(&resource.address, "api_id", text));
+                continue;
             }
+            let (name, kind) = match resource.kind {
+                Kind::RouteResponse => ("route_id", Kind::Route),
+                Kind::IntegrationResponse => ("integration_id", Kind::Integration),
+                _ => continue,
+            };
+            if let Some(id) = self.need(resource, name)
+                && !resources.iter().any(|one| one.kind == kind && one.id == id)
+            {
+                self.errors.push(Note::new(&resource.address, name, "is not in this file"));
+            }
+        }
+    }
+}
+
+/// Replaces the variables that an access log does not have. Also returns their names.
+fn without_unknown_variables(
+    mut format: String,
+    filler: &str,
+) -> Result<(String, Vec<Box<str>>), FormatError> {
+    let mut unknown = Vec::new();
+    loop {
+        match Format::parse(&format) {
+            Ok(_) => return Ok((format, unknown)),
+            Err(FormatError::UnknownVariable(name)) => {
+                // It may also be the beginning of a longer name.
+                let is_whole = |at: &usize| {
+                    let mut rest = format[at + name.len()..].trim_start_matches('.').chars();
+                    !rest.next().is_some_and(|next| next.is_alphanumeric() || next == '_')
+                };
+                let at = format.match_indices(&*name).map(|(at, _)| at).find(is_whole);
+                let Some(at) = at else { return Err(FormatError::UnknownVariable(name)) };
+                format.replace_range(at..at + name.len(), filler);
+                unknown.push(name);
+            }
+            Err(error) => return Err(error),
         }
     }
 }

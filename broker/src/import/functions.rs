@@ -4,7 +4,7 @@
 //! References to resources of API Gateway become their keys in the definition.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -33,6 +33,8 @@ pub(super) struct Functions<'a> {
     steps: Cell<usize>,
     /// The references that are being resolved, to detect cycles.
     under_way: RefCell<Vec<String>>,
+    /// The conditions that were evaluated.
+    conditions: RefCell<BTreeMap<String, Result<bool, String>>>,
     /// Lambda functions whose names only the deployed stack knows. Their logical IDs are used instead.
     pub(super) nameless: RefCell<BTreeSet<String>>,
 }
@@ -50,6 +52,7 @@ impl<'a> Functions<'a> {
             given,
             steps: Cell::new(STEPS_MAX),
             under_way: RefCell::default(),
+            conditions: RefCell::default(),
             nameless: RefCell::default(),
         }
     }
@@ -86,7 +89,12 @@ impl<'a> Functions<'a> {
         let Some(written) = self.template["Conditions"].get(name) else {
             return Err(format!("unknown condition `{name}`"));
         };
-        self.follow(&format!("Condition {name}"), Err, || self.holds(written))
+        if let Some(known) = self.conditions.borrow().get(name) {
+            return known.clone();
+        }
+        let holds = self.follow(&format!("Condition {name}"), Err, || self.holds(written));
+        self.conditions.borrow_mut().insert(name.to_owned(), holds.clone());
+        holds
     }
 
     fn holds(&self, written: &Value) -> Result<bool, String> {
@@ -275,6 +283,19 @@ impl<'a> Functions<'a> {
                 self.function_arn(&text_of(&self.function_name(resource)))
             }
             ("AWS::ApiGatewayV2::Api", "ApiId") => resource.into(),
+            // `Ref` gives the URL of a queue, and the ARN of the others. Their names are at the end.
+            ("AWS::SQS::Queue", "QueueUrl")
+            | ("AWS::SNS::Topic", "TopicArn")
+            | ("AWS::StepFunctions::StateMachine" | "AWS::Serverless::StateMachine", "Arn") => {
+                self.given.get(resource).map_or_else(|| unknown(&whole), |own| own.as_str().into())
+            }
+            ("AWS::SQS::Queue", "QueueName")
+            | ("AWS::SNS::Topic", "TopicName")
+            | ("AWS::StepFunctions::StateMachine" | "AWS::Serverless::StateMachine", "Name")
+                if let Some(own) = self.given.get(resource) =>
+            {
+                own.rsplit(['/', ':']).next().into()
+            }
             // A name that the template sets, such as `QueueName`.
             _ => self.property(resource, attribute).unwrap_or_else(|| unknown(&whole)),
         }

@@ -103,8 +103,8 @@ impl<'a> DefinitionBuilder<'a> {
             self.note(integration, "connection_type", text);
         }
         if integration.properties.contains_key("credentials_arn") {
-            let text = "nodes assume no role: they sign with the credentials of their environment, which \
-                        need this role's permissions";
+            let text = "nodes do not assume this role: they sign with their own credentials, which need \
+                        its permissions";
             self.note(integration, "credentials_arn", text);
         }
     }
@@ -124,7 +124,7 @@ impl<'a> DefinitionBuilder<'a> {
             "template_selection_expression",
         ];
         let responses = responses.into_iter().filter_map(|response| {
-            let key = response.text("integration_response_key")?.to_owned();
+            let key = self.need(response, "integration_response_key")?;
             Some((key, self.carry(response, &names).into()))
         });
         let mut responses: Map<String, Value> = responses.collect();

@@ -10,6 +10,8 @@ mod definition;
 mod functions;
 mod gaps;
 mod integration;
+mod references;
+mod serverless;
 mod source;
 mod terraform;
 
@@ -41,6 +43,13 @@ pub struct Note {
     /// In snake case. Empty if it is about the whole resource.
     pub property: String,
     pub text: String,
+}
+
+/// With an error, there is no definition.
+#[derive(Default)]
+struct Notes {
+    warnings: Vec<Note>,
+    errors: Vec<Note>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -129,12 +138,13 @@ impl Resource {
 
 /// `text` is the content of the file.
 pub fn convert(text: &str, given: &Parameters) -> Result<Converted, ImportError> {
-    let mut notes = Vec::new();
-    let document = source::read(text).map_err(ImportError::Syntax)?;
+    let mut notes = Notes::default();
+    let mut document = source::read(text).map_err(ImportError::Syntax)?;
     let resources = if document.get("Resources").is_some_and(Value::is_object) {
+        serverless::expand(&mut document);
         cloudformation::resources(&document, given, &mut notes)
     } else if let Some(values) = document.get("planned_values").or(document.get("values")) {
-        terraform::resources(values, &document["configuration"], given)
+        terraform::resources(&document, values, given, &mut notes)
     } else {
         return Err(ImportError::Format);
     };

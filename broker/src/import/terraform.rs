@@ -1,17 +1,16 @@
 //! Reads the resources of a Terraform state or plan, from the output of `terraform show -json`.
 //!
-//! A state contains every value. A plan lacks the values that AWS chooses, such as IDs. They are replaced
-//! by following the references in the configuration, through variables and outputs of modules.
+//! A state contains every value. A plan lacks those that are known only after `apply`. Such a value is found by following
+//! its [references](super::references), or it becomes a gap.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use crate::import::gaps::unknown;
-use crate::import::{Kind, Parameters, Resource};
+use crate::import::gaps::{gap, reason, unknown};
+use crate::import::references::{API_GATEWAY, Plan, Shown};
+use crate::import::{Kind, Note, Notes, Parameters, Resource};
 
-const API_GATEWAY: &str = "aws_apigatewayv2_";
-const MODULES_MAX: usize = 32;
 /// Properties that refer to other resources.
 const REFERENCES: &[&str] = &[
     "api_id",
@@ -24,29 +23,30 @@ const REFERENCES: &[&str] = &[
     "stage",
     "target",
 ];
+/// Properties that are also unknown if they are not set, because AWS has a default for them.
+const DEFAULTED: &[&str] = &["logging_level", "timeout_milliseconds"];
 
-/// A resource in the output of Terraform.
-struct Shown<'a> {
-    /// Names of the modules that contain it, without their indices.
-    modules: Vec<&'a str>,
-    shown: &'a Value,
-}
-
-struct State<'a> {
-    resources: Vec<Shown<'a>>,
-    configuration: &'a Value,
+struct Reader<'a> {
+    plan: &'a Plan<'a>,
+    /// For each address, the tree of its properties in which unknown ones are true.
+    unknowns: BTreeMap<&'a str, &'a Value>,
     given: &'a Parameters,
 }
 
+/// `values` is the part of the document with the resources.
 pub(super) fn resources(
+    document: &Value,
     values: &Value,
-    configuration: &Value,
     given: &Parameters,
+    notes: &mut Notes,
 ) -> Vec<Resource> {
-    let mut resources = Vec::new();
-    collect(&values["root_module"], &[], &mut resources);
-    let state = State { resources, configuration, given };
-    let resources = state.resources.iter().filter_map(|shown| state.resource(shown));
+    let plan = Plan::new(values, &document["configuration"], given);
+    let changes = document["resource_changes"].as_array().into_iter().flatten();
+    let unknowns = changes.filter_map(|change| {
+        Some((change["address"].as_str()?, &change["change"]["after_unknown"]))
+    });
+    let reader = Reader { plan: &plan, unknowns: unknowns.collect(), given };
+    let resources = plan.resources.iter().filter_map(|shown| reader.resource(shown, notes));
     let mut resources: Vec<_> = resources.collect();
     let mut taken = BTreeSet::new();
     for resource in &mut resources {
@@ -57,126 +57,78 @@ pub(super) fn resources(
     resources
 }
 
-fn collect<'a>(module: &'a Value, modules: &[&'a str], resources: &mut Vec<Shown<'a>>) {
-    let items = |name: &str| module[name].as_array().into_iter().flatten();
-    let managed = items("resources").filter(|resource| resource["mode"] != "data");
-    resources.extend(managed.map(|shown| Shown { modules: modules.to_vec(), shown }));
-    if modules.len() >= MODULES_MAX {
-        return;
-    }
-    for child in items("child_modules") {
-        // module.one.module.two["a"]
-        let address = child["address"].as_str().unwrap_or_default();
-        let name = address.rsplit_once("module.").map_or(address, |(_, name)| name);
-        let name = name.split('[').next().unwrap_or_default();
-        collect(child, &[modules, &[name]].concat(), resources);
-    }
-}
-
-impl Shown<'_> {
-    fn text(&self, member: &str) -> &str {
-        self.shown[member].as_str().unwrap_or_default()
-    }
-
-    /// The resource's ID, or its address if it has no ID yet.
-    fn id(&self) -> &str {
-        self.shown["values"]["id"].as_str().unwrap_or(self.text("address"))
-    }
-}
-
-impl State<'_> {
-    fn resource(&self, shown: &Shown<'_>) -> Option<Resource> {
+impl Reader<'_> {
+    fn resource(&self, shown: &Shown<'_>, notes: &mut Notes) -> Option<Resource> {
         let kind = Kind::named(shown.text("type").strip_prefix(API_GATEWAY)?)?;
-        let mut properties = shown.shown["values"].as_object()?.clone();
-        for name in REFERENCES {
-            if properties.get(*name).is_none_or(Value::is_null)
-                && let Some(value) = self.reference(shown, name)
-            {
-                properties.insert((*name).to_owned(), value);
-            }
-        }
+        let mut properties = shown.values().as_object()?.clone();
         let address = shown.text("address").to_owned();
-        let id = shown.id().to_owned();
-        let properties = normalized(kind, properties);
+        let expressions = self.plan.written(shown).and_then(|own| own["expressions"].as_object());
+        for (name, expression) in expressions.into_iter().flatten() {
+            let is_reference = REFERENCES.contains(&&**name);
+            let is_unknown = match self.unknowns.get(&*address) {
+                Some(unknowns) => is_unknown(name, &unknowns[name], expression),
+                None => is_reference && properties.get(name).is_none_or(Value::is_null),
+            };
+            if !is_unknown {
+                continue;
+            }
+            let parameter = format!("{address}.{name}");
+            let found = match self.given.get(&parameter) {
+                Some(text) if text.starts_with(['{', '[']) => serde_json::from_str(text).ok(),
+                Some(text) => Some(text.as_str().into()),
+                None if is_reference => self.reference(shown, name, expression, notes),
+                None => None,
+            };
+            let value = found.unwrap_or_else(|| {
+                let why = reason(&unknown(&parameter)).unwrap_or_default().to_owned();
+                gap(&format!("{why}, or import the state after `terraform apply`"))
+            });
+            // Its API may be in the file, so the resource cannot be left out.
+            if let Some(why) = reason(&value).filter(|_| name == "api_id") {
+                notes.errors.push(Note::new(&address, name, why));
+            }
+            properties.insert(name.clone(), value);
+        }
+        let (id, properties) = (shown.id().to_owned(), normalized(kind, properties));
         Some(Resource { key: key_of(&address), address, kind, id, properties })
     }
 
-    /// The value of a property that refers to another resource in a plan.
-    fn reference(&self, shown: &Shown<'_>, property: &str) -> Option<Value> {
-        let module = self.module(&shown.modules)?;
-        let mut resources = module["resources"].as_array()?.iter();
-        let written = resources.find(|written| {
-            written["type"] == shown.shown["type"] && written["name"] == shown.shown["name"]
-        })?;
-        let references = written["expressions"][property]["references"].as_array()?;
-        let index = &shown.shown["index"];
-        let found = references.iter().filter_map(Value::as_str).find_map(|reference| {
-            let given = self.given.get(reference).map(|value| Value::from(value.as_str()));
-            given.or_else(|| self.follow(&shown.modules, reference, index, MODULES_MAX))
-        });
-        let Some(found) = found else {
-            return Some(unknown(references.first()?.as_str()?));
-        };
-        match (property, found) {
-            ("target", Value::String(id)) => Some(format!("integrations/{id}").into()),
-            (_, found) => Some(found),
-        }
-    }
-
-    /// Resolves a reference within a module, such as `aws_apigatewayv2_api.chat.id`.
-    fn follow(
+    fn reference(
         &self,
-        modules: &[&str],
-        reference: &str,
-        index: &Value,
-        left: usize,
+        shown: &Shown<'_>,
+        name: &str,
+        expression: &Value,
+        notes: &mut Notes,
     ) -> Option<Value> {
-        let left = left.checked_sub(1)?;
-        let mut steps = reference.split('.').map(|step| step.split('[').next().unwrap_or_default());
-        let (first, second, third) = (steps.next()?, steps.next()?, steps.next());
-        let within = |expression: &Value, modules: &[&str]| {
-            let references = expression["references"].as_array()?;
-            let mut references = references.iter().filter_map(Value::as_str);
-            references.find_map(|reference| self.follow(modules, reference, index, left))
-        };
-        match first {
-            "var" => {
-                let (module, outside) = modules.split_last()?;
-                let call = &self.module(outside)?["module_calls"][*module];
-                within(&call["expressions"][second], outside)
-            }
-            "module" => {
-                let call = &self.module(modules)?["module_calls"][second];
-                let inside = [modules, &[second]].concat();
-                within(&call["module"]["outputs"][third?]["expression"], &inside)
-            }
-            kind => self.attribute(modules, kind, second, index),
+        let found = self.plan.resolve(shown, expression)?;
+        if found.is_assumed {
+            let text = format!(
+                "a plan does not show computed indices: `{}` is used, which has the same index as this resource",
+                found.text
+            );
+            notes.warnings.push(Note::new(shown.text("address"), name, text));
         }
+        let prefix = if name == "target" { "integrations/" } else { "" };
+        Some(format!("{prefix}{}", found.text).into())
     }
+}
 
-    /// The ID of a resource. If it has several instances, the one with the same index is used.
-    fn attribute(&self, modules: &[&str], kind: &str, name: &str, index: &Value) -> Option<Value> {
-        let fitting = |shown: &&Shown<'_>| {
-            shown.modules == modules && shown.text("type") == kind && shown.text("name") == name
-        };
-        let same =
-            self.resources.iter().filter(fitting).find(|shown| shown.shown["index"] == *index);
-        let shown = same.or_else(|| self.resources.iter().find(fitting))?;
-        let values = &shown.shown["values"];
-        let value = match kind {
-            "aws_lambda_function" => &values["function_name"],
-            "aws_apigatewayv2_stage" => &values["name"],
-            "aws_apigatewayv2_domain_name" => &values["domain_name"],
-            _ if kind.starts_with(API_GATEWAY) => return Some(shown.id().into()),
-            _ => return None,
-        };
-        Some(value.clone()).filter(Value::is_string)
+/// Whether a value that the configuration sets, and that Posthorn uses, is unknown. It may be a part of a block.
+fn is_unknown(name: &str, unknown: &Value, expression: &Value) -> bool {
+    if DEFAULTED.contains(&name) || name == "destination_arn" {
+        return false;
     }
-
-    /// The configuration of a module.
-    fn module(&self, modules: &[&str]) -> Option<&Value> {
-        let root = self.configuration.get("root_module")?;
-        modules.iter().try_fold(root, |module, name| module["module_calls"][*name].get("module"))
+    // A block has an expression for each of its members. A list or a map has one for all.
+    let part = |member| if expression["references"].is_array() { expression } else { member };
+    match unknown {
+        Value::Object(members) => {
+            members.iter().any(|(name, one)| is_unknown(name, one, part(&expression[name])))
+        }
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .any(|(index, one)| is_unknown("", one, part(&expression[index]))),
+        _ => *unknown == true && expression["references"].is_array(),
     }
 }
 
@@ -220,12 +172,15 @@ fn normalized(kind: Kind, mut properties: Map<String, Value>) -> Map<String, Val
         ("request_parameter", "request_parameters", "request_parameter_key"),
         ("route_settings", "route_settings", "route_key"),
     ] {
-        if let Some(Value::Array(items)) = properties.remove(from) {
+        let value = properties.remove(from);
+        if let Some(Value::Array(items)) = value {
             let members = items.into_iter().filter_map(|mut item| {
                 let key = item.as_object_mut()?.remove(key)?;
                 Some((key.as_str()?.to_owned(), without_zeros(item)))
             });
             properties.insert(to.to_owned(), Value::Object(members.collect()));
+        } else if let Some(value) = value {
+            properties.insert(to.to_owned(), value);
         }
     }
     properties

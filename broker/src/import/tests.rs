@@ -132,3 +132,166 @@ fn the_output_of_get_template_is_converted_as_it_is_printed() {
         assert_eq!(converted.definition["apis"]["A"]["name"], "a", "{printed}");
     }
 }
+
+/// The first API of a file, or the errors.
+fn api_of(text: &str, given: &[(&str, &str)]) -> Result<Value, String> {
+    apis_of(text, given).map(|apis| apis.as_object().unwrap().values().next().unwrap().clone())
+}
+
+fn apis_of(text: &str, given: &[(&str, &str)]) -> Result<Value, String> {
+    let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    match convert(text, &given.collect()) {
+        Ok(converted) => Ok(converted.definition["apis"].clone()),
+        Err(ImportError::Unresolved(errors)) => Err(errors[0].to_string()),
+        Err(error) => panic!("{error}"),
+    }
+}
+
+const RESOURCES: &str = "
+Resources:
+  A: { Type: AWS::ApiGatewayV2::Api, Properties: { ProtocolType: WEBSOCKET } }
+  I: { Type: AWS::ApiGatewayV2::Integration, Properties: { ApiId: !Ref A, IntegrationType: MOCK } }
+  R: { Type: AWS::ApiGatewayV2::Route, Properties: { ApiId: !Ref A, RouteKey: go, Target: integrations/I } }
+";
+
+#[test]
+fn no_reply_and_no_authorization_is_dropped() {
+    let with = |resource: &str| api_of(&format!("{SECTIONS}{RESOURCES}  {resource}"), &[]);
+    let response =
+        "B: { Type: AWS::ApiGatewayV2::RouteResponse, Properties: { ApiId: !Ref A, RouteId: R } }";
+    let route = &with(response).unwrap()["routes"]["go"];
+    assert_eq!(route["route_response_selection_expression"], "$default");
+    let error = with(&response.replace("RouteId: R", "RouteId: X")).unwrap_err();
+    assert_eq!(error, "B: route_id: is not in this file");
+    let connect = "C: { Type: AWS::ApiGatewayV2::Route, Condition: Perhaps }";
+    assert!(with(connect).unwrap_err().starts_with("C: condition: `N` is not known"));
+    assert!(with("Fn::ForEach::X: [a, [b], { c: { Type: AWS::ApiGatewayV2::Route } }]").is_err());
+}
+
+#[test]
+fn an_access_log_keeps_its_other_variables() {
+    for (format, expected) in [
+        ("$context.requestId $context.httpMethod $context.protocol", "$context.requestId - -"),
+        (
+            r#"{"a":"$context.requestId","b":$context.none}"#,
+            r#"{"a":"$context.requestId","b":null}"#,
+        ),
+    ] {
+        let stage = format!(
+            "{RESOURCES}  S: {{ Type: AWS::ApiGatewayV2::Stage, \
+             Properties: {{ ApiId: !Ref A, StageName: s, AccessLogSettings: {{ Format: '{format}' }} }} }}"
+        );
+        let api = api_of(&stage, &[]).unwrap();
+        assert_eq!(api["stages"]["s"]["access_log_settings"]["format"], expected);
+    }
+}
+
+#[test]
+fn the_name_of_a_queue_is_in_its_url() {
+    let name = stage_name("!GetAtt Q.QueueName", "", &[("Q", "https://sqs.example/1/jobs-7Q")]);
+    assert_eq!(name.as_deref(), Ok("jobs-7Q"));
+}
+
+#[test]
+fn each_condition_is_evaluated_once() {
+    let nested = (0..12)
+        .map(|n| format!("  c{n}: !And [{}]\n", format!("!Condition c{}, ", n + 1).repeat(10)));
+    let sections = format!("Conditions:\n{}  c12: !Equals [1, 1]", nested.collect::<String>());
+    assert_eq!(stage_name("!If [c0, a, b]", &sections, &[]).as_deref(), Ok("a"));
+}
+
+#[test]
+fn an_api_of_sam_is_converted_with_its_authorizer() {
+    let template = "
+Globals: { WebSocketApi: { RouteSelectionExpression: $request.body.op } }
+Resources:
+  A:
+    Type: AWS::Serverless::WebSocketApi
+    Properties:
+      Auth: { AuthType: CUSTOM, AuthArn: door, IdentitySource: [route.request.header.Key] }
+      Routes:
+        $connect: { FunctionArn: hello }
+        go: { FunctionArn: work, RouteResponseSelectionExpression: $default }
+";
+    let api = api_of(template, &[]).unwrap();
+    assert_eq!(api["route_selection_expression"], "$request.body.op");
+    assert_eq!(api["stages"], json!({ "default": {} }));
+    assert_eq!(api["routes"]["$connect"]["authorizer_id"], "A-Authorizer");
+    assert_eq!(api["authorizers"]["A-Authorizer"]["authorizer_uri"], "door");
+    let route = json!({ "target": "integrations/A-go-Integration", "route_response_selection_expression": "$default" });
+    assert_eq!(api["routes"]["go"], route);
+    assert_eq!(api["integrations"]["A-go-Integration"]["integration_uri"], "work");
+    let error = api_of(&template.replace("AuthType: CUSTOM, ", ""), &[]).unwrap_err();
+    assert!(error.contains("authorization_type"), "{error}");
+}
+
+/// A plan with two instances of a module. Each has two functions, and an integration with these expressions.
+fn plan(expressions: &Value, unknown: &Value) -> String {
+    const INTEGRATION: &str = "aws_apigatewayv2_integration";
+    let instance = |key: &str| {
+        let shown = |kind: &str, index: &str, values| {
+            let address = format!(r#"module.m["{key}"].{kind}.x{index}"#);
+            json!({ "address": address, "type": kind, "name": "x", "values": values })
+        };
+        let function = |name: &str| {
+            let values = json!({ "function_name": format!("{key}-{name}") });
+            shown("aws_lambda_function", &format!(r#"["{name}"]"#), values)
+        };
+        json!({ "address": format!(r#"module.m["{key}"]"#), "resources": [
+            shown("aws_apigatewayv2_api", "", json!({ "protocol_type": "WEBSOCKET" })),
+            function("a"),
+            function("b.c"),
+            shown(INTEGRATION, r#"["b.c"]"#, json!({ "integration_type": "AWS" })),
+        ] })
+    };
+    let (mut expressions, mut unknown) = (expressions.clone(), unknown.clone());
+    expressions["api_id"] =
+        json!({ "references": ["aws_apigatewayv2_api.x.id", "aws_apigatewayv2_api.x"] });
+    unknown["api_id"] = true.into();
+    let change = |key| {
+        let address = format!(r#"module.m["{key}"].{INTEGRATION}.x["b.c"]"#);
+        json!({ "address": address, "change": { "after_unknown": unknown } })
+    };
+    let module =
+        json!({ "resources": [{ "type": INTEGRATION, "name": "x", "expressions": expressions }] });
+    json!({
+        "planned_values": { "root_module": { "child_modules": [instance("p"), instance("q")] } },
+        "resource_changes": [change("p"), change("q")],
+        "configuration": { "root_module": { "module_calls": { "m": { "module": module } } } },
+    })
+    .to_string()
+}
+
+#[test]
+fn a_reference_of_a_plan_leads_to_its_own_instance_or_fails() {
+    let function = |references: &[&str]| {
+        let expressions = json!({ "integration_uri": { "references": references } });
+        let apis = apis_of(&plan(&expressions, &json!({ "integration_uri": true })), &[])?;
+        Ok::<_, String>(apis["m-q-x"]["integrations"]["m-q-x-b-c"]["integration_uri"].clone())
+    };
+    let [all, a, b] =
+        ["", r#"["a"]"#, r#"["b.c"]"#].map(|key| format!("aws_lambda_function.x{key}"));
+    assert_eq!(function(&[&format!("{b}.arn"), &b, &all]).unwrap(), "q-b.c");
+    assert_eq!(function(&[&a, &all]).unwrap(), "q-a");
+    assert_eq!(function(&[&all, "each.key"]).unwrap(), "q-b.c");
+    for unclear in [&[&*all, "var.which"][..], &[&a, &all, &b, &all], &["each.value.uri"]] {
+        let error = function(unclear).unwrap_err();
+        assert!(error.contains(r#"x["b.c"].integration_uri=VALUE"#), "{error}");
+    }
+}
+
+#[test]
+fn a_template_that_is_unknown_until_apply_must_be_given() {
+    let expressions = json!({ "request_templates": { "references": ["aws_sns_topic.x.arn"] } });
+    for unknown in [json!(true), json!({ "$default": true })] {
+        let plan = plan(&expressions, &json!({ "request_templates": unknown }));
+        assert!(apis_of(&plan, &[]).unwrap_err().contains(": request_templates: "));
+        let name = |key| {
+            format!(r#"module.m["{key}"].aws_apigatewayv2_integration.x["b.c"].request_templates"#)
+        };
+        let (p, q) = (name("p"), name("q"));
+        let given = [(&*p, r#"{"$default":"p"}"#), (&*q, r#"{"$default":"q"}"#)];
+        let api = api_of(&plan, &given).unwrap();
+        assert_eq!(api["integrations"]["m-p-x-b-c"]["request_templates"]["$default"], "p");
+    }
+}

@@ -93,7 +93,7 @@ fn a_template_with_most_of_api_gateways_features_is_converted() {
     let expected: Value = serde_json::from_str(include_str!("support-definition.json")).unwrap();
     assert_eq!(definition, expected);
     let about: Vec<_> = notes.iter().filter_map(|note| note.split(": ").nth(1)).collect();
-    let expected = ["Purge", "Pages", "Connect", "Tickets", "Search", "Live", "Mapping"];
+    let expected = ["Pages", "Connect", "Tickets", "Search", "Live", "Mapping"];
     assert!(expected.iter().all(|name| about.contains(name)), "{notes:#?}");
     assert_eq!(about.len(), expected.len(), "{notes:#?}");
 }

@@ -8,6 +8,7 @@ Mappings:
     test: { rate: 1 }
 Conditions:
   IsProd: !Equals [!Ref Environment, prod]
+  IsTest: !Not [!Condition IsProd]
   HasDomain: !And [!Condition IsProd, !Not [!Equals [!Ref Zone, '']]]
 Resources:
   Desk:
