@@ -9,6 +9,7 @@ pub mod ids;
 mod import;
 pub mod old_names;
 pub mod striped_sum;
+mod text_file;
 
 pub mod config;
 pub mod telemetry;

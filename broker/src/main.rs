@@ -9,6 +9,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     // An idle node would need more than twice the memory. If this fails, it does.
+    #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_thp_disable(true);
     posthorn::cli::run()
 }

@@ -2,14 +2,15 @@
 
 mod control_plane;
 mod drain;
+mod files;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use hyper_util::client::proxy::matcher::Matcher;
 use posthorn_core::connection::CloseCause;
-use rustls::RootCertStore;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
@@ -21,21 +22,21 @@ use crate::api::{self, Admin, Api, EdgeCalls};
 use crate::auth::callers::Callers;
 use crate::config::Config;
 use crate::config::node::NodeSettings;
-use crate::config::tls::TlsSettings;
 use crate::consensus::{Consensus, Failure, Fence, StartError, Started};
 use crate::descriptors::Shares;
 use crate::draining::Draining;
 use crate::edge::{self, Edge};
-use crate::fabric::{Fabric, FabricError, FabricSettings, ProtocolVersions, TlsFiles};
+use crate::fabric::{Fabric, FabricError, FabricSettings, ProtocolVersions};
 use crate::gateway::{Gateway, Limits};
 use crate::integration::egress::EgressPolicy;
 use crate::load::Load;
 use crate::node::control_plane::ControlPlane;
+use crate::node::files::{backend_tls, collector_roots, fabric_files, listener_tls};
 use crate::operator::Operator;
-use crate::reload::{Definitions, ListenerTls, Watched, keep_definitions};
+use crate::reload::{Definitions, Watched, keep_definitions};
 use crate::stages::{ReloadState, Stages};
 use crate::telemetry::{Exporter, Metrics, Registry, SpanExportError, SpanSender};
-use crate::tls::{ServerTls, TlsError, read_roots};
+use crate::tls::{BackendTls, ServerTls, TlsError};
 
 /// Maximum time for API calls and for background tasks to finish during shutdown.
 const API_GRACE: Duration = Duration::from_secs(5);
@@ -129,20 +130,22 @@ impl Node {
         let api_tls = api_tls
             .map(|tls| listener_tls("api.tls", tls, api::PROTOCOLS, &mut watched_certificates))
             .transpose()?;
+        let backend_tls = backend_tls(&config, &mut watched_certificates)?;
         let listeners = Listeners::open(&config)?;
         let load = Load::new(metrics.load.clone());
         let (control_plane, fabric, started) =
             start_control_plane(&config, versions, load.clone(), metrics.clone()).await?;
         watched_certificates.push(Watched::new(Arc::new(fabric.clone())));
         let listening = listeners.listening(fabric.local_address())?;
-        let reload_state =
-            ReloadState::new(config.aws.clone(), egress(&config, listening, shares.backends));
+        let egress = egress(&config, listening, shares.backends, &backend_tls);
+        let reload_state = ReloadState::new(config.aws.clone(), egress);
         let stages = Stages::new(&config, &reload_state, &metrics);
         let key_sets = reload_state.key_sets();
         let callers = Callers::new(&config.principals, &config.api, key_sets);
         let callers = Arc::new(callers);
         let limits = Limits {
             reply_bytes_max: config.api.payload_bytes_max as usize,
+            hub_reply_bytes_max: config.api.hub_payload_bytes_max() as usize,
             disconnect_retry_max: config.cluster.disconnect_retry_max_s.0,
             standby_timeout: config.cluster.node_timeout_ms.0 / 5,
         };
@@ -176,20 +179,6 @@ impl Node {
             spans,
             control_plane,
         })
-    }
-
-    /// Validates certificates and keys, without starting the node.
-    pub fn check(config: &Config) -> Result<(), NodeError> {
-        for (key, tls, protocols) in [
-            ("edge.tls", &config.edge.tls, edge::PROTOCOLS),
-            ("api.tls", &config.api.tls, api::PROTOCOLS),
-        ] {
-            if let Some(tls) = tls {
-                listener_tls(key, tls, protocols, &mut Vec::new())?;
-            }
-        }
-        collector_roots(config)?;
-        Ok(())
     }
 
     pub fn listening(&self) -> Listening {
@@ -418,48 +407,31 @@ async fn failure_of(failure: &mut watch::Receiver<Option<Failure>>) -> Failure {
     }
 }
 
-/// Loads the TLS settings of a listener, and has them reloaded when their files change.
-fn listener_tls(
-    section: &'static str,
-    settings: &TlsSettings,
-    protocols: &'static [&'static str],
-    watched: &mut Vec<Watched>,
-) -> Result<Arc<ServerTls>, NodeError> {
-    let tls = ServerTls::load(settings, protocols)
-        .map_err(|error| NodeError::Tls { key: section, error })?;
-    watched.push(Watched::new(Arc::new(ListenerTls { section, tls: tls.clone() })));
-    Ok(tls)
-}
-
 /// Begins to record traces, if there is a collector.
 fn spans(config: &Config, metrics: &Metrics) -> Result<Option<SpanSender>, NodeError> {
-    let Some(settings) = &config.tracing else { return Ok(None) };
-    let (roots, node) = (collector_roots(config)?, (&config.cluster.name, config.node.id));
+    let Some((settings, roots)) = config.tracing.as_ref().zip(collector_roots(config)?) else {
+        return Ok(None);
+    };
+    let node = (&config.cluster.name, config.node.id);
     Ok(Some(SpanSender::start(settings, node, roots, metrics.spans.clone())?))
 }
 
-/// The authorities that may sign the collector's certificate. None for the public ones.
-fn collector_roots(config: &Config) -> Result<Option<RootCertStore>, NodeError> {
-    let ca_file = config.tracing.as_ref().and_then(|tracing| tracing.ca_file.as_ref());
-    let roots = ca_file.map(|file| read_roots(file)).transpose();
-    roots.map_err(|error| NodeError::Tls { key: "tracing.ca_file", error: error.into() })
-}
-
-/// Limits the addresses to which backends' host names may resolve.
-fn egress(config: &Config, listening: Listening, connections_max: usize) -> EgressPolicy {
+/// How the node connects to backends.
+fn egress(
+    config: &Config,
+    listening: Listening,
+    connections_max: usize,
+    tls: &Arc<BackendTls>,
+) -> EgressPolicy {
     let Listening { edge, api, admin, fabric: _ } = listening;
     let denied = config.integrations.denied_addresses.clone();
     EgressPolicy::new(denied, vec![edge, api, admin], connections_max)
+        .with(tls, Matcher::from_env())
 }
 
 fn fabric_settings(config: &Config, versions: ProtocolVersions) -> FabricSettings {
     let written = &config.fabric;
-    let files = TlsFiles {
-        ca_file: written.ca_file.clone(),
-        cert_file: written.cert_file.clone(),
-        key_file: written.key_file.clone(),
-        crl_file: written.crl_file.clone(),
-    };
+    let files = fabric_files(config);
     let name = config.cluster.name.clone();
     let settings = FabricSettings::new(written.listen, config.node.id, name, files);
     FabricSettings {

@@ -22,7 +22,7 @@ use crate::fabric::Fabric;
 use crate::gateway::Gateway;
 use crate::stages::{ReloadState, Stages};
 use crate::telemetry::{Metrics, ReloadMetrics, Reloaded};
-use crate::tls::ServerTls;
+use crate::tls::{BackendTls, ServerTls};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -130,6 +130,24 @@ impl Reload for ListenerTls {
 
     fn report(&self, outcome: Option<Reloaded>, metrics: &ReloadMetrics) {
         metrics.on_certificates(self.section, outcome, self.tls.expires_at_s());
+    }
+}
+
+impl Reload for BackendTls {
+    fn name(&self) -> &'static str {
+        "integrations"
+    }
+
+    fn files(&self) -> Vec<PathBuf> {
+        BackendTls::files(self)
+    }
+
+    fn reload(&self) -> Result<(), String> {
+        BackendTls::reload(self).map_err(|error| error.to_string())
+    }
+
+    fn report(&self, outcome: Option<Reloaded>, metrics: &ReloadMetrics) {
+        metrics.on_certificates("integrations", outcome, self.expires_at_s());
     }
 }
 

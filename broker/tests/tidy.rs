@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// The layers of modules, the lowest first. A module uses only modules of lower layers, and those listed before it in
 /// its own layer.
 const LAYERS: &[&[&str]] = &[
-    &["clock", "descriptors", "draining", "ids", "import", "old_names", "striped_sum"],
+    &["clock", "descriptors", "draining", "ids", "import", "old_names", "striped_sum", "text_file"],
     &["config", "telemetry", "tls"],
     &["load", "fabric", "integration"],
     &["consensus"],
@@ -23,6 +23,7 @@ const LAYERS: &[&[&str]] = &[
 
 /// Libraries, each with the only module that may use it.
 const RESTRICTED: &[(&str, &str)] = &[
+    ("aws_config", "integration"),
     ("openraft", "consensus"),
     ("opentelemetry", "telemetry"),
     ("opentelemetry_http", "telemetry"),

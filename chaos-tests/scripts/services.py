@@ -8,10 +8,22 @@ import sys
 import boto3
 import requests
 from moto.server import ThreadedMotoServer
+from moto.sts.models import STSBackend
 
 # Not that of the node's configuration.
 REGION = "eu-west-1"
 
+# Sessions of roles last seconds instead of an hour, and are noted.
+sessions = []
+assume = STSBackend.assume_role_with_web_identity
+
+
+def assume_briefly(backend, **arguments):
+    sessions.append(assume(backend, **arguments | {"duration": 4}))
+    return sessions[-1]
+
+
+STSBackend.assume_role_with_web_identity = assume_briefly
 server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
 server.start()
 host, port = server.get_host_and_port()
@@ -30,6 +42,8 @@ allowed = ["sqs:*", "sns:*", "dynamodb:*", "states:*", "events:*", "kinesis:*"]
 statement = {"Effect": "Allow", "Action": allowed, "Resource": "*"}
 policy = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
 iam.put_user_policy(UserName="posthorn", PolicyName="all", PolicyDocument=policy)
+trust = {"Effect": "Allow", "Principal": {"Federated": "cluster"}, "Action": "sts:AssumeRoleWithWebIdentity"}
+iam.create_role(RoleName="node", AssumeRolePolicyDocument=json.dumps({"Version": "2012-10-17", "Statement": [trust]}))
 keys = (key["AccessKeyId"], key["SecretAccessKey"])
 
 sqs, dynamodb, states = (client(service, *keys) for service in ("sqs", "dynamodb", "stepfunctions"))
@@ -80,6 +94,7 @@ def records(stream):
 
 questions = {
     "guard": guard,
+    "sessions": lambda _: [session.access_key_id for session in sessions],
     "messages": lambda queue: list(messages(queue)),
     "items": lambda table: dynamodb.scan(TableName=table)["Items"],
     "input": lambda execution: states.describe_execution(executionArn=execution)["input"],

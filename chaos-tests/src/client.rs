@@ -85,6 +85,12 @@ impl Client<TlsStream<TcpStream>> {
     }
 }
 
+impl<S> From<WebSocketStream<S>> for Client<S> {
+    fn from(socket: WebSocketStream<S>) -> Client<S> {
+        Client { socket }
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     /// Asks the node for the client's connection ID. The API must have the route `whoami`.
     pub async fn id(&mut self) -> String {

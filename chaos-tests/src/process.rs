@@ -208,6 +208,8 @@ fn spawn(config: &Path, launch: &Launch) -> (Child, PathBuf) {
     let log = config.with_extension("log");
     let mut command = command_of(launch);
     command.arg("serve").arg("--config").arg(config).arg("--end-with-stdin");
+    // No test may ask a cloud for credentials.
+    command.env("AWS_EC2_METADATA_DISABLED", "true");
     command.args(&launch.arguments).envs(launch.environment.iter().cloned());
     (spawn_command(command, &log), log)
 }

@@ -53,6 +53,8 @@ pub struct ClientPolicy {
     /// Parameters that a handshake must have.
     pub required_parameters: Option<RequiredParameters>,
     pub authorizer: ConnectAuthorizer,
+    /// Whether clients of the hub need no token.
+    pub allows_anonymous: bool,
 }
 
 /// How the clients of a stage are authorized.
@@ -317,19 +319,15 @@ impl ClientPolicy {
         let accepted = match hub {
             Some((keys, hub)) => {
                 let client = keys.accept_client(
-                    &self.stage,
+                    (&self.stage, self.allows_anonymous),
                     (hub, info.connection),
                     parts,
                     request.at_ms / 1000,
                 );
-                let client = client.inspect_err(|reason| {
+                let (client, authorized) = client.inspect_err(|reason| {
                     log_rejected_token(info, request, &reason);
                 })?;
-                Accepted {
-                    authorized: Some(client.token.claims.authorized()),
-                    hub: Some(client),
-                    ..Accepted::default()
-                }
+                Accepted { authorized, hub: Some(client), ..Accepted::default() }
             }
             // Boxed, because the call of an authorizer would take kilobytes before the client has sent anything.
             None => Box::pin(self.check_credentials(info, parts, request)).await?,

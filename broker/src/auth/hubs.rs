@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use percent_encoding::percent_decode_str;
 use posthorn_core::auth::principal::{Principal, Verb, bearer_token};
+use posthorn_core::gateway::event::connection_info::Authorized;
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::ids::ConnectionId;
@@ -29,11 +30,10 @@ pub struct HubKeys {
     principals: Vec<Arc<Principal>>,
 }
 
-/// A client of a hub, after its token was accepted.
+/// A client of a hub, after it was accepted.
 pub struct HubClient {
-    pub token: ClientToken,
     pub permissions: Permissions,
-    /// The principal whose key signed the token.
+    /// The principal whose key signed the token, or the first with a key if there is no token.
     pub principal: Arc<str>,
     /// The first subprotocol with groups that the client offers, and its name as the client wrote it.
     pub protocol: Option<(Subprotocol, Box<str>)>,
@@ -88,39 +88,42 @@ impl HubKeys {
         hub_keys
     }
 
-    /// Authorizes a client, and removes its token from the handshake.
+    /// Authorizes a client, and replaces its token in the handshake with what that says. Also returns the token's claims.
     pub fn accept_client(
         &self,
-        stage: &StageIdentity,
+        (stage, allows_anonymous): (&StageIdentity, bool),
         (hub, connection): (&str, ConnectionId),
         parts: &mut HandshakeParts,
         now_s: u64,
-    ) -> Result<HubClient, HubError> {
-        let token = take_token(parts).ok_or(HubError::Missing)?;
-        let token = ClientToken::verify(&token, &self.keys, "", hub, now_s)?;
-        let permissions = Permissions::from_roles(token.roles.iter().map(|role| &**role))?;
-        match self.principals[token.key].may(Verb::Connect, &stage.api_id, &stage.name) {
-            true => {
-                let protocol =
-                    |name: &String| Some((Subprotocol::named(name)?, name.as_str().into()));
-                let protocol = parts.subprotocols.iter().find_map(protocol);
-                let is_reliable = protocol.as_ref().is_some_and(|(one, _)| one.is_reliable());
-                let key = &self.keys[token.key];
-                let create = || reconnection_token::create(key, hub, connection, now_s).into();
-                let reconnection_token = is_reliable.then(create);
-                let sends_to_group = raw_group(&parts.query).filter(|_| protocol.is_none());
-                let principal = self.principals[token.key].name.clone();
-                Ok(HubClient {
-                    token,
-                    permissions,
-                    principal,
-                    protocol,
-                    reconnection_token,
-                    sends_to_group,
-                })
+    ) -> Result<(HubClient, Option<Authorized>), HubError> {
+        let may_connect =
+            |key: &usize| self.principals[*key].may(Verb::Connect, &stage.api_id, &stage.name);
+        let (key, permissions, authorized) = match take_token(parts) {
+            Some(token) => {
+                let token = ClientToken::verify(&token, &self.keys, "", hub, now_s)?;
+                let permissions = Permissions::from_roles(token.roles.iter().map(|role| &**role))?;
+                parts.groups = token.groups.into_iter().map(Arc::from).collect();
+                parts.claims = token.claims.pairs();
+                (Some(token.key).filter(may_connect), permissions, Some(token.claims.authorized()))
             }
-            false => Err(HubError::Denied),
-        }
+            None if allows_anonymous => {
+                ((0..self.keys.len()).find(may_connect), Permissions::default(), None)
+            }
+            None => return Err(HubError::Missing),
+        };
+        let key = key.ok_or(HubError::Denied)?;
+        let protocol = |name: &String| Some((Subprotocol::named(name)?, name.as_str().into()));
+        let protocol = parts.subprotocols.iter().find_map(protocol);
+        let is_reliable = protocol.as_ref().is_some_and(|(one, _)| one.is_reliable());
+        let create = || reconnection_token::create(&self.keys[key], hub, connection, now_s).into();
+        let client = HubClient {
+            permissions,
+            principal: self.principals[key].name.clone(),
+            reconnection_token: is_reliable.then(create),
+            sends_to_group: raw_group(&parts.query).filter(|_| protocol.is_none()),
+            protocol,
+        };
+        Ok((client, authorized))
     }
 
     /// Checks the token of a client that wants to recover a connection of a stage.

@@ -9,6 +9,7 @@ use posthorn_core::auth::jwt::{Claims, Rules};
 use posthorn_core::auth::token_source::TokenSource;
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
+use posthorn_core::message::names;
 
 use crate::config::api::JwtAuthorizerSettings;
 use crate::integration::Clients;
@@ -20,6 +21,7 @@ pub struct JwtAuthorizer {
     rules: Rules,
     keys: Arc<IssuerKeys>,
     closes_on_expiry: bool,
+    groups_claim: Option<String>,
 }
 
 /// Why a token was rejected. This is logged; most clients only get a status.
@@ -37,9 +39,10 @@ pub(super) enum TokenRefused {
 
 impl JwtAuthorizer {
     pub(super) fn new(settings: &JwtAuthorizerSettings, clients: &Clients) -> JwtAuthorizer {
-        let JwtAuthorizerSettings { token_sources, jwt, closes_on_expiry } = settings.clone();
+        let JwtAuthorizerSettings { token_sources, jwt, closes_on_expiry, groups_claim } =
+            settings.clone();
         let keys = clients.key_sets().of(&jwt.keys);
-        JwtAuthorizer { token_sources, rules: jwt.rules, keys, closes_on_expiry }
+        JwtAuthorizer { token_sources, rules: jwt.rules, keys, closes_on_expiry, groups_claim }
     }
 
     pub(super) async fn authorize(
@@ -52,7 +55,11 @@ impl JwtAuthorizer {
         if offers_any && parts.subprotocols.is_empty() {
             return Err(TokenRefused::NoSubprotocol);
         }
-        Ok(self.keys.accept(&token, &self.rules, now_s).await?)
+        let claims = self.keys.accept(&token, &self.rules, now_s).await?;
+        let groups = self.groups_claim.iter().flat_map(|name| claims.strings_at(name));
+        parts.groups = groups.filter(|name| names::is_group(name)).map(Arc::from).collect();
+        parts.claims = claims.pairs();
+        Ok(claims)
     }
 
     /// When a connection opened with this token must end, in seconds since 1970. `None` if it may outlive the token.
@@ -168,6 +175,8 @@ mod tests {
             port: String::new(),
             is_secure: false,
             authorizer_latency_ms: None,
+            claims: Vec::new(),
+            groups: Vec::new(),
             trace: None,
         }
     }

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
-use posthorn_core::message::content::{Content, DataType};
+use posthorn_core::message::content::Content;
 use posthorn_core::message::outcome::Outcome;
+use posthorn_core::message::post::Body;
 use tokio::sync::oneshot;
 
 use crate::delivery::ConnectionHandle;
@@ -25,13 +26,10 @@ pub struct InFlight {
     volume: Volume,
 }
 
-/// A backend's reply, and the type that it claims.
-pub type Reply = (Message, Option<DataType>);
-
 /// Answers one request in the client's protocol.
 pub trait Ticket: Send + Sync {
     /// An error if the client misses the reply.
-    fn on_replied(&self, reply: Option<Reply>, metrics: &RouteMetrics) -> Outcome;
+    fn on_replied(&self, reply: Option<Body>, metrics: &RouteMetrics) -> Outcome;
 
     fn on_failed(&self, error: ErrorFrame);
 }
@@ -72,7 +70,7 @@ impl InFlight {
         Turn { handle: self.handle.clone(), begun }
     }
 
-    pub(super) fn on_replied(&self, reply: Option<Reply>, metrics: &RouteMetrics) -> Outcome {
+    pub(super) fn on_replied(&self, reply: Option<Body>, metrics: &RouteMetrics) -> Outcome {
         match &self.ticket {
             Some(ticket) => ticket.on_replied(reply, metrics),
             None => send_reply(&self.handle, reply, metrics),
@@ -105,9 +103,9 @@ impl Drop for Turn {
 /// Sends a reply as an ordinary message. A client that does not read misses it: this is an error.
 pub fn send_reply(
     handle: &Arc<ConnectionHandle>,
-    reply: Option<Reply>,
+    reply: Option<Body>,
     metrics: &RouteMetrics,
 ) -> Outcome {
-    let Some((message, data_type)) = reply else { return Ok(()) };
-    handle.reply(message, data_type).inspect(|()| metrics.messages_sent.increment(1))
+    let Some(body) = reply else { return Ok(()) };
+    handle.reply(body).inspect(|()| metrics.messages_sent.increment(1))
 }

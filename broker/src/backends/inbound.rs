@@ -19,6 +19,7 @@ use posthorn_core::gateway::event::proxy::{
 use posthorn_core::gateway::model::ValidationError;
 use posthorn_core::gateway::route::error_frame::{ErrorFrame, client_request_id};
 use posthorn_core::gateway::route::table::{RouteKey, Selected};
+use posthorn_core::message::post::Body;
 use posthorn_core::session::Session;
 use posthorn_core::trace::TraceContext;
 use tracing::field::display;
@@ -48,11 +49,16 @@ pub struct Inbound {
     consensus: Consensus,
     /// Larger replies are not sent. The client gets an error instead.
     reply_bytes_max: usize,
+    hub_reply_bytes_max: usize,
 }
 
 impl Inbound {
-    pub fn new(consensus: Consensus, reply_bytes_max: usize) -> Inbound {
-        Inbound { consensus, reply_bytes_max }
+    pub fn new(
+        consensus: Consensus,
+        reply_bytes_max: usize,
+        hub_reply_bytes_max: usize,
+    ) -> Inbound {
+        Inbound { consensus, reply_bytes_max, hub_reply_bytes_max }
     }
 
     /// Calls `$connect`.
@@ -163,7 +169,7 @@ impl Inbound {
         } else if let Some(answer) = route.integration.answer_now(&handle.info, Some(message)) {
             let started = handle.attachment.tails.is_on().then(Instant::now);
             let mut span = begin_span();
-            let replied = reply(&in_flight, route, (answer, span.context()), self.reply_bytes_max);
+            let replied = reply(&in_flight, route, (answer, span.context()), self);
             let reported = replied.is_err().then_some((500, "Internal server error"));
             show_handled(handle, Some(key), reported, started);
             if stage.access_log.is_some() || replied.is_err() || span.recording().is_some() {
@@ -229,7 +235,10 @@ impl Inbound {
             stage_variables: &stage.identity.variables,
             origin: Some(origin),
             shows_origin: stage.has_legacy_events,
-            hub: hub.map_or_else(HubFacts::default, ClientFacts::for_event),
+            hub: hub.map_or(
+                HubFacts { user_id: info.user_id(), ..HubFacts::default() },
+                ClientFacts::for_event,
+            ),
         });
         let mut record = RequestRecord::of(stage, &event).with_span(span);
         let called = record.call(route, &event).await;
@@ -321,7 +330,7 @@ impl MessageCall {
             Ok(Answer { status: status @ 500.., is_mapped: false, .. }) => {
                 Err(CallError::ErrorStatus(status))
             }
-            Ok(answer) => reply(in_flight, route, (answer, request.trace), inbound.reply_bytes_max),
+            Ok(answer) => reply(in_flight, route, (answer, request.trace), inbound),
             Err(error) => Err(error),
         };
         let failed = called.err().map(|error| {
@@ -417,13 +426,15 @@ fn reply(
     in_flight: &InFlight,
     route: &Route,
     (answer, trace): (Answer, Option<TraceContext>),
-    bytes_max: usize,
+    inbound: &Inbound,
 ) -> Result<(), CallError> {
     if let Some(state) = cloud_event::state_in(&answer.headers) {
         set_connection_state(&in_flight.handle, state);
     }
     let body = answer.body.filter(|_| route.is_two_way);
     let bytes = body.as_ref().map_or(0, |body| body.payload.len());
+    let is_of_hub = in_flight.event.is_some();
+    let bytes_max = if is_of_hub { inbound.hub_reply_bytes_max } else { inbound.reply_bytes_max };
     if bytes > bytes_max {
         let error = format!("the response has {bytes} bytes; at most {bytes_max} are allowed");
         return Err(CallError::BadAnswer(error));
@@ -432,7 +443,14 @@ fn reply(
         Some(_) => TraceSpan::child(SpanKind::Producer, "reply", trace),
         None => TraceSpan::default(),
     };
-    let replied = in_flight.on_replied(body.map(|body| (body, answer.data_type)), &route.metrics);
+    let body = body.map(|body| Body::Unchecked(body, answer.data_type));
+    let body = match (body, answer.metadata.filter(|_| is_of_hub)) {
+        (Some(body), Some(metadata)) => {
+            Some(Body::Typed(body.content().into_owned().with_metadata(metadata)))
+        }
+        (body, _) => body,
+    };
+    let replied = in_flight.on_replied(body, &route.metrics);
     if let (Some(span), Err(error)) = (span.recording(), replied) {
         span.fail(error.to_string());
     }
@@ -483,7 +501,7 @@ pub fn reply_error(in_flight: &InFlight, metrics: &RouteMetrics, frame: ErrorFra
     }
     let text = frame.text(handle.info.connection, client_request_id(message));
     // The message is lost if the client's queue is full.
-    if handle.reply(Message::text(text), None).is_ok() {
+    if handle.reply(Body::Unchecked(Message::text(text), None)).is_ok() {
         metrics.messages_sent.increment(1);
     }
 }

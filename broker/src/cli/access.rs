@@ -9,6 +9,8 @@ use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 
 use crate::cli::{Exit, advice, print, tls};
+use crate::text_file;
+use crate::tls::PEM_BYTES_MAX;
 
 const TOKEN_VARIABLE: &str = "POSTHORN_TOKEN";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,7 +73,8 @@ impl ApiArguments {
         let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT);
         let Some(ca_file) = ca_file else { return Ok(endpoint) };
         let read = |file: &Path| {
-            std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))
+            text_file::read_lossy(file, PEM_BYTES_MAX)
+                .map_err(|error| format!("{}: {error}", file.display()))
         };
         let mut config =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(ca_file)?));
@@ -119,7 +122,7 @@ impl Access {
 fn authorization(token_file: Option<&Path>) -> Result<Option<AsciiMetadataValue>, String> {
     let (place, token) = match token_file {
         Some(file) => {
-            let token = std::fs::read_to_string(file);
+            let token = text_file::read(file, PEM_BYTES_MAX);
             let token = token.map_err(|error| format!("{}: {error}", file.display()))?;
             (file.display().to_string(), token)
         }

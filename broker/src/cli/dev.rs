@@ -303,6 +303,8 @@ impl Plan {
         let binary = std::env::current_exe().map_err(DevError::Spawn)?;
         let mut command = Command::new(binary);
         command.arg("serve").arg("--config").arg(self.config_path(node.id)).arg("--end-with-stdin");
+        // A developer's machine has no role in a cloud.
+        command.env("AWS_EC2_METADATA_DISABLED", "true");
         // A separate process group, so that Ctrl-C reaches only this process, which then stops the
         // nodes.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).kill_on_drop(true);

@@ -1,7 +1,5 @@
 //! `posthorn import`: converts an API of API Gateway to an API definition file.
 
-use std::fs::File;
-use std::io::{self, Read as _};
 use std::path::Path;
 
 use serde_json::Value;
@@ -9,6 +7,7 @@ use serde_json::Value;
 use crate::cli::{Exit, ImportArguments, print};
 use crate::config::check_definitions;
 use crate::import::{Converted, ImportError, Note, Parameters, convert, parameters_of_stack};
+use crate::text_file;
 
 /// CloudFormation accepts templates of up to 1 MB. Terraform states can be larger.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -84,14 +83,7 @@ fn yaml(definition: &Value) -> Result<String, serde_saphyr::SerializeError> {
 }
 
 fn read(file: &Path) -> Result<String, String> {
-    let mut text = String::new();
-    let read =
-        File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
-    read.map_err(|error: io::Error| error.to_string())?;
-    match text.len() as u64 > FILE_BYTES_MAX {
-        true => Err(format!("the file is larger than {FILE_BYTES_MAX} bytes")),
-        false => Ok(text),
-    }
+    text_file::read(file, FILE_BYTES_MAX).map_err(|error| error.to_string())
 }
 
 /// Parses `NAME=VALUE`.

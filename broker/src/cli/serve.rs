@@ -50,11 +50,15 @@ pub(super) fn check(path: &Path, is_json: bool) -> Exit {
 /// Validates a node's configuration, and returns the warnings.
 fn check_node(path: &Path) -> Result<Vec<ConfigError>, ConfigErrors> {
     let config = Config::load(path)?;
-    Node::check(&config).map_err(|error| {
-        let (file, rule) = (path.to_owned(), error.to_string());
-        ConfigErrors(vec![ConfigError { file, place: None, key: String::new(), rule }])
-    })?;
-    Ok(config.warnings)
+    let finding = |key: &str, rule| ConfigError {
+        file: path.to_owned(),
+        place: None,
+        key: key.to_owned(),
+        rule,
+    };
+    let warning = Node::check(&config);
+    let warning = warning.map_err(|error| ConfigErrors(vec![finding("", error.to_string())]))?;
+    Ok(config.warnings.into_iter().chain(warning.map(|rule| finding("fabric", rule))).collect())
 }
 
 fn as_json(findings: &[ConfigError]) -> Value {

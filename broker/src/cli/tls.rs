@@ -7,12 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_rustls::ConfigBuilderExt as _;
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
-use crate::tls::read_roots;
+use crate::tls::{public_roots, read_roots};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -26,7 +25,7 @@ pub(super) fn client_config(ca_file: Option<&Path>) -> Result<ClientConfig, Stri
         Some(file) => {
             builder.with_root_certificates(read_roots(file).map_err(|error| error.to_string())?)
         }
-        None => builder.with_webpki_roots(),
+        None => builder.with_root_certificates(public_roots()),
     };
     Ok(builder.with_no_client_auth())
 }

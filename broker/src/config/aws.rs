@@ -17,11 +17,12 @@ use crate::config::{api, source};
 /// Settings for AWS. Missing ones are read from the environment variables that AWS's own tools use:
 /// `AWS_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`. `AWS_ENDPOINT_URL` sets
 /// another endpoint for all services. These variables set it for one service: `AWS_ENDPOINT_URL_SQS`,
-/// `_SNS`, `_DYNAMODB`, `_SFN` (Step Functions), `_EVENTBRIDGE`, `_KINESIS`, `_FIREHOSE`, `_LAMBDA`.
+/// `_SNS`, `_DYNAMODB`, `_SFN` (Step Functions), `_EVENTBRIDGE`, `_KINESIS`, `_FIREHOSE`, `_LAMBDA`. Without an access
+/// key, the node uses [its role](installations.md#aws).
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct RawAws {
-    /// Region of the functions that are called. It is also used in the APIs' ARNs and host names.
+    /// Region of the functions that have no ARN. It is also used in the APIs' ARNs and host names.
     #[schemars(extend("default" = "us-east-1"))]
     region: Option<String>,
     /// Account ID of the APIs, twelve digits. It is used in the ARNs that authorizers receive and policies
@@ -46,13 +47,26 @@ pub(super) struct RawAws {
 pub struct AwsSettings {
     pub region: Arc<str>,
     pub account_id: Arc<str>,
-    pub lambda_endpoint: Uri,
+    /// None for AWS's own, in the region of each function.
+    pub lambda_endpoint: Option<Uri>,
     pub lambda_names_only: bool,
     /// Endpoints of services that are not called at AWS, by the service's name.
     pub endpoints: BTreeMap<&'static str, Uri>,
-    /// Without them, calls are not signed.
+    /// Without them, calls are signed with those of the node's role, if it has one.
     pub credentials: Option<Credentials>,
+    /// Whether the environment says where the role's credentials are.
+    pub names_role: bool,
 }
+
+const ROLE_VARIABLES: &[&str] = &[
+    "AWS_CONFIG_FILE",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_EC2_METADATA_SERVICE_ENDPOINT",
+    "AWS_PROFILE",
+    "AWS_SHARED_CREDENTIALS_FILE",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+];
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
@@ -101,9 +115,8 @@ impl RawAws {
             return Err(("aws.account_id", "must be twelve digits, in quotation marks".to_owned()));
         }
         let lambda_endpoint = match (self.lambda_endpoint, endpoint_of("LAMBDA", environment)?) {
-            (Some(written), _) => api::http_uri(&written),
-            (None, Some(endpoint)) => Ok(endpoint),
-            (None, None) => api::http_uri(&format!("https://lambda.{region}.amazonaws.com")),
+            (Some(written), _) => api::http_uri(&written).map(Some),
+            (None, endpoint) => Ok(endpoint),
         };
         let lambda_endpoint =
             lambda_endpoint.map_err(|rule| ("aws.lambda_endpoint", rule.to_owned()))?;
@@ -149,6 +162,7 @@ impl RawAws {
             lambda_names_only: self.lambda_names_only,
             endpoints,
             credentials,
+            names_role: ROLE_VARIABLES.iter().any(|name| variable(name).is_some()),
         })
     }
 }
@@ -187,11 +201,11 @@ mod tests {
         let aws = aws.expect("it is valid");
         assert_eq!(aws.endpoints["states"], "http://sfn:1");
         assert_eq!(aws.endpoints["sqs"], "http://all:1");
-        assert_eq!(aws.lambda_endpoint, "http://all:1");
+        assert_eq!(aws.lambda_endpoint.unwrap(), "http://all:1");
         let lambda_endpoint = Some("http://lambda:1".to_owned());
         let written = RawAws { lambda_endpoint, ..RawAws::default() };
         assert_eq!(
-            validate(written, &[all]).expect("it is valid").lambda_endpoint,
+            validate(written, &[all]).expect("it is valid").lambda_endpoint.unwrap(),
             "http://lambda:1"
         );
         let error = validate(RawAws::default(), &[("AWS_ENDPOINT_URL_SQS", "sqs:1")]);

@@ -1,6 +1,7 @@
-//! Addresses to which a node may connect when it calls backends.
+//! How a node connects to backends: the addresses that it avoids, and its TLS.
 
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use posthorn_core::gateway::proxies::{IpBlock, NotAnIpBlock};
@@ -19,6 +20,23 @@ pub struct IntegrationsSettings {
     /// machine's credentials: 169.254.0.0/16, fe80::/10, fd00:ec2::/32, fd20:ce::254, 100.100.100.200 and
     /// 168.63.129.16.
     pub denied_addresses: DeniedAddresses,
+    /// PEM: authorities that sign the certificates of backends, relative to the configuration. The node also trusts the
+    /// public ones, the system's, and those in `SSL_CERT_FILE`, `SSL_CERT_DIR` and `AWS_CA_BUNDLE`.
+    pub ca_file: Option<PathBuf>,
+    /// PEM: the certificate that the node shows to backends that ask for one. It is reloaded when it changes.
+    pub cert_file: Option<PathBuf>,
+    /// PEM: the private key of that certificate.
+    pub key_file: Option<PathBuf>,
+}
+
+impl IntegrationsSettings {
+    /// Resolves relative paths against the configuration's folder.
+    pub(super) fn found_from(mut self, folder: &Path) -> IntegrationsSettings {
+        for file in [&mut self.ca_file, &mut self.cert_file, &mut self.key_file] {
+            *file = file.take().map(|file| folder.join(file));
+        }
+        self
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]

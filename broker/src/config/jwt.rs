@@ -24,6 +24,11 @@ pub struct JwtSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySource {
     Uri(Uri),
+    /// The issuer's document at this URL has the URL of the keys (OpenID Connect Discovery 1.0).
+    Discovery {
+        uri: Uri,
+        issuer: Box<str>,
+    },
     File(PathBuf),
 }
 
@@ -37,7 +42,8 @@ pub(super) struct RawJwt {
     /// `aud`.
     audience: Vec<String>,
     /// URL of the issuer's public keys. The node fetches them when it needs them first, when they expire,
-    /// and when a token names an unknown key.
+    /// and when a token names an unknown key. Without it and `jwks_file`, the node asks the issuer for the URL, at
+    /// `/.well-known/openid-configuration`.
     #[schemars(extend("x-secret" = Secret::Address))]
     jwks_uri: Option<String>,
     /// A file with the issuer's public keys, relative to the configuration. It is reloaded when it changes.
@@ -81,7 +87,16 @@ impl RawJwt {
                 check_keys(&path).map_err(|rule| Fault::new(format!("{place}.jwks_file"), rule))?;
                 KeySource::File(path)
             }
-            (None, None) | (Some(_), Some(_)) => {
+            (None, None) => {
+                let uri =
+                    format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+                let rule =
+                    "must be an http or https URL, unless there is a jwks_uri or a jwks_file";
+                let uri =
+                    http_uri(&uri).map_err(|_| Fault::new(format!("{place}.issuer"), rule))?;
+                KeySource::Discovery { uri, issuer: issuer.as_str().into() }
+            }
+            (Some(_), Some(_)) => {
                 let rule = "this issuer needs either a jwks_uri or a jwks_file, not both";
                 return Err(Fault::new(format!("{place}.issuer"), rule));
             }
@@ -110,7 +125,7 @@ fn check_keys(file: &Path) -> Result<(), String> {
 impl fmt::Display for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            KeySource::Uri(uri) => {
+            KeySource::Uri(uri) | KeySource::Discovery { uri, .. } => {
                 f.write_str(uri.to_string().split('?').next().unwrap_or_default())
             }
             KeySource::File(file) => file.display().fmt(f),

@@ -1,6 +1,7 @@
 //! Settings of one node, without its APIs.
 
 mod cluster;
+mod hubs;
 
 pub use cluster::{ClusterSettings, Voter};
 
@@ -9,15 +10,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use posthorn_core::auth::throttle::{Rate, Throttle};
+use posthorn_core::gateway::proxies::{NotAnIpBlock, Proxies};
+use posthorn_core::ids::{ClusterName, NodeId};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Deserializer, Error, Unexpected, Visitor};
 use serde::{Deserialize, Serialize};
 
 use crate::config::tls::TlsSettings;
 use crate::config::values::{Limit, Millis, Seconds};
-use posthorn_core::auth::throttle::{Rate, Throttle};
-use posthorn_core::gateway::proxies::{NotAnIpBlock, Proxies};
-use posthorn_core::ids::{ClusterName, NodeId};
 
 /// The node's ID and data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -70,7 +71,8 @@ pub struct FabricSettings {
     pub idle_timeout_ms: Millis,
 }
 
-/// The listener for clients, and their limits. API definitions may be stricter.
+/// The listener for clients, and their limits. API definitions may be stricter. Some have [other defaults](hubs.md#limits) for
+/// the clients of hubs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct EdgeSettings {
@@ -121,6 +123,9 @@ pub struct EdgeSettings {
     #[serde(deserialize_with = "proxies")]
     #[schemars(with = "Vec<String>")]
     pub trusted_proxies: Proxies,
+    /// Connections from `trusted_proxies` must begin with a header of the PROXY protocol, version 1 or 2, which has the
+    /// client's address. Connections from other addresses must not.
+    pub proxy_protocol: bool,
     /// Maximum size of a client's message. A larger one closes the connection with 1009.
     pub message_bytes_max: Limit<u64>,
     /// Maximum size of a client's frame. A larger one closes the connection with 1009.
@@ -143,7 +148,7 @@ pub struct EdgeSettings {
     /// that connected together do not disconnect together.
     #[schemars(range(max = 90))]
     pub lifetime_jitter_percent: u8,
-    /// Interval between Pings to a client.
+    /// Interval between Pings to a client. It must be shorter than the idle timeout of each proxy on the way.
     pub ping_interval_s: Limit<Seconds>,
     /// A client that sends nothing for this long after a Ping is disconnected (1006).
     pub pong_timeout_s: Seconds,
@@ -358,6 +363,7 @@ impl Default for EdgeSettings {
             retry_after_max_s: Seconds::new(10),
             connections_per_address_max: Limit(None),
             trusted_proxies: Proxies::default(),
+            proxy_protocol: false,
             message_bytes_max: Limit(Some(128 * 1024)),
             frame_bytes_max: Limit(Some(32 * 1024)),
             fragments_max: Limit(Some(4096)),
@@ -367,7 +373,7 @@ impl Default for EdgeSettings {
             idle_timeout_s: Limit(Some(Seconds::new(600))),
             lifetime_s: Limit(Some(Seconds::new(7200))),
             lifetime_jitter_percent: 10,
-            ping_interval_s: Limit(Some(Seconds::new(60))),
+            ping_interval_s: Limit(Some(Seconds::new(25))),
             pong_timeout_s: Seconds::new(20),
             close_timeout_ms: Millis::new(5000),
             messages_in_flight_max: 16,

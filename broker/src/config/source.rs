@@ -2,8 +2,7 @@
 
 use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
@@ -12,7 +11,7 @@ use serde_path_to_error::Segment;
 
 use crate::config::error::{ConfigError, Fault};
 use crate::config::place::Places;
-use crate::old_names;
+use crate::{old_names, text_file};
 
 /// Larger than any sensible configuration. It prevents a wrong path from filling the memory.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -210,12 +209,7 @@ pub(super) fn text_of(file: &Path) -> io::Result<String> {
     if let Some(text) = instead {
         return Ok(text);
     }
-    let mut text = String::new();
-    File::open(file)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
-    }
-    Ok(text)
+    text_file::read(file, FILE_BYTES_MAX)
 }
 
 fn parse(file: &Path, text: &str) -> Result<Value, ConfigError> {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use hyper::Uri;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
 use posthorn_core::ids::NodeId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,11 +15,13 @@ use crate::config::error::Fault;
 use crate::config::secret::Secrets;
 
 const SAMPLE_RATIO_DEFAULT: f64 = 0.01;
+const GRPC_PORT: u16 = 4317;
 const SERVICE_NAME_DEFAULT: &str = "posthorn";
 
 /// Validated settings of a node that records traces.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TracingSettings {
+    /// With HTTP, it includes the path.
     pub endpoint: Uri,
     pub protocol: TraceProtocol,
     pub ca_file: Option<PathBuf>,
@@ -30,7 +33,8 @@ pub struct TracingSettings {
     pub attributes: BTreeMap<String, String>,
 }
 
-/// Traces of requests, for an OpenTelemetry collector: see [Tracing](tracing.md).
+/// Traces of requests, for an OpenTelemetry collector: see [Tracing](tracing.md). Missing settings are read from
+/// OpenTelemetry's environment variables.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct RawTracing {
@@ -40,7 +44,7 @@ pub(super) struct RawTracing {
     /// The variant of the OpenTelemetry protocol (OTLP) that the collector expects at this URL.
     protocol: TraceProtocol,
     /// PEM: the authority that signed the collector's certificate, relative to this file. Default: the public
-    /// authorities.
+    /// authorities and the system's.
     ca_file: Option<PathBuf>,
     /// Headers of each request to the collector, by name. They may authenticate the node.
     headers: BTreeMap<String, RawHeader>,
@@ -85,32 +89,102 @@ impl RawTracing {
         node: NodeId,
         secrets: &Secrets<'_>,
     ) -> Result<Option<TracingSettings>, Fault> {
-        let sample_ratio = self.sample_ratio.unwrap_or(SAMPLE_RATIO_DEFAULT);
+        let variables = Variables(secrets.environment);
+        let sample_ratio = self.sample_ratio.or_else(|| variables.sample_ratio());
+        let sample_ratio = sample_ratio.unwrap_or(SAMPLE_RATIO_DEFAULT);
         if !(0.0..=1.0).contains(&sample_ratio) {
             return Err(Fault::new("tracing.sample_ratio", "must be from 0 to 1"));
         }
         let headers = self.headers.iter().map(|(name, header)| header.validate(name, secrets));
         let headers = headers.collect::<Result<_, _>>()?;
-        let Some(endpoint) = &self.endpoint else { return Ok(None) };
-        let parsed = match http_uri(endpoint) {
-            Ok(parsed) if parsed.query().is_none() => parsed,
-            Ok(_) | Err(_) => {
-                let rule = "must be an http or https URL without user name, password and query: \
-                            credentials belong into tracing.headers";
-                return Err(Fault::new("tracing.endpoint", rule));
-            }
+        let collector = match &self.endpoint {
+            Some(endpoint) => Some((collector_at(endpoint, self.protocol, false)?, self.protocol)),
+            None => variables.collector(),
         };
-        let service_name = self.service_name.as_deref().unwrap_or(SERVICE_NAME_DEFAULT);
+        let is_disabled =
+            variables.is("SDK_DISABLED", "true") || variables.is("TRACES_EXPORTER", "none");
+        let Some((endpoint, protocol)) = collector.filter(|_| !is_disabled) else {
+            return Ok(None);
+        };
+        let mut attributes = variables.attributes();
+        let named = attributes.remove("service.name");
+        let service_name = self.service_name.as_deref().or(variables.get("SERVICE_NAME"));
+        let service_name = service_name.or(named.as_deref()).unwrap_or(SERVICE_NAME_DEFAULT);
+        attributes.extend(self.attributes.clone());
+        let ca_file = self.ca_file.as_ref().map(|file| secrets.folder.join(file));
         Ok(Some(TracingSettings {
-            endpoint: parsed,
-            protocol: self.protocol,
-            ca_file: self.ca_file.as_ref().map(|file| secrets.folder.join(file)),
+            endpoint,
+            protocol,
+            ca_file: ca_file.or_else(|| variables.of_exporter("CERTIFICATE").map(PathBuf::from)),
             headers,
             sample_ratio,
             follow_clients: self.follow_clients,
             service_name: service_name.replace("{id}", &node.to_string()),
-            attributes: self.attributes.clone(),
+            attributes,
         }))
+    }
+}
+
+/// `has_path`: the URL is that for traces, and not that for all signals.
+fn collector_at(url: &str, protocol: TraceProtocol, has_path: bool) -> Result<Uri, Fault> {
+    let parsed = http_uri(url).ok().filter(|parsed| parsed.query().is_none());
+    let parsed = match protocol {
+        TraceProtocol::Http if !has_path => {
+            parsed.and_then(|_| format!("{}/v1/traces", url.trim_end_matches('/')).parse().ok())
+        }
+        TraceProtocol::Http | TraceProtocol::Grpc => parsed,
+    };
+    let rule = "must be an http or https URL without user name, password and query: \
+                credentials belong into tracing.headers";
+    parsed.ok_or_else(|| Fault::new("tracing.endpoint", rule))
+}
+
+/// The environment variables that begin with `OTEL_`. Invalid values are ignored, as OpenTelemetry specifies.
+struct Variables<'e>(&'e [(String, String)]);
+
+impl<'e> Variables<'e> {
+    fn get(&self, name: &str) -> Option<&'e str> {
+        let found = self.0.iter().find(|(other, _)| other.strip_prefix("OTEL_") == Some(name));
+        found.map(|(_, value)| value.trim()).filter(|value| !value.is_empty())
+    }
+
+    fn is(&self, name: &str, wanted: &str) -> bool {
+        self.get(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted))
+    }
+
+    fn of_exporter(&self, name: &str) -> Option<&'e str> {
+        let of_traces = self.get(&format!("EXPORTER_OTLP_TRACES_{name}"));
+        of_traces.or_else(|| self.get(&format!("EXPORTER_OTLP_{name}")))
+    }
+
+    fn collector(&self) -> Option<(Uri, TraceProtocol)> {
+        let url = self.of_exporter("ENDPOINT")?;
+        let is_grpc = self.of_exporter("PROTOCOL").map_or_else(
+            || http_uri(url).is_ok_and(|uri| uri.port_u16() == Some(GRPC_PORT)),
+            |protocol| protocol == "grpc",
+        );
+        let protocol = if is_grpc { TraceProtocol::Grpc } else { TraceProtocol::Http };
+        let has_path = self.get("EXPORTER_OTLP_TRACES_ENDPOINT").is_some();
+        Some((collector_at(url, protocol, has_path).ok()?, protocol))
+    }
+
+    fn sample_ratio(&self) -> Option<f64> {
+        match self.get("TRACES_SAMPLER")?.trim_start_matches("parentbased_") {
+            "always_on" => Some(1.0),
+            "always_off" => Some(0.0),
+            "traceidratio" => {
+                let ratio = self.get("TRACES_SAMPLER_ARG").map_or(Ok(1.0), str::parse);
+                ratio.ok().filter(|ratio| (0.0..=1.0).contains(ratio))
+            }
+            _ => None,
+        }
+    }
+
+    fn attributes(&self) -> BTreeMap<String, String> {
+        let pairs = self.get("RESOURCE_ATTRIBUTES").unwrap_or_default().split(',');
+        let text = |part: &str| percent_decode_str(part.trim()).decode_utf8_lossy().into_owned();
+        let pairs = pairs.filter_map(|pair| pair.split_once('='));
+        pairs.map(|(key, value)| (text(key), text(value))).collect()
     }
 }
 
@@ -137,5 +211,51 @@ impl RawHeader {
             .map_err(|_| Fault::new(&*place, "the value has characters that a header cannot"))?;
         value.set_sensitive(true);
         Ok((parsed, value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    fn validate(written: &RawTracing, variables: &[(&str, &str)]) -> Option<TracingSettings> {
+        let own = |(name, value): &(&str, &str)| (format!("OTEL_{name}"), (*value).to_owned());
+        let environment: Vec<_> = variables.iter().map(own).collect();
+        let secrets = Secrets { folder: Path::new(""), environment: &environment };
+        written.validate(NodeId(1), &secrets).unwrap()
+    }
+
+    #[test]
+    fn the_variables_of_opentelemetry_fill_in_missing_settings() {
+        let variables = [
+            ("EXPORTER_OTLP_ENDPOINT", "http://collector:4318/"),
+            ("RESOURCE_ATTRIBUTES", "service.name=chat,team=a%2Cb"),
+            ("TRACES_SAMPLER", "parentbased_traceidratio"),
+            ("TRACES_SAMPLER_ARG", "0.5"),
+        ];
+        let found = validate(&RawTracing::default(), &variables).unwrap();
+        assert_eq!(found.endpoint, "http://collector:4318/v1/traces");
+        assert_eq!((&*found.service_name, found.sample_ratio), ("chat", 0.5));
+        assert_eq!(found.attributes, [("team".to_owned(), "a,b".to_owned())].into());
+
+        let endpoint = Some("http://own:1".to_owned());
+        let written = RawTracing { endpoint, sample_ratio: Some(1.0), ..RawTracing::default() };
+        let found = validate(&written, &variables).unwrap();
+        assert_eq!((found.protocol, found.sample_ratio), (TraceProtocol::Grpc, 1.0));
+        assert_eq!(found.endpoint, "http://own:1");
+        assert_eq!(validate(&written, &[("SDK_DISABLED", "TRUE")]), None);
+    }
+
+    #[test]
+    fn the_url_for_traces_is_used_as_it_is() {
+        for (url, protocol) in
+            [("http://a:4317/", TraceProtocol::Grpc), ("https://a/spans", TraceProtocol::Http)]
+        {
+            let found = validate(&RawTracing::default(), &[("EXPORTER_OTLP_TRACES_ENDPOINT", url)]);
+            let found = found.unwrap();
+            assert_eq!((&*found.endpoint.to_string(), found.protocol), (url, protocol));
+        }
     }
 }

@@ -7,7 +7,8 @@ use tokio::io::AsyncReadExt as _;
 
 use crate::edge::request::{HeadLimits, Request, read, switching_protocols};
 
-const LIMITS: HeadLimits = HeadLimits { header_bytes_max: 3000, url_bytes_max: 300 };
+const LIMITS: HeadLimits =
+    HeadLimits { header_bytes_max: 3000, url_bytes_max: 300, hub_url_bytes_max: 600 };
 
 /// A request means the same if it arrives in two pieces, and cannot add lines to the response.
 pub(crate) fn request(input: &[u8]) {
@@ -23,7 +24,7 @@ pub(crate) fn request(input: &[u8]) {
                 assert!(input.starts_with(&call.read));
                 None
             }
-            Err(_) => None,
+            Ok(Request::Probe) | Err(_) => None,
         }
     };
     let head = read_split(0);

@@ -6,15 +6,11 @@ use std::time::Instant;
 
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::{Action, CloseCause, Connection, Verdict};
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
-use posthorn_core::ids::NodeRun;
 use posthorn_core::session::Session;
 
-use crate::auth::hubs::HubClient;
 use crate::delivery::ConnectionHandle;
 use crate::gateway::Gateway;
 use crate::sessions::tail::TailEventKind;
-use crate::stages::Stage;
 
 /// A connection from its registration at this node until its socket is closed. Dropping the guard
 /// removes the connection from the node's registry and the directory, and calls `$disconnect` if it
@@ -33,11 +29,8 @@ impl ConnectionGuard {
     pub(super) fn new(
         machine: Connection,
         gateway: Arc<Gateway>,
-        owner: NodeRun,
-        info: ConnectionInfo,
-        (stage, client): (&Stage, Option<HubClient>),
+        handle: Arc<ConnectionHandle>,
     ) -> ConnectionGuard {
-        let handle = gateway.begin(owner, info, stage, client);
         ConnectionGuard { machine, handle, gateway, is_open: false, is_released: false }
     }
 
@@ -239,6 +232,7 @@ mod tests {
             &config.edge,
             Limits {
                 reply_bytes_max: 1024,
+                hub_reply_bytes_max: 1024,
                 disconnect_retry_max: PATIENCE,
                 standby_timeout: PATIENCE,
             },

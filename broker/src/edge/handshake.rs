@@ -60,6 +60,7 @@ struct Opening<S> {
     client: Option<(S, Places)>,
     early: Vec<u8>,
     stage: Arc<Stage>,
+    is_of_hub: bool,
     /// The client's `Sec-WebSocket-Key`.
     key: String,
     agreement: Option<Agreement>,
@@ -135,7 +136,8 @@ where
     };
     let mut parts = parts(head.clone(), client);
     let span = handshake_span::begin(&mut parts, &info);
-    let mut machine = Connection::new(edge.limits.clone(), edge.random_lifetime());
+    let limits = edge.limits(hub.is_some());
+    let mut machine = Connection::new(limits.connection.clone(), limits.random_lifetime());
     let authorized = tokio::select! {
         // Check authorization first: for most clients it is ready at once, and the socket need not
         // be polled.
@@ -153,13 +155,15 @@ where
             return None;
         }
     };
+    let handle = edge.gateway.begin((info, owner), &stage, client, &parts.groups);
     let opening = Opening {
         started_at,
-        guard: ConnectionGuard::new(machine, edge.gateway.clone(), owner, info, (&stage, client)),
+        guard: ConnectionGuard::new(machine, edge.gateway.clone(), handle),
         client: Some((stream, places)),
         early,
         parts: Some(parts),
         stage,
+        is_of_hub: hub.is_some(),
         key: head.key,
         agreement: edge.agree(&head.extensions),
         asked: None,
@@ -311,6 +315,8 @@ fn parts(head: Head, client: Client) -> HandshakeParts {
         port,
         is_secure,
         authorizer_latency_ms: None,
+        claims: Vec::new(),
+        groups: Vec::new(),
         trace: None,
     }
 }
@@ -435,8 +441,12 @@ where
         let _ = stream.flush().await;
         places.handshake = None;
         let compression = self.agreement.map(Compression::new).unwrap_or_default();
-        let mut socket =
-            WebSocket::new(stream, self.early, edge.client_limits.clone(), compression);
+        let mut socket = WebSocket::new(
+            stream,
+            self.early,
+            edge.limits(self.is_of_hub).socket.clone(),
+            compression,
+        );
         if let Some(first) = greeting {
             socket.queue(Output::Message(&first));
         }

@@ -62,6 +62,15 @@ where
             Ok(Ok(Request::Call(call))) => {
                 Box::pin(answer(edge, stream, peer, call, places)).await?;
             }
+            Ok(Ok(Request::Probe)) => {
+                // It does not tell strangers why.
+                let reply = match edge.gateway.is_ready() {
+                    true => Reply::message(200, "ready"),
+                    false => Reply::message(503, "not ready"),
+                };
+                reply.send(stream).await;
+                return None;
+            }
             // An API caller closed its idle connection or let it time out. This needs no response.
             Err(_) | Ok(Err(BadHead::Ended)) if has_called => return None,
             Ok(Err(bad)) => {

@@ -8,8 +8,10 @@ mod guard;
 mod handshake;
 mod handshake_span;
 mod http;
+mod limits;
 mod lingering_close;
 mod places;
+mod proxy_protocol;
 mod recovery;
 mod reply;
 mod request;
@@ -23,10 +25,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use posthorn_core::connection::Connection;
 use posthorn_core::connection::compression::Agreement;
-use posthorn_core::connection::frames::FrameLimits;
-use posthorn_core::connection::message::Volume;
-use posthorn_core::connection::{Connection, Limits};
 use posthorn_core::gateway::proxies::Proxies;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -40,12 +40,12 @@ use crate::config::node::{CompressionSetting, EdgeSettings};
 use crate::descriptors::Backoff;
 use crate::edge::admission::Admission;
 use crate::edge::guard::ConnectionGuard;
+use crate::edge::limits::KindLimits;
 use crate::edge::places::Places;
 use crate::edge::recovery::{Recovered, accept_relayed};
 use crate::edge::request::HeadLimits;
 use crate::edge::task::Task;
 use crate::edge::transport::Transport;
-use crate::edge::transport::websocket::ClientLimits;
 use crate::fabric::PeerStream;
 use crate::gateway::Gateway;
 use crate::telemetry::Refused;
@@ -62,15 +62,15 @@ pub(crate) struct Edge {
     tls: Option<Arc<ServerTls>>,
     /// Whether plain text is accepted in addition to TLS.
     accepts_plain_text: bool,
-    limits: Arc<Limits>,
+    plain: KindLimits,
+    hubs: KindLimits,
     head_limits: HeadLimits,
-    client_limits: Arc<ClientLimits>,
     compression: CompressionSetting,
     handshake_timeout: Duration,
-    lifetime_max: Option<Duration>,
-    lifetime_jitter_percent: u8,
     admission: Admission,
     proxies: Proxies,
+    /// Whether the connections of these proxies begin with the PROXY protocol.
+    has_proxy_protocol: bool,
     /// None if the edge does not accept API calls.
     calls: Option<EdgeCalls>,
 }
@@ -80,7 +80,7 @@ pub(crate) struct Edge {
 struct Peer {
     address: SocketAddr,
     local: SocketAddr,
-    /// Whether the connection uses TLS.
+    /// Whether the client uses TLS: to this node, or to its proxy.
     is_secure: bool,
 }
 
@@ -94,42 +94,29 @@ impl Edge {
         calls: Option<EdgeCalls>,
     ) -> Arc<Edge> {
         let handshakes = gateway.metrics().edge.handshakes.clone();
+        let for_hubs = settings.for_hubs();
         Arc::new(Edge {
             admission: Admission::new(settings, files_max, handshakes),
             gateway,
             tls,
             accepts_plain_text: settings.insecure,
-            limits: Arc::new(Limits {
-                idle_max: settings.idle_timeout_s.0.map(|idle| idle.0),
-                ping_interval: settings.ping_interval_s.0.map(|interval| interval.0),
-                pong_max: settings.pong_timeout_s.0,
-                closing_max: settings.close_timeout_ms.0,
-                absence_max: settings.recovery_timeout_s.0,
-                in_flight_max: Volume {
-                    messages: settings.messages_in_flight_max,
-                    bytes: settings.messages_in_flight_bytes_max as usize,
-                },
-            }),
+            plain: KindLimits::new(settings),
+            hubs: KindLimits::new(&for_hubs),
             head_limits: HeadLimits {
                 header_bytes_max: settings.header_bytes_max as usize,
                 url_bytes_max: settings.url_bytes_max as usize,
+                hub_url_bytes_max: for_hubs.url_bytes_max as usize,
             },
-            client_limits: Arc::new(ClientLimits {
-                frames: FrameLimits {
-                    message_bytes_max: settings.message_bytes_max.0,
-                    frame_bytes_max: settings.frame_bytes_max.0,
-                    fragments_max: settings.fragments_max.0,
-                },
-                message_max: settings.message_timeout_ms.0.map(|timeout| timeout.0),
-                control_frames_per_s_max: settings.control_frames_per_s_max.0,
-            }),
             compression: settings.compression,
             handshake_timeout: settings.handshake_timeout_ms.0,
-            lifetime_max: settings.lifetime_s.0.map(|lifetime| lifetime.0),
-            lifetime_jitter_percent: settings.lifetime_jitter_percent,
             proxies: settings.trusted_proxies.clone(),
+            has_proxy_protocol: settings.proxy_protocol,
             calls,
         })
+    }
+
+    fn limits(&self, is_of_hub: bool) -> &KindLimits {
+        if is_of_hub { &self.hubs } else { &self.plain }
     }
 
     /// How messages of a client are compressed. None if they are not.
@@ -158,7 +145,7 @@ impl Edge {
                 }
                 Some((handle, place)) = self.gateway.taken_over() => {
                     let now = std::time::Instant::now();
-                    let (limits, lifetime_max) = (self.limits.clone(), self.random_lifetime());
+                    let (limits, lifetime_max) = (self.hubs.connection.clone(), self.hubs.random_lifetime());
                     let machine = Connection::taken_over(now, limits, lifetime_max);
                     let guard = ConnectionGuard::resumed(machine, self.gateway.clone(), handle);
                     tasks.spawn(suspension::wait(guard, place));
@@ -192,7 +179,29 @@ impl Edge {
         // Messages are small, so do not delay them.
         let _ = stream.set_nodelay(true);
         let deadline = Instant::now() + self.handshake_timeout;
-        let peer = Peer { address, local, is_secure: self.tls.is_some() };
+        let peer = Peer { address, local, is_secure: false };
+        if !self.has_proxy_protocol || !self.proxies.trust(address.ip()) {
+            return self.begin(stream, peer, deadline, tasks, places);
+        }
+        let (mut stream, tracker) = (stream, tasks.clone());
+        tasks.spawn(async move {
+            let read = tokio::time::timeout_at(deadline, proxy_protocol::read(&mut stream, peer));
+            match read.await.unwrap_or(Err(Refused::TimedOut)) {
+                Ok(peer) => self.begin(stream, peer, deadline, &tracker, places),
+                Err(label) => self.gateway.metrics().edge.refused.at(label).increment(1),
+            }
+        });
+    }
+
+    /// Begins TLS or HTTP, in a new task.
+    fn begin(
+        self: Arc<Edge>,
+        stream: TcpStream,
+        peer: Peer,
+        deadline: Instant,
+        tasks: &TaskTracker,
+        places: Places,
+    ) {
         let tracker = tasks.clone();
         // Separate tasks, so that plain-text connections do not need the memory of TLS.
         match self.tls.clone() {
@@ -202,7 +211,6 @@ impl Edge {
                     match tokio::time::timeout_at(deadline, begins_with_tls(&stream)).await {
                         Ok(Ok(true)) => (),
                         Ok(Ok(false)) => {
-                            let peer = Peer { is_secure: false, ..peer };
                             return self.open(stream, peer, deadline, tracker, places).await;
                         }
                         Ok(Err(_)) | Err(_) => {
@@ -212,6 +220,7 @@ impl Edge {
                     }
                 }
                 if let Some(stream) = shake_hands(&self, &tls, stream, deadline).await {
+                    let peer = Peer { is_secure: true, ..peer };
                     self.open(stream, peer, deadline, tracker, places).await;
                 }
             }),
@@ -246,15 +255,6 @@ impl Edge {
                 run(session, places, &tracker);
             }
         });
-    }
-
-    /// The maximum lifetime of a connection, shortened at random so that clients do not all
-    /// reconnect together.
-    fn random_lifetime(&self) -> Option<Duration> {
-        let lifetime = self.lifetime_max?;
-        let parts = u64::from(self.lifetime_jitter_percent) * 1000;
-        let chance = getrandom::u64().unwrap_or_default() % (parts + 1);
-        Some(lifetime - lifetime * chance as u32 / 100_000)
     }
 }
 
@@ -319,6 +319,10 @@ pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
         SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
         SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
     };
+    // `[::]` includes IPv4, whatever the system's default is.
+    if address.is_ipv6() {
+        socket2::SockRef::from(&socket).set_only_v6(false)?;
+    }
     // Lets a restarted node bind at once, while the kernel still remembers its old connections.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;

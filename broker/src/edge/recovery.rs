@@ -183,7 +183,7 @@ where
     let _ = stream.flush().await;
     edge.gateway.on_recovered(&handle, now);
     let compression = agreement.map(Compression::new).unwrap_or_default();
-    let socket = WebSocket::new(stream, early, edge.client_limits.clone(), compression);
+    let socket = WebSocket::new(stream, early, edge.hubs.socket.clone(), compression);
     (Task::new(guard, socket), places)
 }
 
@@ -308,7 +308,7 @@ where
     let frame = CloseFrame { code: 1008, reason: "The connection cannot be recovered".into() };
     let ended = async {
         stream.write_all(response.as_bytes()).await.ok()?;
-        let limits = edge.client_limits.clone();
+        let limits = edge.hubs.socket.clone();
         let mut socket = WebSocket::new(stream, Vec::new(), limits, Compression::None);
         socket.queue(Output::Close(&frame));
         socket.finish().await;

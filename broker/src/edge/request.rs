@@ -29,6 +29,8 @@ pub(super) enum Request {
     /// The headers, and the bytes that the client has already sent after them.
     Handshake(Head, Vec<u8>),
     Call(CallHead),
+    /// A load balancer asks whether this node is ready.
+    Probe,
 }
 
 /// A call of the `@connections` API.
@@ -63,6 +65,16 @@ pub(super) struct Head {
 pub(super) struct HeadLimits {
     pub(super) header_bytes_max: usize,
     pub(super) url_bytes_max: usize,
+    pub(super) hub_url_bytes_max: usize,
+}
+
+impl HeadLimits {
+    /// `bytes` is the beginning of a request.
+    fn url_bytes_max(self, bytes: &[u8]) -> usize {
+        let url = bytes.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or_default();
+        let is_of_hub = url.starts_with(b"/client/") || url.starts_with(b"/api/hubs/");
+        if is_of_hub { self.hub_url_bytes_max } else { self.url_bytes_max }
+    }
 }
 
 /// Why a request opens no WebSocket.
@@ -133,7 +145,7 @@ fn refuse_early(bytes: &[u8], limits: HeadLimits) -> Result<(), BadHead> {
     }
     let request_line = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
     // `GET ` precedes the URL, and ` HTTP/1.1` follows it.
-    if request_line > limits.url_bytes_max + 16 {
+    if request_line > limits.url_bytes_max(bytes) + 16 {
         return Err(BadHead::UrlTooLong);
     }
     if bytes.len() > limits.header_bytes_max {
@@ -169,12 +181,13 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
         Err(_) => return Err(BadHead::Malformed("its syntax is not HTTP/1.1")),
     }
     let url = request.path.unwrap_or_default();
-    if url.len() > limits.url_bytes_max {
+    if url.len() > limits.url_bytes_max(bytes) {
         return Err(BadHead::UrlTooLong);
     }
     let fields = Fields(request.headers);
     let key = match key_of(&request) {
         Ok(key) => key,
+        Err(_) if url == "/readyz" => return Ok(Request::Probe),
         Err(fault) if is_for_api(url.split('?').next().unwrap_or_default()) => {
             return Ok(Request::Call(CallHead { headers: fields.owned(), read, fault }));
         }
@@ -299,7 +312,8 @@ mod tests {
 
     use super::*;
 
-    const LIMITS: HeadLimits = HeadLimits { header_bytes_max: 2048, url_bytes_max: 100 };
+    const LIMITS: HeadLimits =
+        HeadLimits { header_bytes_max: 2048, url_bytes_max: 100, hub_url_bytes_max: 100 };
     const GOOD: &str = "GET /dev?a=1 HTTP/1.1\r\nHost: Example.com:80\r\nUpgrade: websocket\r\n\
         Connection: keep-alive, Upgrade\r\nSec-WebSocket-Version: 13\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
@@ -406,7 +420,7 @@ mod tests {
     async fn read_text(text: &str) -> Result<(Head, Vec<u8>), BadHead> {
         match read(&mut text.as_bytes(), LIMITS).await? {
             Request::Handshake(head, early) => Ok((head, early)),
-            Request::Call(call) => panic!("expected a handshake: {call:?}"),
+            other => panic!("expected a handshake: {other:?}"),
         }
     }
 }

@@ -14,7 +14,8 @@ use super::dev_ca::{DevAuthority, DevAuthorityError, write_key};
 use super::issued::IssuedRecord;
 use super::tls::TlsFiles;
 use crate::clock;
-use crate::tls::read_chain;
+use crate::text_file;
+use crate::tls::{PEM_BYTES_MAX, read_chain};
 
 /// Allows for nodes whose clocks are behind ours.
 const CLOCK_SKEW: Duration = Duration::hours(1);
@@ -33,7 +34,7 @@ impl Authority {
         cluster: &ClusterName,
     ) -> Result<Authority, DevAuthorityError> {
         let (file, key_file) = (directory.join("ca.pem"), directory.join("ca.key"));
-        let signer = match fs::read_to_string(&key_file) {
+        let signer = match text_file::read_lossy(&key_file, PEM_BYTES_MAX) {
             Ok(key) => open_signer(file, key_file, &key, cluster)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 create_signer(&file, &key_file, cluster)?
@@ -121,7 +122,7 @@ fn open_signer(
     let theirs = read_chain(&file)?;
     let anchors = (anchor_from_trusted_cert(ours.der()), anchor_from_trusted_cert(&theirs[0]));
     let is_ours = matches!(anchors, (Ok(ours), Ok(theirs)) if ours == theirs);
-    let certificate = fs::read_to_string(&file);
+    let certificate = text_file::read_lossy(&file, PEM_BYTES_MAX);
     match certificate {
         Ok(certificate) if is_ours => Ok(DevAuthority::of(cluster, certificate, params, key)),
         Ok(_) => {

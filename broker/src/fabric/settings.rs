@@ -194,7 +194,8 @@ impl Default for FabricLimits {
             streams_max: 256,
             call_bytes_max: 8 * 1024 * 1024,
             call_bytes_held_max: 64 * 1024 * 1024,
-            frame_bytes_max: 4 * 1024 * 1024,
+            // A message of 1 MiB may take six times as much in JSON.
+            frame_bytes_max: 7 * 1024 * 1024,
             answer_bytes_max: 1024 * 1024,
             lane_frames_max: 64 * 1024,
             lane_bytes_max: 64 * 1024 * 1024,

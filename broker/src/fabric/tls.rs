@@ -43,6 +43,13 @@ pub struct TlsFiles {
     pub crl_file: Option<PathBuf>,
 }
 
+impl TlsFiles {
+    /// Whether a node could start with them.
+    pub fn check(&self, cluster: &ClusterName, node: NodeId) -> Result<(), TlsError> {
+        TlsIdentity::load(self, cluster, node).map(drop)
+    }
+}
+
 /// An invalid certificate, key or revocation list, with its file.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {

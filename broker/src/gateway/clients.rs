@@ -46,6 +46,11 @@ impl Gateway {
         self.draining().phase() >= Some(Phase::Closing)
     }
 
+    /// Whether load balancers should send new clients to this node.
+    pub fn is_ready(&self) -> bool {
+        self.draining().phase().is_none() && self.consensus.not_ready().is_none()
+    }
+
     /// Finds the stage of a handshake. `hub` is the name in the path of a hub's client.
     pub fn admit(&self, host: &str, path: &str, hub: Option<&str>) -> Admission {
         let stages = self.stages();
@@ -79,16 +84,17 @@ impl Gateway {
         }
     }
 
-    /// Creates the handle of a new connection. From now on, this node accepts messages for it.
+    /// Creates the handle of a new connection. From now on, this node accepts messages for it. `groups` are those of
+    /// its token.
     pub fn begin(
         &self,
-        owner: NodeRun,
-        info: ConnectionInfo,
+        (info, owner): (ConnectionInfo, NodeRun),
         stage: &Stage,
         client: Option<HubClient>,
+        groups: &[Arc<str>],
     ) -> Arc<ConnectionHandle> {
-        let groups = client.iter().flat_map(|client| &client.token.groups);
-        let groups: Vec<_> = groups.map(|group| Arc::from(&**group)).collect();
+        // The client must get nothing of groups that the answer to `$connect` may replace.
+        let groups = if replaces_groups(stage) { &[] } else { groups }.iter().cloned();
         let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
         let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
         let (client, mode) = client.and_then(WebPubSub::client).unzip();
@@ -115,6 +121,7 @@ impl Gateway {
         handle: &Arc<ConnectionHandle>,
         parts: HandshakeParts,
     ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
+        let of_token = if replaces_groups(&stage) { parts.groups.clone() } else { Vec::new() };
         let connected = self.inbound.connect(stage, handle.clone(), parts);
         // Boxed, because the handshake keeps the future.
         let connected = Box::pin(connected);
@@ -122,6 +129,9 @@ impl Gateway {
         async move {
             let mut answer = connected.await;
             if answer.verdict == Verdict::Accepted {
+                if answer.groups.is_empty() {
+                    answer.groups = of_token;
+                }
                 answer.apply(&delivery, &handle).await;
             }
             handle.read(|session| {
@@ -214,4 +224,9 @@ impl Gateway {
             self.delivery.keep_protected(handle);
         }
     }
+}
+
+/// Whether the groups in the answer to `$connect` replace those of the token. Otherwise they are added.
+fn replaces_groups(stage: &Stage) -> bool {
+    stage.routes.connect().is_some_and(|route| route.integration.is_webhook())
 }

@@ -71,6 +71,8 @@ pub struct Gateway {
 pub struct Limits {
     /// Larger replies to a client's message are not sent. The client gets an error instead.
     pub reply_bytes_max: usize,
+    /// The same for clients that speak a hub's protocol.
+    pub hub_reply_bytes_max: usize,
     /// How long a failing `$disconnect` call is repeated.
     pub disconnect_retry_max: Duration,
     /// Maximum time for a standby to confirm a message.
@@ -93,12 +95,14 @@ impl Gateway {
         limits: Limits,
         observers: (Arc<Load>, Arc<Metrics>),
     ) -> Arc<Gateway> {
-        let Limits { reply_bytes_max, disconnect_retry_max, standby_timeout } = limits;
+        let Limits { reply_bytes_max, hub_reply_bytes_max, disconnect_retry_max, standby_timeout } =
+            limits;
         let (driver, taken_over) = Driver::new((consensus.clone(), fabric), stages, observers);
         let settings = Settings { node: consensus.node(), disk: consensus.disk(), standby_timeout };
         let delivery = Delivery::new(Arc::new(driver), budget(edge), settings);
         let (publishers, presence) = (Publishers::new(&delivery), Presence::new(&delivery));
-        let inbound = Arc::new(Inbound::new(consensus.clone(), reply_bytes_max));
+        let inbound =
+            Arc::new(Inbound::new(consensus.clone(), reply_bytes_max, hub_reply_bytes_max));
         let disconnects =
             DisconnectRetrier::new(&delivery, Inbound::clone(&inbound), disconnect_retry_max);
         let relayed = mpsc::channel(RELAYED_MAX);

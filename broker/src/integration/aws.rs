@@ -8,17 +8,20 @@ use http_body_util::Full;
 use hyper::{Method, Request, Uri};
 use posthorn_core::auth::sigv4::{self, Scope};
 use posthorn_core::gateway::mapping::parameters::Mapped;
-use posthorn_core::gateway::mapping::service::{Service, ServiceUri};
+use posthorn_core::gateway::mapping::service::{Service, ServiceUri, is_host_of_aws};
 
 use crate::clock::epoch_ms;
-use crate::config::aws::AwsSettings;
+use crate::config::aws::{AwsSettings, Credentials};
+use crate::integration::aws_role::Role;
 use crate::integration::call_trace::{CallTrace, end_http};
+use crate::integration::egress::EgressPolicy;
 use crate::integration::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
 use crate::integration::{CallError, not_mapped};
 
 #[derive(Clone)]
 pub struct AwsClient {
     http: HttpClient,
+    role: Arc<Role>,
     pub(super) settings: Arc<AwsSettings>,
 }
 
@@ -41,28 +44,46 @@ pub(super) struct ServiceTarget {
 }
 
 impl AwsClient {
-    pub(super) fn new(http: HttpClient, settings: Arc<AwsSettings>) -> AwsClient {
-        AwsClient { http, settings }
+    pub(super) fn new(
+        http: HttpClient,
+        settings: Arc<AwsSettings>,
+        egress: &EgressPolicy,
+    ) -> AwsClient {
+        AwsClient { http, role: Arc::new(Role::new(settings.region.clone(), egress)), settings }
     }
 
     pub(super) async fn send(&self, request: AwsRequest<'_>) -> Result<HttpAnswer, CallError> {
         let refused = |error: &dyn fmt::Display| CallError::NotCalled(error.to_string());
         let trace = request.trace;
-        let mut request = self.signed(request).map_err(|error| refused(&error))?;
+        let keys = self.settings.credentials.as_ref().map(Credentials::as_signer);
+        // Local emulators need no credentials, and looking for some takes seconds.
+        let needs_role = keys.is_none()
+            && (self.settings.names_role || request.uri.host().is_some_and(is_host_of_aws));
+        let of_role = if needs_role { self.role.credentials().await } else { None };
+        let of_role = of_role.as_ref().map(|own| sigv4::Credentials {
+            access_key_id: own.access_key_id(),
+            secret_access_key: own.secret_access_key(),
+            session_token: own.session_token(),
+        });
+        let signed = AwsClient::signed(request, keys.or(of_role).as_ref());
+        let mut request = signed.map_err(|error| refused(&error))?;
         let span = trace.begin_http(&mut request, true);
         let answered = self.http.send(request).await;
         end_http(span, &answered);
         answered
     }
 
-    fn signed(&self, request: AwsRequest<'_>) -> hyper::http::Result<Request<Full<Bytes>>> {
+    fn signed(
+        request: AwsRequest<'_>,
+        credentials: Option<&sigv4::Credentials<'_>>,
+    ) -> hyper::http::Result<Request<Full<Bytes>>> {
         let AwsRequest { scope, method, uri, headers, body, trace: _ } = request;
         let host = uri.authority().map_or("", |authority| authority.as_str());
         let mut headers: Vec<_> =
             headers.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
         headers.push(("host", host.as_bytes()));
         let mut signature = Vec::new();
-        if let Some(credentials) = &self.settings.credentials {
+        if let Some(credentials) = credentials {
             let signed = sigv4::Request {
                 method: method.as_str(),
                 path: uri.path(),
@@ -70,7 +91,7 @@ impl AwsClient {
                 headers: &headers,
                 body: &body,
             };
-            signature = sigv4::sign(&signed, &credentials.as_signer(), &scope, epoch_ms());
+            signature = sigv4::sign(&signed, credentials, &scope, epoch_ms());
         }
         let mut request =
             Request::builder().method(method).uri(&uri).header("user-agent", USER_AGENT);

@@ -1,13 +1,16 @@
 //! `CLOUD_EVENT`: calls a webhook with CloudEvents over HTTP, in binary mode: attributes are headers, and the body is the
 //! data. Handlers that were written for Azure Web PubSub understand these events.
 
+use std::time::Duration;
+
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::gateway::event::fields::{AllValues, Fields};
 use posthorn_core::gateway::event::proxy::{ConnectEvent, Event, HubFacts};
 use posthorn_core::gateway::mapping::parameters::Mapped;
 use posthorn_core::gateway::route::table::RouteKey;
-use posthorn_core::message::content::DataType;
+use posthorn_core::message::content::{DataType, parse_metadata};
+use posthorn_core::message::names;
 use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use posthorn_core::timestamps::IsoTime;
 use serde::Deserialize;
@@ -24,6 +27,9 @@ const METADATA_PREFIX: &str = "x-webpubsub-metadata-";
 const PLAIN_EVENT: &str = "message";
 /// The ID of a connection's last event, whichever node sends it. It is the largest integer that JavaScript can tell apart.
 const LAST_ID: u64 = (1 << 53) - 1;
+/// The time before each repetition of a call that has failed.
+const WAITS: [Duration; 3] =
+    [Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(5)];
 
 pub(super) struct CloudEvent {
     pub(super) target: HttpTarget,
@@ -77,9 +83,7 @@ impl CloudEvent {
             ("ce-signature", signatures.join(",")),
             ("x-ms-client-request-id", event.request().id.to_string()),
         ];
-        let user =
-            hub.user_id.or_else(|| info.user_id()).map(|user| ("ce-userid", header_text(user)));
-        headers.extend(user);
+        headers.extend(hub.user_id.map(|user| ("ce-userid", header_text(user))));
         // The middleware for Express logs an error if the state is empty.
         headers.extend(hub.state.map(|state| (STATE_HEADER, state.to_owned())));
         headers.extend(hub.subprotocol.map(|name| ("ce-subprotocol", name.to_owned())));
@@ -92,8 +96,16 @@ impl CloudEvent {
         let path = [("hub", &*info.endpoint.api_id), ("event", outgoing.name)];
         let path = path.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let mapped = Mapped { path, ..Mapped::default() };
-        let (body, trace) = (outgoing.body.payload, event.into());
-        let answer = self.target.send(&headers, "", body, &mapped, trace).await?;
+        // `$disconnect` is repeated for much longer, and by any node.
+        let mut waits = WAITS.iter().filter(|_| !matches!(event, Event::Disconnect(_)));
+        let answer = loop {
+            let body = outgoing.body.payload.clone();
+            let answer = self.target.send(&headers, "", body, &mapped, event.into()).await;
+            match waits.next().filter(|_| may_pass(&answer)) {
+                Some(wait) => tokio::time::sleep(*wait).await,
+                None => break answer?,
+            }
+        };
         match event {
             Event::Connect(_) => accepted(answer),
             Event::Message(message) if RouteKey::is_for_messages(message.route_key) => {
@@ -104,6 +116,15 @@ impl CloudEvent {
             }
         }
     }
+}
+
+/// Whether this is a failure that another call may not have.
+fn may_pass(answer: &Result<HttpAnswer, CallError>) -> bool {
+    matches!(
+        answer,
+        Ok(HttpAnswer { status: 408 | 500.., .. })
+            | Err(CallError::NotCalled(_) | CallError::Failed(_))
+    )
 }
 
 /// Percent-encodes what a header cannot carry, as the HTTP binding of CloudEvents says. Inner spaces stay as they are,
@@ -119,7 +140,7 @@ fn header_text(text: &str) -> String {
 
 fn facts<'e>(event: &Event<'e>) -> HubFacts<'e> {
     match event {
-        Event::Connect(_) => HubFacts::default(),
+        Event::Connect(_) => HubFacts { user_id: event.info().user_id(), ..HubFacts::default() },
         Event::Message(message) => message.hub,
         Event::Disconnect(end) => end.hub,
     }
@@ -163,7 +184,7 @@ fn outgoing<'e>(event: &Event<'e>) -> Outgoing<'e> {
 fn content_type(data_type: DataType) -> &'static str {
     match data_type {
         DataType::Text => "text/plain; charset=utf-8",
-        DataType::Json => "application/json; charset=utf-8",
+        DataType::Json => "application/json",
         DataType::Binary => "application/octet-stream",
         DataType::Protobuf => "application/x-protobuf",
     }
@@ -171,8 +192,13 @@ fn content_type(data_type: DataType) -> &'static str {
 
 /// The handshake. Access tokens were removed from it.
 fn body_of(connect: &ConnectEvent<'_>) -> String {
-    let claims = connect.info.authorized.iter().flat_map(|authorized| &authorized.context);
-    let claims = Fields::of_headers(claims.map(|(name, value)| (&**name, &**value)));
+    let claims = match connect.handshake.claims {
+        [] => {
+            let context = connect.info.authorized.iter().flat_map(|authorized| &authorized.context);
+            Fields::of_headers(context.map(|(name, value)| (&**name, &**value)))
+        }
+        claims => Fields::of_headers(claims.iter().map(|(name, value)| (&**name, &**value))),
+    };
     let (query, headers) =
         (connect.handshake.query_fields(), connect.handshake.integration_headers());
     let offered = headers.all_ignoring_case("sec-websocket-protocol").iter();
@@ -197,12 +223,17 @@ fn accepted(answer: HttpAnswer) -> Result<Answer, CallError> {
         .map(|state| (STATE_HEADER.to_owned(), state.to_owned()))
         .into_iter()
         .collect();
-    if body.payload.trim_ascii().is_empty() {
+    if matches!(body.payload.trim_ascii(), b"" | b"null") {
         return Ok(Answer::new(status, answered, None));
     }
     let accepted = serde_json::from_slice(&body.payload);
     let Accepted { user_id, groups, roles, subprotocol } = accepted
         .map_err(|error| CallError::BadAnswer(format!("invalid answer to connect: {error}")))?;
+    if !groups.iter().flatten().all(|group| names::is_group(group)) {
+        return Err(CallError::BadAnswer(
+            "invalid name of a group in the answer to connect".into(),
+        ));
+    }
     let mut put = |name: &str, value: String| answered.push((name.to_owned(), value));
     user_id.into_iter().for_each(|user| put(USER_HEADER, user));
     groups.into_iter().flatten().for_each(|group| put(GROUP_HEADER, group));
@@ -228,12 +259,19 @@ fn replied(answer: HttpAnswer) -> Result<Answer, CallError> {
         "application/x-protobuf" => DataType::Protobuf,
         _ => DataType::Binary,
     };
-    let body = Some(body).filter(|body| !body.payload.is_empty());
+    let metadata = headers.iter().filter_map(|(name, value)| {
+        Some((name.strip_prefix(METADATA_PREFIX)?.to_owned(), value.clone()))
+    });
+    let metadata = parse_metadata(metadata.collect());
+    let metadata = metadata.map_err(|error| CallError::BadAnswer(error.to_string()))?;
+    let metadata = Some(metadata).filter(|metadata| !metadata.is_empty());
+    let data_type = if body.payload.is_empty() { DataType::Text } else { data_type };
+    let body = Some(body).filter(|body| !body.payload.is_empty() || metadata.is_some());
     let body = body.map(|body| match data_type {
         DataType::Text | DataType::Json => body,
         DataType::Binary | DataType::Protobuf => Message::binary(body.payload),
     });
-    Ok(Answer { data_type: Some(data_type), ..Answer::new(status, headers, body) })
+    Ok(Answer { data_type: Some(data_type), metadata, ..Answer::new(status, headers, body) })
 }
 
 /// The text that an answer attaches to the connection.

@@ -1,5 +1,5 @@
-//! Restricts the addresses to which a node connects for integrations, authorizers and keys. It checks the
-//! resolved address at each connection, so that a later change of DNS cannot bypass the check.
+//! Connects to integrations, authorizers and issuers of keys: directly or through a proxy, and only to allowed addresses. It
+//! checks the resolved address at each connection, so that a later change of DNS cannot bypass the check.
 
 use std::future::Future;
 use std::io;
@@ -10,19 +10,32 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper::Uri;
+use hyper_rustls::HttpsConnectorBuilder;
+use hyper_rustls::builderstates::WantsProtocols1;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use tokio::net::TcpStream;
 use tower_service::Service;
 
 use crate::config::egress::DeniedAddresses;
 use crate::integration::sockets::{Socket, Sockets};
+use crate::tls::BackendTls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval of TCP's probes on a silent connection. After three without an answer, it counts as lost.
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The allowed addresses and the limit of connections. Clones share both.
 #[derive(Clone)]
-pub struct EgressPolicy(Arc<Rules>);
+pub struct EgressPolicy {
+    rules: Arc<Rules>,
+    tls: Arc<ClientConfig>,
+    proxies: Arc<Matcher>,
+}
 
 struct Rules {
     denied: DeniedAddresses,
@@ -54,16 +67,39 @@ impl EgressPolicy {
         own_listeners: Vec<SocketAddr>,
         connections_max: usize,
     ) -> EgressPolicy {
-        EgressPolicy(Arc::new(Rules {
-            denied,
-            own_listeners,
-            sockets: Sockets::new(connections_max),
-        }))
+        let rules = Rules { denied, own_listeners, sockets: Sockets::new(connections_max) };
+        EgressPolicy {
+            rules: Arc::new(rules),
+            tls: Arc::new(Arc::<BackendTls>::default().client_config()),
+            proxies: Arc::new(Matcher::builder().build()),
+        }
+    }
+
+    /// Adds TLS, and the proxies for it.
+    pub fn with(self, tls: &Arc<BackendTls>, proxies: Matcher) -> EgressPolicy {
+        EgressPolicy { tls: Arc::new(tls.client_config()), proxies: Arc::new(proxies), ..self }
+    }
+
+    /// For the node's own credentials, which clouds serve at addresses that are denied to backends.
+    pub(super) fn unrestricted(&self, connections_max: usize) -> EgressPolicy {
+        let open = EgressPolicy::new(DeniedAddresses::none(), Vec::new(), connections_max);
+        EgressPolicy { rules: open.rules, ..self.clone() }
+    }
+
+    /// Adds TLS to a connector, for `https` URLs.
+    pub(super) fn https(&self) -> HttpsConnectorBuilder<WantsProtocols1> {
+        HttpsConnectorBuilder::new().with_tls_config((*self.tls).clone()).https_or_http()
+    }
+
+    /// The proxy for a URL, if there is one. It could not reach this machine's loopback addresses.
+    fn proxy_for(&self, uri: &Uri, host: &str) -> Option<Intercept> {
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        self.proxies.intercept(uri).filter(|_| uri.scheme_str() == Some("https") && !is_local)
     }
 
     /// Maximum number of idle connections to one host.
     pub(super) fn idle_connections_max(&self) -> usize {
-        self.0.sockets.idle_max()
+        self.rules.sockets.idle_max()
     }
 
     pub(super) fn connector(&self) -> Connector {
@@ -82,7 +118,7 @@ impl EgressPolicy {
     }
 
     fn is_denied_at(&self, ip: IpAddr, port: u16) -> bool {
-        let Rules { denied, own_listeners, sockets: _ } = &*self.0;
+        let Rules { denied, own_listeners, sockets: _ } = &*self.rules;
         let is_own = |listener: &SocketAddr| {
             listener.port() == port
                 && (listener.ip() == ip || listener.ip().is_unspecified() && is_of_this_host(ip))
@@ -139,19 +175,54 @@ impl Service<Uri> for Connector {
             let host = host.trim_start_matches('[').trim_end_matches(']');
             let is_https = uri.scheme_str() == Some("https");
             let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-            let place = egress.0.sockets.take(&format!("{host}:{port}")).await?;
-            let addresses = match host.parse::<IpAddr>() {
-                Ok(ip) => vec![SocketAddr::new(ip, port)],
-                Err(_) => look_up(host.to_owned(), port).await?,
+            let place = egress.rules.sockets.take(&format!("{host}:{port}")).await?;
+            let written = host.parse().ok().map(|ip| vec![SocketAddr::new(ip, port)]);
+            let stream = match (egress.proxy_for(&uri, host), written) {
+                (Some(proxy), written) => {
+                    // The proxy resolves names, so only it can restrict their addresses.
+                    written.map(|address| egress.allowed(address)).transpose()?;
+                    tunnel(&proxy, uri).await?
+                }
+                (None, written) => {
+                    let addresses = match written {
+                        Some(address) => address,
+                        None => look_up(host.to_owned(), port).await?,
+                    };
+                    let allowed = Allowed(egress.allowed(addresses)?);
+                    tcp(HttpConnector::new_with_resolver(allowed)).call(uri).await?.into_inner()
+                }
             };
-            let allowed = Allowed(egress.allowed(addresses)?);
-            let mut http = HttpConnector::new_with_resolver(allowed);
-            http.enforce_http(false);
-            http.set_nodelay(true);
-            http.set_connect_timeout(Some(CONNECT_TIMEOUT));
-            let stream = http.call(uri).await?.into_inner();
             Ok(TokioIo::new(Socket::new(stream, place)))
         })
+    }
+}
+
+fn tcp<R>(mut http: HttpConnector<R>) -> HttpConnector<R> {
+    http.enforce_http(false);
+    http.set_nodelay(true);
+    http.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    http.set_keepalive(Some(PROBE_INTERVAL));
+    http.set_keepalive_interval(Some(PROBE_INTERVAL));
+    http.set_keepalive_retries(Some(3));
+    #[cfg(target_os = "linux")]
+    http.set_tcp_user_timeout(Some(4 * PROBE_INTERVAL));
+    http
+}
+
+/// Asks a proxy for a connection to the host of `uri`.
+async fn tunnel(proxy: &Intercept, uri: Uri) -> Result<TcpStream, Error> {
+    let address = proxy.uri();
+    if address.scheme_str() != Some("http") {
+        return Err(format!("the proxy {address} is not supported: use an http URL").into());
+    }
+    let mut tunnel = Tunnel::new(address.clone(), tcp(HttpConnector::new()));
+    if let Some(credentials) = proxy.basic_auth() {
+        tunnel = tunnel.with_auth(credentials.clone());
+    }
+    match tokio::time::timeout(2 * CONNECT_TIMEOUT, tunnel.call(uri)).await {
+        Ok(Ok(stream)) => Ok(stream.into_inner()),
+        Ok(Err(error)) => Err(format!("the proxy {address}: {error}").into()),
+        Err(_) => Err(format!("the proxy {address} does not answer").into()),
     }
 }
 

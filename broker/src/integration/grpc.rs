@@ -1,5 +1,6 @@
 //! A backend that implements `posthorn.v1.IntegrationService`.
 
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper::Uri;
@@ -15,14 +16,16 @@ use posthorn_proto::v1::{
     AuthorizerContext, ConnectEvent, DisconnectEvent, EventContext, HandleEventRequest,
     HandleEventResponse, Header, MessageEvent,
 };
-use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
+use tower_service::Service;
 
 use crate::integration::call_trace::CallTrace;
 use crate::integration::egress::EgressPolicy;
 use crate::integration::{Answer, CallError};
 
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// By default, servers end a connection that sends a ping more often than every five minutes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(6 * 60);
 const METHOD: &str = "posthorn.v1.IntegrationService/HandleEvent";
 /// The same as the maximum for other integrations.
 const ANSWER_BYTES_MAX: usize = 6 * 1024 * 1024;
@@ -31,17 +34,31 @@ pub(super) struct Grpc {
     client: IntegrationServiceClient<Channel>,
 }
 
+/// A connector that always connects to one URL.
+struct Dial<C>(C, Uri);
+
+impl<C: Service<Uri>> Service<Uri> for Dial<C> {
+    type Response = C::Response;
+    type Error = C::Error;
+    type Future = C::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), C::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, _: Uri) -> C::Future {
+        self.0.call(self.1.clone())
+    }
+}
+
 impl Grpc {
     /// The connection is opened at the first call.
     pub(super) fn new(uri: &Uri, egress: &EgressPolicy) -> Grpc {
-        Grpc::with_tls(uri, ClientTlsConfig::new().with_webpki_roots(), egress)
-    }
-
-    fn with_tls(uri: &Uri, tls: ClientTlsConfig, egress: &EgressPolicy) -> Grpc {
-        let endpoint = Endpoint::from(uri.clone()).http2_keep_alive_interval(KEEPALIVE_INTERVAL);
-        // This fails only if the host has no valid name. Then it cannot be called at all.
-        let endpoint = endpoint.clone().tls_config(tls).unwrap_or(endpoint);
-        let channel = endpoint.connect_with_connector_lazy(egress.connector());
+        let https = egress.https().enable_http2().wrap_connector(egress.connector());
+        // The connector does the TLS, so the channel must take it for plain text.
+        let endpoint = Endpoint::from_static("http://backend").origin(uri.clone());
+        let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL);
+        let channel = endpoint.connect_with_connector_lazy(Dial(https, uri.clone()));
         let client = IntegrationServiceClient::new(channel);
         Grpc { client: client.max_decoding_message_size(ANSWER_BYTES_MAX) }
     }
@@ -167,9 +184,13 @@ fn fault_of(status: &Status) -> CallError {
 mod tests {
     use tokio::net::TcpListener;
     use tonic::transport::server::TcpIncoming;
-    use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
+    use tonic::transport::{Identity, Server, ServerTlsConfig};
+
+    use hyper_util::client::proxy::matcher::Matcher;
 
     use super::*;
+    use crate::config::egress::IntegrationsSettings;
+    use crate::tls::BackendTls;
 
     #[tokio::test]
     async fn backends_can_use_tls() {
@@ -182,14 +203,17 @@ mod tests {
         let (_, health) = tonic_health::server::health_reporter();
         let served = server.unwrap().add_service(health);
         tokio::spawn(served.serve_with_incoming(TcpIncoming::from(listener)));
-        let code = async |tls| {
-            let Grpc { mut client } = Grpc::with_tls(&uri, tls, &EgressPolicy::default());
+        let code = async |ca_file| {
+            let settings = IntegrationsSettings { ca_file, ..IntegrationsSettings::default() };
+            let tls = BackendTls::load(&settings).unwrap();
+            let egress = EgressPolicy::default().with(&tls, Matcher::builder().build());
+            let Grpc { mut client } = Grpc::new(&uri, &egress);
             client.handle_event(HandleEventRequest::default()).await.unwrap_err().code()
         };
-        let trusting = Certificate::from_pem(own.cert.pem());
-        let trusting = ClientTlsConfig::new().ca_certificate(trusting);
+        let trusted = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&trusted, own.cert.pem()).unwrap();
         // The server has only another service.
-        assert_eq!(code(trusting).await, Code::Unimplemented);
-        assert_eq!(code(ClientTlsConfig::new().with_webpki_roots()).await, Code::Unavailable);
+        assert_eq!(code(Some(trusted.path().to_owned())).await, Code::Unimplemented);
+        assert_eq!(code(None).await, Code::Unavailable);
     }
 }

@@ -7,8 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{HeaderMap, Request, Uri};
-use hyper_rustls::builderstates::WantsProtocols1;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use posthorn_core::connection::message::{Message, MessageKind};
@@ -40,7 +39,7 @@ pub(super) struct HttpAnswer {
 
 impl HttpClient {
     pub fn new(egress: &EgressPolicy) -> HttpClient {
-        let https = https_connector().enable_http1().wrap_connector(egress.connector());
+        let https = egress.https().enable_http1().wrap_connector(egress.connector());
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
@@ -76,17 +75,6 @@ impl HttpClient {
             .map_err(|error| CallError::Failed(format!("{}: {error}", plain(&uri))))?
             .to_bytes();
         Ok(HttpAnswer { status: head.status.as_u16(), headers: head.headers, body })
-    }
-}
-
-/// Connects to `http` and `https` URLs. It trusts the public certificate authorities.
-pub(super) fn https_connector() -> HttpsConnectorBuilder<WantsProtocols1> {
-    let https = HttpsConnectorBuilder::new()
-        .with_provider_and_webpki_roots(rustls::crypto::ring::default_provider());
-    match https {
-        Ok(https) => https.https_or_http(),
-        // ring supports all protocol versions that are requested here.
-        Err(error) => unreachable!("{error}"),
     }
 }
 

@@ -14,11 +14,13 @@ use posthorn_core::auth::jwt::key_cache::{Advice, KeyCache};
 use posthorn_core::auth::jwt::{
     self, Claims, ClaimsError, KEY_SET_BYTES_MAX, KeySet, Rules, TokenError,
 };
+use serde::Deserialize;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::config::jwt::KeySource;
 use crate::integration::http_client::{HttpClient, USER_AGENT};
+use crate::text_file;
 
 /// Maximum time that a request waits for keys.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -136,6 +138,9 @@ impl IssuerKeys {
         let read = async {
             match &self.source {
                 KeySource::Uri(uri) => self.get(uri).await,
+                KeySource::Discovery { uri, issuer } => {
+                    self.get(&self.discover(uri, issuer).await?).await
+                }
                 KeySource::File(file) => read(file).await,
             }
         };
@@ -159,6 +164,23 @@ impl IssuerKeys {
         self.fetched.send_modify(|count| *count += 1);
     }
 
+    /// Asks an issuer for the URL of its keys.
+    async fn discover(&self, uri: &Uri, expected: &str) -> Result<Uri, String> {
+        #[derive(Deserialize)]
+        struct Document {
+            issuer: String,
+            jwks_uri: String,
+        }
+        let document = serde_json::from_slice(&self.get(uri).await?.0);
+        let Document { issuer, jwks_uri } = document.map_err(|error| error.to_string())?;
+        if issuer != expected {
+            return Err(format!("the issuer calls itself {issuer:?}: configure exactly that"));
+        }
+        let keys = jwks_uri.parse::<Uri>().ok();
+        let is_safe = |keys: &Uri| [Some("https"), uri.scheme_str()].contains(&keys.scheme_str());
+        keys.filter(is_safe).ok_or_else(|| format!("its jwks_uri {jwks_uri:?} is not an https URL"))
+    }
+
     async fn get(&self, uri: &Uri) -> Result<(Bytes, Duration), String> {
         let request = Request::get(uri.clone())
             .header("accept", "application/jwk-set+json, application/json")
@@ -175,12 +197,11 @@ impl IssuerKeys {
 }
 
 async fn read(file: &Path) -> Result<(Bytes, Duration), String> {
-    let length = tokio::fs::metadata(file).await.map_err(|error| error.to_string())?.len();
-    if length > KEY_SET_BYTES_MAX as u64 {
-        return Err(format!("the file is larger than {KEY_SET_BYTES_MAX} bytes"));
-    }
-    let bytes = tokio::fs::read(file).await.map_err(|error| error.to_string())?;
-    Ok((bytes.into(), FILE_AGE))
+    let file = file.to_owned();
+    let read =
+        tokio::task::spawn_blocking(move || text_file::read(&file, KEY_SET_BYTES_MAX as u64));
+    let text = read.await.map_err(|error| error.to_string())?;
+    Ok((text.map_err(|error| error.to_string())?.into(), FILE_AGE))
 }
 
 /// The lifetime according to RFC 9111 section 5.2.2.1, within `AGE_MIN` and `AGE_MAX`.

@@ -10,6 +10,7 @@ use posthorn_core::auth::sigv4::Scope;
 use posthorn_core::gateway::event::answer::Answer as ProxyAnswer;
 use posthorn_core::gateway::event::proxy::Event;
 use posthorn_core::gateway::mapping::parameters::RequestParameters;
+use posthorn_core::gateway::mapping::service::endpoint_of;
 
 use crate::config::api::FunctionName;
 use crate::integration::aws::{AwsClient, AwsRequest};
@@ -48,10 +49,12 @@ impl AwsClient {
     ) -> Result<Invoked, CallError> {
         let ours =
             [("content-type", "application/json"), ("x-amz-invocation-type", "RequestResponse")];
+        let region = function.region().filter(|_| !self.settings.lambda_names_only);
+        let region = region.unwrap_or(&self.settings.region);
         let request = AwsRequest {
-            scope: Scope { region: &self.settings.region, service: SERVICE },
+            scope: Scope { region, service: SERVICE },
             method: &Method::POST,
-            uri: self.invocations_of(function)?,
+            uri: self.invocations_of(function, region)?,
             headers: with_defaults(ours, headers),
             body: payload,
             trace,
@@ -71,22 +74,19 @@ impl AwsClient {
         }
     }
 
-    fn invocations_of(&self, function: &FunctionName) -> Result<Uri, CallError> {
-        let endpoint = &self.settings.lambda_endpoint;
+    fn invocations_of(&self, function: &FunctionName, region: &str) -> Result<Uri, CallError> {
+        let endpoint = self.settings.lambda_endpoint.as_ref();
+        let endpoint = endpoint.map_or_else(|| endpoint_of(SERVICE, region), Uri::to_string);
         let function = match self.settings.lambda_names_only {
             true => function.name(),
             false => function.as_str(),
         };
-        let path = format!(
+        let uri = format!(
             "{}/2015-03-31/functions/{}/invocations",
-            endpoint.path().trim_end_matches('/'),
+            endpoint.split('?').next().unwrap_or_default().trim_end_matches('/'),
             function.replace(':', "%3A").replace('$', "%24")
         );
-        let uri = Uri::builder()
-            .scheme(endpoint.scheme_str().unwrap_or("https"))
-            .authority(endpoint.authority().map_or("", |authority| authority.as_str()))
-            .path_and_query(path);
-        uri.build().map_err(|error| CallError::NotCalled(error.to_string()))
+        uri.parse::<Uri>().map_err(|error| CallError::NotCalled(error.to_string()))
     }
 }
 
@@ -102,13 +102,13 @@ impl AwsProxy {
                 Ok(Answer::new(200, Vec::new(), None))
             }
             Invoked::Returned(body) => {
-                let answer = ProxyAnswer::parse(&body)
-                    .map_err(|error| CallError::BadAnswer(format!("{function}: {error}")))?;
-                let ProxyAnswer { status, headers, body } = answer;
                 // The status of a reply to a message has no meaning: the function has returned, so the call
                 // succeeded.
-                let status = if event.message().is_some() { 200 } else { status };
-                Ok(Answer::new(status, headers, body))
+                let status = event.message().map(|_| 200);
+                let answer = ProxyAnswer::parse(&body, status)
+                    .map_err(|error| CallError::BadAnswer(format!("{function}: {error}")))?;
+                let ProxyAnswer { status: answered, headers, body } = answer;
+                Ok(Answer::new(status.unwrap_or(answered), headers, body))
             }
             Invoked::FunctionError(error) => {
                 Err(CallError::FunctionError(format!("{function} failed: {}", excerpt(&error))))

@@ -1,10 +1,11 @@
 //! Calls the backends of routes.
 //!
 //! * Every call has a deadline and counts towards its integration's concurrency limit.
-//! * This module does not retry calls. Callers do, where necessary.
+//! * This module repeats only the calls of webhooks. Callers repeat others, where necessary.
 
 mod authorizer;
 mod aws;
+mod aws_role;
 mod call_trace;
 pub mod cloud_event;
 mod custom;
@@ -26,7 +27,7 @@ use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::proxy::Event;
 use posthorn_core::gateway::mapping::facts::Facts;
 use posthorn_core::gateway::mapping::parameters::{Mapped, RequestParameters};
-use posthorn_core::message::content::DataType;
+use posthorn_core::message::content::{DataType, Metadata};
 
 use crate::config::api::{IntegrationKind, IntegrationSettings, MockResponse};
 use crate::config::aws::AwsSettings;
@@ -83,6 +84,8 @@ pub struct Answer {
     pub is_mapped: bool,
     /// The type of the body, for clients whose subprotocol has types. If absent, text that is JSON is sent as JSON.
     pub data_type: Option<DataType>,
+    /// For such clients, too.
+    pub metadata: Option<Metadata>,
 }
 
 /// Headers of the answer to `$connect`, which say what the connection gets.
@@ -92,7 +95,7 @@ pub const ROLE_HEADER: &str = "posthorn-role";
 
 impl Answer {
     fn new(status: u16, headers: Vec<(String, String)>, body: Option<Message>) -> Answer {
-        Answer { status, headers, body, is_mapped: false, data_type: None }
+        Answer { status, headers, body, is_mapped: false, data_type: None, metadata: None }
     }
 }
 
@@ -134,14 +137,15 @@ pub enum CallError {
 impl Clients {
     pub fn new(aws: Arc<AwsSettings>, egress: EgressPolicy) -> Clients {
         let http = HttpClient::new(&egress);
-        let (aws, key_sets) = (AwsClient::new(http.clone(), aws), KeySets::new(http.clone()));
+        let aws = AwsClient::new(http.clone(), aws, &egress);
+        let key_sets = KeySets::new(http.clone());
         Clients { egress, http, aws, key_sets }
     }
 
     /// Shares connections and keys, but uses other AWS settings.
     pub fn with_aws(&self, aws: Arc<AwsSettings>) -> Clients {
         let Clients { egress, http, key_sets, .. } = self.clone();
-        Clients { aws: AwsClient::new(http.clone(), aws), egress, http, key_sets }
+        Clients { aws: AwsClient::new(http.clone(), aws, &egress), egress, http, key_sets }
     }
 
     /// The public keys of token issuers.
@@ -253,6 +257,11 @@ impl Integration {
             Kind::Custom(custom) => matches!(custom.backend, Backend::Mock),
             Kind::AwsProxy(_) | Kind::CloudEvent(_) | Kind::Grpc(_) | Kind::Http(_) => false,
         }
+    }
+
+    /// Whether it calls a handler of Web PubSub's events.
+    pub fn is_webhook(&self) -> bool {
+        matches!(self.kind, Kind::CloudEvent(_))
     }
 
     /// Whether it calls a Lambda function.

@@ -290,6 +290,7 @@ impl StageBuilder<'_> {
         let (plans, usage) = (self.plans.clone(), self.reload_state.usage.clone());
         let connect = api.routes.iter().find(|(key, _)| key.as_str() == RouteKey::CONNECT);
         ClientPolicy {
+            allows_anonymous: settings.accepts(ClientKind::Anonymous),
             account: self.account.clone(),
             handshakes: self.limiter((&api.id, &stage.name), settings, RouteKey::CONNECT),
             allowed_origins: settings.allowed_origins.clone(),

@@ -542,7 +542,7 @@ impl ReloadMetrics {
     fn new(registry: &mut Registry) -> ReloadMetrics {
         registry.describe_gauges(
             CERTIFICATES_EXPIRE,
-            vec![("section", Values::Closed(vec!["fabric", "edge.tls", "api.tls"]))],
+            vec![("section", Values::Closed(vec!["fabric", "edge.tls", "api.tls", "integrations"]))],
             "When the first certificate of a section of the configuration expires, in seconds since 1970.",
         );
         ReloadMetrics {

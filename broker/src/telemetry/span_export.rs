@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Uri;
-use hyper_rustls::{ConfigBuilderExt as _, HttpsConnectorBuilder};
+use hyper_rustls::HttpsConnectorBuilder;
 use metrics::Counter;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_http::hyper::HyperClient;
 use opentelemetry_otlp::tonic_types::metadata::MetadataMap;
 use opentelemetry_otlp::{
-    SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
+    Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
 };
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
@@ -92,11 +92,11 @@ impl SpanMetrics {
 }
 
 impl SpanSender {
-    /// Records the traces of this process from now on. `roots` replace the public certificate authorities.
+    /// Records the traces of this process from now on. One of `roots` must sign the collector's certificate.
     pub fn start(
         settings: &TracingSettings,
         (cluster, node): (&ClusterName, NodeId),
-        roots: Option<RootCertStore>,
+        roots: RootCertStore,
         metrics: SpanMetrics,
     ) -> Result<SpanSender, SpanExportError> {
         let resource = resource_of(settings, cluster, node);
@@ -188,19 +188,17 @@ fn resource_of(settings: &TracingSettings, cluster: &ClusterName, node: NodeId) 
 
 fn exporter_of(
     settings: &TracingSettings,
-    roots: Option<RootCertStore>,
+    roots: RootCertStore,
 ) -> Result<SpanExporter, SpanExportError> {
     let failed = |error: &dyn std::fmt::Display| SpanExportError(error.to_string());
     let exporter = match settings.protocol {
         TraceProtocol::Grpc => {
-            let tls = match roots {
-                Some(roots) => ClientTlsConfig::new().trust_anchors(roots.roots),
-                None => ClientTlsConfig::new().with_webpki_roots(),
-            };
+            let tls = ClientTlsConfig::new().trust_anchors(roots.roots);
             let endpoint = Endpoint::from(settings.endpoint.clone()).timeout(EXPORT_TIMEOUT);
             let endpoint = endpoint.tls_config(tls).map_err(|error| failed(&error))?;
             SpanExporter::builder()
                 .with_tonic()
+                .with_protocol(Protocol::Grpc)
                 .with_channel(endpoint.connect_lazy())
                 .with_metadata(MetadataMap::from_headers(settings.headers.clone()))
                 .with_timeout(EXPORT_TIMEOUT)
@@ -210,12 +208,8 @@ fn exporter_of(
             let provider = Arc::new(rustls::crypto::ring::default_provider());
             let tls = ClientConfig::builder_with_provider(provider);
             let tls = tls.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
-            let tls = match roots {
-                Some(roots) => tls.with_root_certificates(roots).with_no_client_auth(),
-                None => tls.with_webpki_roots().with_no_client_auth(),
-            };
+            let tls = tls.with_root_certificates(roots).with_no_client_auth();
             let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
-            let endpoint = settings.endpoint.to_string();
             let headers = settings.headers.iter().filter_map(|(name, value)| {
                 Some((name.to_string(), value.to_str().ok()?.to_owned()))
             });
@@ -226,7 +220,8 @@ fn exporter_of(
                     EXPORT_TIMEOUT,
                     None,
                 ))
-                .with_endpoint(format!("{}/v1/traces", endpoint.trim_end_matches('/')))
+                .with_endpoint(settings.endpoint.to_string())
+                .with_protocol(Protocol::HttpBinary)
                 .with_headers(headers.collect())
                 .with_timeout(EXPORT_TIMEOUT)
                 .build()

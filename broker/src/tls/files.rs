@@ -1,7 +1,6 @@
 //! Reads certificates and keys from PEM files.
 
-use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,8 +10,10 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
+use crate::text_file;
+
 /// A key or a chain usually has a few KiB.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
+pub const PEM_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The mode bits of users who are neither the file's owner nor in its group.
 const OTHERS_MODE: u32 = 0o007;
@@ -25,7 +26,7 @@ const NEVER: Duration = Duration::from_secs(253_402_300_799);
 pub enum FileError {
     #[error("{}: {error}", file.display())]
     Unreadable { file: PathBuf, error: io::Error },
-    #[error("{}: larger than {FILE_BYTES_MAX} bytes", file.display())]
+    #[error("{}: larger than {PEM_BYTES_MAX} bytes", file.display())]
     TooLarge { file: PathBuf },
     #[error("{}: invalid PEM: {error}", file.display())]
     NotPem { file: PathBuf, error: pem::Error },
@@ -95,14 +96,11 @@ pub fn read_roots(file: &Path) -> Result<RootCertStore, FileError> {
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, FileError> {
-    let unreadable = |error| FileError::Unreadable { file: file.to_owned(), error };
-    let mut bytes = Vec::new();
-    let opened = File::open(file).map_err(unreadable)?;
-    opened.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(FileError::TooLarge { file: file.to_owned() });
-    }
-    Ok(bytes)
+    let text = text_file::read_lossy(file, PEM_BYTES_MAX).map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => FileError::TooLarge { file: file.to_owned() },
+        _ => FileError::Unreadable { file: file.to_owned(), error },
+    })?;
+    Ok(text.into_bytes())
 }
 
 /// Only warn: some ways of mounting secrets cannot set a mode.

@@ -2,6 +2,7 @@
 //!
 //! If a reload finds an invalid file, the previous certificates stay in use.
 
+mod backends;
 mod certificates;
 mod files;
 mod peer;
@@ -21,9 +22,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use crate::config::tls::{ClientCertificate, ClientTrust, TlsSettings};
+pub use crate::tls::backends::{BackendTls, public_roots};
 use crate::tls::certificates::Certificates;
 pub use crate::tls::files::{
-    FileError, first_expiry, read_chain, read_key, read_revocation_lists, read_roots,
+    FileError, PEM_BYTES_MAX, first_expiry, read_chain, read_key, read_revocation_lists, read_roots,
 };
 pub use crate::tls::peer::client_names;
 pub use crate::tls::stream::TlsStream;

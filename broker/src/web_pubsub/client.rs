@@ -14,7 +14,7 @@ use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use posthorn_core::session::acks::PendingAcks;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backends::in_flight::{Reply, Ticket, send_reply};
+use crate::backends::in_flight::{Ticket, send_reply};
 use crate::delivery::ConnectionHandle;
 use crate::sessions::Attachment;
 use crate::telemetry::RouteMetrics;
@@ -125,14 +125,13 @@ impl Ack {
 
 impl Ticket for Ack {
     /// The client gets the reply before the acknowledgement, or with the response to its invocation.
-    fn on_replied(&self, reply: Option<Reply>, metrics: &RouteMetrics) -> Outcome {
+    fn on_replied(&self, reply: Option<Body>, metrics: &RouteMetrics) -> Outcome {
         let Some(id) = &self.invocation_id else {
             let replied = send_reply(&self.handle, reply, metrics);
             self.send(Ok(()));
             return replied;
         };
-        let body = reply.map(|(message, data_type)| Body::Unchecked(message, data_type));
-        let content = body.as_ref().map(Body::content);
+        let content = reply.as_ref().map(Body::content);
         self.handle.tell(requests::invoke_response(id, Ok(content.as_deref())))
     }
 

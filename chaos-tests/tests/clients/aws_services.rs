@@ -3,8 +3,11 @@
 
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
+use posthorn_chaos::backend::backend_api;
 use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::server::{Reply, Server};
 use posthorn_chaos::{tools, within};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -122,4 +125,46 @@ async fn routes_call_aws_services_and_return_their_responses() {
     assert_eq!(frame["message"], "Internal server error");
     let log = cluster.node(0).log();
     assert!(log.contains("sqs: 400: ") && log.contains("NonExistentQueue"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_role_of_a_web_identity_is_renewed() {
+    let mut aws = Aws::start().await;
+    // It replies with the signature of the call, which names the access key.
+    let lambda = Server::start(|request| {
+        assert!(request.header("x-amz-security-token").is_some());
+        Reply::new(
+            200,
+            "",
+            json!({ "statusCode": 200, "body": request.header("authorization") }).to_string(),
+        )
+    })
+    .await;
+    let apis = backend_api("echo").replace("HTTP_EVENT", "AWS_PROXY");
+    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let token = cluster.folder().join("token");
+    std::fs::write(&token, "a token of the cluster").unwrap();
+    let environment = [
+        ("AWS_ENDPOINT_URL_STS", aws.fact("endpoint")),
+        ("AWS_ENDPOINT_URL_LAMBDA", &lambda.url()),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", token.to_str().unwrap()),
+        ("AWS_ROLE_ARN", "arn:aws:iam::123456789012:role/node"),
+        ("HOME", cluster.folder().to_str().unwrap()),
+    ];
+    let environment = environment.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
+    cluster.equip(0, environment);
+    cluster.bring_up([0]).await;
+    let (mut client, mut keys) = (cluster.client(0).await, Vec::new());
+    // By the third session, the first has expired.
+    within("three sessions", async {
+        while keys.len() < 3 {
+            client.send("who").await;
+            keys.push(client.text().await.split(['=', '/']).nth(1).unwrap().to_owned());
+            keys.dedup();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+    let sessions = aws.ask("sessions", "all").await;
+    assert!(keys.iter().all(|key| sessions.as_array().unwrap().contains(&json!(key))), "{keys:?}");
 }

@@ -10,6 +10,8 @@ mod console;
 mod costs;
 mod hubs;
 mod long_use;
+mod openid;
+mod proxies;
 mod real_clients;
 mod recovery;
 mod signatures;

@@ -62,7 +62,9 @@ impl AuthorizerAnswer {
         }
         let Members { principal_id, policy_document, context, usage_identifier_key } =
             Members::of(answer);
-        let principal_id = principal_id.and_then(Value::as_string);
+        let principal_id = principal_id
+            .filter(|id| matches!(id.kind(), Kind::String | Kind::Number))
+            .map(stringify);
         let principal_id = principal_id.ok_or(AuthorizerAnswerError::PrincipalId)?.into();
         let policy = Policy::parse(policy_document.ok_or(AuthorizerAnswerError::NoPolicy)?)?;
         let context = context.map(parse_context).transpose()?.unwrap_or_default();
@@ -114,7 +116,8 @@ fn parse_context(context: Value<'_>) -> Result<Context, AuthorizerAnswerError> {
         let name: Box<str> = name.decode().into();
         let text: Box<str> = match value.kind() {
             Kind::String | Kind::Number | Kind::Boolean => stringify(value).into(),
-            Kind::Null | Kind::Array | Kind::Object => {
+            Kind::Null => continue,
+            Kind::Array | Kind::Object => {
                 return Err(AuthorizerAnswerError::ContextValue(name));
             }
         };
@@ -148,7 +151,7 @@ mod tests {
     fn a_response_has_identity_policy_and_context() {
         let text = format!(
             r#"{{"principalId":"ada","policyDocument":{POLICY},"usageIdentifierKey":"secret",
-                "context":{{"plan":"free","level":7,"ratio":1.50,"beta":true,"plan":"paid"}},"x":[]}}"#
+                "context":{{"plan":"free","level":7,"ratio":1.50,"beta":true,"none":null,"plan":"paid"}},"x":[]}}"#
         );
         let answer = AuthorizerAnswer::parse(text.as_bytes()).unwrap();
         let context = [("plan", "paid"), ("level", "7"), ("ratio", "1.5"), ("beta", "true")];
@@ -178,11 +181,10 @@ mod tests {
             ("".to_owned(), NotAnObject),
             ("\"Unauthorized\"".to_owned(), NotAnObject),
             (r#"{"principalId":"a"}"#.to_owned(), NoPolicy),
-            (with(r#""principalId":7"#), PrincipalId),
+            (with(r#""principalId":[]"#), PrincipalId),
             (with(r#""principalId":null"#), PrincipalId),
             (with(r#""principalId":"a","context":[]"#), Context),
             (with(r#""principalId":"a","context":{"b":[]}"#), ContextValue("b".into())),
-            (with(r#""principalId":"a","context":{"b":null}"#), ContextValue("b".into())),
             (with(r#""principalId":"a","usageIdentifierKey":1"#), UsageIdentifierKey),
             (" ".repeat(ANSWER_BYTES_MAX + 1), TooLong),
         ] {

@@ -13,7 +13,6 @@ use crate::delivery::Delivery;
 use crate::delivery::host::{Host, Report, Responder};
 use crate::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use crate::ids::NodeRun;
-use crate::message::content::DataType;
 use crate::message::outcome::{DeliverError, Details, Outcome};
 use crate::message::post::{Body, Post};
 use crate::message::topic::{Audience, Topic};
@@ -105,12 +104,12 @@ impl<H: Host> Handle<H> {
     }
 
     /// Queues the reply to a message of the client. A client that does not read misses it.
-    pub fn reply(self: &Arc<Self>, message: Message, data_type: Option<DataType>) -> Outcome {
+    pub fn reply(self: &Arc<Self>, body: Body) -> Outcome {
         let now = self.delivery.host.now();
         self.with(|session, out| {
-            let post = Post::from(match session.profile.protocol() {
-                Some(_) => Body::Unchecked(message, data_type),
-                None => Body::Encoded(message),
+            let post = Post::from(match (session.profile.protocol(), body) {
+                (None, Body::Unchecked(message, _)) => Body::Encoded(message),
+                (_, body) => body,
             });
             session.queue(now, &Outgoing::reply(&post), out).map(drop)
         })

@@ -72,7 +72,13 @@ impl Model {
             .build(schema);
         let validator = validator.map_err(|error| ModelError::Schema {
             at: error.instance_path().to_string().into(),
-            why: error.to_string().into(),
+            why: match error.to_string() {
+                why if why.ends_with(r#"is not a "regex""#) => {
+                    format!("{why}: lookahead, lookbehind and backreferences are not supported")
+                        .into()
+                }
+                why => why.into(),
+            },
         })?;
         Ok(Model(Some(Arc::new(validator))))
     }

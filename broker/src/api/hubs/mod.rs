@@ -81,7 +81,7 @@ pub(super) fn router(
     gateway: Arc<Gateway>,
     callers: Arc<Callers>,
 ) -> Router {
-    let payload_bytes_max = settings.payload_bytes_max as usize;
+    let payload_bytes_max = settings.hub_payload_bytes_max() as usize;
     let timeout = settings.post_timeout_ms.0;
     let hubs = Arc::new(Hubs { gateway, callers, payload_bytes_max, timeout });
     Router::new()

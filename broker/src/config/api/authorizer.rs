@@ -43,6 +43,8 @@ pub struct JwtAuthorizerSettings {
     pub jwt: JwtSettings,
     /// Whether a connection is closed when its token expires.
     pub closes_on_expiry: bool,
+    /// The claim with the groups that a connection is in from the start.
+    pub groups_claim: Option<String>,
 }
 
 /// A validated authorizer of either type.
@@ -79,6 +81,9 @@ pub(super) struct RawAuthorizer {
     /// JWT only: whether to close a connection, with 1008, when its token expires. By default, connections
     /// outlive their tokens.
     close_when_token_expires: Option<bool>,
+    /// JWT only: a claim with the names of groups that the connection joins, such as `cognito:groups` or
+    /// `realm_access.roles`.
+    groups_claim: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -129,8 +134,9 @@ impl RawAuthorizer {
         written: &str,
         variables: &BTreeMap<String, String>,
     ) -> Result<AuthorizerSettings, Fault> {
-        if self.close_when_token_expires.is_some() {
-            let key = format!("{place}.close_when_token_expires");
+        let of_tokens = self.close_when_token_expires.map(|_| "close_when_token_expires");
+        if let Some(name) = of_tokens.or(self.groups_claim.as_ref().map(|_| "groups_claim")) {
+            let key = format!("{place}.{name}");
             return Err(Fault::new(key, "is only valid with authorizer_type JWT"));
         }
         let key = format!("{place}.authorizer_uri");
@@ -165,7 +171,8 @@ impl RawAuthorizer {
         let place = format!("{place}.jwt_configuration");
         let jwt = jwt.validate(&place, context.folder, scopes)?;
         let closes_on_expiry = self.close_when_token_expires.unwrap_or(false);
-        Ok(JwtAuthorizerSettings { token_sources, jwt, closes_on_expiry })
+        let groups_claim = self.groups_claim.clone();
+        Ok(JwtAuthorizerSettings { token_sources, jwt, closes_on_expiry, groups_claim })
     }
 
     fn sources<S>(&self, place: &str) -> Result<Vec<S>, Fault>

@@ -19,11 +19,14 @@ pub enum ClientKind {
     Plain,
     /// At the hub's URL, with a token that is signed with an access key.
     Hub,
+    /// At the hub's URL, with such a token or without any. Then only the answer to `$connect` gives the client a user and roles.
+    Anonymous,
 }
 
 impl StageSettings {
     pub fn accepts(&self, kind: ClientKind) -> bool {
-        self.clients.as_ref().is_none_or(|kinds| kinds.contains(&kind))
+        let kinds = self.clients.as_deref().unwrap_or(&[ClientKind::Plain, ClientKind::Hub]);
+        kinds.contains(&kind) || kind == ClientKind::Hub && kinds.contains(&ClientKind::Anonymous)
     }
 }
 

@@ -263,6 +263,13 @@ impl FunctionName {
         name.split(':').next().unwrap_or(name)
     }
 
+    /// The region, if the name is an ARN.
+    pub fn region(&self) -> Option<&str> {
+        let region = self.0.strip_prefix("arn:")?.split(':').nth(2)?;
+        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+        Some(region).filter(|region| !region.is_empty() && region.bytes().all(is_letter))
+    }
+
     /// Also accepts API Gateway's URI of a function, which contains its ARN. Most definitions use that
     /// form.
     pub(super) fn parse(text: &str) -> Option<FunctionName> {
@@ -270,9 +277,11 @@ impl FunctionName {
             Some((_, name)) => name.strip_suffix(INVOCATION_END)?,
             None => text,
         };
-        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_:$".contains(&byte);
+        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_:$.".contains(&byte);
         // Lambda's maximum length.
-        let is_name = (1..=170).contains(&name.len()) && name.bytes().all(is_letter);
+        let is_name = (1..=256).contains(&name.len()) && name.bytes().all(is_letter);
+        // Without a qualifier or an ARN, a name with a dot is a host that lacks its scheme.
+        let is_name = is_name && !name.split(':').next().is_some_and(|first| first.contains('.'));
         is_name.then(|| FunctionName(name.into()))
     }
 }
@@ -285,6 +294,9 @@ impl RawIntegration {
         if self.template_selection_expression.is_some() && self.request_templates.is_empty() {
             let key = format!("{place}.template_selection_expression");
             findings.warn(Fault::new(key, "has no effect: there are no request_templates"));
+        }
+        for flaw in mapping::flaws(place, &self.request_templates, &self.integration_responses) {
+            findings.warn(flaw);
         }
         let request = RawRequest {
             templates: &self.request_templates,

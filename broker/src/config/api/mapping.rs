@@ -126,6 +126,28 @@ impl RawResponse {
     }
 }
 
+/// Templates that fail for some or all messages. Others may work, so these are no errors.
+pub(super) fn flaws(
+    place: &str,
+    requests: &Texts,
+    responses: &BTreeMap<String, RawResponse>,
+) -> Vec<Fault> {
+    let responses = responses.iter().map(|(key, response)| {
+        (format!("integration_responses.{key}.response_templates"), &response.response_templates)
+    });
+    let mut found = Vec::new();
+    for (key, templates) in
+        [("request_templates".to_owned(), requests)].into_iter().chain(responses)
+    {
+        for (name, text) in templates {
+            let flaw = Template::parse(text).ok().and_then(|template| template.flaw());
+            let place = format!("{place}.{key}.{name}");
+            found.extend(flaw.map(|flaw| Fault::new(place, format!("will fail at {flaw}"))));
+        }
+    }
+    found
+}
+
 fn table(
     place: &str,
     key: &'static str,

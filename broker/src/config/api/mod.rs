@@ -275,7 +275,7 @@ struct RawStage {
     #[serde(default)]
     stage_variables: BTreeMap<String, String>,
     /// The kinds of client that may connect: `plain` at the stage's URL, and `hub` at the hub's URL with a token. Others
-    /// get 403. Default: both, with a warning if that leaves a hub open to clients without credentials.
+    /// get 403. Default: `plain` and `hub`, with a warning if that leaves a hub open to clients without credentials.
     clients: Option<Vec<ClientKind>>,
     /// Origins of web pages that may connect. Each is an origin (`https://chat.example.com`), optionally
     /// with `*` for all subdomains (`https://*.example.com`) or all ports (`http://localhost:*`), or

@@ -92,7 +92,9 @@ impl DataDir {
 /// Bytes that an unprivileged process can still write to the disk of a directory.
 pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     let disk = statvfs(dir)?;
-    Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
+    // The types differ between systems.
+    let bytes = u128::from(disk.blocks_available()) * u128::from(disk.fragment_size());
+    Ok(u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
 /// Accessible to this user only, because the directory holds authorizers' answers about clients.

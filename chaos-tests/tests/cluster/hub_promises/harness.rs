@@ -48,6 +48,8 @@ pub struct Hubs {
 pub struct Webhook {
     pub events: Mutex<Vec<HeaderMap>>,
     pub connect_answer: Mutex<&'static str>,
+    /// The next calls get these statuses.
+    pub failures: Mutex<Vec<u16>>,
     /// Calls wait while this is false.
     pub answers: watch::Sender<bool>,
 }
@@ -63,9 +65,13 @@ pub struct Peer {
 
 impl Hubs {
     pub async fn start(nodes: u32, Setup { routes, stage, edge, cluster }: Setup) -> Hubs {
-        let (events, connect_answer) = (Mutex::default(), Mutex::default());
-        let webhook =
-            Arc::new(Webhook { events, connect_answer, answers: watch::Sender::new(true) });
+        let (events, connect_answer, failures) = Default::default();
+        let webhook = Arc::new(Webhook {
+            events,
+            connect_answer,
+            failures,
+            answers: watch::Sender::new(true),
+        });
         let router = Router::new().route("/", post(answer)).with_state(webhook.clone());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -183,12 +189,13 @@ async fn answer(
     State(webhook): State<Arc<Webhook>>,
     headers: HeaderMap,
     body: String,
-) -> ([(&'static str, &'static str); 1], String) {
+) -> (axum::http::StatusCode, [(&'static str, &'static str); 1], String) {
     let is_connect = headers["ce-eventname"] == "connect";
     webhook.events.lock().push(headers);
     webhook.answers.subscribe().wait_for(|answers| *answers).await.unwrap();
     let body = if is_connect { (*webhook.connect_answer.lock()).to_owned() } else { body };
-    ([("content-type", "application/json")], body)
+    let status = webhook.failures.lock().pop().unwrap_or(200);
+    (status.try_into().unwrap(), [("content-type", "application/json")], body)
 }
 
 impl Peer {

@@ -1,5 +1,6 @@
 //! The promises of hubs under stress: with foreign keys, full queues, large members and connections that move.
 
+mod defaults;
 mod entrances;
 mod harness;
 mod limits;

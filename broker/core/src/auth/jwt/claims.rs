@@ -127,22 +127,52 @@ impl Claims {
         self.expires_at_s
     }
 
-    /// The same information as from an authorizer: the subject, and all claims that are strings,
-    /// numbers or booleans.
+    /// The strings of a claim. Dots lead into objects, as in `realm_access.roles`, unless a claim has the whole name.
+    pub fn strings_at(&self, name: &str) -> impl Iterator<Item = &str> {
+        let mut steps = name.split('.');
+        let first = steps.next().and_then(|first| self.members.get(first));
+        let found = self
+            .members
+            .get(name)
+            .or_else(|| steps.try_fold(first?, |value, step| value.get(step)));
+        found.into_iter().flat_map(values_of).filter_map(Value::as_str)
+    }
+
+    /// The name and the text of each claim. A list gives one pair for each of its values.
+    pub fn pairs(&self) -> Vec<(String, String)> {
+        let mut pairs = Vec::new();
+        for (name, value) in &self.members {
+            pairs
+                .extend(values_of(value).iter().filter_map(text_of).map(|one| (name.clone(), one)));
+        }
+        pairs
+    }
+
+    /// The same information as from an authorizer: the subject, and the claims. Lists and objects are JSON text, unless the
+    /// node itself interprets the claim.
     pub fn authorized(&self) -> Authorized {
         let context = self.members.iter().filter_map(|(name, value)| {
-            let text = match value {
-                Value::String(text) => text.clone(),
-                Value::Number(number) => number.to_string(),
-                Value::Bool(is) => is.to_string(),
-                Value::Null | Value::Array(_) | Value::Object(_) => return None,
-            };
+            let is_own = name.starts_with("posthorn") || name == "webpubsub.group";
+            let text =
+                text_of(value).filter(|_| !(is_own && (value.is_array() || value.is_object())))?;
             Some((name.as_str().into(), text.into()))
         });
         Authorized {
             principal_id: self.subject.as_deref().unwrap_or_default().into(),
             context: context.collect(),
         }
+    }
+}
+
+fn values_of(value: &Value) -> &[Value] {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+fn text_of(value: &Value) -> Option<String> {
+    match value {
+        Value::Null => None,
+        Value::String(text) => Some(text.clone()),
+        other => Some(other.to_string()),
     }
 }
 

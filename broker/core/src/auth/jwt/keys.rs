@@ -205,7 +205,7 @@ fn rsa_parameters(algorithm: Algorithm) -> Option<&'static RsaParameters> {
 
 /// Removes leading zeros, which some issuers add.
 fn magnitude(text: &str) -> Option<Vec<u8>> {
-    let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+    let bytes = decode(text)?;
     let start = bytes.iter().position(|byte| *byte != 0)?;
     Some(bytes[start..].to_vec())
 }
@@ -216,5 +216,10 @@ fn point(x: &str, y: &str, length: usize) -> Option<Vec<u8>> {
 }
 
 fn bytes(text: &str, length: usize) -> Option<Vec<u8>> {
-    URL_SAFE_NO_PAD.decode(text).ok().filter(|bytes| bytes.len() == length)
+    decode(text).filter(|bytes| bytes.len() == length)
+}
+
+/// Some issuers pad their keys, or use the standard alphabet.
+fn decode(text: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(text.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok()
 }

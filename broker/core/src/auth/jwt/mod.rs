@@ -19,7 +19,7 @@ pub use claims::{Claims, ClaimsError, Rules};
 pub use keys::{KEY_SET_BYTES_MAX, KEYS_MAX, KeySet, KeySetError};
 
 /// Longer tokens are rejected before they are parsed.
-pub const TOKEN_BYTES_MAX: usize = 8 * 1024;
+pub const TOKEN_BYTES_MAX: usize = 64 * 1024;
 
 /// The accepted public-key algorithms of RFC 7518 section 3.1 and RFC 8037 section 3.1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

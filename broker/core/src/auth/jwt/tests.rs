@@ -209,7 +209,7 @@ fn claims_of_the_wrong_type_are_rejected() {
 }
 
 #[test]
-fn scalar_claims_become_authorizer_context() {
+fn claims_become_authorizer_context() {
     let mut claims = claims();
     claims["admin"] = json!(true);
     claims["groups"] = json!(["a"]);
@@ -225,6 +225,7 @@ fn scalar_claims_become_authorizer_context() {
         "admin=true",
         "aud=chat",
         "exp=1790003600",
+        r#"groups=["a"]"#,
         "iat=1790000000",
         "iss=https://id.example",
         "sub=ada",

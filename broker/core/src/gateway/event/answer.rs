@@ -2,7 +2,7 @@
 //!
 //! Parsing is lenient where the meaning is clear: unknown members are ignored, `null` counts as
 //! absent, and header values may be numbers or booleans. The status code must be an integer from
-//! 100 to 599, and the body must be a string. Otherwise the response is rejected.
+//! 100 to 599, also in quotes, and the body must be a string. Otherwise the response is rejected.
 //!
 //! The caller must limit the size of the response.
 
@@ -41,7 +41,8 @@ pub enum AnswerError {
 }
 
 impl Answer {
-    pub fn parse(bytes: &[u8]) -> Result<Answer, AnswerError> {
+    /// `status_default` applies if the response has no status. Without it, that is an error.
+    pub fn parse(bytes: &[u8], status_default: Option<u16>) -> Result<Answer, AnswerError> {
         let text = str::from_utf8(bytes).map_err(|_| AnswerError::NotAnObject)?;
         let answer = json::parse(text).map_err(|_| AnswerError::NotAnObject)?;
         if answer.kind() != Kind::Object {
@@ -50,7 +51,9 @@ impl Answer {
         let Members { status_code, headers, multi_value_headers, body, is_base64_encoded } =
             Members::of(answer);
         Ok(Answer {
-            status: parse_status(status_code)?,
+            status: status_code
+                .map_or(status_default, parse_status)
+                .ok_or(AnswerError::StatusCode)?,
             headers: parse_headers(headers, multi_value_headers)?,
             body: parse_body(body, is_base64_encoded)?,
         })
@@ -84,10 +87,9 @@ impl<'a> Members<'a> {
     }
 }
 
-fn parse_status(value: Option<Value<'_>>) -> Result<u16, AnswerError> {
-    let number = value.filter(|value| value.kind() == Kind::Number);
-    let status = number.and_then(|number| number.raw().parse().ok());
-    status.filter(|status| (100..600).contains(status)).ok_or(AnswerError::StatusCode)
+/// A number, or a number in quotes.
+pub(crate) fn parse_status(value: Value<'_>) -> Option<u16> {
+    value.raw().trim_matches('"').parse().ok().filter(|status| (100..600).contains(status))
 }
 
 fn parse_headers(
@@ -127,8 +129,8 @@ fn parse_body(
     is_base64_encoded: Option<Value<'_>>,
 ) -> Result<Option<Message>, AnswerError> {
     let is_base64_encoded = match is_base64_encoded.map(Value::raw) {
-        Some("true") => true,
-        Some("false") | None => false,
+        Some("true" | "\"true\"") => true,
+        Some("false" | "\"false\"") | None => false,
         Some(_) => return Err(AnswerError::IsBase64Encoded),
     };
     let Some(body) = body else { return Ok(None) };

@@ -1,5 +1,7 @@
 //! The parts of a WebSocket handshake that events contain.
 
+use std::sync::Arc;
+
 use crate::gateway::event::fields::Fields;
 use crate::trace::TraceContext;
 
@@ -23,6 +25,10 @@ pub struct HandshakeParts {
     pub is_secure: bool,
     /// How long the authorizer took, if it was called.
     pub authorizer_latency_ms: Option<u64>,
+    /// The claims of the client's token. A list has one pair for each value.
+    pub claims: Vec<(String, String)>,
+    /// The groups that the token names.
+    pub groups: Vec<Arc<str>>,
     /// The span of the handshake.
     pub trace: Option<TraceContext>,
 }
@@ -35,6 +41,8 @@ pub struct Handshake<'a> {
     /// Without `?`; empty if there is none.
     pub query: &'a str,
     pub forwarded: Forwarded<'a>,
+    /// Empty if the client has no token.
+    pub claims: &'a [(String, String)],
 }
 
 /// Headers that the broker adds. They replace those of the client, after trusted proxies were taken
@@ -83,7 +91,7 @@ impl HandshakeParts {
             protocol: if self.is_secure { "https" } else { "http" },
             trace_id,
         };
-        Handshake { headers, query: &self.query, forwarded }
+        Handshake { headers, query: &self.query, forwarded, claims: &self.claims }
     }
 }
 

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use crate::connection::message::Message;
+use crate::gateway::event::answer::parse_status;
 use crate::gateway::event::fields::Fields;
 use crate::gateway::mapping::content::{ContentHandling, NotBase64};
 use crate::gateway::mapping::facts::{Facts, text_of};
@@ -131,8 +132,11 @@ impl RequestMapping {
 /// The status of a mock integration: the `statusCode` in the request that was rendered for it.
 pub fn mock_status(request: &Message) -> Option<u16> {
     let text = str::from_utf8(&request.payload).ok()?;
-    let found = json::find(text, &[Key::Name("statusCode".into())]).ok()??;
-    found.raw().parse().ok().filter(|status| (100..600).contains(status))
+    let find = |text| parse_status(json::find(text, &[Key::Name("statusCode".into())]).ok()??);
+    // API Gateway also accepts the name without quotes.
+    let quoted = text.replacen("'statusCode'", "statusCode", 1);
+    let quoted = quoted.replacen("statusCode", "\"statusCode\"", 1);
+    find(text).or_else(|| find(&quoted))
 }
 
 fn render(template: &Template, source: &Source<'_>) -> Result<Rendered, RenderError> {
@@ -226,6 +230,7 @@ mod tests {
         let mapping = RequestMapping { parameters, ..request(&[("$default", template)]) };
         let (info, variables) = (info(), variables());
         let handshake = Handshake {
+            claims: &[],
             headers: &[("X-Key", "1")],
             query: "q=2",
             forwarded: Forwarded { addresses: "", port: "", protocol: "", trace_id: "" },
@@ -281,7 +286,9 @@ mod tests {
             (r#"{"statusCode":200}"#, Some(200)),
             (" { \"statusCode\" : 404 , \"x\": [] } \n", Some(404)),
             (r#"{"statusCode":99}"#, None),
-            (r#"{"statusCode":"200"}"#, None),
+            (r#"{"statusCode":"200"}"#, Some(200)),
+            ("{statusCode: 201}", Some(201)),
+            ("{'statusCode': 202}", Some(202)),
             (r#"{"statusCode":2e2}"#, None),
             (r#"{"status":200}"#, None),
             ("200", None),

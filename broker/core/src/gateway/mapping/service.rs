@@ -102,10 +102,32 @@ pub fn is_service_uri(text: &str) -> bool {
     is_apigateway && parts.nth(1) != Some("lambda")
 }
 
+/// The domains of AWS's partitions, by the beginning of their regions' names.
+const DOMAINS: &[(&str, &str)] = &[
+    ("cn-", "amazonaws.com.cn"),
+    ("eusc-", "amazonaws.eu"),
+    ("us-iso-", "c2s.ic.gov"),
+    ("us-isob-", "sc2s.sgov.gov"),
+    ("us-isof-", "csp.hci.ic.gov"),
+    ("eu-isoe-", "cloud.adc-e.uk"),
+    ("", "amazonaws.com"),
+];
+
+/// The URL of a service at AWS.
+pub fn endpoint_of(service: &str, region: &str) -> String {
+    let found = DOMAINS.iter().find(|(beginning, _)| region.starts_with(beginning));
+    format!("https://{service}.{region}.{}", found.map_or("", |(_, domain)| domain))
+}
+
+pub fn is_host_of_aws(host: &str) -> bool {
+    let is_below = |domain| host.strip_suffix(domain).is_some_and(|own| own.ends_with('.'));
+    DOMAINS.iter().map(|(_, domain)| *domain).chain(["api.aws"]).any(is_below)
+}
+
 impl ServiceUri {
     pub fn parse(text: &str) -> Result<ServiceUri, ServiceUriError> {
         let parts: Vec<&str> = text.splitn(6, ':').collect();
-        let ["arn", partition, "apigateway", region, name, call] = parts[..] else {
+        let ["arn", _, "apigateway", region, name, call] = parts[..] else {
             return Err(ServiceUriError::Malformed);
         };
         let (kind, call) = call.split_once('/').ok_or(ServiceUriError::Malformed)?;
@@ -116,8 +138,8 @@ impl ServiceUri {
         let service = SERVICES.iter().find(|service| service.name == name);
         let service =
             service.ok_or_else(|| ServiceUriError::UnknownService { name: name.into() })?;
-        let domain = if partition == "aws-cn" { "amazonaws.com.cn" } else { "amazonaws.com" };
-        let host = format!("https://{name}.{region}.{domain}");
+        let is_synchronous = name == "states" && matches!(call, "StartSyncExecution" | "TestState");
+        let host = endpoint_of(if is_synchronous { "sync-states" } else { name }, region);
         // API Gateway sends this header, too. Without it, SNS and SQS reply in XML.
         let mut headers = vec![("accept", "application/json".into())];
         let uri = match (kind, &service.protocol) {

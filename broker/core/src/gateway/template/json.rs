@@ -118,7 +118,7 @@ enum Found<'a> {
     Many(Vec<json::Value<'a>>),
 }
 
-enum Path {
+pub(super) enum Path {
     /// `$`
     Whole,
     Steps(JsonPath),
@@ -126,7 +126,7 @@ enum Path {
 
 impl Path {
     /// A path begins with `$`. As in Jayway's implementation, `$.` may be omitted.
-    fn parse(text: &str) -> Outcome<Path> {
+    pub(super) fn parse(text: &str) -> Outcome<Path> {
         let trimmed = text.trim();
         let steps = match trimmed.strip_prefix('$') {
             Some("") => return Ok(Path::Whole),

@@ -18,6 +18,7 @@
 //! exponential time.
 
 mod evaluate;
+mod flaws;
 mod heap;
 mod json;
 mod lists;
@@ -178,6 +179,11 @@ impl Template {
             return Err(ParseError { at, why: ParseFault::TooLong });
         }
         parse::parse(text).map(|nodes| Template { nodes })
+    }
+
+    /// The first error that is certain, if rendering gets to its place.
+    pub fn flaw(&self) -> Option<RenderError> {
+        flaws::in_block(&self.nodes)
     }
 
     pub fn render(

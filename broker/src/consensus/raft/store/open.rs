@@ -10,7 +10,6 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use tracing::warn;
 
 use super::engine::{self, guarded};
@@ -121,7 +120,10 @@ fn lock(data_dir: &Path) -> Result<File, Trouble> {
 
 /// Drops the kernel's cache of the log's files. After a failed sync, the cache may hold data that
 /// never reached the disk.
+#[cfg(target_os = "linux")]
 fn forget_cached(log_dir: &Path) -> io::Result<()> {
+    use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+
     for entry in fs::read_dir(log_dir)? {
         let path = entry?.path();
         if path.is_file() {
@@ -129,6 +131,12 @@ fn forget_cached(log_dir: &Path) -> io::Result<()> {
             posix_fadvise(File::open(path)?, 0, 0, advice)?;
         }
     }
+    Ok(())
+}
+
+/// Other systems have no such call. They are only for development.
+#[cfg(not(target_os = "linux"))]
+fn forget_cached(_: &Path) -> io::Result<()> {
     Ok(())
 }
 

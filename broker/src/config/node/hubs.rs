@@ -1,0 +1,53 @@
+//! Limits for hubs. The defaults of some settings are API Gateway's. Hubs have those of Web PubSub instead, unless the
+//! setting was changed.
+
+use crate::config::node::{ApiSettings, EdgeSettings};
+use crate::config::values::Limit;
+
+const MESSAGE_BYTES_MAX: u32 = 1024 * 1024;
+
+impl EdgeSettings {
+    pub fn for_hubs(&self) -> EdgeSettings {
+        let (mut own, default) = (self.clone(), EdgeSettings::default());
+        if own.message_bytes_max == default.message_bytes_max {
+            own.message_bytes_max = Limit(Some(MESSAGE_BYTES_MAX.into()));
+        }
+        if own.frame_bytes_max == default.frame_bytes_max {
+            own.frame_bytes_max = own.message_bytes_max;
+        }
+        if own.idle_timeout_s == default.idle_timeout_s && own.ping_interval_s.0.is_some() {
+            own.idle_timeout_s = Limit(None);
+        }
+        if own.lifetime_s == default.lifetime_s {
+            own.lifetime_s = Limit(None);
+        }
+        // The URL contains the token.
+        if own.url_bytes_max == default.url_bytes_max {
+            own.url_bytes_max = own.header_bytes_max;
+        }
+        own
+    }
+}
+
+impl ApiSettings {
+    pub fn hub_payload_bytes_max(&self) -> u32 {
+        let is_default = self.payload_bytes_max == ApiSettings::default().payload_bytes_max;
+        if is_default { MESSAGE_BYTES_MAX } else { self.payload_bytes_max }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::values::Seconds;
+
+    #[test]
+    fn changed_limits_apply_to_hubs_too() {
+        let own = EdgeSettings::default().for_hubs();
+        assert_eq!((own.idle_timeout_s, own.lifetime_s), (Limit(None), Limit(None)));
+        let (idle_timeout_s, message_bytes_max) = (Limit(Some(Seconds::new(9))), Limit(Some(9)));
+        let own = EdgeSettings { idle_timeout_s, message_bytes_max, ..EdgeSettings::default() };
+        assert_eq!(own.for_hubs().idle_timeout_s, idle_timeout_s);
+        assert_eq!(own.for_hubs().frame_bytes_max, message_bytes_max);
+    }
+}

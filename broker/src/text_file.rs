@@ -1,0 +1,73 @@
+//! Reads the files that users save: settings, templates, secrets, keys and certificates.
+//!
+//! A byte order mark, UTF-16 and CR LF give the same text as a clean file.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _};
+use std::path::Path;
+
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+
+/// Fails with [`ErrorKind::FileTooLarge`] above `bytes_max`, and with the line of the first invalid character.
+pub fn read(file: &Path, bytes_max: u64) -> io::Result<String> {
+    let (text, has_errors) = decode(&bytes_of(file, bytes_max)?);
+    if has_errors {
+        let before = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+        let line = before.split('\n').count();
+        let error = format!("line {line} is not UTF-8 or UTF-16: save the file as UTF-8");
+        return Err(io::Error::new(ErrorKind::InvalidData, error));
+    }
+    Ok(text)
+}
+
+/// Like [`read`], but replaces invalid characters. A PEM file may have anything between its sections.
+pub fn read_lossy(file: &Path, bytes_max: u64) -> io::Result<String> {
+    Ok(decode(&bytes_of(file, bytes_max)?).0)
+}
+
+fn bytes_of(file: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(file)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
+        let error = format!("the file is larger than {bytes_max} bytes");
+        return Err(io::Error::new(ErrorKind::FileTooLarge, error));
+    }
+    Ok(bytes)
+}
+
+/// Also returns whether characters were replaced.
+fn decode(bytes: &[u8]) -> (String, bool) {
+    // A byte order mark takes precedence. Without one, UTF-16 shows in a first character from ASCII.
+    let guessed: &Encoding = match bytes {
+        [1..=0x7f, 0, ..] => UTF_16LE,
+        [0, 1..=0x7f, ..] => UTF_16BE,
+        _ => UTF_8,
+    };
+    let (text, _, has_errors) = guessed.decode(bytes);
+    (text.replace("\r\n", "\n"), has_errors)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_encoding_gives_the_same_text() {
+        for text in ["a: größe\r\nb: 🎺\r\n", "\u{feff}a: größe\nb: 🎺\n"] {
+            let wide = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+            for bytes in [text.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)]
+            {
+                assert_eq!(decode(&bytes), ("a: größe\nb: 🎺\n".to_owned(), false), "{bytes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn errors_say_what_is_wrong_and_where() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"a: 1\nb: gr\xf6\xdfe\n").unwrap();
+        assert!(read(file.path(), 99).unwrap_err().to_string().starts_with("line 2 is not UTF-8"));
+        assert_eq!(read(file.path(), 9).unwrap_err().kind(), ErrorKind::FileTooLarge);
+        assert!(read_lossy(file.path(), 99).unwrap().starts_with("a: 1\nb: gr"));
+    }
+}
