@@ -211,7 +211,10 @@ async fn rendered_charts_are_valid_and_meet_the_restricted_standard() {
     let everything = "autoscaling.enabled=true,autoscaling.maxReplicas=7,certificates.nodesMax=7,\
         certificates.mode=certManager,edgeService.type=LoadBalancer,oneNodePerHost=false,\
         config.drain.window_s=300,config.drain.grace_s=20,prometheus.serviceMonitor.enabled=true,grafana.dashboards.enabled=true,\
-        prometheus.rules.enabled=true,fullnameOverride=chat,cluster.initialVoters=1,networkPolicy.egress=null";
+        prometheus.rules.enabled=true,fullnameOverride=chat,cluster.initialVoters=1,networkPolicy.egress=null,\
+        ipv6=true,edgeService.ipFamilyPolicy=PreferDualStack,edgeService.loadBalancerClass=own,serviceAccount.annotations.role=chat,\
+        ingress.enabled=true,ingress.hosts={chat.example.com},ingress.tlsSecretName=chat,\
+        httpRoute.enabled=true,httpRoute.parentRefs[0].name=public";
     let sparse = "networkPolicy.enabled=false,replicas=5,cluster.initialVoters=5,certificates.secretName=p,\
         certificates.mode=certManager,certificates.issuerRef.name=x,certificates.issuerRef.kind=ClusterIssuer";
     for (settings, grace) in [("replicas=3", 60), (everything, 345), (sparse, 60)] {
@@ -230,7 +233,10 @@ async fn rendered_charts_are_valid_and_meet_the_restricted_standard() {
         for ((kind, name), object) in &rendered {
             let version = object["apiVersion"].as_str().unwrap();
             // No schemas are available for other resources.
-            if !version.starts_with("cert-manager.io/") && !version.starts_with("monitoring.") {
+            if !["cert-manager.io/", "monitoring.", "gateway."]
+                .iter()
+                .any(|own| version.starts_with(own))
+            {
                 let file = folder.path().join(format!("{kind}-{name}.json"));
                 std::fs::write(&file, object.to_string()).unwrap();
                 known.push(file);
@@ -251,11 +257,30 @@ async fn rendered_charts_are_valid_and_meet_the_restricted_standard() {
             panic!("expected two configurations")
         };
         assert_eq!(config, validated);
+        let has_all = settings == everything;
+        assert_eq!(config.as_str().unwrap().matches("[::]").count(), if has_all { 4 } else { 0 });
+        let routes = rendered.keys().filter(|(kind, _)| kind == "Ingress" || kind == "HTTPRoute");
+        assert_eq!(routes.count(), if has_all { 2 } else { 0 });
         let file = folder.path().join("posthorn.yaml");
         std::fs::write(&file, fill_token_hashes(config.as_str().unwrap())).unwrap();
         let mut check = Command::new(binary());
         succeed(check.arg("check").arg(&file).env("POSTHORN_NODE__ID", "0")).await;
     }
+}
+
+#[tokio::test]
+async fn nodes_restart_for_settings_that_they_do_not_reload() {
+    let kubernetes = tools::kubernetes().await;
+    let checksum = async |setting: &str| {
+        let mut helm = kubernetes.command("helm");
+        helm.arg("template").arg(deploy("helm/posthorn")).args(["--set", setting, "--values"]);
+        let rendered = succeed(helm.arg(deploy("kubernetes/values.yaml"))).await;
+        rendered.lines().find(|line| line.contains("checksum/")).unwrap().to_owned()
+    };
+    let before = checksum("config.aws.region=eu-west-1").await;
+    assert_eq!(checksum("config.aws.region=eu-west-2").await, before);
+    assert_ne!(checksum("config.tracing.sample_ratio=1").await, before);
+    assert_ne!(checksum("config.integrations.ca_file=ca.pem").await, before);
 }
 
 #[tokio::test]

@@ -96,6 +96,30 @@ edgeService:
   port: 80
   annotations: {}
   loadBalancerSourceRanges: []
+  loadBalancerClass: ""
+  # PreferDualStack or RequireDualStack. Both need `ipv6`.
+  ipFamilyPolicy: ""
+
+# Nodes listen on IPv6 and IPv4 instead of 0.0.0.0. Required if the first address of pods is an IPv6 address.
+ipv6: false
+
+# Both lead to the clients' Service. Add the addresses of their proxies to `config.edge.trusted_proxies`.
+ingress:
+  enabled: false
+  className: ""
+  annotations: {}
+  # Default: all.
+  hosts: []
+  tlsSecretName: ""
+httpRoute:
+  enabled: false
+  # The Gateways, such as [{name: public}].
+  parentRefs: []
+  hostnames: []
+
+serviceAccount:
+  # Such as eks.amazonaws.com/role-arn, for calls of AWS.
+  annotations: {}
 
 networkPolicy:
   enabled: true

@@ -86,7 +86,13 @@ The configuration of every node: the chart's settings, with `config` merged into
     "ca_file" "/etc/posthorn-fabric/ca.pem"
     "cert_file" "/etc/posthorn-fabric/node-{id}.pem"
     "key_file" "/etc/posthorn-fabric/node-{id}.key") }}
-{{- mergeOverwrite $own (deepCopy .Values.config) | toYaml }}
+{{- $config := mergeOverwrite $own (deepCopy .Values.config) }}
+{{- if .Values.ipv6 }}
+{{- range $section := pick $config "admin" "api" "edge" "fabric" }}
+{{- $_ := set $section "listen" ($section.listen | replace "0.0.0.0" "[::]") }}
+{{- end }}
+{{- end }}
+{{- toYaml $config }}
 {{- end }}
 
 {{/* Fails for values that cannot work. */}}

@@ -4,6 +4,10 @@ kind: ServiceAccount
 metadata:
   name: {{ $name }}
   {{- include "posthorn.metadata" . | nindent 2 }}
+  {{- with (.Values.serviceAccount).annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 automountServiceAccountToken: false
 ---
 # At most one node is unavailable: draining a host waits until the previous node is ready again.

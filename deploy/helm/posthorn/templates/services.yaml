@@ -51,6 +51,12 @@ spec:
   # Preserves the clients' addresses, and avoids a second hop.
   externalTrafficPolicy: Local
   {{- end }}
+  {{- with .Values.edgeService.loadBalancerClass }}
+  loadBalancerClass: {{ . | quote }}
+  {{- end }}
+  {{- with .Values.edgeService.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
+  {{- end }}
   {{- with .Values.edgeService.loadBalancerSourceRanges }}
   loadBalancerSourceRanges:
     {{- toYaml . | nindent 4 }}
@@ -61,6 +67,9 @@ spec:
     - name: ws
       port: {{ .Values.edgeService.port }}
       targetPort: ws
+      {{- if (.Values.httpRoute).enabled }}
+      appProtocol: kubernetes.io/ws
+      {{- end }}
 ---
 # For backends. Leads to any node.
 apiVersion: v1

@@ -1,5 +1,5 @@
 {{- $name := include "posthorn.name" . }}
-{{- $restarting := pick (include "posthorn.config" . | fromYaml) "node" "cluster" "fabric" "edge" "api" "admin" "log" "drain" }}
+{{- $restarting := pick (include "posthorn.config" . | fromYaml) "node" "cluster" "fabric" "edge" "api" "admin" "log" "drain" "integrations" "tracing" }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
