@@ -4,6 +4,7 @@
 use serde_json::{Map, Value};
 
 use crate::import::functions::{Functions, kind_of};
+use crate::import::gaps::reason;
 use crate::import::{Kind, Note, Notes, Parameters, Resource, snake_case};
 
 /// Properties whose members have names of CloudFormation. These are converted to snake case, too.
@@ -20,11 +21,21 @@ pub(super) fn resources(template: &Value, given: &Parameters, notes: &mut Notes)
             if let Some(text) = needs_processing(id, written) {
                 notes.errors.push(Note::new(id, "", text));
             }
+            if matches!(
+                written["Type"].as_str(),
+                Some("AWS::CloudFormation::Stack" | "AWS::Serverless::Application")
+            ) {
+                let text = "nested stacks are not read: add their routes and authorizers yourself";
+                notes.warnings.push(Note::new(id, "", text));
+            }
             continue;
         };
         match written["Condition"].as_str().map_or(Ok(true), |name| functions.condition(name)) {
             Ok(true) => {
                 let properties = functions.compute(&written["Properties"]);
+                if let Some(why) = reason(&properties).filter(|_| properties.is_string()) {
+                    notes.errors.push(Note::new(id, "", why));
+                }
                 resources.push(resource(id, kind, &properties));
             }
             Ok(false) => (),

@@ -82,7 +82,10 @@ impl<'a> DefinitionBuilder<'a> {
         let mut carried = Map::new();
         for name in names {
             let Some(value) = resource.properties.get(*name) else { continue };
-            match reason(value) {
+            let is_dynamic = value.to_string().contains("{{resolve:");
+            match reason(value)
+                .or(is_dynamic.then_some("`{{resolve:…}}` is not known: write its value"))
+            {
                 None => drop(carried.insert((*name).to_owned(), typed(name, value))),
                 Some(_) if PROSE.contains(name) => (),
                 Some(why) => self.errors.push(Note::new(&resource.address, name, why)),
@@ -169,11 +172,7 @@ impl<'a> DefinitionBuilder<'a> {
             let integration = self.target(route);
             let is_message = key != CONNECT && key != DISCONNECT;
             if integration.is_none() && is_message {
-                self.note(
-                    route,
-                    "target",
-                    "is omitted: it does not refer to an integration of this API",
-                );
+                self.note(route, "target", "is omitted: it has no integration");
                 continue;
             }
             let mut definition = match &*key {
@@ -183,7 +182,8 @@ impl<'a> DefinitionBuilder<'a> {
             };
             let responses = self.below(Kind::RouteResponse, "route_id", route).count();
             let expression = "route_response_selection_expression";
-            let is_two_way = is_message && (responses > 0 || route.text(expression).is_some());
+            let is_two_way =
+                is_message && (responses > 0 || !self.carry(route, &[expression]).is_empty());
             if is_two_way {
                 definition.insert(expression.to_owned(), DEFAULT.into());
             }
@@ -204,9 +204,15 @@ impl<'a> DefinitionBuilder<'a> {
 
     fn target(&mut self, route: &Resource) -> Option<&'a Resource> {
         let target = self.carry(route, &["target"]).remove("target")?;
-        let id = target.as_str()?.strip_prefix("integrations/")?.to_owned();
+        let id = target.as_str().and_then(|target| target.strip_prefix("integrations/"));
         let mut integrations = self.resources.iter().filter(|one| one.kind == Kind::Integration);
-        integrations.find(|one| one.id == id && one.text("api_id") == route.text("api_id"))
+        let found = integrations
+            .find(|one| Some(&*one.id) == id && one.text("api_id") == route.text("api_id"));
+        if found.is_none() {
+            let text = "is not an integration of this API in this file";
+            self.errors.push(Note::new(&route.address, "target", text));
+        }
+        found
     }
 
     fn connect(&mut self, route: &Resource) -> Map<String, Value> {
@@ -368,7 +374,9 @@ impl<'a> DefinitionBuilder<'a> {
         let resources = self.resources;
         let is_known = |id| resources.iter().any(|one| one.kind == Kind::Api && one.id == id);
         for resource in resources.iter().filter(|one| one.kind != Kind::Api) {
-            let id = resource.text("api_id");
+            // An unknown API may be one of this file, so that is an error.
+            let id =
+                resource.text("api_id").filter(|_| !self.carry(resource, &["api_id"]).is_empty());
             if id.is_some_and(|id| !is_known(id)) {
                 let text = "is omitted: its API is not in this file";
                 self.notes.push(Note::new(&resource.address, "api_id", text));
@@ -431,6 +439,9 @@ fn limits(settings: &Value) -> Option<Value> {
 fn typed(name: &str, value: &Value) -> Value {
     match (name, value) {
         ("schema", schema) => schema.clone(),
+        ("request_templates" | "response_templates" | "stage_variables", Value::Object(texts)) => {
+            texts.iter().map(|(name, text)| (name.clone(), typed("", text))).collect()
+        }
         (_, Value::Object(members)) => {
             members.iter().map(|(name, value)| (name.clone(), typed(name, value))).collect()
         }

@@ -64,6 +64,9 @@ impl<'a> Functions<'a> {
         };
         self.steps.set(steps);
         match written {
+            Value::Object(members) if members.contains_key("Fn::Transform") => {
+                gap("`Fn::Transform` is not supported: import the processed template")
+            }
             Value::Object(members) => match members.iter().next() {
                 Some((name, argument))
                     if members.len() == 1 && (name == "Ref" || name.starts_with("Fn::")) =>

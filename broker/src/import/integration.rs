@@ -149,7 +149,7 @@ impl<'a> DefinitionBuilder<'a> {
     }
 }
 
-/// The function in an ARN of API Gateway. If the account or region is unknown, only the function's name is
+/// The function in an ARN of API Gateway. If the account is unknown, only the function's name is
 /// used: nodes call functions in their own account and region.
 fn function_of(uri: &str) -> Option<String> {
     let function = match uri.split_once(INVOCATION_BEGIN) {
@@ -157,7 +157,10 @@ fn function_of(uri: &str) -> Option<String> {
         None => Some(uri).filter(|uri| uri.contains(":lambda:"))?,
     };
     let name = function.split_once(":function:").map_or(function, |(_, name)| name);
-    let is_partial = reason(&function.into()).is_some();
+    let account = function.split_once(":function:").and_then(|(place, _)| place.rsplit(':').next());
+    // An account that is written out may be another one.
+    let is_own = account.is_none_or(|account| !account.bytes().all(|byte| byte.is_ascii_digit()));
+    let is_partial = is_own && reason(&function.into()).is_some();
     Some(if is_partial { name } else { function }.to_owned())
 }
 

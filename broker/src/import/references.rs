@@ -1,6 +1,7 @@
 //! Follows the references of a Terraform plan to the resource that they mean, through variables and outputs of modules.
 //!
 //! A plan lists what an expression refers to, but not how. So an expression is resolved only if it can mean one resource.
+//! Constants do not count: the expression would be known if it had chosen one.
 
 use serde_json::Value;
 
@@ -34,11 +35,14 @@ struct Step<'a> {
 /// The ID or the name of a resource.
 pub(super) struct Found {
     pub(super) text: String,
-    /// It is one of several instances, and was chosen by the index of the resource that refers to it.
-    pub(super) is_assumed: bool,
+    /// The part of the expression that had to be assumed.
+    pub(super) doubt: Option<&'static str>,
 }
 
-/// An expression can mean several resources.
+const SAME_INDEX: &str = "how an index is computed, so the instance with the same index is used";
+const UNQUALIFIED: &str = "the text around an ARN, so the function is used without an alias";
+
+/// An expression can mean several resources, or one whose name is unknown.
 struct Ambiguous;
 
 /// Where an expression stands.
@@ -145,7 +149,10 @@ impl<'a> Plan<'a> {
             if found.as_ref().is_some_and(|found| found.text != next.text) {
                 return Err(Ambiguous);
             }
-            found = Some(Found { is_assumed: next.is_assumed && !is_of_each, ..next });
+            found = Some(Found {
+                doubt: next.doubt.filter(|doubt| !is_of_each || *doubt != SAME_INDEX),
+                ..next
+            });
         }
         Ok(found)
     }
@@ -164,19 +171,15 @@ impl<'a> Plan<'a> {
         let is_common = !matches!(first.name, "each" | "count")
             && scope.modules.iter().all(|module| module.index.is_none());
         if let Some(text) = self.given.get(reference).filter(|_| is_common) {
-            return Ok(Some(Found { text: text.clone(), is_assumed: false }));
+            return Ok(Some(Found { text: text.clone(), doubt: None }));
         }
         let own_index = scope.index.filter(|_| is_indexed);
         match first.name {
             "each" if second.name == "value" => {
-                let found =
-                    self.evaluate(scope, &scope.block["for_each_expression"], true, steps_left);
-                // In a map that is written out, any instance may have any of its resources, or none.
-                let is_whole = scope.block["for_each_expression"]["references"]
-                    .as_array()
-                    .is_some_and(|all| all.len() == 1);
-                if is_whole { found } else { Ok(None) }
+                self.evaluate(scope, &scope.block["for_each_expression"], true, steps_left)
             }
+            // A plan does not have their expressions.
+            "local" => Err(Ambiguous),
             "var" => {
                 let Some((own, modules)) = scope.modules.split_last() else { return Ok(None) };
                 let Some(outer) = self.module(modules) else { return Ok(None) };
@@ -199,19 +202,24 @@ impl<'a> Plan<'a> {
                 let block = &module["outputs"][output.name];
                 let scope = Scope { modules: &modules, block, index: None, ..scope };
                 let found = self.evaluate(scope, &block["expression"], false, steps_left)?;
-                Ok(found.map(|found| Found { is_assumed: is_assumed || found.is_assumed, ..found }))
+                Ok(found.map(|found| Found {
+                    doubt: found.doubt.or(is_assumed.then_some(SAME_INDEX)),
+                    ..found
+                }))
             }
             kind => {
                 let instances = self.resources.iter().filter(|one| {
                     one.modules == scope.modules
                         && (one.text("type"), one.text("name")) == (kind, second.name)
-                        && one.name().is_some()
                 });
                 let chosen =
                     choose(instances.collect(), |one| one.index(), second.index, own_index)?;
-                Ok(chosen.and_then(|(one, is_assumed)| {
-                    Some(Found { text: one.name()?.to_owned(), is_assumed })
-                }))
+                let Some((one, is_assumed)) = chosen else { return Ok(None) };
+                let attribute = rest.first().map_or("", |attribute| attribute.name);
+                let text = one.name().filter(|_| !attribute.starts_with("qualified_"));
+                let doubt = is_assumed.then_some(SAME_INDEX);
+                let doubt = doubt.or((attribute == "arn").then_some(UNQUALIFIED));
+                Ok(Some(Found { text: text.ok_or(Ambiguous)?.to_owned(), doubt }))
             }
         }
     }

@@ -28,7 +28,7 @@ pub(super) fn expand(template: &mut Value) {
     }
 }
 
-/// Merges maps as SAM merges the section `Globals`.
+/// Merges maps and lists as SAM merges the section `Globals`.
 fn merge(base: &mut Value, own: &Value) {
     let is_function =
         |own: &Map<_, _>| own.keys().any(|key: &String| key == "Ref" || key.starts_with("Fn::"));
@@ -37,6 +37,7 @@ fn merge(base: &mut Value, own: &Value) {
             own.iter()
                 .for_each(|(key, value)| merge(base.entry(key).or_insert(Value::Null), value));
         }
+        (Value::Array(base), Value::Array(own)) => base.extend(own.iter().cloned()),
         (base, own) => *base = own.clone(),
     }
 }
@@ -69,13 +70,19 @@ fn resources_of(id: &str, written: &Value) -> Vec<(String, &'static str, Value)>
     }
     if !auth["AuthArn"].is_null() {
         let authorizer = json!({ "AuthorizerType": "REQUEST", "AuthorizerUri": auth["AuthArn"], "IdentitySource": auth["IdentitySource"] });
-        resources.push(("-Authorizer".to_owned(), "Authorizer", authorizer));
+        resources.push(("ConnectAuthorizer".to_owned(), "Authorizer", authorizer));
     }
     let computed = || gap("is missing, or inside a function: write it out");
     for (key, written) in routes {
         let mut route = Value::Object(written.as_object().cloned().unwrap_or_default());
-        // Logical IDs have no hyphens, so these replace no other resource.
-        let name = format!("-{}-", key.replace('$', "_"));
+        // Other resources may refer to the logical IDs that SAM chooses.
+        let mut name = key.replace('$', "").to_lowercase();
+        if let Some(first) = name.get_mut(..1) {
+            first.make_ascii_uppercase();
+        }
+        while resources.iter().any(|(other, ..)| *other == format!("{name}Route")) {
+            name.push('2');
+        }
         if !written.is_null() {
             let function = written.get("FunctionArn").cloned().unwrap_or_else(computed);
             let integration = json!({ "IntegrationType": "AWS_PROXY", "IntegrationUri": function, "TimeoutInMillis": written["IntegrationTimeout"] });
@@ -85,7 +92,7 @@ fn resources_of(id: &str, written: &Value) -> Vec<(String, &'static str, Value)>
         if key == "$connect" && !auth.is_null() {
             let kind = auth["AuthType"].as_str().map(str::to_uppercase);
             route["AuthorizationType"] = kind.map_or_else(computed, Value::from);
-            route["AuthorizerId"] = format!("{id}-Authorizer").into();
+            route["AuthorizerId"] = format!("{id}ConnectAuthorizer").into();
         }
         route["RouteKey"] = key.into();
         resources.push((format!("{name}Route"), "Route", route));

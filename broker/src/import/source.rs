@@ -36,7 +36,12 @@ fn parse(text: &str) -> Result<Value, String> {
         strict_booleans: true,
     };
     let parsed = serde_saphyr::from_str_with_options(text, options);
-    parsed.map(|Long(document)| document).map_err(|error| error.to_string().replace('\n', " "))
+    parsed.map(|Long(document)| document).map_err(|error| {
+        error
+            .to_string()
+            .replace('\n', " ")
+            .replace(", set DuplicateKeyPolicy in Options if acceptable", "")
+    })
 }
 
 impl<'de> Deserialize<'de> for Long {

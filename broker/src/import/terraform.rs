@@ -83,10 +83,6 @@ impl Reader<'_> {
                 let why = reason(&unknown(&parameter)).unwrap_or_default().to_owned();
                 gap(&format!("{why}, or import the state after `terraform apply`"))
             });
-            // Its API may be in the file, so the resource cannot be left out.
-            if let Some(why) = reason(&value).filter(|_| name == "api_id") {
-                notes.errors.push(Note::new(&address, name, why));
-            }
             properties.insert(name.clone(), value);
         }
         let (id, properties) = (shown.id().to_owned(), normalized(kind, properties));
@@ -101,11 +97,8 @@ impl Reader<'_> {
         notes: &mut Notes,
     ) -> Option<Value> {
         let found = self.plan.resolve(shown, expression)?;
-        if found.is_assumed {
-            let text = format!(
-                "a plan does not show computed indices: `{}` is used, which has the same index as this resource",
-                found.text
-            );
+        if let Some(doubt) = found.doubt {
+            let text = format!("a plan does not show {doubt}: `{}`", found.text);
             notes.warnings.push(Note::new(shown.text("address"), name, text));
         }
         let prefix = if name == "target" { "integrations/" } else { "" };

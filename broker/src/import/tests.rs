@@ -169,6 +169,30 @@ fn no_reply_and_no_authorization_is_dropped() {
 }
 
 #[test]
+fn a_route_fails_if_a_part_of_it_is_unknown() {
+    for (properties, expected) in [
+        ("ApiId: !If [Perhaps, !Ref A, other]", "C: api_id: `N` is not known"),
+        ("ApiId: !Ref A, Target: integrations/other", "C: target: is not an integration"),
+        ("ApiId: !Ref A, Fn::Transform: { Name: AWS::Include }", "C: `Fn::Transform`"),
+        ("ApiId: !Ref A, AuthorizationType: '{{resolve:ssm:x}}'", "C: authorization_type: `{{"),
+    ] {
+        let template = format!(
+            "{SECTIONS}{RESOURCES}  C: {{ Type: AWS::ApiGatewayV2::Route, Properties: {{ RouteKey: $connect, {properties} }} }}"
+        );
+        let error = api_of(&template, &[]).unwrap_err();
+        assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn a_function_keeps_the_account_that_is_written() {
+    let uri =
+        "AWS_PROXY, IntegrationUri: !Sub 'arn:aws:lambda:${AWS::Region}:999999999999:function:f'";
+    let error = api_of(&RESOURCES.replace("MOCK", uri), &[]).unwrap_err();
+    assert!(error.contains("`AWS::Region` is not known"), "{error}");
+}
+
+#[test]
 fn an_access_log_keeps_its_other_variables() {
     for (format, expected) in [
         ("$context.requestId $context.httpMethod $context.protocol", "$context.requestId - -"),
@@ -216,11 +240,11 @@ Resources:
     let api = api_of(template, &[]).unwrap();
     assert_eq!(api["route_selection_expression"], "$request.body.op");
     assert_eq!(api["stages"], json!({ "default": {} }));
-    assert_eq!(api["routes"]["$connect"]["authorizer_id"], "A-Authorizer");
-    assert_eq!(api["authorizers"]["A-Authorizer"]["authorizer_uri"], "door");
-    let route = json!({ "target": "integrations/A-go-Integration", "route_response_selection_expression": "$default" });
+    assert_eq!(api["routes"]["$connect"]["authorizer_id"], "AConnectAuthorizer");
+    assert_eq!(api["authorizers"]["AConnectAuthorizer"]["authorizer_uri"], "door");
+    let route = json!({ "target": "integrations/AGoIntegration", "route_response_selection_expression": "$default" });
     assert_eq!(api["routes"]["go"], route);
-    assert_eq!(api["integrations"]["A-go-Integration"]["integration_uri"], "work");
+    assert_eq!(api["integrations"]["AGoIntegration"]["integration_uri"], "work");
     let error = api_of(&template.replace("AuthType: CUSTOM, ", ""), &[]).unwrap_err();
     assert!(error.contains("authorization_type"), "{error}");
 }
@@ -274,7 +298,13 @@ fn a_reference_of_a_plan_leads_to_its_own_instance_or_fails() {
     assert_eq!(function(&[&format!("{b}.arn"), &b, &all]).unwrap(), "q-b.c");
     assert_eq!(function(&[&a, &all]).unwrap(), "q-a");
     assert_eq!(function(&[&all, "each.key"]).unwrap(), "q-b.c");
-    for unclear in [&[&*all, "var.which"][..], &[&a, &all, &b, &all], &["each.value.uri"]] {
+    for unclear in [
+        &[&*all, "var.which"][..],
+        &[&a, &all, &b, &all],
+        &["each.value.uri"],
+        &["local.other", &a],
+        &[&format!("{a}.qualified_arn")],
+    ] {
         let error = function(unclear).unwrap_err();
         assert!(error.contains(r#"x["b.c"].integration_uri=VALUE"#), "{error}");
     }
