@@ -433,7 +433,7 @@ fn reply(
     }
     let body = answer.body.filter(|_| route.is_two_way);
     let bytes = body.as_ref().map_or(0, |body| body.payload.len());
-    let is_of_hub = in_flight.event.is_some();
+    let is_of_hub = in_flight.event.is_some() || route.integration.is_webhook();
     let bytes_max = if is_of_hub { inbound.hub_reply_bytes_max } else { inbound.reply_bytes_max };
     if bytes > bytes_max {
         let error = format!("the response has {bytes} bytes; at most {bytes_max} are allowed");
@@ -444,7 +444,7 @@ fn reply(
         None => TraceSpan::default(),
     };
     let body = body.map(|body| Body::Unchecked(body, answer.data_type));
-    let body = match (body, answer.metadata.filter(|_| is_of_hub)) {
+    let body = match (body, answer.metadata.filter(|_| in_flight.event.is_some())) {
         (Some(body), Some(metadata)) => {
             Some(Body::Typed(body.content().into_owned().with_metadata(metadata)))
         }

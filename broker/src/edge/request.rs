@@ -187,7 +187,7 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
     let fields = Fields(request.headers);
     let key = match key_of(&request) {
         Ok(key) => key,
-        Err(_) if url == "/readyz" => return Ok(Request::Probe),
+        Err(_) if url.split('?').next() == Some("/readyz") => return Ok(Request::Probe),
         Err(fault) if is_for_api(url.split('?').next().unwrap_or_default()) => {
             return Ok(Request::Call(CallHead { headers: fields.owned(), read, fault }));
         }

@@ -247,6 +247,7 @@ fn budget(settings: &EdgeSettings) -> Arc<Budget> {
             bytes_max: settings.outbox_bytes_max as usize,
             messages_max: settings.outbox_messages_max as usize,
         },
+        protocol_outbox_bytes_max: settings.for_hubs().outbox_bytes_max as usize,
         closes_slow_clients: settings.slow_clients == SlowClients::Close,
         unacknowledged: ResendLimits {
             messages_max: settings.unacknowledged_messages_max as usize,

@@ -120,11 +120,7 @@ impl CloudEvent {
 
 /// Whether this is a failure that another call may not have.
 fn may_pass(answer: &Result<HttpAnswer, CallError>) -> bool {
-    matches!(
-        answer,
-        Ok(HttpAnswer { status: 408 | 500.., .. })
-            | Err(CallError::NotCalled(_) | CallError::Failed(_))
-    )
+    matches!(answer, Ok(HttpAnswer { status: 408 | 500.., .. }) | Err(CallError::NotCalled(_)))
 }
 
 /// Percent-encodes what a header cannot carry, as the HTTP binding of CloudEvents says. Inner spaces stay as they are,

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-use rustls::client::ResolvesClientCert;
+use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::ring::default_provider;
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, SignatureScheme};
@@ -36,11 +36,16 @@ impl BackendTls {
     }
 
     pub fn client_config(self: &Arc<BackendTls>) -> ClientConfig {
-        ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_safe_default_protocol_versions()
             .expect("ring supports the default versions")
             .with_root_certificates(self.roots.clone())
-            .with_client_cert_resolver(self.clone())
+            .with_client_cert_resolver(self.clone());
+        if self.files.is_some() {
+            // A session that is resumed keeps the certificate that it began with.
+            config.resumption = Resumption::disabled();
+        }
+        config
     }
 
     /// The files that [`BackendTls::reload`] reads.

@@ -104,6 +104,11 @@ impl Ack {
 
     /// Tells the client the result of its request, if it asked for one. Only the first call counts.
     pub(super) fn send(&self, result: Result<(), AckError>) {
+        self.send_behind(result, false);
+    }
+
+    /// `follows_reply`: the acknowledgement must not overtake a reply, which may wait for the standby.
+    fn send_behind(&self, result: Result<(), AckError>, follows_reply: bool) {
         let handle = &self.handle;
         if self.is_sent.swap(true, Ordering::AcqRel) {
             return;
@@ -117,9 +122,16 @@ impl Ack {
             handle.with(|session, out| session.on_succeeded(ack_id, out));
         }
         let repeats = hub.pending_acks.lock().end(ack_id);
-        send_frame(handle, ServerFrame::Ack { ack_id, result });
-        let result = result.and(Err(AckError::Duplicate));
-        (0..repeats).for_each(|_| send_frame(handle, ServerFrame::Ack { ack_id, result }));
+        let send = move |handle: &Arc<ConnectionHandle>| {
+            send_frame(handle, ServerFrame::Ack { ack_id, result });
+            let result = result.and(Err(AckError::Duplicate));
+            (0..repeats).for_each(|_| send_frame(handle, ServerFrame::Ack { ack_id, result }));
+        };
+        if !follows_reply || !handle.read(|session| session.had_standby()) {
+            return send(handle);
+        }
+        let own = handle.clone();
+        handle.with(|session, out| session.confirm(Box::new(move |_| send(&own)), out));
     }
 }
 
@@ -127,8 +139,9 @@ impl Ticket for Ack {
     /// The client gets the reply before the acknowledgement, or with the response to its invocation.
     fn on_replied(&self, reply: Option<Body>, metrics: &RouteMetrics) -> Outcome {
         let Some(id) = &self.invocation_id else {
+            let has_reply = reply.is_some();
             let replied = send_reply(&self.handle, reply, metrics);
-            self.send(Ok(()));
+            self.send_behind(Ok(()), has_reply);
             return replied;
         };
         let content = reply.as_ref().map(Body::content);

@@ -25,6 +25,8 @@ pub struct Budget {
 #[derive(Debug, Clone, Copy)]
 pub struct BudgetLimits {
     pub outbox: OutboxLimits,
+    /// Replaces `outbox.bytes_max` for clients with a protocol, whose messages may be larger.
+    pub protocol_outbox_bytes_max: usize,
     /// Whether a client with a full outbox is closed.
     pub closes_slow_clients: bool,
     /// For reliable clients.

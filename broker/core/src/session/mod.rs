@@ -182,7 +182,11 @@ impl<R> Session<R> {
         out: &mut Effects<R>,
     ) -> Result<Position, DeliverError> {
         let (budget, bytes) = (&self.charge.budget, message.payload.len());
-        if !self.outbox.has_room(budget.limits.outbox, bytes) {
+        let mut limits = budget.limits.outbox;
+        if self.profile.protocol().is_some() {
+            limits.bytes_max = budget.limits.protocol_outbox_bytes_max;
+        }
+        if !self.outbox.has_room(limits, bytes) {
             if budget.limits.closes_slow_clients {
                 self.request_close(CloseCause::TooSlow, out);
             }

@@ -128,6 +128,7 @@ fn budget() -> Arc<Budget> {
     }
     let limits = BudgetLimits {
         outbox: OutboxLimits { bytes_max: 100_000, messages_max: 1000 },
+        protocol_outbox_bytes_max: 100_000,
         closes_slow_clients: false,
         unacknowledged: ResendLimits::default(),
         bytes_max: Some(10_000),

@@ -36,6 +36,7 @@ pub(crate) const TIMING: Timing = Timing {
 /// Small, so that queues are often full.
 const BUDGET: BudgetLimits = BudgetLimits {
     outbox: OutboxLimits { bytes_max: 1000, messages_max: 6 },
+    protocol_outbox_bytes_max: 1000,
     closes_slow_clients: false,
     unacknowledged: ResendLimits { messages_max: 16, bytes_max: 10_000 },
     bytes_max: Some(10_000),

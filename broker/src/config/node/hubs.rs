@@ -21,6 +21,9 @@ impl EdgeSettings {
         if own.lifetime_s == default.lifetime_s {
             own.lifetime_s = Limit(None);
         }
+        if own.outbox_bytes_max == default.outbox_bytes_max {
+            own.outbox_bytes_max = 8 * MESSAGE_BYTES_MAX;
+        }
         // The URL contains the token.
         if own.url_bytes_max == default.url_bytes_max {
             own.url_bytes_max = own.header_bytes_max;

@@ -3,7 +3,7 @@
 use posthorn_chaos::reliable::{RELIABLE, await_copies};
 use serde_json::json;
 
-use crate::hub_promises::harness::{Hubs, Setup, event, to_group};
+use crate::hub_promises::harness::{Hubs, Setup, UNRELIABLE, client_path, event, to_group};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_of_a_megabyte_survive_their_node() {
@@ -23,6 +23,28 @@ async fn messages_of_a_megabyte_survive_their_node() {
     hubs.cluster.take(1).kill().await;
     hubs.reconnect(2, &mut ben).await;
     assert!(ben.data().await == plain && ben.data().await == escaped);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn several_large_messages_can_wait_for_a_client() {
+    let hubs = Hubs::start(1, Setup::default()).await;
+    let _ann = hubs.connect_with(0, &client_path("ann", &[]), UNRELIABLE).await;
+    let text = "x".repeat(1_000_000);
+    let sends = (0..8).map(|_| hubs.rest(0, "POST", "users/ann/:send", &text));
+    assert!(futures_util::future::join_all(sends).await.iter().all(|reply| reply.status == 202));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reply_comes_before_its_acknowledgement_also_with_two_copies() {
+    let hubs = Hubs::start(3, Setup { stage: "connection_copies: 2", ..Setup::default() }).await;
+    let mut ann = hubs.connect(0, "ann", &[]).await;
+    await_copies(&hubs.cluster, 1).await;
+    let mut request = event("echo", "1");
+    request["ackId"] = 1.into();
+    ann.send(&request).await;
+    for kind in [r#""type":"message""#, r#""type":"ack""#] {
+        assert!(ann.client.text().await.contains(kind), "{kind}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
