@@ -58,7 +58,7 @@ jobs:
           path: packages
 
   image:
-    needs: notes
+    needs: [notes, packages]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     permissions:
@@ -102,6 +102,8 @@ jobs:
           sbom: true
           provenance: mode=max
       - uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        # Most plans have no attestations for private repositories.
+        if: ${{ !github.event.repository.private }}
         with:
           subject-name: ${{ needs.notes.outputs.image }}
           subject-digest: ${{ steps.push.outputs.digest }}
@@ -149,6 +151,8 @@ jobs:
         working-directory: packages
         run: sha256sum -- * | tee ../SHA256SUMS
       - uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        # Most plans have no attestations for private repositories.
+        if: ${{ !github.event.repository.private }}
         with:
           subject-checksums: SHA256SUMS
       - name: Publish the release

@@ -24,6 +24,8 @@ spec:
   secretName: {{ $secret }}-authority
   duration: 87600h
   privateKey:
+    # With a new key, nodes would distrust the certificates that the old one signed.
+    rotationPolicy: Never
     algorithm: ECDSA
     size: 256
   issuerRef:
