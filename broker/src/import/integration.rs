@@ -12,8 +12,10 @@ const INVOCATION_END: &str = "/invocations";
 /// Headers of Lambda's Invoke API that a definition may set.
 const INVOKE_HEADERS: &[&str] = &[
     "integration.request.header.x-amz-client-context",
+    "integration.request.header.x-amz-durable-execution-name",
     "integration.request.header.x-amz-invocation-type",
     "integration.request.header.x-amz-log-type",
+    "integration.request.header.x-amz-tenant-id",
 ];
 const TEMPLATES: &[&str] =
     &["passthrough_behavior", "request_templates", "template_selection_expression"];

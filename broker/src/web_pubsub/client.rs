@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use posthorn_core::connection::outbox::Progress;
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
 use posthorn_core::message::outcome::Outcome;
 use posthorn_core::message::permissions::Permission;
@@ -11,6 +12,7 @@ use posthorn_core::message::post::Body;
 use posthorn_core::protocol::web_pubsub::downstream::{AckError, ServerFrame, requests};
 use posthorn_core::protocol::web_pubsub::streams::Streams;
 use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
+use posthorn_core::session::Queued;
 use posthorn_core::session::acks::PendingAcks;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -131,7 +133,9 @@ impl Ack {
             return send(handle);
         }
         let own = handle.clone();
-        handle.with(|session, out| session.confirm(Box::new(move |_| send(&own)), out));
+        handle.with(|session, out| {
+            session.wait(Queued::Held, Progress::Accepted, Box::new(move |_| send(&own)), out)
+        });
     }
 }
 

@@ -104,7 +104,7 @@ async fn a_valid_token_is_accepted_and_its_claims_reach_the_backend() {
     let connect = backend.event().await;
     let context = &connect["requestContext"]["authorizer"];
     assert_eq!((&context["principalId"], &context["plan"]), (&json!("ada"), &json!("paid")));
-    assert_eq!((&context["level"], &context["roles"]), (&json!("7"), &Value::Null));
+    assert_eq!((&context["level"], &context["roles"]), (&json!("7"), &json!(r#"["a"]"#)));
     assert!(!connect.to_string().contains(&good), "the event must not contain the token");
     client.send("hi").await;
     assert_eq!(client.text().await, "hello");

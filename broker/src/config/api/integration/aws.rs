@@ -9,8 +9,13 @@ use crate::config::api::integration::{FunctionName, RawIntegration, fault_of_uri
 use crate::config::error::Fault;
 
 /// Headers of Lambda's Invoke API that a definition may set.
-const INVOKE_HEADERS: &[&str] =
-    &["x-amz-client-context", "x-amz-invocation-type", "x-amz-log-type"];
+const INVOKE_HEADERS: &[&str] = &[
+    "x-amz-client-context",
+    "x-amz-durable-execution-name",
+    "x-amz-invocation-type",
+    "x-amz-log-type",
+    "x-amz-tenant-id",
+];
 /// Headers that the signature adds.
 const SIGNATURE_HEADERS: &[&str] = &["authorization", "x-amz-date", "x-amz-security-token"];
 
