@@ -138,7 +138,10 @@ async fn handlers_of_the_middleware_for_express_get_all_events() {
     client
         .send(r#"{"type":"event","event":"broken","ackId":4,"dataType":"text","data":"x"}"#)
         .await;
-    told().await;
+    // The call is repeated three times.
+    for _ in 0..4 {
+        assert_eq!(told().await, r#""broken" "ann!" 3 "text" "x""#);
+    }
     let ack: Value = serde_json::from_str(&client.text().await).unwrap();
     assert_eq!(ack["error"]["name"], "InternalServerError");
     client.close().await;

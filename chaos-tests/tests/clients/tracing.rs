@@ -243,7 +243,7 @@ fn every_integration(server: &Server) -> String {
 
 /// The headers with trace context that a backend gets when a client connects and sends a message on each route.
 async fn contexts(settings: &str) -> Vec<[Option<String>; 3]> {
-    let server = Server::start(|_: &Request| Reply::new(200, "", "{}")).await;
+    let server = Server::start(|_: &Request| Reply::new(200, "", r#"{"body":"x"}"#)).await;
     let settings = format!("aws: {{ lambda_endpoint: '{}' }}\n{settings}", server.url());
     let apis = every_integration(&server);
     let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
