@@ -108,13 +108,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     /// The next message that is not a Ping or a Pong.
     pub async fn next(&mut self) -> Result<Message, Error> {
-        loop {
-            match within("a message", self.socket.next()).await {
-                Some(Ok(Message::Ping(_) | Message::Pong(_))) => (),
-                Some(result) => return result,
-                None => return Err(Error::ConnectionClosed),
+        // Pings do not extend the time, or a test could wait forever.
+        within("a message", async {
+            loop {
+                match self.socket.next().await {
+                    Some(Ok(Message::Ping(_) | Message::Pong(_))) => (),
+                    Some(result) => return result,
+                    None => return Err(Error::ConnectionClosed),
+                }
             }
-        }
+        })
+        .await
     }
 
     /// The next message, which must be a text message.
