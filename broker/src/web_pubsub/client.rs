@@ -134,7 +134,7 @@ impl Ack {
         }
         let own = handle.clone();
         handle.with(|session, out| {
-            session.wait(Queued::Held, Progress::Accepted, Box::new(move |_| send(&own)), out)
+            session.wait(Queued::Held, Progress::Accepted, Box::new(move |_| send(&own)), out);
         });
     }
 }

@@ -35,7 +35,7 @@ pub struct ClientToken {
     /// The index of the access key that signed the token.
     pub key: usize,
     pub user: Option<Box<str>>,
-    /// See [`Permissions`](super::permissions::Permissions).
+    /// See [`Permissions`](crate::message::permissions::Permissions).
     pub roles: Vec<String>,
     /// Groups that the connection is in from the start.
     pub groups: Vec<String>,
