@@ -106,7 +106,7 @@ impl Role {
         }
     }
 
-    /// Builds the chain of sources anew, so that it reads their files again.
+    /// Builds a new chain of sources each time, so that it reads their files again.
     async fn fetch(&self) -> Result<Credentials, String> {
         let http = self.http.clone();
         let client = http_client_fn(move |settings, _| {
