@@ -5,6 +5,7 @@
 //! Every scenario has limits on counts and time, and its cluster ends with it.
 
 mod client;
+mod comparison;
 mod connects;
 mod frames;
 mod groups;
@@ -29,6 +30,7 @@ use clap::{Parser, ValueEnum};
 use posthorn_chaos::build;
 use posthorn_chaos::cluster::{Cluster, Options};
 
+use crate::comparison::Comparison;
 use crate::report::{Figure, Report};
 
 /// An upper bound, also for slow machines.
@@ -46,6 +48,8 @@ struct Arguments {
     /// How many nodes the scenario `million` starts, if more than the connections need.
     #[arg(long, default_value_t = 3)]
     nodes: u64,
+    #[command(flatten)]
+    comparison: Comparison,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -69,14 +73,17 @@ enum Scenario {
     Moves,
     /// More broadcasts than the nodes can deliver. Fails if a client is closed, or misses an accepted message.
     Overload,
-    /// Messages to one group, beside uWebSockets, NATS and Centrifugo, which must be installed.
+    /// Messages to one group, single publishes and idle clients, beside uWebSockets, NATS, Centrifugo and Redis, which must
+    /// be installed.
     Peers,
+    /// Groups with a history, beside Centrifugo and Redis, which must be installed.
+    History,
     /// As many connections as `--connections` says, on as many nodes as they need.
     Million,
     /// The process of `million` that holds connections.
     #[value(hide = true)]
     Hold,
-    /// All scenarios but `overload`, `peers` and `million`, one after the other.
+    /// All scenarios but `overload`, `peers`, `history` and `million`, one after the other.
     All,
 }
 
@@ -93,9 +100,10 @@ enum LoadError {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let Arguments { scenario, connections, nodes } = Arguments::parse();
+    let arguments = Arguments::parse();
+    let scenario = arguments.scenario;
     if scenario == Scenario::Hold {
-        let held = holder::run(connections).await;
+        let held = holder::run(arguments.connections).await;
         return held.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if cfg!(debug_assertions) {
@@ -118,24 +126,26 @@ async fn main() -> ExitCode {
         one => vec![one],
     };
     tokio::select! {
-        code = run_all(scenarios, connections, nodes) => code,
+        code = run_all(scenarios, &arguments) => code,
         // Dropping the scenarios also ends their clusters.
         _ = tokio::signal::ctrl_c() => ExitCode::FAILURE,
     }
 }
 
-async fn run_all(scenarios: Vec<Scenario>, connections: u64, nodes: u64) -> ExitCode {
+async fn run_all(scenarios: Vec<Scenario>, arguments: &Arguments) -> ExitCode {
     let mut report = Report::default();
     let mut code = ExitCode::SUCCESS;
     for scenario in scenarios {
         let name = scenario.to_possible_value().map_or(String::new(), |v| v.get_name().to_owned());
         eprintln!("{name} ...");
         let time_max = match scenario {
-            Scenario::Million | Scenario::Overload => LONG_TIME_MAX,
+            Scenario::Million | Scenario::Overload | Scenario::Peers | Scenario::History => {
+                LONG_TIME_MAX
+            }
             _ => SCENARIO_TIME_MAX,
         };
         let mut figures = Vec::new();
-        let run = Box::pin(run(scenario, connections, nodes, &mut figures));
+        let run = Box::pin(run(scenario, arguments, &mut figures));
         let result = tokio::time::timeout(time_max, run).await;
         report.add(figures);
         if let Err(error) = result.unwrap_or(Err(LoadError::TimedOut(time_max.as_secs()))) {
@@ -150,10 +160,10 @@ async fn run_all(scenarios: Vec<Scenario>, connections: u64, nodes: u64) -> Exit
 /// Each scenario gets a new cluster, so that it is not affected by earlier ones.
 async fn run(
     scenario: Scenario,
-    connections: u64,
-    nodes: u64,
+    arguments: &Arguments,
     figures: &mut Vec<Figure>,
 ) -> Result<(), LoadError> {
+    let Arguments { connections, nodes, ref comparison, .. } = *arguments;
     let cluster = || Cluster::start(Options::default());
     let measured = match scenario {
         Scenario::Connects => connects::run(&cluster().await).await?,
@@ -164,7 +174,8 @@ async fn run(
         Scenario::Idle => idle::run(&cluster().await).await?,
         Scenario::Recovery => recovery::run(&mut cluster().await).await?,
         Scenario::Moves => moves::run().await?,
-        Scenario::Peers => peers::run().await?,
+        Scenario::Peers => return comparison::run(comparison, figures).await,
+        Scenario::History => return comparison::history::run(comparison, figures).await,
         Scenario::Million => return million::run(connections, nodes, figures).await,
         Scenario::Overload => return overload::run(figures).await,
         Scenario::Hold | Scenario::All => Vec::new(),

@@ -1,8 +1,10 @@
-//! CPU usage of processes, as reported by the kernel.
+//! CPU and memory usage of processes, as reported by the kernel.
 
-use std::fmt;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
+use nix::time::ClockId;
+use nix::unistd::Pid;
 use posthorn_chaos::cluster::Cluster;
 
 /// The unit of times in `/proc`, the same for every process.
@@ -81,21 +83,21 @@ pub fn process(cluster: &Cluster, node: usize) -> u32 {
 
 /// The time that a process has used so far.
 pub fn cpu_time(process: u32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    parse_cpu(&stat).unwrap_or_default()
+    let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(process.cast_signed()));
+    clock.and_then(ClockId::now).map(Duration::from).unwrap_or_default()
+}
+
+/// The resident memory of a process without the program's code, which is loaded when it first runs.
+pub fn resident_bytes(process: u32) -> io::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    kib.map(|kib| kib * 1024).ok_or_else(|| io::Error::other("a server has exited"))
 }
 
 fn machine_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     parse_machine(&stat).unwrap_or_default()
-}
-
-/// The sum of `utime` and `stime` in `/proc/PID/stat`.
-fn parse_cpu(stat: &str) -> Option<Duration> {
-    // The process name is in parentheses and may contain any characters.
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let mut times = fields.split(' ').skip(11).map_while(|field| field.parse::<u32>().ok());
-    Some(TICK * (times.next()? + times.next()?))
 }
 
 /// The sum of all fields except `idle` and `iowait` in the first line of `/proc/stat`.
@@ -113,8 +115,6 @@ mod tests {
 
     #[test]
     fn cpu_times_are_parsed_from_proc() {
-        let stat = "7 (a) b) S 1 7 7 0 -1 4 900 0 0 0 150 50 0 0 20 0 4 0 9 1 2";
-        assert_eq!(parse_cpu(stat), Some(Duration::from_secs(2)));
         let stat = "cpu  100 10 40 9000 500 0 50 0 100 0\ncpu0 1 1 1 1 1 1 1 1 1 1\n";
         assert_eq!(parse_machine(stat), Some(Duration::from_secs(2)));
     }
