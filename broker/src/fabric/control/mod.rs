@@ -18,6 +18,7 @@ mod client;
 mod server;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
 
@@ -162,6 +163,14 @@ impl Receiving {
             }
         }
         Ok(body.freeze())
+    }
+}
+
+impl Drop for Receiving {
+    /// Reads the end of the stream if it has arrived. Otherwise quinn would ask the peer to stop, which takes a packet and its
+    /// acknowledgment for each call.
+    fn drop(&mut self) {
+        let _ = self.0.read_chunk(1, true).now_or_never();
     }
 }
 
