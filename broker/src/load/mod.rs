@@ -1,13 +1,14 @@
 //! How busy this node is. The control plane measures it, so that it also notices a data plane that does nothing any more.
 
 mod cgroup;
+pub mod grid;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
-use tokio::time::{MissedTickBehavior, sleep};
+use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use crate::telemetry::LoadMetrics;
@@ -84,10 +85,8 @@ impl Load {
             data_plane.spawn(async move { histogram.record(sent_at.elapsed()) })
         };
         let (mut probe, mut waited, mut was_overloaded) = (start_probe(), 0, false);
-        let mut ticks = tokio::time::interval_at((Instant::now() + TICK).into(), TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for tick in (0..MEMORY_TICKS).cycle() {
-            ticks.tick().await;
+            grid::tick(TICK).await;
             if probe.is_finished() {
                 self.delay.store(std::mem::take(&mut waited), Ordering::Relaxed);
                 probe = start_probe();

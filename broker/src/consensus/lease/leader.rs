@@ -26,8 +26,10 @@ use crate::clock::boot_now;
 use crate::config::node::ClusterSettings;
 use crate::consensus::raft::machine::Replica;
 use crate::consensus::raft::requests::{AskError, commit, node_of, read_index};
+use crate::consensus::raft::ticker::Ticker;
 use crate::consensus::raft::types::{LogId, Raft, RaftId, RaftMetrics};
 use crate::consensus::vote_lease;
+use crate::load::grid;
 use crate::telemetry::Metrics;
 
 /// Interval between two checks of leadership and silent runs.
@@ -126,19 +128,42 @@ impl Leadership {
         self.leading.lock().as_ref().is_some_and(|leading| leading.term == term).then_some(term)
     }
 
-    /// Evicts silent runs whenever this node leads. Never returns.
+    /// Sends heartbeats and evicts silent runs whenever this node leads. Never returns.
     pub(crate) async fn watch(self, metrics: Arc<Metrics>) {
-        let mut interval = tokio::time::interval(CHECK_INTERVAL);
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        tokio::join!(Ticker(self.raft.clone()).run(), self.watch_runs(&metrics));
+    }
+
+    /// Returns once raft regards this node as the leader.
+    pub(crate) async fn elected(&self) {
+        let mut server = self.raft.server_metrics();
+        let id = server.borrow_watched().id;
+        while server.borrow_and_update().current_leader != Some(id) {
+            if server.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn watch_runs(&self, metrics: &Metrics) {
         loop {
-            interval.tick().await;
             let term = self.leads_since_term();
             metrics.directory.is_leader.set(f64::from(u8::from(term.is_some())));
             match term {
-                Some(term) if self.begin_term(term).await => self.evict_silent(&metrics).await,
+                Some(term) if self.begin_term(term).await => self.evict_silent(metrics).await,
                 Some(_) => (),
-                None => self.end_term(),
+                None => {
+                    self.end_term();
+                    self.elected().await;
+                    // The first answer of a quorum follows an election at once.
+                    let is_followed = |metrics: &RaftMetrics| metrics.last_quorum_acked.is_some();
+                    let wait = self.raft.wait(Some(CHECK_INTERVAL));
+                    drop(wait.metrics(is_followed, "a quorum follows").await);
+                    if self.leads_since_term().is_some() {
+                        continue;
+                    }
+                }
             }
+            grid::tick(CHECK_INTERVAL).await;
         }
     }
 

@@ -25,11 +25,11 @@ use crate::consensus::raft::requests::AskError;
 use crate::consensus::raft::store::LogStore;
 use crate::consensus::{Consensus, timing};
 use crate::fabric::{Fabric, Peer};
-use crate::load::Load;
+use crate::load::{Load, grid};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// Upper bound for one sleep: timers stop while the machine is suspended, but the lease does not.
-const SLEEP_MAX: Duration = Duration::from_millis(250);
+/// How often the lease is checked at least: timers stop while the machine is suspended, but the lease does not.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const EVENTS_MAX: usize = 64;
 
 /// A request to end everything that the run owned. Send on `done` afterwards.
@@ -119,13 +119,14 @@ impl RunHolder {
                 }
             }
             *self.lease_state.phase.lock() = Some(self.run_lifecycle.phase());
-            let now = boot_now();
-            let due = self.run_lifecycle.poll_timeout().unwrap_or(now + SLEEP_MAX);
-            let sleep = due.0.saturating_sub(now.0).min(SLEEP_MAX);
+            let check_at = grid::next_tick(CHECK_INTERVAL);
+            let wake_at = self.run_lifecycle.poll_timeout().map_or(check_at, |due| {
+                check_at.min(tokio::time::Instant::now() + due.0.saturating_sub(boot_now().0))
+            });
             tokio::select! {
                 // The channel never closes, because `self` holds a sender.
                 Some(word) = lifecycle_events.recv() => self.hear(&word),
-                () = tokio::time::sleep(sleep) => self.run_lifecycle.handle_timeout(boot_now()),
+                () = tokio::time::sleep_until(wake_at) => self.run_lifecycle.handle_timeout(boot_now()),
             }
         }
     }

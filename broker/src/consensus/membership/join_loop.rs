@@ -19,6 +19,7 @@ use crate::consensus::raft::store::LogStore;
 use crate::consensus::raft::types::RaftId;
 use crate::consensus::wire::Wire;
 use crate::fabric::Peer;
+use crate::load::grid;
 
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 const ASK_TIMEOUT: Duration = Duration::from_secs(6);
@@ -56,13 +57,13 @@ impl JoinLoop {
     /// Asks until this node is a member, and again whenever it may have been removed. Returns when
     /// it is no longer a member.
     pub(crate) async fn keep(self) {
-        let mut interval = tokio::time::interval(ASK_INTERVAL);
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut due = tokio::time::Instant::now();
         let mut is_member = false;
         let mut last = None;
         let (mut acted_at, mut asked_at) = (Instant::now(), Instant::now());
         loop {
-            interval.tick().await;
+            tokio::time::sleep_until(due).await;
+            due = grid::next_tick(ASK_INTERVAL);
             if self.lease_state.held().is_some() {
                 acted_at = Instant::now();
             }

@@ -23,6 +23,7 @@ use crate::consensus::lease::leader::Leadership;
 use crate::consensus::raft::machine::Replica;
 use crate::consensus::raft::requests::{AskError, not_leading};
 use crate::consensus::raft::types::{LogId, Member, Raft, RaftId, StoredMembership};
+use crate::load::grid;
 use crate::telemetry::{MembershipStep, Metrics};
 
 /// Interval between two checks of the group.
@@ -166,11 +167,12 @@ impl Members {
 
     /// Takes one step after another whenever this node leads. Never returns.
     pub(crate) async fn govern(self) {
-        let mut interval = tokio::time::interval(CHECK_INTERVAL);
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            interval.tick().await;
-            let Some((step, known)) = self.next_step() else { continue };
+            grid::tick(CHECK_INTERVAL).await;
+            let Some((step, known)) = self.next_step() else {
+                self.leadership.elected().await;
+                continue;
+            };
             let taken = self.take(step, &known).await;
             match taken {
                 Ok(()) => {

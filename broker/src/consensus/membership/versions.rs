@@ -29,6 +29,7 @@ use crate::consensus::raft::machine::Replica;
 use crate::consensus::raft::types::Raft;
 use crate::consensus::{Consensus, Failure};
 use crate::fabric::{Fabric, ProtocolVersions};
+use crate::load::grid;
 use crate::telemetry::{Metrics, RefusalCause};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -107,7 +108,7 @@ impl Versions {
                 self.raise(version).await;
             }
             // Fails only when the replica is dropped, and `self` holds it.
-            drop(tokio::time::timeout(CHECK_INTERVAL, shown.changed()).await);
+            drop(tokio::time::timeout_at(grid::next_tick(CHECK_INTERVAL), shown.changed()).await);
         }
     }
 

@@ -10,4 +10,5 @@ pub(super) mod network;
 pub(super) mod requests;
 pub(super) mod snapshot;
 pub(super) mod store;
+pub(super) mod ticker;
 pub(super) mod types;
