@@ -79,7 +79,8 @@ async fn connect_all(
         let mut client = Client::connect(edge(cluster, node)).await?;
         let members = Some(Members::ConnectionId(client.id().await?));
         let groups = vec![name(0), name(1 + number / GROUP_MEMBERS)];
-        let request = AddToGroupsRequest { audience: Some(audience(members)), groups };
+        let request =
+            AddToGroupsRequest { audience: Some(audience(members)), groups, ..Default::default() };
         grpc.clone().add_to_groups(request).await?;
         Ok::<_, LoadError>(client)
     });

@@ -134,7 +134,8 @@ async fn posthorn(cluster: &Cluster) -> Result<Server, LoadError> {
         let mut client = Client::connect(edge(cluster, 0)).await?;
         let members = Some(Members::ConnectionId(client.id().await?));
         let groups = vec!["room".to_owned()];
-        let request = AddToGroupsRequest { audience: Some(audience(members)), groups };
+        let request =
+            AddToGroupsRequest { audience: Some(audience(members)), groups, ..Default::default() };
         grpc.clone().add_to_groups(request).await?;
         Ok(client)
     };

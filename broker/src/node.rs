@@ -148,6 +148,7 @@ impl Node {
             hub_reply_bytes_max: config.api.hub_payload_bytes_max() as usize,
             disconnect_retry_max: config.cluster.disconnect_retry_max_s.0,
             standby_timeout: config.cluster.node_timeout_ms.0 / 5,
+            history_bytes_max: config.history.bytes_max,
         };
         let consensus = started.consensus.clone();
         let gateway = Gateway::new(

@@ -349,6 +349,14 @@ impl Cluster {
         self.folder.path().join(format!("node-{index}.yaml"))
     }
 
+    /// Makes a node keep its ports when it restarts. No other cluster uses its address.
+    pub fn fix_ports(&self, index: usize) {
+        let with_port = |config: String, port| config.replacen(":0\"", &format!(":{port}\""), 1);
+        let config =
+            (0..3).map(|place| 18_080 + index * 10 + place).fold(self.config(index), with_port);
+        std::fs::write(self.config_path(index), config).expect("the folder can be written");
+    }
+
     pub fn folder(&self) -> &std::path::Path {
         self.folder.path()
     }

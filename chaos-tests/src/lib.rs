@@ -34,6 +34,7 @@ pub mod placeholders;
 pub mod power;
 pub mod process;
 pub mod raw;
+pub mod readers;
 pub mod recorder;
 pub mod releases;
 pub mod reliable;

@@ -77,9 +77,16 @@ pub(crate) async fn serve_router(listener: TcpListener, router: Router) {
 impl Server {
     /// Starts a server that answers each request with the result of `answers`.
     pub async fn start(answers: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Server {
+        Server::start_at(([127, 0, 0, 1], 0).into(), answers).await
+    }
+
+    pub async fn start_at(
+        address: SocketAddr,
+        answers: impl Fn(&Request) -> Reply + Send + Sync + 'static,
+    ) -> Server {
         let (sender, requests) = mpsc::unbounded_channel();
         let answers: Answers = Arc::new(answers);
-        let serving = Serving::start(async move |listener: TcpListener| {
+        let serving = Serving::start_at(address, async move |listener: TcpListener| {
             let mut connections = tokio::task::JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.expect("a connection");

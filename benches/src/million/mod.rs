@@ -334,7 +334,8 @@ impl Fleet {
         for id in self.some_ids().await?.into_iter().take(MEMBERS) {
             let (members, groups_joined) = (Members::ConnectionId(id), vec!["some".to_owned()]);
             let audience = Some(audience(Some(members)));
-            let request = AddToGroupsRequest { audience, groups: groups_joined };
+            let request =
+                AddToGroupsRequest { audience, groups: groups_joined, ..Default::default() };
             self.call(async || groups.add_to_groups(request.clone()).await).await?;
         }
         let before = self.used();

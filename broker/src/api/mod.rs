@@ -10,14 +10,17 @@ mod edge_calls;
 mod groups;
 mod guard;
 mod health;
+mod history;
 mod hosts;
 mod hubs;
 mod listener;
 mod listing;
 mod management;
+mod publish;
 mod slot;
 mod status;
 mod tail;
+mod target;
 mod watch;
 
 use std::future::Future;

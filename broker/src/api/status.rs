@@ -6,7 +6,9 @@ use std::time::Duration;
 use axum::http::{HeaderMap, header};
 use posthorn_core::auth::throttle::Throttled;
 use posthorn_core::cluster::listing::token::TokenError;
+use posthorn_core::message::content::ContentError;
 use posthorn_core::message::filter::FilterError;
+use posthorn_core::message::history::{Gap, HistoryError};
 use posthorn_core::message::outcome::{DeliverError, Unavailable};
 use posthorn_core::message::tags::TagError;
 use tonic::{Code, Status};
@@ -38,6 +40,8 @@ pub(super) enum BadRequest {
     Filter(FilterError),
     #[error("tags: {0}")]
     Tag(TagError),
+    #[error("json: {0}")]
+    Json(ContentError),
     #[error("{0}")]
     Invalid(&'static str),
 }
@@ -57,6 +61,11 @@ impl ApiError {
         ApiError { code: Code::Unavailable, reason: "DRAINING", message, retry_after: None }
     }
 
+    pub(super) fn unknown_stage() -> ApiError {
+        let message = "there is no such API, or it has no such stage".to_owned();
+        ApiError { code: Code::NotFound, reason: "UNKNOWN_STAGE", message, retry_after: None }
+    }
+
     /// The caller did not read its replies in time.
     pub(super) fn unread() -> ApiError {
         let message = "the caller did not read the events in time".to_owned();
@@ -72,12 +81,34 @@ impl From<DeliverError> for ApiError {
             DeliverError::Overloaded => (Code::ResourceExhausted, "OVERLOADED"),
             DeliverError::KeyReused => (Code::AlreadyExists, "IDEMPOTENCY_KEY_REUSED"),
             DeliverError::TooManyGroups => (Code::ResourceExhausted, "TOO_MANY_GROUPS"),
+            DeliverError::History(HistoryError::NotKept) => {
+                (Code::FailedPrecondition, "NO_HISTORY")
+            }
+            DeliverError::History(HistoryError::Ended) => {
+                (Code::FailedPrecondition, "HISTORY_ENDED")
+            }
+            DeliverError::History(HistoryError::NotForAll) => {
+                (Code::InvalidArgument, "INVALID_REQUEST")
+            }
+            DeliverError::History(HistoryError::TooLarge) => {
+                (Code::InvalidArgument, "PAYLOAD_TOO_LARGE")
+            }
             DeliverError::Unknown => (Code::DeadlineExceeded, "OUTCOME_UNKNOWN"),
             DeliverError::Unavailable(why) => (Code::Unavailable, reason_of(why)),
         };
         let retry_after = matches!(error, DeliverError::TooSlow | DeliverError::Overloaded)
             .then_some(TOO_SLOW_RETRY);
         ApiError { code, reason, message: error.to_string(), retry_after }
+    }
+}
+
+impl From<Gap> for ApiError {
+    fn from(gap: Gap) -> ApiError {
+        let (reason, message) = match gap {
+            Gap::Expired => ("POSITION_EXPIRED", "messages after this position are no longer kept"),
+            Gap::Lost => ("HISTORY_LOST", "the history of this position no longer exists"),
+        };
+        ApiError { code: Code::OutOfRange, reason, message: message.to_owned(), retry_after: None }
     }
 }
 
@@ -114,9 +145,10 @@ impl From<BadRequest> for ApiError {
             BadRequest::ConnectionId => "INVALID_CONNECTION_ID",
             BadRequest::PayloadTooLarge { .. } => "PAYLOAD_TOO_LARGE",
             BadRequest::PageToken(_) => "INVALID_PAGE_TOKEN",
-            BadRequest::Filter(_) | BadRequest::Tag(_) | BadRequest::Invalid(_) => {
-                "INVALID_REQUEST"
-            }
+            BadRequest::Filter(_)
+            | BadRequest::Tag(_)
+            | BadRequest::Json(_)
+            | BadRequest::Invalid(_) => "INVALID_REQUEST",
         };
         let code = Code::InvalidArgument;
         ApiError { code, reason, message: bad.to_string(), retry_after: None }
@@ -167,6 +199,7 @@ fn reason_of(why: Unavailable) -> &'static str {
         Unavailable::OwnerUnreachable => "OWNER_UNREACHABLE",
         Unavailable::NoQuorum => "NO_QUORUM",
         Unavailable::Fenced => "FENCED",
+        Unavailable::NoHome => "HISTORY_UNREACHABLE",
         Unavailable::Busy => "BUSY",
     }
 }

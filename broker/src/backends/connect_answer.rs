@@ -9,6 +9,8 @@
 //! | `Posthorn-Group` | the name of one group, which may contain commas; can be repeated |
 //! | `Posthorn-Tags` | `name=value` between commas |
 //! | `Posthorn-Role` | one role of a client of a hub; can be repeated |
+//! | `Posthorn-History-After` | positions between commas, after which the histories of its user and groups begin |
+//! | `Posthorn-History-Last` | the number of earlier messages from the other histories |
 
 use std::sync::Arc;
 
@@ -21,6 +23,7 @@ use posthorn_core::gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
 use posthorn_core::gateway::event::ids::RequestId;
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
 use posthorn_core::message::command::Change;
+use posthorn_core::message::history::Replay;
 use posthorn_core::message::permissions::Permissions;
 use posthorn_core::message::tags::Tags;
 use tracing::info;
@@ -32,6 +35,8 @@ use crate::integration::{Answer, GROUP_HEADER, ROLE_HEADER, USER_HEADER};
 use crate::telemetry::Refused;
 
 const GROUPS_HEADER: &str = "posthorn-groups";
+const AFTER_HEADER: &str = "posthorn-history-after";
+const LAST_HEADER: &str = "posthorn-history-last";
 const TAGS_HEADER: &str = "posthorn-tags";
 
 /// The outcome of `$connect`, and the response to the client.
@@ -44,6 +49,7 @@ pub struct ConnectAnswer {
     pub user_id: Option<String>,
     /// Groups that the backend has put the connection into.
     pub groups: Vec<Arc<str>>,
+    replay: Replay,
     /// Roles that replace those of the client's token.
     pub roles: Option<Vec<String>>,
     /// Tags: `name=value` between commas.
@@ -67,6 +73,7 @@ impl ConnectAnswer {
             subprotocol,
             user_id: None,
             groups: Vec::new(),
+            replay: Replay::default(),
             roles: None,
             tags: None,
             state: None,
@@ -99,16 +106,21 @@ impl ConnectAnswer {
     }
 
     /// Gives an accepted connection what the answer says. Returns once it has joined its user and its groups.
-    pub async fn apply(&self, delivery: &Delivery, handle: &Arc<ConnectionHandle>) {
+    pub async fn apply(&self, delivery: &Arc<Delivery>, handle: &Arc<ConnectionHandle>) {
         let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
         let mut error = None;
         if let Some(user) = &self.user_id {
             error = later(|then| delivery.set_user(handle, user, then)).await.and_then(Result::err);
         }
         if !self.groups.is_empty() {
-            let join = Change::AddToGroups(self.groups.clone());
+            let join = Change::AddToGroups(self.groups.clone(), self.replay.clone());
             let joined = later(|then| delivery.change(handle, &join, then)).await;
             error = error.or(joined.and_then(Result::err));
+        }
+        if handle.read(|session| session.profile.follows().is_some()) {
+            handle.with(|session, _| session.profile.follows_mut().prefer(&self.replay));
+            let begun = later(|then| delivery.begin_reading(handle, |_| true, then)).await;
+            error = error.or(begun.and_then(Result::err));
         }
         if let Some(error) = error {
             info!(%api, %connection, %error, "could not join all groups that $connect answered");
@@ -164,7 +176,11 @@ pub(super) fn authorize(answer: Answer, parts: &HandshakeParts) -> Result<Connec
     let groups = header(GROUPS_HEADER).into_iter().flat_map(|names| names.split(','));
     let groups = groups.map(str::trim).chain(all(GROUP_HEADER)).filter(|name| !name.is_empty());
     let roles: Vec<_> = all(ROLE_HEADER).map(str::to_owned).collect();
+    let after = Replay::parse_positions(header(AFTER_HEADER).unwrap_or_default()).ok();
+    let last = header(LAST_HEADER).map(|last| last.trim().parse()).transpose().ok();
+    let (after, last) = after.zip(last).ok_or(Verdict::Refused { status: 500 })?;
     Ok(ConnectAnswer {
+        replay: Replay { after, last },
         user_id: header(USER_HEADER).map(str::to_owned),
         groups: groups.map(Arc::from).collect(),
         // One empty header takes all roles.

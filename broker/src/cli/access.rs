@@ -97,6 +97,7 @@ impl ApiArguments {
         let what = format!("{reason}: {}", print::plain(status.message()));
         print::failure(&what, advice::of_reason(&reason));
         match status.code() {
+            Code::NotFound if reason == "UNKNOWN_STAGE" => Exit::Usage,
             Code::NotFound => Exit::Gone,
             Code::InvalidArgument => Exit::Usage,
             Code::Unavailable => Exit::Unavailable,

@@ -25,9 +25,11 @@ pub(super) fn of_reason(reason: &str) -> Option<&'static str> {
         "UNREAD" => "read the output faster, or redirect it to a file",
         "THROTTLED" => "the request had no effect: retry later",
         "IDEMPOTENCY_KEY_REUSED" => "the message was not sent: use a new key for each message",
-        "OWNER_UNREACHABLE" | "NO_QUORUM" | "FENCED" | "BUSY" => {
+        "OWNER_UNREACHABLE" | "NO_QUORUM" | "FENCED" | "BUSY" | "HISTORY_UNREACHABLE" => {
             "the request had no effect: retry, at any node. `posthorn cluster status` shows the cause"
         }
+        "UNKNOWN_STAGE" => "check --api-id and --stage. `posthorn check` lists the stages",
+        "POSITION_EXPIRED" | "HISTORY_LOST" => "without --after, you get all that is still kept",
         "DRAINING" => "use another node: --api ADDR",
         "OUTCOME_UNKNOWN" => "the request may have succeeded: check before you retry",
         "UNKNOWN_NODE" => "`posthorn cluster status` shows all nodes",

@@ -59,7 +59,7 @@ fn json_line(failure: &Failure) -> String {
         json!({
             "at_ms": request.at_ms,
             "node": request.node_id,
-            "connection_id": request.connection_id,
+            "connection_id": given(&request.connection_id),
             "request_id": given(&request.request_id),
             "duration_ms": request.duration_ms,
         })
@@ -111,7 +111,7 @@ fn table_of(failures: &[Failure]) -> Table {
             reason.into(),
             given(&failure.integration_id).into(),
             latest.node_id.to_string().into(),
-            latest.connection_id.into(),
+            given(&latest.connection_id).into(),
             given(&latest.request_id).into(),
         ]);
     }

@@ -20,7 +20,7 @@ const PAGE_SIZE: i32 = 200;
 #[derive(clap::Subcommand)]
 pub(super) enum GroupsCommand {
     /// Add connections to groups. Connections that open later are not added.
-    Add(MembersArguments),
+    Add(AddArguments),
     /// Remove connections from groups.
     Remove(MembersArguments),
     /// Count the connections of a group, a user or a stage.
@@ -42,6 +42,18 @@ pub(super) struct PublishArguments {
     /// Send it as a binary message.
     #[arg(long)]
     binary: bool,
+    /// The message is JSON. Clients that see types get it as such.
+    #[arg(long, conflicts_with = "binary")]
+    is_json: bool,
+    /// If the command is repeated with this key within two minutes, each connection gets the message once.
+    #[arg(long, value_name = "KEY")]
+    idempotency_key: Option<String>,
+    /// Do not wait longer for nodes that do not answer.
+    #[arg(long, value_name = "MILLISECONDS")]
+    wait_max_ms: Option<u32>,
+    /// End the history of the group or the user with this message.
+    #[arg(long)]
+    ends: bool,
     /// How far the message must get at each connection before it counts as accepted.
     #[arg(long, value_enum, default_value_t = WaitFor::Accepted)]
     wait_for: WaitFor,
@@ -49,7 +61,7 @@ pub(super) struct PublishArguments {
     /// limit.
     #[arg(long, value_name = "SECONDS", default_value_t = 0, hide_default_value = true)]
     ttl_s: u32,
-    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`.
+    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`; with a history, also `position`.
     #[arg(long)]
     json: bool,
 }
@@ -66,6 +78,18 @@ pub(super) struct MembersArguments {
     /// Print JSON: `accepted`, `rejected`, `unknown_nodes`.
     #[arg(long)]
     json: bool,
+}
+
+#[derive(clap::Args)]
+pub(super) struct AddArguments {
+    #[command(flatten)]
+    members: MembersArguments,
+    /// First send the messages after this position in the history of one of the groups. Can be repeated.
+    #[arg(long, value_name = "POSITION")]
+    history_after: Vec<String>,
+    /// First send this many of the newest messages of the other groups that have a history.
+    #[arg(long, value_name = "NUMBER")]
+    history_last: Option<u32>,
 }
 
 #[derive(clap::Args)]
@@ -116,23 +140,27 @@ struct AudienceArguments {
 }
 
 pub(super) async fn publish(arguments: PublishArguments) -> Exit {
-    let PublishArguments { api, audience, message, binary, wait_for, ttl_s, json } = arguments;
-    let payload = match binary {
-        true => Payload::Binary(Bytes::from(message)),
-        false => Payload::Text(message),
+    let PublishArguments { api, audience, message, wait_for, ttl_s, ends, json, .. } = arguments;
+    let payload = match (arguments.binary, arguments.is_json) {
+        (true, _) => Payload::Binary(Bytes::from(message)),
+        (false, true) => Payload::Json(message),
+        (false, false) => Payload::Text(message),
     };
     let request = PublishRequest {
         audience: Some(audience.wire()),
         payload: Some(payload),
         wait_for: wait_for.wire().into(),
         ttl_s,
+        idempotency_key: arguments.idempotency_key.unwrap_or_default(),
+        wait_max_ms: arguments.wait_max_ms.unwrap_or(0),
+        ends,
     };
     let done = async {
         let access = api.connect().await?;
         let request = access.request(request);
         let answer = GroupServiceClient::new(access.channel).publish(request).await;
         let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
-        audience.report("reached", answer.reached, json)
+        audience.report("reached", (answer.reached, &answer.position), json)
     };
     done.await.unwrap_or_else(|exit| exit)
 }
@@ -148,13 +176,19 @@ pub(super) async fn run(command: GroupsCommand) -> Exit {
     done.unwrap_or_else(|exit| exit)
 }
 
-async fn add(arguments: MembersArguments) -> Result<Exit, Exit> {
-    let MembersArguments { api, audience, groups, json } = arguments;
+async fn add(arguments: AddArguments) -> Result<Exit, Exit> {
+    let AddArguments { members, history_after, history_last } = arguments;
+    let MembersArguments { api, audience, groups, json } = members;
     let access = api.connect().await?;
-    let request = access.request(AddToGroupsRequest { audience: Some(audience.wire()), groups });
+    let request = access.request(AddToGroupsRequest {
+        audience: Some(audience.wire()),
+        groups,
+        history_after,
+        history_last,
+    });
     let answer = GroupServiceClient::new(access.channel).add_to_groups(request).await;
     let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
-    audience.report("added", answer.reached, json)
+    audience.report("added", (answer.reached, ""), json)
 }
 
 async fn remove(arguments: MembersArguments) -> Result<Exit, Exit> {
@@ -164,7 +198,7 @@ async fn remove(arguments: MembersArguments) -> Result<Exit, Exit> {
         access.request(RemoveFromGroupsRequest { audience: Some(audience.wire()), groups });
     let answer = GroupServiceClient::new(access.channel).remove_from_groups(request).await;
     let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
-    audience.report("removed", answer.reached, json)
+    audience.report("removed", (answer.reached, ""), json)
 }
 
 async fn count(arguments: &CountArguments) -> Result<Exit, Exit> {
@@ -269,7 +303,12 @@ impl AudienceArguments {
     }
 
     /// Prints how many connections a call reached. The command succeeds only if none is missing.
-    fn report(&self, done: &str, reached: Option<Reached>, json: bool) -> Result<Exit, Exit> {
+    fn report(
+        &self,
+        done: &str,
+        (reached, position): (Option<Reached>, &str),
+        json: bool,
+    ) -> Result<Exit, Exit> {
         let Reached { accepted, rejected, unknown_nodes } = reached.unwrap_or_default();
         if self.connection.is_some() && (accepted, rejected, unknown_nodes) == (0, 0, 0) {
             let reason = "CONNECTION_GONE";
@@ -277,13 +316,19 @@ impl AudienceArguments {
             print::failure(&what, advice::of_reason(reason));
             return Ok(Exit::Gone);
         }
-        match json {
-            true => print::json(&json!({
-                "accepted": accepted, "rejected": rejected, "unknown_nodes": unknown_nodes,
-            }))?,
-            false => print::line(&format!("{done} {}", number_of("connection", accepted)))?,
+        let mut fields =
+            json!({ "accepted": accepted, "rejected": rejected, "unknown_nodes": unknown_nodes });
+        let mut line = format!("{done} {}", number_of("connection", accepted));
+        if !position.is_empty() {
+            (fields["position"], line) =
+                (position.into(), format!("{line}, at position {position}"));
         }
-        if unknown_nodes > 0 {
+        match json {
+            true => print::json(&fields)?,
+            false => print::line(&line)?,
+        }
+        // Members at such nodes get the message from the history.
+        if unknown_nodes > 0 && position.is_empty() {
             let nodes = number_of("node", unknown_nodes.into());
             let next = "the command may have reached their connections: check before you retry";
             print::failure(&format!("{nodes} did not answer"), Some(next));

@@ -13,6 +13,7 @@ mod exit;
 mod failures;
 mod groups;
 mod health;
+mod history;
 mod import;
 mod man_pages;
 mod node;
@@ -101,6 +102,9 @@ enum Command {
     /// Change and count the members of groups, through any node.
     #[command(subcommand)]
     Groups(GroupsCommand),
+    /// Read and delete the history of a group or a user, through any node.
+    #[command(subcommand)]
+    History(history::HistoryCommand),
     /// List, show and close connections, through any node.
     #[command(subcommand)]
     Connections(ConnectionsCommand),
@@ -215,8 +219,8 @@ struct DevArguments {
     /// this machine (http://localhost:5173) are always accepted. Can be repeated.
     #[arg(long, value_name = "ORIGIN", value_parser = origin)]
     allow_origin: Vec<String>,
-    /// Once the cluster is ready, print JSON: `nodes` (`node`, `url`, `api`, `admin`), `folder`,
-    /// and for SDKs of hubs `connection_string` and `client_url`.
+    /// Once the cluster is ready, print JSON: `nodes` (`node`, `url`, `api`, `admin`), `url` and `api`
+    /// for any node, `folder`, and for SDKs of hubs `connection_string` and `client_url`.
     #[arg(long)]
     json: bool,
 }
@@ -334,6 +338,7 @@ pub fn run() -> ExitCode {
             Command::Post(arguments) => post::post(arguments).await,
             Command::Publish(arguments) => groups::publish(arguments).await,
             Command::Groups(command) => groups::run(command).await,
+            Command::History(command) => history::run(command).await,
             Command::Connections(command) => connections::run(command).await,
             Command::Tail(arguments) => tail::tail(&arguments).await,
             Command::Failures(arguments) => failures::failures(arguments).await,

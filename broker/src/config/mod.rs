@@ -17,6 +17,7 @@ pub mod egress;
 mod error;
 mod fallback;
 mod findings;
+pub mod history;
 pub mod jwt;
 pub mod node;
 mod place;
@@ -54,6 +55,7 @@ pub use crate::config::error::ConfigError;
 use crate::config::error::Fault;
 pub use crate::config::findings::ConfigErrors;
 use crate::config::findings::Findings;
+use crate::config::history::HistorySettings;
 use crate::config::node::{
     AdminSettings, ApiSettings, ClusterSettings, EdgeSettings, FabricSettings, LogSettings,
     NodeSettings,
@@ -81,6 +83,7 @@ pub struct Config {
     pub api: ApiSettings,
     pub admin: AdminSettings,
     pub drain: DrainSettings,
+    pub history: HistorySettings,
     pub integrations: IntegrationsSettings,
     pub log: LogSettings,
     /// None if the node records no traces.
@@ -122,6 +125,9 @@ struct RawConfig {
     /// Graceful shutdown.
     #[serde(default)]
     drain: DrainSettings,
+    /// Memory for histories.
+    #[serde(default)]
+    history: HistorySettings,
     /// Connections to backends.
     #[serde(default)]
     integrations: IntegrationsSettings,
@@ -247,6 +253,7 @@ impl Config {
             api,
             admin,
             drain,
+            history,
             integrations,
             log,
             tracing,
@@ -271,6 +278,7 @@ impl Config {
             ("api", *api == other.api),
             ("admin", *admin == other.admin),
             ("drain", *drain == other.drain),
+            ("history", *history == other.history),
             ("integrations", *integrations == other.integrations),
             ("log", *log == other.log),
             ("tracing", *tracing == other.tracing),
@@ -305,7 +313,6 @@ impl Config {
             mut edge,
             mut api,
             admin,
-            drain,
             integrations,
             log,
             aws,
@@ -342,7 +349,8 @@ impl Config {
             edge,
             api,
             admin,
-            drain,
+            drain: written.drain,
+            history: written.history,
             integrations: integrations.found_from(folder),
             log,
             tracing: tracing?,

@@ -79,7 +79,6 @@ use crate::telemetry::Metrics;
 const ENTRIES_A_MESSAGE: u64 = 64;
 /// Upper bound for committing the end of this run at shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
-const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long to wait for another process that uses the data directory: longer than most drains.
 const DATA_DIR_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -261,9 +260,9 @@ impl Consensus {
     }
 
     /// Whether the process of a run answers.
-    pub async fn reaches(&self, run: NodeRun) -> bool {
+    pub async fn reaches(&self, run: NodeRun, timeout: Duration) -> bool {
         let Some(peer) = self.peer(run) else { return false };
-        self.proposals.ask(&peer, Method::Discover, Bytes::new(), REACH_TIMEOUT).await.is_ok()
+        self.proposals.ask(&peer, Method::Discover, Bytes::new(), timeout).await.is_ok()
     }
 
     /// The run under which this node may accept a message or start a call right now.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use posthorn_core::cluster::directory::Directory;
+use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::update_batcher::{Change, ChangeNumber};
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::{
@@ -14,6 +15,7 @@ use posthorn_core::delivery::host::{
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::NodeRun;
 use posthorn_core::message::command::{AudienceRequest, ConnectionRequest};
+use posthorn_core::message::history::Rule;
 use posthorn_core::message::member_view::MemberEvent;
 use posthorn_core::message::outcome::{DeliverError, Reached};
 use posthorn_core::message::topic::Topic;
@@ -24,6 +26,7 @@ use posthorn_core::session::record::{Numbered, Refused};
 use tokio::sync::mpsc;
 use tracing::info;
 
+use crate::clock::boot_now;
 use crate::consensus::Consensus;
 use crate::delivery::feeds::Feeds;
 use crate::delivery::pacer::{Pacer, Recipients};
@@ -112,6 +115,10 @@ impl Host for Driver {
         Instant::now()
     }
 
+    fn boot_time(&self) -> BootTime {
+        boot_now()
+    }
+
     fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static) {
         match delay.is_zero() {
             true => self.runtime.spawn(async { then() }),
@@ -140,6 +147,7 @@ impl Host for Driver {
     }
 
     fn synchronize(&self, patience: Option<Duration>, then: impl Then<Known>) {
+        self.metrics.publishes.synchronizations.increment(1);
         let consensus = self.consensus.clone();
         self.runtime.spawn(async move {
             let knows_runs = async {
@@ -221,6 +229,25 @@ impl Host for Driver {
         });
     }
 
+    fn ask(
+        &self,
+        to: (NodeRun, u64),
+        question: Bytes,
+        timeout: Duration,
+        then: impl Then<Result<Bytes, Lost>>,
+    ) {
+        self.send(to, wire::encode_question(to.0, question), timeout, then);
+    }
+
+    fn probe(&self, run: NodeRun, timeout: Duration, then: impl Then<bool>) {
+        let consensus = self.consensus.clone();
+        self.runtime.spawn(async move { then(consensus.reaches(run, timeout).await) });
+    }
+
+    fn history(&self, topic: &Topic) -> Option<Rule> {
+        self.stages.load().named(&topic.api, &topic.stage)?.topics.history(&topic.audience)
+    }
+
     fn wake(&self, handle: &Handle<Driver>) {
         handle.attachment.waker.wake();
     }
@@ -294,6 +321,13 @@ impl Host for Driver {
             Report::Protected(true) => self.metrics.edge.protected.increment(1),
             Report::Protected(false) => self.metrics.edge.protected.decrement(1),
             Report::Copies(count) => self.metrics.edge.copies.set(count as f64),
+            Report::Histories { count, bytes, unprotected } => {
+                self.metrics.publishes.histories.set(count as f64);
+                self.metrics.publishes.history_bytes.set(bytes as f64);
+                self.metrics.publishes.histories_unprotected.set(unprotected as f64);
+            }
+            Report::Trimmed => self.metrics.publishes.history_trims.increment(1),
+            Report::Missed(gap) => self.metrics.publishes.history_gaps.at(gap.into()).increment(1),
             Report::Orphans(run, connections) => {
                 info!(connections, %run, "taking over connections of dead runs");
             }
@@ -310,7 +344,9 @@ pub fn label<T>(outcome: &Result<T, DeliverError>) -> Posted {
         Err(DeliverError::KeyReused) => Posted::KeyReused,
         Err(DeliverError::BUSY | DeliverError::Overloaded) => Posted::Busy,
         Err(DeliverError::Unavailable(_)) => Posted::Unavailable,
-        // No message has the first outcome.
-        Err(DeliverError::TooManyGroups | DeliverError::Unknown) => Posted::Unknown,
+        // No message for one connection has the first two outcomes.
+        Err(DeliverError::TooManyGroups | DeliverError::History(_) | DeliverError::Unknown) => {
+            Posted::Unknown
+        }
     }
 }

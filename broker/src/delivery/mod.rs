@@ -3,6 +3,7 @@
 pub mod driver;
 mod feeds;
 pub mod listing;
+pub mod online;
 mod pacer;
 pub mod presence;
 pub mod publishers;

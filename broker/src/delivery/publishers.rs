@@ -122,8 +122,7 @@ impl Publishers {
         };
         let respond = move |reached: Result<Reached, DeliverError>| {
             // Members at a node that did not answer may stay connected without the message.
-            let is_whole = !matches!(reached, Ok(Reached { nodes_unknown: 1.., .. }));
-            let reached = if is_whole { reached } else { Err(DeliverError::Unknown) };
+            let reached = reached.and_then(Reached::whole);
             trace::end(&mut span, &reached);
             drop(span);
             respond(reached);
@@ -232,7 +231,7 @@ impl Publishers {
     }
 
     fn begin(self: &Arc<Publishers>, publish: Publish, charge: Option<Ticket>) {
-        let Publish { request, topic, payload_bytes, publisher, respond, .. } = publish;
+        let Publish { request, topic, payload_bytes, publisher, respond, received_at } = publish;
         let (publishers, api) = (self.clone(), request.topic.api.clone());
         let respond = move |reached: Result<Reached, DeliverError>| {
             let (mut state, now) = (publishers.state.lock(), Instant::now());
@@ -248,6 +247,7 @@ impl Publishers {
                 publishers.answered.notify_waiters();
             }
             drop(state);
+            publishers.delivery.host.metrics.publishes.on_published(&reached, now - received_at);
             respond(reached);
         };
         match publisher {
@@ -269,12 +269,14 @@ impl Publishers {
     }
 
     fn reject(&self, publish: Publish) {
-        if self.is_paused() {
-            return (publish.respond)(Err(DeliverError::Unavailable(Unavailable::NoQuorum)));
+        let refusal =
+            Err(if self.is_paused() { DeliverError::NO_QUORUM } else { DeliverError::Overloaded });
+        if refusal == Err(DeliverError::Overloaded) {
+            self.load.on_publisher_slowed();
+            self.load.metrics.publishes_refused.increment(1);
         }
-        self.load.on_publisher_slowed();
-        self.load.metrics.publishes_refused.increment(1);
-        (publish.respond)(Err(DeliverError::Overloaded));
+        self.delivery.host.metrics.publishes.on_published(&refusal, publish.received_at.elapsed());
+        (publish.respond)(refusal);
     }
 
     fn is_paused(&self) -> bool {

@@ -235,6 +235,7 @@ mod tests {
                 hub_reply_bytes_max: 1024,
                 disconnect_retry_max: PATIENCE,
                 standby_timeout: PATIENCE,
+                history_bytes_max: 0,
             },
             (load, metrics),
         );

@@ -12,24 +12,28 @@ use posthorn_core::gateway::address::{without_default_port, without_port};
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::ids::ConnectionId;
+use posthorn_core::session::profile::Wishes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use crate::auth::clients::{self, Refusal, Rejection};
+use crate::auth::clients::{self, Refusal};
 use crate::auth::hubs::{self, HubClient};
 use crate::backends::connect_answer::ConnectAnswer;
 use crate::clock::epoch_ms;
+use crate::edge::event_stream::EventRequest;
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::http::{self, Client};
 use crate::edge::places::Places;
 use crate::edge::recovery::{Recovered, recover, refuse_recovery};
 use crate::edge::reply::{Reply, refuse};
-use crate::edge::request::Head;
 use crate::edge::request::switching_protocols;
+use crate::edge::request::{Head, Kind};
 use crate::edge::returning::{Rejected, Returning};
 use crate::edge::task::Task;
 use crate::edge::transport::compression::Compression;
+use crate::edge::transport::events::Events;
 use crate::edge::transport::websocket::WebSocket;
 use crate::edge::transport::{Output, Transport as _};
+use crate::edge::wishes::wishes_of;
 use crate::edge::{Edge, Peer, handshake_span};
 use crate::gateway::clients::{Admission, Admitted};
 use crate::stages::Stage;
@@ -61,6 +65,8 @@ struct Opening<S> {
     early: Vec<u8>,
     stage: Arc<Stage>,
     is_of_hub: bool,
+    /// Set for server-sent events.
+    events: Option<EventRequest>,
     /// The client's `Sec-WebSocket-Key`.
     key: String,
     agreement: Option<Agreement>,
@@ -86,10 +92,7 @@ where
     // Boxed, so that each step takes memory only while it runs.
     let accepted = Box::pin(accept(edge, stream, peer, deadline, places)).await?;
     match accepted {
-        Accepted::New(opening) => {
-            let opened = Box::pin(opening.run(edge)).await?;
-            Some(Recovered::Here(Box::new(opened)))
-        }
+        Accepted::New(opening) => Box::pin(opening.run(edge)).await,
         Accepted::Returned(recovered) => Some(recovered),
     }
 }
@@ -110,33 +113,33 @@ where
     let started_at = Instant::now();
     let query = head.query.as_deref().unwrap_or_default();
     let hub = hubs::hub_of(&head.path, query);
-    let client = http::client(&edge.proxies, &head.headers, peer);
-    if places.lack_address()
-        && let Err(label) = places.attribute(client.ip)
-    {
-        return refuse(edge, &mut stream, label, edge.admission.too_many(label))
-            .map(|()| None)
-            .await;
+    let (client, events) =
+        (http::client(&edge.proxies, &head.headers, peer), EventRequest::of(edge, &head));
+    if let Some(reply) = events.as_ref().and_then(|events| events.short_reply(&head)) {
+        return reply.send(&mut stream).map(|()| None).await;
     }
-    if let Some(hub) = &hub
+    let attributed = if places.lack_address() { places.attribute(client.ip) } else { Ok(()) };
+    if let (Some(hub), Ok(()), Kind::WebSocket) = (&hub, attributed, head.kind)
         && hubs::recovery_of(query).is_some()
     {
         let returned = accept_returning(edge, (stream, early), (head, client), hub, places);
         return Box::pin(returned).await.map(Accepted::Returned);
     }
-    let admitted = admit(edge, &head, hub.as_deref(), &mut places).await;
-    let Admitted { stage, owner } = match admitted {
-        Ok(admitted) => admitted,
-        Err((label, reply)) => return refuse(edge, &mut stream, label, reply).map(|()| None).await,
+    let admitted = match attributed {
+        Ok(()) => admit(edge, (&head, &client), hub.as_deref(), &mut places).await,
+        Err(label) => Err((label, edge.admission.too_many(label))),
     };
-    let Some(mut info) = describe(&head, &stage, &client) else {
-        let reply = Reply::message(503, "Service Unavailable");
-        refuse(edge, &mut stream, Refused::NotReady, reply).await;
-        return None;
+    let (Admitted { stage, owner }, mut info, wishes) = match admitted {
+        Ok(admitted) => admitted,
+        Err((label, reply)) => {
+            return refuse(edge, &mut stream, label, adapt(events.as_ref(), reply))
+                .map(|()| None)
+                .await;
+        }
     };
     let mut parts = parts(head.clone(), client);
     let span = handshake_span::begin(&mut parts, &info);
-    let limits = edge.limits(hub.is_some());
+    let limits = if events.is_some() { &edge.events } else { edge.limits(hub.is_some()) };
     let mut machine = Connection::new(limits.connection.clone(), limits.random_lifetime());
     let authorized = tokio::select! {
         // Check authorization first: for most clients it is ready at once, and the socket need not
@@ -151,11 +154,12 @@ where
     let client = match authorized {
         Ok(accepted) => apply_credentials(accepted, &mut machine, &mut info, &mut parts),
         Err(rejection) => {
-            reject(edge, &mut stream, (span, &info), &rejection).await;
-            return None;
+            handshake_span::end_rejected(span, &rejection.refusal);
+            let reply = adapt(events.as_ref(), Reply::rejection(&rejection, &info));
+            return refuse(edge, &mut stream, rejection.refusal.label, reply).map(|()| None).await;
         }
     };
-    let handle = edge.gateway.begin((info, owner), &stage, client, &parts.groups);
+    let handle = edge.gateway.begin((info, owner), &stage, (client, wishes), &parts.groups);
     let opening = Opening {
         started_at,
         guard: ConnectionGuard::new(machine, edge.gateway.clone(), handle),
@@ -164,6 +168,7 @@ where
         parts: Some(parts),
         stage,
         is_of_hub: hub.is_some(),
+        events,
         key: head.key,
         agreement: edge.agree(&head.extensions),
         asked: None,
@@ -217,16 +222,11 @@ where
     None
 }
 
-/// Answers a client that is not authorized.
-async fn reject<S: AsyncRead + AsyncWrite + Unpin>(
-    edge: &Edge,
-    stream: &mut S,
-    (span, info): (TraceSpan, &ConnectionInfo),
-    rejection: &Rejection,
-) {
-    handshake_span::end_rejected(span, &rejection.refusal);
-    let reply = Reply::rejection(rejection, info);
-    refuse(edge, stream, rejection.refusal.label, reply).await;
+fn adapt(events: Option<&EventRequest>, reply: Reply) -> Reply {
+    match events {
+        Some(events) => events.adapt(reply),
+        None => reply,
+    }
 }
 
 /// Returns when the client disconnects. Keeps what it sends until then.
@@ -240,13 +240,13 @@ async fn left<S: AsyncRead + Unpin>(stream: &mut S, early: &mut Vec<u8>) {
     std::future::pending::<()>().await;
 }
 
-/// Finds the request's stage, and reserves a place in it.
+/// Finds the request's stage, reserves a place in it, and describes the connection.
 async fn admit(
     edge: &Edge,
-    head: &Head,
+    (head, client): (&Head, &Client),
     hub: Option<&str>,
     places: &mut Places,
-) -> Result<Admitted, (Refused, Reply)> {
+) -> Result<(Admitted, ConnectionInfo, Wishes), (Refused, Reply)> {
     let load = edge.gateway.load();
     if load.is_short_of_memory() {
         return Err((Refused::Memory, edge.admission.too_many(Refused::Memory)));
@@ -254,24 +254,30 @@ async fn admit(
     if load.is_behind() && !Box::pin(load.catches_up()).await {
         return Err((Refused::Overloaded, edge.admission.too_many(Refused::Overloaded)));
     }
-    let admitted = match edge.gateway.admit(&head.host, &head.path, hub) {
-        Admission::Admitted(admitted) => admitted,
-        Admission::UnknownStage => {
-            return Err((Refused::UnknownStage, Reply::message(403, "Forbidden")));
-        }
-        Admission::Draining => {
-            let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
-            return Err((Refused::Draining, reply));
-        }
-        Admission::NotReady => {
-            return Err((Refused::NotReady, edge.admission.too_many(Refused::NotReady)));
-        }
-    };
+    let admitted =
+        match edge.gateway.admit(&head.host, &head.path, hub, head.kind != Kind::WebSocket) {
+            Admission::Admitted(admitted) => admitted,
+            Admission::UnknownStage => {
+                return Err((Refused::UnknownStage, Reply::message(403, "Forbidden")));
+            }
+            Admission::Draining => {
+                let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
+                return Err((Refused::Draining, reply));
+            }
+            Admission::NotReady => {
+                return Err((Refused::NotReady, edge.admission.too_many(Refused::NotReady)));
+            }
+        };
     places.stage = admitted.stage.connections.enter(admitted.stage.connections_max);
-    match places.stage {
-        Some(_) => Ok(admitted),
-        None => Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage))),
+    if places.stage.is_none() {
+        return Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage)));
     }
+    let wishes = wishes_of(head, &admitted.stage, hub.is_some());
+    let wishes = wishes.map_err(|rule| (Refused::Parameters, Reply::message(400, rule)))?;
+    let info = describe(head, &admitted.stage, client);
+    let info =
+        info.ok_or_else(|| (Refused::NotReady, Reply::message(503, "Service Unavailable")))?;
+    Ok((admitted, info, wishes))
 }
 
 /// Describes the new connection. None if the system has no random bits, because the connection's ID
@@ -325,7 +331,7 @@ impl<S> Opening<S>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    async fn run(mut self: Box<Self>, edge: &Edge) -> Option<(Task<WebSocket<S>>, Places)> {
+    async fn run(mut self: Box<Self>, edge: &Edge) -> Option<Recovered<S>> {
         loop {
             while let Some(action) = self.guard.machine.poll_action() {
                 match action {
@@ -426,20 +432,30 @@ where
         self.guard.gateway.metrics().edge.refused.at(label).increment(1);
         // Once the client has read the response, no message for it is accepted.
         self.guard.shut();
-        reply.send(stream).await;
+        adapt(self.events.as_ref(), reply).send(stream).await;
     }
 
-    async fn upgrade(mut self: Box<Self>, edge: &Edge) -> Option<(Task<WebSocket<S>>, Places)> {
+    async fn upgrade(mut self: Box<Self>, edge: &Edge) -> Option<Recovered<S>> {
         let (mut stream, mut places) = self.client.take()?;
         let subprotocol = self.answer.take().and_then(|answer| answer.subprotocol);
-        let response = switching_protocols(&self.key, subprotocol.as_deref(), self.agreement);
+        let (status, response) = match &self.events {
+            Some(events) => (200, events.opening()),
+            None => (101, switching_protocols(&self.key, subprotocol.as_deref(), self.agreement)),
+        };
         let greeting = self.guard.on_opened();
-        handshake_span::end(&mut self.span, 101);
+        handshake_span::end(&mut self.span, status);
         drop(self.span);
         // If this fails, the session notices it when it reads.
         let _ = stream.write_all(response.as_bytes()).await;
         let _ = stream.flush().await;
         places.handshake = None;
+        edge.gateway.metrics().edge.handshake_seconds.record(self.started_at.elapsed());
+        if self.events.is_some() {
+            return Some(Recovered::Events(Box::new((
+                Task::new(self.guard, Events::new(stream)),
+                places,
+            ))));
+        }
         let compression = self.agreement.map(Compression::new).unwrap_or_default();
         let mut socket = WebSocket::new(
             stream,
@@ -450,7 +466,6 @@ where
         if let Some(first) = greeting {
             socket.queue(Output::Message(&first));
         }
-        edge.gateway.metrics().edge.handshake_seconds.record(self.started_at.elapsed());
-        Some((Task::new(self.guard, socket), places))
+        Some(Recovered::Here(Box::new((Task::new(self.guard, socket), places))))
     }
 }

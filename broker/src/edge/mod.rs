@@ -2,6 +2,7 @@
 //! `@connections` API.
 
 mod admission;
+mod event_stream;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod guard;
@@ -19,6 +20,7 @@ mod returning;
 mod suspension;
 mod task;
 mod transport;
+mod wishes;
 
 use std::io;
 use std::net::SocketAddr;
@@ -64,6 +66,7 @@ pub(crate) struct Edge {
     accepts_plain_text: bool,
     plain: KindLimits,
     hubs: KindLimits,
+    events: KindLimits,
     head_limits: HeadLimits,
     compression: CompressionSetting,
     handshake_timeout: Duration,
@@ -102,6 +105,7 @@ impl Edge {
             accepts_plain_text: settings.insecure,
             plain: KindLimits::new(settings),
             hubs: KindLimits::new(&for_hubs),
+            events: KindLimits::new(&settings.for_events()),
             head_limits: HeadLimits {
                 header_bytes_max: settings.header_bytes_max as usize,
                 url_bytes_max: settings.url_bytes_max as usize,
@@ -242,6 +246,7 @@ impl Edge {
                 let (session, places) = *opened;
                 run(session, places, &tasks);
             }
+            Some(Recovered::Events(opened)) => run(opened.0, opened.1, &tasks),
             Some(Recovered::Relayed(relay)) => drop(tasks.spawn(relay)),
             None => (),
         }

@@ -26,6 +26,7 @@ use crate::edge::request::switching_protocols;
 use crate::edge::returning::Returning;
 use crate::edge::task::Task;
 use crate::edge::transport::compression::Compression;
+use crate::edge::transport::events::Events;
 use crate::edge::transport::websocket::WebSocket;
 use crate::edge::transport::{Output, Transport as _};
 use crate::fabric::PeerStream;
@@ -50,6 +51,8 @@ const RELAY_BYTES: usize = 4096;
 pub(super) enum Recovered<S> {
     /// This node owns the connection.
     Here(Box<(Task<WebSocket<S>>, Places)>),
+    /// The same, for a new connection with server-sent events.
+    Events(Box<(Task<Events<S>>, Places)>),
     /// Relays the client's bytes until the client or the owner has closed the stream.
     Relayed(BoxFuture<'static, ()>),
 }

@@ -16,7 +16,7 @@ const REPLY_MAX: Duration = Duration::from_secs(5);
 
 /// An HTTP response after which the connection is closed.
 pub(super) struct Reply {
-    status: u16,
+    pub(super) status: u16,
     headers: Vec<(String, String)>,
     body: Bytes,
 }
@@ -24,6 +24,20 @@ pub(super) struct Reply {
 impl Reply {
     pub(super) fn message(status: u16, message: &str) -> Reply {
         Reply::new(status, &serde_json::json!({ "message": message }))
+    }
+
+    pub(super) fn empty(status: u16) -> Reply {
+        Reply { status, headers: Vec::new(), body: Bytes::new() }
+    }
+
+    pub(super) fn with_body(self, body: String) -> Reply {
+        Reply { body: body.into(), ..self }
+    }
+
+    pub(super) fn retry_after_s(&self) -> Option<u64> {
+        let (_, value) =
+            self.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("retry-after"))?;
+        value.parse().ok()
     }
 
     fn new(status: u16, body: &serde_json::Value) -> Reply {

@@ -46,9 +46,19 @@ pub(super) struct CallHead {
 /// In the client's order and spelling. Bytes that are not UTF-8 are replaced.
 pub(super) type Headers = Vec<(String, String)>;
 
-/// A request that asks for a WebSocket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    WebSocket,
+    /// Server-sent events.
+    Events,
+    /// A browser asks whether a page may request these.
+    Preflight,
+}
+
+/// A request that asks for a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Head {
+    pub(super) kind: Kind,
     pub(super) path: String,
     /// The part after the `?`, if there is one.
     pub(super) query: Option<String>,
@@ -59,6 +69,13 @@ pub(super) struct Head {
     pub(super) subprotocols: Vec<String>,
     /// Extensions that the client offers, separated by commas.
     pub(super) extensions: String,
+}
+
+impl Head {
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        let found = self.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value.trim())
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -185,28 +202,49 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
         return Err(BadHead::UrlTooLong);
     }
     let fields = Fields(request.headers);
-    let key = match key_of(&request) {
-        Ok(key) => key,
+    let (kind, key) = match key_of(&request) {
+        Ok(key) => (Kind::WebSocket, key),
         Err(_) if url.split('?').next() == Some("/readyz") => return Ok(Request::Probe),
         Err(fault) if is_for_api(url.split('?').next().unwrap_or_default()) => {
             return Ok(Request::Call(CallHead { headers: fields.owned(), read, fault }));
         }
-        Err(fault) => return Err(fault),
+        Err(fault) => (kind_without_upgrade(&request).ok_or(fault)?, String::new()),
     };
     let (path, query) = match url.split_once('?') {
         Some((path, query)) => (path, Some(query.to_owned())),
         None => (url, None),
     };
     let head = Head {
+        kind,
         path: path.to_owned(),
         query,
         host: fields.host()?,
         key,
-        subprotocols: fields.list("sec-websocket-protocol").map(str::to_owned).collect(),
+        subprotocols: fields
+            .list("sec-websocket-protocol")
+            .filter(|_| kind == Kind::WebSocket)
+            .map(str::to_owned)
+            .collect(),
         extensions: fields.list("sec-websocket-extensions").collect::<Vec<_>>().join(","),
         headers: fields.owned(),
     };
     Ok(Request::Handshake(head, read[end..].to_vec()))
+}
+
+fn kind_without_upgrade(request: &httparse::Request<'_, '_>) -> Option<Kind> {
+    let fields = Fields(request.headers);
+    let is_events = |kind: &str| {
+        kind.split(';')
+            .next()
+            .is_some_and(|own| own.trim().eq_ignore_ascii_case("text/event-stream"))
+    };
+    match request.method? {
+        "GET" if fields.list("accept").any(is_events) => Some(Kind::Events),
+        "OPTIONS" if fields.only("access-control-request-method") == Some("GET") => {
+            Some(Kind::Preflight)
+        }
+        _ => None,
+    }
 }
 
 /// Returns the `Sec-WebSocket-Key` if the request is a valid WebSocket handshake (RFC 6455 section 4.2.1).

@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use posthorn_core::cluster::drain::Phase;
+use posthorn_core::cluster::update_batcher::Change;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::{CloseCause, Verdict};
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, TAGS};
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::gateway::route::table::RouteKey;
 use posthorn_core::ids::NodeRun;
+use posthorn_core::session::profile::Wishes;
 use tracing::info;
 
 use crate::auth::clients::{Accepted, Rejection};
@@ -52,11 +54,11 @@ impl Gateway {
     }
 
     /// Finds the stage of a handshake. `hub` is the name in the path of a hub's client.
-    pub fn admit(&self, host: &str, path: &str, hub: Option<&str>) -> Admission {
+    pub fn admit(&self, host: &str, path: &str, hub: Option<&str>, is_sse: bool) -> Admission {
         let stages = self.stages();
         let stage = match hub {
-            Some(hub) => stages.for_hub_client(hub),
-            None => stages.for_plain_client(host, path),
+            Some(hub) => stages.for_hub_client(hub).filter(|_| !is_sse),
+            None => stages.for_plain_client(host, path, is_sse),
         };
         let Some(stage) = stage else { return Admission::UnknownStage };
         if self.is_leaving() {
@@ -90,7 +92,7 @@ impl Gateway {
         &self,
         (info, owner): (ConnectionInfo, NodeRun),
         stage: &Stage,
-        client: Option<HubClient>,
+        (client, wishes): (Option<HubClient>, Wishes),
         groups: &[Arc<str>],
     ) -> Arc<ConnectionHandle> {
         // The client must get nothing of groups that the answer to `$connect` may replace.
@@ -99,19 +101,26 @@ impl Gateway {
         let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
         let (client, mode) = client.and_then(WebPubSub::client).unzip();
         mode.into_iter().for_each(|mode| mode.attach(&attachment));
-        let handle = self.delivery.open((info, owner), client, groups, attachment);
+        let handle = self.delivery.open((info, owner), (client, wishes), groups, attachment);
         add_tags(&handle, handle.info.context(TAGS));
         handle
     }
 
-    /// Adds a connection to the directory. Returns true once that and its groups are committed, and false if they never
-    /// will be.
+    /// Adds a connection to the directory. Returns true once that and its groups are committed and publishers know of them, and
+    /// false if they never will be.
     pub fn register(
         &self,
         handle: &Arc<ConnectionHandle>,
     ) -> impl Future<Output = bool> + Send + 'static {
-        let id = handle.info.connection;
-        self.consensus.registrar().open(handle.owner, id, handle.info.encode().into())
+        let (registrar, delivery, run) =
+            (self.consensus.registrar(), self.delivery.clone(), handle.owner);
+        let change = registrar
+            .change(run, Change::Opened(handle.info.connection, handle.info.encode().into()));
+        let committed = registrar.committed(run, change);
+        async move {
+            committed.await
+                && later(|then| delivery.announce(run, change.unwrap_or(0), then)).await.is_some()
+        }
     }
 
     /// Calls `$connect`, and adds the connection to the user and the groups that the backend answers.
@@ -147,6 +156,7 @@ impl Gateway {
     /// The handshake is answered with status 101. Returns the first message for the client, if its protocol has one.
     pub fn on_opened(&self, handle: &Arc<ConnectionHandle>) -> Option<Message> {
         self.delivery.members.show(handle);
+        self.online.on_shown(handle);
         self.protect_if_wanted(handle);
         self.inbound.notify(&self.stages(), handle, RouteKey::CONNECTED, None);
         self.metrics().edge.opened.increment(1);
@@ -212,6 +222,7 @@ impl Gateway {
         self.metrics().edge.taken_over.increment(1);
         self.metrics().edge.connections.increment(1);
         self.web_pubsub.on_taken_over(&handle);
+        self.online.on_shown(&handle);
         self.protect_if_wanted(&handle);
         // It is not a new client, so the limit does not apply.
         let place = self.stages().of(&handle.info).and_then(|stage| stage.connections.enter(None));

@@ -18,6 +18,7 @@ use crate::delivery::ConnectionHandle;
 use crate::gateway::Gateway;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Gateway {
     /// Acts in each pause that lasts longer than `after`. Never returns.
@@ -84,7 +85,7 @@ impl Gateway {
     }
 
     async fn unreachable(&self, runs: BTreeSet<NodeRun>) -> BTreeSet<NodeRun> {
-        let probe = async |run| (!self.consensus.reaches(run).await).then_some(run);
+        let probe = async |run| (!self.consensus.reaches(run, REACH_TIMEOUT).await).then_some(run);
         join_all(runs.into_iter().map(probe)).await.into_iter().flatten().collect()
     }
 

@@ -5,6 +5,7 @@ pub mod clients;
 mod cut_off;
 mod peers;
 pub mod returning;
+mod topics;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use crate::config::node::{EdgeSettings, SlowClients};
 use crate::consensus::{Consensus, LeaseState};
 use crate::delivery::driver::Driver;
 use crate::delivery::listing::Listings;
+use crate::delivery::online::Online;
 use crate::delivery::presence::Presence;
 use crate::delivery::publishers::Publishers;
 use crate::delivery::{self, ConnectionHandle, Delivery};
@@ -51,6 +53,7 @@ pub struct Gateway {
     pub publishers: Arc<Publishers>,
     delivery: Arc<Delivery>,
     presence: Arc<Presence>,
+    online: Arc<Online>,
     inbound: Arc<Inbound>,
     web_pubsub: WebPubSub,
     disconnects: Arc<DisconnectRetrier>,
@@ -77,6 +80,7 @@ pub struct Limits {
     pub disconnect_retry_max: Duration,
     /// Maximum time for a standby to confirm a message.
     pub standby_timeout: Duration,
+    pub history_bytes_max: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -95,10 +99,20 @@ impl Gateway {
         limits: Limits,
         observers: (Arc<Load>, Arc<Metrics>),
     ) -> Arc<Gateway> {
-        let Limits { reply_bytes_max, hub_reply_bytes_max, disconnect_retry_max, standby_timeout } =
-            limits;
+        let Limits {
+            reply_bytes_max,
+            hub_reply_bytes_max,
+            disconnect_retry_max,
+            standby_timeout,
+            history_bytes_max,
+        } = limits;
         let (driver, taken_over) = Driver::new((consensus.clone(), fabric), stages, observers);
-        let settings = Settings { node: consensus.node(), disk: consensus.disk(), standby_timeout };
+        let settings = Settings {
+            node: consensus.node(),
+            disk: consensus.disk(),
+            standby_timeout,
+            history_bytes_max,
+        };
         let delivery = Delivery::new(Arc::new(driver), budget(edge), settings);
         let (publishers, presence) = (Publishers::new(&delivery), Presence::new(&delivery));
         let inbound =
@@ -108,6 +122,7 @@ impl Gateway {
         let relayed = mpsc::channel(RELAYED_MAX);
         let gateway = Arc::new(Gateway {
             web_pubsub: WebPubSub::new(&delivery, (&publishers, &presence), &inbound),
+            online: Online::new(&delivery, &presence),
             delivery,
             publishers,
             presence,
@@ -132,6 +147,9 @@ impl Gateway {
                 let key = if has_joined { RouteKey::JOINED } else { RouteKey::LEFT };
                 if let Some(gateway) = weak.upgrade() {
                     gateway.inbound.notify(&gateway.stages(), handle, key, Some(group));
+                    if has_joined {
+                        gateway.online.on_joined(handle, group);
+                    }
                 }
             })
         });
@@ -233,6 +251,11 @@ impl Gateway {
     pub async fn follow_evictions(self: Arc<Gateway>) {
         let delivery = delivery::follow_evictions(self.delivery.clone());
         tokio::join!(self.disconnects.clone().inherit(), delivery);
+    }
+
+    /// Call this again and again during a drain. Returns how much other nodes still have to take.
+    pub fn hand_over_histories(&self) -> usize {
+        self.delivery.hand_over_histories()
     }
 
     /// Number of this node's own connections that have ended and whose `$disconnect` call is not finished.

@@ -31,6 +31,9 @@ impl PostService for Gateway {
                 let then = |refused| reply.send(encode_refused(&refused));
                 self.delivery.on_records(owner, records, then);
             }
+            PeerRequest::Question(question) => {
+                self.delivery.on_question(run, question, |own| reply.send(own));
+            }
             PeerRequest::Flush(to) => self.delivery.on_flush(to, |is_done: bool| {
                 send(reply, is_done.then_some(()).ok_or(DeliverError::Unknown));
             }),

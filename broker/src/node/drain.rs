@@ -97,7 +97,7 @@ impl<'a> Shell<'a> {
     fn left(&self) -> Left {
         let uncommitted = match self.gateway.draining().ends_cluster() {
             true => 0,
-            false => self.consensus.registrar().backlog(),
+            false => self.gateway.hand_over_histories() + self.consensus.registrar().backlog(),
         };
         Left {
             connections: self.gateway.connections(),

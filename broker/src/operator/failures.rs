@@ -110,7 +110,7 @@ fn failure_of(
     let requests = failures.latest.iter().rev().map(|request| FailedRequest {
         at_ms: request.at_ms.cast_signed(),
         node_id,
-        connection_id: request.connection.to_string(),
+        connection_id: request.connection.map_or_else(String::new, |id| id.to_string()),
         request_id: request.request.map_or_else(String::new, |id| id.to_string()),
         duration_ms: request.duration_ms,
     });
@@ -143,6 +143,7 @@ fn reason_of(reason: core::FailureReason) -> (FailureReason, u16) {
         core::FailureReason::NoRoute => FailureReason::NoRoute,
         core::FailureReason::InvalidMessage => FailureReason::InvalidMessage,
         core::FailureReason::Throttled => FailureReason::Throttled,
+        core::FailureReason::UnknownStage => FailureReason::UnknownStage,
     };
     (reason, 0)
 }

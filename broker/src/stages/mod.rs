@@ -26,7 +26,7 @@ use crate::clock;
 use crate::config::Config;
 use crate::config::api::{
     AccessLogSettings, Api, BinaryMessages, ClientKind, HUB_STAGE, IntegrationSettings,
-    StageSettings,
+    StageSettings, TopicRules,
 };
 use crate::config::aws::AwsSettings;
 use crate::config::principals::{HubKey, PrincipalSettings};
@@ -36,6 +36,9 @@ use crate::integration::{Clients, Integration};
 use crate::stages::count_limit::CountLimit;
 use crate::stages::request_record::StageLog;
 use crate::telemetry::{Destination, Metrics, RouteMetrics, StageMetrics};
+
+/// No API or stage has a longer name.
+const NAME_BYTES_MAX: usize = 128;
 
 /// All stages of all APIs, built from one version of the configuration.
 pub struct Stages {
@@ -75,6 +78,8 @@ pub struct Stage {
     pub clients: ClientPolicy,
     accepts_plain_clients: bool,
     accepts_hub_clients: bool,
+    pub accepts_sse_clients: bool,
+    pub topics: TopicRules,
     /// Rate limit of the whole account.
     pub account: Option<Limiter>,
     /// Rate limit for the requests of hub clients for groups.
@@ -195,10 +200,11 @@ impl Stages {
     }
 
     /// Finds the stage for a client at a stage's URL.
-    pub fn for_plain_client(&self, host: &str, path: &str) -> Option<&Arc<Stage>> {
+    pub fn for_plain_client(&self, host: &str, path: &str, is_sse: bool) -> Option<&Arc<Stage>> {
         let (stage, rest) = self.resolve(host, path)?;
         // API Gateway, too, accepts one slash after the stage.
-        (matches!(rest, "" | "/") && stage.accepts_plain_clients).then_some(stage)
+        let accepts = if is_sse { stage.accepts_sse_clients } else { stage.accepts_plain_clients };
+        (matches!(rest, "" | "/") && accepts).then_some(stage)
     }
 
     /// Finds the stage for a client at a hub's URL.
@@ -227,7 +233,31 @@ impl Stages {
 
     /// The current version of an open connection's stage.
     pub fn of(&self, info: &ConnectionInfo) -> Option<&Arc<Stage>> {
-        self.by_api.get(&info.endpoint.api_id)?.get(&info.endpoint.stage)
+        self.named(&info.endpoint.api_id, &info.endpoint.stage)
+    }
+
+    pub fn named(&self, api: &str, stage: &str) -> Option<&Arc<Stage>> {
+        self.by_api.get(api)?.get(stage)
+    }
+
+    /// A backend has published to a stage that does not exist.
+    pub fn on_misdirected(&self, api: &str, stage: &str) {
+        let [api, stage] =
+            [api, stage].map(|name| name[..name.floor_char_boundary(NAME_BYTES_MAX)].into());
+        let kind = FailureKind {
+            api,
+            stage,
+            route: None,
+            integration: None,
+            reason: FailureReason::UnknownStage,
+        };
+        let request = FailedRequest {
+            at_ms: clock::epoch_ms(),
+            connection: None,
+            request: None,
+            duration_ms: None,
+        };
+        self.failures.lock().record(kind, request);
     }
 
     /// The `$disconnect` of a connection was not answered, and is not called again.
@@ -240,7 +270,8 @@ impl Stages {
             reason: FailureReason::GivenUp,
         };
         let at_ms = clock::epoch_ms();
-        let request = FailedRequest { at_ms, connection, request: None, duration_ms: None };
+        let request =
+            FailedRequest { at_ms, connection: Some(connection), request: None, duration_ms: None };
         self.failures.lock().record(kind, request);
     }
 }
@@ -342,6 +373,8 @@ impl StageBuilder<'_> {
             clients: self.policy(api, identity, settings),
             accepts_plain_clients: settings.accepts(ClientKind::Plain),
             accepts_hub_clients: settings.accepts(ClientKind::Hub),
+            accepts_sse_clients: settings.accepts(ClientKind::Sse),
+            topics: settings.topics.clone(),
             account: self.account.clone(),
             group_limiter: settings.group_throttle.map(|throttle| {
                 self.reload_state

@@ -202,7 +202,7 @@ impl<'a> RequestRecord<'a> {
         };
         let request = FailedRequest {
             at_ms: self.request.at_ms,
-            connection: self.info.connection,
+            connection: Some(self.info.connection),
             request: Some(self.request.id),
             duration_ms: self.called.as_ref().map(|called| called.latency_ms),
         };

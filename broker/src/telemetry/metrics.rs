@@ -8,6 +8,7 @@ use crate::telemetry::apis;
 use crate::telemetry::fabric::FabricMetrics;
 use crate::telemetry::load::LoadMetrics;
 use crate::telemetry::log_limit;
+use crate::telemetry::publishes::PublishMetrics;
 use crate::telemetry::registry::{ByLabel, Registry, Values, label};
 use crate::telemetry::span_export::SpanMetrics;
 use crate::telemetry::storage::StorageMetrics;
@@ -21,6 +22,7 @@ pub struct Metrics {
     pub admin: ListenerMetrics,
     pub integrations: IntegrationMetrics,
     pub posts: PostMetrics,
+    pub publishes: PublishMetrics,
     pub directory: DirectoryMetrics,
     pub drain: DrainMetrics,
     pub load: LoadMetrics,
@@ -256,6 +258,7 @@ impl Metrics {
             admin: ListenerMetrics::of_admin(registry),
             integrations: IntegrationMetrics::new(registry.begin("Integrations")),
             posts: PostMetrics::new(registry.begin("Posts")),
+            publishes: PublishMetrics::new(registry.begin("Publishes and histories")),
             directory: DirectoryMetrics::new(registry.begin("Directory and Raft")),
             load: LoadMetrics::new(registry.begin("Pauses and overload")),
             storage: StorageMetrics::new(registry.begin("Disk")),

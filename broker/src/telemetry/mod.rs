@@ -8,6 +8,7 @@ mod load;
 mod log;
 mod log_limit;
 mod metrics;
+mod publishes;
 mod registry;
 mod span_export;
 mod spans;

@@ -67,7 +67,7 @@ impl Requests {
                 ack.send(Err(AckError::Forbidden));
             }
             ClientFrame::JoinGroup { group, .. } => {
-                self.change(stages, (ack, in_flight), &Change::AddToGroups(vec![group.into()]));
+                self.change(stages, (ack, in_flight), &Change::join(vec![group.into()]));
             }
             ClientFrame::LeaveGroup { group, .. } => {
                 self.change(
@@ -250,5 +250,9 @@ fn ack_id_of(frame: &ClientFrame) -> Option<u64> {
 }
 
 fn result_of(outcome: Result<(), DeliverError>) -> Result<(), AckError> {
-    outcome.map_err(|_| AckError::InternalServerError)
+    outcome.map_err(|error| match error {
+        // The libraries repeat a request after other errors.
+        DeliverError::History(_) => AckError::Forbidden,
+        _ => AckError::InternalServerError,
+    })
 }

@@ -195,12 +195,15 @@ async fn published_messages_are_followed_to_each_node() {
     let (api_id, stage) = ("dev".to_owned(), "dev".to_owned());
     let everyone = Audience { api_id, stage, ..Default::default() };
     let (audience, news) = (Some(everyone.clone()), vec!["news".to_owned()]);
-    groups.add_to_groups(AddToGroupsRequest { audience, groups: news }).await.unwrap();
+    groups
+        .add_to_groups(AddToGroupsRequest { audience, groups: news, ..Default::default() })
+        .await
+        .unwrap();
     let members = Some(Members::Group("news".to_owned()));
     let audience = Some(Audience { members, ..everyone });
     let payload = Some(Payload::Text("hello".to_owned()));
     let mut request =
-        tonic::Request::new(PublishRequest { audience, payload, wait_for: 0, ttl_s: 0 });
+        tonic::Request::new(PublishRequest { audience, payload, ..Default::default() });
     request.metadata_mut().insert("traceparent", SAMPLED.parse().unwrap());
     groups.publish(request).await.unwrap();
     for client in &mut clients {

@@ -69,7 +69,7 @@ impl Stage {
 
     async fn publish(&mut self, index: usize, audience: Audience, text: &str) -> u64 {
         let payload = Some(Payload::Text(text.to_owned()));
-        let request = PublishRequest { audience: Some(audience), payload, wait_for: 0, ttl_s: 0 };
+        let request = PublishRequest { audience: Some(audience), payload, ..Default::default() };
         let reached = self.groups[index].publish(request).await.unwrap().into_inner().reached;
         accepted(reached)
     }
@@ -186,7 +186,11 @@ async fn a_join_is_in_force_at_every_node_once_it_is_acknowledged() {
     let mut client = stage.client(0, "user=ann").await;
     for round in 0..30 {
         let (groups, audience) = (vec!["room".to_owned()], Some(user("ann")));
-        let add = AddToGroupsRequest { audience: audience.clone(), groups: groups.clone() };
+        let add = AddToGroupsRequest {
+            audience: audience.clone(),
+            groups: groups.clone(),
+            ..Default::default()
+        };
         let added = stage.groups[round % NODES].add_to_groups(add).await.unwrap().into_inner();
         assert_eq!(accepted(added.reached), 1);
         let text = round.to_string();
@@ -214,7 +218,7 @@ async fn messages_of_a_stream_reach_each_member_in_order() {
             audience: Some(group("room")),
             payload: Some(Payload::Text(sequence.to_string())),
             wait_for: WaitFor::Written.into(),
-            ttl_s: 0,
+            ..Default::default()
         };
         PublishManyRequest { sequence, publish: Some(publish) }
     };
@@ -333,7 +337,11 @@ async fn backends_are_told_of_changes_of_groups() {
     let (audience, groups_of) =
         (Some(audience(Some(Members::ConnectionId(connection_id)))), vec!["room".to_owned()]);
     for _ in 0..2 {
-        let add = AddToGroupsRequest { audience: audience.clone(), groups: groups_of.clone() };
+        let add = AddToGroupsRequest {
+            audience: audience.clone(),
+            groups: groups_of.clone(),
+            ..Default::default()
+        };
         groups.add_to_groups(add).await.unwrap();
     }
     let remove = RemoveFromGroupsRequest { audience, groups: groups_of };
@@ -385,7 +393,11 @@ async fn invalid_requests_say_what_is_wrong() {
         let error = stage.groups[0].publish(publish).await.unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::InvalidArgument, message));
     }
-    let add = AddToGroupsRequest { audience: Some(user("ann")), groups: Vec::new() };
+    let add = AddToGroupsRequest {
+        audience: Some(user("ann")),
+        groups: Vec::new(),
+        ..Default::default()
+    };
     let error = stage.groups[0].add_to_groups(add).await.unwrap_err();
     assert_eq!(error.message(), "groups: must have 1 to 100 names");
 }

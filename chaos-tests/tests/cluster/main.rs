@@ -41,6 +41,7 @@ mod outages;
 mod outcomes;
 mod overload;
 mod pauses;
+mod publishing;
 mod recovery;
 mod references;
 mod reload;

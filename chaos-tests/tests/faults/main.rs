@@ -6,6 +6,7 @@
 
 mod detours;
 mod full_disks;
+mod histories;
 mod overload;
 mod recovery;
 mod slow_link;

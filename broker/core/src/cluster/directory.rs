@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::homes::{Assignment, HomeChange, Homes, PartitionId};
 use super::orphan_scan::OrphanScan;
 use super::shard::{CommonParts, Shard};
 pub use super::shard::{Context, Entry, StoredEntry};
@@ -38,6 +39,7 @@ pub struct Directory {
     version: u32,
     runs: BTreeMap<NodeRun, Run>,
     latest: BTreeMap<NodeId, u32>,
+    homes: Homes,
     shards: Vec<Arc<Shard>>,
     common_parts: CommonParts,
 }
@@ -108,6 +110,7 @@ pub struct Update {
     pub closed: Vec<ConnectionId>,
     /// In order: a topic may be added and removed several times.
     pub topics: Vec<TopicChange>,
+    pub homes: Vec<HomeChange>,
 }
 
 /// The result of a command.
@@ -139,6 +142,7 @@ pub struct Header {
     pub version: u32,
     pub runs: Vec<(NodeRun, Run)>,
     pub latest: Vec<(NodeId, u32)>,
+    pub homes: Homes,
 }
 
 /// The snapshot is corrupt: no directory could have written it.
@@ -159,6 +163,7 @@ impl Default for Directory {
             version: 1,
             runs: BTreeMap::new(),
             latest: BTreeMap::new(),
+            homes: Homes::default(),
             shards: vec![Arc::default(); SHARDS],
             common_parts: CommonParts::default(),
         }
@@ -167,9 +172,9 @@ impl Default for Directory {
 
 impl PartialEq for Directory {
     fn eq(&self, other: &Directory) -> bool {
-        let Directory { epoch, version, runs, latest, shards, common_parts: _ } = self;
+        let Directory { epoch, version, runs, latest, homes, shards, common_parts: _ } = self;
         (epoch, version, runs) == (&other.epoch, &other.version, &other.runs)
-            && (latest, shards) == (&other.latest, &other.shards)
+            && (latest, homes, shards) == (&other.latest, &other.homes, &other.shards)
     }
 }
 
@@ -240,6 +245,19 @@ impl Directory {
         self.current_runs().filter(move |(_, run)| run.has_topic(topic))
     }
 
+    /// The current runs that keep the histories of a partition.
+    pub fn assignment(&self, partition: PartitionId) -> Assignment {
+        let Assignment { term, home, standby } =
+            self.homes.0.get(&partition).copied().unwrap_or_default();
+        let current = |run: Option<NodeRun>| run.filter(|run| self.is_current(*run));
+        Assignment { term, home: current(home), standby: current(standby) }
+    }
+
+    /// The partitions that were ever used.
+    pub fn partitions(&self) -> impl Iterator<Item = (PartitionId, Assignment)> {
+        self.homes.0.keys().map(|partition| (*partition, self.assignment(*partition)))
+    }
+
     pub fn connections_of(&self, run: NodeRun) -> u64 {
         self.runs.get(&run).map_or(0, |run| run.connections)
     }
@@ -294,14 +312,15 @@ impl Directory {
             version: self.version,
             runs: self.runs.iter().map(|(id, run)| (*id, run.clone())).collect(),
             latest: self.latest.iter().map(|(node, latest)| (*node, *latest)).collect(),
+            homes: self.homes.clone(),
         }
     }
 
     /// Creates a directory without entries. Add them with [`Directory::restore_entry`].
     pub fn restore(header: Header) -> Result<Directory, RestoreError> {
-        let Header { epoch, version, runs, latest } = header;
+        let Header { epoch, version, runs, latest, homes } = header;
         let latest = latest.into_iter().collect();
-        let mut directory = Directory { epoch, version, latest, ..Directory::default() };
+        let mut directory = Directory { epoch, version, latest, homes, ..Directory::default() };
         for (id, run) in runs {
             let run = Run { connections: 0, topics: Topics::default(), ..run };
             if directory.runs.insert(id, run).is_some() {
@@ -365,7 +384,7 @@ impl Directory {
 
     fn update(&mut self, run: NodeRun, update: &Update) -> Applied {
         let Some(known) = self.runs.get_mut(&run) else { return Applied::Fenced };
-        let Update { number, opened, taken_over, standbys, closed, topics } = update;
+        let Update { number, opened, taken_over, standbys, closed, topics, homes } = update;
         if *number <= known.updates {
             return Applied::Repeated;
         }
@@ -389,6 +408,9 @@ impl Directory {
         for connection in closed {
             self.close(run, *connection);
         }
+        let is_current =
+            |run: &NodeRun| self.runs.get(run).is_some_and(|own| own.evicted_at.is_none());
+        homes.iter().for_each(|change| self.homes.apply(run, *change, is_current));
         Applied::Updated
     }
 
@@ -479,7 +501,7 @@ impl Update {
     /// Number of changes.
     pub fn len(&self) -> usize {
         let connections = self.opened.len() + self.taken_over.len() + self.closed.len();
-        connections + self.standbys.len() + self.topics.len()
+        connections + self.standbys.len() + self.topics.len() + self.homes.len()
     }
 
     pub fn is_empty(&self) -> bool {

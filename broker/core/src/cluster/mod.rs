@@ -5,6 +5,7 @@ pub mod backlog;
 pub mod directory;
 pub mod drain;
 pub mod group;
+pub mod homes;
 pub mod listing;
 pub mod liveness;
 pub mod membership;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::cluster::directory::Directory;
+use crate::cluster::homes::PartitionId;
 use crate::ids::{ConnectionId, DiskId, NodeRun};
 
 /// Where a connection is, according to one replica of the directory.
@@ -80,6 +81,14 @@ pub fn standbys(directory: &Directory, connection: ConnectionId, owner: NodeRun)
     others
 }
 
+/// The runs that can keep the histories of a partition, the preferred one first.
+pub fn homes(directory: &Directory, partition: PartitionId) -> Vec<NodeRun> {
+    let mut runs: Vec<_> = directory.current_runs().map(|(run, _)| run).collect();
+    let weight = |run: &NodeRun| mix(u64::from(run.node.0) << 8 | u64::from(partition));
+    runs.sort_by_key(|run| std::cmp::Reverse(weight(run)));
+    runs
+}
+
 /// Uses the node and not the run, so that a node keeps its share after a restart. The standard library's hash is not
 /// used because it may change between compiler versions.
 fn weight(connection: ConnectionId, run: NodeRun) -> u64 {
@@ -87,7 +96,7 @@ fn weight(connection: ConnectionId, run: NodeRun) -> u64 {
 }
 
 /// SplitMix64's finalizer (Steele, Lea, Flood: Fast splittable pseudorandom number generators).
-fn mix(word: u64) -> u64 {
+pub(crate) fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     word ^ (word >> 31)

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use crate::cluster::directory::{Context, TopicChange, Update};
+use crate::cluster::homes::HomeChange;
 use crate::ids::{ConnectionId, NodeRun};
 
 /// Maximum number of changes per update. Enough to commit a burst of new connections at once, and small enough that
@@ -38,6 +39,7 @@ pub enum Change {
     Closed(ConnectionId),
     /// This run has its first connection of a topic, or has none any more.
     Topic(TopicChange),
+    Home(HomeChange),
 }
 
 impl UpdateBatcher {
@@ -104,6 +106,7 @@ impl UpdateBatcher {
                 }
                 Some(Change::Closed(connection)) => update.closed.push(connection),
                 Some(Change::Topic(change)) => update.topics.push(change),
+                Some(Change::Home(change)) => update.homes.push(change),
                 None => break,
             }
         }

@@ -62,6 +62,11 @@ impl IdempotencyKey {
         IdempotencyKey(half)
     }
 
+    /// A shorter form, which differs between topics.
+    pub fn within(self, topic: u64) -> u64 {
+        u128::from_le_bytes(self.0) as u64 ^ topic
+    }
+
     pub fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }

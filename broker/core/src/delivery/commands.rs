@@ -10,6 +10,7 @@ use crate::delivery::handle::Handle;
 use crate::delivery::host::{Host, Responder};
 use crate::delivery::tally::Tally;
 use crate::message::command::{Change, Command, PermissionCommand};
+use crate::message::history::Replay;
 use crate::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
 use crate::message::permissions::{PermissionAction, TooManyExceptions};
 use crate::message::topic::Audience;
@@ -21,7 +22,12 @@ const CALLS_MAX: u32 = 2000;
 
 impl<H: Host> Delivery<H> {
     /// For backends. The command takes effect before this returns.
-    pub(super) fn apply(&self, handle: &Arc<Handle<H>>, command: &Command, responder: Responder) {
+    pub(super) fn apply(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        command: &Command,
+        responder: Responder,
+    ) {
         match command {
             Command::Post(post) => {
                 let outgoing = (self.host.now(), &Outgoing::for_one(post));
@@ -33,7 +39,7 @@ impl<H: Host> Delivery<H> {
                 let (info, details) = (Arc::new(handle.info.clone()), Box::new(handle.details()));
                 responder(Ok(CommandResult::Found { info, details }));
             }
-            Command::Change(Change::AddToGroups(_))
+            Command::Change(Change::AddToGroups(..))
                 if handle.read(|session| session.calls.in_flight()) >= CALLS_MAX =>
             {
                 responder(Err(DeliverError::BUSY));
@@ -43,12 +49,19 @@ impl<H: Host> Delivery<H> {
     }
 
     /// Makes a change at once, and answers when it is certain to last.
-    pub fn change(&self, handle: &Arc<Handle<H>>, change: &Change, responder: Responder) {
+    pub fn change(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        change: &Change,
+        responder: Responder,
+    ) {
         if handle.is_over() {
             return gone(handle, responder);
         }
         let changed = match change {
-            Change::AddToGroups(groups) => return self.add_to_groups(handle, groups, responder),
+            Change::AddToGroups(groups, replay) => {
+                return self.add_to_groups(handle, (groups, replay), responder);
+            }
             Change::RemoveFromGroups(groups) => {
                 let all = || handle.read(|own| own.profile.groups().iter().cloned().collect());
                 for group in if groups.is_empty() { all() } else { groups.clone() } {
@@ -76,8 +89,14 @@ impl<H: Host> Delivery<H> {
         handle.with(|session, out| session.confirm(confirmed, out));
     }
 
-    fn add_to_groups(&self, handle: &Arc<Handle<H>>, groups: &[Arc<str>], responder: Responder) {
-        let joins = self.members.join(handle, groups.iter().cloned().map(Audience::Group));
+    fn add_to_groups(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        (groups, replay): (&[Arc<str>], &Replay),
+        responder: Responder,
+    ) {
+        let audiences: Vec<_> = groups.iter().cloned().map(Audience::Group).collect();
+        let joins = self.members.join(handle, audiences.iter().cloned(), replay);
         let ended = handle.clone();
         let joined = Tally::new(Ok(()), move |outcome: Outcome| match outcome {
             Err(DeliverError::Gone) => gone(&ended, responder),
@@ -87,7 +106,11 @@ impl<H: Host> Delivery<H> {
         // Also if only some have succeeded.
         let copied = Box::new(|answer: Answered| copied.add(|all| *all = answer.and(*all)));
         handle.with(|session, out| session.confirm(copied, out));
-        self.members.when_joined(handle, joins, |own| joined.add(|all| *all = all.and(own)));
+        let (delivery, own) = (self.clone(), handle.clone());
+        self.when_joined(handle, joins, move |outcome| {
+            let then = move |read: Outcome| joined.add(|all| *all = all.and(outcome).and(read));
+            delivery.begin_reading(&own, |audience| audiences.contains(audience), then);
+        });
     }
 }
 

@@ -17,6 +17,7 @@ use crate::delivery::host::{BoxThen, Host, Report, Then};
 use crate::delivery::tally::Tally;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::{ConnectionId, NodeRun};
+use crate::message::history::Replay;
 use crate::message::topic::Audience;
 use crate::session::record::{CopyRecord, Numbered, Record, Refused};
 use crate::session::{Applied, Session};
@@ -183,13 +184,13 @@ impl<H: Host> Delivery<H> {
     }
 
     fn join_copy(
-        &self,
+        self: &Arc<Self>,
         handle: &Arc<Handle<H>>,
         audiences: impl Iterator<Item = Audience>,
         then: BoxThen<bool>,
     ) {
-        let joins = self.members.join(handle, audiences);
-        self.members.when_joined(handle, joins, |joined| then(joined.is_ok()));
+        let joins = self.members.join(handle, audiences, &Replay::default());
+        self.when_joined(handle, joins, |joined| then(joined.is_ok()));
     }
 
     /// Takes a connection over. From now on, its owner can accept nothing for it. Tells whether this node has it then.
@@ -236,6 +237,7 @@ impl<H: Host> Delivery<H> {
             handle.close(CloseCause::Fenced);
         }
         self.members.show(handle);
+        self.read_again(handle, |_| true);
         self.host.on_taken_over(handle.clone());
         copy.into_iter().flat_map(|copy| copy.takers).for_each(|then| then(true));
     }

@@ -2,21 +2,31 @@
 //!
 //! A publish is queued before the call returns, which keeps the order. It also reaches copies. Other requests leave copies
 //! alone and report them, so that the caller's node asks again.
+//!
+//! A publish with a known idempotency key is not queued again. Connections that were elsewhere at the first attempt remember
+//! their last keys themselves.
 
 use std::mem;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::connection::outbox::Progress;
+use crate::connection::recent::Fingerprint;
 use crate::delivery::Delivery;
 use crate::delivery::handle::Handle;
 use crate::delivery::host::{BoxThen, Host, Known, Responder, Spread};
+use crate::delivery::repeats::First;
+use crate::delivery::spread::Total;
 use crate::delivery::tally::Tally;
-use crate::ids::NodeRun;
+use crate::ids::{ConnectionId, NodeRun};
 use crate::message::command::{AudienceRequest, Command};
-use crate::message::outcome::{Answered, DeliverError, Reached};
+use crate::message::notice::Notice;
+use crate::message::outcome::{Answered, DeliverError, Outcome, Reached};
+use crate::message::post::{Body, Post};
+use crate::message::topic::Topic;
 use crate::session::Session;
 use crate::session::budget::Backlog;
+use crate::session::effects::Effects;
 use crate::session::outgoing::Outgoing;
 
 /// Members that are changed before other work gets a turn.
@@ -24,12 +34,13 @@ const SLICE: usize = 128;
 
 impl<H: Host> Delivery<H> {
     /// Continues once the outcome for all connections of `run`, this node's, is known.
-    pub(super) fn fan_out(self: &Arc<Self>, run: NodeRun, spread: &Spread, then: BoxThen<Reached>) {
+    pub(super) fn fan_out(self: &Arc<Self>, run: NodeRun, spread: &Spread, then: BoxThen<Total>) {
         let request = &spread.request;
         if let Command::Post(post) = &request.command {
             let outgoing = Outgoing::for_topic(post, &request.topic, spread.publication);
             return self.publish(request, &outgoing, then);
         }
+        let then: BoxThen<Reached> = Box::new(|reached| then(Ok(reached)));
         if request.taken_over_after.is_none() {
             // At once, while no member can have moved to a node that the sender does not know of.
             return self.apply_to_members(run, request, then);
@@ -49,31 +60,51 @@ impl<H: Host> Delivery<H> {
         });
     }
 
-    fn publish(&self, request: &AudienceRequest, outgoing: &Outgoing<'_>, then: BoxThen<Reached>) {
-        let (now, observer) = (self.host.now(), self.host.on_fan_out(request));
-        let tally = Tally::new(Reached::default(), |reached: Reached| {
+    fn publish(
+        self: &Arc<Self>,
+        request: &AudienceRequest,
+        outgoing: &Outgoing<'_>,
+        then: BoxThen<Total>,
+    ) {
+        let (now, topic, body) = (self.host.now(), &request.topic, &outgoing.post.body);
+        let key = outgoing.publication.and_then(|id| id.key).map(|key| (&topic.api, key));
+        let mut first = None;
+        if let Some(key) = key {
+            let fingerprint = Fingerprint::of(&body.plain());
+            let own = First { fingerprint, takeovers: self.copies.takeovers(), rejected: 0 };
+            first = self.repeats.on_attempt(now, key, own);
+            if first.is_some_and(|first| first.fingerprint != fingerprint) {
+                return then(Err(DeliverError::KeyReused));
+            }
+        }
+        let observer = self.host.on_fan_out(request);
+        let tally = Tally::new(Reached::default(), move |mut reached: Reached| {
+            let rejected = first.map_or(0, |first| first.rejected.min(reached.accepted));
+            (reached.accepted, reached.rejected) =
+                (reached.accepted - rejected, reached.rejected + rejected);
             observer.into_iter().for_each(|observer| observer(reached.clone()));
-            then(reached);
+            then(Ok(reached));
         });
-        let (mut reached, mut backlog) = (Reached::default(), Backlog::default());
-        let mut recipients = H::Recipients::default();
-        self.members.for_each(&request.topic, |handle| {
-            reached.members_seen += 1;
+        let mut fan_out = FanOut {
+            now,
+            request,
+            outgoing,
+            first,
+            tally,
+            reached: Reached::default(),
+            refused: 0,
+        };
+        let (mut backlog, mut recipients, mut behind) =
+            (Backlog::default(), H::Recipients::default(), Vec::new());
+        self.members.for_each(topic, |handle| {
+            fan_out.reached.members_seen += 1;
             let wakes = handle.with(|session, out| {
-                if !is_for(request, handle, session) {
-                    return false;
-                }
-                backlog.add(session.backlog());
-                if outgoing.post.progress == Progress::Accepted || session.is_over() {
-                    let outcome = handle.queue((session, out), (now, outgoing), None);
-                    let is_closed = outcome == Err(DeliverError::TooSlow) && session.is_over();
-                    reached.closed += u64::from(is_closed);
-                    reached.count(outcome);
-                } else {
-                    let tally = tally.split();
-                    let sender = |answer: Answered| tally.add(|sum| sum.count(answer.map(drop)));
-                    // The sender gets the outcome.
-                    let _ = handle.queue((session, out), (now, outgoing), Some(Box::new(sender)));
+                if body.mark().is_some() {
+                    behind
+                        .extend(fan_out.of_history(handle, (session, out)).then(|| handle.clone()));
+                } else if is_for(request, handle, session) {
+                    backlog.add(session.backlog());
+                    fan_out.give(handle, (session, out));
                 }
                 mem::take(&mut out.wakes)
             });
@@ -81,9 +112,34 @@ impl<H: Host> Delivery<H> {
                 self.host.add_recipient(&mut recipients, handle);
             }
         });
+        let FanOut { tally, mut reached, refused, .. } = fan_out;
+        if let (Some(key), None, 1..) = (key, first, refused) {
+            self.repeats.on_rejected(key, refused);
+        }
+        self.catch_up(topic, behind);
         let fullness = self.budget.fullness(backlog.bytes());
-        reached.busy = self.host.wake_recipients(&request.topic, recipients, fullness);
+        reached.busy = self.host.wake_recipients(topic, recipients, fullness);
         tally.add(|sum| sum.add(reached));
+    }
+
+    /// Queues a notice for the members of a topic at this node that can get it.
+    pub fn notify(
+        &self,
+        topic: &Topic,
+        notice: Notice<'_>,
+        mut is_for: impl FnMut(ConnectionId) -> bool,
+    ) {
+        let (now, post) =
+            (self.host.now(), Post::from(Body::Typed(notice.content(&topic.audience))));
+        let outgoing = Outgoing::reply(&post);
+        self.members.for_each(topic, |handle| {
+            handle.with(|session, out| {
+                if session.profile.encoding().is_some() && is_for(handle.info.connection) {
+                    // As for other messages, a client that does not read misses it or is closed.
+                    let _ = session.queue(now, &outgoing, out);
+                }
+            });
+        });
     }
 
     /// Counts, lists or changes the members that this node owns.
@@ -151,6 +207,68 @@ impl<H: Host> Delivery<H> {
             self.change_all(handles, command, tally);
         });
     }
+}
+
+/// One publish at this node.
+struct FanOut<'f> {
+    now: Instant,
+    request: &'f AudienceRequest,
+    outgoing: &'f Outgoing<'f>,
+    /// Set if this is a repetition.
+    first: Option<First>,
+    tally: Tally<Reached>,
+    reached: Reached,
+    /// Members that stay open without the message.
+    refused: u64,
+}
+
+type Locked<'l> = (&'l mut Session<Responder>, &'l mut Effects<Responder>);
+
+impl FanOut<'_> {
+    fn give<H: Host>(&mut self, handle: &Handle<H>, (session, out): Locked<'_>) {
+        let (progress, message) = (self.outgoing.post.progress, (self.now, self.outgoing));
+        session.copied_from().into_iter().for_each(|owner| self.reached.count_copy(owner));
+        let has_it = !session.is_over()
+            && self.first.is_some_and(|first| session.takeover() <= first.takeovers);
+        if progress == Progress::Accepted || session.is_over() {
+            let outcome = if has_it { Ok(()) } else { handle.queue((session, out), message, None) };
+            self.reached.closed +=
+                u64::from(outcome == Err(DeliverError::TooSlow) && session.is_over());
+            self.refused += u64::from(is_refusal(outcome, session));
+            return self.reached.count(outcome);
+        }
+        let tally = self.tally.split();
+        let sender = Box::new(|answer: Answered| tally.add(|sum| sum.count(answer.map(drop))));
+        match has_it {
+            true => session.wait(session.last_queued(), progress, sender, out),
+            // The sender gets the outcome.
+            false => {
+                self.refused += u64::from(is_refusal(
+                    handle.queue((session, out), message, Some(sender)),
+                    session,
+                ));
+            }
+        }
+    }
+
+    /// True if the member must read the history, and has no reader yet.
+    fn of_history<H: Host>(&mut self, handle: &Handle<H>, (session, out): Locked<'_>) -> bool {
+        let Some(mark) = self.outgoing.post.body.mark().filter(|_| !session.is_over()) else {
+            return false;
+        };
+        let is_left_out = self.request.except.contains(&handle.info.connection);
+        self.reached.accepted += u64::from(!is_left_out);
+        session.on_published((&self.request.topic.audience, mark.position), |session| {
+            match is_left_out {
+                true => Ok(()),
+                false => handle.queue((session, out), (self.now, self.outgoing), None),
+            }
+        })
+    }
+}
+
+fn is_refusal(outcome: Outcome, session: &Session<Responder>) -> bool {
+    outcome.is_err() && !session.is_over()
 }
 
 fn is_for<H: Host>(

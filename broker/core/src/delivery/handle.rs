@@ -107,7 +107,7 @@ impl<H: Host> Handle<H> {
     pub fn reply(self: &Arc<Self>, body: Body) -> Outcome {
         let now = self.delivery.host.now();
         self.with(|session, out| {
-            let post = Post::from(match (session.profile.protocol(), body) {
+            let post = Post::from(match (session.profile.encoding(), body) {
                 (None, Body::Unchecked(message, _)) => Body::Encoded(message),
                 (_, body) => body,
             });

@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::cluster::directory::Directory;
+use crate::cluster::liveness::BootTime;
 use crate::cluster::update_batcher::{Change, ChangeNumber};
 use crate::delivery::handle::Handle;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::NodeRun;
 use crate::message::command::{AudienceRequest, ConnectionRequest};
+use crate::message::history::{Gap, Rule};
 use crate::message::member_view::MemberEvent;
 use crate::message::outcome::{Answered, DeliverError, Reached};
 use crate::message::publication::PublicationId;
@@ -44,6 +46,9 @@ pub trait Host: Sized + Send + Sync + 'static {
     const LANES: u64;
 
     fn now(&self) -> Instant;
+
+    /// The clock for leases.
+    fn boot_time(&self) -> BootTime;
 
     fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static);
 
@@ -103,7 +108,22 @@ pub trait Host: Sized + Send + Sync + 'static {
         then: impl Then<Option<bool>>,
     );
 
+    /// Carries a question of delivery itself to [`Delivery::on_question`](super::Delivery::on_question), and its reply back.
+    fn ask(
+        &self,
+        to: (NodeRun, u64),
+        question: Bytes,
+        timeout: Duration,
+        then: impl Then<Result<Bytes, Lost>>,
+    );
+
+    /// Whether the process of a run answers, however busy it is.
+    fn probe(&self, run: NodeRun, timeout: Duration, then: impl Then<bool>);
+
     // ---- connections ----
+
+    /// `None` if the topic has no history.
+    fn history(&self, topic: &Topic) -> Option<Rule>;
 
     /// The connection's task has work.
     fn wake(&self, handle: &Handle<Self>);
@@ -208,6 +228,12 @@ pub enum Report {
     Copies(usize),
     /// This run begins to take over this many connections of evicted runs.
     Orphans(NodeRun, usize),
+    /// The histories at this node, as home or standby, their memory, and those that no other node has.
+    Histories { count: usize, bytes: u64, unprotected: usize },
+    /// Old messages were dropped to stay within the budget for histories.
+    Trimmed,
+    /// A reader was told that it has missed messages.
+    Missed(Gap),
 }
 
 impl Standing {

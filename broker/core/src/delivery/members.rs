@@ -10,14 +10,16 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use indexmap::IndexSet;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use crate::cluster::directory::TopicChange;
 use crate::cluster::update_batcher::{Change, ChangeNumber};
+use crate::delivery::Delivery;
 use crate::delivery::handle::Handle;
 use crate::delivery::host::{Host, Then};
 use crate::ids::{ConnectionId, NodeRun};
 use crate::message::group_state::{Texts, TooLong};
+use crate::message::history::Replay;
 use crate::message::member_view::{Member, MemberEvent};
 use crate::message::outcome::{DeliverError, Outcome};
 use crate::message::topic::{Audience, Topic, TopicId};
@@ -27,6 +29,8 @@ const SHARDS: usize = 64;
 pub struct Members<H: Host> {
     host: Arc<H>,
     shards: [RwLock<Shard<H>>; SHARDS],
+    /// Topics that were not announced yet. Each join that waits for its commit takes all up to its own.
+    added: Mutex<Vec<(NodeRun, ChangeNumber, TopicId)>>,
 }
 
 type Shard<H> = BTreeMap<TopicId, SameId<H>>;
@@ -57,7 +61,8 @@ pub enum StateError {
 
 impl<H: Host> Members<H> {
     pub(super) fn new(host: &Arc<H>) -> Members<H> {
-        Members { host: host.clone(), shards: std::array::from_fn(|_| RwLock::default()) }
+        let shards = std::array::from_fn(|_| RwLock::default());
+        Members { host: host.clone(), shards, added: Mutex::default() }
     }
 
     /// Joins as many as possible.
@@ -65,10 +70,11 @@ impl<H: Host> Members<H> {
         &self,
         handle: &Arc<Handle<H>>,
         audiences: impl IntoIterator<Item = Audience>,
+        replay: &Replay,
     ) -> Joins {
         let mut joins = Joins { last: None, outcome: Ok(()) };
         for audience in audiences {
-            match self.add(handle, handle.topic(audience)) {
+            match self.add(handle, handle.topic(audience), replay) {
                 Ok(change) => joins.last = joins.last.max(Some(change)),
                 Err(error) => joins.outcome = joins.outcome.and(Err(error)),
             }
@@ -76,24 +82,31 @@ impl<H: Host> Members<H> {
         joins
     }
 
-    /// Continues once every message that is published later reaches the connection.
-    pub(super) fn when_joined(&self, handle: &Handle<H>, joins: Joins, then: impl Then<Outcome>) {
-        let Joins { last: Some(last), outcome } = joins else { return then(joins.outcome) };
-        self.host.when_committed(handle.owner, Some(last), move |is_committed| {
-            then(if is_committed { outcome } else { Err(DeliverError::FENCED) });
-        });
-    }
-
-    fn add(&self, handle: &Arc<Handle<H>>, topic: Topic) -> Result<ChangeNumber, DeliverError> {
-        let (id, run) = (topic.id(), handle.owner);
+    fn add(
+        &self,
+        handle: &Arc<Handle<H>>,
+        topic: Topic,
+        replay: &Replay,
+    ) -> Result<ChangeNumber, DeliverError> {
+        let (id, run, rule) = (topic.id(), handle.owner, self.host.history(&topic));
         let mut shard = self.shard(id).write();
         let is_visible = handle.with(|session, _| {
-            session.profile.join(&topic.audience).map(|()| session.profile.is_visible)
+            // A copy gets its positions from the owner.
+            let (rule, profile) = (rule.filter(|_| !session.is_copy()), &mut session.profile);
+            if rule.is_some() && !profile.may_follow(id) {
+                return Err(DeliverError::TooManyGroups);
+            }
+            profile.join(&topic.audience)?;
+            if let Some(rule) = rule {
+                profile.follows_mut().add((id, &topic.audience), replay, rule.replay);
+            }
+            Ok(profile.is_visible)
         })?;
         let same_id = shard.entry(id).or_insert(SameId { run, added: None, topics: Vec::new() });
         if same_id.added.is_none() || same_id.run != run {
             let change = Change::Topic(TopicChange { topic: id, is_added: true });
             (same_id.run, same_id.added) = (run, self.host.change(run, change));
+            self.added.lock().extend(same_id.added.map(|change| (run, change, id)));
         }
         let (topic, connections) =
             match same_id.topics.iter_mut().position(|(other, _)| *other == topic) {
@@ -198,6 +211,18 @@ impl<H: Host> Members<H> {
         find(&shard, topic).into_iter().flatten().map(|ById(handle)| handle).for_each(visit);
     }
 
+    /// This node's run, if it has members of a topic.
+    pub(super) fn run_of(&self, topic: TopicId) -> Option<NodeRun> {
+        self.shard(topic).read().get(&topic).map(|same_id| same_id.run)
+    }
+
+    /// The topics that a run has added up to a change, each once.
+    pub(super) fn take_added(&self, run: Option<NodeRun>, change: ChangeNumber) -> Vec<u64> {
+        let mut added = self.added.lock();
+        let due = added.extract_if(.., |(own, number, _)| (Some(*own), *number) <= (run, change));
+        due.map(|(.., topic)| topic.0).collect()
+    }
+
     /// Number of topic IDs with members.
     pub(super) fn topics(&self) -> usize {
         self.shards.iter().map(|shard| shard.read().len()).sum()
@@ -206,6 +231,23 @@ impl<H: Host> Members<H> {
     fn shard(&self, TopicId(hash): TopicId) -> &RwLock<Shard<H>> {
         // The directory uses the lowest bits.
         &self.shards[(hash >> 32) as usize % SHARDS]
+    }
+}
+
+impl<H: Host> Delivery<H> {
+    /// Continues once every message that is published later reaches the connection.
+    pub(super) fn when_joined(
+        self: &Arc<Self>,
+        handle: &Handle<H>,
+        joins: Joins,
+        then: impl Then<Outcome>,
+    ) {
+        let Joins { last: Some(last), outcome } = joins else { return then(joins.outcome) };
+        let (delivery, run) = (self.clone(), handle.owner);
+        self.host.when_committed(run, Some(last), move |is_committed| match is_committed {
+            true => delivery.announce(run, last, move |()| then(outcome)),
+            false => then(Err(DeliverError::FENCED)),
+        });
     }
 }
 

@@ -3,22 +3,30 @@
 //! A [`Delivery`] is one node's part. It learns of the world and acts on it only through its [`Host`], so the simulation runs
 //! the same code as a node. Each file has one machine, with its own locks: none is for the whole node.
 //!
-//! Locks are taken in this order: a topic's requests, the copies, the members, a session, the queue of records.
+//! Locks are taken in this order: a topic's requests, a partition of histories, the copies, the members, a session,
+//! the queue of records.
 
 mod commands;
 mod copies;
 mod fan_out;
 mod flush;
 pub mod handle;
+mod history;
 pub mod host;
+mod leases;
 pub mod members;
 mod posts;
+mod question;
 mod records;
 pub mod registry;
+mod repeats;
+mod rescue;
+mod silence;
 mod spread;
 mod standbys;
 mod tally;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,20 +34,26 @@ use crate::auth::scope::Scope;
 use crate::delivery::copies::Copies;
 use crate::delivery::flush::Flushes;
 use crate::delivery::handle::Handle;
+use crate::delivery::history::Histories;
 use crate::delivery::host::{BoxThen, Host, Known, Then};
+use crate::delivery::leases::Leases;
 use crate::delivery::members::Members;
 use crate::delivery::posts::Posts;
 use crate::delivery::records::Records;
 use crate::delivery::registry::Registry;
+use crate::delivery::repeats::Repeats;
+use crate::delivery::rescue::Dispensable;
+use crate::delivery::silence::{Hooks, Silence};
 use crate::delivery::spread::Spreads;
 use crate::delivery::standbys::Standbys;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+use crate::message::history::Replay;
 use crate::message::outcome::{Answered, Outcome};
 use crate::message::topic::Audience;
 use crate::session::Session;
 use crate::session::budget::Budget;
-use crate::session::profile::Client;
+use crate::session::profile::{Client, Wishes};
 
 /// How often to call [`Delivery::review`].
 pub const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +71,12 @@ pub struct Delivery<H: Host> {
     standbys: Standbys<H>,
     flushes: Flushes,
     copies: Copies<H>,
+    leases: Leases,
+    repeats: Repeats,
+    silence: Silence,
+    hooks: Hooks,
+    dispensable: Dispensable,
+    histories: Histories<H>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -66,6 +86,8 @@ pub struct Settings {
     pub disk: DiskId,
     /// Maximum time for a standby to confirm a message.
     pub standby_timeout: Duration,
+    /// The memory for all histories at this node.
+    pub history_bytes_max: u64,
 }
 
 /// Where a connection is, as far as this node knows.
@@ -90,6 +112,7 @@ impl<H: Host> Delivery<H> {
     pub fn new(host: Arc<H>, budget: Arc<Budget>, settings: Settings) -> Arc<Delivery<H>> {
         Arc::new(Delivery {
             members: Members::new(&host),
+            histories: Histories::new(host.now()),
             host,
             budget,
             registry: Registry::default(),
@@ -100,35 +123,51 @@ impl<H: Host> Delivery<H> {
             standbys: Standbys::default(),
             flushes: Flushes::default(),
             copies: Copies::default(),
+            leases: Leases::default(),
+            repeats: Repeats::default(),
+            silence: Silence::default(),
+            hooks: Hooks::default(),
+            dispensable: Dispensable::default(),
         })
     }
 
     /// Accepts messages for a new connection. Its topics are committed before any later change of the directory.
+    /// Call [`Delivery::announce`] after that, and [`Delivery::begin_reading`] once the client is accepted.
     pub fn open(
         self: &Arc<Self>,
         (info, owner): (ConnectionInfo, NodeRun),
-        client: Option<Client>,
+        (client, wishes): (Option<Client>, Wishes),
         groups: impl IntoIterator<Item = Arc<str>>,
         attachment: H::Attachment,
     ) -> Arc<Handle<H>> {
-        let handle =
-            Handle::new(self, (info, owner), Session::new(&self.budget, client), attachment);
+        let mut session = Session::new(&self.budget, client);
+        session.profile.set_wishes(wishes);
+        let handle = Handle::new(self, (info, owner), session, attachment);
         self.registry.insert(handle.clone());
         let own = handle.read(|session| session.profile.audiences(&handle.info));
         let groups = handle.info.groups().map(Arc::from).chain(groups).map(Audience::Group);
-        let _ = self.members.join(&handle, own.into_iter().chain(groups));
+        let _ = self.members.join(&handle, own.into_iter().chain(groups), &Replay::default());
         handle
     }
 
     /// Replaces the user of the credentials, before the connection is shown.
-    pub fn set_user(&self, handle: &Arc<Handle<H>>, user: &str, then: impl Then<Outcome>) {
+    pub fn set_user(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        user: &str,
+        then: impl Then<Outcome>,
+    ) {
         if let Some(before) = handle.user_id() {
             self.members.leave(handle, Audience::User(before.into()));
         }
         handle.with(|session, _| session.profile.set_user(user));
         let user = Some(user).filter(|user| !user.is_empty());
-        let joins = self.members.join(handle, user.map(|user| Audience::User(user.into())));
-        self.members.when_joined(handle, joins, then);
+        let joins = self.members.join(
+            handle,
+            user.map(|user| Audience::User(user.into())),
+            &Replay::default(),
+        );
+        self.when_joined(handle, joins, then);
     }
 
     /// The connection has ended at this node, or has moved. It may be called again.
@@ -189,6 +228,9 @@ impl<H: Host> Delivery<H> {
     pub fn review(self: &Arc<Self>) {
         self.review_standbys();
         self.review_copies();
+        self.review_leases();
+        self.review_histories();
+        self.repeats.expire(self.host.now());
     }
 
     /// Number of connections of this node, including those that are opening, closing or moving here.
@@ -197,7 +239,7 @@ impl<H: Host> Delivery<H> {
     }
 
     /// Everything that this node holds or waits for, by name. All of it is zero at rest, without connections.
-    pub fn counters(&self) -> [(&'static str, usize); 8] {
+    pub fn counters(&self) -> [(&'static str, usize); 10] {
         [
             ("connections", self.connections()),
             ("topics", self.members.topics()),
@@ -207,6 +249,8 @@ impl<H: Host> Delivery<H> {
             ("publishes", self.spreads.len()),
             ("records", self.records.len()),
             ("standbys", self.standbys.len() + self.flushes.len()),
+            ("leases", self.leases.len() + self.silence.len()),
+            ("calls for histories", self.histories.waiting()),
         ]
     }
 
@@ -224,6 +268,12 @@ impl<H: Host> Delivery<H> {
                 then(false);
             }
         });
+    }
+
+    /// The current runs of other nodes.
+    fn other_runs(&self) -> BTreeSet<NodeRun> {
+        let is_other = |run: &NodeRun| run.node != self.settings.node;
+        self.host.directory(|all| all.current_runs().map(|(run, _)| run).filter(is_other).collect())
     }
 
     fn is_current(&self, run: NodeRun) -> bool {

@@ -131,7 +131,7 @@ impl<H: Host> Delivery<H> {
         None
     }
 
-    fn deliver(&self, handle: &Arc<Handle<H>>, command: &Command, responder: Responder) {
+    fn deliver(self: &Arc<Self>, handle: &Arc<Handle<H>>, command: &Command, responder: Responder) {
         match self.host.standing().may_act() == Some(handle.owner) {
             true => self.apply(handle, command, responder),
             false => responder(Err(DeliverError::FENCED)),

@@ -2,7 +2,8 @@
 //!
 //! * A request goes at once to the nodes that this replica knows to have connections of the topic, once to each.
 //! * It also goes to the nodes that the replica learns of until it is synchronized with the cluster. So it reaches every
-//!   connection that joined before the request, even if this replica is behind.
+//!   connection that joined before the request, even if this replica is behind. A publish under a lease needs no
+//!   synchronization.
 //! * Requests from this node for one topic arrive at each node in the order of the calls, without gaps: a node that
 //!   appears while requests wait for the synchronization gets all of these, in order.
 //! * Published messages have numbers, so that a connection with a standby receives each once, whichever node has it then.
@@ -22,11 +23,14 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::cluster::directory::Directory;
+use crate::connection::outbox::Progress;
 use crate::delivery::host::{BoxThen, Host, Known, Lost, Spread, Standing};
+use crate::delivery::silence::{Expected, Once};
 use crate::delivery::tally::Tally;
 use crate::delivery::{Delivery, RETRY_PAUSE};
 use crate::ids::{NodeId, NodeRun};
 use crate::message::command::{AudienceRequest, Change, Command};
+use crate::message::history::HistoryError;
 use crate::message::outcome::{DeliverError, Reached};
 use crate::message::publication::PublicationId;
 use crate::message::topic::TopicId;
@@ -39,7 +43,7 @@ const CATCH_UP_MAX: Duration = Duration::from_millis(250);
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-type Total = Result<Reached, DeliverError>;
+pub(super) type Total = Result<Reached, DeliverError>;
 
 #[derive(Default)]
 pub(super) struct Spreads {
@@ -78,8 +82,27 @@ impl<H: Host> Delivery<H> {
         then: BoxThen<Total>,
     ) {
         match request.is_publish() {
-            true => self.spread(request, (deadline, client_of), then),
+            true => self.publish_anywhere(request, (deadline, client_of), then),
             false => self.spread_until_whole(request, deadline, 0, then),
+        }
+    }
+
+    fn publish_anywhere(
+        self: &Arc<Self>,
+        request: AudienceRequest,
+        until: (Instant, Option<NodeRun>),
+        then: BoxThen<Total>,
+    ) {
+        match self.host.history(&request.topic) {
+            Some(rule) => self.append(&request, (rule.retention, until), then),
+            None if request.command.post().is_some_and(|post| post.is_last) => {
+                then(Err(DeliverError::History(HistoryError::NotKept)));
+            }
+            None => self.spread(
+                request,
+                until,
+                Box::new(|total| then(total.map(Reached::with_standbys))),
+            ),
         }
     }
 
@@ -142,7 +165,7 @@ impl<H: Host> Delivery<H> {
     }
 
     /// Sends a request once to each node with members.
-    fn spread(
+    pub(super) fn spread(
         self: &Arc<Self>,
         request: AudienceRequest,
         (deadline, client_of): (Instant, Option<NodeRun>),
@@ -156,7 +179,15 @@ impl<H: Host> Delivery<H> {
             spreads.waiting.fetch_sub(1, Ordering::AcqRel);
             return then(Err(DeliverError::BUSY));
         }
-        let topic = request.topic.id();
+        let (topic, post) = (request.topic.id(), request.command.post());
+        let key = post.and_then(|post| post.idempotency_key).map(|key| key.within(topic.0));
+        let tally = Tally::new(Ok(Reached::default()), then);
+        if let Some(wait_max) = post.and_then(|post| post.wait_max) {
+            let unknown = |total: &mut Total, open| {
+                total.iter_mut().for_each(|sum| sum.nodes_unknown += open as u32);
+            };
+            self.host.after(wait_max, tally.cutter(unknown));
+        }
         loop {
             let (shared, is_new) = self.unsettled(topic);
             let mut unsettled = shared.lock();
@@ -165,9 +196,8 @@ impl<H: Host> Delivery<H> {
             }
             // Numbers of a topic grow in the order in which its requests are sent.
             let number = spreads.sent.fetch_add(1, Ordering::Relaxed) + 1;
-            let publication = Some(PublicationId { publisher, topic, number });
+            let publication = Some(PublicationId { publisher, topic, number, key });
             let spread = Spread { request, publication, encoded: OnceLock::new() };
-            let tally = Tally::new(Ok(Reached::default()), then);
             let sent = Sent { spread, deadline, client_of, tally };
             unsettled.runs.iter().for_each(|run| self.send_to(*run, &sent));
             unsettled.requests.push_back(sent);
@@ -190,21 +220,26 @@ impl<H: Host> Delivery<H> {
         (unsettled, true)
     }
 
-    fn runs_with(&self, topic: TopicId) -> BTreeSet<NodeRun> {
-        self.host.directory(|directory| directory.runs_with(topic).map(|(run, _)| run).collect())
-    }
-
     /// Synchronizes the replica until no request for the topic waits.
     fn settle_topic(self: &Arc<Self>, topic: TopicId, shared: Arc<Mutex<Unsettled>>) {
-        let mut topics = self.spreads.topics.lock();
-        let mut unsettled = shared.lock();
-        let covered = unsettled.requests.len();
-        if covered == 0 {
-            unsettled.is_over = true;
-            topics.remove(&topic);
-            return;
-        }
-        drop((unsettled, topics));
+        let covered = loop {
+            let mut topics = self.spreads.topics.lock();
+            let mut unsettled = shared.lock();
+            let covered = unsettled.requests.len();
+            if covered == 0 {
+                unsettled.is_over = true;
+                topics.remove(&topic);
+                return;
+            }
+            drop(topics);
+            let are_publishes =
+                unsettled.requests.iter().all(|sent| sent.spread.request.is_publish());
+            drop(unsettled);
+            if !are_publishes || !self.host.standing().is_held || !self.knows_topics(covered) {
+                break covered;
+            }
+            self.on_synchronized((topic, &shared), covered, Known::Everything);
+        };
         let delivery = self.clone();
         let then = move |known| match delivery.on_synchronized((topic, &shared), covered, known) {
             true => delivery.settle_topic(topic, shared),
@@ -269,7 +304,9 @@ impl<H: Host> Delivery<H> {
         let (standing, is_publish) = (self.host.standing(), spread.request.is_publish());
         if run.node == self.settings.node {
             return match run_for(standing, &spread.request) == Some(run) {
-                true => self.fan_out(run, spread, Box::new(|reached| add(tally, reached))),
+                true => {
+                    self.fan_out(run, spread, Box::new(move |total| add_answer(tally, run, total)));
+                }
                 // Its connections have ended.
                 false if is_publish && standing.left == Some(run) => tally.finish(),
                 false => add(tally, Reached::unknown_node()),
@@ -280,19 +317,48 @@ impl<H: Host> Delivery<H> {
             return self.send_without_quorum(run, spread, timeout.min(SILENCE_MAX), tally);
         }
         let (delivery, deadline, outlasts) = (self.clone(), *deadline, client_of.is_some());
-        self.host.spread(run, spread, timeout, move |answer| match answer {
-            Ok(Ok(reached)) => add(tally, reached),
-            // Only a run that has ended rejects a publish.
-            Ok(Err(DeliverError::FENCED)) if is_publish => tally.finish(),
-            // Its connections have ended. Those with a standby get a message there.
-            Err(_) if !delivery.is_current(run) => {
-                add(tally, Reached { is_incomplete: !is_publish, ..Reached::default() });
+        let tally = Once::new(tally);
+        let expected = is_publish.then(|| self.expect_publish(run, &spread.request, tally.share()));
+        self.host.spread(run, spread, timeout, move |answer| {
+            expected.into_iter().for_each(|expected| delivery.on_outcome(expected, answer.is_ok()));
+            let Some(tally) = tally.take() else { return };
+            match answer {
+                Ok(total @ (Ok(_) | Err(DeliverError::KeyReused))) => add_answer(tally, run, total),
+                // Only a run that has ended rejects a publish.
+                Ok(Err(DeliverError::FENCED)) if is_publish => tally.finish(),
+                // Its connections have ended. Those with a standby get a message there.
+                Err(_) if !delivery.is_current(run) => {
+                    add(tally, Reached { is_incomplete: !is_publish, ..Reached::default() });
+                }
+                Err(Lost::NotSent | Lost::Unknown) if outlasts => {
+                    delivery.answer_after_end(run, deadline, tally);
+                }
+                Ok(Err(_)) | Err(_) => add(tally, Reached::unknown_node()),
             }
-            Err(Lost::NotSent | Lost::Unknown) if outlasts => {
-                delivery.answer_after_end(run, deadline, tally);
-            }
-            Ok(Err(_)) | Err(_) => add(tally, Reached::unknown_node()),
         });
+    }
+
+    /// Ends the wait for a run that turns out to be silent, if that is safe or the sender has asked for it.
+    fn expect_publish(
+        self: &Arc<Self>,
+        run: NodeRun,
+        request: &AudienceRequest,
+        tally: Once<Tally<Total>>,
+    ) -> Expected {
+        let (delivery, topic, post) = (self.clone(), request.topic.clone(), request.command.post());
+        let has_history = post.is_some_and(|post| post.body.mark().is_some());
+        let is_bounded = post.is_some_and(|post| post.wait_max.is_some());
+        // The standbys would not know when their members have the message.
+        let may_rescue = post.is_some_and(|post| post.progress == Progress::Accepted);
+        self.expect(run, move |()| {
+            if !has_history && may_rescue && delivery.is_dispensable(run, &topic) {
+                delivery
+                    .rescue(run, topic, move |()| tally.take().into_iter().for_each(Tally::finish));
+            } else if let Some(tally) = (has_history || is_bounded).then(|| tally.take()).flatten()
+            {
+                add(tally, Reached::unknown_node());
+            }
+        })
     }
 
     /// Nobody evicts a dead node now. So a publish succeeds without it, and the next ones do not wait for it.
@@ -333,7 +399,7 @@ impl<H: Host> Delivery<H> {
     /// Handles a request from another node for the members of `run`.
     pub fn on_spread(self: &Arc<Self>, run: NodeRun, spread: &Spread, then: BoxThen<Total>) {
         match run_for(self.host.standing(), &spread.request) == Some(run) {
-            true => self.fan_out(run, spread, Box::new(|reached| then(Ok(reached)))),
+            true => self.fan_out(run, spread, then),
             false => then(Err(DeliverError::FENCED)),
         }
     }
@@ -348,6 +414,13 @@ impl Spreads {
 /// The run under which this node may apply a request.
 fn run_for(standing: Standing, request: &AudienceRequest) -> Option<NodeRun> {
     if request.is_publish() { standing.run } else { standing.may_act() }
+}
+
+fn add_answer(tally: Tally<Total>, run: NodeRun, answer: Total) {
+    match answer {
+        Ok(reached) => add(tally, Reached { answered: [run].into_iter().collect(), ..reached }),
+        Err(error) => tally.add(|total| *total = Err(error)),
+    }
 }
 
 fn add(tally: Tally<Total>, reached: Reached) {

@@ -37,6 +37,21 @@ impl<T> Tally<T> {
         }
     }
 
+    /// Returns a function that passes the sum on early, if it is still there. `adjust` gets the number of open answers.
+    pub(super) fn cutter(&self, adjust: fn(&mut T, usize)) -> impl FnOnce() + use<T> {
+        let state = Arc::downgrade(&self.0);
+        move || {
+            let Some(state) = state.upgrade() else { return };
+            let mut state = state.lock();
+            let (open, rest) = (state.0, state.1.take());
+            drop(state);
+            if let Some((mut sum, then)) = rest {
+                adjust(&mut sum, open);
+                then(sum);
+            }
+        }
+    }
+
     /// This answer adds nothing.
     pub(super) fn finish(self) {
         self.add(|_| ());

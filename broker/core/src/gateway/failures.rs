@@ -18,6 +18,8 @@ pub const KINDS_MAX: usize = 500;
 pub const LATEST_MAX: usize = 16;
 /// Requests of one kind and one connection.
 const OF_CONNECTION_MAX: usize = 4;
+/// Kinds whose names a caller has made up.
+const UNKNOWN_STAGES_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub struct FailureLog {
@@ -59,6 +61,8 @@ pub enum FailureReason {
     /// The message does not match the route's model or templates.
     InvalidMessage,
     Throttled,
+    /// A publish for an API or a stage that does not exist.
+    UnknownStage,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +76,8 @@ pub struct Failures {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailedRequest {
     pub at_ms: u64,
-    pub connection: ConnectionId,
+    /// None for publishes.
+    pub connection: Option<ConnectionId>,
     /// None for calls that were given up.
     pub request: Option<RequestId>,
     /// How long the call took. None if there was none.
@@ -81,8 +86,15 @@ pub struct FailedRequest {
 
 impl FailureLog {
     pub fn record(&mut self, kind: FailureKind, request: FailedRequest) {
-        if self.kinds.len() >= KINDS_MAX && !self.kinds.contains_key(&kind) {
-            self.drop_oldest();
+        let is_unknown = |kind: &FailureKind| kind.reason == FailureReason::UnknownStage;
+        if !self.kinds.contains_key(&kind) {
+            if is_unknown(&kind)
+                && self.kinds.keys().filter(|own| is_unknown(own)).count() >= UNKNOWN_STAGES_MAX
+            {
+                self.drop_oldest(is_unknown);
+            } else if self.kinds.len() >= KINDS_MAX {
+                self.drop_oldest(|_| true);
+            }
         }
         let at_ms = request.at_ms;
         let new = || Failures { count: 0, first_at_ms: at_ms, latest: VecDeque::new() };
@@ -94,8 +106,12 @@ impl FailureLog {
         self.kinds.iter()
     }
 
-    fn drop_oldest(&mut self) {
-        let oldest = self.kinds.iter().min_by_key(|(_, failures)| failures.last_at_ms());
+    fn drop_oldest(&mut self, is_meant: impl Fn(&FailureKind) -> bool) {
+        let oldest = self
+            .kinds
+            .iter()
+            .filter(|(kind, _)| is_meant(kind))
+            .min_by_key(|(_, failures)| failures.last_at_ms());
         if let Some(kind) = oldest.map(|(kind, _)| kind.clone()) {
             self.kinds.remove(&kind);
         }
@@ -179,7 +195,7 @@ mod tests {
     fn request(at_ms: u64, client: u8) -> FailedRequest {
         FailedRequest {
             at_ms,
-            connection: ConnectionId::from_random([client; ConnectionId::BYTES]),
+            connection: Some(ConnectionId::from_random([client; ConnectionId::BYTES])),
             request: Some(RequestId::from_random([7; 11])),
             duration_ms: Some(5),
         }

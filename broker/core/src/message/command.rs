@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::connection::CloseFrame;
 use crate::ids::ConnectionId;
 use crate::message::filter::Filter;
+use crate::message::history::Replay;
 use crate::message::permissions::{Permission, PermissionAction};
 use crate::message::post::Post;
 use crate::message::topic::Topic;
@@ -27,7 +28,8 @@ pub enum Command {
 /// Making a change twice has the same effect as making it once.
 #[derive(Debug, Clone)]
 pub enum Change {
-    AddToGroups(Vec<Arc<str>>),
+    /// The replay applies only to groups that the connection is not in yet.
+    AddToGroups(Vec<Arc<str>>, Replay),
     /// If empty, from all groups.
     RemoveFromGroups(Vec<Arc<str>>),
     /// Empty values remove their tags.
@@ -65,6 +67,13 @@ pub struct AudienceRequest {
     pub command: Command,
     /// If set, only for the connections that the node has taken over since it reported this number.
     pub taken_over_after: Option<u64>,
+}
+
+impl Change {
+    /// With the earlier messages that the client or the stage asks for.
+    pub fn join(groups: Vec<Arc<str>>) -> Change {
+        Change::AddToGroups(groups, Replay::default())
+    }
 }
 
 impl Command {

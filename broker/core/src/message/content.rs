@@ -9,6 +9,7 @@ use prost::Message as _;
 
 use crate::connection::message::{Message, MessageKind};
 use crate::gateway::route::json;
+use crate::message::history::Mark;
 
 /// A payload with its type. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +23,10 @@ pub struct Content {
     pub time_to_live: Option<Duration>,
     /// JSON that says which piece of a stream the message is. Only for clients that speak JSON.
     pub stream: Option<Arc<str>>,
+    /// Set if its topic has a history.
+    pub mark: Option<Mark>,
+    /// The kind of notice, if the broker itself is the sender.
+    pub notice: Option<&'static str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -72,7 +77,8 @@ struct Any {
 impl Content {
     pub fn new(data_type: DataType, payload: impl Into<Bytes>) -> Content {
         let (payload, metadata) = (payload.into(), Metadata::default());
-        Content { data_type, payload, metadata, time_to_live: None, stream: None }
+        let (time_to_live, stream, mark, notice) = (None, None, None, None);
+        Content { data_type, payload, metadata, time_to_live, stream, mark, notice }
     }
 
     /// Checks that the payload is valid for its type: clients must be able to rely on it.

@@ -18,6 +18,11 @@ impl SharedFrame {
         Some(SharedFrame { message, fields_at })
     }
 
+    /// For a protocol without numbers.
+    pub fn whole(message: Message) -> SharedFrame {
+        SharedFrame { message, fields_at: 0 }
+    }
+
     /// The same frame in other memory. `payload` must equal that of its message.
     pub fn with_payload(&self, payload: Bytes) -> SharedFrame {
         SharedFrame { message: Message::new(self.message.kind, payload), fields_at: self.fields_at }

@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::{NodeId, NodeRun};
+use crate::message::history::{HistoryError, Position};
 use crate::message::member_page::MemberPage;
 
 /// Whether a message got as far as its sender requested.
@@ -45,6 +48,9 @@ pub enum DeliverError {
     /// Not delivered to anyone.
     #[error("the API publishes more than the nodes can deliver: try again later")]
     Overloaded,
+    /// Not delivered to anyone.
+    #[error("{0}")]
+    History(HistoryError),
     /// Not delivered. The connection may still be open.
     #[error("{0}")]
     Unavailable(Unavailable),
@@ -63,6 +69,8 @@ pub enum Unavailable {
     /// The owner's lease has expired.
     #[error("the node that owns the connection has lost its lease")]
     Fenced,
+    #[error("the nodes of the history cannot be reached, or not all nodes have been upgraded")]
+    NoHome,
     /// A queue or concurrency limit is reached.
     #[error("too many requests are waiting to be delivered")]
     Busy,
@@ -104,6 +112,11 @@ pub struct Reached {
     pub members_seen: u64,
     /// For publishes only: how far the slowest node is behind.
     pub busy: Duration,
+    /// For publishes only: the place of the message in the history of its topic. Then no reader misses it unawares.
+    pub position: Option<Position>,
+    /// For publishes only: the runs that have answered, and how many copies of each run's connections have the message.
+    pub answered: SmallVec<[NodeRun; 2]>,
+    pub copies: Vec<(NodeRun, u64)>,
     /// Not for publishes: the runs that have copies of members, and how many connections each had taken over by then.
     pub standbys: Vec<(NodeRun, u64)>,
     /// Not for publishes: a member may have left its node without the effect, so the request must be repeated.
@@ -115,6 +128,7 @@ impl DeliverError {
     pub const MOVED: DeliverError = DeliverError::Unavailable(Unavailable::OwnerUnreachable);
     pub const BUSY: DeliverError = DeliverError::Unavailable(Unavailable::Busy);
     pub const FENCED: DeliverError = DeliverError::Unavailable(Unavailable::Fenced);
+    pub const NO_HOME: DeliverError = DeliverError::Unavailable(Unavailable::NoHome);
     pub const NO_QUORUM: DeliverError = DeliverError::Unavailable(Unavailable::NoQuorum);
 }
 
@@ -129,10 +143,38 @@ impl Reached {
         self.closed += other.closed;
         self.is_incomplete |= other.is_incomplete;
         self.standbys.extend(other.standbys);
+        self.answered.extend(other.answered);
+        self.copies.extend(other.copies);
         self.nodes_unknown += other.nodes_unknown;
         self.members_seen += other.members_seen;
         self.busy = self.busy.max(other.busy);
         self.members.merge(other.members);
+    }
+
+    /// Whether every member has the message, or will learn that it has missed it.
+    pub fn is_whole(&self) -> bool {
+        self.nodes_unknown == 0 || self.position.is_some()
+    }
+
+    /// For callers that repeat a call until it is whole.
+    pub fn whole(self) -> Result<Reached, DeliverError> {
+        if self.is_whole() { Ok(self) } else { Err(DeliverError::Unknown) }
+    }
+
+    pub fn count_copy(&mut self, owner: NodeRun) {
+        match self.copies.iter_mut().find(|(run, _)| *run == owner) {
+            Some((_, count)) => *count += 1,
+            None => self.copies.push((owner, 1)),
+        }
+    }
+
+    /// Counts the connections that get the message from their standby, because their owner has failed.
+    pub fn with_standbys(mut self) -> Reached {
+        let orphans = self.copies.iter().filter(|(owner, _)| !self.answered.contains(owner));
+        if self.nodes_unknown == 0 {
+            self.accepted += orphans.map(|(_, count)| count).sum::<u64>();
+        }
+        self
     }
 
     pub fn count(&mut self, outcome: Result<(), DeliverError>) {

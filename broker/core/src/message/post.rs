@@ -7,6 +7,7 @@ use crate::connection::message::{Message, MessageKind};
 use crate::connection::outbox::Progress;
 use crate::connection::recent::IdempotencyKey;
 use crate::message::content::{Content, DataType};
+use crate::message::history::Mark;
 use crate::trace::TraceContext;
 
 #[derive(Debug, Clone)]
@@ -19,6 +20,10 @@ pub struct Post {
     pub idempotency_key: Option<IdempotencyKey>,
     /// How long the message may wait for a slow or absent client. `None`: without limit.
     pub time_to_live: Option<Duration>,
+    /// For publishes: how long the sender waits for nodes to answer. `None`: until its deadline.
+    pub wait_max: Option<Duration>,
+    /// For publishes: the message ends the history of its topic.
+    pub is_last: bool,
     /// The span of the sender. Boxed, because most messages have none.
     pub trace: Option<Box<TraceContext>>,
 }
@@ -54,8 +59,16 @@ impl From<Body> for Post {
             Body::Typed(content) => content.time_to_live,
             Body::Unchecked(..) | Body::Encoded(_) => None,
         };
-        let progress = Progress::Accepted;
-        Post { body, from_user: None, progress, idempotency_key: None, time_to_live, trace: None }
+        Post {
+            body,
+            from_user: None,
+            progress: Progress::Accepted,
+            idempotency_key: None,
+            time_to_live,
+            wait_max: None,
+            is_last: false,
+            trace: None,
+        }
     }
 }
 
@@ -66,6 +79,11 @@ impl Body {
             Body::Unchecked(message, _) | Body::Encoded(message) => message.clone(),
             Body::Typed(content) => content.plain(),
         }
+    }
+
+    pub fn mark(&self) -> Option<Mark> {
+        let Body::Typed(content) = self else { return None };
+        content.mark
     }
 
     /// The size of the payload.

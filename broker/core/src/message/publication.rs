@@ -3,13 +3,17 @@
 //! While two nodes hold a connection, each message for its topics goes to both. So whichever node continues the connection
 //! has it. These numbers tell what the other node has already passed on.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use crate::connection::recent::AGE_MAX as KEY_AGE_MAX;
 use crate::ids::NodeRun;
 use crate::message::topic::TopicId;
 
 /// Longer than a message is on its way to a node.
 const AGE_MAX: Duration = Duration::from_secs(60);
+/// Only a connection that has moved depends on these: a node remembers many more.
+const KEYS_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicationId {
@@ -17,6 +21,8 @@ pub struct PublicationId {
     pub topic: TopicId,
     /// Grows with each message of this publisher for this topic. Nodes receive these messages in order.
     pub number: u64,
+    /// From the publisher's idempotency key. A repetition has the same, whichever node numbers it.
+    pub key: Option<u64>,
 }
 
 /// The last message of each publisher for each topic that a connection has received.
@@ -24,30 +30,53 @@ pub struct PublicationId {
 pub struct Received {
     /// Sorted by publisher and topic.
     last: Vec<(PublicationId, Instant)>,
+    /// The last messages that had keys. Oldest first.
+    keyed: VecDeque<(u64, Instant)>,
 }
 
 impl Received {
     /// Returns false if the connection has received this message or a later one before.
     pub fn on_received(&mut self, now: Instant, id: PublicationId) -> bool {
+        let is_new = !self.has_received(now, id);
+        if let Some(key) = id.key.filter(|key| !self.has_key(now, *key)) {
+            self.remember(now, key);
+        }
+        let id = PublicationId { key: None, ..id };
         match self.find(id) {
-            Ok(place) if self.last[place].0.number >= id.number => false,
-            Ok(place) => {
-                self.last[place] = (id, now);
-                true
-            }
+            Ok(place) if self.last[place].0.number >= id.number => (),
+            Ok(place) => self.last[place] = (id, now),
             Err(_) => {
                 if self.last.len() == self.last.capacity() {
                     self.last.retain(|(_, at)| now.saturating_duration_since(*at) < AGE_MAX);
                 }
                 let place = self.find(id).unwrap_or_else(|place| place);
                 self.last.insert(place, (id, now));
-                true
             }
         }
+        is_new
     }
 
-    pub fn has_received(&self, id: PublicationId) -> bool {
+    pub fn has_received(&self, now: Instant, id: PublicationId) -> bool {
         self.find(id).is_ok_and(|place| self.last[place].0.number >= id.number)
+            || id.key.is_some_and(|key| self.has_key(now, key))
+    }
+
+    /// A message with this key was received at this time.
+    pub fn remember(&mut self, at: Instant, key: u64) {
+        let is_old = |since: Instant| at.saturating_duration_since(since) > KEY_AGE_MAX;
+        while self.keyed.len() >= KEYS_MAX || self.keyed.front().is_some_and(|own| is_old(own.1)) {
+            self.keyed.pop_front();
+        }
+        self.keyed.push_back((key, at));
+    }
+
+    /// The keys, and when they were received. Oldest first.
+    pub fn keys(&self) -> impl Iterator<Item = (u64, Instant)> {
+        self.keyed.iter().copied()
+    }
+
+    fn has_key(&self, now: Instant, key: u64) -> bool {
+        self.keys().any(|(own, at)| own == key && now.saturating_duration_since(at) <= KEY_AGE_MAX)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = PublicationId> {
@@ -72,6 +101,7 @@ mod tests {
             publisher: NodeRun { node: NodeId(1), incarnation: 1 },
             topic: TopicId(topic),
             number,
+            key: None,
         };
         assert!(received.on_received(start, id(7, 3)));
         assert!(!received.on_received(start, id(7, 3)) && !received.on_received(start, id(7, 2)));
@@ -80,6 +110,8 @@ mod tests {
             assert!(received.on_received(start + AGE_MAX, id(topic, 1)));
         }
         assert!(received.iter().all(|id| id.topic.0 >= 100));
-        assert!(received.has_received(id(150, 1)) && !received.has_received(id(150, 2)));
+        assert!(
+            received.has_received(start, id(150, 1)) && !received.has_received(start, id(150, 2))
+        );
     }
 }

@@ -1,5 +1,6 @@
 //! The protocols that clients speak in their messages. Each implements [`Protocol`].
 
+pub mod envelope;
 pub mod web_pubsub;
 
 use crate::session::protocol::Protocol;

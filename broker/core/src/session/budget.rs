@@ -104,6 +104,15 @@ impl Budget {
         }
     }
 
+    /// The limits for messages of histories, which can wait there. They leave half of a client's room to others.
+    pub(super) fn history_limits(&self) -> (OutboxLimits, ResendLimits) {
+        let BudgetLimits { outbox, unacknowledged: kept, .. } = self.limits;
+        let [bytes_max, messages_max] = [outbox.bytes_max, outbox.messages_max].map(half);
+        let outbox = OutboxLimits { bytes_max, messages_max };
+        let [bytes_max, messages_max] = [kept.bytes_max, kept.messages_max].map(half);
+        (outbox, ResendLimits { messages_max, bytes_max })
+    }
+
     /// The same frame, whose payload is counted until its last clone is dropped.
     pub fn charge(self: &Arc<Budget>, frame: &SharedFrame) -> SharedFrame {
         let (payload, mut charge) = (frame.message().payload.clone(), Charge::new(self));
@@ -146,6 +155,10 @@ impl AsRef<[u8]> for Charged {
     fn as_ref(&self) -> &[u8] {
         &self.payload
     }
+}
+
+fn half(limit: usize) -> usize {
+    limit.div_ceil(2)
 }
 
 pub(super) fn cost(messages: usize, payload_bytes: usize) -> u64 {

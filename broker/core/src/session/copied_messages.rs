@@ -78,10 +78,10 @@ impl CopiedMessages {
         self.numbered.push_numbered(number, frame, expires_at);
         let Some(id) = id else { return };
         self.received.on_received(now, id);
-        self.dropped.retain(|(dropped, _)| !self.received.has_received(*dropped));
+        self.dropped.retain(|(dropped, _)| !self.received.has_received(now, *dropped));
         // The owner handles these in order. So it has rejected earlier ones that it did not number.
         self.unnumbered.retain(|other| {
-            let is_numbered = self.received.has_received(other.id);
+            let is_numbered = self.received.has_received(now, other.id);
             self.unnumbered_bytes -= if is_numbered { other.frame.bytes() } else { 0 };
             !is_numbered
         });
@@ -100,7 +100,7 @@ impl CopiedMessages {
         id: PublicationId,
         (frame, expires_at): (SharedFrame, Option<Instant>),
     ) {
-        if self.received.has_received(id) {
+        if self.received.has_received(now, id) {
             return;
         }
         while let Some(first) = self.unnumbered.front()
@@ -164,7 +164,7 @@ mod tests {
 
     fn id(number: u64) -> PublicationId {
         let publisher = NodeRun { node: NodeId(1), incarnation: 1 };
-        PublicationId { publisher, topic: TopicId(1), number }
+        PublicationId { publisher, topic: TopicId(1), number, key: None }
     }
 
     #[test]

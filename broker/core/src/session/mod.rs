@@ -8,12 +8,14 @@ pub mod budget;
 pub mod calls;
 mod copied_messages;
 pub mod effects;
+pub mod follows;
 mod moving;
 pub mod outgoing;
 mod owner;
 pub mod profile;
 pub mod protection;
 pub mod protocol;
+pub mod reading;
 pub mod record;
 mod replication;
 pub mod resend;
@@ -127,7 +129,7 @@ impl<R> Session<R> {
             return Err(DeliverError::Gone);
         }
         let mut key = None;
-        if let Some(used) = outgoing.post.idempotency_key {
+        if let (Some(used), None) = (outgoing.post.idempotency_key, outgoing.topic) {
             let message = outgoing.post.body.plain();
             match self.recent.get_or_insert_default().look_up(now, used, &message) {
                 Seen::Accepted(queued) => return Ok(Accepted { queued, is_repeated: true }),
@@ -153,12 +155,20 @@ impl<R> Session<R> {
         let (budget, publication) = (&self.charge.budget, outgoing.publication);
         let expires_at = outgoing.post.time_to_live.map(|time_to_live| now + time_to_live);
         let is_reachable = !self.is_shut && !self.is_suspended();
-        match (outgoing.encode(self.profile.protocol(), budget), &mut self.role, publication) {
-            (Encoded::Plain(message), ..) if is_reachable => {
-                self.push_plain(message, expires_at, out).map(Queued::At)
+        let position = outgoing.post.body.mark().map(|mark| mark.position);
+        match (outgoing.encode(self.profile.encoding(), budget), &mut self.role, publication) {
+            (Encoded::Plain(message), ..) if is_reachable => match position {
+                Some(position) => self.push_of_history(message, position),
+                None => self.push_plain(message, expires_at, out),
             }
+            .map(Queued::At),
             (Encoded::Numbered(frame), Role::Owner(owner), _) => {
-                let message = MessageRecord { number: 0, frame, expires_at, publication, key };
+                if position.is_some() && !owner.messages.has_room(budget.history_limits().1, &frame)
+                {
+                    return Err(DeliverError::TooSlow);
+                }
+                let message =
+                    MessageRecord { number: 0, frame, expires_at, publication, key, position };
                 let message = (message, outgoing.is_repeatable);
                 let queued = owner.push(now, (&mut self.outbox, budget), message, out);
                 if !owner.messages.is_recoverable() {
@@ -183,7 +193,7 @@ impl<R> Session<R> {
     ) -> Result<Position, DeliverError> {
         let (budget, bytes) = (&self.charge.budget, message.payload.len());
         let mut limits = budget.limits.outbox;
-        if self.profile.protocol().is_some() {
+        if self.profile.encoding().is_some() {
             limits.bytes_max = budget.limits.protocol_outbox_bytes_max;
         }
         if !self.outbox.has_room(limits, bytes) {
@@ -212,6 +222,11 @@ impl<R> Session<R> {
             // The message may expire, or be lost with this node.
             _ => out.answer(caller, Err(DeliverError::Unknown)),
         }
+    }
+
+    /// Stands for all messages so far in [`Session::wait`].
+    pub fn last_queued(&self) -> Queued {
+        if self.is_reliable() { Queued::Held } else { Queued::At(self.outbox.last()) }
     }
 
     /// The bytes that wait for the client, if this node owns the connection.
@@ -311,7 +326,7 @@ impl<R> Session<R> {
 
     /// Asks the connection's task to close it. Only the first cause counts, unless the client could return after it.
     pub fn close(&mut self, now: Instant, cause: CloseCause, out: &mut Effects<R>) -> bool {
-        if let (CloseCause::ByBackend(frame), Some(protocol)) = (&cause, self.profile.protocol())
+        if let (CloseCause::ByBackend(frame), Some(protocol)) = (&cause, self.profile.encoding())
             && let Some(message) = protocol.farewell(frame)
         {
             // A client that does not read misses it.

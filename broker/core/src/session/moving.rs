@@ -34,6 +34,12 @@ impl<R> Session<R> {
         self.protection().is_some_and(|own| own.is_protected() || own.is_handing_over())
     }
 
+    /// Whether this run may have or get the connection.
+    pub fn may_depend_on(&self, run: NodeRun) -> bool {
+        self.copied_from() == Some(run)
+            || self.protection().is_some_and(|own| own.may_depend_on(run))
+    }
+
     pub fn has_moved(&self) -> bool {
         self.protection().is_some_and(Protection::has_moved)
     }
@@ -89,11 +95,13 @@ impl<R> Session<R> {
             state: self.profile.copy(),
             last: messages.iter().next().map_or(messages.last(), |(first, ..)| first - 1),
             received: owner.received.iter().collect(),
+            published_keys: owner.received.keys().map(|(key, at)| (key, now - at)).collect(),
             keys: keys.map(|(key, print, at)| (key, print, now.duration_since(at))).collect(),
         }));
         let messages = messages.iter().map(|(number, frame, expires_at)| {
-            let (frame, publication, key) = (frame.clone(), None, None);
-            Record::Message(Box::new(MessageRecord { number, frame, expires_at, publication, key }))
+            let (frame, publication, key, position) = (frame.clone(), None, None, None);
+            let message = MessageRecord { number, frame, expires_at, publication, key, position };
+            Record::Message(Box::new(message))
         });
         let records = [copy].into_iter().chain(messages).collect();
         owner.replication.get_or_insert_default().begin(standby, records, caller, out);
@@ -157,6 +165,12 @@ impl<R> Session<R> {
         session.is_shut = true;
         let groups = session.profile.restore(copied);
         Some((session, groups))
+    }
+
+    /// The run that has the connection, if this is a copy.
+    pub fn copied_from(&self) -> Option<NodeRun> {
+        let Role::Standby(standby) = &self.role else { return None };
+        Some(standby.owner)
     }
 
     /// Applies a record of an owner, with its number. `None` if it is refused.

@@ -47,6 +47,8 @@ impl<'p> Outgoing<'p> {
         topic: &'p Topic,
         publication: Option<PublicationId>,
     ) -> Outgoing<'p> {
+        // A reader of a history needs no other means to get each message once.
+        let publication = publication.filter(|_| post.body.mark().is_none());
         let is_repeatable = publication.is_none();
         Outgoing { topic: Some(topic), publication, is_repeatable, ..Outgoing::for_one(post) }
     }

@@ -73,8 +73,9 @@ impl<R> Owner<R> {
         out: &mut Effects<R>,
     ) -> Result<Queued, DeliverError> {
         let MessageRecord { ref frame, expires_at, publication, .. } = message;
-        if publication.is_some_and(|id| self.received.has_received(id)) {
-            // This node got it before from the former owner.
+        if let Some(id) = publication.filter(|id| self.received.has_received(now, *id)) {
+            // This node got it before: from the former owner, or with the same key.
+            self.received.on_received(now, id);
             return Ok(Queued::Kept);
         }
         match self.make_room(now, outbox, budget, frame.bytes()) {

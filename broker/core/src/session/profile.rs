@@ -10,16 +10,20 @@ use serde::{Deserialize, Serialize};
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::message::filter::{Fields, Filter};
 use crate::message::group_state::GroupStates;
+use crate::message::history::Replay;
 use crate::message::member_view::Member;
 use crate::message::outcome::{DeliverError, Outcome};
 use crate::message::permissions::{Permission, Permissions};
 use crate::message::tags::{TagError, Tags};
-use crate::message::topic::Audience;
+use crate::message::topic::{Audience, TopicId};
 use crate::session::acks::AckIds;
+use crate::session::follows::{CopiedFollows, Follows};
 use crate::session::protocol::Protocol;
 
 /// Maximum number of groups of one connection.
 const GROUPS_MAX: usize = 1_000;
+/// Maximum number of histories of a client that gets all its positions with each message.
+const POSITIONS_IN_ONE_MAX: usize = 32;
 
 pub struct Profile {
     /// Boxed, because many connections have none.
@@ -41,6 +45,9 @@ struct Labels {
     user: Option<Box<str>>,
     groups: BTreeSet<Arc<str>>,
     tags: Tags,
+    follows: Option<Box<Follows>>,
+    /// For a client that has no protocol, but wants more than payloads.
+    encoding: Option<&'static dyn Protocol>,
 }
 
 /// A client that can use groups by itself.
@@ -63,6 +70,13 @@ pub struct Client {
     pub subscriptions: BTreeSet<Arc<str>>,
 }
 
+/// What a client asks for in the request that opens its connection.
+#[derive(Default, Clone)]
+pub struct Wishes {
+    pub encoding: Option<&'static dyn Protocol>,
+    pub replay: Replay,
+}
+
 /// A profile on its way to the standby. Nodes of different releases exchange its JSON.
 #[derive(Serialize, Deserialize)]
 pub struct CopiedProfile {
@@ -79,6 +93,8 @@ pub struct CopiedProfile {
     events: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     principal: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    follows: Option<CopiedFollows>,
 }
 
 impl Profile {
@@ -106,6 +122,38 @@ impl Profile {
 
     pub fn protocol(&self) -> Option<&'static dyn Protocol> {
         self.client()?.protocol
+    }
+
+    /// How messages are encoded for the client. `None`: as they are.
+    pub fn encoding(&self) -> Option<&'static dyn Protocol> {
+        self.protocol().or_else(|| self.labels.as_ref()?.encoding)
+    }
+
+    pub fn follows(&self) -> Option<&Follows> {
+        self.labels.as_ref()?.follows.as_deref()
+    }
+
+    /// A standby learns of positions from the records of messages, so this is no change.
+    pub fn follows_mut(&mut self) -> &mut Follows {
+        self.labels.get_or_insert_default().follows.get_or_insert_default()
+    }
+
+    /// Takes what a new client has asked for in its request.
+    pub(crate) fn set_wishes(&mut self, Wishes { encoding, replay }: Wishes) {
+        if encoding.is_some() {
+            self.labels_mut().encoding = encoding;
+        }
+        if !replay.is_empty() {
+            self.follows_mut().wish = replay;
+        }
+    }
+
+    /// Whether the client can keep its position in this history, too.
+    pub(crate) fn may_follow(&self, topic: TopicId) -> bool {
+        !self.encoding().is_some_and(Protocol::has_one_position)
+            || self.follows().is_none_or(|Follows { by_topic, .. }| {
+                by_topic.len() < POSITIONS_IN_ONE_MAX || by_topic.contains_key(&topic)
+            })
     }
 
     /// The user, as `$connect` or the credentials name it.
@@ -184,6 +232,9 @@ impl Profile {
     }
 
     pub(crate) fn leave(&mut self, audience: &Audience) {
+        if self.follows().is_some() {
+            self.follows_mut().remove(audience);
+        }
         if let Audience::Group(name) = audience
             && self.groups().contains(name)
         {
@@ -219,6 +270,7 @@ impl Profile {
             subscriptions: client.subscriptions.clone(),
             events: self.events,
             principal: client.principal.clone(),
+            follows: self.follows().and_then(Follows::copy),
         };
         // Texts, numbers and sets of them can always be serialized.
         serde_json::to_vec(&copied).unwrap_or_default().into()
@@ -228,6 +280,7 @@ impl Profile {
     pub(super) fn restore(&mut self, copied: CopiedProfile) -> BTreeSet<Arc<str>> {
         self.set_user(copied.user.as_deref().unwrap_or_default());
         self.labels_mut().tags = copied.tags.unwrap_or_default();
+        self.labels_mut().follows = copied.follows.map(|follows| Box::new(follows.into()));
         self.events = copied.events;
         self.client = Some(Box::new(Client {
             protocol: self.protocol(),

@@ -128,6 +128,11 @@ impl<T> Protection<T> {
         }
     }
 
+    /// Whether the directory may name this standby, and effects may wait for it.
+    pub fn may_depend_on(&self, run: NodeRun) -> bool {
+        self.standby() == Some(run) || matches!(self.state, State::Removing { .. } | State::Moved)
+    }
+
     /// Whether the standby was asked to take over.
     pub fn is_handing_over(&self) -> bool {
         matches!(self.state, State::HandingOver { .. })

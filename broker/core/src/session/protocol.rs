@@ -4,6 +4,7 @@ use crate::connection::CloseFrame;
 use crate::connection::message::Message;
 use crate::message::content::Content;
 use crate::message::frame::SharedFrame;
+use crate::message::history::Position;
 use crate::message::post::Source;
 
 /// Encodes what a session sends. A client without a protocol gets payloads as they are.
@@ -18,6 +19,21 @@ pub trait Protocol: Sync {
 
     /// Adds the number of one reliable client.
     fn number(&self, frame: &SharedFrame, number: u64) -> Message;
+
+    /// Whether the client is told its position when it joins a topic with a history.
+    fn shows_joins(&self) -> bool {
+        false
+    }
+
+    /// Whether the client remembers only the last position that it has got. Then each must be followed by all others.
+    fn has_one_position(&self) -> bool {
+        false
+    }
+
+    /// Adds the positions of one such client.
+    fn with_positions(&self, message: Message, _positions: &[Position]) -> Message {
+        message
+    }
 
     /// The last message of a connection that a backend closes.
     fn farewell(&self, frame: &CloseFrame) -> Option<Message>;

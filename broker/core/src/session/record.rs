@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::connection::recent::{Fingerprint, IdempotencyKey};
 use crate::ids::ConnectionId;
 use crate::message::frame::SharedFrame;
+use crate::message::history::Position;
 use crate::message::publication::PublicationId;
 
 /// A record with its number among those of its connection.
@@ -42,6 +43,8 @@ pub struct CopyRecord {
     /// The number before the first message that follows.
     pub last: u64,
     pub received: Vec<PublicationId>,
+    /// The keys of published messages, and how long ago they arrived.
+    pub published_keys: Vec<(u64, Duration)>,
     /// Idempotency keys, and how long ago they were used.
     pub keys: Vec<(IdempotencyKey, Fingerprint, Duration)>,
 }
@@ -55,6 +58,8 @@ pub struct MessageRecord {
     /// Absent if the message was sent only to this connection.
     pub publication: Option<PublicationId>,
     pub key: Option<(IdempotencyKey, Fingerprint)>,
+    /// How far the client has come in a history with this message.
+    pub position: Option<Position>,
 }
 
 /// Records that a standby has not accepted: the first of each connection.

@@ -158,7 +158,7 @@ impl ResendBuffer {
 
     /// A message larger than the whole budget is accepted if nothing else is waiting: the maximum message size is
     /// enforced elsewhere.
-    fn has_room(&self, limits: ResendLimits, frame: &SharedFrame) -> bool {
+    pub(super) fn has_room(&self, limits: ResendLimits, frame: &SharedFrame) -> bool {
         let fits = self.bytes + frame.bytes() <= limits.bytes_max || self.unacknowledged.is_empty();
         fits && self.unacknowledged.len() < limits.messages_max
     }

@@ -18,7 +18,7 @@ const UNKNOWN_EVENTS_MAX: u64 = 1 << 32;
 
 pub(super) struct Standby {
     pub(super) messages: CopiedMessages,
-    owner: NodeRun,
+    pub(super) owner: NodeRun,
     /// The owner has sent everything, including the number of its last event.
     is_handed_over: bool,
     /// From now on, the owner can accept nothing for the connection.
@@ -43,6 +43,9 @@ impl Standby {
         for id in &copy.received {
             received.on_received(now, *id);
         }
+        for (key, age) in &copy.published_keys {
+            received.remember(now.checked_sub(*age).unwrap_or(now), *key);
+        }
         let messages = CopiedMessages::new(record, copy.last, received);
         Standby { messages, owner, is_handed_over: false, is_taking_over: false }
     }
@@ -61,7 +64,9 @@ impl Standby {
         match record {
             Record::Copy(_) => return None,
             Record::Message(message) => {
-                let MessageRecord { number, frame, expires_at, publication, key } = *message;
+                let MessageRecord { number, frame, expires_at, publication, key, position } =
+                    *message;
+                position.into_iter().for_each(|at| profile.follows_mut().on_copied(at));
                 self.messages.on_numbered(now, limits, number, publication, (frame, expires_at));
                 if let Some((key, fingerprint)) = key {
                     recent.on_accepted(now, key, fingerprint, Queued::Kept);

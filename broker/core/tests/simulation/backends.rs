@@ -13,6 +13,7 @@ use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::message::command::{
     AudienceRequest, Change, Command, ConnectionRequest, PermissionCommand,
 };
+use posthorn_core::message::history::Replay;
 use posthorn_core::message::outcome::{Answered, DeliverError, Reached};
 use posthorn_core::message::permissions::{Permission, PermissionAction};
 use posthorn_core::message::post::Post;
@@ -39,7 +40,7 @@ pub(crate) struct Call {
     pub(crate) run: Option<NodeRun>,
     /// The clients that it is certain to be for, as long as they live.
     clients: Vec<ConnectionId>,
-    attempts: u32,
+    pub(crate) attempts: u32,
     pub(crate) is_open: bool,
     succeeded_at: Option<Duration>,
 }
@@ -84,7 +85,7 @@ impl Call {
                 });
             }
             What::Count => return Command::Get,
-            What::Join(group) => Change::AddToGroups(vec![group.clone()]),
+            What::Join(group) => Change::AddToGroups(vec![group.clone()], Replay::default()),
             What::Remove(group) => Change::RemoveFromGroups(vec![group.clone()]),
             What::Revoke(group) => Change::Permission(PermissionCommand {
                 action: PermissionAction::Revoke,
@@ -128,7 +129,7 @@ impl World {
             (45..52, _) if Kind::of(id) != Kind::Plain => (one, What::Revoke(name)),
             (52, _) => (if self.chance.one_in(4) { user } else { one }, What::Close),
             (53..58, _) => (either, What::Count),
-            _ => (any, What::Send { progress, expires, has_key: false }),
+            _ => (any, What::Send { progress, expires, has_key: self.chance.one_in(2) }),
         }
     }
 
@@ -201,7 +202,7 @@ impl World {
         let error = match (outcome, &call.target) {
             (Ok(reached), _) if reached.nodes_unknown == 0 => return self.on_success(id, &reached),
             (Err(error), Target::One(_)) => error,
-            _ => return,
+            _ => return self.repeat(id),
         };
         let Some(client) = self.clients.get_mut(&call.clients[0]) else { return };
         match error {
@@ -215,9 +216,15 @@ impl World {
         if error != DeliverError::Unknown && call.attempts == 1 {
             assert!(!client.received.contains_key(&id), "{error:?}, but delivered: {call:?}");
             client.forbidden.insert(id);
-        } else if matches!(call.what, What::Send { has_key: true, expires: false, .. })
-            && call.attempts < 4
-        {
+        } else {
+            self.repeat(id);
+        }
+    }
+
+    /// The outcome of a call is unknown.
+    pub(crate) fn repeat(&mut self, id: CallId) {
+        let Call { what, attempts, .. } = &self.calls[id];
+        if matches!(what, What::Send { has_key: true, expires: false, .. }) && *attempts < 4 {
             self.attempt(id);
         }
     }
@@ -227,6 +234,15 @@ impl World {
         let next = self.calls.len();
         let call = &mut self.calls[id];
         call.succeeded_at = Some(self.now);
+        if call.audience().is_some() && call.attempts > 1 {
+            self.coverage.count(Happened::RepeatedPublish);
+        }
+        let is_left = |(owner, _): &(NodeRun, u64)| {
+            self.truth.is_current(*owner) && !reached.answered.contains(owner)
+        };
+        if reached.copies.iter().any(is_left) {
+            self.coverage.count(Happened::LeftToStandby);
+        }
         let mut members = 0;
         for connection in &call.clients {
             let Some(client) = self.clients.get_mut(connection) else { continue };

@@ -65,6 +65,11 @@ impl Kind {
     }
 }
 
+/// Half of the plain clients see positions and notices.
+pub(crate) fn has_envelope(id: ConnectionId) -> bool {
+    Kind::of(id) == Kind::Plain && (id.spread() / 64).is_multiple_of(2)
+}
+
 /// Several connections share a user.
 pub(crate) fn user_of(id: ConnectionId) -> Arc<str> {
     format!("user-{}", id.spread() % 3).into()
@@ -157,8 +162,12 @@ impl World {
                 client.last = number;
                 &json["data"]
             }
+            None if json["type"] == "message" => &json["data"],
             None => &json,
         };
+        if json["position"].is_string() {
+            return self.receive_of_history(id, &json, data);
+        }
         // The others are about the connection.
         let Some(number) = data.as_u64().map(|number| number as CallId) else { return };
         let call = &self.calls[number];
@@ -171,8 +180,11 @@ impl World {
             panic!("{id} has a gap: it got {call:?} before {:?}", self.calls[*missing]);
         }
         if let Some(audience) = call.audience() {
-            let before = client.latest.insert((call.life, call.run, audience.clone()), number);
-            assert!(before < Some(number), "{id} got {call:?} after {before:?}");
+            // A repetition has no place in the order.
+            if call.attempts == 1 {
+                let before = client.latest.insert((call.life, call.run, audience.clone()), number);
+                assert!(before < Some(number), "{id} got {call:?} after {before:?}");
+            }
             if let (Audience::Group(group), true) = (audience, json.is_object()) {
                 assert_eq!(json["group"], **group, "{id} is not told the group of {call:?}");
             }

@@ -44,6 +44,17 @@ pub(crate) enum Happened {
     QueueFull,
     /// A reliable client was closed for lack of room.
     Overflowed,
+    /// A publish with a key was repeated, and succeeded.
+    RepeatedPublish,
+    /// A publish has succeeded without an answer from the owner of a member.
+    LeftToStandby,
+    ReadHistory,
+    Replayed,
+    HistoryTakenOver,
+    HistorySwapped,
+    /// A reader was told that it has missed messages.
+    ToldOfLoss,
+    ToldOfExpiry,
 }
 
 #[derive(Debug, Default)]
@@ -81,6 +92,14 @@ impl Coverage {
         Happened::CalledGone,
         Happened::QueueFull,
         Happened::Overflowed,
+        Happened::RepeatedPublish,
+        Happened::LeftToStandby,
+        Happened::ReadHistory,
+        Happened::Replayed,
+        Happened::HistoryTakenOver,
+        Happened::HistorySwapped,
+        Happened::ToldOfLoss,
+        Happened::ToldOfExpiry,
     ];
 
     pub(crate) fn count(&mut self, happened: Happened) {

@@ -134,6 +134,10 @@ fn answer(node: &Arc<Delivery>, to: NodeRun, question: Question, slot: Arc<Mutex
         Question::Records(owner, records) => {
             node.on_records(owner, records, move |refused| send(Answer::Records(refused)));
         }
+        Question::Encoded(question) => {
+            node.on_question(to, question, move |own| send(Answer::Encoded(own)));
+        }
+        Question::Probe => send(Answer::Probe),
         Question::Flush(asker) => node.on_flush(asker, move |is_done| send(Answer::Flush(is_done))),
     }
 }

@@ -73,10 +73,17 @@ impl World {
         let Some(process) = self.machines[index].process.take() else { return };
         self.trace(format_args!("machine {index} stops"));
         // Handles keep their node's memory. Those that wait for a call never get an answer.
-        self.calls.iter_mut().for_each(|call| call.is_open &= call.life != process.life);
+        let is_lost = |id: &usize| self.calls[*id].is_open && self.calls[*id].life == process.life;
+        let answered: Vec<_> = self.outcomes.lock().iter().map(|(id, _)| *id).collect();
+        let lost: Vec<_> =
+            (0..self.calls.len()).filter(is_lost).filter(|id| !answered.contains(id)).collect();
         let outcomes = self.outcomes.lock().len();
         process.delivery.registry.iter().for_each(|handle| process.delivery.end(&handle));
         self.outcomes.lock().truncate(outcomes);
+        for id in lost {
+            self.calls[id].is_open = false;
+            self.repeat(id);
+        }
     }
 
     fn start(&mut self, index: usize) {

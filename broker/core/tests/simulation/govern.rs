@@ -11,9 +11,10 @@ use posthorn_core::cluster::membership::{Membership, Rules, Step};
 use posthorn_core::ids::{DiskId, NodeId, NodeRun};
 
 use crate::coverage::Happened;
+use crate::network::Packet;
 use crate::process::Process;
 use crate::raft::{Raft, is_majority};
-use crate::world::{DELAY_MAX, Packet, World};
+use crate::world::{DELAY_MAX, World};
 
 const PATIENCE: Duration = Duration::from_millis(3000);
 const ABSENCE_MAX: Duration = Duration::from_millis(4000);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::Directory;
+use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
 use posthorn_core::delivery::host::{
     BoxThen, Host, Known, Lost, Report, Responder, Spread, Standing, Then,
@@ -14,6 +15,7 @@ use posthorn_core::delivery::host::{
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::NodeRun;
 use posthorn_core::message::command::ConnectionRequest;
+use posthorn_core::message::history::Rule;
 use posthorn_core::message::outcome::{Answered, DeliverError, Reached};
 use posthorn_core::message::topic::Topic;
 use posthorn_core::session::budget::Sum;
@@ -29,6 +31,7 @@ pub(crate) struct SimulatedHost(pub(crate) Weak<Mutex<State>>);
 
 pub(crate) struct State {
     pub(crate) now: Instant,
+    pub(crate) boot: BootTime,
     pub(crate) standing: Standing,
     pub(crate) replica: Directory,
     pub(crate) batcher: UpdateBatcher,
@@ -64,6 +67,8 @@ pub(crate) enum Question {
     Spread(Spread),
     Records(NodeRun, Vec<Numbered>),
     Flush(NodeRun),
+    Encoded(bytes::Bytes),
+    Probe,
 }
 
 pub(crate) enum Answer {
@@ -71,6 +76,8 @@ pub(crate) enum Answer {
     Spread(Result<Reached, DeliverError>),
     Records(Refused),
     Flush(bool),
+    Encoded(bytes::Bytes),
+    Probe,
 }
 
 #[derive(Default)]
@@ -80,6 +87,7 @@ impl State {
     pub(crate) fn new(now: Instant) -> State {
         State {
             now,
+            boot: BootTime(Duration::ZERO),
             standing: Standing::default(),
             replica: Directory::default(),
             batcher: UpdateBatcher::default(),
@@ -114,7 +122,7 @@ impl SimulatedHost {
         call(&mut self.0.upgrade().expect("a process that has crashed does nothing").lock())
     }
 
-    fn ask(
+    fn request(
         &self,
         (to, order): (NodeRun, u64),
         question: Question,
@@ -135,6 +143,10 @@ impl Host for SimulatedHost {
 
     fn now(&self) -> Instant {
         self.state(|state| state.now)
+    }
+
+    fn boot_time(&self) -> BootTime {
+        self.state(|state| state.boot)
     }
 
     fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static) {
@@ -179,7 +191,7 @@ impl Host for SimulatedHost {
         responder: Responder,
     ) {
         let question = Question::Connection(request.clone());
-        self.ask((to, request.connection.spread()), question, timeout, |answer| match answer {
+        self.request((to, request.connection.spread()), question, timeout, |answer| match answer {
             Ok(Answer::Connection(answered)) => responder(answered),
             Ok(_) => unreachable!("the answer has the kind of its question"),
             Err(lost) => responder(Err(explain(lost))),
@@ -195,7 +207,7 @@ impl Host for SimulatedHost {
     ) {
         let (order, publication, encoded) = (request.topic.id().0, *publication, encoded.clone());
         let question = Question::Spread(Spread { request: request.clone(), publication, encoded });
-        self.ask((to, order), question, timeout, |answer| match answer {
+        self.request((to, order), question, timeout, |answer| match answer {
             Ok(Answer::Spread(reached)) => then(Ok(reached)),
             Ok(_) => unreachable!("the answer has the kind of its question"),
             Err(lost) => then(Err(lost)),
@@ -216,7 +228,7 @@ impl Host for SimulatedHost {
             message.frame =
                 message.frame.with_payload(message.frame.message().payload.to_vec().into());
         }
-        self.ask(to, Question::Records(from, records), timeout, |answer| match answer {
+        self.request(to, Question::Records(from, records), timeout, |answer| match answer {
             Ok(Answer::Records(refused)) => then(Some(refused)),
             _ => then(None),
         });
@@ -229,10 +241,32 @@ impl Host for SimulatedHost {
         timeout: Duration,
         then: impl Then<Option<bool>>,
     ) {
-        self.ask((to, 0), Question::Flush(from), timeout, |answer| match answer {
+        self.request((to, 0), Question::Flush(from), timeout, |answer| match answer {
             Ok(Answer::Flush(is_done)) => then(Some(is_done)),
             _ => then(None),
         });
+    }
+
+    fn ask(
+        &self,
+        to: (NodeRun, u64),
+        question: bytes::Bytes,
+        timeout: Duration,
+        then: impl Then<Result<bytes::Bytes, Lost>>,
+    ) {
+        self.request(to, Question::Encoded(question), timeout, |answer| match answer {
+            Ok(Answer::Encoded(reply)) => then(Ok(reply)),
+            Ok(_) => unreachable!("the answer has the kind of its question"),
+            Err(lost) => then(Err(lost)),
+        });
+    }
+
+    fn probe(&self, run: NodeRun, timeout: Duration, then: impl Then<bool>) {
+        self.request((run, 0), Question::Probe, timeout, |answer| then(answer.is_ok()));
+    }
+
+    fn history(&self, topic: &Topic) -> Option<Rule> {
+        crate::histories::rule(topic)
     }
 
     // Tasks look for work in each step.

@@ -1,7 +1,7 @@
 //! Simulates a cluster in a single thread: the state machines of `posthorn-core`, a network that loses and repeats
 //! messages, and clocks with different rates. Nodes crash, restart, are cut off, lose their disks, join, leave and are
 //! drained, and the leader changes. Meanwhile backends post, publish and change connections at any node, and clients stall,
-//! lose their sockets and return. Time is virtual and randomness is seeded.
+//! lose their sockets, return and read histories. Time is virtual and randomness is seeded.
 //!
 //! `cargo sim 17` runs and shows the scenario of one seed, and `cargo sim 0..10000` those of many.
 
@@ -12,7 +12,9 @@ mod coverage;
 mod fabric;
 mod faults;
 mod govern;
+mod histories;
 mod host;
+mod network;
 mod process;
 mod promises;
 mod raft;

@@ -63,6 +63,8 @@ pub(crate) struct Process {
     standing: Option<(NodeRun, BootTime)>,
     /// Calls of backends that wait for the lease.
     pub(crate) held: Arc<Mutex<Vec<Effect>>>,
+    /// Connections that all publishers know of, until their tasks have noticed.
+    pub(crate) registered: Arc<Mutex<Vec<ConnectionId>>>,
     paused_at: Option<BootTime>,
     pub(crate) state: Arc<Mutex<State>>,
     pub(crate) delivery: Arc<Delivery>,
@@ -148,7 +150,12 @@ impl Process {
     ) -> Process {
         let state = Arc::new(Mutex::new(State::new(now)));
         let host = Arc::new(SimulatedHost(Arc::downgrade(&state)));
-        let settings = Settings { node, disk, standby_timeout: Duration::from_millis(500) };
+        let settings = Settings {
+            node,
+            disk,
+            standby_timeout: Duration::from_millis(500),
+            history_bytes_max: 1 << 20,
+        };
         Process {
             node,
             disk,
@@ -156,6 +163,7 @@ impl Process {
             run_lifecycle: RunLifecycle::new(node, on_disk, TIMING),
             standing: None,
             held: Arc::default(),
+            registered: Arc::default(),
             paused_at: None,
             state,
             delivery: Delivery::new(host, Budget::new(BUDGET, Bytes::default()), settings),
@@ -202,17 +210,18 @@ impl Process {
         }
     }
 
-    pub(crate) fn on_committed(&mut self, number: u64) -> Vec<Effect> {
+    pub(crate) fn on_committed(&mut self, run: NodeRun, number: u64) {
         let mut state = self.state.lock();
         if state.batcher.in_flight().map(|update| update.number) != Some(number) {
-            return Vec::new();
+            return;
         }
         self.proposed_at = None;
         let update = state.batcher.on_committed().expect("an update is in flight");
         state.release_commits();
+        let (committed, registered) = (state.batcher.committed(), self.registered.clone());
         drop(state);
         let ids = update.opened.into_iter().map(|(id, _)| id);
-        ids.flat_map(|id| self.with(id, |machine, _| machine.on_registered())).collect()
+        self.delivery.announce(run, committed, move |()| registered.lock().extend(ids));
     }
 
     pub(crate) fn on_admission(&mut self, now: BootTime, admission: Admission) -> Option<Effect> {
@@ -316,7 +325,7 @@ impl Process {
         let (run, is_held) = (self.run(), self.may_act(boot).is_some());
         let mut state = self.state.lock();
         state.standing = Standing { run, is_held, left, serves_without_quorum: false };
-        (state.now, state.accepts_copies) = (now, self.leave.is_none());
+        (state.now, state.boot, state.accepts_copies) = (now, boot, self.leave.is_none());
         if run.is_none() {
             state.release_commits();
         }
@@ -353,7 +362,8 @@ impl Process {
     }
 
     fn take_leave(&mut self, boot: BootTime, now: Instant, chance: u64, out: &mut Vec<Effect>) {
-        let left = self.left();
+        let mut left = self.left();
+        left.unsettled += self.leave.as_ref().map_or(0, |_| self.delivery.hand_over_histories());
         let Some(leave) = &mut self.leave else { return };
         leave.machine.handle_timeout(now, left, chance);
         assert!(

@@ -14,10 +14,11 @@ use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::message::outcome::Answered;
 use posthorn_core::message::permissions::Permissions;
-use posthorn_core::session::profile::Client;
+use posthorn_core::protocol::envelope::Envelope;
+use posthorn_core::session::profile::{Client, Wishes};
 use posthorn_core::session::{Session, Work};
 
-use crate::clients::{Kind, user_of};
+use crate::clients::{Kind, has_envelope, user_of};
 use crate::coverage::Happened;
 use crate::host::Handle;
 use crate::process::{Effect, Process};
@@ -55,7 +56,9 @@ impl Process {
                 ..Client::default()
             });
         }
-        let handle = self.delivery.open((info(id), run), client, [], ());
+        let wishes =
+            Wishes { encoding: has_envelope(id).then_some(&Envelope::Json), ..Wishes::default() };
+        let handle = self.delivery.open((info(id), run), (client, wishes), [], ());
         // The connection's entry is committed after this.
         self.delivery.set_user(&handle, &user_of(id), |_| ());
         self.connections.insert(id, Task::new(machine, handle, false));
@@ -88,6 +91,9 @@ impl Process {
 
     /// Lets the task of each connection look for work.
     pub(crate) fn turn_tasks(&mut self, now: Instant, out: &mut Vec<Effect>) {
+        for id in mem::take(&mut *self.registered.clone().lock()) {
+            out.extend(self.with(id, |machine, _| machine.on_registered()));
+        }
         let taken_over = mem::take(&mut self.state.lock().taken_over);
         for handle in taken_over {
             let (id, machine) =

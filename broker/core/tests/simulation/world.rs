@@ -1,4 +1,4 @@
-//! The simulated machines, the network between them, and the backend.
+//! The simulated machines, and the steps of a scenario.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_core::cluster::admission::{Admission, Candidate};
 use posthorn_core::cluster::directory::{Applied, Command, Directory};
+use posthorn_core::cluster::homes::VERSION;
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::connection::{CloseCause, Verdict};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
@@ -19,12 +19,14 @@ use crate::clients::Client;
 use crate::coverage::{Coverage, Happened};
 use crate::fabric::Fabric;
 use crate::govern::Leader;
+use crate::histories::Histories;
+use crate::network::Packet;
 use crate::process::{Effect, Process};
 use crate::raft::Raft;
 
 /// How long a leader that is cut off may still consider itself the leader. No other leader is elected before that.
 const ELECTION: Duration = Duration::from_millis(500);
-const STEP: Duration = Duration::from_millis(20);
+pub(crate) const STEP: Duration = Duration::from_millis(20);
 pub(crate) const DELAY_MAX: Duration = Duration::from_millis(150);
 const STEPS: u64 = 1200;
 /// Several times the sum of the leader's patience, the longest delay and a few calls, because one change of the
@@ -52,8 +54,8 @@ pub(crate) struct World {
     /// Runs whose heartbeats a leader has rejected.
     pub(crate) rejected: BTreeSet<NodeRun>,
     /// Packets in flight, by arrival time.
-    network: BTreeMap<(Duration, u64), Packet>,
-    packets: u64,
+    pub(crate) network: BTreeMap<(Duration, u64), Packet>,
+    pub(crate) packets: u64,
     pub(crate) backend: BTreeMap<ConnectionId, Called>,
     pub(crate) fabric: Fabric,
     /// From their status 101 until the directory has no entry for them.
@@ -63,6 +65,7 @@ pub(crate) struct World {
     pub(crate) outcomes: Arc<Mutex<Vec<(CallId, Result<Reached, DeliverError>)>>>,
     /// The groups that connections were certain to be in at some time.
     pub(crate) joined: BTreeSet<(ConnectionId, Arc<str>)>,
+    pub(crate) histories: Histories,
     is_shown: bool,
     /// Divides the frequency of faults.
     pub(crate) peace: u64,
@@ -96,64 +99,6 @@ pub(crate) struct Called {
     pub(crate) disconnects: u32,
     /// The run that called `$connect`.
     pub(crate) by: Option<NodeRun>,
-}
-
-pub(crate) enum Packet {
-    Proposal {
-        from: usize,
-        life: u64,
-        command: Command,
-    },
-    Answer {
-        to: usize,
-        life: u64,
-        command: Command,
-        applied: Applied,
-    },
-    Beat {
-        from: usize,
-        life: u64,
-        run: NodeRun,
-        sent_at: BootTime,
-    },
-    BeatAnswer {
-        to: usize,
-        life: u64,
-        run: NodeRun,
-        sent_at: BootTime,
-        current: bool,
-    },
-    Verdict {
-        to: usize,
-        life: u64,
-        id: ConnectionId,
-    },
-    Disconnected {
-        to: usize,
-        life: u64,
-        id: ConnectionId,
-    },
-    /// The client answered a Close frame.
-    Left {
-        to: usize,
-        life: u64,
-        id: ConnectionId,
-    },
-    Ask {
-        from: usize,
-        life: u64,
-        candidate: Candidate,
-    },
-    Coverage {
-        to: usize,
-        life: u64,
-        admission: Admission,
-    },
-    /// Proposed by the leader of this term.
-    Eviction {
-        term: u64,
-        run: NodeRun,
-    },
 }
 
 impl World {
@@ -197,6 +142,7 @@ impl World {
             calls: Vec::new(),
             outcomes: Arc::default(),
             joined: BTreeSet::new(),
+            histories: Histories::default(),
             is_shown,
             calm: false,
             coverage: Coverage::default(),
@@ -231,6 +177,7 @@ impl World {
             self.step();
         }
         self.assert_settled();
+        self.assert_histories_read();
         for _ in 0..RESTING_STEPS {
             // Again and again, because a connection may be moving.
             self.close_all();
@@ -255,7 +202,7 @@ impl World {
         }
     }
 
-    fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
         self.now += STEP;
         for index in 0..self.machines.len() {
             if let Some(process) = &self.machines[index].process {
@@ -268,6 +215,10 @@ impl World {
         self.elect();
         self.deliver();
         self.govern();
+        // The upgrade ends early.
+        if self.truth.version() < VERSION && self.leader.is_some() && self.chance.one_in(50) {
+            self.commit(Command::Raise { version: VERSION });
+        }
         self.operate();
         for index in 0..self.machines.len() {
             self.replicate(index);
@@ -277,6 +228,7 @@ impl World {
         self.carry_requests();
         self.turn_clients();
         self.turn_backends();
+        self.turn_histories();
         self.assert_promises();
     }
 
@@ -331,6 +283,7 @@ impl World {
             Command::Join { .. } | Command::Raise { .. } => false,
         };
         let before = fenced.then(|| self.truth.clone());
+        self.histories.before_commit(&self.truth, &command);
         let applied = self.truth.apply(&command);
         if let Some(before) = before {
             assert_eq!(applied, Applied::Fenced, "{command:?}");
@@ -452,117 +405,6 @@ impl World {
         self.later(Packet::Disconnected { to: index, life, id });
     }
 
-    /// Sends a packet between nodes, which may be lost, delayed or repeated.
-    fn send(&mut self, node: usize, packet: Packet) {
-        let is_lost = !self.calm && self.chance.one_in(if self.is_gentle { 40 } else { 8 });
-        if self.machines[node].cut_at.is_some() && !self.is_leader(node) || is_lost {
-            return;
-        }
-        let comes_twice = !self.calm && self.chance.one_in(8);
-        if let (true, Packet::Proposal { from, life, command }) = (comes_twice, &packet) {
-            let command = command.clone();
-            let twin = Packet::Proposal { from: *from, life: *life, command };
-            let much_later = self.chance.up_to(Duration::from_secs(6));
-            self.deliver_at(self.now + much_later, twin);
-        }
-        self.later(packet);
-    }
-
-    pub(crate) fn later(&mut self, packet: Packet) {
-        let is_quick = self.is_gentle && !self.chance.one_in(4);
-        let delay = self.chance.up_to(if is_quick { STEP } else { DELAY_MAX });
-        self.deliver_at(self.now + delay, packet);
-    }
-
-    fn deliver_at(&mut self, at: Duration, packet: Packet) {
-        self.packets += 1;
-        self.network.insert((at, self.packets), packet);
-    }
-
-    fn deliver(&mut self) {
-        while let Some(entry) = self.network.first_entry()
-            && entry.key().0 <= self.now
-        {
-            let packet = entry.remove();
-            self.arrive(packet);
-        }
-    }
-
-    fn arrive(&mut self, packet: Packet) {
-        match packet {
-            Packet::Proposal { from, life, command } => {
-                if self.leads(from) && self.may_commit(&command) {
-                    let applied = self.commit(command.clone());
-                    self.send(from, Packet::Answer { to: from, life, command, applied });
-                }
-            }
-            Packet::Beat { from, life, run, sent_at } => self.acknowledge(from, life, run, sent_at),
-            Packet::Answer { to, life, command, applied } => {
-                let boot = self.boot(to);
-                let Some(process) = self.process(to, life) else { return };
-                let effects = match (command, applied) {
-                    (Command::Join { run, .. }, applied) => {
-                        process.run_lifecycle.on_join(boot, run, applied);
-                        Vec::new()
-                    }
-                    (Command::Update { run, .. }, Applied::Fenced) => {
-                        process.run_lifecycle.on_fenced(run);
-                        Vec::new()
-                    }
-                    (Command::Update { run, update }, _) if process.run() == Some(run) => {
-                        process.on_committed(update.number)
-                    }
-                    (Command::Evict { run }, _) => process.on_evicted(run).into_iter().collect(),
-                    (Command::Update { .. } | Command::Raise { .. }, _) => Vec::new(),
-                };
-                self.grant(to, effects);
-            }
-            Packet::BeatAnswer { to, life, run, sent_at, current } => {
-                let boot = self.boot(to);
-                match (self.process(to, life), current) {
-                    (Some(process), true) => {
-                        process.run_lifecycle.on_acknowledged(boot, run, sent_at);
-                    }
-                    (Some(process), false) => process.run_lifecycle.on_fenced(run),
-                    (None, _) => (),
-                }
-            }
-            Packet::Verdict { to, life, id } => self.check(to, life, id),
-            Packet::Left { to, life, id } => {
-                let effects = self.process(to, life).map(|own| own.on_left(id, CloseCause::Lost));
-                self.grant(to, effects.unwrap_or_default());
-            }
-            Packet::Ask { from, life, candidate } => {
-                if self.leads(from)
-                    && let Some(admission) = self.admit(candidate)
-                {
-                    self.send(from, Packet::Coverage { to: from, life, admission });
-                }
-            }
-            Packet::Coverage { to, life, admission } => {
-                let boot = self.boot(to);
-                let effect = self
-                    .process(to, life)
-                    .and_then(|process| process.on_admission(boot, admission));
-                self.grant(to, effect.into_iter().collect());
-            }
-            Packet::Eviction { term, run } => self.on_eviction(term, run),
-            Packet::Disconnected { to, life, id } => {
-                if let Some(process) = self.process(to, life) {
-                    process.on_disconnected(id);
-                }
-            }
-        }
-    }
-
-    /// Only members may join the directory.
-    fn may_commit(&self, command: &Command) -> bool {
-        match command {
-            Command::Join { disk, .. } => self.raft.members.contains_key(disk),
-            Command::Update { .. } | Command::Evict { .. } | Command::Raise { .. } => true,
-        }
-    }
-
     /// Whether this node can reach a leader that can commit.
     pub(crate) fn leads(&self, from: usize) -> bool {
         let is_up = |leader: &Leader| self.machines[leader.machine].cut_at.is_none();
@@ -573,30 +415,6 @@ impl World {
 
     pub(crate) fn is_leader(&self, node: usize) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.machine == node)
-    }
-
-    /// A leader that was just cut off does not know it yet, and acknowledges its own heartbeats.
-    fn acknowledge(&mut self, from: usize, life: u64, run: NodeRun, sent_at: BootTime) {
-        if !self.leads(from) && !self.is_leader(from) {
-            return;
-        }
-        if let Some(current) = self.hear_beat(run) {
-            self.rejected.extend((!current).then_some(run));
-            self.send(from, Packet::BeatAnswer { to: from, life, run, sent_at, current });
-        }
-    }
-
-    fn check(&mut self, to: usize, life: u64, id: ConnectionId) {
-        let verdict = match self.chance.below(8) {
-            0 => Verdict::Refused { status: 403 },
-            1 => Verdict::Unknown { status: 504 },
-            _ => Verdict::Accepted,
-        };
-        self.backend.entry(id).or_default().verdict = Some(verdict);
-        if let Some(process) = self.process(to, life) {
-            let effects = process.on_verdict(id, verdict);
-            self.grant(to, effects);
-        }
     }
 
     pub(crate) fn process(&mut self, index: usize, life: u64) -> Option<&mut Process> {

@@ -22,6 +22,7 @@ use posthorn_core::auth::principal::{Principal, Verb};
 use posthorn_core::auth::scope::Scope;
 use posthorn_core::auth::throttle::Throttled;
 use posthorn_core::connection::CloseFrame;
+use posthorn_core::connection::recent::IdempotencyKey;
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::command::{Change, Command, PermissionCommand};
@@ -38,18 +39,18 @@ use posthorn_core::protocol::web_pubsub::upstream::TTL_MAX_S;
 use posthorn_core::trace::TraceContext;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::sync::oneshot;
 use tracing::info;
 
 use crate::api::call_span::{begin_http, end_http};
-use crate::api::groups::Target;
 use crate::api::hubs::operation::{Operation, Who};
 use crate::api::hubs::reply::Refusal;
+use crate::api::publish::IDEMPOTENCY_KEY;
 use crate::api::slot::on_authenticated;
+use crate::api::target::Target;
 use crate::auth::callers::{Callers, token_of};
 use crate::clock::epoch_ms;
+use crate::config::api::HUB_STAGE;
 use crate::config::node::ApiSettings;
-use crate::delivery::publishers::Publisher;
 use crate::gateway::Gateway;
 use crate::stages::Stage;
 
@@ -112,7 +113,12 @@ impl Hubs {
         let caller = self.callers.known().caller(principal);
         caller.take().and_then(|()| self.gateway.charge_call()).map_err(Refusal::Throttled)?;
         let (hub, operation) = operation::parse(&head.method, path)?;
-        let stage = stages.hub(&hub).ok_or(Refusal::NotFound("Error.Hub.NotExisted"))?;
+        let Some(stage) = stages.hub(&hub) else {
+            if let Operation::Send(_) = operation {
+                self.gateway.on_misdirected(&hub, HUB_STAGE);
+            }
+            return Err(Refusal::NotFound("Error.Hub.NotExisted"));
+        };
         if let Operation::GenerateToken = operation {
             return client_token(&head, &hub, (principal, key), stage);
         }
@@ -154,7 +160,12 @@ impl Hubs {
             }
             Operation::Send(who) => {
                 let content = content_of(&head.headers, body)?.with_time_to_live(call.ttl_s()?);
-                let post = Post { trace: trace.map(Box::new), ..post::Body::Typed(content).into() };
+                let idempotency_key = key_of(&head.headers, principal);
+                let post = Post {
+                    trace: trace.map(Box::new),
+                    idempotency_key,
+                    ..post::Body::Typed(content).into()
+                };
                 call.send(Verb::Post, who, Command::Post(post)).await?;
                 StatusCode::ACCEPTED
             }
@@ -174,7 +185,7 @@ impl Hubs {
             }
             Operation::Join(who, group) => {
                 let missing = who.missing();
-                let join = Command::Change(Change::AddToGroups(vec![group_of(&group)?]));
+                let join = Command::Change(Change::join(vec![group_of(&group)?]));
                 match call.send(Verb::Group, who, join).await?.accepted {
                     0 => return Err(Refusal::NotFound(missing)),
                     _ => StatusCode::OK,
@@ -187,18 +198,9 @@ impl Hubs {
                 StatusCode::NO_CONTENT
             }
             Operation::JoinMany | Operation::LeaveMany => {
-                let is_json = type_of(&head.headers) == Some("application/json");
-                let change = is_json.then(|| serde_json::from_slice(&body));
-                let GroupChange { groups, filter } = change
-                    .ok_or(Refusal::MediaType)?
-                    .map_err(|error| Refusal::bad(error.to_string()))?;
-                if !(1..=GROUPS_MAX).contains(&groups.len()) {
-                    return Err(Refusal::bad("`groups` must have 1 to 1000 names"));
-                }
-                let groups = groups.iter().map(|group| group_of(group));
-                let groups = groups.collect::<Result<_, _>>()?;
+                let (groups, filter) = group_change_of(&head.headers, &body)?;
                 let command = match operation {
-                    Operation::JoinMany => Command::Change(Change::AddToGroups(groups)),
+                    Operation::JoinMany => Command::Change(Change::join(groups)),
                     _ => Command::Change(Change::RemoveFromGroups(groups)),
                 };
                 call.send_filtered(Verb::Group, Who::Everyone, command, filter.as_deref()).await?;
@@ -233,16 +235,7 @@ impl Call<'_> {
         // A connection with an invalid ID does not exist.
         let Some(target) = target else { return Ok(Reached::default()) };
         let deadline = Instant::now() + self.hubs.timeout;
-        let (respond, reached) = oneshot::channel();
-        target.send(&self.hubs.gateway, command, Publisher::Call { deadline }, |reached| {
-            // The caller may have stopped waiting.
-            let _ = respond.send(reached);
-        });
-        let reached = tokio::time::timeout_at(deadline.into(), reached).await;
-        match reached.ok().and_then(Result::ok).unwrap_or(Err(DeliverError::Unknown)) {
-            Ok(Reached { nodes_unknown: 1.., .. }) => {
-                Err(Refusal::Unavailable(DeliverError::Unknown))
-            }
+        match target.call(&self.hubs.gateway, command, deadline).await.and_then(Reached::whole) {
             Ok(Reached { accepted, rejected, closed, .. }) if rejected > closed => {
                 Err(Refusal::Partial { accepted, rejected })
             }
@@ -402,6 +395,27 @@ fn group_of(name: &str) -> Result<Arc<str>, Refusal> {
         true => Ok(name.into()),
         false => Err(Refusal::bad("the name of a group has 1 to 1024 characters, not only spaces")),
     }
+}
+
+/// The groups of a request, and its filter.
+fn group_change_of(
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<(Vec<Arc<str>>, Option<String>), Refusal> {
+    let is_json = type_of(headers) == Some("application/json");
+    let change = is_json.then(|| serde_json::from_slice(body));
+    let GroupChange { groups, filter } =
+        change.ok_or(Refusal::MediaType)?.map_err(|error| Refusal::bad(error.to_string()))?;
+    if !(1..=GROUPS_MAX).contains(&groups.len()) {
+        return Err(Refusal::bad("`groups` must have 1 to 1000 names"));
+    }
+    let groups = groups.iter().map(|group| group_of(group));
+    Ok((groups.collect::<Result<_, _>>()?, filter))
+}
+
+fn key_of(headers: &HeaderMap, principal: &Principal) -> Option<IdempotencyKey> {
+    let key = headers.get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty())?;
+    Some(IdempotencyKey::new(&principal.name, &String::from_utf8_lossy(key.as_bytes())))
 }
 
 fn type_of(headers: &HeaderMap) -> Option<&str> {

@@ -69,9 +69,12 @@ impl IntoResponse for Refusal {
                 );
                 (StatusCode::CONFLICT, "Error.Connection.Conflict", message)
             }
-            Refusal::Unavailable(error @ DeliverError::TooManyGroups) => {
-                (StatusCode::CONFLICT, "Error.Connection.Conflict", error.to_string())
+            Refusal::Unavailable(error @ DeliverError::History(_)) => {
+                (StatusCode::BAD_REQUEST, "Error.BadRequest", error.to_string())
             }
+            Refusal::Unavailable(
+                error @ (DeliverError::TooManyGroups | DeliverError::KeyReused),
+            ) => (StatusCode::CONFLICT, "Error.Connection.Conflict", error.to_string()),
             Refusal::Unavailable(error) => {
                 (StatusCode::SERVICE_UNAVAILABLE, "Error.Unavailable", error.to_string())
             }

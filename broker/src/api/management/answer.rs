@@ -11,7 +11,9 @@ use posthorn_core::gateway::event::ids::RequestId;
 use posthorn_core::message::outcome::DeliverError;
 use posthorn_core::timestamps::IsoTime;
 use serde_json::json;
+use tonic::Code;
 
+use crate::api::status::ApiError;
 use crate::auth::callers::{TokenFault, seconds_of};
 use crate::clock;
 use crate::gateway::Found;
@@ -25,6 +27,7 @@ pub(super) enum Done {
     Posted,
     Deleted,
     Found(Box<Found>),
+    Json(String),
 }
 
 /// Why a request was rejected or failed.
@@ -49,6 +52,14 @@ pub(super) enum Refusal {
     Busy,
     Throttled(Throttled),
     Undelivered(DeliverError),
+    /// Of a call for a group or a user.
+    Topic(ApiError),
+}
+
+impl From<ApiError> for Refusal {
+    fn from(error: ApiError) -> Refusal {
+        Refusal::Topic(error)
+    }
 }
 
 /// The parts of an error response.
@@ -66,6 +77,7 @@ impl Done {
             Done::Posted => (StatusCode::OK, String::new()),
             Done::Deleted => (StatusCode::NO_CONTENT, String::new()),
             Done::Found(found) => (StatusCode::OK, body_of(&found)),
+            Done::Json(json) => (StatusCode::OK, json),
         };
         response(status, body, request)
     }
@@ -90,6 +102,7 @@ impl Refusal {
             | Refusal::InvocationId
             | Refusal::Busy
             | Refusal::Throttled(_)
+            | Refusal::Topic(_)
             | Refusal::Undelivered(_) => None,
         }
     }
@@ -156,7 +169,32 @@ impl Refusal {
                 limited(retry_after, "Too Many Requests")
             }
             Refusal::Undelivered(error) => undelivered(error),
+            Refusal::Topic(error) => of_topic(error),
         }
+    }
+}
+
+/// The body has the reason that gRPC would give.
+fn of_topic(ApiError { code, reason, message, retry_after }: ApiError) -> Parts {
+    let (status, exception) = match code {
+        Code::InvalidArgument => (StatusCode::BAD_REQUEST, "BadRequestException"),
+        Code::PermissionDenied => (StatusCode::FORBIDDEN, "AccessDeniedException"),
+        Code::NotFound => (StatusCode::NOT_FOUND, "NotFoundException"),
+        Code::AlreadyExists | Code::FailedPrecondition => {
+            (StatusCode::CONFLICT, "ConflictException")
+        }
+        Code::OutOfRange => (StatusCode::GONE, "GoneException"),
+        Code::ResourceExhausted => (StatusCode::TOO_MANY_REQUESTS, "LimitExceededException"),
+        Code::DeadlineExceeded => (StatusCode::GATEWAY_TIMEOUT, "GatewayTimeoutException"),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailableException"),
+    };
+    let retry_after = matches!(code, Code::ResourceExhausted | Code::Unavailable)
+        .then(|| seconds_of(retry_after));
+    Parts {
+        status,
+        exception,
+        body: json!({ "message": message, "reason": reason }).to_string(),
+        retry_after,
     }
 }
 
@@ -177,6 +215,7 @@ fn undelivered(error: DeliverError) -> Parts {
             body: json!({ "message": error.to_string() }).to_string(),
             retry_after: None,
         },
+        DeliverError::History(_) => of_topic(error.into()),
         DeliverError::Unavailable(why) => unavailable(&why.to_string()),
         DeliverError::Unknown => Parts {
             status: StatusCode::GATEWAY_TIMEOUT,

@@ -9,6 +9,7 @@ mod body;
 mod call;
 mod identity;
 mod target;
+mod topics;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,8 +36,8 @@ use crate::api::management::answer::{Done, Refusal};
 use crate::api::management::body::Bodies;
 use crate::api::management::call::Call;
 use crate::api::management::identity::Identity;
-use crate::api::management::target::Target;
 pub(crate) use crate::api::management::target::is_for_connections;
+use crate::api::management::target::{Resource, Target};
 use crate::api::slot::on_authenticated;
 use crate::api::status::is_grpc;
 use crate::auth::StageIdentity;
@@ -52,9 +53,6 @@ use posthorn_core::message::post::Post;
 
 /// An ID that AWS's SDKs create for each call and repeat in its retries.
 const INVOCATION_ID: &str = "amz-sdk-invocation-id";
-
-/// In the spans of calls.
-const ROUTE: &str = "/@connections/{connectionId}";
 
 pub(super) struct Management {
     gateway: Arc<Gateway>,
@@ -98,7 +96,10 @@ impl Management {
         let stage = stages.resolve(host_of(&head), &target.prefix);
         let stage = stage.filter(|(_, rest)| matches!(*rest, "" | "/")).map(|(stage, _)| stage);
         // Rejected calls are logged, too. The response does not reveal whether the stage exists.
-        *call = stage.zip(id.as_ref().ok()).and_then(|(stage, id)| Call::of(stage, *id, &head));
+        let is_connection = target.resource == Resource::Connection;
+        *call = stage
+            .zip(id.as_ref().ok().filter(|_| is_connection))
+            .and_then(|(stage, id)| Call::of(stage, *id, &head));
         let known = self.callers.known();
         let identity = match self.anyone(&known) {
             Some(anyone) => Identity::Known(anyone),
@@ -109,10 +110,21 @@ impl Management {
         let caller = identity.confirm(&known, &head, &body);
         let caller = caller.map_err(Refusal::Unauthenticated)?;
         on_authenticated(&head.extensions);
-        *span = begin_http(&head, ROUTE);
-        set_connection_id(span, &target.id);
+        *span = begin_http(&head, target.resource.route());
+        if is_connection {
+            set_connection_id(span, &target.id);
+        }
         caller.take().map_err(Refusal::Throttled)?;
         self.gateway.charge_call().map_err(Refusal::Throttled)?;
+        if !is_connection {
+            return self
+                .act_on_topic(
+                    (target, stage.map(Arc::as_ref)),
+                    &caller,
+                    (&head, body, span.context()),
+                )
+                .await;
+        }
         let stage = stage.ok_or(Refusal::NoSuchPlace)?;
         let denied = || Refusal::Denied(denial(&caller, &head.method, stage));
         if !caller.may(verb, &stage.identity.api_id, &stage.identity.name) {

@@ -1,4 +1,5 @@
-//! Parses paths of the `@connections` API: `{prefix}/@connections/{id}`.
+//! Parses paths of the `@connections` API: `{prefix}/@connections/{id}`. Groups and users have
+//! `{prefix}/@groups/{name}` and `{prefix}/@users/{id}`, and `/history` below these.
 //!
 //! AWS's SDKs write the same path as `/prod/@connections/AbC%3D` or `/prod/%40connections/AbC%3D`.
 //! The path is split first, and then each segment is decoded once, so an encoded slash does not
@@ -7,7 +8,12 @@
 
 use percent_encoding::percent_decode_str;
 
-const CONNECTIONS: &str = "@connections";
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Resource {
+    Connection,
+    Group,
+    User,
+}
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Target {
@@ -16,11 +22,34 @@ pub(super) struct Target {
     pub(super) prefix: String,
     /// Not validated yet.
     pub(super) id: String,
+    pub(super) resource: Resource,
+    pub(super) is_history: bool,
+}
+
+impl Resource {
+    fn named(step: &str) -> Option<Resource> {
+        match step {
+            "@connections" => Some(Resource::Connection),
+            "@groups" => Some(Resource::Group),
+            "@users" => Some(Resource::User),
+            _ => None,
+        }
+    }
+
+    /// In the spans of calls.
+    pub(super) fn route(self) -> &'static str {
+        match self {
+            Resource::Connection => "/@connections/{connectionId}",
+            Resource::Group => "/@groups/{group}",
+            Resource::User => "/@users/{userId}",
+        }
+    }
 }
 
 /// Whether a path belongs to the `@connections` API, even if it is incomplete.
 pub(crate) fn is_for_connections(path: &str) -> bool {
-    path.split('/').any(|step| percent_decode_str(step).eq(CONNECTIONS.bytes()))
+    path.split('/')
+        .any(|step| Resource::named(&percent_decode_str(step).decode_utf8_lossy()).is_some())
 }
 
 impl Target {
@@ -30,17 +59,27 @@ impl Target {
         let path = path.strip_suffix('/').unwrap_or(path);
         let steps: Vec<_> =
             path.split('/').map(|step| percent_decode_str(step).decode_utf8_lossy()).collect();
-        let [prefix @ .., connections, id] = &*steps else { return None };
+        let at = steps.iter().position(|step| Resource::named(step).is_some())?;
+        let (prefix, resource) = (&steps[..at], Resource::named(&steps[at])?);
+        let (id, is_history) = match &steps[at + 1..] {
+            [id] => (id, false),
+            [id, last] if last == "history" && resource != Resource::Connection => (id, true),
+            _ => return None,
+        };
         let prefix = match prefix {
             [prefix @ .., last] if last.is_empty() => prefix,
             prefix => prefix,
         };
         let is_step = |step: &str| !step.is_empty() && !step.contains('/');
-        if *connections != CONNECTIONS || id.is_empty() || !prefix.iter().all(|step| is_step(step))
-        {
+        if id.is_empty() || !prefix.iter().all(|step| is_step(step)) {
             return None;
         }
-        Some(Target { prefix: format!("/{}", prefix.join("/")), id: id.to_string() })
+        Some(Target {
+            prefix: format!("/{}", prefix.join("/")),
+            id: id.to_string(),
+            resource,
+            is_history,
+        })
     }
 }
 
@@ -107,6 +146,7 @@ mod tests {
     }
 
     fn target(prefix: &str, id: &str) -> Option<Target> {
-        Some(Target { prefix: prefix.to_owned(), id: id.to_owned() })
+        let (resource, is_history) = (Resource::Connection, false);
+        Some(Target { prefix: prefix.to_owned(), id: id.to_owned(), resource, is_history })
     }
 }

@@ -21,6 +21,8 @@ pub enum ClientKind {
     Hub,
     /// At the hub's URL, with such a token or without any. Then only the answer to `$connect` gives the client a user and roles.
     Anonymous,
+    /// At the stage's URL, authorized like `plain`, with server-sent events instead of a WebSocket.
+    Sse,
 }
 
 impl StageSettings {

@@ -9,6 +9,7 @@ mod limits;
 mod mapping;
 mod mock;
 mod model;
+mod topics;
 mod variables;
 
 /// Where clients connect to a stage.
@@ -64,6 +65,8 @@ pub use crate::config::api::integration::{
 pub use crate::config::api::limits::ApiKeySource;
 use crate::config::api::limits::RawRouteSettings;
 use crate::config::api::model::RawModel;
+use crate::config::api::topics::RawHistory;
+pub use crate::config::api::topics::TopicRules;
 use crate::config::error::{Fault, parse_all};
 use crate::config::findings::Scope;
 use crate::config::values::{Ignored, Limit};
@@ -106,6 +109,7 @@ pub struct StageSettings {
     pub connections_max: Option<u64>,
     /// Number of nodes that have each connection that clients can return to.
     pub connection_copies: u8,
+    pub topics: TopicRules,
     /// Whether events have `requestContext.posthorn`, and no port in `domainName`.
     pub has_legacy_events: bool,
     /// Where to find the client's API key. None if no key is required.
@@ -274,8 +278,8 @@ struct RawStage {
     /// Values of `${stageVariables.name}` in addresses, and of `$stageVariables` in templates.
     #[serde(default)]
     stage_variables: BTreeMap<String, String>,
-    /// The kinds of client that may connect: `plain` at the stage's URL, and `hub` at the hub's URL with a token. Others
-    /// get 403. Default: `plain` and `hub`, with a warning if that leaves a hub open to clients without credentials.
+    /// The kinds of client that may connect: `plain` and `sse` at the stage's URL, and `hub` at the hub's URL with a token.
+    /// Others get 403. Default: `plain` and `hub`, with a warning if that leaves a hub open to clients without credentials.
     clients: Option<Vec<ClientKind>>,
     /// Origins of web pages that may connect. Each is an origin (`https://chat.example.com`), optionally
     /// with `*` for all subdomains (`https://*.example.com`) or all ports (`http://localhost:*`), or
@@ -291,6 +295,12 @@ struct RawStage {
     /// them. Default: 1.
     #[schemars(range(min = 1, max = 2))]
     connection_copies: Option<u8>,
+    /// The groups and users that have a history. The first entry that matches applies.
+    #[serde(default)]
+    history: Vec<RawHistory>,
+    /// Patterns, as in `history`, for groups whose members are told which users are online.
+    #[serde(default)]
+    presence: Vec<String>,
     /// Send events as release 0.1 did: with `requestContext.posthorn`, and without a port in `domainName`.
     #[serde(default)]
     legacy_events: bool,
@@ -402,6 +412,7 @@ impl RawStage {
             allowed_origins: findings.accept(self.origin_rules(&place)).flatten(),
             connections_max: self.connections_max.0,
             connection_copies: findings.accept(self.connection_copies(&place)).unwrap_or(1),
+            topics: findings.accept(self.topic_rules(&place)).unwrap_or_default(),
             has_legacy_events: self.legacy_events,
             binary_messages: self.binary_messages,
             access_log: access_log.and_then(|settings| findings.accept(settings)),

@@ -1,10 +1,13 @@
 //! Limits for hubs. The defaults of some settings are API Gateway's. Hubs have those of Web PubSub instead, unless the
 //! setting was changed.
 
+use std::time::Duration;
+
 use crate::config::node::{ApiSettings, EdgeSettings};
-use crate::config::values::Limit;
+use crate::config::values::{Limit, Seconds};
 
 const MESSAGE_BYTES_MAX: u32 = 1024 * 1024;
+const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 
 impl EdgeSettings {
     pub fn for_hubs(&self) -> EdgeSettings {
@@ -30,6 +33,12 @@ impl EdgeSettings {
         }
         own
     }
+
+    /// Clients with server-sent events cannot show that they are active, and proxies cut silent streams.
+    pub fn for_events(&self) -> EdgeSettings {
+        let interval = self.ping_interval_s.0.map(|own| Seconds(own.0.min(COMMENT_INTERVAL)));
+        EdgeSettings { ping_interval_s: Limit(interval), ..self.for_hubs() }
+    }
 }
 
 impl ApiSettings {
@@ -42,7 +51,6 @@ impl ApiSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::values::Seconds;
 
     #[test]
     fn changed_limits_apply_to_hubs_too() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_core::cluster::directory::{Applied, Command, Context, Update};
+use posthorn_core::cluster::directory::{Applied, Command, Update};
 use posthorn_core::cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use tokio::sync::{Notify, oneshot};
@@ -45,17 +45,6 @@ impl Drop for PendingUpdates {
 }
 
 impl Registrar {
-    /// Registers a connection of `run`. True once that is committed; false if the run ends first.
-    pub fn open(
-        &self,
-        run: NodeRun,
-        connection: ConnectionId,
-        context: Context,
-    ) -> impl Future<Output = bool> + Send + use<> {
-        let change = self.change(run, Change::Opened(connection, context));
-        self.committed(run, change)
-    }
-
     /// Removes a connection from the directory: one of this run, or one of a dead run whose `$disconnect` was called.
     /// Does nothing if the run is over: other nodes clean up then.
     pub fn close(&self, run: NodeRun, connection: ConnectionId) {
@@ -197,7 +186,7 @@ mod tests {
         let run = |incarnation| NodeRun { node: NodeId(0), incarnation };
         registrar.begin(run(2));
         registrar.end(run(1));
-        drop(registrar.open(run(2), ConnectionId::from_random([1; 16]), Arc::from([])));
+        registrar.close(run(2), ConnectionId::from_random([1; 16]));
         assert_eq!(registrar.backlog(), 1);
         registrar.end(run(2));
         assert_eq!(registrar.backlog(), 0);

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use posthorn_core::cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
+use posthorn_core::cluster::homes::Homes;
 use posthorn_core::gateway::event::connection_info::migration::migrate;
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_core::message::topic::TopicId;
@@ -13,6 +14,7 @@ use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::applied::Outcome;
 use posthorn_proto::cluster::v1::command::Command as Kind;
 
+use super::homes::partition;
 use super::{Wire, WireError, required};
 use crate::consensus::raft::types::Proposal;
 
@@ -51,6 +53,7 @@ impl Wire for Command {
                 topics: update.topics.iter().map(topic_to_message).collect(),
                 taken_over: update.taken_over.iter().map(id_to_message).collect(),
                 standbys: update.standbys.iter().map(standby_to_message).collect(),
+                homes: update.homes.iter().map(Wire::to_message).collect(),
             }),
         };
         proto::Command { command: Some(kind) }
@@ -69,8 +72,16 @@ impl Wire for Command {
                 Ok(Command::Evict { run: required::<Command, _>("evict.run", run)? })
             }
             Kind::Update(update) => {
-                let proto::Update { run, number, opened, closed, topics, taken_over, standbys } =
-                    update;
+                let proto::Update {
+                    run,
+                    number,
+                    opened,
+                    closed,
+                    topics,
+                    taken_over,
+                    standbys,
+                    homes,
+                } = update;
                 let closed = closed.iter().map(|id| id_from_message("Update", "closed", id));
                 let taken_over = taken_over.iter();
                 let taken_over = taken_over.map(|id| id_from_message("Update", "taken_over", id));
@@ -85,6 +96,7 @@ impl Wire for Command {
                         .collect::<Result<_, _>>()?,
                     closed: closed.collect::<Result<_, _>>()?,
                     topics: topics.into_iter().map(topic_from_message).collect(),
+                    homes: homes.into_iter().map(Wire::from_message).collect::<Result<_, _>>()?,
                 };
                 Ok(Command::Update { run: required::<Command, _>("update.run", run)?, update })
             }
@@ -150,22 +162,26 @@ impl Wire for Header {
     const NAME: &'static str = "DirectoryHeader";
 
     fn to_message(&self) -> proto::DirectoryHeader {
-        let Header { epoch, version, runs, latest } = self;
+        let Header { epoch, version, runs, latest, homes } = self;
         proto::DirectoryHeader {
             epoch: *epoch,
             version: *version,
             runs: runs.iter().map(Wire::to_message).collect(),
             latest: latest.iter().map(|(node, latest)| (node.0, *latest)).collect(),
+            homes: homes.0.iter().map(|(id, own)| (u32::from(*id), own.to_message())).collect(),
         }
     }
 
     fn from_message(message: proto::DirectoryHeader) -> Result<Header, WireError> {
-        let proto::DirectoryHeader { epoch, version, runs, latest } = message;
+        let proto::DirectoryHeader { epoch, version, runs, latest, homes } = message;
+        let homes =
+            homes.into_iter().map(|(id, own)| Ok((partition(id)?, Wire::from_message(own)?)));
         Ok(Header {
             epoch,
             version: version.max(1),
             runs: runs.into_iter().map(Wire::from_message).collect::<Result<_, _>>()?,
             latest: latest.into_iter().map(|(node, latest)| (NodeId(node), latest)).collect(),
+            homes: Homes(Arc::new(homes.collect::<Result<_, _>>()?)),
         })
     }
 }

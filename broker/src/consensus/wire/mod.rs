@@ -6,6 +6,7 @@
 //! * An encoded value decodes to an equal value.
 
 mod directory;
+mod homes;
 mod members;
 mod raft;
 mod rpc;

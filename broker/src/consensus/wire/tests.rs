@@ -9,6 +9,7 @@ use openraft::raft::{StreamAppendError, TransferLeaderError};
 use posthorn_core::cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
+use posthorn_core::cluster::homes::{Assignment, HomeChange, Homes, Step};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_core::message::topic::TopicId;
 use posthorn_proto::cluster::v1 as proto;
@@ -191,16 +192,30 @@ fn command() -> impl Strategy<Value = Command> {
     let topic = (any::<u64>(), any::<bool>())
         .prop_map(|(topic, is_added)| TopicChange { topic: TopicId(topic), is_added });
     let standbys = vec((id(), option::of(run())), 0..5);
+    let step = prop_oneof![
+        Just(Step::Claim),
+        Just(Step::TakeOver),
+        option::of(run()).prop_map(Step::Standby),
+        Just(Step::Swap)
+    ];
+    let home = (any::<u8>(), any::<u64>(), step).prop_map(|(partition, term, step)| HomeChange {
+        partition,
+        term,
+        step,
+    });
     let ids = || vec(id(), 0..5);
     let update =
-        (any::<u64>(), vec((id(), context()), 0..5), ids(), standbys, ids(), vec(topic, 0..5))
-            .prop_map(|(number, opened, taken_over, standbys, closed, topics)| Update {
-                number,
-                opened,
-                taken_over,
-                standbys,
-                closed,
-                topics,
+        (
+            any::<u64>(),
+            vec((id(), context()), 0..5),
+            ids(),
+            standbys,
+            ids(),
+            vec(topic, 0..5),
+            vec(home, 0..5),
+        )
+            .prop_map(|(number, opened, taken_over, standbys, closed, topics, homes)| {
+                Update { number, opened, taken_over, standbys, closed, topics, homes }
             });
     let update = (run(), update).prop_map(|(run, update)| Command::Update { run, update });
     let raise = any::<u32>().prop_map(|version| Command::Raise { version });
@@ -227,11 +242,19 @@ fn header() -> impl Strategy<Value = Header> {
         (run.updates, run.evicted_at) = (updates, evicted_at);
         run
     });
+    let assignment = (any::<u64>(), option::of(run()), option::of(run()))
+        .prop_map(|(term, home, standby)| Assignment { term, home, standby });
     let latest = btree_map(any::<u32>(), any::<u32>(), 0..5);
-    let parts = (any::<u64>(), 1..u32::MAX, vec((run(), state), 0..5), latest);
-    parts.prop_map(|(epoch, version, runs, latest)| {
+    let parts = (
+        any::<u64>(),
+        1..u32::MAX,
+        vec((run(), state), 0..5),
+        latest,
+        btree_map(any::<u8>(), assignment, 0..5),
+    );
+    parts.prop_map(|(epoch, version, runs, latest, homes)| {
         let latest = latest.into_iter().map(|(node, latest)| (NodeId(node), latest)).collect();
-        Header { epoch, version, runs, latest }
+        Header { epoch, version, runs, latest, homes: Homes(Arc::new(homes)) }
     })
 }
 

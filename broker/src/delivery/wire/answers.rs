@@ -15,7 +15,7 @@ use posthorn_proto::cluster::v1::owner_reply::Outcome;
 use posthorn_proto::v1;
 use prost::Message as _;
 
-use super::{decode_id, encode_id};
+use super::{decode_id, decode_run, encode_id, encode_run};
 
 pub fn encode_reached(reached: &Reached) -> Bytes {
     let Reached {
@@ -28,7 +28,13 @@ pub fn encode_reached(reached: &Reached) -> Bytes {
         busy,
         standbys,
         is_incomplete,
+        copies,
+        position: _,
+        answered: _,
     } = reached;
+    let copies = copies
+        .iter()
+        .map(|(owner, count)| wire::Copies { owner: Some(encode_run(*owner)), count: *count });
     if *nodes_unknown > 0 {
         return encode_answer(&Err(DeliverError::Unknown));
     }
@@ -47,6 +53,7 @@ pub fn encode_reached(reached: &Reached) -> Bytes {
         members_end: encode_id(end),
         members_seen: *members_seen,
         busy_ms: busy.as_millis() as u32,
+        copies: copies.collect(),
         ..Default::default()
     };
     reply.encode_to_vec().into()
@@ -58,6 +65,7 @@ pub fn decode_reached(run: NodeRun, answer: &Bytes) -> Result<Reached, DeliverEr
     match Outcome::try_from(answer.outcome) {
         Ok(Outcome::Ok) => reached_of(run, answer).ok_or(DeliverError::Unknown),
         Ok(Outcome::Fenced) => Err(DeliverError::FENCED),
+        Ok(Outcome::KeyReused) => Err(DeliverError::KeyReused),
         _ => Err(DeliverError::Unknown),
     }
 }
@@ -84,6 +92,12 @@ fn reached_of(run: NodeRun, answer: wire::OwnerReply) -> Option<Reached> {
         busy,
         standbys,
         is_incomplete: answer.is_incomplete,
+        copies: answer
+            .copies
+            .iter()
+            .map(|own| Some((decode_run(own.owner).ok()?, own.count)))
+            .collect::<Option<_>>()?,
+        ..Reached::default()
     })
 }
 
@@ -105,6 +119,8 @@ pub fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> Bytes {
         Err(DeliverError::Unavailable(Unavailable::Busy) | DeliverError::Overloaded) => {
             (Outcome::Busy, None)
         }
+        // A join has been made, but has no position yet.
+        Err(DeliverError::NO_HOME | DeliverError::History(_)) => (Outcome::Unknown, None),
         // Only `Fenced` can come from an owner. The other two mean that the owner was not reached.
         Err(DeliverError::Unavailable(
             Unavailable::Fenced | Unavailable::OwnerUnreachable | Unavailable::NoQuorum,

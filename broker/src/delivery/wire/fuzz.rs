@@ -50,8 +50,14 @@ pub(crate) fn message(input: &[u8]) {
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let frame = SharedFrame::new(Message::text("{\"a\":1}"), 1).expect("it is that long");
-    let message =
-        MessageRecord { number: 1, frame, expires_at: None, publication: None, key: None };
+    let message = MessageRecord {
+        number: 1,
+        frame,
+        expires_at: None,
+        publication: None,
+        key: None,
+        position: None,
+    };
     let all = [Record::Message(Box::new(message)), Record::State("{}".into()), Record::HandOver];
     let all = all.map(|record| Numbered { connection: ID, number: 1, record });
     let publish = AudienceRequest {

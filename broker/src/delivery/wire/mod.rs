@@ -25,6 +25,7 @@ use posthorn_core::message::command::{
 use posthorn_core::message::content::Metadata;
 use posthorn_core::message::content::{Content, DataType};
 use posthorn_core::message::group_state::GroupState;
+use posthorn_core::message::history::{Mark, Replay};
 use posthorn_core::message::member_page::MemberPage;
 use posthorn_core::message::member_view::{Member, MemberEvent, MemberUpdate};
 use posthorn_core::message::permissions::{Permission, PermissionAction};
@@ -46,7 +47,9 @@ use prost::Message as _;
 use crate::delivery::feeds::{PresenceRequest, Watcher};
 use crate::delivery::trace;
 use crate::telemetry::TraceSpan;
-use records::{decode_publication, decode_records, encode_publication};
+use records::{
+    decode_position, decode_publication, decode_records, encode_position, encode_publication,
+};
 
 /// A request from another node.
 pub enum PeerRequest {
@@ -57,6 +60,8 @@ pub enum PeerRequest {
     Records(NodeRun, Vec<Numbered>),
     /// A run asks for everything that this node has published to it.
     Flush(NodeRun),
+    /// The core decodes it.
+    Question(Bytes),
 }
 
 /// A peer sent a request that no version of Posthorn sends.
@@ -73,7 +78,7 @@ pub(super) fn encode_request(
         Command::Post(post) => WireCommand::Post(encode_post(post)),
         Command::Get | Command::List { .. } => WireCommand::Get(wire::GetCommand {}),
         Command::Change(change) => match change {
-            AddToGroups(groups) => WireCommand::AddToGroups(encode_groups(groups)),
+            AddToGroups(groups, replay) => WireCommand::AddToGroups(encode_join(groups, replay)),
             RemoveFromGroups(groups) => WireCommand::RemoveFromGroups(encode_groups(groups)),
             SetTags(tags) => WireCommand::SetTags(encode_tags(tags)),
             Close(frame) => WireCommand::Close(encode_close(frame)),
@@ -101,10 +106,12 @@ fn encode_audience_request(request: &AudienceRequest) -> Bytes {
                 progress: encode_progress(*progress),
                 ttl_s: encode_ttl(*time_to_live),
                 stream: content.stream.as_ref().map(ToString::to_string),
+                position: content.mark.map(|mark| encode_position(mark.position)),
+                is_last: content.mark.is_some_and(|mark| mark.is_last),
             }))
         }
-        Command::Change(AddToGroups(names)) => {
-            Some(TopicCommand::AddToGroups(encode_groups(names)))
+        Command::Change(AddToGroups(names, replay)) => {
+            Some(TopicCommand::AddToGroups(encode_join(names, replay)))
         }
         Command::Change(RemoveFromGroups(names)) => {
             Some(TopicCommand::RemoveFromGroups(encode_groups(names)))
@@ -220,6 +227,11 @@ pub(super) fn encode_flush(run: NodeRun, asker: NodeRun) -> Bytes {
     wire::OwnerRequest { owner, command, ..Default::default() }.encode_to_vec().into()
 }
 
+pub(super) fn encode_question(run: NodeRun, question: Bytes) -> Bytes {
+    let (owner, command) = (Some(encode_run(run)), Some(WireCommand::Question(question)));
+    wire::OwnerRequest { owner, command, ..Default::default() }.encode_to_vec().into()
+}
+
 /// Adds the run, the message's number and the span to an encoded request. Protocol buffers may be concatenated.
 pub(super) fn encode_spread(owner: NodeRun, spread: &Spread, span: &TraceSpan) -> Bytes {
     let encoded = spread.encoded.get_or_init(|| encode_audience_request(&spread.request));
@@ -244,7 +256,7 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
             Command::Post(Post { trace, ..decode_post(post)? })
         }
         WireCommand::Get(wire::GetCommand {}) => Command::Get,
-        WireCommand::AddToGroups(groups) => change(AddToGroups(decode_groups(groups))),
+        WireCommand::AddToGroups(groups) => change(decode_join(groups)),
         WireCommand::RemoveFromGroups(groups) => change(RemoveFromGroups(decode_groups(groups))),
         WireCommand::SetTags(tags) => change(SetTags(decode_tags(tags))),
         WireCommand::Close(close) => change(Close(decode_close(close)?)),
@@ -262,6 +274,7 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
         WireCommand::Flush(asker) => {
             return Ok((owner, PeerRequest::Flush(decode_run(Some(asker))?)));
         }
+        WireCommand::Question(question) => return Ok((owner, PeerRequest::Question(question))),
         WireCommand::Watch(watch) => {
             return Ok((owner, PeerRequest::Presence(decode_watch(watch)?)));
         }
@@ -290,7 +303,10 @@ fn decode_audience_request(
             let content = Content::new(data_type, publish.payload)
                 .with_metadata(decode_metadata(publish.metadata))
                 .with_time_to_live(publish.ttl_s);
-            let content = Content { stream: publish.stream.map(Arc::from), ..content };
+            let mark = publish
+                .position
+                .map(|own| Mark { position: decode_position(own), is_last: publish.is_last });
+            let content = Content { stream: publish.stream.map(Arc::from), mark, ..content };
             Command::Post(Post {
                 from_user: publish.from_user.map(Box::from),
                 progress: decode_progress(publish.progress)?,
@@ -298,7 +314,7 @@ fn decode_audience_request(
                 ..Post::from(Body::Typed(content))
             })
         }
-        Some(TopicCommand::AddToGroups(groups)) => change(AddToGroups(decode_groups(groups))),
+        Some(TopicCommand::AddToGroups(groups)) => change(decode_join(groups)),
         Some(TopicCommand::RemoveFromGroups(groups)) => {
             change(RemoveFromGroups(decode_groups(groups)))
         }
@@ -428,7 +444,23 @@ fn decode_close(
 }
 
 fn encode_groups(groups: &[Arc<str>]) -> wire::GroupNames {
-    wire::GroupNames { names: groups.iter().map(ToString::to_string).collect() }
+    wire::GroupNames {
+        names: groups.iter().map(ToString::to_string).collect(),
+        ..Default::default()
+    }
+}
+
+fn encode_join(groups: &[Arc<str>], Replay { after, last }: &Replay) -> wire::GroupNames {
+    let after = after.iter().copied().map(encode_position).collect();
+    wire::GroupNames { after, last: *last, ..encode_groups(groups) }
+}
+
+fn decode_join(groups: wire::GroupNames) -> Change {
+    let replay = Replay {
+        after: groups.after.iter().copied().map(decode_position).collect(),
+        last: groups.last,
+    };
+    AddToGroups(decode_groups(groups), replay)
 }
 
 fn decode_groups(groups: wire::GroupNames) -> Vec<Arc<str>> {

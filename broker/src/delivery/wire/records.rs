@@ -7,6 +7,7 @@ use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::connection::recent::{Fingerprint, IdempotencyKey};
 use posthorn_core::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_core::message::frame::SharedFrame;
+use posthorn_core::message::history::Position;
 use posthorn_core::message::publication::PublicationId;
 use posthorn_core::message::topic::TopicId;
 use posthorn_core::session::record::{CopyRecord, MessageRecord, Numbered, Record, Refused};
@@ -83,13 +84,23 @@ pub fn decode_refused(answer: &Bytes) -> Option<Refused> {
 }
 
 pub fn encode_publication(id: PublicationId) -> wire::PublicationId {
-    let PublicationId { publisher, topic: TopicId(topic), number } = id;
-    wire::PublicationId { publisher: Some(encode_run(publisher)), topic, number }
+    let PublicationId { publisher, topic: TopicId(topic), number, key } = id;
+    wire::PublicationId { publisher: Some(encode_run(publisher)), topic, number, key }
 }
 
 pub fn decode_publication(id: wire::PublicationId) -> Option<PublicationId> {
-    let wire::PublicationId { publisher, topic, number } = id;
-    Some(PublicationId { publisher: decode_run(publisher)?, topic: TopicId(topic), number })
+    let wire::PublicationId { publisher, topic, number, key } = id;
+    Some(PublicationId { publisher: decode_run(publisher)?, topic: TopicId(topic), number, key })
+}
+
+pub fn encode_position(
+    Position { topic: TopicId(topic), epoch, offset }: Position,
+) -> wire::Position {
+    wire::Position { topic, epoch, offset }
+}
+
+pub fn decode_position(wire::Position { topic, epoch, offset }: wire::Position) -> Position {
+    Position { topic: TopicId(topic), epoch, offset }
 }
 
 fn encode_run(run: NodeRun) -> wire::NodeRun {
@@ -101,7 +112,11 @@ fn decode_run(run: Option<wire::NodeRun>) -> Option<NodeRun> {
 }
 
 fn encode_copy(copy: &CopyRecord) -> wire::CopyRecord {
-    let CopyRecord { context, state, last, received, keys } = copy;
+    let CopyRecord { context, state, last, received, published_keys, keys } = copy;
+    let published = |(key, age): &(u64, Duration)| wire::PublishedKey {
+        key: *key,
+        age_ms: age.as_millis() as u64,
+    };
     let keys = keys.iter().map(|(key, Fingerprint(fingerprint), age)| wire::UsedKey {
         key: Bytes::copy_from_slice(key.as_bytes()),
         fingerprint: *fingerprint,
@@ -113,17 +128,27 @@ fn encode_copy(copy: &CopyRecord) -> wire::CopyRecord {
         last: *last,
         received: received.iter().copied().map(encode_publication).collect(),
         keys: keys.collect(),
+        published_keys: published_keys.iter().map(published).collect(),
     }
 }
 
 fn decode_copy(copy: wire::CopyRecord) -> Option<CopyRecord> {
-    let wire::CopyRecord { context, state, last, received, keys } = copy;
+    let wire::CopyRecord { context, state, last, received, keys, published_keys } = copy;
+    let published_keys =
+        published_keys.iter().map(|own| (own.key, Duration::from_millis(own.age_ms))).collect();
     let keys = keys.into_iter().map(|wire::UsedKey { key, fingerprint, age_ms }| {
         let key = IdempotencyKey::try_from(&*key).ok()?;
         Some((key, Fingerprint(fingerprint), Duration::from_millis(age_ms)))
     });
     let received = received.into_iter().map(decode_publication).collect::<Option<_>>()?;
-    Some(CopyRecord { context, state, last, received, keys: keys.collect::<Option<_>>()? })
+    Some(CopyRecord {
+        context,
+        state,
+        last,
+        received,
+        published_keys,
+        keys: keys.collect::<Option<_>>()?,
+    })
 }
 
 /// A message to many connections is sent once.
@@ -132,7 +157,7 @@ fn encode_message(
     message: &MessageRecord,
     last_payload: &mut Bytes,
 ) -> wire::MessageRecord {
-    let MessageRecord { number, frame, expires_at, publication, key } = message;
+    let MessageRecord { number, frame, expires_at, publication, key, position } = message;
     let Message { kind, payload, .. } = frame.message();
     let identity = |payload: &Bytes| (payload.as_ptr(), payload.len());
     let repeats_payload = !payload.is_empty() && identity(payload) == identity(last_payload);
@@ -146,6 +171,7 @@ fn encode_message(
         fields_at: frame.fields_at() as u32,
         expires_in_ms: expires_in.map(|expires_in| expires_in.as_millis() as u64),
         publication: publication.map(encode_publication),
+        position: position.map(encode_position),
         key: key.map(|(key, Fingerprint(fingerprint))| wire::UsedKey {
             key: Bytes::copy_from_slice(key.as_bytes()),
             fingerprint,
@@ -175,6 +201,7 @@ fn decode_message(
         expires_at: message.expires_in_ms.map(|expires_in| now + Duration::from_millis(expires_in)),
         publication: publication.transpose().ok()?,
         key: key.transpose().ok()?,
+        position: message.position.map(decode_position),
     })
 }
 
@@ -192,7 +219,8 @@ mod tests {
         let content = Content::new(DataType::Text, "x".repeat(1000));
         let frame = shared(Encoding::Json, Source::Server, &content);
         let run = NodeRun { node: NodeId(1), incarnation: 2 };
-        let publication = Some(PublicationId { publisher: run, topic: TopicId(3), number: 4 });
+        let publication =
+            Some(PublicationId { publisher: run, topic: TopicId(3), number: 4, key: Some(5) });
         let record = |number| Numbered {
             connection: ConnectionId::from_random([number; 16]),
             number: number.into(),
@@ -202,6 +230,7 @@ mod tests {
                 expires_at: None,
                 publication,
                 key: None,
+                position: None,
             })),
         };
         let records: Vec<_> = (0..10).map(record).collect();

@@ -1,6 +1,7 @@
 //! The seam between a connection's task and the way in which messages travel to and from its client.
 
 pub(super) mod compression;
+pub(super) mod events;
 pub(super) mod websocket;
 
 use std::task::{Context, Poll};

@@ -12,6 +12,7 @@ use serde::{Serialize, Serializer};
 use crate::connection::message::{Message, MessageKind};
 use crate::message::content::{Content, DataType, Metadata};
 use crate::message::frame::SharedFrame;
+use crate::message::history::Position;
 use crate::message::post::Source;
 use crate::protocol::web_pubsub::protobuf::{self, Response, SystemEvent};
 use crate::protocol::web_pubsub::subprotocol::Encoding;
@@ -158,6 +159,10 @@ struct JsonHead<'f> {
     #[serde(skip_serializing_if = "is_empty", serialize_with = "as_object")]
     metadata: &'f Metadata,
     data_type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<Position>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_last: bool,
 }
 
 impl From<AckError> for JsonError {
@@ -236,7 +241,7 @@ impl<'s> Source<'s> {
     }
 }
 
-fn json(source: Source<'_>, content: &Content) -> String {
+pub(in crate::protocol) fn json(source: Source<'_>, content: &Content) -> String {
     let head = JsonHead {
         r#type: "message",
         from: source.name(),
@@ -244,6 +249,8 @@ fn json(source: Source<'_>, content: &Content) -> String {
         from_user_id: source.user(),
         metadata: &content.metadata,
         data_type: data_type_name(content.data_type),
+        position: content.mark.map(|mark| mark.position),
+        is_last: content.mark.is_some_and(|mark| mark.is_last),
     };
     with_data(&head, content)
 }
@@ -289,13 +296,17 @@ fn delivery(source: Source<'_>, content: &Content) -> protobuf::Delivery {
         DataType::Binary => protobuf::Payload::Binary,
         DataType::Protobuf => protobuf::Payload::Protobuf,
     };
-    let metadata = content.metadata.iter();
+    let metadata = content.metadata.iter().map(|(key, value)| (key.to_string(), value.to_string()));
+    // The schema has no other place for them.
+    let position = content.mark.map(|mark| ("position".to_owned(), mark.position.to_string()));
+    let is_last =
+        content.mark.filter(|mark| mark.is_last).map(|_| ("isLast".to_owned(), "true".to_owned()));
     protobuf::Delivery {
         from: source.name().to_owned(),
         group: source.group().map(str::to_owned),
         data: Some(protobuf::Data { payload: Some(payload(content.payload.clone())) }),
         sequence_id: None,
-        metadata: metadata.map(|(key, value)| (key.to_string(), value.to_string())).collect(),
+        metadata: metadata.chain(position).chain(is_last).collect(),
     }
 }
 

@@ -1,0 +1,305 @@
+//! Sends calls to the home of a history, and repeats them while it changes.
+//!
+//! The messages of this node for one topic travel in batches, one at a time. So they keep their order when they are repeated.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::cluster::homes::{Assignment, VERSION, partition_of};
+use crate::connection::outbox::Progress;
+use crate::delivery::Delivery;
+use crate::delivery::history::entry;
+use crate::delivery::host::{BoxThen, Host, Lost, Then};
+use crate::delivery::question::{Appended, Call, Entry, Question, Reply, Verdict};
+use crate::delivery::records::CHANGE_TIMEOUT;
+use crate::delivery::spread::Total;
+use crate::ids::NodeRun;
+use crate::message::command::AudienceRequest;
+use crate::message::history::{Gap, HistoryError, Position, Retention, Start};
+use crate::message::outcome::{DeliverError, Outcome, Reached};
+use crate::message::topic::Topic;
+use crate::session::reading::Page;
+
+/// A page with such a message fits into an answer between nodes.
+const MESSAGE_BYTES_MAX: usize = 960 * 1024;
+const BATCH_MESSAGES_MAX: usize = 256;
+const BATCH_BYTES_MAX: usize = 256 * 1024;
+/// Limits for the messages that wait for one topic, and for the number of such topics. Clients have their own.
+const WAITING_MAX: usize = 16 * 1024;
+const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(64);
+
+/// By topic, while they are being sent.
+#[derive(Default)]
+pub(super) struct Appends(Mutex<BTreeMap<Topic, Queue>>);
+
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<Append>,
+    bytes: usize,
+}
+
+struct Append {
+    entry: Entry,
+    deadline: Instant,
+    may_have_arrived: bool,
+    then: BoxThen<Total>,
+}
+
+impl<H: Host> Delivery<H> {
+    /// Publishes to a topic with a history. `client_of` is the run of the client that does.
+    pub(in crate::delivery) fn append(
+        self: &Arc<Self>,
+        request: &AudienceRequest,
+        (retention, (deadline, client_of)): (Retention, (Instant, Option<NodeRun>)),
+        then: BoxThen<Total>,
+    ) {
+        let (topic, standing) = (&request.topic, self.host.standing());
+        let is_for_all = request.filter.is_none();
+        let post =
+            request.command.post().filter(|post| is_for_all && post.progress == Progress::Accepted);
+        let Some(post) = post else {
+            return then(Err(DeliverError::History(HistoryError::NotForAll)));
+        };
+        let Some(run) = client_of.or(standing.known()) else {
+            return then(Err(DeliverError::NO_QUORUM));
+        };
+        let body = entry::encode(post, &request.except);
+        if body.len() > MESSAGE_BYTES_MAX {
+            return then(Err(DeliverError::History(HistoryError::TooLarge)));
+        }
+        let mut topics = self.histories.appends.0.lock();
+        let is_busy = match topics.get(topic) {
+            Some(queue) => queue.waiting.len() >= WAITING_MAX || queue.bytes >= WAITING_BYTES_MAX,
+            None => topics.len() >= WAITING_MAX,
+        };
+        if is_busy && client_of.is_none() {
+            drop(topics);
+            return then(Err(DeliverError::BUSY));
+        }
+        let (is_first, queue) =
+            (!topics.contains_key(topic), topics.entry(topic.clone()).or_default());
+        let key = post.idempotency_key.map_or_else(|| self.unique(run), |key| key.within(0));
+        queue.bytes += body.len();
+        let entry = Entry { key, body: Some(body), age_s: 0 };
+        queue.waiting.push_back(Append { entry, deadline, may_have_arrived: false, then });
+        drop(topics);
+        if is_first {
+            self.clone().send_appends(topic.clone(), retention, PAUSE_MIN);
+        }
+    }
+
+    /// Only one call for a topic runs at a time.
+    fn send_appends(self: Arc<Self>, topic: Topic, retention: Retention, pause: Duration) {
+        let (batch, late) = self.histories.appends.take(&topic, self.host.now());
+        for Append { may_have_arrived, then, .. } in late {
+            then(Err(if may_have_arrived { DeliverError::Unknown } else { DeliverError::NO_HOME }));
+        }
+        if batch.is_empty() {
+            return;
+        }
+        let entries = batch.iter().map(|append| append.entry.clone()).collect();
+        let call = Call { topic: (&topic).into(), retention, entries, ..Call::default() };
+        self.clone().call_home(&topic.clone(), call, move |reply| {
+            match reply {
+                Ok(reply) if reply.appended.len() == batch.len() => {
+                    let position = Position { topic: topic.id(), epoch: reply.epoch, offset: 0 };
+                    batch
+                        .into_iter()
+                        .zip(&reply.appended)
+                        .for_each(|(own, result)| (own.then)(total(position, result)));
+                }
+                Err(DeliverError::Overloaded) if !batch.iter().any(|own| own.may_have_arrived) => {
+                    batch.into_iter().for_each(|own| (own.then)(Err(DeliverError::Overloaded)));
+                }
+                failed => {
+                    self.histories.appends.put_back(
+                        &topic,
+                        batch,
+                        failed.err() != Some(DeliverError::NO_HOME),
+                    );
+                    let (host, next) = (self.host.clone(), PAUSE_MAX.min(pause * 2));
+                    return host.after(pause, move || self.send_appends(topic, retention, next));
+                }
+            }
+            self.send_appends(topic, retention, PAUSE_MIN);
+        });
+    }
+
+    /// Reads at most `messages_max` messages, and fewer if they are large.
+    pub fn read_history(
+        self: &Arc<Self>,
+        topic: Topic,
+        (start, messages_max): (Start, u32),
+        deadline: Instant,
+        then: impl Then<Result<Page, DeliverError>>,
+    ) {
+        let (id, (epoch, offset)) = (
+            topic.id(),
+            match start {
+                Start::Last(count) => (None, count.into()),
+                Start::After(position) => (Some(position.epoch), position.offset),
+            },
+        );
+        let call = Call { epoch, offset, messages_max, ..Call::default() };
+        let page = move |Reply { epoch, from, last, bodies, has_ended, .. }| {
+            let gap = match start {
+                Start::After(asked) if asked.epoch != epoch || asked.offset > last => {
+                    Some(Gap::Lost)
+                }
+                Start::After(asked) if asked.offset != from => Some(Gap::Expired),
+                Start::After(_) | Start::Last(_) => None,
+            };
+            let from = Position { topic: id, epoch, offset: from };
+            let messages = bodies
+                .into_iter()
+                .zip(1..)
+                .map(|(body, n)| entry::decode(body, from.at(from.offset + n)));
+            Page { from, last, has_ended, gap, messages: messages.collect() }
+        };
+        self.clone().call_until(
+            (topic, call),
+            (deadline, PAUSE_MIN),
+            Box::new(move |reply| then(reply.map(page))),
+        );
+    }
+
+    /// Deletes all messages, and lets an ended history continue. Readers that have got them all notice nothing.
+    pub fn delete_history(
+        self: &Arc<Self>,
+        topic: Topic,
+        deadline: Instant,
+        then: impl Then<Outcome>,
+    ) {
+        let call = Call { deletes: true, ..Call::default() };
+        self.clone().call_until(
+            (topic, call),
+            (deadline, PAUSE_MIN),
+            Box::new(|reply| then(reply.map(drop))),
+        );
+    }
+
+    fn call_until(
+        self: Arc<Self>,
+        (topic, call): (Topic, Call),
+        (deadline, pause): (Instant, Duration),
+        then: BoxThen<Result<Reply, DeliverError>>,
+    ) {
+        let Some(rule) = self.host.history(&topic) else {
+            return then(Err(DeliverError::History(HistoryError::NotKept)));
+        };
+        let attempt = Call { topic: (&topic).into(), retention: rule.retention, ..call.clone() };
+        self.clone().call_home(&topic.clone(), attempt, move |reply| match reply {
+            // A repetition could delete later messages.
+            Err(DeliverError::Unknown) if call.deletes => then(reply),
+            Err(DeliverError::NO_HOME | DeliverError::Unknown)
+                if self.host.now() + pause < deadline =>
+            {
+                let (host, next) = (self.host.clone(), PAUSE_MAX.min(pause * 2));
+                host.after(pause, move || self.call_until((topic, call), (deadline, next), then));
+            }
+            reply => then(reply),
+        });
+    }
+
+    /// One attempt.
+    fn call_home(
+        self: Arc<Self>,
+        topic: &Topic,
+        mut call: Call,
+        then: impl Then<Result<Reply, DeliverError>>,
+    ) {
+        let (order, id) = (topic.id().0, partition_of(topic.id()));
+        let (Assignment { term, home, standby }, version) =
+            self.host.directory(|directory| (directory.assignment(id), directory.version()));
+        let to = match (home, standby) {
+            _ if version < VERSION => None,
+            (Some(home), Some(standby)) if self.is_silent(home) => {
+                call.silent_term = Some(term);
+                Some(standby)
+            }
+            _ => home.or(standby).or_else(|| self.home_candidates(id).first().copied()),
+        };
+        let Some(to) = to else {
+            return self.host.after(Duration::ZERO, || then(Err(DeliverError::NO_HOME)));
+        };
+        self.ask_unless_silent((to, order), Question::Call(call), CHANGE_TIMEOUT, |reply| {
+            then(match reply.map(|reply| (reply.verdict(), reply)) {
+                Ok((Verdict::Done, reply)) => Ok(reply),
+                Ok((Verdict::Full, _)) => Err(DeliverError::Overloaded),
+                Ok((Verdict::Refused, _)) | Err(Lost::Busy | Lost::Refused | Lost::NotSent) => {
+                    Err(DeliverError::NO_HOME)
+                }
+                Ok(_) | Err(Lost::Unknown) => Err(DeliverError::Unknown),
+            });
+        });
+    }
+}
+
+impl Appends {
+    pub(super) fn len(&self) -> usize {
+        self.0.lock().len()
+    }
+
+    /// The next batch, and the messages that are too late. After an empty batch, the next message starts another sender.
+    fn take(&self, topic: &Topic, now: Instant) -> (Vec<Append>, Vec<Append>) {
+        let (mut topics, mut batch, mut late) = (self.0.lock(), Vec::new(), Vec::new());
+        let Some(queue) = topics.get_mut(topic) else { return (batch, late) };
+        let mut bytes = 0;
+        while batch.len() < BATCH_MESSAGES_MAX
+            && bytes < BATCH_BYTES_MAX
+            && let Some(next) = queue.waiting.pop_front()
+        {
+            queue.bytes -= next.bytes();
+            if now < next.deadline {
+                bytes += next.bytes();
+                batch.push(next);
+            } else {
+                late.push(next);
+            }
+        }
+        if batch.is_empty() {
+            topics.remove(topic);
+        }
+        (batch, late)
+    }
+
+    fn put_back(&self, topic: &Topic, batch: Vec<Append>, may_have_arrived: bool) {
+        let mut topics = self.0.lock();
+        let queue = topics.entry(topic.clone()).or_default();
+        for mut append in batch.into_iter().rev() {
+            append.may_have_arrived |= may_have_arrived;
+            queue.bytes += append.bytes();
+            queue.waiting.push_front(append);
+        }
+    }
+}
+
+impl Append {
+    fn bytes(&self) -> usize {
+        self.entry.body.as_ref().map_or(0, bytes::Bytes::len)
+    }
+}
+
+fn total(position: Position, appended: &Appended) -> Total {
+    let Appended { offset, accepted, nodes_unknown, members_seen, busy_ms, .. } = *appended;
+    let (position, busy) = (Some(position.at(offset)), Duration::from_millis(busy_ms.into()));
+    match appended.verdict() {
+        Verdict::Done => Ok(Reached {
+            accepted,
+            nodes_unknown,
+            members_seen,
+            busy,
+            position,
+            ..Reached::default()
+        }),
+        Verdict::Full => Err(DeliverError::Overloaded),
+        Verdict::Ended => Err(DeliverError::History(HistoryError::Ended)),
+        Verdict::KeyReused => Err(DeliverError::KeyReused),
+        Verdict::Unknown | Verdict::Refused => Err(DeliverError::Unknown),
+    }
+}

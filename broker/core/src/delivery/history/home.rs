@@ -1,0 +1,196 @@
+//! Performs calls at the home of a history: appends, reads and deletions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::cluster::homes::{PartitionId, partition_of};
+use crate::delivery::Delivery;
+use crate::delivery::history::entry;
+use crate::delivery::history::partition::Role;
+use crate::delivery::history::steer::Cause;
+use crate::delivery::history::store::History;
+use crate::delivery::host::{BoxThen, Host, Then};
+use crate::delivery::question::{Appended, Call, Entry, Part, Reply, Verdict};
+use crate::delivery::spread::Total;
+use crate::delivery::tally::Tally;
+use crate::ids::NodeRun;
+use crate::message::command::{AudienceRequest, Command};
+use crate::message::history::Position;
+use crate::message::outcome::Reached;
+use crate::message::topic::Topic;
+
+const PAGE_BYTES_MAX: usize = 256 * 1024;
+/// Calls that wait for the standby of one partition. Further ones are repeated later.
+const HELD_MAX: usize = 4096;
+/// Members at a node that takes longer get the message from the history.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an empty history without members keeps its positions valid, in seconds.
+const UNUSED_MAX_S: u32 = 600;
+
+impl<H: Host> Delivery<H> {
+    pub(in crate::delivery) fn on_call(
+        self: &Arc<Self>,
+        run: NodeRun,
+        call: Call,
+        then: BoxThen<Reply>,
+    ) {
+        let (topic, now) = (Topic::from(&call.topic), self.seconds());
+        let id = partition_of(topic.id());
+        let refused = self.with_partition(id, |own| {
+            if own.role != Role::Home || own.run != Some(run) {
+                self.steer((id, own), Cause::Call(call.silent_term));
+            }
+            let accepts = own.role == Role::Home && !own.is_swapping && own.held.len() < HELD_MAX;
+            if !accepts || self.host.standing().held() != own.run {
+                return Some((then, Verdict::Refused));
+            }
+            let is_full = self.is_over_budget();
+            if is_full && !own.store.has(&topic) {
+                return Some((then, Verdict::Full));
+            }
+            let (reply, part) = own.store.with(&topic, |history| {
+                let (is_new, from) = (history.epoch == 0, history.last);
+                if is_new {
+                    history.epoch = self.unique(run);
+                }
+                (history.retention, history.used_at) = (call.retention, now);
+                history.expire(now);
+                let (reply, entries) = perform(history, &call, (now, is_full));
+                let is_changed = is_new || call.deletes || !entries.is_empty();
+                let part = || Part { deletes: call.deletes, ..history.part(&topic, from, entries) };
+                (reply, is_changed.then(part))
+            });
+            self.send_history_records(id, own.record(&topic, part.as_ref()));
+            let delivery = self.clone();
+            let on_copied = move |is_copied| match is_copied {
+                true => delivery.deliver_appended(&topic, (call.entries, reply), then),
+                false => then(Verdict::Unknown.into()),
+            };
+            own.held.push_back((own.number, Box::new(on_copied)));
+            None
+        });
+        if let Some((then, verdict)) = refused {
+            then(verdict.into());
+        }
+    }
+
+    /// A repeated message is sent again, because its first home may have failed before that.
+    fn deliver_appended(
+        self: &Arc<Self>,
+        topic: &Topic,
+        (entries, reply): (Vec<Entry>, Reply),
+        then: BoxThen<Reply>,
+    ) {
+        let position = Position { topic: topic.id(), epoch: reply.epoch, offset: 0 };
+        let offsets: Vec<_> = reply.appended.iter().map(|appended| appended.offset).collect();
+        let tally = Tally::new(reply, then);
+        for (index, (offset, entry)) in offsets.into_iter().zip(entries).enumerate() {
+            let Some(body) = entry.body.filter(|_| offset > 0) else { continue };
+            let tally = tally.split();
+            self.send_to_members(topic, (body, position.at(offset)), move |reached| {
+                let Reached { accepted, nodes_unknown, members_seen, busy, .. } = reached;
+                let (verdict, busy_ms) = (Verdict::Done.into(), busy.as_millis() as u32);
+                let appended =
+                    Appended { verdict, offset, accepted, nodes_unknown, members_seen, busy_ms };
+                tally.add(|reply| reply.appended[index] = appended);
+            });
+        }
+        tally.finish();
+    }
+
+    fn send_to_members(
+        self: &Arc<Self>,
+        topic: &Topic,
+        (body, position): (Bytes, Position),
+        then: impl Then<Reached>,
+    ) {
+        let (post, except) = entry::decode(body, position);
+        let request =
+            AudienceRequest { except, ..AudienceRequest::new(topic.clone(), Command::Post(post)) };
+        let (delivery, topic) = (self.clone(), topic.clone());
+        let then = move |total: Total| {
+            let reached = total.unwrap_or_else(|_| Reached::unknown_node());
+            if reached.nodes_unknown > 0 {
+                // With another home, all readers look into the history anyway.
+                let store = &mut delivery.histories.partitions
+                    [usize::from(partition_of(position.topic))]
+                .lock()
+                .store;
+                if store.has(&topic) {
+                    store.with(&topic, |history| history.is_in_doubt = true);
+                }
+            }
+            then(reached);
+        };
+        self.spread(request, (self.host.now() + SPREAD_TIMEOUT, None), Box::new(then));
+    }
+
+    /// Drops what is too old. Makes members look into the history if they may have missed its last message.
+    pub(super) fn tend(self: &Arc<Self>, id: PartitionId) {
+        let (now, mut in_doubt) = (self.seconds(), Vec::new());
+        let unused_max = if self.is_over_budget() { 0 } else { UNUSED_MAX_S };
+        self.with_partition(id, |own| {
+            let (is_home, mut unused) = (own.role == Role::Home && !own.is_swapping, Vec::new());
+            own.store.for_each(|topic, history| {
+                history.expire(now);
+                if is_home && std::mem::take(&mut history.is_in_doubt) {
+                    in_doubt.push(topic.clone());
+                }
+                if is_home && history.is_empty() && now > history.used_at + unused_max {
+                    match self.host.directory(|all| all.runs_with(topic.id()).next().is_some()) {
+                        true => history.used_at = now,
+                        false => unused.push(topic.clone()),
+                    }
+                }
+            });
+            for topic in unused {
+                own.store.remove(&topic);
+                let removal = History::default().part(&topic, 0, Vec::new());
+                self.send_history_records(id, own.record(&topic, Some(&removal)));
+            }
+        });
+        for topic in in_doubt {
+            self.send_to_members(&topic, (Bytes::new(), Position::unknown(topic.id())), drop);
+        }
+    }
+}
+
+/// Returns the reply, and the entries that were added.
+fn perform(history: &mut History, call: &Call, (now, is_full): (u32, bool)) -> (Reply, Vec<Entry>) {
+    let (mut reply, mut added) = (Reply::from(Verdict::Done), Vec::new());
+    for entry @ Entry { key, body, .. } in &call.entries {
+        let body = body.clone().unwrap_or_default();
+        let (verdict, offset) = match history.find(*key) {
+            Some(offset) if history.body(offset).is_some_and(|own| own != body) => {
+                (Verdict::KeyReused, 0)
+            }
+            Some(offset) => (Verdict::Done, offset),
+            None if history.has_ended => (Verdict::Ended, 0),
+            None if is_full => (Verdict::Full, 0),
+            None => {
+                history.push(now, *key, Some(&body));
+                history.has_ended = entry::is_last(&body);
+                added.push(entry.clone());
+                (Verdict::Done, history.last)
+            }
+        };
+        reply.appended.push(Appended { verdict: verdict.into(), offset, ..Appended::default() });
+    }
+    if call.deletes {
+        history.delete();
+    }
+    let (first, last) = (history.first(), history.last);
+    reply.from = match call.epoch {
+        None => last.saturating_sub(call.offset).max(first),
+        Some(epoch) if epoch == history.epoch && (first..=last).contains(&call.offset) => {
+            call.offset
+        }
+        Some(_) => first,
+    };
+    reply.bodies =
+        history.bodies(reply.from, PAGE_BYTES_MAX).take(call.messages_max as usize).collect();
+    (reply.epoch, reply.last, reply.has_ended) = (history.epoch, last, history.has_ended);
+    (reply, added)
+}

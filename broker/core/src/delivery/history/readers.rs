@@ -1,0 +1,284 @@
+//! Fetches pages of histories for the connections that have joined, or have fallen behind.
+//!
+//! Connections at the same position share a read, if it has not been sent yet. Only then does it bring all that they have missed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::cluster::homes::{PartitionId, partition_of};
+use crate::delivery::handle::Handle;
+use crate::delivery::host::{Host, Report, Then};
+use crate::delivery::records::CHANGE_TIMEOUT;
+use crate::delivery::tally::Tally;
+use crate::delivery::{Delivery, RETRY_PAUSE};
+use crate::message::history::Start;
+use crate::message::outcome::{Answered, DeliverError, Outcome};
+use crate::message::topic::{Audience, Topic, TopicId};
+use crate::session::Session;
+use crate::session::outgoing::Outgoing;
+use crate::session::reading::{Next, Page};
+
+/// Reads of this node at the same time.
+const CONCURRENT_MAX: usize = 64;
+const PAGE_MESSAGES_MAX: u32 = 500;
+/// How often to look whether a client has room again.
+const WAIT_MIN: Duration = Duration::from_millis(5);
+const WAIT_MAX: Duration = Duration::from_millis(320);
+
+pub(super) struct Readers<H: Host>(Mutex<State<H>>);
+
+struct State<H: Host> {
+    /// Bounded by the topics of all connections.
+    waiting: BTreeMap<(Topic, Start), Vec<Reader<H>>>,
+    order: VecDeque<(Topic, Start)>,
+    reading: usize,
+    /// The term of each partition at the last review, if it had a home.
+    terms: BTreeMap<PartitionId, Option<u64>>,
+}
+
+struct Reader<H: Host> {
+    handle: Arc<Handle<H>>,
+    /// A join that waits for its position, and until when.
+    join: Option<(Tally<Outcome>, Instant)>,
+}
+
+impl<H: Host> Default for Readers<H> {
+    fn default() -> Readers<H> {
+        let (waiting, order, terms) = Default::default();
+        Readers(Mutex::new(State { waiting, order, reading: 0, terms }))
+    }
+}
+
+impl<H: Host> Readers<H> {
+    pub(super) fn len(&self) -> usize {
+        let state = self.0.lock();
+        state.reading + state.order.len()
+    }
+}
+
+impl<H: Host> Delivery<H> {
+    /// Finds a connection's first position in the histories that it has joined. Publishers must know of these joins. Continues
+    /// when the positions hold at any node that may continue the connection.
+    pub fn begin_reading(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        is_wanted: impl Fn(&Audience) -> bool,
+        then: impl Then<Outcome>,
+    ) {
+        let joined = followed(handle, |_, audience, has_begun| !has_begun && is_wanted(audience));
+        if joined.is_empty() {
+            return then(Ok(()));
+        }
+        let own = handle.clone();
+        let tally = Tally::new(Ok(()), move |outcome: Outcome| {
+            let then = Box::new(move |confirmed: Answered| then(outcome.and(confirmed.map(drop))));
+            own.with(|session, out| session.confirm(then, out));
+        });
+        let deadline = self.host.now() + CHANGE_TIMEOUT;
+        for topic in joined {
+            let reader = Reader { handle: handle.clone(), join: Some((tally.split(), deadline)) };
+            self.read_for(&topic, [reader]);
+        }
+        tally.finish();
+    }
+
+    /// These connections have asked for a reader.
+    pub(in crate::delivery) fn catch_up(
+        self: &Arc<Self>,
+        topic: &Topic,
+        handles: Vec<Arc<Handle<H>>>,
+    ) {
+        if !handles.is_empty() {
+            // The topic may be locked.
+            let (delivery, topic) = (self.clone(), topic.clone());
+            let readers = handles.into_iter().map(|handle| Reader { handle, join: None });
+            self.host.after(Duration::ZERO, move || delivery.read_for(&topic, readers));
+        }
+    }
+
+    /// A connection may have missed the last messages of some topics.
+    pub(in crate::delivery) fn read_again(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        is_in_doubt: impl Fn(TopicId) -> bool,
+    ) {
+        for topic in followed(handle, |id, _, _| is_in_doubt(id)) {
+            if handle.with(|session, _| session.on_doubt(topic.id())) {
+                self.read_for(&topic, [Reader { handle: handle.clone(), join: None }]);
+            }
+        }
+    }
+
+    /// A home that has gone may not have delivered its last messages, or its histories may be lost.
+    pub(super) fn review_readers(self: &Arc<Self>) {
+        let terms: BTreeMap<_, _> = self.host.directory(|directory| {
+            directory.partitions().map(|(id, own)| (id, own.home.map(|_| own.term))).collect()
+        });
+        let before = std::mem::replace(&mut self.histories.readers.0.lock().terms, terms.clone());
+        let has_changed = |id: &PartitionId| {
+            terms.get(id).is_some_and(|now| now != before.get(id).unwrap_or(&Some(1)))
+        };
+        if terms.keys().any(has_changed) {
+            for handle in self.registry.iter() {
+                self.read_again(&handle, |topic| has_changed(&partition_of(topic)));
+            }
+        }
+    }
+
+    fn read_for(self: &Arc<Self>, topic: &Topic, readers: impl IntoIterator<Item = Reader<H>>) {
+        let id = topic.id();
+        for mut reader in readers {
+            let Some(start) = reader.handle.with(|session, _| session.begin_read(id)) else {
+                reader.answer(if reader.handle.is_over() {
+                    Err(DeliverError::Gone)
+                } else {
+                    Ok(())
+                });
+                continue;
+            };
+            let State { waiting, order, .. } = &mut *self.histories.readers.0.lock();
+            let shared = waiting.entry((topic.clone(), start)).or_insert_with_key(|key| {
+                order.push_back(key.clone());
+                Vec::new()
+            });
+            shared.push(reader);
+        }
+        self.send_reads();
+    }
+
+    fn send_reads(self: &Arc<Self>) {
+        let mut state = self.histories.readers.0.lock();
+        while state.reading < CONCURRENT_MAX
+            && let Some(key) = state.order.pop_front()
+        {
+            let (readers, (topic, start)) = (state.waiting.remove(&key).unwrap_or_default(), key);
+            state.reading += 1;
+            let delivery = self.clone();
+            self.host.after(Duration::ZERO, move || {
+                // A history without a home must not hold up the others for long.
+                let deadline = delivery.host.now() + RETRY_PAUSE;
+                delivery.clone().read_history(
+                    topic.clone(),
+                    (start, PAGE_MESSAGES_MAX),
+                    deadline,
+                    move |page| {
+                        delivery.histories.readers.0.lock().reading -= 1;
+                        match page {
+                            Ok(page) => delivery.on_page((&topic, start), &page, readers),
+                            Err(error) => delivery.on_unread(topic, error, readers),
+                        }
+                        delivery.send_reads();
+                    },
+                );
+            });
+        }
+    }
+
+    fn on_page(
+        self: &Arc<Self>,
+        (topic, start): (&Topic, Start),
+        page: &Page,
+        readers: Vec<Reader<H>>,
+    ) {
+        let outgoing: Vec<_> =
+            page.messages.iter().map(|(post, _)| Outgoing::for_topic(post, topic, None)).collect();
+        let (now, mut again) = (self.host.now(), Vec::new());
+        for mut reader in readers {
+            let handle = reader.handle.clone();
+            let (next, waiting, has_begun) =
+                handle.with(|session, out| {
+                    let next =
+                        session.on_page((now, topic, start), page, out, |session, out, index| {
+                            match page.messages[index].1.contains(&handle.info.connection) {
+                                true => Ok(()),
+                                false => {
+                                    handle.queue((session, out), (now, &outgoing[index]), None)
+                                }
+                            }
+                        });
+                    (next, session.waiting(), session.has_begun(page.from.topic))
+                });
+            let told = page.gap.filter(|_| next != Next::Wait || waiting > 0 || handle.is_over());
+            told.into_iter().for_each(|gap| self.host.on_report(Report::Missed(gap)));
+            match has_begun {
+                true => reader.answer(Ok(())),
+                false => reader.give_up(now, DeliverError::TooSlow),
+            }
+            match next {
+                Next::Stop => reader.answer(Err(DeliverError::Gone)),
+                Next::Read => again.push(reader),
+                Next::Wait if waiting == 0 => {
+                    self.clone().wait_for_room(topic.clone(), reader, (0, WAIT_MAX));
+                }
+                Next::Wait => {
+                    self.clone().wait_for_room(topic.clone(), reader, (waiting / 2, WAIT_MIN));
+                }
+            }
+        }
+        self.read_for(topic, again);
+    }
+
+    fn on_unread(self: &Arc<Self>, topic: Topic, error: DeliverError, mut readers: Vec<Reader<H>>) {
+        if let DeliverError::History(_) = error {
+            // The settings have changed.
+            for mut reader in readers {
+                reader
+                    .handle
+                    .with(|session, _| session.profile.follows_mut().remove(&topic.audience));
+                reader.answer(Ok(()));
+            }
+            return;
+        }
+        let (delivery, now) = (self.clone(), self.host.now());
+        readers.iter_mut().for_each(|reader| reader.give_up(now, DeliverError::NO_HOME));
+        self.host.after(RETRY_PAUSE, move || delivery.read_for(&topic, readers));
+    }
+
+    fn wait_for_room(
+        self: Arc<Self>,
+        topic: Topic,
+        mut reader: Reader<H>,
+        (waiting_max, pause): (usize, Duration),
+    ) {
+        self.host.clone().after(pause, move || {
+            reader.give_up(self.host.now(), DeliverError::TooSlow);
+            let is_due = |own: &Session<_>| {
+                own.waiting() <= waiting_max || own.is_over() || !own.follows(topic.id())
+            };
+            match reader.handle.read(is_due) {
+                true => self.read_for(&topic, [reader]),
+                false => self.wait_for_room(topic, reader, (waiting_max, WAIT_MAX.min(pause * 2))),
+            }
+        });
+    }
+}
+
+impl<H: Host> Reader<H> {
+    fn answer(&mut self, outcome: Outcome) {
+        if let Some((tally, _)) = self.join.take() {
+            tally.add(|all| *all = all.and(outcome));
+        }
+    }
+
+    /// The join fails if it is late. The reader goes on.
+    fn give_up(&mut self, now: Instant, error: DeliverError) {
+        if self.join.as_ref().is_some_and(|(_, deadline)| now >= *deadline) {
+            self.answer(Err(error));
+        }
+    }
+}
+
+/// `is_wanted` also gets whether the connection has a position.
+fn followed<H: Host>(
+    handle: &Handle<H>,
+    is_wanted: impl Fn(TopicId, &Audience, bool) -> bool,
+) -> Vec<Topic> {
+    handle.read(|session| {
+        let all = session.profile.follows().into_iter().flat_map(|follows| follows.topics());
+        let wanted = all.filter(|(id, audience, has_begun)| is_wanted(*id, audience, *has_begun));
+        wanted.map(|(_, audience, _)| handle.topic(audience.clone())).collect()
+    })
+}

@@ -1,0 +1,336 @@
+//! The requests between nodes that protocol version 2 has added, and their replies. These types are their encoding.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::{Enumeration, Message, Oneof};
+
+use crate::delivery::Delivery;
+use crate::delivery::host::{BoxThen, Host, Lost, Then};
+use crate::ids::{NodeId, NodeRun};
+use crate::message::history::Retention;
+use crate::message::topic::{Audience, Topic};
+
+#[derive(Clone, PartialEq, Message)]
+struct Envelope {
+    #[prost(uint64, tag = "1")]
+    from: u64,
+    #[prost(oneof = "Question", tags = "2, 3, 4, 5, 6, 7")]
+    question: Option<Question>,
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(super) enum Question {
+    /// Tell the sender of new topics for a while.
+    #[prost(message, tag = "2")]
+    Lease(()),
+    /// The sender has its first members of these topics.
+    #[prost(message, tag = "3")]
+    Announce(Topics),
+    #[prost(message, tag = "4")]
+    Rescue(Rescue),
+    /// For the home of a history.
+    #[prost(message, tag = "5")]
+    Call(Call),
+    /// For the standby of a history.
+    #[prost(message, tag = "6")]
+    Record(Record),
+    /// The sender is drained, and must be replaced as home and as standby.
+    #[prost(message, tag = "7")]
+    Leaving(()),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Topics {
+    #[prost(fixed64, repeated, tag = "1")]
+    pub(super) ids: Vec<u64>,
+}
+
+/// The members of a topic must no longer depend on a silent run.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Rescue {
+    #[prost(message, required, tag = "1")]
+    pub(super) topic: Name,
+    #[prost(uint64, tag = "2")]
+    pub(super) silent: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Name {
+    #[prost(string, tag = "1")]
+    api: String,
+    #[prost(string, tag = "2")]
+    stage: String,
+    #[prost(string, optional, tag = "3")]
+    group: Option<String>,
+    #[prost(string, optional, tag = "4")]
+    user: Option<String>,
+}
+
+/// Appends the entries if there are any. Otherwise it deletes or reads.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Call {
+    #[prost(message, required, tag = "1")]
+    pub(super) topic: Name,
+    #[prost(message, required, tag = "2")]
+    pub(super) retention: Retention,
+    /// Set for a standby that must take over from the home of this term.
+    #[prost(uint64, optional, tag = "3")]
+    pub(super) silent_term: Option<u64>,
+    #[prost(message, repeated, tag = "4")]
+    pub(super) entries: Vec<Entry>,
+    #[prost(bool, tag = "5")]
+    pub(super) deletes: bool,
+    /// With it, `offset` is a position. Without it, that many of the newest messages are read.
+    #[prost(fixed64, optional, tag = "6")]
+    pub(super) epoch: Option<u64>,
+    #[prost(uint64, tag = "7")]
+    pub(super) offset: u64,
+    #[prost(uint32, tag = "8")]
+    pub(super) messages_max: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Entry {
+    #[prost(fixed64, tag = "1")]
+    pub(super) key: u64,
+    /// An encoded [`Stored`]. Absent if only the key is still kept.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub(super) body: Option<Bytes>,
+    #[prost(uint32, tag = "3")]
+    pub(super) age_s: u32,
+}
+
+/// A message in a history.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Stored {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) payload: Bytes,
+    #[prost(uint32, tag = "2")]
+    pub(super) data_type: u32,
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub(super) metadata: BTreeMap<String, String>,
+    #[prost(string, optional, tag = "4")]
+    pub(super) from_user: Option<String>,
+    #[prost(string, optional, tag = "5")]
+    pub(super) stream: Option<String>,
+    #[prost(bytes = "vec", repeated, tag = "6")]
+    pub(super) except: Vec<Vec<u8>>,
+    #[prost(bool, tag = "7")]
+    pub(super) is_last: bool,
+}
+
+/// Changes of a partition. Without any, the reply only shows that the sender is still the home.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Record {
+    #[prost(uint32, tag = "1")]
+    pub(super) partition: u32,
+    #[prost(uint64, tag = "2")]
+    pub(super) term: u64,
+    /// Grows within a term.
+    #[prost(uint64, tag = "3")]
+    pub(super) number: u64,
+    /// The record that the standby must have. Absent at the beginning of a copy.
+    #[prost(uint64, optional, tag = "4")]
+    pub(super) previous: Option<u64>,
+    #[prost(message, repeated, tag = "5")]
+    pub(super) parts: Vec<Part>,
+}
+
+/// Changes one history, or creates it.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Part {
+    #[prost(message, required, tag = "1")]
+    pub(super) topic: Name,
+    #[prost(message, required, tag = "2")]
+    pub(super) retention: Retention,
+    /// 0 removes the history.
+    #[prost(fixed64, tag = "3")]
+    pub(super) epoch: u64,
+    /// The offset before the first entry.
+    #[prost(uint64, tag = "4")]
+    pub(super) from: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub(super) entries: Vec<Entry>,
+    #[prost(bool, tag = "6")]
+    pub(super) has_ended: bool,
+    /// The earlier messages are deleted.
+    #[prost(bool, tag = "7")]
+    pub(super) deletes: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Reply {
+    #[prost(enumeration = "Verdict", tag = "1")]
+    pub(super) verdict: i32,
+    #[prost(fixed64, tag = "2")]
+    pub(super) epoch: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) appended: Vec<Appended>,
+    /// The offset before the first of `bodies`, and that of the newest message.
+    #[prost(uint64, tag = "4")]
+    pub(super) from: u64,
+    #[prost(uint64, tag = "5")]
+    pub(super) last: u64,
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub(super) bodies: Vec<Bytes>,
+    #[prost(bool, tag = "7")]
+    pub(super) has_ended: bool,
+}
+
+/// The outcome for one entry.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Appended {
+    #[prost(enumeration = "Verdict", tag = "1")]
+    pub(super) verdict: i32,
+    #[prost(uint64, tag = "2")]
+    pub(super) offset: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) accepted: u64,
+    #[prost(uint32, tag = "4")]
+    pub(super) nodes_unknown: u32,
+    #[prost(uint64, tag = "5")]
+    pub(super) members_seen: u64,
+    #[prost(uint32, tag = "6")]
+    pub(super) busy_ms: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Enumeration)]
+pub(super) enum Verdict {
+    /// Also for values of later releases.
+    Unknown = 0,
+    Done = 1,
+    /// Nothing was done. Another node or a later attempt may succeed.
+    Refused = 2,
+    /// The node's budget for histories is used up.
+    Full = 3,
+    Ended = 4,
+    KeyReused = 5,
+}
+
+impl<H: Host> Delivery<H> {
+    /// Questions with the same `order` arrive in order. The continuation is never called before this returns.
+    pub(super) fn ask(
+        self: &Arc<Self>,
+        (to, order): (NodeRun, u64),
+        question: Question,
+        timeout: Duration,
+        then: impl Then<Result<Reply, Lost>>,
+    ) {
+        let (standing, host) = (self.host.standing(), self.host.clone());
+        let Some(from) = standing.run.or(standing.left) else {
+            return host.after(Duration::ZERO, || then(Err(Lost::NotSent)));
+        };
+        if to.node == self.settings.node {
+            let (delivery, then) = (self.clone(), Box::new(|reply| then(Ok(reply))));
+            return host.after(Duration::ZERO, move || delivery.answer((from, to), question, then));
+        }
+        let envelope = Envelope { from: pack(from), question: Some(question) };
+        self.host.ask((to, order), envelope.encode_to_vec().into(), timeout, move |reply| {
+            match reply.and_then(|reply| Reply::decode(reply).map_err(|_| Lost::Unknown)) {
+                Ok(reply) => then(Ok(reply)),
+                Err(lost) => host.after(Duration::ZERO, move || then(Err(lost))),
+            }
+        });
+    }
+
+    /// Handles a question of another node for the run `to`.
+    pub fn on_question(self: &Arc<Self>, to: NodeRun, question: Bytes, then: impl Then<Bytes>) {
+        let then = |reply: Reply| then(reply.encode_to_vec().into());
+        match Envelope::decode(question) {
+            Ok(Envelope { from, question: Some(question) }) => {
+                self.answer((unpack(from), to), question, Box::new(then));
+            }
+            Ok(_) | Err(_) => then(Verdict::Refused.into()),
+        }
+    }
+
+    fn answer(
+        self: &Arc<Self>,
+        (from, to): (NodeRun, NodeRun),
+        question: Question,
+        then: BoxThen<Reply>,
+    ) {
+        match question {
+            Question::Announce(topics) => self.on_announced(from, &topics.ids),
+            _ if self.host.standing().run != Some(to) => return then(Verdict::Refused.into()),
+            Question::Lease(()) => self.grant_lease(from),
+            Question::Leaving(()) => self.on_leaving(from),
+            Question::Rescue(rescue) => return self.on_rescue(&rescue, then),
+            Question::Call(call) => return self.on_call(to, call, then),
+            Question::Record(record) => return then(self.on_history_record(to, record).into()),
+        }
+        then(Verdict::Done.into());
+    }
+}
+
+impl From<Verdict> for Reply {
+    fn from(verdict: Verdict) -> Reply {
+        Reply { verdict: verdict.into(), ..Reply::default() }
+    }
+}
+
+impl From<&Topic> for Name {
+    fn from(Topic { api, stage, audience }: &Topic) -> Name {
+        let (group, user) = match audience {
+            Audience::Everyone => (None, None),
+            Audience::Group(group) => (Some(group.to_string()), None),
+            Audience::User(user) => (None, Some(user.to_string())),
+        };
+        Name { api: api.to_string(), stage: stage.to_string(), group, user }
+    }
+}
+
+impl From<&Name> for Topic {
+    fn from(Name { api, stage, group, user }: &Name) -> Topic {
+        let audience = match (group.as_deref(), user.as_deref()) {
+            (Some(group), _) => Audience::Group(group.into()),
+            (None, Some(user)) => Audience::User(user.into()),
+            (None, None) => Audience::Everyone,
+        };
+        Topic { api: api.as_str().into(), stage: stage.as_str().into(), audience }
+    }
+}
+
+pub(super) fn is_done(reply: &Result<Reply, Lost>) -> bool {
+    reply.as_ref().is_ok_and(|reply| reply.verdict() == Verdict::Done)
+}
+
+pub(super) fn pack(run: NodeRun) -> u64 {
+    u64::from(run.node.0) << 32 | u64::from(run.incarnation)
+}
+
+pub(super) fn unpack(run: u64) -> NodeRun {
+    NodeRun { node: NodeId((run >> 32) as u32), incarnation: run as u32 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_of_questions_never_changes() {
+        let topic =
+            Topic { api: "a".into(), stage: "s".into(), audience: Audience::Group("g".into()) };
+        let (topic, retention) =
+            (Name::from(&topic), Retention { age_max_s: 1, messages_max: 2, bytes_max: 3 });
+        let stored =
+            Stored { payload: "p".into(), data_type: 1, is_last: true, ..Stored::default() };
+        let entries = vec![Entry { key: 4, body: Some(stored.encode_to_vec().into()), age_s: 5 }];
+        let part =
+            Part { topic, retention, epoch: 6, from: 7, entries, has_ended: true, deletes: true };
+        let record =
+            Record { partition: 8, term: 9, number: 10, previous: Some(0), parts: vec![part] };
+        let envelope = Envelope { from: 1, question: Some(Question::Record(record)) };
+        assert_eq!(
+            envelope.encode_to_vec().escape_ascii().to_string(),
+            concat!(
+                r"\x08\x012B\x08\x08\x10\t\x18\n \x00*8\n\t\n\x01a\x12\x01s\x1a\x01g\x12\x06\x08\x01\x10\x02\x18\x03",
+                r"\x19\x06\x00\x00\x00\x00\x00\x00\x00 \x07*\x14\t\x04\x00\x00\x00\x00\x00\x00\x00",
+                r"\x12\x07\n\x01p\x10\x018\x01\x18\x050\x018\x01"
+            )
+        );
+    }
+}

@@ -1,0 +1,49 @@
+//! Messages of the broker itself about a topic, for clients whose encoding can tell them from others.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use crate::message::content::{Content, DataType};
+use crate::message::history::{Gap, Mark, Position};
+use crate::message::topic::Audience;
+
+#[derive(Debug, Clone, Copy, Serialize)]
+#[serde(tag = "notice", rename_all = "lowercase", rename_all_fields = "camelCase")]
+pub enum Notice<'n> {
+    /// The client gets every message after this position.
+    Joined { position: Position, has_ended: bool },
+    /// The client has missed messages. It continues after this position.
+    Reset { position: Position, reason: Gap },
+    /// The first users by name that are members, and the number of all.
+    Online { users: &'n [Arc<str>], count: usize },
+}
+
+#[derive(Serialize)]
+struct Json<'n> {
+    r#type: &'static str,
+    #[serde(flatten)]
+    notice: Notice<'n>,
+    /// Absent for the client's user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<&'n str>,
+}
+
+impl Notice<'_> {
+    pub fn content(self, audience: &Audience) -> Content {
+        let (name, position) = match self {
+            Notice::Joined { position, .. } => ("joined", Some(position)),
+            Notice::Reset { position, .. } => ("reset", Some(position)),
+            Notice::Online { .. } => ("online", None),
+        };
+        let group = if let Audience::Group(group) = audience { Some(&**group) } else { None };
+        // Texts and numbers can always be serialized.
+        let json = serde_json::to_vec(&Json { r#type: "notice", notice: self, group });
+        let mark = position.map(|position| Mark { position, is_last: false });
+        Content {
+            notice: Some(name),
+            mark,
+            ..Content::new(DataType::Json, json.unwrap_or_default())
+        }
+    }
+}

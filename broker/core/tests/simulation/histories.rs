@@ -1,0 +1,318 @@
+//! Groups with a history: publishers that repeat their calls at any node, readers that join late, and what they may see.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use posthorn_core::auth::scope::Scope;
+use posthorn_core::cluster::directory::{Command as Entry, Directory};
+use posthorn_core::cluster::homes::{Step, partition_of};
+use posthorn_core::connection::message::Message;
+use posthorn_core::connection::recent::IdempotencyKey;
+use posthorn_core::ids::ConnectionId;
+use posthorn_core::message::command::{AudienceRequest, Change, Command, ConnectionRequest};
+use posthorn_core::message::history::{Position, Replay, Retention, Rule, Start};
+use posthorn_core::message::outcome::DeliverError;
+use posthorn_core::message::post::Post;
+use posthorn_core::message::topic::{Audience, Topic, TopicId};
+use serde_json::Value;
+
+use crate::clients::{Kind, has_envelope};
+use crate::coverage::Happened;
+use crate::host::Delivery;
+use crate::world::World;
+
+/// With the number of messages that each keeps.
+const GROUPS: [(&str, u32); 2] = [("long", 100_000), ("short", 8)];
+const PUBLISHERS: usize = 3;
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(crate) struct Histories {
+    /// The message at each position, as any reader or publisher has seen it, and the other way round.
+    messages: BTreeMap<Position, u64>,
+    offsets: BTreeMap<(u64, u64), u64>,
+    /// The position of the last success for each topic.
+    acknowledged: BTreeMap<TopicId, Position>,
+    /// How often each topic has lost both copies, counting its beginning, and the epochs that were seen.
+    beginnings: BTreeMap<TopicId, usize>,
+    epochs: BTreeMap<TopicId, Vec<u64>>,
+    readers: BTreeMap<(ConnectionId, TopicId), Reader>,
+    calls: Vec<Call>,
+    published: u64,
+    steps: Vec<Step>,
+}
+
+struct Reader {
+    /// The end of the history when its join succeeded, or a later position. It must be given all that follows, or be told.
+    owed_after: Option<Position>,
+    last: Option<Position>,
+    has_joined: bool,
+}
+
+struct Call {
+    group: &'static str,
+    what: What,
+    /// The process that makes the attempt, when it is given up, and its outcome.
+    attempt: Option<(u64, Duration, Arc<Mutex<Option<Outcome>>>)>,
+}
+
+/// The success of a publish has a position.
+type Outcome = Result<Option<Position>, DeliverError>;
+
+enum What {
+    /// With the last success before its first attempt.
+    Publish(u64, Option<Position>),
+    Join(ConnectionId, Replay),
+}
+
+pub(crate) fn rule(topic: &Topic) -> Option<Rule> {
+    let (_, messages_max) = GROUPS.into_iter().find(|(group, _)| *topic == topic_of(group))?;
+    Some(Rule {
+        retention: Retention { age_max_s: 1000, messages_max, bytes_max: 1 << 20 },
+        replay: 0,
+    })
+}
+
+fn topic_of(group: &str) -> Topic {
+    Topic { api: "api".into(), stage: "stage".into(), audience: Audience::Group(group.into()) }
+}
+
+impl Histories {
+    pub(crate) fn before_commit(&mut self, truth: &Directory, entry: &Entry) {
+        let Entry::Update { run, update } = entry else { return };
+        let is_new = truth.is_current(*run)
+            && truth.run(*run).is_some_and(|own| own.updates < update.number);
+        for change in update.homes.iter().filter(|_| is_new) {
+            let before = truth.assignment(change.partition);
+            self.steps.extend((before.term == change.term).then_some(change.step));
+            if (change.step, before.term, before.home.or(before.standby))
+                == (Step::Claim, change.term, None)
+            {
+                let topics = GROUPS.iter().map(|(group, _)| topic_of(group).id());
+                let lost = topics.filter(|topic| partition_of(*topic) == change.partition);
+                lost.for_each(|topic| *self.beginnings.entry(topic).or_default() += 1);
+            }
+        }
+    }
+
+    fn on_position(&mut self, position: Position) {
+        let epochs = self.epochs.entry(position.topic).or_default();
+        epochs.extend((!epochs.contains(&position.epoch)).then_some(position.epoch));
+        assert!(
+            epochs.len() <= self.beginnings[&position.topic],
+            "{position:?}: a node had the history"
+        );
+    }
+
+    fn on_message(&mut self, position: Position, message: u64) {
+        self.on_position(position);
+        assert_eq!(
+            *self.messages.entry(position).or_insert(message),
+            message,
+            "two messages at {position:?}"
+        );
+        let offset = *self.offsets.entry((position.epoch, message)).or_insert(position.offset);
+        assert_eq!(offset, position.offset, "message {message} has two positions");
+    }
+}
+
+impl World {
+    pub(crate) fn turn_histories(&mut self) {
+        for step in std::mem::take(&mut self.histories.steps) {
+            match step {
+                Step::TakeOver => self.coverage.count(Happened::HistoryTakenOver),
+                Step::Swap => self.coverage.count(Happened::HistorySwapped),
+                Step::Claim | Step::Standby(_) => (),
+            }
+        }
+        for mut call in std::mem::take(&mut self.histories.calls) {
+            if !self.continue_call(&mut call) {
+                self.histories.calls.push(call);
+            }
+        }
+        let (group, _) = GROUPS[self.chance.below(2) as usize];
+        let (topic, histories) = (topic_of(group).id(), &mut self.histories);
+        let publishes =
+            histories.calls.iter().filter(|call| matches!(call.what, What::Publish(..))).count();
+        let before = histories.acknowledged.get(&topic).copied();
+        if !self.calm && publishes < PUBLISHERS && self.chance.one_in(3) {
+            histories.published += 1;
+            histories.calls.push(Call {
+                group,
+                what: What::Publish(histories.published, before),
+                attempt: None,
+            });
+        }
+        let reads = |id: &ConnectionId| {
+            (Kind::of(*id) != Kind::Plain || has_envelope(*id))
+                && !histories.readers.contains_key(&(*id, topic))
+        };
+        let ids: Vec<_> = self.clients.keys().copied().filter(reads).collect();
+        let Some(id) = self.chance.pick(&ids).filter(|_| !self.calm && self.chance.one_in(10))
+        else {
+            return;
+        };
+        let back = self.chance.below(20);
+        let earlier = before.map(|position| position.at(position.offset.saturating_sub(back)));
+        let (replay, last) = match earlier.filter(|_| self.chance.one_in(2)) {
+            Some(position) => (Replay { after: vec![position], last: None }, earlier),
+            None => (Replay { after: Vec::new(), last: Some(back as u32) }, None),
+        };
+        histories.readers.insert((id, topic), Reader { owed_after: None, last, has_joined: false });
+        histories.calls.push(Call { group, what: What::Join(id, replay), attempt: None });
+    }
+
+    /// Repeats a call at any node until it succeeds. True once it is over.
+    fn continue_call(&mut self, Call { group, what, attempt }: &mut Call) -> bool {
+        let topic = topic_of(group);
+        if let Some((life, until, outcome)) = attempt {
+            let is_alive =
+                self.machines.iter().flat_map(|own| &own.process).any(|own| own.life == *life);
+            let outcome = *outcome.lock();
+            match (outcome, &*what) {
+                (None, _) if is_alive && self.now < *until => return false,
+                (Some(Ok(Some(position))), What::Publish(message, before)) => {
+                    self.trace(format_args!("message {message} is at {position:?}"));
+                    assert!(before.is_none_or(|own| own.epoch != position.epoch || own < position));
+                    self.histories.on_message(position, *message);
+                    self.histories.acknowledged.insert(topic.id(), position);
+                    return true;
+                }
+                (Some(Ok(_)), What::Join(id, _)) => {
+                    let last_epoch =
+                        self.histories.acknowledged.get(&topic.id()).map(|own| own.epoch);
+                    let reader =
+                        self.histories.readers.get_mut(&(*id, topic.id())).expect("it joins");
+                    reader.has_joined = true;
+                    // Each publisher may have had one more on its way.
+                    let known =
+                        self.histories.messages.keys().rfind(|own| Some(own.epoch) == last_epoch);
+                    reader.owed_after = known.map(|own| own.at(own.offset + PUBLISHERS as u64));
+                    return true;
+                }
+                _ => *attempt = None,
+            }
+        }
+        if matches!(what, What::Join(id, _) if !self.clients.contains_key(id)) {
+            return true;
+        }
+        let index = self.chance.below(self.machines.len() as u64) as usize;
+        let Some(process) = &self.machines[index].process else { return false };
+        let (outcome, deadline) = (Arc::<Mutex<_>>::default(), self.start + self.now + TIMEOUT);
+        // Some callers lose patience while their call is still on its way.
+        *attempt = Some((process.life, self.now + self.chance.up_to(TIMEOUT * 2), outcome.clone()));
+        match what {
+            What::Publish(message, _) => {
+                let (text, key) =
+                    (message.to_string(), IdempotencyKey::new("writer", &message.to_string()));
+                let post = Post { idempotency_key: Some(key), ..Post::new(Message::text(text)) };
+                let request = AudienceRequest::new(topic, Command::Post(post));
+                process.delivery.send_to_audience(
+                    request,
+                    (deadline, None),
+                    Box::new(move |total| {
+                        *outcome.lock() = Some(total.map(|reached| reached.position));
+                    }),
+                );
+            }
+            What::Join(id, replay) => {
+                let command =
+                    Command::Change(Change::AddToGroups(vec![(*group).into()], replay.clone()));
+                let request = ConnectionRequest { connection: *id, command };
+                process.delivery.send(
+                    request,
+                    (Scope::everyone(), deadline),
+                    Box::new(move |answered| {
+                        *outcome.lock() = Some(answered.map(|_| None));
+                    }),
+                );
+            }
+        }
+        false
+    }
+
+    /// A client has got a message or a notice with a position.
+    pub(crate) fn receive_of_history(&mut self, id: ConnectionId, json: &Value, data: &Value) {
+        self.trace(format_args!("{id} gets {json}"));
+        let position: Position =
+            json["position"].as_str().and_then(|own| own.parse().ok()).expect("a position");
+        self.histories.on_position(position);
+        let reader = self.histories.readers.get_mut(&(id, position.topic)).expect("it has joined");
+        let is_short = position.topic == topic_of("short").id();
+        let before = position.at(position.offset - u64::from(data.is_u64()));
+        let last = reader.last.replace(position);
+        if data["notice"] == "reset" {
+            let is_lost = last.is_none_or(|last| last.epoch != position.epoch);
+            assert!(
+                is_lost || is_short && last < Some(position),
+                "{id} at {last:?} is told {json}"
+            );
+            return self.coverage.count(if is_lost {
+                Happened::ToldOfLoss
+            } else {
+                Happened::ToldOfExpiry
+            });
+        }
+        assert!(last.is_none_or(|last| last == before), "{id} got {position:?} after {last:?}");
+        let is_late = |owed: Position| owed.epoch == before.epoch && before > owed;
+        assert!(
+            last.is_some() || !reader.owed_after.is_some_and(is_late),
+            "{id} begins at {before:?}"
+        );
+        if let Some(message) = data.as_u64() {
+            let is_old = !reader.has_joined;
+            self.histories.on_message(position, message);
+            self.coverage.count(if is_old { Happened::Replayed } else { Happened::ReadHistory });
+        }
+    }
+
+    /// Once all faults are over, each history has what was acknowledged, and every reader is at its end.
+    pub(crate) fn assert_histories_read(&mut self) {
+        let publishes =
+            self.histories.calls.iter().filter(|call| matches!(call.what, What::Publish(..)));
+        assert_eq!(publishes.count(), 0, "a publish never succeeds");
+        for (group, _) in GROUPS {
+            let (topic, page) = (topic_of(group), Arc::new(Mutex::new(None)));
+            let delivery: &Arc<Delivery> =
+                &self.machines.iter().flat_map(|own| &own.process).next().expect("a node").delivery;
+            let (own, deadline) = (page.clone(), self.start + self.now + TIMEOUT * 2);
+            delivery.read_history(
+                topic.clone(),
+                (Start::Last(u32::MAX), u32::MAX),
+                deadline,
+                move |page| *own.lock() = Some(page),
+            );
+            while page.lock().is_none() {
+                self.step();
+            }
+            let page = page.lock().take().expect("it is there").expect("a page");
+            for ((post, _), offset) in page.messages.iter().zip(page.from.offset + 1..) {
+                let message = serde_json::from_slice(&post.body.plain().payload).expect("a number");
+                self.histories.on_message(page.from.at(offset), message);
+            }
+            let end = page.from.at(page.last);
+            let seen = self.histories.messages.range(end.at(0)..=end.at(u64::MAX)).next_back();
+            assert_eq!(
+                seen.map_or(0, |(position, _)| position.offset),
+                end.offset,
+                "{group} has lost messages"
+            );
+            for id in self.living().map(|handle| handle.info.connection) {
+                let reader = self.histories.readers.get(&(id, topic.id()));
+                let Some(reader) =
+                    reader.filter(|own| own.has_joined && self.clients[&id].at.is_some())
+                else {
+                    continue;
+                };
+                let is_due = |owed: Position| owed.epoch == end.epoch && owed < end;
+                assert!(
+                    reader.last.map_or(!reader.owed_after.is_some_and(is_due), |last| last == end),
+                    "{id} is at {:?}, not at {end:?}",
+                    reader.last
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Publishes to groups and users over HTTP, and reads and deletes their histories. The rules are those of the gRPC calls.
+
+use std::str::FromStr;
+use std::time::Instant;
+
+use axum::body::Bytes;
+use axum::http::request::Parts;
+use axum::http::{Method, header};
+use posthorn_core::gateway::event::fields::Fields;
+use posthorn_core::message::outcome::Reached;
+use posthorn_core::message::post::Source;
+use posthorn_core::protocol::envelope::Envelope;
+use posthorn_core::session::protocol::Protocol as _;
+use posthorn_core::session::reading::Page;
+use posthorn_core::trace::TraceContext;
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::read_history_request::Start;
+use posthorn_proto::v1::{Audience, PublishRequest, ReadHistoryRequest};
+use serde_json::json;
+
+use crate::api::management::answer::{Done, Refusal};
+use crate::api::management::target::{Resource, Target};
+use crate::api::management::{INVOCATION_ID, Management};
+use crate::api::publish::IDEMPOTENCY_KEY;
+use crate::api::status::{ApiError, BadRequest};
+use crate::api::{history, publish};
+use crate::auth::callers::Caller;
+use crate::stages::Stage;
+
+impl Management {
+    pub(super) async fn act_on_topic(
+        &self,
+        (target, stage): (Target, Option<&Stage>),
+        caller: &Caller,
+        (head, body, trace): (&Parts, Bytes, Option<TraceContext>),
+    ) -> Result<Done, Refusal> {
+        let (gateway, deadline) = (&self.gateway, Instant::now() + self.timeout);
+        let Some(stage) = stage else {
+            if head.method == Method::POST {
+                gateway.on_misdirected("", &target.prefix);
+            }
+            return Err(ApiError::unknown_stage().into());
+        };
+        let group = (target.resource == Resource::Group).then(|| target.id.clone());
+        let audience = Some(Audience {
+            api_id: stage.identity.api_id.to_string(),
+            stage: stage.identity.name.to_string(),
+            members: Some(group.clone().map_or(Members::UserId(target.id), Members::Group)),
+            ..Audience::default()
+        });
+        let query = Fields::of_query(head.uri.query().unwrap_or_default());
+        match (&head.method, target.is_history) {
+            (&Method::POST, false) => {
+                let request = PublishRequest { audience, ..publish_of(head, &query, body)? };
+                let is_bounded = request.wait_max_ms > 0;
+                let (target, command) =
+                    publish::accept(gateway, (caller, usize::MAX), request, trace)?;
+                let reached = target.call(gateway, command, deadline).await;
+                let reached = if is_bounded { reached } else { reached.and_then(Reached::whole) };
+                let Reached { accepted, rejected, nodes_unknown, position, .. } =
+                    reached.map_err(ApiError::from)?;
+                let reached = json!({ "accepted": accepted, "rejected": rejected, "unknownNodes": nodes_unknown, "position": position });
+                Ok(Done::Json(reached.to_string()))
+            }
+            (&Method::GET, true) => {
+                let last = parameter(&query, "last", "last: must be a number")?.map(Start::Last);
+                let start =
+                    query.last("after").map(|after| Start::After(after.to_owned())).or(last);
+                let page_size =
+                    parameter(&query, "page_size", "page_size: must be a number")?.unwrap_or(0);
+                let page = history::read(
+                    gateway,
+                    caller,
+                    ReadHistoryRequest { audience, start, page_size },
+                    deadline,
+                )
+                .await?;
+                Ok(Done::Json(json_of(&page, group.as_deref())))
+            }
+            (&Method::DELETE, true) => {
+                history::delete(gateway, caller, audience, deadline).await?;
+                Ok(Done::Deleted)
+            }
+            _ => Err(Refusal::Method),
+        }
+    }
+}
+
+fn publish_of(head: &Parts, query: &Fields<'_>, body: Bytes) -> Result<PublishRequest, ApiError> {
+    let text = |name| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let kind = text(header::CONTENT_TYPE.as_str()).unwrap_or_default().to_ascii_lowercase();
+    let payload = match (kind.split(';').next().unwrap_or_default().trim(), str::from_utf8(&body)) {
+        ("application/json", Ok(json)) => Payload::Json(json.to_owned()),
+        ("application/json" | "text/plain", Err(_)) => {
+            return Err(BadRequest::Invalid("the body is not UTF-8").into());
+        }
+        ("application/octet-stream", _) | (_, Err(_)) => Payload::Binary(body),
+        (_, Ok(text)) => Payload::Text(text.to_owned()),
+    };
+    Ok(PublishRequest {
+        payload: Some(payload),
+        idempotency_key: text(IDEMPOTENCY_KEY)
+            .or_else(|| text(INVOCATION_ID))
+            .unwrap_or_default()
+            .into_owned(),
+        ttl_s: parameter(query, "ttl_s", "ttl_s: must be a number")?.unwrap_or(0),
+        wait_max_ms: parameter(query, "wait_max_ms", "wait_max_ms: must be a number")?.unwrap_or(0),
+        ends: parameter(query, "ends", "ends: must be true or false")?.unwrap_or(false),
+        ..PublishRequest::default()
+    })
+}
+
+fn parameter<T: FromStr>(
+    query: &Fields<'_>,
+    name: &str,
+    rule: &'static str,
+) -> Result<Option<T>, ApiError> {
+    query.last(name).map(str::parse).transpose().map_err(|_| BadRequest::Invalid(rule).into())
+}
+
+/// Each message has the form that clients get with `envelope=json`.
+fn json_of(page: &Page, group: Option<&str>) -> String {
+    let messages = page.messages.iter().map(|(post, _)| {
+        let source = group.map_or(Source::Server, |group| Source::Group {
+            group,
+            from_user: post.from_user.as_deref(),
+        });
+        let frame = Envelope::Json.encode(source, &post.body.content());
+        String::from_utf8_lossy(&frame.message().payload).into_owned()
+    });
+    let (messages, end, has_ended) =
+        (messages.collect::<Vec<_>>().join(","), page.end(), page.has_ended);
+    let has_more = end.offset < page.last;
+    format!(
+        r#"{{"messages":[{messages}],"position":"{end}","hasMore":{has_more},"hasEnded":{has_ended}}}"#
+    )
+}

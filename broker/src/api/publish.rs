@@ -1,0 +1,175 @@
+//! Checks publishes of backends, and reads streams of them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use posthorn_core::connection::outbox::Progress;
+use posthorn_core::connection::recent::IdempotencyKey;
+use posthorn_core::message::command::Command;
+use posthorn_core::message::content::{Content, DataType};
+use posthorn_core::message::outcome::Reached;
+use posthorn_core::message::post::{Body, Post};
+use posthorn_core::protocol::web_pubsub::upstream::TTL_MAX_S;
+use posthorn_core::trace::TraceContext;
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::{
+    PublishManyRequest, PublishManyResponse, PublishRequest, PublishResponse,
+    Reached as WireReached,
+};
+use tokio::sync::{mpsc, oneshot};
+use tonic::{Status, Streaming};
+
+use crate::api::call_span::{begin_in_stream, end_in_stream};
+use crate::api::connections::{IDEMPOTENCY_KEY_BYTES_MAX, UNREAD_MAX, progress_of};
+use crate::api::status::{ApiError, BadRequest};
+use crate::api::target::Target;
+use crate::auth::callers::Caller;
+use crate::delivery::publishers::Publisher;
+use crate::gateway::Gateway;
+
+/// The header in HTTP.
+pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
+const PUBLISH_MANY: &str = "posthorn.v1.GroupService/PublishMany";
+/// Longer than any call lasts by default. Each bounded publish keeps a timer for its time.
+const WAIT_MAX_MS: u32 = 10_000;
+
+/// One stream of messages.
+pub(super) struct PublishStream {
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) caller: Caller,
+    pub(super) payload_bytes_max: usize,
+    pub(super) timeout: Duration,
+    pub(super) answers: mpsc::Sender<Result<PublishManyResponse, Status>>,
+}
+
+impl PublishStream {
+    /// Publishes in order until the caller ends the stream or disconnects.
+    pub(super) async fn run(self, mut requests: Streaming<PublishManyRequest>) {
+        let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
+        while let Ok(Ok(place)) =
+            tokio::time::timeout(UNREAD_MAX, self.answers.clone().reserve_owned()).await
+        {
+            let request = tokio::select! {
+                request = requests.message() => request,
+                () = &mut leaving => Err(ApiError::draining().into()),
+            };
+            let PublishManyRequest { sequence, publish } = match request {
+                Ok(Some(request)) => request,
+                Ok(None) => return,
+                Err(status) => {
+                    drop(place.send(Err(status)));
+                    return;
+                }
+            };
+            let span = begin_in_stream(PUBLISH_MANY);
+            let trace = span.context();
+            let answer = move |reached: Result<Reached, ApiError>| {
+                end_in_stream(span, &reached);
+                drop(place.send(Ok(answer_of(sequence, reached))));
+            };
+            match self.accept(publish.unwrap_or_default(), trace) {
+                Ok((target, command)) => {
+                    let deadline = Instant::now() + self.timeout;
+                    let answer = |reached: Result<_, _>| answer(reached.map_err(ApiError::from));
+                    let (waiting, begun) = oneshot::channel();
+                    target.send(
+                        &self.gateway,
+                        command,
+                        Publisher::Stream { deadline, waiting },
+                        answer,
+                    );
+                    // Nothing is ever sent: the channel closes.
+                    let _ = begun.await;
+                }
+                Err(error) => answer(Err(error)),
+            }
+        }
+    }
+
+    fn accept(
+        &self,
+        publish: PublishRequest,
+        trace: Option<TraceContext>,
+    ) -> Result<(Target, Command), ApiError> {
+        self.caller.take().and_then(|()| self.gateway.charge_call())?;
+        accept(&self.gateway, (&self.caller, self.payload_bytes_max), publish, trace)
+    }
+}
+
+fn answer_of(sequence: u64, reached: Result<Reached, ApiError>) -> PublishManyResponse {
+    match reached {
+        Ok(reached) => {
+            let PublishResponse { reached, position } = response_of(&reached);
+            PublishManyResponse { sequence, reached, position, ..Default::default() }
+        }
+        Err(ApiError { code, reason, message, retry_after: _ }) => PublishManyResponse {
+            sequence,
+            code: code.into(),
+            reason: reason.to_owned(),
+            message,
+            ..Default::default()
+        },
+    }
+}
+
+/// Validates and authorizes a publish.
+pub(super) fn accept(
+    gateway: &Gateway,
+    (caller, payload_bytes_max): (&Caller, usize),
+    mut request: PublishRequest,
+    trace: Option<TraceContext>,
+) -> Result<(Target, Command), ApiError> {
+    let audience = request.audience.take();
+    let post = Post { trace: trace.map(Box::new), ..post_of(caller, request, payload_bytes_max)? };
+    match Target::for_publish(gateway, caller, audience)? {
+        Target::Connection { .. } if post.is_last => {
+            Err(BadRequest::Invalid("ends: a connection has no history").into())
+        }
+        target => Ok((target, Command::Post(post))),
+    }
+}
+
+fn post_of(caller: &Caller, request: PublishRequest, bytes_max: usize) -> Result<Post, BadRequest> {
+    let progress = progress_of(request.wait_for());
+    let PublishRequest { payload, ttl_s, idempotency_key: key, wait_max_ms, ends, .. } = request;
+    let content = match payload {
+        Some(Payload::Text(text)) => Content::new(DataType::Text, text),
+        Some(Payload::Binary(payload)) => Content::new(DataType::Binary, payload),
+        Some(Payload::Json(json)) => {
+            Content::parse(DataType::Json, json.into()).map_err(BadRequest::Json)?
+        }
+        None => Content::new(DataType::Text, ""),
+    };
+    for (is_broken, rule) in [
+        (ttl_s > TTL_MAX_S, "ttl_s: must be at most 300"),
+        (ttl_s > 0 && progress != Progress::Accepted, "ttl_s: cannot be combined with wait_for"),
+        (key.len() > IDEMPOTENCY_KEY_BYTES_MAX, "idempotency_key: must have at most 128 bytes"),
+        (wait_max_ms > WAIT_MAX_MS, "wait_max_ms: must be at most 10000"),
+    ] {
+        if is_broken {
+            return Err(BadRequest::Invalid(rule));
+        }
+    }
+    let bytes = content.payload.len();
+    if bytes > bytes_max {
+        return Err(BadRequest::PayloadTooLarge { bytes, bytes_max });
+    }
+    Ok(Post {
+        progress,
+        idempotency_key: (!key.is_empty()).then(|| IdempotencyKey::new(caller.name(), &key)),
+        wait_max: (wait_max_ms > 0).then(|| Duration::from_millis(wait_max_ms.into())),
+        is_last: ends,
+        ..Post::from(Body::Typed(content.with_time_to_live(ttl_s)))
+    })
+}
+
+pub(super) fn response_of(reached: &Reached) -> PublishResponse {
+    let position = reached.position.map(String::from).unwrap_or_default();
+    PublishResponse { reached: Some(reached_of(reached)), position }
+}
+
+pub(super) fn reached_of(
+    Reached { accepted, rejected, nodes_unknown, .. }: &Reached,
+) -> WireReached {
+    WireReached { accepted: *accepted, rejected: *rejected, unknown_nodes: *nodes_unknown }
+}

@@ -1,0 +1,140 @@
+//! Tells the members of a group which users are online, if their stage says so.
+//!
+//! The members at this node share one watch of the group. Each gets the whole list when it joins and when that changes, so a page
+//! has nothing to merge.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use posthorn_core::ids::ConnectionId;
+use posthorn_core::message::notice::Notice;
+use posthorn_core::message::topic::{Audience, Topic};
+use tokio::sync::Notify;
+
+use crate::delivery::presence::{Presence, Share};
+use crate::delivery::{ConnectionHandle, Delivery};
+
+const USERS_MAX: usize = 1000;
+const USER_BYTES_MAX: usize = 32 * 1024;
+/// Changes within a pause share one notice. It grows with what the last notice has cost.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_PER_BYTE: Duration = Duration::from_nanos(50);
+const PAUSE_PER_MEMBER: Duration = Duration::from_micros(10);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+pub struct Online {
+    delivery: Arc<Delivery>,
+    presence: Arc<Presence>,
+    groups: Mutex<HashMap<Topic, Group>>,
+}
+
+#[derive(Default)]
+struct Group {
+    /// Members that have not got the list yet.
+    new: HashSet<ConnectionId>,
+    joined: Arc<Notify>,
+}
+
+impl Online {
+    pub fn new(delivery: &Arc<Delivery>, presence: &Arc<Presence>) -> Arc<Online> {
+        Arc::new(Online {
+            delivery: delivery.clone(),
+            presence: presence.clone(),
+            groups: Mutex::default(),
+        })
+    }
+
+    /// A connection has opened, or has moved to this node.
+    pub fn on_shown(self: &Arc<Online>, handle: &ConnectionHandle) {
+        if self
+            .delivery
+            .host
+            .stages
+            .load()
+            .of(&handle.info)
+            .is_some_and(|own| !own.topics.is_empty())
+        {
+            let groups = handle.read(|session| session.profile.groups().clone());
+            groups.iter().for_each(|group| self.on_joined(handle, group));
+        }
+    }
+
+    /// The members of the group may be locked.
+    pub fn on_joined(self: &Arc<Online>, handle: &ConnectionHandle, group: &str) {
+        let stages = self.delivery.host.stages.load();
+        let is_wanted = stages.of(&handle.info).is_some_and(|own| own.topics.has_presence(group));
+        if is_wanted && handle.read(|session| session.profile.encoding().is_some()) {
+            let mut groups = self.groups.lock();
+            let group = groups
+                .entry(handle.topic(Audience::Group(group.into())))
+                .or_insert_with_key(|topic| {
+                    let group = Group::default();
+                    tokio::spawn(self.clone().serve(topic.clone(), group.joined.clone()));
+                    group
+                });
+            group.new.insert(handle.info.connection);
+            group.joined.notify_one();
+        }
+    }
+
+    async fn serve(self: Arc<Online>, topic: Topic, joined: Arc<Notify>) {
+        while self.follow(&topic, &joined).await.is_none() {
+            self.take_new(&topic);
+            if self.has_ended(&topic) {
+                return;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Runs until the group has no members at this node. `None` if the watch fails before.
+    async fn follow(&self, topic: &Topic, joined: &Notify) -> Option<()> {
+        let place = self.presence.reserve(Share::Clients(topic.api.clone())).ok()?;
+        let (mut watch, mut shown) = (self.presence.watch(topic.clone(), place).await.ok()?, None);
+        loop {
+            tokio::select! {
+                news = watch.next() => drop(news.ok()?),
+                () = joined.notified() => (),
+                // A member that has moved away is no news.
+                () = tokio::time::sleep(RETRY_PAUSE * 30) => (),
+            }
+            let new = self.take_new(topic);
+            if self.has_ended(topic) {
+                return Some(());
+            }
+            let Some(members) = watch.members() else { continue };
+            let mut pause = PAUSE_MIN + PAUSE_PER_MEMBER * members.len() as u32;
+            let all: BTreeSet<_> = members.into_iter().filter_map(|member| member.user).collect();
+            let (count, mut bytes) = (all.len(), 0);
+            let fits = |user: &Arc<str>| {
+                bytes += user.len();
+                bytes <= USER_BYTES_MAX
+            };
+            let users: Vec<_> = all.into_iter().take(USERS_MAX).take_while(fits).collect();
+            let has_changed = shown.replace((users.clone(), count)) != Some((users.clone(), count));
+            self.delivery.notify(topic, Notice::Online { users: &users, count }, |id| {
+                let is_due = has_changed || new.contains(&id);
+                pause += PAUSE_PER_BYTE * if is_due { bytes as u32 } else { 0 };
+                is_due
+            });
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    fn take_new(&self, topic: &Topic) -> HashSet<ConnectionId> {
+        self.groups.lock().get_mut(topic).map(|group| mem::take(&mut group.new)).unwrap_or_default()
+    }
+
+    /// Forgets the group, unless it has members here or one has just joined.
+    fn has_ended(&self, topic: &Topic) -> bool {
+        if !self.delivery.members.list(topic).is_empty() {
+            return false;
+        }
+        let mut groups = self.groups.lock();
+        groups.get(topic).is_some_and(|group| group.new.is_empty())
+            && groups.remove(topic).is_some()
+    }
+}

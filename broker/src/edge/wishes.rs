@@ -1,0 +1,40 @@
+//! What a client asks for in its request: an encoding, and earlier messages.
+
+use posthorn_core::gateway::event::fields::Fields;
+use posthorn_core::message::history::Replay;
+use posthorn_core::protocol::envelope::Envelope;
+use posthorn_core::session::profile::Wishes;
+use posthorn_core::session::protocol::Protocol;
+
+use crate::edge::event_stream::last_event_id;
+use crate::edge::request::{Head, Kind};
+use crate::stages::Stage;
+
+/// The error says which part is wrong.
+pub(super) fn wishes_of(
+    head: &Head,
+    stage: &Stage,
+    is_of_hub: bool,
+) -> Result<Wishes, &'static str> {
+    // Elsewhere, these parameters belong to the application.
+    if stage.topics.is_empty() && !stage.accepts_sse_clients {
+        return Ok(Wishes::default());
+    }
+    let query = Fields::of_query(head.query.as_deref().unwrap_or_default());
+    let encoding: Option<&'static dyn Protocol> =
+        match (query.last("envelope").filter(|_| !is_of_hub), head.kind) {
+            (None, Kind::WebSocket) => None,
+            (None, _) => Some(&Envelope::Event),
+            (Some("json"), Kind::WebSocket) => Some(&Envelope::Json),
+            (Some("json"), _) => Some(&Envelope::JsonEvent),
+            (Some(_), _) => return Err("envelope: must be json"),
+        };
+    // A browser returns with the same URL, so its header comes first.
+    let after = Replay::parse_positions(last_event_id(head).unwrap_or_default());
+    let mut after = after.map_err(|_| "Last-Event-ID: not an ID of this server")?;
+    let asked = Replay::parse_positions(&query.all("history_after").join(","));
+    after.extend(asked.map_err(|_| "history_after: must be at most 100 positions between commas")?);
+    let last = query.last("history_last").map(str::parse).transpose();
+    let last = last.map_err(|_| "history_last: must be a number")?;
+    Ok(Wishes { encoding, replay: Replay { after, last } })
+}

@@ -1,0 +1,50 @@
+//! The calls of backends for histories, and the check that a stage exists.
+
+use std::time::Instant;
+
+use posthorn_core::message::history::Start;
+use posthorn_core::message::outcome::{DeliverError, Outcome};
+use posthorn_core::message::topic::{Audience, Topic};
+use posthorn_core::session::reading::Page;
+
+use crate::delivery::later;
+use crate::gateway::Gateway;
+
+impl Gateway {
+    /// While definitions change, a stage may have connections although this node does not know it.
+    pub fn has_stage(&self, api: &str, stage: &str) -> bool {
+        self.delivery.host.stages.load().named(api, stage).is_some() || {
+            let all = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
+            self.consensus
+                .replica()
+                .read(|directory| directory.runs_with(all.id()).next().is_some())
+        }
+    }
+
+    /// Shows operators that a backend has published to a stage that does not exist.
+    pub fn on_misdirected(&self, api: &str, stage: &str) {
+        self.metrics().publishes.on_unknown_stage();
+        self.stages().on_misdirected(api, stage);
+    }
+
+    pub async fn read_history(
+        &self,
+        topic: Topic,
+        page: (Start, u32),
+        deadline: Instant,
+    ) -> Result<Page, DeliverError> {
+        until(deadline, later(|then| self.delivery.read_history(topic, page, deadline, then))).await
+    }
+
+    pub async fn delete_history(&self, topic: Topic, deadline: Instant) -> Outcome {
+        until(deadline, later(|then| self.delivery.delete_history(topic, deadline, then))).await
+    }
+}
+
+async fn until<T>(
+    deadline: Instant,
+    outcome: impl Future<Output = Option<Result<T, DeliverError>>>,
+) -> Result<T, DeliverError> {
+    let outcome = tokio::time::timeout_at(deadline.into(), outcome).await;
+    outcome.ok().flatten().unwrap_or(Err(DeliverError::Unknown))
+}

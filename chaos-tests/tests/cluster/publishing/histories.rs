@@ -1,0 +1,313 @@
+//! A reader gets every message after its position, once and in order, or is told that it cannot.
+
+use posthorn_chaos::eventually;
+use posthorn_chaos::hub_key::hub_token;
+use posthorn_chaos::process::binary;
+use posthorn_chaos::readers::Rooms;
+use posthorn_chaos::reliable::{Member, await_copies, open};
+use posthorn_core::auth::hash::Sha256;
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::read_history_request::Start;
+use posthorn_proto::v1::{
+    AddToGroupsRequest, Audience, PublishManyRequest, PublishRequest, ReadHistoryRequest,
+    RemoveFromGroupsRequest,
+};
+use serde_json::{Value, json};
+use tokio_stream::StreamExt as _;
+use tonic::Code;
+
+use super::{Stage, expect, group, json, refusal};
+
+#[tokio::test]
+async fn every_kind_of_client_joins_with_earlier_messages() {
+    let stage = Stage::start(3).await;
+    let positions = stage.count("room-1", 0..10).await;
+    let mut last = stage.client(0, "groups=room-1&history_last=3").await;
+    let mut by_backend = stage.client(1, "groups=room-1&last=2&history_last=9").await;
+    // Its own position counts more than what the backend says.
+    let mut after =
+        stage.client(2, &format!("groups=room-1&last=9&history_after={}", positions[5])).await;
+    let (mut live, mut added) =
+        (stage.client(0, "groups=room-1").await, stage.client(1, "user=ann").await);
+    let audience =
+        Some(Audience { members: Some(Members::UserId("ann".to_owned())), ..group("").unwrap() });
+    let add = AddToGroupsRequest {
+        audience,
+        groups: vec!["room-1".to_owned()],
+        history_after: vec![positions[0].clone()],
+        history_last: None,
+    };
+    for _ in 0..2 {
+        stage.grpc(2).await.add_to_groups(add.clone()).await.unwrap();
+    }
+    let token =
+        hub_token("/client/hubs/dev", &json!({ "role": ["webpubsub.joinLeaveGroup.room-1"] }));
+    let mut hub =
+        open(&stage.cluster, 2, &format!("access_token={token}&history_last=1")).await.unwrap();
+    for (name, id) in [("room-2", 1), ("room-1", 2)] {
+        hub.send(&json!({ "type": "joinGroup", "group": name, "ackId": id }).to_string()).await;
+    }
+    let mut frames = Vec::new();
+    for _ in 0..4 {
+        frames.push(json(&hub.text().await));
+    }
+    assert_eq!(frames[1]["error"]["name"], "Forbidden");
+    assert!(
+        frames.iter().any(|frame| frame["data"] == "9" && frame["position"] == *positions[9]),
+        "{frames:?}"
+    );
+
+    stage.count("room-1", 10..12).await;
+    for (client, first) in
+        [(&mut last, 7), (&mut by_backend, 8), (&mut after, 6), (&mut live, 10), (&mut added, 1)]
+    {
+        expect(client, first..12).await;
+    }
+    // The stage says how many a member of this group gets. Users can have a history, too.
+    stage.count("short", 0..5).await;
+    assert_eq!(stage.api(0).post("/dev/@users/kept-ann", b"0").await.status, 200);
+    expect(&mut stage.client(1, "groups=short").await, 4..5).await;
+    expect(&mut stage.client(2, "user=kept-ann&history_last=5").await, 0..1).await;
+}
+
+#[tokio::test]
+async fn backends_and_operators_read_end_and_delete_a_history() {
+    let stage = Stage::start(3).await;
+    let positions = stage.count("room-1", 0..3).await;
+    let ended = stage.publish_once(0, "room-1?ends=true", "3", "end").await;
+    assert_eq!(
+        stage.publish_once(1, "room-1?ends=true", "3", "end").await["position"],
+        ended["position"]
+    );
+    let (api, path) = (stage.api(1), "/dev/@groups/room-1/history");
+    assert_eq!(
+        refusal(&api.post("/dev/@groups/room-1", b"4").await),
+        (409, "HISTORY_ENDED".to_owned())
+    );
+    let message = json!({
+        "type": "message", "from": "group", "group": "room-1", "dataType": "text", "data": "3", "position": ended["position"], "isLast": true,
+    });
+    assert_eq!(
+        json(&api.get(&format!("{path}?after={}", positions[2])).await.body),
+        json!({ "messages": [message], "position": ended["position"], "hasMore": false, "hasEnded": true })
+    );
+    let read =
+        ReadHistoryRequest { audience: group("room-1"), start: Some(Start::Last(3)), page_size: 2 };
+    let page = stage.grpc(2).await.read_history(read).await.unwrap().into_inner();
+    assert_eq!((page.messages.len(), &page.position, page.has_more), (2, &positions[2], true));
+
+    let address = stage.cluster.node(0).at("api").to_string();
+    let posthorn = async |command| {
+        let arguments = [
+            "history", command, "--api", &address, "--api-id", "dev", "--stage", "dev", "--group",
+            "room-1",
+        ];
+        String::from_utf8(
+            tokio::process::Command::new(binary()).args(arguments).output().await.unwrap().stdout,
+        )
+        .unwrap()
+    };
+    assert_eq!(posthorn("read").await.lines().next(), Some(&*format!("{}  0", positions[0])));
+    assert_eq!(posthorn("delete").await, "deleted\n");
+    assert_eq!(posthorn("read").await, "");
+    stage.publish(2, "room-1", "4").await;
+}
+
+#[tokio::test]
+async fn a_history_is_closed_to_the_backends_of_other_apis() {
+    const TOKEN: &str = "the-token-of-the-other-backend";
+    let hash = Sha256::of(TOKEN.as_bytes());
+    let principals = format!(
+        "principals: {{ other: {{ permissions: ['other/*/*'], token_sha256: [{hash}] }} }}"
+    );
+    let stage = Stage::start_with(1, "", &principals).await;
+    let (other, path) = (stage.api(0).with_token(TOKEN), "/dev/@groups/room-1/history");
+    for reply in [
+        other.get(path).await,
+        other.delete(path).await,
+        other.post("/dev/@groups/room-1", b"").await,
+    ] {
+        assert_eq!(refusal(&reply), (403, "PERMISSION_DENIED".to_owned()));
+    }
+    assert_eq!(stage.api(0).get(path).await.status, 403);
+}
+
+#[tokio::test]
+async fn a_bad_or_expired_position_gets_a_clear_answer() {
+    let stage = Stage::start(1).await;
+    let (positions, api) = (stage.count("short", 0..6).await, stage.api(0));
+    let read = async |name: &str, after: &str| {
+        refusal(&api.get(&format!("/dev/@groups/{name}/history?after={after}")).await)
+    };
+    assert_eq!(read("short", &positions[1]).await, (410, "POSITION_EXPIRED".to_owned()));
+    assert_eq!(
+        read("short", &format!("9{}", positions[1])).await,
+        (410, "HISTORY_LOST".to_owned())
+    );
+    assert_eq!(read("short", "nonsense").await, (400, "INVALID_REQUEST".to_owned()));
+    assert_eq!(read("room-1", &positions[5]).await, (400, "INVALID_REQUEST".to_owned()));
+    assert_eq!(
+        refusal(&api.get("/dev/@groups/plain/history").await),
+        (409, "NO_HISTORY".to_owned())
+    );
+    let filtered =
+        Some(Audience { filter: "userId eq 'ann'".to_owned(), ..group("short").unwrap() });
+    let refused = stage
+        .grpc(0)
+        .await
+        .publish(PublishRequest { audience: filtered, ..Default::default() })
+        .await;
+    assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
+
+    let query = format!("groups=short&history_after={}", positions[1]);
+    let mut client = stage.client(0, &format!("{query}&envelope=json")).await;
+    let reset = json!({ "type": "notice", "notice": "reset", "reason": "expired", "group": "short", "position": positions[2] });
+    assert_eq!(json(&client.text().await), reset);
+    assert_eq!(json(&client.text().await)["data"], "3");
+    assert_eq!(stage.client(0, &query).await.closed().await.0, 4410);
+    assert!(stage.events(0, "history_after=nonsense", "").await.head.starts_with("HTTP/1.1 400"));
+}
+
+#[tokio::test]
+async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
+    const COUNT: u64 = 20_000;
+    let mut stage = Stage::start(3).await;
+    let mut reliable =
+        Member::with_claims(&stage.cluster, 0, &json!({ "webpubsub.group": ["room-1"] })).await;
+    let (mut plain, mut removed) =
+        (stage.client(1, "groups=room-1").await, stage.client(1, "user=ben&groups=room-1").await);
+    await_copies(&stage.cluster, 1).await;
+    let ben =
+        Some(Audience { members: Some(Members::UserId("ben".to_owned())), ..group("").unwrap() });
+    let remove = RemoveFromGroupsRequest { audience: ben, groups: vec!["room-1".to_owned()] };
+    stage.grpc(2).await.remove_from_groups(remove).await.unwrap();
+    // Nobody reads meanwhile, and the queues have room for far less.
+    let requests = (0..COUNT).map(|sequence| {
+        let payload = Some(Payload::Text(format!("{sequence:0500}")));
+        PublishManyRequest {
+            sequence,
+            publish: Some(PublishRequest {
+                audience: group("room-1"),
+                payload,
+                ..Default::default()
+            }),
+        }
+    });
+    let answers =
+        stage.grpc(2).await.publish_many(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    assert!(answers.map(|answer| answer.unwrap().code).all(|code| code == 0).await);
+    let mut next = 1;
+    while next <= COUNT {
+        let frame = json(&reliable.client.text().await);
+        // It gets again what it has not acknowledged.
+        let Some(number) = frame["sequenceId"].as_u64().filter(|number| *number >= next) else {
+            continue;
+        };
+        assert_eq!((number, frame["data"].as_str().unwrap().parse()), (next, Ok(next - 1)));
+        next += 1;
+        if number == 5050 {
+            stage.cluster.take(0).kill().await;
+            reliable.client = eventually("the client to return", || async {
+                reliable.try_attempt(&stage.cluster, 2).await.ok()
+            })
+            .await;
+        }
+        if number % 50 == 0 {
+            reliable
+                .client
+                .send(&json!({ "type": "sequenceAck", "sequenceId": number }).to_string())
+                .await;
+        }
+    }
+    for number in 0..COUNT {
+        assert_eq!(plain.text().await.parse(), Ok(number));
+    }
+    assert_eq!(stage.api(1).post("/dev/@users/ben", b"0").await.status, 200);
+    expect(&mut removed, 0..1).await;
+}
+
+#[tokio::test]
+async fn a_history_survives_rolling_restarts() {
+    let mut stage = Stage::start(3).await;
+    let mut rooms = Rooms::open(&stage.cluster);
+    for node in 0..3 {
+        rooms.go_on().await;
+        stage.cluster.stop(node).await;
+        stage.cluster.bring_up([node]).await;
+        rooms.look_at(&stage.cluster);
+    }
+    rooms.finish().await;
+}
+
+#[tokio::test]
+async fn every_reader_is_told_when_both_copies_are_lost() {
+    let mut stage = Stage::start(3).await;
+    let before = stage.count("room-1", 0..1).await;
+    let holders = eventually("two copies", || async {
+        let mut holders = Vec::new();
+        for node in 0..3 {
+            holders.extend(
+                (stage.cluster.metric(node, "posthorn_histories").await == Some(1.0))
+                    .then_some(node),
+            );
+        }
+        (holders.len() == 2).then_some(holders)
+    })
+    .await;
+    let third = 3 - holders[0] - holders[1];
+    let (mut raw, mut events) = (
+        stage.client(third, "groups=room-1").await,
+        stage.events(third, "groups=room-1", "").await,
+    );
+    let mut hub =
+        Member::with_claims(&stage.cluster, third, &json!({ "webpubsub.group": ["room-1"] })).await;
+    assert_eq!(events.next().await.unwrap().0, "joined");
+    for node in &holders {
+        stage.cluster.take(*node).kill().await;
+    }
+    stage.cluster.bring_up(holders.clone()).await;
+    // Nobody publishes.
+    let is_lost = |notice: &Value| notice["notice"] == "reset" && notice["reason"] == "lost";
+    assert!(is_lost(&json(&events.next().await.unwrap().1)));
+    assert!(is_lost(&json(&hub.client.text().await)["data"]));
+    assert_eq!(raw.closed().await.0, 4410);
+    let mut late = stage
+        .events(holders[0], "groups=room-1", &format!("Last-Event-ID: {}\r\n", before[0]))
+        .await;
+    assert!(is_lost(&json(&late.next().await.unwrap().1)));
+    stage.count("room-1", 1..2).await;
+    assert_eq!([events.next().await.unwrap().1, late.next().await.unwrap().1], ["1", "1"]);
+}
+
+#[tokio::test]
+async fn the_largest_history_is_shortened_when_the_budget_is_used_up() {
+    let stage = Stage::start_with(1, "", "history: { bytes_max: 1000000 }").await;
+    stage.count("room-small", 0..10).await;
+    for _ in 0..300 {
+        stage.publish(0, "room-large", &"x".repeat(10_000)).await;
+    }
+    let kept = async |name| {
+        json(
+            &stage
+                .api(0)
+                .get(&format!("/dev/@groups/{name}/history?last=200&page_size=1"))
+                .await
+                .body,
+        )
+    };
+    assert_eq!(kept("room-small").await["messages"][0]["data"], "0");
+    let first: u64 = kept("room-large").await["position"]
+        .as_str()
+        .unwrap()
+        .split('.')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap();
+    assert!((200..290).contains(&first), "{first}");
+    let bytes = eventually("a measurement", || async {
+        stage.cluster.metric(0, "posthorn_history_bytes").await.filter(|bytes| *bytes > 100_000.0)
+    });
+    assert!(bytes.await <= 1_000_000.0);
+}
