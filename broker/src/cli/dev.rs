@@ -11,8 +11,9 @@ use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::JoinSet;
 
-use crate::cli::{DevArguments, Exit, health, print};
+use crate::cli::{DevArguments, Exit, front, print};
 use crate::clock::epoch_ms;
 use crate::config::api::stage_paths;
 use crate::config::{Config, ConfigErrors};
@@ -24,6 +25,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Longer than a node needs to shut down.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 const PORTS_A_NODE: u16 = 10;
+/// From a port of node 0 to the one that leads to any node.
+const FRONT_OFFSET: u16 = 4;
 /// The file with the access key of connection strings.
 const HUB_KEY: &str = "hub.key";
 /// How long the printed URL of a client is valid.
@@ -171,6 +174,7 @@ impl Plan {
         if stages.is_empty() {
             return Err(DevError::NoStage(arguments.api_file.clone().unwrap_or_default()));
         }
+        let (front, _relays) = self.open_front().await;
         let mut children = Vec::new();
         for node in &self.nodes {
             // Otherwise, the node of another cluster could answer that it is ready.
@@ -186,8 +190,10 @@ impl Plan {
             Some(Ok(())) => {
                 // The cluster remains useful even if standard output is closed.
                 let _ = match arguments.json {
-                    true => print::json(&self.as_json(&stages, hub.as_deref())),
-                    false => print::text(&self.describe(arguments, &stages, hub.as_deref())),
+                    true => print::json(&self.as_json(front, &stages, hub.as_deref())),
+                    false => {
+                        print::text(&self.describe((arguments, front), &stages, hub.as_deref()))
+                    }
                 };
                 self.watch(&mut children, &mut interrupts).await;
                 Ok(())
@@ -203,6 +209,26 @@ impl Plan {
                 Err(DevError::Killed)
             }
         }
+    }
+
+    /// Returns the addresses for clients and for gRPC that lead to any node. Those of node 0 stand in for ports that are in use.
+    async fn open_front(&self) -> ([SocketAddr; 2], JoinSet<()>) {
+        let (mut addresses, mut relays) = ([self.nodes[0].edge, self.nodes[0].api], JoinSet::new());
+        for (kind, address) in addresses.iter_mut().enumerate() {
+            let own = SocketAddr::new(address.ip(), address.port() + FRONT_OFFSET);
+            match tokio::net::TcpListener::bind(own).await {
+                Ok(listener) => {
+                    let nodes =
+                        self.nodes.iter().map(|node| (node.admin, [node.edge, node.api][kind]));
+                    relays.spawn(front::serve(listener, nodes.collect()));
+                    *address = own;
+                }
+                Err(error) => print::warning(&format!(
+                    "cannot listen on {own}, the address for any node: {error}"
+                )),
+            }
+        }
+        (addresses, relays)
     }
 
     fn write_files(&self, arguments: &DevArguments) -> Result<(), DevError> {
@@ -240,10 +266,10 @@ impl Plan {
         write().map_err(|error| DevError::File { path: path.clone(), error })
     }
 
-    /// The connection string of the first node, and the URL of a client that may use all groups of a hub.
-    fn hub_access(&self, hub: &str) -> Option<[String; 2]> {
+    /// The connection string, and the URL of a client that may use all groups of a hub.
+    fn hub_access(&self, edge: SocketAddr, hub: &str) -> Option<[String; 2]> {
         let secret = std::fs::read_to_string(self.folder.join(HUB_KEY)).ok()?;
-        let (key, edge) = (AccessKey::new(&secret).ok()?, self.nodes[0].edge);
+        let key = AccessKey::new(&secret).ok()?;
         let path = format!("{edge}/client/hubs/{hub}");
         let token = key.sign(&json!({
             "aud": format!("http://{path}"),
@@ -314,7 +340,7 @@ impl Plan {
     async fn wait_ready(&self, children: &mut [(u32, Child)]) -> Result<(), DevError> {
         let all_ready = async {
             for node in &self.nodes {
-                while !is_ready(node.admin).await {
+                while !front::is_ready(node.admin).await {
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 }
             }
@@ -328,7 +354,7 @@ impl Plan {
     }
 
     /// The command's help documents the keys, and programs rely on them.
-    fn as_json(&self, stages: &[String], hub: Option<&str>) -> Value {
+    fn as_json(&self, [edge, api]: [SocketAddr; 2], stages: &[String], hub: Option<&str>) -> Value {
         let nodes = self.nodes.iter().map(|node| {
             let PlannedNode { id, edge, api, admin, fabric: _ } = node;
             json!({
@@ -337,14 +363,20 @@ impl Plan {
             })
         });
         let [connection_string, client_url] =
-            hub.and_then(|hub| self.hub_access(hub)).unwrap_or_default();
+            hub.and_then(|hub| self.hub_access(edge, hub)).unwrap_or_default();
         json!({
             "nodes": nodes.collect::<Vec<_>>(), "folder": self.folder,
+            "url": format!("ws://{edge}{}", stages[0]), "api": api.to_string(),
             "connection_string": connection_string, "client_url": client_url,
         })
     }
 
-    fn describe(&self, arguments: &DevArguments, stages: &[String], hub: Option<&str>) -> String {
+    fn describe(
+        &self,
+        (arguments, [any_edge, any_api]): (&DevArguments, [SocketAddr; 2]),
+        stages: &[String],
+        hub: Option<&str>,
+    ) -> String {
         let mut text = String::from("posthorn: the cluster is ready\n\n");
         let stage = &stages[0];
         for PlannedNode { id, edge, api, admin, .. } in &self.nodes {
@@ -353,6 +385,10 @@ impl Plan {
                 "  node {id}   ws://{edge}{stage}   grpc {api}   http://{admin}/metrics"
             );
         }
+        let _ = writeln!(
+            text,
+            "  any      ws://{any_edge}{stage}   grpc {any_api}   (stays when a node is killed)"
+        );
         let _ = writeln!(text, "\n  Console: http://{}/console/", self.nodes[0].admin);
         if let [_, others @ ..] = stages
             && !others.is_empty()
@@ -373,7 +409,7 @@ impl Plan {
                 .to_owned(),
         };
         let folder = self.folder.display();
-        let hub = hub.and_then(|hub| Some((hub, self.hub_access(hub)?)));
+        let hub = hub.and_then(|hub| Some((hub, self.hub_access(any_edge, hub)?)));
         let hub = hub.map_or(String::new(), |(hub, [connection_string, client_url])| {
             format!(
                 "\n  Hub {hub}, for SDKs with groups and users:\n  {connection_string}\n  {client_url}\n"
@@ -444,7 +480,8 @@ fn dev_api(arguments: &DevArguments) -> String {
          integrations:\n{integration}      \
          echo: {{ integration_type: MOCK, mock_response: {{ echo: true }} }}\n      \
          whoami:\n        integration_type: MOCK\n        mock_response: {{ body: '{{\"connectionId\":\"$context.connectionId\"}}' }}\n    \
-         stages:\n      dev: {{ clients: [plain, hub], allowed_origins: {} }}\n",
+         stages:\n      dev: {{ clients: [plain, hub, sse], connection_copies: 2, \
+         history: [{{ groups: 'history-*' }}], allowed_origins: {} }}\n",
         allowed_origins(arguments)
     )
 }
@@ -460,11 +497,6 @@ fn allowed_origins(DevArguments { ip, allow_origin, .. }: &DevArguments) -> Valu
     let own =
         hosts.iter().flat_map(|host| [format!("http://{host}:*"), format!("https://{host}:*")]);
     own.chain(allow_origin.iter().cloned()).collect()
-}
-
-async fn is_ready(admin: SocketAddr) -> bool {
-    let Ok(uri) = format!("http://{admin}/readyz").parse() else { return false };
-    health::ask(uri).await.is_ok_and(|status| status.is_success())
 }
 
 async fn first_end(children: &mut [(u32, Child)]) -> (u32, ExitStatus) {

@@ -11,6 +11,7 @@ mod connections;
 mod dev;
 mod exit;
 mod failures;
+mod front;
 mod groups;
 mod health;
 mod history;
