@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod applications;
+mod assistant;
 mod aws_sdks;
 mod aws_services;
 mod conformance;

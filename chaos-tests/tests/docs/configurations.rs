@@ -43,6 +43,9 @@ fn documented_configurations_are_valid() {
             [mark] if mark == "other" => continue,
             // Values of the Helm chart, which contain the nodes' configuration.
             [mark] if mark == "values" => written.get("config").cloned().unwrap_or(json!({})),
+            [mark] if mark == "stage" => {
+                json!({ "apis": { "chat": { "stages": { "shown": written } } } })
+            }
             _ if block.text.starts_with(' ') => json!({ "apis": { "chat": written } }),
             _ => written,
         };

@@ -83,6 +83,11 @@ async fn groups_work_as_documented() {
     stage.leave().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn histories_work_as_documented() {
+    play("docs/history.md", 9).await;
+}
+
 async fn play(path: &str, place: u32) {
     perform(path, place).await.leave().await;
 }

@@ -88,11 +88,7 @@ async fn start(recorder: &Recorder, release: &Launch) -> Cluster {
     let mut cluster = Cluster::prepare(Options { nodes: 3, apis, settings });
     std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
     for node in 0..3 {
-        // Nodes keep their ports. No other cluster uses their address.
-        let with_port = |config: String, port| config.replacen(":0\"", &format!(":{port}\""), 1);
-        let config =
-            (0..3).map(|place| 18_080 + node * 10 + place).fold(cluster.config(node), with_port);
-        std::fs::write(cluster.config_path(node), config).unwrap();
+        cluster.fix_ports(node);
         cluster.equip(node, release.clone());
     }
     cluster.bring_up(0..3).await;
