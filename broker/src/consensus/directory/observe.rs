@@ -24,7 +24,7 @@ struct Observer {
 
 /// Updates every second, and whenever raft reports a change of leader.
 pub(crate) async fn observe(consensus: Consensus, metrics: Arc<Metrics>) {
-    let mut raft = consensus.raft.metrics();
+    let mut raft = consensus.raft.server_metrics();
     let mut observer = Observer { consensus, metrics, leader: None, indebted: BTreeMap::new() };
     let mut interval = tokio::time::interval(CHECK_INTERVAL);
     loop {

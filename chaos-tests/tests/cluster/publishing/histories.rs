@@ -171,8 +171,8 @@ async fn a_bad_or_expired_position_gets_a_clear_answer() {
 
 #[tokio::test]
 async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
-    const COUNT: u64 = 20_000;
-    let mut stage = Stage::start(3).await;
+    const COUNT: u64 = 4000;
+    let mut stage = Stage::start_with(3, "", "edge: { listen: '{ip}:0', pong_timeout_s: 600 }").await;
     let mut reliable =
         Member::with_claims(&stage.cluster, 0, &json!({ "webpubsub.group": ["room-1"] })).await;
     let (mut plain, mut removed) =
@@ -184,7 +184,7 @@ async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
     stage.grpc(2).await.remove_from_groups(remove).await.unwrap();
     // Nobody reads meanwhile, and the queues have room for far less.
     let requests = (0..COUNT).map(|sequence| {
-        let payload = Some(Payload::Text(format!("{sequence:0500}")));
+        let payload = Some(Payload::Text(format!("{sequence:04000}")));
         PublishManyRequest {
             sequence,
             publish: Some(PublishRequest {
@@ -206,7 +206,7 @@ async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
         };
         assert_eq!((number, frame["data"].as_str().unwrap().parse()), (next, Ok(next - 1)));
         next += 1;
-        if number == 5050 {
+        if number == 1510 {
             stage.cluster.take(0).kill().await;
             reliable.client = eventually("the client to return", || async {
                 reliable.try_attempt(&stage.cluster, 2).await.ok()

@@ -245,20 +245,20 @@ impl<H: Host> Delivery<H> {
     /// Call this again and again while this node is drained. Returns the number of partitions that other nodes still have to take.
     pub fn hand_over_histories(self: &Arc<Self>) -> usize {
         let Some(run) = self.host.standing().held() else { return 0 };
-        self.on_leaving(run);
-        let others = self.other_runs();
-        let staying =
-            others.iter().filter(|run| !self.is_leaving(**run) && !self.is_silent(**run)).count();
+        let (others, is_news) = (self.other_runs(), !self.is_leaving(run));
+        let staying = others.iter().filter(|run| !self.is_leaving(**run) && !self.is_silent(**run)).count();
         // The last node that stays goes on alone.
         let is_needed = |(_, Assignment { home, standby, .. }): &(PartitionId, Assignment)| {
-            staying > 0
-                && (*home == Some(run) || *standby == Some(run) && (staying > 1 || home.is_none()))
+            staying > 0 && (*home == Some(run) || *standby == Some(run) && (staying > 1 || home.is_none()))
         };
         let (used, needed) = self.host.directory(|directory| {
             (directory.partitions().count(), directory.partitions().filter(is_needed).count())
         });
-        for other in others.into_iter().filter(|_| used > 0) {
-            self.ask_unless_silent((other, 0), Question::Leaving(()), CHANGE_TIMEOUT, drop);
+        if is_news || needed > 0 {
+            self.on_leaving(run);
+            for other in others.into_iter().filter(|_| used > 0) {
+                self.ask_unless_silent((other, 0), Question::Leaving(()), CHANGE_TIMEOUT, drop);
+            }
         }
         needed
     }
