@@ -172,7 +172,8 @@ async fn a_bad_or_expired_position_gets_a_clear_answer() {
 #[tokio::test]
 async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
     const COUNT: u64 = 4000;
-    let mut stage = Stage::start_with(3, "", "edge: { listen: '{ip}:0', pong_timeout_s: 600 }").await;
+    let mut stage =
+        Stage::start_with(3, "", "edge: { listen: '{ip}:0', pong_timeout_s: 600 }").await;
     let mut reliable =
         Member::with_claims(&stage.cluster, 0, &json!({ "webpubsub.group": ["room-1"] })).await;
     let (mut plain, mut removed) =

@@ -246,10 +246,12 @@ impl<H: Host> Delivery<H> {
     pub fn hand_over_histories(self: &Arc<Self>) -> usize {
         let Some(run) = self.host.standing().held() else { return 0 };
         let (others, is_news) = (self.other_runs(), !self.is_leaving(run));
-        let staying = others.iter().filter(|run| !self.is_leaving(**run) && !self.is_silent(**run)).count();
+        let staying =
+            others.iter().filter(|run| !self.is_leaving(**run) && !self.is_silent(**run)).count();
         // The last node that stays goes on alone.
         let is_needed = |(_, Assignment { home, standby, .. }): &(PartitionId, Assignment)| {
-            staying > 0 && (*home == Some(run) || *standby == Some(run) && (staying > 1 || home.is_none()))
+            staying > 0
+                && (*home == Some(run) || *standby == Some(run) && (staying > 1 || home.is_none()))
         };
         let (used, needed) = self.host.directory(|directory| {
             (directory.partitions().count(), directory.partitions().filter(is_needed).count())
