@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
-use crate::cli::{DevArguments, Exit, front, print};
+use crate::cli::{DevArguments, Exit, front, init, print};
 use crate::clock::epoch_ms;
 use crate::config::api::stage_paths;
 use crate::config::{Config, ConfigErrors};
@@ -258,10 +258,7 @@ impl Plan {
             if path.exists() {
                 return Ok(());
             }
-            let mut bits = [0; AccessKey::BYTES_MIN];
-            getrandom::fill(&mut bits)?;
-            let key: String = bits.iter().map(|byte| format!("{byte:02x}")).collect();
-            std::fs::write(&path, key)
+            std::fs::write(&path, init::random()?)
         };
         write().map_err(|error| DevError::File { path: path.clone(), error })
     }

@@ -16,6 +16,7 @@ mod groups;
 mod health;
 mod history;
 mod import;
+mod init;
 mod man_pages;
 mod node;
 mod post;
@@ -23,6 +24,7 @@ mod print;
 mod serve;
 mod tail;
 mod tls;
+mod token;
 mod version;
 
 use std::path::PathBuf;
@@ -61,10 +63,12 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Write the files for a node, or for each machine of a cluster, with new keys and tokens.
+    Init(init::InitArguments),
     /// Run one node.
     Serve {
         /// The node's configuration file, in YAML.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", default_value = init::CONFIG)]
         config: PathBuf,
         /// Shut down when standard input is closed, so that the node does not outlive its parent
         /// process, which has started the whole cluster.
@@ -94,6 +98,8 @@ enum Command {
     Config(ConfigCommand),
     /// Run a cluster on this machine, with an API at /dev.
     Dev(DevArguments),
+    /// Print a token with which a client can connect to a hub.
+    Token(token::TokenArguments),
     /// Open a WebSocket: each line that you type is sent as a message.
     Connect(ConnectArguments),
     /// Send a message to a client, through any node.
@@ -331,6 +337,8 @@ pub fn run() -> ExitCode {
                 let versions = protocol_versions.unwrap_or(PROTOCOL_VERSIONS);
                 Box::pin(serve::serve(&config, versions, end_with_stdin)).await
             }
+            Command::Init(arguments) => init::init(&arguments),
+            Command::Token(arguments) => token::token(&arguments),
             Command::Check { config, json } => serve::check(&config, json),
             Command::Import(arguments) => import::import(arguments),
             Command::Config(command) => config::run(&command),

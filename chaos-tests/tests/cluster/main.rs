@@ -24,6 +24,7 @@ mod http2;
 mod hub_promises;
 mod hubs;
 mod import;
+mod init;
 mod installations;
 mod integrations;
 mod limits;

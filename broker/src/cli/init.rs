@@ -1,0 +1,228 @@
+//! `posthorn init`: the files of a node that is safe to run, or a folder for each machine of a cluster.
+//!
+//! It never replaces a file. So a second run with more nodes keeps the keys, the tokens and the APIs of the first.
+
+use std::fmt::Write as _;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use posthorn_core::auth::hash::Sha256;
+use posthorn_core::gateway::address::is_host;
+use posthorn_core::ids::{ClusterName, NodeId};
+
+use crate::cli::{Exit, cluster_name, print};
+use crate::fabric::{Authority, DevAuthorityError};
+
+pub(super) const CONFIG: &str = "posthorn.yaml";
+const APIS: &str = "apis.yaml";
+const HUB_KEY: &str = "secrets/hub.key";
+/// As long as the authority. Nobody has to renew them.
+const CERTIFICATE_DAYS: u16 = 3650;
+const FABRIC_PORT: u16 = 7946;
+const VOTERS: usize = 3;
+
+#[derive(clap::Args)]
+pub(super) struct InitArguments {
+    /// The folder for the files. It is created if it does not exist.
+    #[arg(value_name = "DIR", default_value = ".")]
+    folder: PathBuf,
+    /// The name of the cluster and of its API.
+    #[arg(long, default_value = "chat", value_parser = api_name)]
+    name: ClusterName,
+    /// Write a folder for each of this many machines. Without --host, they are for 127.0.0.1, 127.0.0.2 and so on.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=100))]
+    nodes: Option<u8>,
+    /// The name or IP address at which the others reach a machine. Repeat it for each.
+    #[arg(long = "host", value_name = "HOST", value_parser = host)]
+    hosts: Vec<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InitError {
+    #[error("--nodes is {0}, but --host names {1} machines")]
+    Hosts(usize, usize),
+    #[error("{} exists already: edit it, or choose another folder", .0.display())]
+    Exists(PathBuf),
+    #[error("{}: {error}", path.display())]
+    File { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Authority(#[from] DevAuthorityError),
+}
+
+pub(super) fn init(arguments: &InitArguments) -> Exit {
+    match write(arguments) {
+        Ok(summary) => print::text(&summary).err().unwrap_or(Exit::Success),
+        Err(error) => {
+            print::failure(&error.to_string(), None);
+            if matches!(error, InitError::Hosts(..) | InitError::Exists(_)) {
+                Exit::Usage
+            } else {
+                Exit::Failed
+            }
+        }
+    }
+}
+
+/// Returns what to tell the user.
+fn write(
+    InitArguments { folder, name, nodes, hosts }: &InitArguments,
+) -> Result<String, InitError> {
+    let count = nodes.map_or(hosts.len().max(1), usize::from);
+    let hosts: Vec<_> = match hosts.len() {
+        0 => (1..=count as u8).map(|last| Ipv4Addr::new(127, 0, 0, last).to_string()).collect(),
+        named if named == count => hosts.clone(),
+        named => return Err(InitError::Hosts(count, named)),
+    };
+    let folder_of =
+        |node| if count == 1 { folder.clone() } else { folder.join(format!("node-{node}")) };
+    if let Some(taken) =
+        (0..count).map(|node| folder_of(node).join(CONFIG)).find(|own| own.exists())
+    {
+        return Err(InitError::Exists(taken));
+    }
+    let secret = |file: &str| keep(&folder.join(file), 0o600, random);
+    let (backend, operator, hub_key) =
+        (secret("secrets/backend.token")?, secret("secrets/operator.token")?, secret(HUB_KEY)?);
+    let apis = keep(&folder.join(APIS), 0o644, || Ok(apis(name)))?;
+    let mut authority = Authority::kept_in(&folder.join("secrets/authority"), name)?;
+    for node in 0..count {
+        let own = folder_of(node);
+        keep(&own.join(HUB_KEY), 0o600, || Ok(hub_key.clone()))?;
+        keep(&own.join(APIS), 0o644, || Ok(apis.clone()))?;
+        authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
+        keep(&own.join(CONFIG), 0o644, || Ok(config(name, (node, &hosts), [&backend, &operator])))?;
+    }
+    let at = |file: &str| {
+        folder.join(file).strip_prefix(".").unwrap_or(&folder.join(file)).display().to_string()
+    };
+    let next = match count {
+        1 => format!(
+            "Edit {}, and start the node:\n  posthorn serve --config {}",
+            at(APIS),
+            at(CONFIG)
+        ),
+        _ => format!(
+            "Copy {} to {} to their machines, and run there:\n  posthorn serve\nKeep their {APIS} the same.",
+            at("node-0"),
+            at(&format!("node-{}", count - 1))
+        ),
+    };
+    Ok(format!(
+        "{}  the token of your backend\n{}  the token for the command line, the console and Prometheus\n\
+         {}  signs the tokens of clients: see `posthorn token`\n{next}\n",
+        at("secrets/backend.token "),
+        at("secrets/operator.token"),
+        at("secrets/hub.key       "),
+    ))
+}
+
+fn apis(name: &ClusterName) -> String {
+    format!(
+        "# Nodes reload this file when it changes. Clients connect to /client/hubs/{name}, with a token.
+apis:
+  {name}:
+    route_selection_expression: $request.body.action
+    # To get the events of clients:
+    # routes: {{ $default: {{ target: integrations/backend }} }}
+    # integrations: {{ backend: {{ integration_type: HTTP_EVENT, integration_uri: \"http://127.0.0.1:9000/\" }} }}
+    stages:
+      hub:
+        # Before you add `plain` or `sse`, give the route $connect an authorizer.
+        clients: [hub]
+        connection_copies: 2
+        history: [{{ groups: \"room-*\" }}]
+"
+    )
+}
+
+fn config(name: &ClusterName, (node, hosts): (usize, &[String]), tokens: [&str; 2]) -> String {
+    let mut voters = String::new();
+    for (id, host) in hosts.iter().enumerate().take(if hosts.len() < VOTERS { 1 } else { VOTERS }) {
+        // A string has room.
+        let _ = writeln!(voters, "    - {{ id: {id}, address: \"{host}:{FABRIC_PORT}\" }}");
+    }
+    let host = &hosts[node];
+    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    let fabric = if ip.is_some() { host } else { "0.0.0.0" };
+    let local = if ip.is_some_and(|ip| ip.is_loopback()) { host } else { "127.0.0.1" };
+    let [backend, operator] = tokens.map(|token| Sha256::of(token.trim().as_bytes()));
+    format!(
+        "node: {{ id: {node}, data_dir: data }}
+cluster:
+  name: {name}
+  initial_voters:
+{voters}fabric:
+  listen: \"{fabric}:{FABRIC_PORT}\"
+  advertise: \"{host}:{FABRIC_PORT}\"
+  ca_file: secrets/ca.pem
+  cert_file: secrets/node-{node}.pem
+  key_file: secrets/node-{node}.key
+
+# Only this machine can connect. Put a proxy with TLS in front, or listen at 0.0.0.0 with `tls: {{ cert_file, key_file }}`.
+edge: {{ listen: \"{local}:8080\" }}
+api: {{ listen: \"{local}:8081\" }}
+admin: {{ listen: \"{local}:9090\", console: true }}
+
+principals:
+  backend:
+    permissions: [\"{name}/*/*\"]
+    token_sha256: [{backend}]
+    hub_keys: [{{ key_file: {HUB_KEY} }}]
+  operator:
+    permissions: [\"*/*/admin\", \"*/*/*\"]
+    token_sha256: [{operator}]
+
+api_files: [{APIS}]
+"
+    )
+}
+
+/// Returns the text of a file, after creating it if it does not exist.
+fn keep(
+    path: &Path,
+    mode: u32,
+    make: impl FnOnce() -> io::Result<String>,
+) -> Result<String, InitError> {
+    let kept = || {
+        if !path.exists() {
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            let text = make()?;
+            OpenOptions::new()
+                .write(true)
+                .create_new(true)
+                .mode(mode)
+                .open(path)?
+                .write_all(text.as_bytes())?;
+        }
+        crate::text_file::read_lossy(path, u32::MAX.into())
+    };
+    kept().map_err(|error| InitError::File { path: path.to_owned(), error })
+}
+
+/// 256 bits, as text.
+pub(super) fn random() -> io::Result<String> {
+    let mut bits = [0; 32];
+    getrandom::fill(&mut bits)?;
+    Ok(bits.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+fn api_name(text: &str) -> Result<ClusterName, String> {
+    let name = cluster_name(text).ok().filter(|_| {
+        text.starts_with(|first: char| first.is_ascii_lowercase()) && !text.contains('.')
+    });
+    name.ok_or_else(|| {
+        "use lower case letters, digits and hyphens, and begin with a letter".to_owned()
+    })
+}
+
+/// Returns the form that precedes a port.
+fn host(text: &str) -> Result<String, &'static str> {
+    match text.parse() {
+        Ok(IpAddr::V6(ip)) => Ok(format!("[{ip}]")),
+        _ if is_host(text) && !text.contains(':') => Ok(text.to_owned()),
+        _ => Err("expected a name or an IP address, without a port"),
+    }
+}

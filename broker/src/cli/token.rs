@@ -1,0 +1,86 @@
+//! `posthorn token` signs the token with which a client connects to a hub.
+
+use std::path::PathBuf;
+
+use posthorn_core::auth::principal::Verb;
+use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
+use serde_json::json;
+
+use crate::cli::{Exit, init, print};
+use crate::clock::epoch_ms;
+use crate::config::Config;
+use crate::config::api::HUB_STAGE;
+use crate::config::principals::HubKey;
+
+#[derive(clap::Args)]
+pub(super) struct TokenArguments {
+    /// The configuration of a node. Its first access key for the hub signs the token.
+    #[arg(long, value_name = "FILE", default_value = init::CONFIG)]
+    config: PathBuf,
+    /// The ID of the hub's API, if there are several.
+    #[arg(long, value_name = "ID")]
+    hub: Option<String>,
+    /// The client's user.
+    #[arg(long, value_name = "ID")]
+    user: Option<String>,
+    /// A group that the client is in from the start. Can be repeated.
+    #[arg(long = "group", value_name = "NAME")]
+    groups: Vec<String>,
+    /// What the client may do by itself, such as webpubsub.sendToGroup. Can be repeated.
+    #[arg(long = "role", value_name = "ROLE")]
+    roles: Vec<String>,
+    /// How long the client can connect with it.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=525_600))]
+    minutes: u32,
+}
+
+pub(super) fn token(arguments: &TokenArguments) -> Exit {
+    let signed = match Config::load(&arguments.config) {
+        Ok(config) => sign(&config, arguments),
+        Err(errors) => {
+            print::config_errors(&errors);
+            return Exit::Usage;
+        }
+    };
+    match signed {
+        Ok(token) => print::line(&token).err().unwrap_or(Exit::Success),
+        Err(error) => {
+            print::failure(&format!("{}: {error}", arguments.config.display()), None);
+            Exit::Usage
+        }
+    }
+}
+
+fn sign(config: &Config, arguments: &TokenArguments) -> Result<String, &'static str> {
+    let api = match (&arguments.hub, &*config.apis) {
+        (Some(hub), apis) => {
+            apis.iter().find(|api| *api.id == **hub).ok_or("no API has the ID of --hub")?
+        }
+        (None, [only]) => only,
+        (None, _) => return Err("name one of its APIs with --hub"),
+    };
+    let stage = api.stages.keys().find(|name| api.stages.len() == 1 || &***name == HUB_STAGE);
+    let stage = stage.ok_or("the API is no hub: it needs one stage, or one named `hub`")?;
+    let may_connect = |key: &&HubKey| {
+        config
+            .principals
+            .known
+            .iter()
+            .any(|own| own.name == key.principal && own.may(Verb::Connect, &api.id, stage))
+    };
+    let key = config
+        .principals
+        .hub_keys
+        .iter()
+        .find(may_connect)
+        .and_then(|key| AccessKey::new(&key.secret).ok());
+    let key = key.ok_or("no principal has `hub_keys` and the permission `connect` for this hub")?;
+    let mut claims = json!({
+        "aud": format!("https://{}/client/hubs/{}", config.cluster.name, api.id),
+        "exp": epoch_ms() / 1000 + u64::from(arguments.minutes) * 60,
+        "role": arguments.roles,
+        "webpubsub.group": arguments.groups,
+    });
+    arguments.user.iter().for_each(|user| claims["sub"] = json!(user));
+    Ok(key.sign(&claims))
+}

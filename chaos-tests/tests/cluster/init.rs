@@ -1,0 +1,80 @@
+//! `posthorn init` writes nodes that run as they are, and that only those with its secrets can use.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::{http_get, own_ip};
+use posthorn_chaos::eventually;
+use posthorn_chaos::management::Management;
+use posthorn_chaos::process::{Process, binary};
+use tokio::process::Command;
+
+#[tokio::test]
+async fn a_node_is_closed_to_strangers_and_grows_to_three_with_the_same_secrets() {
+    let folder = tempfile::tempdir().unwrap();
+    let (folder, hosts) = (folder.path(), [(); 3].map(|()| own_ip().to_string()));
+    posthorn(folder, &["init", "--host", &hosts[0]]).await.unwrap();
+    assert!(
+        posthorn(folder, &["init"]).await.unwrap_err().contains("posthorn.yaml exists already")
+    );
+    let token = posthorn(folder, &["token", "--user", "ann", "--group", "room-1"]).await.unwrap();
+    let backend = std::fs::read_to_string(folder.join("secrets/backend.token")).unwrap();
+    for secret in ["backend.token", "operator.token", "hub.key", "node-0.key", "authority/ca.key"] {
+        let mode = folder.join("secrets").join(secret).metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{secret}");
+    }
+    let chat = async |nodes: &[Process]| {
+        for node in nodes {
+            let url = format!("http://{}/readyz", node.at("admin"));
+            eventually("a ready node", || async {
+                http_get(&url).await.filter(|(status, _)| *status == 200)
+            })
+            .await;
+        }
+        let (edge, api) = (nodes[0].at("edge"), nodes[nodes.len() - 1].at("api"));
+        for path in ["hub", "client/hubs/chat"] {
+            assert!(Client::connect(&format!("ws://{edge}/{path}")).await.is_err(), "{path}");
+        }
+        let mut client =
+            Client::connect(&format!("ws://{edge}/client/hubs/chat?access_token={}", token.trim()))
+                .await
+                .unwrap();
+        assert_eq!(Management::new(api).post("/hub/@groups/room-1", b"stranger").await.status, 403);
+        assert_eq!(
+            Management::new(api)
+                .with_token(&backend)
+                .post("/hub/@groups/room-1", b"hello")
+                .await
+                .status,
+            200
+        );
+        assert_eq!(client.text().await, "hello");
+    };
+    let alone = [Process::start(&folder.join("posthorn.yaml")).await];
+    chat(&alone).await;
+    for node in alone {
+        node.kill().await;
+    }
+
+    let [first, second, third] = hosts.each_ref().map(String::as_str);
+    posthorn(folder, &["init", "--nodes", "3", "--host", first, "--host", second, "--host", third])
+        .await
+        .unwrap();
+    let mut nodes = Vec::new();
+    for node in 0..3 {
+        nodes.push(Process::start(&folder.join(format!("node-{node}/posthorn.yaml"))).await);
+    }
+    chat(&nodes).await;
+    assert!(
+        !folder.join("node-1/secrets/node-0.key").exists()
+            && !folder.join("node-1/secrets/authority").exists()
+    );
+}
+
+/// Returns the output, or the error.
+async fn posthorn(folder: &Path, arguments: &[&str]) -> Result<String, String> {
+    let output = Command::new(binary()).current_dir(folder).args(arguments).output().await.unwrap();
+    let [said, error] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+    if output.status.success() { Ok(said) } else { Err(error) }
+}
