@@ -35,7 +35,8 @@ impl Readers {
         let received = self.received.clone();
         self.tasks.spawn(async move {
             loop {
-                if frames == centrifugo::PING {
+                // It may share a frame with messages.
+                if frames.split(|byte| *byte == b'\n').any(|line| line == centrifugo::PING) {
                     client.send(&frame(0x80 | TEXT, centrifugo::PING)).await?;
                 }
                 received.add(count(&frames, &mut next)?);
