@@ -24,8 +24,10 @@ use posthorn_core::gateway::event::ids::RequestId;
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
 use posthorn_core::message::command::Change;
 use posthorn_core::message::history::Replay;
+use posthorn_core::message::outcome::DeliverError;
 use posthorn_core::message::permissions::Permissions;
 use posthorn_core::message::tags::Tags;
+use serde_json::json;
 use tracing::info;
 
 use crate::backends::facts::set_connection_state;
@@ -106,7 +108,8 @@ impl ConnectAnswer {
     }
 
     /// Gives an accepted connection what the answer says. Returns once it has joined its user and its groups.
-    pub async fn apply(&self, delivery: &Arc<Delivery>, handle: &Arc<ConnectionHandle>) {
+    /// A connection that cannot follow all its histories is rejected, because it would miss messages without being told.
+    pub async fn apply(&mut self, delivery: &Arc<Delivery>, handle: &Arc<ConnectionHandle>) {
         let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
         let mut error = None;
         if let Some(user) = &self.user_id {
@@ -117,13 +120,23 @@ impl ConnectAnswer {
             let joined = later(|then| delivery.change(handle, &join, then)).await;
             error = error.or(joined.and_then(Result::err));
         }
-        if handle.read(|session| session.profile.follows().is_some()) {
+        let has_histories = handle.read(|session| session.profile.follows().is_some());
+        if has_histories {
             handle.with(|session, _| session.profile.follows_mut().prefer(&self.replay));
             let begun = later(|then| delivery.begin_reading(handle, |_| true, then)).await;
             error = error.or(begun.and_then(Result::err));
         }
         if let Some(error) = error {
             info!(%api, %connection, %error, "could not join all groups that $connect answered");
+            if has_histories {
+                let status = if error == DeliverError::TooManyGroups { 400 } else { 503 };
+                // The backend has accepted, so it gets `$disconnect`.
+                (self.verdict, self.label) = (Verdict::Unknown { status }, Refused::NotReady);
+                self.headers = vec![("Content-Type".to_owned(), "application/json".to_owned())];
+                self.body = json!({ "message": format!("Cannot follow all histories: {error}") })
+                    .to_string()
+                    .into();
+            }
         }
         add_tags(handle, self.tags.as_deref());
         self.state.iter().for_each(|state| set_connection_state(handle, state));

@@ -47,6 +47,21 @@ impl Online {
         })
     }
 
+    /// The stages have changed, and may name other groups.
+    pub fn on_reloaded(self: &Arc<Online>) {
+        self.groups.lock().values().for_each(|group| group.joined.notify_one());
+        if self.delivery.host.stages.load().all().any(|stage| !stage.topics.is_empty()) {
+            let is_shown = |handle: &Arc<ConnectionHandle>| {
+                handle.read(|own| own.profile.is_visible && !own.is_copy())
+            };
+            self.delivery
+                .registry
+                .iter()
+                .filter(is_shown)
+                .for_each(|handle| self.on_shown(&handle));
+        }
+    }
+
     /// A connection has opened, or has moved to this node.
     pub fn on_shown(self: &Arc<Online>, handle: &ConnectionHandle) {
         if self
@@ -128,8 +143,17 @@ impl Online {
         self.groups.lock().get_mut(topic).map(|group| mem::take(&mut group.new)).unwrap_or_default()
     }
 
-    /// Forgets the group, unless it has members here or one has just joined.
+    /// Forgets the group, unless its stage still names it, and it has members here or one has just joined.
     fn has_ended(&self, topic: &Topic) -> bool {
+        let (stages, Audience::Group(name)) = (self.delivery.host.stages.load(), &topic.audience)
+        else {
+            return true;
+        };
+        if !stages.named(&topic.api, &topic.stage).is_some_and(|own| own.topics.has_presence(name))
+        {
+            self.groups.lock().remove(topic);
+            return true;
+        }
         if !self.delivery.members.list(topic).is_empty() {
             return false;
         }

@@ -200,6 +200,7 @@ impl Gateway {
     /// Replaces all stages, including those of open connections.
     pub fn set_stages(&self, stages: Stages) {
         self.delivery.host.stages.store(Arc::new(stages));
+        self.online.on_reloaded();
     }
 
     /// Starts to close all connections of this node.

@@ -252,7 +252,7 @@ fn ack_id_of(frame: &ClientFrame) -> Option<u64> {
 fn result_of(outcome: Result<(), DeliverError>) -> Result<(), AckError> {
     outcome.map_err(|error| match error {
         // The libraries repeat a request after other errors.
-        DeliverError::History(_) => AckError::Forbidden,
+        DeliverError::History(_) => AckError::NotForHistory,
         _ => AckError::InternalServerError,
     })
 }

@@ -211,6 +211,16 @@ impl<H: Host> Members<H> {
         find(&shard, topic).into_iter().flatten().map(|ById(handle)| handle).for_each(visit);
     }
 
+    pub(super) fn for_each_topic(&self, mut visit: impl FnMut(&Topic)) {
+        for shard in &self.shards {
+            shard
+                .read()
+                .values()
+                .flat_map(|same_id| &same_id.topics)
+                .for_each(|(topic, _)| visit(topic));
+        }
+    }
+
     /// This node's run, if it has members of a topic.
     pub(super) fn run_of(&self, topic: TopicId) -> Option<NodeRun> {
         self.shard(topic).read().get(&topic).map(|same_id| same_id.run)

@@ -6,6 +6,7 @@
 //! Locks are taken in this order: a topic's requests, a partition of histories, the copies, the members, a session,
 //! the queue of records.
 
+pub mod census;
 mod commands;
 mod copies;
 mod fan_out;

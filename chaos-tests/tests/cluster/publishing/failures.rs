@@ -160,6 +160,26 @@ async fn members_see_which_users_are_online() {
     sees(&["ann"]).await;
 }
 
+#[tokio::test]
+async fn a_reload_changes_which_groups_see_who_is_online() {
+    let stage = Stage::start(1).await;
+    let mut ann = stage.client(0, "user=ann&groups=online-1,later-1&envelope=json").await;
+    while json(&ann.text().await)["group"] != "online-1" {}
+    let path = stage.cluster.config_path(0);
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace("online-*", "later-*"))
+        .unwrap();
+    while json(&ann.text().await)["group"] != "later-1" {}
+    let _ben = stage.client(0, "user=ben&groups=online-1").await;
+    let _cat = stage.client(0, "user=cat&groups=later-1").await;
+    loop {
+        let notice = json(&ann.text().await);
+        assert_eq!(notice["group"], "later-1");
+        if notice["count"] == 2 {
+            break;
+        }
+    }
+}
+
 async fn assert_unevicted(stage: &Stage) {
     for node in [1, 2] {
         assert_eq!(stage.cluster.metric(node, "posthorn_evictions_total").await, Some(0.0));

@@ -1,16 +1,17 @@
 //! Performs calls at the home of a history: appends, reads and deletions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::cluster::homes::{PartitionId, partition_of};
 use crate::delivery::Delivery;
-use crate::delivery::history::entry;
 use crate::delivery::history::partition::Role;
 use crate::delivery::history::steer::Cause;
-use crate::delivery::history::store::History;
+use crate::delivery::history::store::{History, overhead};
+use crate::delivery::history::{EmptyBytes, entry};
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::question::{Appended, Call, Entry, Part, Reply, Verdict};
 use crate::delivery::spread::Total;
@@ -26,7 +27,7 @@ const PAGE_BYTES_MAX: usize = 256 * 1024;
 const HELD_MAX: usize = 4096;
 /// Members at a node that takes longer get the message from the history.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an empty history without members keeps its positions valid, in seconds.
+/// How long an empty history without members keeps its positions valid, in seconds, unless memory is short.
 const UNUSED_MAX_S: u32 = 600;
 
 impl<H: Host> Delivery<H> {
@@ -47,7 +48,8 @@ impl<H: Host> Delivery<H> {
                 return Some((then, Verdict::Refused));
             }
             let is_full = self.is_over_budget();
-            if is_full && !own.store.has(&topic) {
+            let is_read = call.entries.is_empty();
+            if !own.store.has(&topic) && (is_full || is_read && !self.admits_empty(&topic)) {
                 return Some((then, Verdict::Full));
             }
             let (reply, part) = own.store.with(&topic, |history| {
@@ -128,9 +130,12 @@ impl<H: Host> Delivery<H> {
     }
 
     /// Drops what is too old. Makes members look into the history if they may have missed its last message.
-    pub(super) fn tend(self: &Arc<Self>, id: PartitionId) {
+    pub(super) fn tend(self: &Arc<Self>, id: PartitionId, empty_bytes: &mut EmptyBytes) {
         let (now, mut in_doubt) = (self.seconds(), Vec::new());
-        let unused_max = if self.is_over_budget() { 0 } else { UNUSED_MAX_S };
+        let mut crowded = self.histories.empty_bytes.lock().clone();
+        crowded.retain(|_, bytes| *bytes > self.empty_bytes_max() / 2);
+        let is_tight =
+            self.histories.bytes.load(Ordering::Relaxed) > self.settings.history_bytes_max / 4 * 3;
         self.with_partition(id, |own| {
             let (is_home, mut unused) = (own.role == Role::Home && !own.is_swapping, Vec::new());
             own.store.for_each(|topic, history| {
@@ -138,12 +143,18 @@ impl<H: Host> Delivery<H> {
                 if is_home && std::mem::take(&mut history.is_in_doubt) {
                     in_doubt.push(topic.clone());
                 }
-                if is_home && history.is_empty() && now > history.used_at + unused_max {
+                if !is_home || !history.is_empty() {
+                    return;
+                }
+                let unused_max =
+                    if is_tight || crowded.contains_key(&topic.api) { 0 } else { UNUSED_MAX_S };
+                if now > history.used_at + unused_max {
                     match self.host.directory(|all| all.runs_with(topic.id()).next().is_some()) {
                         true => history.used_at = now,
-                        false => unused.push(topic.clone()),
+                        false => return unused.push(topic.clone()),
                     }
                 }
+                *empty_bytes.entry(topic.api.clone()).or_default() += overhead(topic);
             });
             for topic in unused {
                 own.store.remove(&topic);

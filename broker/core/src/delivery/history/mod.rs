@@ -7,7 +7,7 @@
 //! ```
 //!
 //! * Nothing leaves a home before its standby has it, not even the result of a read. So a position holds after a takeover, and a
-//!   former home can mislead nobody.
+//!   former home can mislead nobody. A home whose standby has failed continues alone, and then no other node takes over its data.
 //! * Each message has a key, so a call can be repeated at the next home.
 
 mod calls;
@@ -28,11 +28,13 @@ use parking_lot::Mutex;
 use crate::cluster::homes::PartitionId;
 use crate::cluster::placement::mix;
 use crate::delivery::Delivery;
+use crate::delivery::census::HistorySize;
 use crate::delivery::history::calls::Appends;
-use crate::delivery::history::partition::Partition;
+use crate::delivery::history::partition::{Partition, Role};
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{Host, Report};
 use crate::ids::NodeRun;
+use crate::message::topic::Topic;
 
 /// Partitions that move to their preferred nodes in one review.
 const REBALANCED_MAX: usize = 16;
@@ -42,12 +44,16 @@ pub(super) struct Histories<H: Host> {
     origin: Instant,
     partitions: Box<[Mutex<Partition>]>,
     bytes: AtomicU64,
+    /// The memory of the empty histories of each API whose home is here. Each review counts anew.
+    empty_bytes: Mutex<EmptyBytes>,
     is_trimming: AtomicBool,
     uniques: AtomicU64,
     avoided: Mutex<Avoided>,
     appends: Appends,
     readers: Readers<H>,
 }
+
+type EmptyBytes = BTreeMap<Arc<str>, u64>;
 
 /// Runs that get no copies.
 #[derive(Default)]
@@ -63,11 +69,23 @@ impl<H: Host> Histories<H> {
             origin,
             partitions: (0..=PartitionId::MAX).map(|_| Mutex::default()).collect(),
             bytes: AtomicU64::new(0),
+            empty_bytes: Mutex::default(),
             is_trimming: AtomicBool::new(false),
             uniques: AtomicU64::new(0),
             avoided: Mutex::default(),
             appends: Appends::default(),
             readers: Readers::default(),
+        }
+    }
+
+    /// Visits the histories with messages whose home is here.
+    pub(super) fn for_each_size(&self, mut visit: impl FnMut(&Topic, HistorySize)) {
+        for mut partition in
+            self.partitions.iter().map(Mutex::lock).filter(|own| own.role == Role::Home)
+        {
+            partition.store.for_each(|topic, history| {
+                history.size().into_iter().for_each(|size| visit(topic, size));
+            });
         }
     }
 
@@ -85,13 +103,14 @@ impl<H: Host> Delivery<H> {
         avoided.failed.retain(|run, _| self.is_current(*run));
         drop(avoided);
         self.steer_all(REBALANCED_MAX);
-        let (mut count, mut unprotected) = (0, 0);
+        let (mut count, mut unprotected, mut empty_bytes) = (0, 0, EmptyBytes::new());
         for id in self.used_partitions() {
-            self.tend(id);
+            self.tend(id, &mut empty_bytes);
             let partition = self.histories.partitions[usize::from(id)].lock();
             count += partition.store.len();
             unprotected += if partition.is_alone() { partition.store.len() } else { 0 };
         }
+        *self.histories.empty_bytes.lock() = empty_bytes;
         let bytes = self.histories.bytes.load(Ordering::Relaxed);
         self.host.on_report(Report::Histories { count, bytes, unprotected });
         self.review_readers();
@@ -148,6 +167,20 @@ impl<H: Host> Delivery<H> {
 
     fn is_over_budget(&self) -> bool {
         self.histories.bytes.load(Ordering::Relaxed) > self.settings.history_bytes_max
+    }
+
+    /// With the copies of as many at other homes, the empty histories of one API leave room for messages.
+    fn empty_bytes_max(&self) -> u64 {
+        self.settings.history_bytes_max / 3
+    }
+
+    /// Charges an API for a history that a reader creates. False if it has no room.
+    fn admits_empty(&self, topic: &Topic) -> bool {
+        let mut all = self.histories.empty_bytes.lock();
+        let bytes = all.entry(topic.api.clone()).or_default();
+        let has_room = *bytes < self.empty_bytes_max();
+        *bytes += if has_room { store::overhead(topic) } else { 0 };
+        has_room
     }
 
     fn seconds(&self) -> u32 {

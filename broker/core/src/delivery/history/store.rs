@@ -9,6 +9,7 @@ use bytes::Bytes;
 use hashbrown::HashTable;
 
 use crate::connection::recent::AGE_MAX;
+use crate::delivery::census::HistorySize;
 use crate::delivery::question::{Entry, Part};
 use crate::message::history::Retention;
 use crate::message::topic::{Audience, Topic};
@@ -125,6 +126,12 @@ impl History {
     /// The offset before the oldest message.
     pub(super) fn first(&self) -> u64 {
         self.last - self.kept as u64
+    }
+
+    /// `None` without messages.
+    pub(super) fn size(&self) -> Option<HistorySize> {
+        let (messages, bytes) = (self.kept as u64, self.ring.len() as u64);
+        (messages > 0).then_some(HistorySize { messages, bytes, has_ended: self.has_ended })
     }
 
     /// Whether it has neither messages nor keys.
@@ -278,7 +285,7 @@ fn grow<T>(queue: &mut VecDeque<T>, needed: usize) {
     }
 }
 
-fn overhead(Topic { api, stage, audience }: &Topic) -> u64 {
+pub(super) fn overhead(Topic { api, stage, audience }: &Topic) -> u64 {
     let name =
         if let Audience::Group(name) | Audience::User(name) = audience { name.len() } else { 0 };
     (HISTORY_BYTES + api.len() + stage.len() + name) as u64

@@ -45,6 +45,8 @@ pub enum ServerFrame<'f> {
 pub enum AckError {
     #[error("the connection has no permission for this request")]
     Forbidden,
+    #[error("the history of the group has ended, or cannot keep this message")]
+    NotForHistory,
     /// Clients treat this as success.
     #[error("a request with this ackId already succeeded")]
     Duplicate,
@@ -72,7 +74,7 @@ impl ServerFrame<'_> {
 impl AckError {
     pub fn name(self) -> &'static str {
         match self {
-            AckError::Forbidden => "Forbidden",
+            AckError::Forbidden | AckError::NotForHistory => "Forbidden",
             AckError::Duplicate => "Duplicate",
             AckError::TooManyRequests => "TooManyRequests",
             AckError::InternalServerError => "InternalServerError",
