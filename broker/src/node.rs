@@ -215,6 +215,7 @@ impl Node {
         let fences = self.control_plane.within(|| started.run(&background, &all));
         spawn_gateway_tasks(&background, &all, &config, &gateway, fences);
         spawn(&background, &all, exporter.clone().run_upkeep());
+        spawn(&background, &all, operator.clone().count_messages());
         for watched in self.watched_certificates.into_iter().chain([self.watched_definitions]) {
             let metrics = gateway.metrics().clone();
             spawn(&background, &all, watched.keep_fresh(hangups.clone(), metrics));

@@ -6,13 +6,14 @@ use posthorn_core::auth::principal::Verb;
 use posthorn_core::ids::NodeId;
 use posthorn_proto::v1::admin_service_server::AdminService;
 use posthorn_proto::v1::{
-    DrainNodeRequest, DrainNodeResponse, GetClusterRequest, GetClusterResponse,
-    ListFailuresRequest, ListFailuresResponse, RemoveNodeRequest, RemoveNodeResponse, TailRequest,
+    CreateClientTokenRequest, CreateClientTokenResponse, DrainNodeRequest, DrainNodeResponse,
+    GetClusterRequest, GetClusterResponse, ListFailuresRequest, ListFailuresResponse,
+    ListGroupsRequest, ListGroupsResponse, RemoveNodeRequest, RemoveNodeResponse, TailRequest,
     TailResponse,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use tracing::info;
 
 use crate::api::connections::id_of;
@@ -20,15 +21,19 @@ use crate::api::guard::caller_of;
 use crate::api::status::ApiError;
 use crate::api::tail;
 use crate::auth::callers::Denied;
+use crate::auth::hubs::Grant;
+use crate::clock::epoch_ms;
+use crate::gateway::Gateway;
 use crate::operator::Operator;
 
 pub(super) struct Administration {
     operator: Arc<Operator>,
+    gateway: Arc<Gateway>,
 }
 
 impl Administration {
-    pub(super) fn new(operator: Arc<Operator>) -> Administration {
-        Administration { operator }
+    pub(super) fn new(operator: Arc<Operator>, gateway: Arc<Gateway>) -> Administration {
+        Administration { operator, gateway }
     }
 }
 
@@ -71,6 +76,48 @@ impl AdminService for Administration {
     ) -> Result<Response<ListFailuresResponse>, Status> {
         authorize(&request)?;
         Ok(Response::new(self.operator.failures(request.get_ref()).await))
+    }
+
+    async fn list_groups(
+        &self,
+        request: Request<ListGroupsRequest>,
+    ) -> Result<Response<ListGroupsResponse>, Status> {
+        authorize(&request)?;
+        let asked = request.get_ref();
+        if !self.gateway.has_stage(&asked.api_id, &asked.stage) {
+            return Err(ApiError::unknown_stage().into());
+        }
+        Ok(Response::new(self.operator.groups(asked).await))
+    }
+
+    async fn create_client_token(
+        &self,
+        request: Request<CreateClientTokenRequest>,
+    ) -> Result<Response<CreateClientTokenResponse>, Status> {
+        authorize(&request)?;
+        let (caller, stages) = (caller_of(&request)?, self.gateway.stages());
+        let CreateClientTokenRequest { api_id, user_id, groups, roles, minutes } =
+            request.get_ref();
+        let hub = &stages.for_hub_client(api_id).ok_or_else(ApiError::unknown_stage)?.identity;
+        // The client can do all this.
+        let lacks = |verb: &Verb| !caller.may(*verb, &hub.api_id, &hub.name);
+        if let Some(verb) = [Verb::Connect, Verb::Group, Verb::Post].into_iter().find(lacks) {
+            return Err(ApiError::from(Denied(verb)).into());
+        }
+        let user = Some(&**user_id).filter(|user| !user.is_empty());
+        let grant =
+            Grant { user, groups, roles, minutes: if *minutes == 0 { 60 } else { *minutes } };
+        let token = stages
+            .hub_keys
+            .sign([&hub.api_id, &hub.name], &grant, epoch_ms() / 1000)
+            .map_err(|message| ApiError {
+                code: Code::FailedPrecondition,
+                reason: "NO_HUB_KEY",
+                message: message.to_owned(),
+                retry_after: None,
+            })?;
+        info!(caller = caller.name(), api = %hub.api_id, user, "an operator made a token for a client");
+        Ok(Response::new(CreateClientTokenResponse { token }))
     }
 
     type TailStream = ReceiverStream<Result<TailResponse, Status>>;

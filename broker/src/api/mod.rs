@@ -118,7 +118,8 @@ impl Api {
     ) -> Option<Router> {
         let listen = config.admin.listen.ip();
         let hosts = Hosts { callers, gateway: self.gateway.clone(), listen };
-        let router = || console::router(self.services.clone(), hosts, Endpoints::new(edge, config));
+        let endpoints = Endpoints::new(edge, config, self.gateway.clone());
+        let router = || console::router(self.services.clone(), hosts, endpoints);
         config.admin.console.then(router)
     }
 
@@ -145,10 +146,10 @@ fn services(settings: &ApiSettings, gateway: Arc<Gateway>, operator: Arc<Operato
     let request_bytes_max = settings.payload_bytes_max as usize + REQUEST_BYTES_BESIDE_PAYLOAD;
     let groups = GroupServiceServer::new(Groups::new(gateway.clone(), settings))
         .max_decoding_message_size(request_bytes_max + EXCEPTIONS_BYTES_MAX);
-    let connections = Connections::new(gateway, settings);
+    let connections = Connections::new(gateway.clone(), settings);
     let connections =
         ConnectionServiceServer::new(connections).max_decoding_message_size(request_bytes_max);
-    let administration = AdminServiceServer::new(Administration::new(operator))
+    let administration = AdminServiceServer::new(Administration::new(operator, gateway))
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)

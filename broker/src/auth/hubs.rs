@@ -18,6 +18,7 @@ use posthorn_core::protocol::web_pubsub::client_token::{
 use posthorn_core::protocol::web_pubsub::reconnection_token::{self, ReconnectionError};
 use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use posthorn_core::session::protocol::Protocol as _;
+use serde_json::json;
 
 use crate::auth::StageIdentity;
 use crate::config::principals::PrincipalSettings;
@@ -59,6 +60,14 @@ pub enum Signature {
     Unverified,
 }
 
+/// What a token says about a client.
+pub struct Grant<'a> {
+    pub user: Option<&'a str>,
+    pub groups: &'a [String],
+    pub roles: &'a [String],
+    pub minutes: u32,
+}
+
 /// Why a client or a caller of a hub is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum HubError {
@@ -86,6 +95,26 @@ impl HubKeys {
             }
         }
         hub_keys
+    }
+
+    /// Signs a client's token with the first key that may connect clients to a stage.
+    pub fn sign(
+        &self,
+        [api, stage]: [&str; 2],
+        grant: &Grant<'_>,
+        now_s: u64,
+    ) -> Result<String, &'static str> {
+        let key = self.principals.iter().position(|own| own.may(Verb::Connect, api, stage));
+        let key =
+            key.ok_or("no principal has `hub_keys` and the permission `connect` for this hub")?;
+        let mut claims = json!({
+            "aud": format!("https://posthorn/client/hubs/{api}"),
+            "exp": now_s + u64::from(grant.minutes) * 60,
+            "role": grant.roles,
+            "webpubsub.group": grant.groups,
+        });
+        grant.user.into_iter().for_each(|user| claims["sub"] = json!(user));
+        Ok(self.keys[key].sign(&claims))
     }
 
     /// Authorizes a client, and replaces its token in the handshake with what that says. Also returns the token's claims.

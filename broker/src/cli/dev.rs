@@ -168,7 +168,9 @@ impl Plan {
         let mut interrupts = Interrupts::listen().map_err(DevError::Spawn)?;
         self.write_files(arguments)?;
         let config = Config::load(&self.config_path(0))?;
-        let paths = stage_paths(&config.apis).into_iter().map(|stage| stage.path).collect();
+        let names =
+            config.apis.iter().flat_map(|api| api.stages.keys().map(|stage| [&*api.id, &**stage]));
+        let paths = stage_paths(&names.collect::<Vec<_>>());
         let (stages, hub): (Vec<String>, _) =
             (paths, config.apis.first().map(|api| api.id.clone()));
         if stages.is_empty() {

@@ -14,7 +14,7 @@ use crate::cli::{Exit, connections};
 pub(super) struct FailuresArguments {
     #[command(flatten)]
     api: ApiArguments,
-    /// Only failures with this text in their connection ID, request ID, integration or reason.
+    /// Only failures with this text in their connection ID, request ID, integration, reason or error.
     // Some request IDs begin with a hyphen.
     #[arg(default_value = "", hide_default_value = true, allow_hyphen_values = true)]
     text: String,
@@ -62,6 +62,7 @@ fn json_line(failure: &Failure) -> String {
             "connection_id": given(&request.connection_id),
             "request_id": given(&request.request_id),
             "duration_ms": request.duration_ms,
+            "error": given(&request.error),
         })
     };
     let failure = json!({

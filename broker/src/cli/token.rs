@@ -2,15 +2,11 @@
 
 use std::path::PathBuf;
 
-use posthorn_core::auth::principal::Verb;
-use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
-use serde_json::json;
-
+use crate::auth::hubs::{Grant, HubKeys};
 use crate::cli::{Exit, init, print};
 use crate::clock::epoch_ms;
 use crate::config::Config;
 use crate::config::api::HUB_STAGE;
-use crate::config::principals::HubKey;
 
 #[derive(clap::Args)]
 pub(super) struct TokenArguments {
@@ -61,26 +57,7 @@ fn sign(config: &Config, arguments: &TokenArguments) -> Result<String, &'static 
     };
     let stage = api.stages.keys().find(|name| api.stages.len() == 1 || &***name == HUB_STAGE);
     let stage = stage.ok_or("the API is no hub: it needs one stage, or one named `hub`")?;
-    let may_connect = |key: &&HubKey| {
-        config
-            .principals
-            .known
-            .iter()
-            .any(|own| own.name == key.principal && own.may(Verb::Connect, &api.id, stage))
-    };
-    let key = config
-        .principals
-        .hub_keys
-        .iter()
-        .find(may_connect)
-        .and_then(|key| AccessKey::new(&key.secret).ok());
-    let key = key.ok_or("no principal has `hub_keys` and the permission `connect` for this hub")?;
-    let mut claims = json!({
-        "aud": format!("https://{}/client/hubs/{}", config.cluster.name, api.id),
-        "exp": epoch_ms() / 1000 + u64::from(arguments.minutes) * 60,
-        "role": arguments.roles,
-        "webpubsub.group": arguments.groups,
-    });
-    arguments.user.iter().for_each(|user| claims["sub"] = json!(user));
-    Ok(key.sign(&claims))
+    let TokenArguments { user, groups, roles, minutes, .. } = arguments;
+    let grant = Grant { user: user.as_deref(), groups, roles, minutes: *minutes };
+    HubKeys::new(&config.principals).sign([&api.id, stage], &grant, epoch_ms() / 1000)
 }

@@ -62,8 +62,8 @@ pub struct JwtRule {
 pub(super) struct RawPrincipal {
     /// Permissions of the form `{api}/{stage}/{verb}`, with the wildcards `*` and `?`. The verbs are post,
     /// get, delete, list, group, connect, admin, and `*` for all except `admin`. `group` allows changing
-    /// the members of groups. `connect` allows signed handshakes, if `$connect` has the authorization type
-    /// `AWS_IAM`. `admin` ignores API and stage.
+    /// the members of groups. `connect` allows clients with tokens of the principal's `hub_keys`, and signed
+    /// handshakes if `$connect` has the authorization type `AWS_IAM`. `admin` ignores API and stage.
     permissions: Vec<String>,
     /// SHA-256 hashes of bearer tokens, in hexadecimal. To create a token and its hash: `openssl rand -hex
     /// 32 | tee token | tr -d '\n' | sha256sum`.

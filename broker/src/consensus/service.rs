@@ -106,6 +106,7 @@ impl ControlService for Service {
                 | Method::Status
                 | Method::Drain
                 | Method::Tail
+                | Method::Groups
                 | Method::Failures => Err(refusal(MISTAKEN, "unknown method")),
             }
         })

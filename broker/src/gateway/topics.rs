@@ -1,7 +1,10 @@
-//! The calls of backends for histories, and the check that a stage exists.
+//! The calls for histories and for lists of groups, and the check that a stage exists.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
+use posthorn_core::delivery::census::{Census, GroupSize};
 use posthorn_core::message::history::Start;
 use posthorn_core::message::outcome::{DeliverError, Outcome};
 use posthorn_core::message::topic::{Audience, Topic};
@@ -25,6 +28,11 @@ impl Gateway {
     pub fn on_misdirected(&self, api: &str, stage: &str) {
         self.metrics().publishes.on_unknown_stage();
         self.stages().on_misdirected(api, stage);
+    }
+
+    /// Blocks while it looks at all topics of this node.
+    pub fn count_groups(&self, census: &Census<'_>) -> BTreeMap<Arc<str>, GroupSize> {
+        self.delivery.count_groups(census)
     }
 
     pub async fn read_history(

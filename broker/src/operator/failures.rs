@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use posthorn_core::gateway::failures as core;
-use posthorn_core::gateway::failures::LATEST_MAX;
+use posthorn_core::gateway::failures::{ERRORS_MAX, LATEST_MAX};
 use posthorn_core::ids::NodeId;
 use posthorn_proto::cluster::v1::Method;
 use posthorn_proto::v1::{
@@ -74,6 +74,7 @@ fn joined(failures: impl Iterator<Item = Failure>) -> Vec<Failure> {
         known.requests.extend(failure.requests);
         known.requests.sort_by_key(|request| std::cmp::Reverse(request.at_ms));
         known.requests.truncate(LATEST_MAX);
+        known.requests.iter_mut().skip(ERRORS_MAX).for_each(|request| request.error.clear());
     }
     let mut failures: Vec<_> = kinds.into_values().collect();
     let last = |failure: &Failure| failure.requests.first().map(|request| request.at_ms);
@@ -96,7 +97,9 @@ fn matching(mut failure: Failure, filter: &ListFailuresRequest) -> Option<Failur
     let has_text = |value: &str| value.to_lowercase().contains(&text);
     let reason = failure.reason().as_str_name().trim_start_matches("FAILURE_REASON_");
     if !has_text(&failure.integration_id) && !has_text(reason) {
-        failure.requests.retain(|one| has_text(&one.connection_id) || has_text(&one.request_id));
+        failure.requests.retain(|one| {
+            [&one.connection_id, &one.request_id, &one.error].into_iter().any(|own| has_text(own))
+        });
     }
     (!failure.requests.is_empty()).then_some(failure)
 }
@@ -113,6 +116,7 @@ fn failure_of(
         connection_id: request.connection.map_or_else(String::new, |id| id.to_string()),
         request_id: request.request.map_or_else(String::new, |id| id.to_string()),
         duration_ms: request.duration_ms,
+        error: request.error.to_string(),
     });
     Failure {
         api_id: kind.api.to_string(),

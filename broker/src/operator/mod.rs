@@ -5,19 +5,23 @@
 
 mod drain;
 mod failures;
+mod groups;
 mod remove;
 mod reserve;
 mod status;
 mod survey;
 mod tail;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use posthorn_core::ids::{ClusterName, NodeId};
 use posthorn_proto::cluster::v1::Method;
+use posthorn_proto::v1::MessageCounts;
 use prost::Message as _;
 use tokio::sync::Semaphore;
 use tracing::info;
@@ -36,6 +40,8 @@ pub(crate) struct Operator {
     gateway: Arc<Gateway>,
     fabric: Fabric,
     started_at: Instant,
+    /// The latest last.
+    recent_messages: Mutex<VecDeque<MessageCounts>>,
     /// Limits the tails that operators started through this node, including those of connections on
     /// other nodes.
     subscribers: Arc<Semaphore>,
@@ -79,6 +85,7 @@ impl Operator {
             gateway,
             fabric,
             started_at,
+            recent_messages: Mutex::default(),
             subscribers: Arc::new(Semaphore::new(TAILS_MAX)),
             watched: AllWatched::default(),
             control,
@@ -121,6 +128,9 @@ impl ControlService for Operator {
             Ok(Method::Tail) => Box::pin(self.answer_tail(from.node, request)),
             Ok(Method::Failures) => {
                 Box::pin(async { Ok(self.own_failures().encode_to_vec().into()) })
+            }
+            Ok(Method::Groups) => {
+                Box::pin(async { Ok(self.own_groups(request).await.encode_to_vec().into()) })
             }
             Ok(_) | Err(_) => self.control.call(from, method, request, body),
         }

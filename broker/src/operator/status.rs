@@ -1,15 +1,36 @@
 //! This node's own status.
 
-use std::time::Instant;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use posthorn_core::cluster::drain::Phase;
-use posthorn_proto::v1::{Drain, DrainPhase, NodeState, NodeStatus};
+use posthorn_proto::v1::{Drain, DrainPhase, MessageCounts, NodeState, NodeStatus};
 
 use crate::consensus::NotReady;
 use crate::draining::Progress;
+use crate::load::grid;
 use crate::operator::Operator;
 
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+/// Five minutes.
+const COUNTS_MAX: usize = 150;
+
 impl Operator {
+    /// Never returns.
+    pub(crate) async fn count_messages(self: Arc<Operator>) {
+        let (metrics, mut before) = (&self.gateway.metrics().edge, (0, 0));
+        loop {
+            grid::tick(COUNT_INTERVAL).await;
+            let now = (metrics.messages_received.total(), metrics.messages_sent.total());
+            let mut recent = self.recent_messages.lock();
+            if recent.len() == COUNTS_MAX {
+                recent.pop_front();
+            }
+            recent.push_back(MessageCounts { received: now.0 - before.0, sent: now.1 - before.1 });
+            before = now;
+        }
+    }
+
     pub(super) fn own_status(&self) -> NodeStatus {
         let raft = self.consensus.raft_status();
         let not_ready = self.not_ready();
@@ -46,6 +67,7 @@ impl Operator {
             messages_received: metrics.messages_received.total(),
             is_overloaded: self.gateway.load().is_overloaded(),
             messages_sent: metrics.messages_sent.total(),
+            recent_messages: self.recent_messages.lock().iter().copied().collect(),
         }
     }
 }

@@ -76,7 +76,7 @@ pub struct Stage {
     pub identity: Arc<StageIdentity>,
     pub routes: RouteTable<Route>,
     pub clients: ClientPolicy,
-    accepts_plain_clients: bool,
+    pub accepts_plain_clients: bool,
     accepts_hub_clients: bool,
     pub accepts_sse_clients: bool,
     pub topics: TopicRules,
@@ -222,6 +222,10 @@ impl Stages {
         }
     }
 
+    pub fn all(&self) -> impl Iterator<Item = &Arc<Stage>> {
+        self.by_api.values().flat_map(BTreeMap::values)
+    }
+
     pub fn has_api(&self, api: &str) -> bool {
         self.by_api.contains_key(api)
     }
@@ -251,12 +255,7 @@ impl Stages {
             integration: None,
             reason: FailureReason::UnknownStage,
         };
-        let request = FailedRequest {
-            at_ms: clock::epoch_ms(),
-            connection: None,
-            request: None,
-            duration_ms: None,
-        };
+        let request = FailedRequest { at_ms: clock::epoch_ms(), ..FailedRequest::default() };
         self.failures.lock().record(kind, request);
     }
 
@@ -271,7 +270,7 @@ impl Stages {
         };
         let at_ms = clock::epoch_ms();
         let request =
-            FailedRequest { at_ms, connection: Some(connection), request: None, duration_ms: None };
+            FailedRequest { at_ms, connection: Some(connection), ..FailedRequest::default() };
         self.failures.lock().record(kind, request);
     }
 }

@@ -10,7 +10,7 @@ use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::context::Request;
 use posthorn_core::gateway::event::ids::MessageId;
 use posthorn_core::gateway::event::proxy::Event;
-use posthorn_core::gateway::failures::{FailedRequest, FailureKind, FailureReason};
+use posthorn_core::gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
 use tracing::{Instrument as _, debug_span};
 
 use crate::auth::clients::{Refusal, Rejection};
@@ -200,7 +200,13 @@ impl<'a> RequestRecord<'a> {
             integration: route.map(|route| route.integration.id.clone()),
             reason,
         };
+        let error = self
+            .called
+            .as_ref()
+            .and_then(|called| called.error.as_deref())
+            .or(self.authorizer_error);
         let request = FailedRequest {
+            error: excerpt(error.unwrap_or_default()),
             at_ms: self.request.at_ms,
             connection: Some(self.info.connection),
             request: Some(self.request.id),

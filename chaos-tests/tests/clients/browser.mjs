@@ -35,10 +35,12 @@ export async function write(page, label, text) {
   await field.press("Enter");
 }
 
-export async function fitsOnPhone(page) {
+/** With a name, also takes a picture. */
+export async function fitsOnPhone(page, name) {
   await page.setViewportSize({ width: 390, height: 844 });
-  const isWide = await page.evaluate(() => document.documentElement.scrollWidth > innerWidth);
-  assert(!isWide, "the page is wider than a phone");
+  const isCut = await page.evaluate(() => [...document.querySelectorAll("html, .table")].some((own) => own.scrollWidth > own.clientWidth));
+  assert(!isCut, "the page or a table is wider than a phone");
+  if (pictures && name) await page.screenshot({ path: `${pictures}/${name}.png` });
   await page.setViewportSize({ width: 1280, height: 760 });
 }
 

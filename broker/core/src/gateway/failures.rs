@@ -12,12 +12,15 @@ use std::sync::Arc;
 use crate::gateway::event::ids::RequestId;
 use crate::ids::ConnectionId;
 
-/// With [`LATEST_MAX`] requests each, they take half a megabyte.
+/// With [`LATEST_MAX`] requests each, they take about a megabyte.
 pub const KINDS_MAX: usize = 500;
 /// Requests of one kind.
 pub const LATEST_MAX: usize = 16;
 /// Requests of one kind and one connection.
 const OF_CONNECTION_MAX: usize = 4;
+/// Requests of one kind that keep their error.
+pub const ERRORS_MAX: usize = 4;
+const ERROR_BYTES_MAX: usize = 300;
 /// Kinds whose names a caller has made up.
 const UNKNOWN_STAGES_MAX: usize = 32;
 
@@ -73,7 +76,7 @@ pub struct Failures {
     pub latest: VecDeque<FailedRequest>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct FailedRequest {
     pub at_ms: u64,
     /// None for publishes.
@@ -82,6 +85,13 @@ pub struct FailedRequest {
     pub request: Option<RequestId>,
     /// How long the call took. None if there was none.
     pub duration_ms: Option<u64>,
+    /// Empty if the reason says all.
+    pub error: Box<str>,
+}
+
+/// As much of an error as is kept.
+pub fn excerpt(error: &str) -> Box<str> {
+    error[..error.floor_char_boundary(ERROR_BYTES_MAX)].into()
 }
 
 impl FailureLog {
@@ -134,6 +144,9 @@ impl Failures {
             self.latest.pop_front();
         }
         self.latest.push_back(request);
+        if let Some(older) = self.latest.iter_mut().nth_back(ERRORS_MAX) {
+            older.error = Box::default();
+        }
         self.count += 1;
     }
 }
@@ -180,6 +193,8 @@ mod tests {
         let (_, failures) = log.iter().next().expect("a kind");
         assert_eq!((failures.count, failures.latest.len()), (100, LATEST_MAX));
         assert_eq!(failures.latest.front().map(|request| request.at_ms), Some(84));
+        let bytes: usize = failures.latest.iter().map(|request| request.error.len()).sum();
+        assert_eq!(bytes, ERRORS_MAX * ERROR_BYTES_MAX);
     }
 
     fn kind(route: &str) -> FailureKind {
@@ -198,6 +213,7 @@ mod tests {
             connection: Some(ConnectionId::from_random([client; ConnectionId::BYTES])),
             request: Some(RequestId::from_random([7; 11])),
             duration_ms: Some(5),
+            error: excerpt(&"€".repeat(1000)),
         }
     }
 }

@@ -17,12 +17,13 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
-use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::api::console::calls::Calls;
 use crate::api::hosts::{self, Hosts};
 use crate::config::Config;
-use crate::config::api::{StagePath, stage_paths};
+use crate::config::api::stage_paths;
+use crate::gateway::Gateway;
 
 /// The page loads nothing from other hosts, and no other page can embed it. It may connect to any WebSocket, so that
 /// operators can try their APIs.
@@ -34,29 +35,49 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("api", include_str!("page/api.js")),
     ("client", include_str!("page/client.js")),
     ("cluster", include_str!("page/cluster.js")),
+    ("connection", include_str!("page/connection.js")),
     ("connections", include_str!("page/connections.js")),
     ("console", include_str!("page/console.js")),
     ("dom", include_str!("page/dom.js")),
     ("failures", include_str!("page/failures.js")),
     ("groups", include_str!("page/groups.js")),
+    ("messages", include_str!("page/messages.js")),
     ("rates", include_str!("page/rates.js")),
     ("sign-in", include_str!("page/sign-in.js")),
 ];
 
 /// The addresses for the page's own client.
-#[derive(Debug, Clone, Serialize)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone)]
 pub(super) struct Endpoints {
     port: u16,
     is_secure: bool,
-    stages: Vec<StagePath>,
+    gateway: Arc<Gateway>,
 }
 
 impl Endpoints {
     /// `edge` is the address that clients connect to.
-    pub(super) fn new(edge: SocketAddr, config: &Config) -> Endpoints {
+    pub(super) fn new(edge: SocketAddr, config: &Config, gateway: Arc<Gateway>) -> Endpoints {
         let is_secure = config.edge.tls.is_some() && !config.edge.insecure;
-        Endpoints { port: edge.port(), is_secure, stages: stage_paths(&config.apis) }
+        Endpoints { port: edge.port(), is_secure, gateway }
+    }
+
+    fn now(&self) -> Value {
+        let stages = self.gateway.stages();
+        let names: Vec<_> =
+            stages.all().map(|own| [&*own.identity.api_id, &*own.identity.name]).collect();
+        let each = stages.all().zip(&names).zip(stage_paths(&names)).map(
+            |((stage, [api, name]), path)| {
+                json!({
+                    "api": api,
+                    "stage": name,
+                    "path": path,
+                    "isPlain": stage.accepts_plain_clients,
+                    "isHub": stages.for_hub_client(api).is_some_and(|hub| Arc::ptr_eq(hub, stage)),
+                    "hasWhoami": stage.routes.get("whoami").is_some(),
+                })
+            },
+        );
+        json!({ "port": self.port, "isSecure": self.is_secure, "stages": each.collect::<Value>() })
     }
 }
 
@@ -83,7 +104,7 @@ pub(super) fn router(services: Router, hosts: Hosts, endpoints: Endpoints) -> Ro
         .route("/console/console.css", file("text/css", include_str!("page/console.css")))
         .route("/console/icon.svg", file("image/svg+xml", include_str!("page/icon.svg")))
         .merge(scripts)
-        .route("/console/endpoints", get(move || async move { Json(endpoints) }))
+        .route("/console/endpoints", get(move || async move { Json(endpoints.now()) }))
         .route("/console/call/{service}/{method}", post(call))
         .with_state(Arc::new(Calls::new(services)))
         .layer(from_fn_with_state(hosts, hosts::check))

@@ -48,3 +48,12 @@ impl Api {
         is_unnoticed.then(|| Fault::new(format!("apis.{}.stages.{name}", self.id), rule))
     }
 }
+
+/// Where plain clients connect to each API's stage. One whose name is unique needs no API ID in its path.
+pub fn stage_paths(stages: &[[&str; 2]]) -> Vec<String> {
+    let path = |[api, stage]: &[&str; 2]| {
+        let is_unique = stages.iter().filter(|[_, name]| name == stage).count() == 1;
+        if is_unique { format!("/{stage}") } else { format!("/{api}/{stage}") }
+    };
+    stages.iter().map(path).collect()
+}

@@ -9,30 +9,10 @@ mod limits;
 mod mapping;
 mod mock;
 mod model;
-mod topics;
-mod variables;
-
-/// Where clients connect to a stage.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct StagePath {
-    pub api: Arc<str>,
-    pub stage: Arc<str>,
-    pub path: String,
-}
-
-/// All stages. One whose name is unique needs no API ID in its path.
-pub fn stage_paths(apis: &[Arc<Api>]) -> Vec<StagePath> {
-    let all = || apis.iter().flat_map(|api| api.stages.keys().map(move |stage| (api, stage)));
-    let path = |(api, stage): (&Arc<Api>, &Arc<str>)| {
-        let is_unique = all().filter(|(_, name)| *name == stage).count() == 1;
-        let path = if is_unique { format!("/{stage}") } else { format!("/{}/{stage}", api.id) };
-        StagePath { api: api.id.clone(), stage: stage.clone(), path }
-    };
-    all().map(path).collect()
-}
-
 #[cfg(test)]
 mod tests;
+mod topics;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -56,7 +36,7 @@ use crate::config::api::authorizer::RawAuthorizer;
 pub use crate::config::api::authorizer::{
     AuthorizerSettings, AuthorizerTarget, JwtAuthorizerSettings,
 };
-pub use crate::config::api::client_kinds::{ClientKind, HUB_STAGE};
+pub use crate::config::api::client_kinds::{ClientKind, HUB_STAGE, stage_paths};
 use crate::config::api::integration::RawIntegration;
 pub(super) use crate::config::api::integration::http_uri;
 pub use crate::config::api::integration::{

@@ -87,6 +87,7 @@ fn rule_of(method: Method) -> (Senders, Claim) {
         | Method::Status
         | Method::Drain
         | Method::Tail
+        | Method::Groups
         | Method::Failures => (Senders::Members, Claim::None),
     }
 }

@@ -1,4 +1,6 @@
 // Uses the console as an operator does. Ends with an error if anything is not as expected.
+import assert from "node:assert/strict";
+
 import { end, fitsOnPhone, open, picture, write } from "../browser.mjs";
 
 const logged = (page, text) => page.locator("ol.log pre", { hasText: text }).first();
@@ -12,6 +14,10 @@ await client.getByRole("button", { name: "Connect" }).click();
 await client.getByText("connected", { exact: true }).waitFor();
 await client.getByRole("button", { name: "Send" }).click();
 await operator.getByText(/0\.[1-9] received per second/).waitFor();
+// The chart of a new page has what happened before.
+const late = await open("");
+await late.waitForFunction(() => /,2( |$)/.test(document.querySelector("polyline.received")?.getAttribute("points")));
+await late.close();
 const answer = await logged(client, "connectionId").textContent();
 const { connectionId } = JSON.parse(answer);
 await operator.locator(".tile", { hasText: "connections" }).first().getByText("1", { exact: true }).waitFor();
@@ -25,8 +31,8 @@ await logged(operator, "Is anybody there?").waitFor();
 await write(operator, "Message to the client", "Welcome!");
 await logged(client, "Welcome!").waitFor();
 await logged(operator, "Welcome!").waitFor();
-await picture(operator, "console-connection");
 await fitsOnPhone(operator);
+assert(operator.url().endsWith(`#connections?id=${connectionId}`), "the address names the connection");
 
 await operator.getByRole("link", { name: "Groups", exact: true }).click();
 await write(operator, "Message to 1 connection", "News for everyone");
@@ -34,9 +40,38 @@ await operator.getByText("Accepted for 1 connection.").waitFor();
 await logged(client, "News for everyone").waitFor();
 
 await operator.getByRole("link", { name: connectionId }).click();
-await operator.getByRole("button", { name: "Close" }).click();
+await operator.getByRole("button", { name: "Disconnect" }).click();
 await client.getByText("closed", { exact: true }).waitFor();
 await operator.getByText("This connection has ended.").waitFor();
+
+await client.getByLabel("Connect to").selectOption({ label: "hub dev" });
+await client.getByLabel("User").fill("ann");
+await client.getByLabel("Groups").fill("history-1 <b>plain");
+await client.getByRole("button", { name: "Connect" }).click();
+const hubId = JSON.parse(await logged(client, '"ann"').textContent()).connectionId;
+await operator.getByRole("link", { name: "Connections", exact: true }).click();
+await write(operator, "User", "bob");
+await operator.getByText("No connection matches.").waitFor();
+await write(operator, "User", "ann");
+await operator.getByRole("link", { name: hubId }).waitFor();
+await fitsOnPhone(operator, "console-phone");
+await operator.getByRole("link", { name: hubId }).click();
+await operator.reload();
+await operator.getByText("watching").waitFor();
+for (const [ackId, data] of ["Is anybody there?", "I have a question."].entries()) {
+  await write(client, "Message", JSON.stringify({ type: "sendToGroup", group: "history-1", dataType: "text", data, ackId }));
+  await operator.getByText(`sent · ack ${ackId}`).waitFor();
+}
+await operator.getByText("sent · group history-1 · from ann · text").first().waitFor();
+assert.equal(await logged(operator, "question").textContent(), "I have a question.");
+await picture(operator, "console-connection");
+
+await operator.getByRole("link", { name: "history-1" }).click();
+await operator.getByRole("row", { name: /^<b>plain 1 –$/ }).waitFor();
+await operator.getByRole("row", { name: /^history-1 1 2 messages/ }).waitFor();
+await logged(operator, "I have a question.").waitFor();
+await picture(operator, "console-groups", 620);
+await fitsOnPhone(operator);
 
 // Without a mouse: the first link is the third stop behind the brand and the first view.
 await operator.getByRole("link", { name: "Cluster", exact: true }).focus();

@@ -1,17 +1,19 @@
 //! A reader gets every message after its position, once and in order, or is told that it cannot.
 
+use posthorn_chaos::client::Client;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::readers::Rooms;
 use posthorn_chaos::reliable::{Member, await_copies, open};
 use posthorn_core::auth::hash::Sha256;
+use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::read_history_request::Start;
 use posthorn_proto::v1::{
-    AddToGroupsRequest, Audience, PublishManyRequest, PublishRequest, ReadHistoryRequest,
-    RemoveFromGroupsRequest,
+    AddToGroupsRequest, Audience, ListGroupsRequest, PublishManyRequest, PublishRequest,
+    ReadHistoryRequest, RemoveFromGroupsRequest,
 };
 use serde_json::{Value, json};
 use tokio_stream::StreamExt as _;
@@ -311,4 +313,60 @@ async fn the_largest_history_is_shortened_when_the_budget_is_used_up() {
         stage.cluster.metric(0, "posthorn_history_bytes").await.filter(|bytes| *bytes > 100_000.0)
     });
     assert!(bytes.await <= 1_000_000.0);
+}
+
+#[tokio::test]
+async fn empty_histories_displace_no_messages_and_a_client_that_gets_no_position_is_rejected() {
+    let stage = Stage::start_with(1, "", "history: { bytes_max: 30000 }").await;
+    stage.count("room-kept", 0..3).await;
+    for number in 0..200 {
+        stage.api(0).get(&format!("/dev/@groups/room-read-{number}/history")).await;
+    }
+    let join = async |groups: std::ops::Range<usize>| {
+        let groups: Vec<_> = groups.map(|number| format!("room-{number}")).collect();
+        Client::connect(&format!("{}?groups={}", stage.cluster.url(0), groups.join(","))).await
+    };
+    // Those without members make room.
+    let _member = join(0..5).await.unwrap();
+    let Err(tungstenite::Error::Http(refused)) = join(0..100).await else { panic!("accepted") };
+    assert_eq!(refused.status(), 503);
+    expect(&mut stage.client(0, "groups=room-kept&history_last=9").await, 0..3).await;
+}
+
+#[tokio::test]
+async fn an_event_source_with_too_many_histories_is_rejected() {
+    let stage = Stage::start(1).await;
+    let groups: Vec<_> = (0..33).map(|number| format!("room-{number}")).collect();
+    let events = stage.events(0, &format!("groups={}", groups.join(",")), "").await;
+    assert!(events.head.starts_with("HTTP/1.1 400"), "{}", events.head);
+}
+
+#[tokio::test]
+async fn operators_list_groups_with_their_members_and_histories() {
+    let stage = Stage::start(3).await;
+    let many: Vec<_> = (100..250).map(|number| format!("g{number}")).collect();
+    let _first = stage.client(0, &format!("groups=room-1,{}", many.join(","))).await;
+    let _second = stage.client(1, "groups=room-1,g200").await;
+    let _moving =
+        Member::with_claims(&stage.cluster, 2, &json!({ "webpubsub.group": ["room-1"] })).await;
+    await_copies(&stage.cluster, 1).await;
+    stage.count("room-1", 0..3).await;
+    stage.publish(0, "room-2?ends=true", "x").await;
+    let mut admin =
+        AdminServiceClient::connect(format!("http://{}", stage.cluster.node(1).at("api")))
+            .await
+            .unwrap();
+    let mut request =
+        ListGroupsRequest { api_id: "dev".into(), stage: "dev".into(), ..Default::default() };
+    let first = admin.list_groups(request.clone()).await.unwrap().into_inner();
+    request.page_token = first.next_page_token;
+    let second = admin.list_groups(request).await.unwrap().into_inner();
+    assert_eq!((first.groups.len(), &*second.next_page_token), (100, ""));
+    let listed = first.groups.into_iter().chain(second.groups).map(|group| {
+        (group.name, group.connections, group.history.map(|own| (own.messages, own.has_ended)))
+    });
+    let plain = many.iter().map(|name| (name.clone(), 1 + u64::from(name == "g200"), None));
+    let rooms =
+        [("room-1".to_owned(), 3, Some((3, false))), ("room-2".to_owned(), 0, Some((1, true)))];
+    assert_eq!(listed.collect::<Vec<_>>(), plain.chain(rooms).collect::<Vec<_>>());
 }

@@ -5,7 +5,7 @@ import { askForToken, token } from './sign-in.js';
 
 const REFRESH_MS = 2000;
 
-/** The addresses for clients. */
+/** The addresses for clients, as they were when the page was loaded. */
 export const endpoints = await (await fetch('endpoints')).json();
 /** Aborted when another view is shown. */
 export let shown = new AbortController();

@@ -32,6 +32,11 @@ export function duration(ms) {
   return `${Math.max(Math.floor(ms / 1000 / seconds), 0)} ${unit}`;
 }
 
+export const size = (bytes) => (bytes < 10_240 ? `${count(bytes)} B` : `${count(Math.round(bytes / 1024))} KiB`);
+
+/** The address of a view. Empty parameters are omitted. */
+export const addressOf = (view, parameters) => `#${view}?${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value))}`;
+
 export const ago = (ms) => `${duration(Date.now() - ms)} ago`;
 
 /** The time of day, and the date unless it is today. */
@@ -44,14 +49,18 @@ export function clock(ms) {
 
 export const field = (label, name, properties = {}) => h('label', { class: properties.class }, label, h('input', { name, ...properties, class: undefined }));
 
-export const select = (label, name, options, properties = {}) => h('label', {}, label,
-  h('select', { name, ...properties }, options.map(([value, text]) => h('option', { value }, text))));
+export const select = (label, name, options, { chosen, ...properties } = {}) => h('label', {}, label,
+  h('select', { name, ...properties }, options.map(([value, text]) => h('option', { value, selected: value === chosen }, text))));
 
 export const button = (text, act, properties = {}) => h('button', { type: 'button', onclick: act, ...properties }, text);
 
-export const table = (names, rows, empty) => h('div', { class: 'table' }, rows.length
-  ? h('table', {}, h('thead', {}, h('tr', {}, names.map((name) => h('th', {}, name)))), h('tbody', {}, rows))
-  : h('p', { class: 'empty' }, empty));
+/** On a phone, each row is a card, and each cell shows the name of its column. */
+export function table(names, rows, empty) {
+  for (const row of rows) names.forEach((name, place) => { row.children[place].dataset.name = name; });
+  return h('div', { class: 'table' }, rows.length
+    ? h('table', {}, h('thead', {}, h('tr', {}, names.map((name) => h('th', {}, name)))), h('tbody', {}, rows))
+    : h('p', { class: 'empty' }, empty));
+}
 
 export const cells = (...values) => h('tr', {}, values.map((value) => h('td', {}, value)));
 
@@ -59,12 +68,12 @@ export const cells = (...values) => h('tr', {}, values.map((value) => h('td', {}
 export const facts = (values) => h('dl', {}, Object.entries(values).filter(([, value]) => value !== undefined && value !== '')
   .map(([name, value]) => [h('dt', {}, name), h('dd', {}, value)]));
 
-/** A list of events, and a function that adds one. */
+/** A list of events, and a function that adds one. `about` follows its name, and `text` has its own lines. */
 export function log() {
   const list = h('ol', { class: 'log', 'aria-live': 'polite', tabindex: 0, 'aria-label': 'Messages' });
-  const add = (time, what, text = '', kind = '') => {
+  const add = (time, what, { about, text = '' }, kind = '') => {
     const isAtEnd = list.scrollHeight - list.scrollTop - list.clientHeight < 40;
-    list.append(h('li', { class: kind }, clock(time), h('span', { class: 'what' }, what), h('pre', {}, text)));
+    list.append(h('li', { class: kind }, clock(time), h('span', { class: 'what' }, [what, about].filter(Boolean).join(' · ')), h('pre', {}, text)));
     if (list.childElementCount > LINES_MAX) list.firstElementChild.remove();
     if (isAtEnd) list.scrollTop = list.scrollHeight;
   };

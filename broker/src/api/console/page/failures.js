@@ -6,7 +6,7 @@ import { ago, cells, clock, count, field, h, redraw, select, table } from './dom
 const REASONS = {
   TIMED_OUT: 'The backend did not answer in time',
   UNREACHABLE: 'The backend could not be called',
-  INTERRUPTED: 'The call was interrupted',
+  INTERRUPTED: 'The call failed',
   FUNCTION_ERROR: 'The function failed',
   INVALID_RESPONSE: 'The response is invalid or too large',
   QUEUE_FULL: 'Too many calls at once',
@@ -28,16 +28,16 @@ function entry(failure, opened) {
   const { apiId, stage, route, integrationId, requests } = failure;
   const key = keyOf(failure);
   const onToggle = ({ target }) => (target.open ? opened.add(key) : opened.delete(key));
-  const rows = requests.map(({ atMs, nodeId, connectionId, requestId, durationMs }) => cells(
+  const rows = requests.map(({ atMs, nodeId, connectionId, requestId, durationMs, error }) => cells(
     clock(atMs), h('a', { id: `${requestId}${connectionId}`, class: 'code', href: `#connections?id=${connectionId}` }, connectionId),
-    h('span', { class: 'code' }, requestId || '–'), nodeId, durationMs === undefined ? '–' : `${count(durationMs)} ms`));
+    h('span', { class: 'code' }, requestId || '–'), nodeId, durationMs === undefined ? '–' : `${count(durationMs)} ms`, h('span', { class: 'text' }, error || '–')));
   return h('details', { open: opened.has(key), ontoggle: onToggle },
     h('summary', { id: key },
       h('b', {}, route ?? 'no route'),
-      h('span', { class: 'reason' }, reasonOf(failure)),
+      h('span', { class: 'reason' }, h('div', {}, reasonOf(failure)), h('code', {}, requests[0].error)),
       h('span', { class: 'faint' }, [`${apiId} / ${stage}`, integrationId].filter(Boolean).join(' · ')),
       h('span', { class: 'faint' }, `${count(failure.count)} ×, ${ago(requests[0].atMs)}`)),
-    table(['Time', 'Connection', 'Request ID', 'Node', 'Duration'], rows));
+    table(['Time', 'Connection', 'Request ID', 'Node', 'Duration', 'Error'], rows));
 }
 
 export function showFailures(view, parameters) {
@@ -65,9 +65,9 @@ export function showFailures(view, parameters) {
   });
   const apis = [...new Set(endpoints.stages.map(({ api }) => api))];
   view.replaceChildren(h('h1', {}, 'Failures'),
-    h('p', { class: 'faint' }, 'Clients get the request ID with the error. Your backend and the log have it, too.'),
+    h('p', { class: 'faint' }, 'Plain clients get the request ID with the error. Your backend and the log have it, too.'),
     h('form', { class: 'row', onsubmit: search },
-      field('Request, connection, integration or reason', 'text', { class: 'wide', value: filter.text }),
+      field('Request, connection, integration, reason or error', 'text', { class: 'wide', value: filter.text }),
       select('API', 'apiId', [['', 'all'], ...apis.map((api) => [api, api])]),
       field('Route', 'route', { size: 12 }), h('button', { class: 'main' }, 'Search')), list);
   return repeat(refresh);

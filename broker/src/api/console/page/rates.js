@@ -1,32 +1,18 @@
-// Messages per second, from the totals that nodes report.
+// Messages per second, from the counts that nodes keep.
 
 import { count, h } from './dom.js';
 
-const SAMPLES_MAX = 150;
+/** As in `NodeStatus.recent_messages`. */
+const [SAMPLES, SAMPLE_S] = [150, 2];
+/** The legend shows the average of this many. */
+const LATEST = 5;
 const [WIDTH, HEIGHT] = [600, 60];
-/** The latest last. Kept while other views are shown. */
-const samples = [];
-/** The last totals of each node. */
-let known = new Map();
 
-/** Adds the rates since the last call, and returns all. */
-export function ratesOf(nodes) {
-  const sample = { received: 0, sent: 0 };
-  const next = new Map();
-  for (const { nodeId, incarnation, uptimeMs, messagesReceived, messagesSent } of nodes) {
-    const before = known.get(nodeId);
-    next.set(nodeId, { incarnation, uptimeMs, messagesReceived, messagesSent });
-    // A node that has restarted counts from zero.
-    const seconds = before?.incarnation === incarnation && (uptimeMs - before.uptimeMs) / 1000;
-    if (!(seconds > 0)) continue;
-    sample.received += (messagesReceived - before.messagesReceived) / seconds;
-    sample.sent += (messagesSent - before.messagesSent) / seconds;
-  }
-  samples.push(sample);
-  known = next;
-  if (samples.length > SAMPLES_MAX) samples.shift();
-  return samples;
-}
+/** The rates of all nodes together, the latest last. */
+export const ratesOf = (nodes) => Array.from({ length: SAMPLES }, (_, place) => {
+  const sum = (name) => nodes.reduce((total, node) => total + (node.recentMessages.at(place - SAMPLES)?.[name] ?? 0), 0) / SAMPLE_S;
+  return { received: sum('received'), sent: sum('sent') };
+});
 
 function svg(tag, properties, ...children) {
   const element = document.createElementNS('http://www.w3.org/2000/svg', tag);
@@ -40,12 +26,14 @@ const perSecond = (rate) => (rate < 10 ? rate.toFixed(1) : count(Math.round(rate
 export function drawRates(rates) {
   const most = Math.max(1, ...rates.flatMap(({ received, sent }) => [received, sent]));
   const line = (name) => {
-    const x = (place) => WIDTH * (1 - (rates.length - 1 - place) / (SAMPLES_MAX - 1));
+    const x = (place) => WIDTH * place / (SAMPLES - 1);
     const y = (rate) => HEIGHT - 2 - (HEIGHT - 4) * rate / most;
     return svg('polyline', { class: name, points: rates.map((rate, place) => `${x(place)},${y(rate[name])}`).join(' ') });
   };
-  const legend = (name) => h('span', { class: `legend ${name}` }, h('b', {}, perSecond(rates.at(-1)[name])), ` ${name} per second`);
+  const latest = (name) => rates.slice(-LATEST).reduce((sum, rate) => sum + rate[name], 0) / LATEST;
+  const legend = (name) => h('span', { class: `legend ${name}` }, h('b', {}, perSecond(latest(name))), ` ${name} per second`);
   return h('section', { class: 'card rates' },
     h('div', { class: 'row between' }, h('h2', {}, 'Messages in the last five minutes'), h('div', { class: 'row' }, legend('received'), legend('sent'))),
+    h('div', { class: 'faint scale' }, `${perSecond(most)} per second`),
     svg('svg', { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, line('received'), line('sent')));
 }

@@ -1,0 +1,102 @@
+// @ts-check
+// One connection, and its messages.
+
+import { act, call, onSubmit, repeat, stream } from './api.js';
+import { addressOf, ago, button, duration, facts, field, h, log, plural, redraw } from './dom.js';
+import { readable, textOf } from './messages.js';
+
+/** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
+
+/** @type {Record<string, string>} */
+const EVENTS = {
+  BEGAN: 'watching',
+  RECEIVED: 'received', HANDLED: 'handled', SENT: 'sent', REFUSED: 'rejected', PING_RECEIVED: 'Ping received', PONG_RECEIVED: 'Pong received',
+  PING_SENT: 'Ping sent', CLOSE_RECEIVED: 'Close received', CLOSE_SENT: 'Close sent', ENDED: 'ended', SUSPENDED: 'socket lost', RECOVERED: 'returned',
+};
+
+/** In the order of recognition: browsers also name those that they resemble. */
+const BROWSERS = { Edg: 'Edge', OPR: 'Opera', Firefox: 'Firefox', Chrome: 'Chrome', Version: 'Safari' };
+
+/**
+ * A short name for a client.
+ * @param {string} userAgent
+ */
+export function clientOf(userAgent) {
+  for (const [name, browser] of Object.entries(BROWSERS)) {
+    const version = userAgent.match(`${name}/(\\d+)`)?.[1];
+    if (version) return `${browser} ${version}`;
+  }
+  return userAgent.split(' ')[0] || '–';
+}
+
+/** @param {Answer} event */
+function describeEvent(event) {
+  const { about, text } = event.isBinary ? { about: plural(event.bytes, 'binary byte') } : readable(textOf(event.payload));
+  const parts = [
+    event.route && `route ${event.route}`, about, event.status && `status ${event.status}`,
+    event.latencyUs && `${(event.latencyUs / 1000).toFixed(1)} ms`, event.error, event.closeCode && `code ${event.closeCode}`, event.closeReason, event.cause,
+  ];
+  return { about: parts.filter(Boolean).join(' · '), text };
+}
+
+/** @param {Answer} connection */
+function details({ apiId, stage, sourceIp, userAgent, nodeId, connectedAtMs, lastActiveAtMs, userId, groups, session }) {
+  const standby = session?.standbyNodeId;
+  return facts({
+    API: `${apiId} / ${stage}`,
+    User: userId,
+    Groups: groups.length ? groups.map((/** @type {string} */ group) => [h('a', { href: addressOf('groups', { api: apiId, stage, group }) }, group), ' ']) : undefined,
+    Node: standby === undefined ? nodeId : `${nodeId}, with a copy at node ${standby}`,
+    Client: h('span', { title: userAgent }, userAgent ? `${clientOf(userAgent)} at ${sourceIp}` : sourceIp),
+    Connected: ago(connectedAtMs),
+    'Last active': ago(lastActiveAtMs),
+    Session: session && [
+      session.awayMs === undefined ? 'connected' : h('b', { class: 'bad' }, `away for ${duration(session.awayMs)}`),
+      `, ${plural(session.unacknowledgedMessages, 'unacknowledged message')}`,
+    ],
+  });
+}
+
+/**
+ * Shows a connection until `open` is aborted.
+ * @param {string} connectionId
+ * @param {AbortController} open
+ * @param {() => void} hide
+ */
+export function connectionPanel(connectionId, open, hide) {
+  const { list, add } = log();
+  const known = h('div');
+  const watch = async () => {
+    try {
+      await stream('AdminService/Tail', { connectionId, payloads: true }, (/** @type {Answer} */ event) => {
+        const name = event.event.replace('TAIL_EVENT_', '');
+        const isFailed = event.error || event.status >= 400;
+        add(event.atMs, EVENTS[name] ?? name, describeEvent(event), isFailed ? 'failed' : name === 'SENT' ? 'sent' : '');
+      }, open.signal);
+    } catch (error) {
+      if (!open.signal.aborted) add(Date.now(), 'stopped', { text: /** @type {Error} */ (error).message }, 'failed');
+    }
+  };
+  const refresh = async () => {
+    try {
+      const { connection } = await call('ConnectionService/GetConnection', { connectionId });
+      redraw(known, details(connection));
+    } catch (error) {
+      if (/** @type {Answer} */ (error).code !== 'NotFound') throw error;
+      redraw(known, h('p', { class: 'bad' }, 'This connection has ended.'));
+    }
+  };
+  repeat(refresh, open);
+  watch();
+  const post = onSubmit(async (/** @type {Answer} */ { text }, /** @type {HTMLFormElement} */ form) => {
+    await call('ConnectionService/PostToConnection', { connectionId, text });
+    form.reset();
+  });
+  const close = () => confirm('Disconnect this client? It may connect again.') && act(() => call('ConnectionService/DeleteConnection', { connectionId }));
+  return h('section', { class: 'panel', 'aria-label': 'Connection' },
+    h('div', { class: 'row between' }, h('h2', { class: 'code' }, connectionId),
+      h('div', { class: 'row' }, h('a', { href: addressOf('failures', { text: connectionId }) }, 'Failures'), button('Disconnect', close, { class: 'danger' }),
+        button('✕', hide, { 'aria-label': 'Hide' }))), known,
+    h('h2', {}, 'Live messages'), list,
+    h('form', { class: 'row', onsubmit: post }, field('Message to the client', 'text', { class: 'wide', required: true }), h('button', { class: 'main' }, 'Post')));
+}
