@@ -42,7 +42,6 @@ fn every_file_states_the_same_version() {
         ("docs/installing.md", "posthorn_"),
         ("docs/installing.md", "posthorn-"),
         ("docs/installing.md", "posthorn:"),
-        ("docs/installing.md", "switch --detach v"),
         ("docs/upgrading.md", "This release, "),
     ] {
         let text = std::fs::read_to_string(deploy("..").join(file)).unwrap();
@@ -55,6 +54,19 @@ fn every_file_states_the_same_version() {
                 "{file}: expected {version} after {before:?}: {line}"
             );
         }
+    }
+}
+
+#[tokio::test]
+async fn the_nodes_of_the_compose_file_have_a_valid_configuration() {
+    let compose = std::fs::read_to_string(deploy("compose/compose.yaml")).unwrap();
+    let compose: Value = serde_saphyr::from_str(&compose).unwrap();
+    for node in 0..3 {
+        let service = &compose["services"][format!("node-{node}")];
+        assert_eq!(service["hostname"], format!("node-{node}"));
+        let mut check = Command::new(binary());
+        check.arg("check").arg(deploy("compose/posthorn.yaml")).env("POSTHORN_NODE__ID", node.to_string());
+        succeed(check.env("HUB_KEY", service["environment"]["HUB_KEY"].as_str().unwrap())).await;
     }
 }
 

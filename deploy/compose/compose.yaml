@@ -1,0 +1,34 @@
+# Three nodes behind one address, for development: `docker compose -f deploy/compose/compose.yaml up`.
+# Everyone on this machine may call the API. docs/deploying.md shows how to run Posthorn in production.
+name: posthorn
+
+x-node: &node
+  image: posthorn:compose
+  pull_policy: never
+  depends_on:
+    certificates: { condition: service_completed_successfully }
+  environment:
+    HUB_KEY: a-key-for-development-that-everyone-knows
+  volumes:
+    - ./posthorn.yaml:/etc/posthorn/posthorn.yaml:ro
+    - certificates:/certificates:ro
+
+services:
+  certificates:
+    image: posthorn:compose
+    build: { context: ../.., dockerfile: deploy/Dockerfile }
+    command: [certs, --cluster, dev, --days, "3650", --dir, /var/lib/posthorn/certs]
+    # At this path, a new volume belongs to the image's user.
+    volumes: ["certificates:/var/lib/posthorn"]
+  node-0: { <<: *node, hostname: node-0 }
+  node-1: { <<: *node, hostname: node-1 }
+  node-2: { <<: *node, hostname: node-2 }
+  front:
+    image: nginx:1.28-alpine
+    depends_on: [node-0, node-1, node-2]
+    volumes: ["./nginx.conf:/etc/nginx/nginx.conf:ro"]
+    # Clients; backends; the console.
+    ports: ["127.0.0.1:8080:8080", "127.0.0.1:8081:8081", "127.0.0.1:8082:8082"]
+
+volumes:
+  certificates:
