@@ -25,7 +25,7 @@ body:
     attributes:
       label: Version
       description: The output of `posthorn version`
-      placeholder: posthorn 0.2.0, protocol versions 1 to 1
+      placeholder: posthorn 0.3.0, protocol versions 1 to 2
     validations:
       required: true
   - type: textarea

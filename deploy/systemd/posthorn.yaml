@@ -23,6 +23,9 @@ principals:
   backend:
     permissions: ["chat/*/post", "chat/*/get", "chat/*/delete"]
     token_sha256: [SHA256_OF_BACKEND_TOKEN]
+  operator:
+    permissions: ["*/*/admin", "*/*/*"]
+    token_sha256: [SHA256_OF_OPERATOR_TOKEN]
   prometheus:
     permissions: ["*/*/admin"]
     token_sha256: [SHA256_OF_PROMETHEUS_TOKEN]

@@ -1,4 +1,4 @@
-# A cluster of one node, which only this machine can reach. docs/deploying.md shows the changes for three machines.
+# A cluster of one node, which only this machine can reach.
 node: { id: 0, data_dir: data }
 
 cluster:

@@ -140,7 +140,8 @@ pub struct EdgeSettings {
     /// Maximum number of a client's Pings and unsolicited Pongs per second. More close the connection with
     /// 1008.
     pub control_frames_per_s_max: Limit<u64>,
-    /// A connection without messages in either direction is closed with 1001 after this time.
+    /// A connection without messages in either direction is closed with 1001 after this time. By default, this and
+    /// `lifetime_s` do not apply to hubs and to server-sent events.
     pub idle_timeout_s: Limit<Seconds>,
     /// Maximum lifetime of a connection, even if it is busy. Then it is closed with 1001.
     pub lifetime_s: Limit<Seconds>,

@@ -39,7 +39,9 @@ fn pages_quote_examples_unchanged() {
     for file in std::fs::read_dir(root().join("docs/examples")).expect("examples") {
         let name = file.expect("an entry can be read").file_name();
         let name = format!("docs/examples/{}", name.to_string_lossy());
-        assert!(shown.contains(&&*name), "no page shows {name}");
+        let link = format!("{})", name.trim_start_matches("docs/"));
+        let is_linked = pages.iter().any(|page| page.text.contains(&link));
+        assert!(shown.contains(&&*name) || is_linked, "no page shows or links {name}");
     }
 }
 

@@ -178,6 +178,9 @@ impl Stage {
                 if command.starts_with("posthorn dev") {
                     command.push_str(&format!(" --ip {address}"));
                 }
+                if command == "posthorn init" {
+                    command.push_str(&format!(" --host {address}"));
+                }
                 if !command.starts_with("cargo build") && !command.starts_with("export PATH=") {
                     screen.type_line(&here(&command, address, ids)).await;
                 }
