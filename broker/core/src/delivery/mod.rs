@@ -218,7 +218,10 @@ impl<H: Host> Delivery<H> {
             Ok(own) => own,
             Err(place) => return place,
         };
-        if self.copies.has(id) || self.host.standing().known() != Some(holder) {
+        // A run that has left may not have told the standby of the end.
+        let standing = self.host.standing();
+        let own = if standby.is_some() { standing.run } else { standing.known() };
+        if self.copies.has(id) || own != Some(holder) {
             return Place::Moving { owner, standby };
         }
         // A connection that was taken over is registered before its copy is removed.

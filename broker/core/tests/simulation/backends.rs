@@ -67,9 +67,11 @@ impl Call {
         Some(audience)
     }
 
-    pub(crate) fn assert_in_time(&self, written: Duration) {
+    /// A node that a publish has not waited for may get it late, and then have other members.
+    pub(crate) fn assert_in_time(&self, id: ConnectionId, written: Duration) {
         if let (What::Send { expires: true, .. }, Some(at)) = (&self.what, self.succeeded_at) {
-            assert!(written <= at + TIME_TO_LIVE, "written after its time to live: {self:?}");
+            let is_late = written > at + TIME_TO_LIVE && self.clients.contains(&id);
+            assert!(!is_late, "written to {id} after its time to live: {self:?}");
         }
     }
 
@@ -259,7 +261,11 @@ impl World {
                     }
                 }
                 What::Send { .. } => {
-                    client.received.get(&id).into_iter().for_each(|at| call.assert_in_time(*at));
+                    client
+                        .received
+                        .get(&id)
+                        .into_iter()
+                        .for_each(|at| call.assert_in_time(*connection, *at));
                 }
                 What::Count => members += u64::from(living.contains(connection)),
                 _ if reached.rejected > 0 => (),

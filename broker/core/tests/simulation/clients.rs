@@ -189,7 +189,7 @@ impl World {
                 assert_eq!(json["group"], **group, "{id} is not told the group of {call:?}");
             }
         }
-        call.assert_in_time(written);
+        call.assert_in_time(id, written);
         self.coverage.count(Happened::Received);
     }
 
