@@ -60,7 +60,7 @@ pub enum Signature {
     Unverified,
 }
 
-/// What a token says about a client.
+/// The claims of a client's token.
 pub struct Grant<'a> {
     pub user: Option<&'a str>,
     pub groups: &'a [String],

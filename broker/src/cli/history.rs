@@ -20,7 +20,7 @@ pub(super) enum HistoryCommand {
     /// Print the messages that are kept, oldest first, each after its position.
     Read(ReadArguments),
     /// Delete all messages. A history that has ended can then continue.
-    Delete(HistoryArguments),
+    Delete(DeleteArguments),
 }
 
 #[derive(clap::Args)]
@@ -39,7 +39,16 @@ pub(super) struct ReadArguments {
 }
 
 #[derive(clap::Args)]
-pub(super) struct HistoryArguments {
+pub(super) struct DeleteArguments {
+    #[command(flatten)]
+    history: HistoryArguments,
+    /// Print JSON: `deleted`.
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(clap::Args)]
+struct HistoryArguments {
     #[command(flatten)]
     api: ApiArguments,
     /// The ID of the API.
@@ -93,12 +102,12 @@ async fn read(ReadArguments { history, after, last, json }: ReadArguments) -> Re
     }
 }
 
-async fn delete(history: &HistoryArguments) -> Result<Exit, Exit> {
+async fn delete(DeleteArguments { history, json }: &DeleteArguments) -> Result<Exit, Exit> {
     let access = history.api.connect().await?;
     let request = access.request(DeleteHistoryRequest { audience: Some(history.audience()) });
     let deleted = GroupServiceClient::new(access.channel).delete_history(request).await;
     deleted.map_err(|status| history.api.tell(&status))?;
-    print::line("deleted")?;
+    print::line(if *json { r#"{"deleted":true}"# } else { "deleted" })?;
     Ok(Exit::Success)
 }
 

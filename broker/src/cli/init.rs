@@ -12,12 +12,15 @@ use std::path::{Path, PathBuf};
 use posthorn_core::auth::hash::Sha256;
 use posthorn_core::gateway::address::is_host;
 use posthorn_core::ids::{ClusterName, NodeId};
+use serde_json::json;
 
 use crate::cli::{Exit, cluster_name, print};
 use crate::fabric::{Authority, DevAuthorityError};
 
 pub(super) const CONFIG: &str = "posthorn.yaml";
 const APIS: &str = "apis.yaml";
+const BACKEND_TOKEN: &str = "secrets/backend.token";
+const OPERATOR_TOKEN: &str = "secrets/operator.token";
 const HUB_KEY: &str = "secrets/hub.key";
 /// As long as the authority. Nobody has to renew them.
 const CERTIFICATE_DAYS: u16 = 3650;
@@ -38,6 +41,9 @@ pub(super) struct InitArguments {
     /// The name or IP address at which the others reach a machine. Repeat it for each.
     #[arg(long = "host", value_name = "HOST", value_parser = host)]
     hosts: Vec<String>,
+    /// Print JSON: `configs`, and the files `backend_token`, `operator_token` and `hub_key`.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +74,7 @@ pub(super) fn init(arguments: &InitArguments) -> Exit {
 
 /// Returns what to tell the user.
 fn write(
-    InitArguments { folder, name, nodes, hosts }: &InitArguments,
+    InitArguments { folder, name, nodes, hosts, json }: &InitArguments,
 ) -> Result<String, InitError> {
     let count = nodes.map_or(hosts.len().max(1), usize::from);
     let hosts: Vec<_> = match hosts.len() {
@@ -85,7 +91,7 @@ fn write(
     }
     let secret = |file: &str| keep(&folder.join(file), 0o600, random);
     let (backend, operator, hub_key) =
-        (secret("secrets/backend.token")?, secret("secrets/operator.token")?, secret(HUB_KEY)?);
+        (secret(BACKEND_TOKEN)?, secret(OPERATOR_TOKEN)?, secret(HUB_KEY)?);
     let apis = keep(&folder.join(APIS), 0o644, || Ok(apis(name)))?;
     let mut authority = Authority::kept_in(&folder.join("secrets/authority"), name)?;
     for node in 0..count {
@@ -94,6 +100,14 @@ fn write(
         keep(&own.join(APIS), 0o644, || Ok(apis.clone()))?;
         authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
         keep(&own.join(CONFIG), 0o644, || Ok(config(name, (node, &hosts), [&backend, &operator])))?;
+    }
+    if *json {
+        let [backend, operator, hub_key] = [BACKEND_TOKEN, OPERATOR_TOKEN, HUB_KEY]
+            .map(|file| folder.join(file).display().to_string());
+        let configs: Vec<_> =
+            (0..count).map(|node| folder_of(node).join(CONFIG).display().to_string()).collect();
+        let files = json!({ "configs": configs, "backend_token": backend, "operator_token": operator, "hub_key": hub_key });
+        return Ok(format!("{files}\n"));
     }
     let at = |file: &str| {
         folder.join(file).strip_prefix(".").unwrap_or(&folder.join(file)).display().to_string()
@@ -111,11 +125,11 @@ fn write(
         ),
     };
     Ok(format!(
-        "{}  the token of your backend\n{}  the token for the command line, the console and Prometheus\n\
-         {}  signs the tokens of clients: see `posthorn token`\n{next}\n",
-        at("secrets/backend.token "),
-        at("secrets/operator.token"),
-        at("secrets/hub.key       "),
+        "{}   the token of your backend\n{}  the token for the command line, the console and Prometheus\n\
+         {}         signs the tokens of clients: see `posthorn token`\n{next}\n",
+        at(BACKEND_TOKEN),
+        at(OPERATOR_TOKEN),
+        at(HUB_KEY),
     ))
 }
 

@@ -22,12 +22,15 @@ pub(super) struct TokenArguments {
     /// A group that the client is in from the start. Can be repeated.
     #[arg(long = "group", value_name = "NAME")]
     groups: Vec<String>,
-    /// What the client may do by itself, such as webpubsub.sendToGroup. Can be repeated.
+    /// A permission of the client, such as webpubsub.sendToGroup. Can be repeated.
     #[arg(long = "role", value_name = "ROLE")]
     roles: Vec<String>,
     /// How long the client can connect with it.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=525_600))]
     minutes: u32,
+    /// Print JSON: `token`.
+    #[arg(long)]
+    json: bool,
 }
 
 pub(super) fn token(arguments: &TokenArguments) -> Exit {
@@ -39,6 +42,9 @@ pub(super) fn token(arguments: &TokenArguments) -> Exit {
         }
     };
     match signed {
+        Ok(token) if arguments.json => {
+            print::json(&serde_json::json!({ "token": token })).err().unwrap_or(Exit::Success)
+        }
         Ok(token) => print::line(&token).err().unwrap_or(Exit::Success),
         Err(error) => {
             print::failure(&format!("{}: {error}", arguments.config.display()), None);

@@ -1,4 +1,4 @@
-//! What a client asks for in its request: an encoding, and earlier messages.
+//! The wishes in a client's request: an encoding, and earlier messages.
 
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::message::history::Replay;

@@ -65,7 +65,10 @@ async fn the_nodes_of_the_compose_file_have_a_valid_configuration() {
         let service = &compose["services"][format!("node-{node}")];
         assert_eq!(service["hostname"], format!("node-{node}"));
         let mut check = Command::new(binary());
-        check.arg("check").arg(deploy("compose/posthorn.yaml")).env("POSTHORN_NODE__ID", node.to_string());
+        check
+            .arg("check")
+            .arg(deploy("compose/posthorn.yaml"))
+            .env("POSTHORN_NODE__ID", node.to_string());
         succeed(check.env("HUB_KEY", service["environment"]["HUB_KEY"].as_str().unwrap())).await;
     }
 }

@@ -40,7 +40,7 @@ fn pages_quote_examples_unchanged() {
         let name = file.expect("an entry can be read").file_name();
         let name = format!("docs/examples/{}", name.to_string_lossy());
         let link = format!("{})", name.trim_start_matches("docs/"));
-        let is_linked = pages.iter().any(|page| page.text.contains(&link));
+        let is_linked = pages.iter().any(|page| page.prose.iter().any(|line| line.contains(&link)));
         assert!(shown.contains(&&*name) || is_linked, "no page shows or links {name}");
     }
 }

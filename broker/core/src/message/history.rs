@@ -20,7 +20,7 @@ pub struct Position {
     pub offset: u64,
 }
 
-/// What a message of a history carries besides its content.
+/// The facts that a message of a history carries besides its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
     pub position: Position,

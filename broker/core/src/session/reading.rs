@@ -47,7 +47,7 @@ impl Page {
     }
 }
 
-/// What a reader does next.
+/// A reader's next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
     Stop,

@@ -74,7 +74,7 @@ async fn a_node_of_a_cluster_with_another_name_is_rejected() {
 async fn nodes_without_a_common_protocol_version_report_the_reason() {
     let town = Town::new();
     let mut settings = town.settings(1);
-    settings.versions = ProtocolVersions { min: 2, max: 3 };
+    settings.versions = ProtocolVersions { min: 3, max: 4 };
     let (one, two) = (Node::start(settings), town.start(2));
     let error = one.call(&two.peer(), ECHO, "").await.unwrap_err();
     let CallError::Unreachable(DialError::RefusedByPeer(cause, reason)) = error else {
@@ -83,7 +83,7 @@ async fn nodes_without_a_common_protocol_version_report_the_reason() {
     assert_eq!(cause, Some(RefusalCause::Version));
     assert_eq!(
         reason,
-        "no common protocol version: node 2 supports 1 to 1, node 1 supports 2 to 3"
+        "no common protocol version: node 2 supports 1 to 2, node 1 supports 3 to 4"
     );
     until("it was counted", || two.refused(RefusalCause::Version) > 0).await;
 
