@@ -1,5 +1,7 @@
 //! New IDs of requests and traces.
 
+use std::cell::RefCell;
+
 use posthorn_core::gateway::event::context::Request;
 use posthorn_core::gateway::event::ids::RequestId;
 use posthorn_core::trace::TraceContext;
@@ -17,13 +19,20 @@ pub fn x_ray_id(trace: Option<TraceContext>) -> String {
     if let Some(trace) = trace {
         return trace.to_x_ray();
     }
-    let random: String = random::<12>().iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("Root=1-{:08x}-{random}", epoch_ms() / 1000)
+    format!("Root=1-{:08x}-{:024x}", epoch_ms() / 1000, u128::from_le_bytes(random()) >> 32)
 }
 
-/// Random bits for request IDs, which need not be unguessable. All zeros if the system provides none.
+/// Random bits for request IDs, which need not be unguessable or secret. All zeros if the system provides none.
 pub fn random<const N: usize>() -> [u8; N] {
-    let mut bits = [0; N];
-    let _ = getrandom::fill(&mut bits);
-    bits
+    thread_local! {
+        /// The bits of many IDs, from one system call.
+        static UNUSED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    }
+    UNUSED.with_borrow_mut(|unused| {
+        if unused.len() < N {
+            unused.resize(N * 64, 0);
+            let _ = getrandom::fill(unused);
+        }
+        std::array::from_fn(|_| unused.pop().unwrap_or(0))
+    })
 }

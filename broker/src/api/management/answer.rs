@@ -15,8 +15,8 @@ use tonic::Code;
 
 use crate::api::status::ApiError;
 use crate::auth::callers::{TokenFault, seconds_of};
-use crate::clock;
 use crate::gateway::Found;
+use crate::ids;
 
 pub(super) const ERROR_TYPE: &str = "x-amzn-errortype";
 /// How much of a malformed connection ID the response repeats.
@@ -278,16 +278,11 @@ fn response(status: StatusCode, body: String, request: RequestId) -> Response {
 /// Headers with the request's ID, which access logs contain as well. The ID grants no access, so it
 /// may be predictable if the system has no random bits.
 fn names_of_request(request: RequestId) -> [(HeaderName, String); 3] {
-    let mut bits = [0; 28];
-    let _ = getrandom::fill(&mut bits);
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    // Version and variant of the UUID (RFC 9562 section 5.4).
-    bits[6] = bits[6] & 0x0f | 0x40;
-    bits[8] = bits[8] & 0x3f | 0x80;
-    let (uuid, trace) = bits.split_at(16);
-    let groups = [&uuid[..4], &uuid[4..6], &uuid[6..8], &uuid[8..10], &uuid[10..]];
-    let uuid = groups.map(hex).join("-");
-    let trace = format!("Root=1-{:08x}-{}", clock::epoch_ms() / 1000, hex(trace));
+    let [first, second, third, fourth, last] =
+        [32, 16, 12, 14, 48].map(|bits| u64::from_le_bytes(ids::random()) >> (64 - bits));
+    // With the version and the variant of a UUID (RFC 9562 section 5.4).
+    let uuid = format!("{first:08x}-{second:04x}-4{third:03x}-{:04x}-{last:012x}", fourth | 0x8000);
+    let trace = ids::x_ray_id(None);
     [
         (HeaderName::from_static("x-amzn-requestid"), uuid),
         (HeaderName::from_static("x-amz-apigw-id"), request.to_string()),
