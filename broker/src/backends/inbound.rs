@@ -507,7 +507,7 @@ pub fn reply_error(in_flight: &InFlight, metrics: &RouteMetrics, frame: ErrorFra
 }
 
 /// Shows a received message to observers.
-fn show_received(handle: &ConnectionHandle, message: &Message, route: Option<&str>) {
+pub fn show_received(handle: &ConnectionHandle, message: &Message, route: Option<&str>) {
     handle.attachment.tails.show(|with_payload| TailEventKind::Received {
         message: MessagePreview::of(message, with_payload),
         route: route.map(Into::into),

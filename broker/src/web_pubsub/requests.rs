@@ -42,6 +42,10 @@ impl Requests {
             Ok(frame) => frame,
             Err(error) => return close(handle, error.close_code(), &error.to_string()),
         };
+        // The others are shown with their route.
+        if !matches!(frame, ClientFrame::Event { .. } | ClientFrame::Invoke { .. }) {
+            show_received(handle, &in_flight.message, None);
+        }
         let Some(ack) = Ack::begin(handle, hub, ack_id_of(&frame)) else { return };
         if is_for_group(&frame) && !is_within_rate(stages, handle) {
             return match frame {

@@ -132,6 +132,8 @@ async fn failures_are_listed_with_the_request_ids_of_clients() {
         (&[request_id][..], &[2][..]),
         (&["--route", "closed", &id], &[2]),
         (&["UNREACH"], &[2]),
+        // Only its error has this.
+        (&["refused"], &[2]),
         (&["--api-id", "chat", "--stage", "dev"], &[0, 1, 2]),
         (&["--stage", "prod"], &[]),
         (&["a secret"], &[]),

@@ -44,7 +44,7 @@ struct Own {
     renewal: Option<bool>,
     /// Since when publishes have been counted, and their number.
     demand: Option<(BootTime, usize)>,
-    /// What runs have announced, with the number of synchronizations that had begun by then.
+    /// The announcements of runs, with the number of synchronizations that had begun by then.
     announced: BTreeMap<TopicId, (BTreeSet<NodeRun>, u64)>,
     synchronizations: u64,
 }

@@ -32,7 +32,7 @@ struct Watched {
 /// A result that the first of several events takes.
 pub(super) struct Once<T>(Arc<Mutex<Option<T>>>);
 
-/// What to do for the open requests if their run turns out to be silent.
+/// The steps to take for the open requests if their run turns out to be silent.
 #[derive(Default)]
 pub(super) struct Hooks(Mutex<(u64, BTreeMap<Expected, BoxThen<()>>)>);
 

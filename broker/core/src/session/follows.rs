@@ -10,7 +10,7 @@ use crate::message::topic::{Audience, TopicId};
 #[derive(Default)]
 pub struct Follows {
     pub(super) by_topic: BTreeMap<TopicId, Follow>,
-    /// What the client has asked for. A position is removed when it is used.
+    /// The client's wish. A position is removed when it is used.
     pub wish: Replay,
 }
 

@@ -70,7 +70,7 @@ pub struct Client {
     pub subscriptions: BTreeSet<Arc<str>>,
 }
 
-/// What a client asks for in the request that opens its connection.
+/// The wishes of a client in the request that opens its connection.
 #[derive(Default, Clone)]
 pub struct Wishes {
     pub encoding: Option<&'static dyn Protocol>,

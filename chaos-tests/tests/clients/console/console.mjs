@@ -16,7 +16,8 @@ await client.getByRole("button", { name: "Send" }).click();
 await operator.getByText(/0\.[1-9] received per second/).waitFor();
 // The chart of a new page has what happened before.
 const late = await open("");
-await late.waitForFunction(() => /,2( |$)/.test(document.querySelector("polyline.received")?.getAttribute("points")));
+const heights = (await late.locator("polyline.received").getAttribute("points")).match(/,\S+/g);
+assert.equal(new Set(heights).size, 2, "one message, and none before");
 await late.close();
 const answer = await logged(client, "connectionId").textContent();
 const { connectionId } = JSON.parse(answer);
@@ -63,6 +64,7 @@ for (const [ackId, data] of ["Is anybody there?", "I have a question."].entries(
   await operator.getByText(`sent · ack ${ackId}`).waitFor();
 }
 await operator.getByText("sent · group history-1 · from ann · text").first().waitFor();
+await operator.getByText("received · group history-1 · text").first().waitFor();
 assert.equal(await logged(operator, "question").textContent(), "I have a question.");
 await picture(operator, "console-connection");
 
