@@ -192,11 +192,11 @@ tests:
     interval: 15s
     input_series:
       - *scraped
-      - { series: 'posthorn_directory_orphans_oldest_seconds{job="posthorn",instance="0"}', values: '0+15x39' }
+      - { series: 'posthorn_directory_orphans_oldest_seconds{job="posthorn",instance="0"}', values: '0+15x60' }
     promql_expr_test:
-      - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 5m, exp_samples: [] }
+      - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: [] }
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
-        eval_time: 8m
+        eval_time: 13m
         exp_samples: [{ labels: '{alertname="PosthornDisconnectsPending",severity="ticket"}', value: 1 }]
 
   - name: PosthornCommitsSlow

@@ -252,12 +252,12 @@ spec:
       - alert: PosthornDisconnectsPending
         annotations:
           description: Backends still consider these clients connected. The calls are
-            given up after ten minutes by default.
+            repeated for cluster.disconnect_retry_max_s.
           runbook: docs/runbook.md#posthorndisconnectspending
           summary: $disconnect calls in {{ or $labels.installation $labels.job }} have
             been pending for {{ $value | humanizeDuration }}
         expr: max by (job, installation) (posthorn_directory_orphans_oldest_seconds) >
-          300
+          600
         for: 1m
         labels:
           severity: ticket

@@ -148,12 +148,12 @@ groups:
           runbook: docs/runbook.md#posthornelections
       - alert: PosthornDisconnectsPending
         expr: >-
-          max by (job, installation) (posthorn_directory_orphans_oldest_seconds) > 300
+          max by (job, installation) (posthorn_directory_orphans_oldest_seconds) > 600
         for: 1m
         labels: { severity: ticket }
         annotations:
           summary: '$disconnect calls in {{ or $labels.installation $labels.job }} have been pending for {{ $value | humanizeDuration }}'
-          description: 'Backends still consider these clients connected. The calls are given up after ten minutes by default.'
+          description: 'Backends still consider these clients connected. The calls are repeated for cluster.disconnect_retry_max_s.'
           runbook: docs/runbook.md#posthorndisconnectspending
       - alert: PosthornCommitsSlow
         expr: >-
