@@ -29,6 +29,10 @@ await operator.getByRole("link", { name: connectionId }).click();
 await operator.getByText("watching").waitFor();
 await write(client, "Message", '{"action":"echo","text":"Is anybody there?"}');
 await logged(operator, "Is anybody there?").waitFor();
+for (const [message, shown] of [['"group":{"toString":1},"data":1', "toString"], ['"data":[12345678901234567890]', "[12345678901234567890]"]]) {
+  await write(client, "Message", `{"type":"message","dataType":"json",${message}}`);
+  await logged(operator, shown).waitFor();
+}
 await write(operator, "Message to the client", "Welcome!");
 await logged(client, "Welcome!").waitFor();
 await logged(operator, "Welcome!").waitFor();

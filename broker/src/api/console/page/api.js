@@ -53,7 +53,7 @@ export async function stream(method, body, each, signal) {
     const lines = (rest + part.value).split('\n');
     rest = lines.pop();
     for (const line of lines.map((line) => JSON.parse(line))) {
-      if (line.error && line.code) throw new Error(line.error);
+      if (line.error && line.code) throw Object.assign(new Error(line.error), { code: line.code });
       each(line);
     }
   }

@@ -20,14 +20,18 @@ export function showClient(view) {
   const { list, add } = log();
   const ways = waysOf(endpoints.stages);
   const { signal } = shown;
+  const origin = `${endpoints.isSecure ? 'wss' : 'ws'}://${location.hostname}:${endpoints.port}`;
   let [socket, way] = [];
   const toggle = onSubmit(async ({ url, subprotocol, user, groups }) => {
     if (socket) return socket.close();
     const address = new URL(url);
-    if (way?.hub && !address.searchParams.has('access_token')) {
+    const mayHaveToken = () => address.host === new URL(origin).host || confirm(`Send a token of the hub to ${address.host}?`);
+    if (way?.hub && !address.searchParams.has('access_token') && mayHaveToken()) {
       const asked = { apiId: way.hub, userId: user, groups: words(groups), roles: HUB_ROLES, minutes: 1 };
       address.searchParams.set('access_token', (await call('AdminService/CreateClientToken', asked)).token);
     }
+    // Another click may have connected meanwhile.
+    if (socket) return;
     const connected = new WebSocket(address, words(subprotocol));
     socket = connected;
     signal.addEventListener('abort', () => connected.close());
@@ -49,7 +53,7 @@ export function showClient(view) {
   const ofHub = [field('User', 'user', { size: 8, value: 'operator' }), field('Groups', 'groups', { size: 10, value: 'room-1' })];
   const choose = (place) => {
     way = ways[place];
-    connect.elements.url.value = `${endpoints.isSecure ? 'wss' : 'ws'}://${location.hostname}:${endpoints.port}${way?.path ?? '/'}`;
+    connect.elements.url.value = origin + (way?.path ?? '/');
     connect.elements.subprotocol.value = way?.protocol ?? '';
     message.elements.text.value = way?.example ?? '';
     for (const label of ofHub) label.hidden = !way?.hub;

@@ -66,7 +66,9 @@ function details({ apiId, stage, sourceIp, userAgent, nodeId, connectedAtMs, las
 export function connectionPanel(connectionId, open, hide) {
   const { list, add } = log();
   const known = h('div');
+  let isWatching = false;
   const watch = async () => {
+    isWatching = true;
     try {
       await stream('AdminService/Tail', { connectionId, payloads: true }, (/** @type {Answer} */ event) => {
         const name = event.event.replace('TAIL_EVENT_', '');
@@ -74,20 +76,25 @@ export function connectionPanel(connectionId, open, hide) {
         add(event.atMs, EVENTS[name] ?? name, describeEvent(event), isFailed ? 'failed' : name === 'SENT' ? 'sent' : '');
       }, open.signal);
     } catch (error) {
-      if (!open.signal.aborted) add(Date.now(), 'stopped', { text: /** @type {Error} */ (error).message }, 'failed');
+      const { message, code } = /** @type {Answer} */ (error);
+      if (!open.signal.aborted) add(Date.now(), 'stopped', { text: message }, 'failed');
+      if (code === 'PermissionDenied') return;
     }
+    isWatching = false;
   };
   const refresh = async () => {
     try {
       const { connection } = await call('ConnectionService/GetConnection', { connectionId });
       redraw(known, details(connection));
+      // Also after the connection has moved to another node.
+      if (!isWatching && !open.signal.aborted) watch();
     } catch (error) {
       if (/** @type {Answer} */ (error).code !== 'NotFound') throw error;
       redraw(known, h('p', { class: 'bad' }, 'This connection has ended.'));
     }
   };
-  repeat(refresh, open);
   watch();
+  repeat(refresh, open);
   const post = onSubmit(async (/** @type {Answer} */ { text }, /** @type {HTMLFormElement} */ form) => {
     await call('ConnectionService/PostToConnection', { connectionId, text });
     form.reset();

@@ -26,7 +26,8 @@ async function pageOfUser({ user, api, stage, ip, node }) {
   const error = failed.length === lists.length ? failed[0] : failed.find(({ reason }) => reason.code !== 'PermissionDenied');
   if (error) throw error.reason;
   const connections = await Promise.all(lists.flatMap(({ value }) => value?.members ?? []).map(connectionOf));
-  return { connections: connections.filter((own) => own && fits(ip, own.sourceIp) && fits(node, own.nodeId)) };
+  const isCut = lists.some(({ value }) => value?.nextPageToken);
+  return { connections: connections.filter((own) => own && fits(ip, own.sourceIp) && fits(node, own.nodeId)), isCut };
 }
 
 export function showConnections(view, parameters) {
@@ -57,11 +58,11 @@ export function showConnections(view, parameters) {
   };
   const load = async (pageToken = '') => {
     const asked = filter;
-    const { connections, nextPageToken } = await (asked.user ? pageOfUser(asked) : pageOf(asked, pageToken));
+    const { connections, nextPageToken, isCut } = await (asked.user ? pageOfUser(asked) : pageOf(asked, pageToken));
     // An answer for a previous filter may arrive late.
     if (asked !== filter) return;
     rows = [...(pageToken ? rows : []), ...connections.map(row)];
-    list.replaceChildren(table(COLUMNS, rows, 'No connection matches.'));
+    list.replaceChildren(table(COLUMNS, rows, 'No connection matches.'), isCut ? h('p', { class: 'faint' }, 'This user has further connections.') : '');
     mark();
     more.hidden = !nextPageToken;
     more.onclick = () => act(() => load(nextPageToken));

@@ -71,7 +71,7 @@ export const facts = (values) => h('dl', {}, Object.entries(values).filter(([, v
 /** A list of events, and a function that adds one. `about` follows its name, and `text` has its own lines. */
 export function log() {
   const list = h('ol', { class: 'log', 'aria-live': 'polite', tabindex: 0, 'aria-label': 'Messages' });
-  const add = (time, what, { about, text = '' }, kind = '') => {
+  const add = (time, what, { about = '', text = '' }, kind = '') => {
     const isAtEnd = list.scrollHeight - list.scrollTop - list.clientHeight < 40;
     list.append(h('li', { class: kind }, clock(time), h('span', { class: 'what' }, [what, about].filter(Boolean).join(' · ')), h('pre', {}, text)));
     if (list.childElementCount > LINES_MAX) list.firstElementChild.remove();

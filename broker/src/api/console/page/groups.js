@@ -2,7 +2,7 @@
 
 import { act, call, endpoints, onSubmit } from './api.js';
 import { addressOf, button, cells, count, field, h, plural, select, size, table } from './dom.js';
-import { readable } from './messages.js';
+import { indented } from './messages.js';
 
 const HISTORY_SHOWN = 20;
 
@@ -16,7 +16,7 @@ async function historyOf(audience) {
   });
   const item = ({ position, fromUserId, text, json }) => h('li', {},
     h('span', { class: 'what' }, [position, fromUserId && `from ${fromUserId}`].filter(Boolean).join(' · ')),
-    h('pre', {}, readable(text ?? json ?? 'binary').text));
+    h('pre', {}, indented(text ?? json ?? 'binary')));
   return messages.length ? [h('h2', {}, 'Latest messages of the history'), h('ol', { class: 'log', tabindex: 0 }, messages.map(item))] : [];
 }
 
@@ -43,7 +43,7 @@ async function audiencePanel(audience) {
 
 export function showGroups(view, parameters) {
   const { prefix = '', group, user, ...named } = Object.fromEntries(parameters);
-  const chosen = Math.max(endpoints.stages.findIndex((own) => own.api === named.api && own.stage === named.stage), 0);
+  const chosen = named.api ? endpoints.stages.findIndex((own) => own.api === named.api && own.stage === named.stage) : 0;
   const search = onSubmit((values) => {
     const { api, stage } = endpoints.stages[values.stage];
     history.pushState(null, '', addressOf('groups', { api, stage, prefix: values.prefix, user: values.user.trim() }));
@@ -55,7 +55,7 @@ export function showGroups(view, parameters) {
       select('API and stage', 'stage', endpoints.stages.map(({ api, stage }, place) => [place, `${api} / ${stage}`]), { chosen }),
       field('Groups that begin with', 'prefix', { value: prefix }), field('User', 'user', { value: user }), h('button', { class: 'main' }, 'Show')),
     h('div', { class: 'split open even' }, h('div', {}, list, h('p', {}, more)), panel));
-  if (!endpoints.stages.length) return;
+  if (!endpoints.stages[chosen]) return list.replaceChildren(table([], [], 'There is no such stage.'));
   const { api, stage } = endpoints.stages[chosen];
   const rows = [];
   const load = async (pageToken = '') => {
