@@ -13,7 +13,7 @@ use posthorn_proto::v1::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use tracing::info;
 
 use crate::api::connections::id_of;
@@ -107,15 +107,8 @@ impl AdminService for Administration {
         let user = Some(&**user_id).filter(|user| !user.is_empty());
         let grant =
             Grant { user, groups, roles, minutes: if *minutes == 0 { 60 } else { *minutes } };
-        let token = stages
-            .hub_keys
-            .sign([&hub.api_id, &hub.name], &grant, epoch_ms() / 1000)
-            .map_err(|message| ApiError {
-                code: Code::FailedPrecondition,
-                reason: "NO_HUB_KEY",
-                message: message.to_owned(),
-                retry_after: None,
-            })?;
+        let token = stages.hub_keys.sign([&hub.api_id, &hub.name], &grant, epoch_ms() / 1000);
+        let token = token.map_err(ApiError::from)?;
         info!(caller = caller.name(), api = %hub.api_id, user, "an operator made a token for a client");
         Ok(Response::new(CreateClientTokenResponse { token }))
     }

@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::auth::callers::{Denied, Unauthenticated};
+use crate::auth::hubs::GrantError;
 use crate::operator::{OperatorError, TailError};
 
 const DOMAIN: &str = "posthorn";
@@ -99,6 +100,16 @@ impl From<DeliverError> for ApiError {
         let retry_after = matches!(error, DeliverError::TooSlow | DeliverError::Overloaded)
             .then_some(TOO_SLOW_RETRY);
         ApiError { code, reason, message: error.to_string(), retry_after }
+    }
+}
+
+impl From<GrantError> for ApiError {
+    fn from(error: GrantError) -> ApiError {
+        let (code, reason) = match error {
+            GrantError::NoKey => (Code::FailedPrecondition, "NO_HUB_KEY"),
+            GrantError::Invalid(_) => (Code::InvalidArgument, "INVALID_REQUEST"),
+        };
+        ApiError { code, reason, message: error.to_string(), retry_after: None }
     }
 }
 

@@ -45,6 +45,11 @@ pub struct HubClient {
     pub sends_to_group: Option<(String, bool)>,
 }
 
+impl Grant<'_> {
+    /// A year.
+    pub const MINUTES_MAX: u32 = 525_600;
+}
+
 impl HubClient {
     pub fn is_reliable(&self) -> bool {
         self.protocol.as_ref().is_some_and(|(protocol, _)| protocol.is_reliable())
@@ -66,6 +71,15 @@ pub struct Grant<'a> {
     pub groups: &'a [String],
     pub roles: &'a [String],
     pub minutes: u32,
+}
+
+/// Why no token was signed.
+#[derive(Debug, thiserror::Error)]
+pub enum GrantError {
+    #[error("no principal has `hub_keys` and the permission `connect` for this hub")]
+    NoKey,
+    #[error("{0}")]
+    Invalid(&'static str),
 }
 
 /// Why a client or a caller of a hub is rejected.
@@ -103,10 +117,18 @@ impl HubKeys {
         [api, stage]: [&str; 2],
         grant: &Grant<'_>,
         now_s: u64,
-    ) -> Result<String, &'static str> {
+    ) -> Result<String, GrantError> {
+        if grant.minutes > Grant::MINUTES_MAX {
+            return Err(GrantError::Invalid("minutes: must be at most 525,600"));
+        }
+        if !grant.groups.iter().all(|group| names::is_group(group)) {
+            return Err(GrantError::Invalid("groups: a name is blank or too long"));
+        }
+        if Permissions::from_roles(grant.roles.iter().map(|role| &**role)).is_err() {
+            return Err(GrantError::Invalid("roles: one is invalid, or there are too many"));
+        }
         let key = self.principals.iter().position(|own| own.may(Verb::Connect, api, stage));
-        let key =
-            key.ok_or("no principal has `hub_keys` and the permission `connect` for this hub")?;
+        let key = key.ok_or(GrantError::NoKey)?;
         let mut claims = json!({
             "aud": format!("https://posthorn/client/hubs/{api}"),
             "exp": now_s + u64::from(grant.minutes) * 60,

@@ -96,6 +96,7 @@ fn table_of(failures: &[Failure]) -> Table {
         "NODE",
         "CONNECTION",
         "REQUEST",
+        "ERROR",
     ]);
     for failure in failures {
         let reason = match failure.reason() {
@@ -114,6 +115,7 @@ fn table_of(failures: &[Failure]) -> Table {
             latest.node_id.to_string().into(),
             given(&latest.connection_id).into(),
             given(&latest.request_id).into(),
+            given(&latest.error).into(),
         ]);
     }
     table

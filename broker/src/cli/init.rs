@@ -1,23 +1,25 @@
 //! `posthorn init`: the files of a node that is safe to run, or a folder for each machine of a cluster.
 //!
-//! It never replaces a file. So a second run with more nodes keeps the keys, the tokens and the APIs of the first.
+//! It never replaces a file. So a run for several nodes in the folder of a single one keeps its keys, tokens and APIs.
 
 use std::fmt::Write as _;
-use std::fs::{self, OpenOptions};
+use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use posthorn_core::auth::hash::Sha256;
 use posthorn_core::gateway::address::is_host;
-use posthorn_core::ids::{ClusterName, NodeId};
+use posthorn_core::ids::{ClusterName, NodeId, NotAClusterName};
 use serde_json::json;
 
 use crate::cli::{Exit, cluster_name, print};
+use crate::config::Config;
 use crate::fabric::{Authority, DevAuthorityError};
 
 pub(super) const CONFIG: &str = "posthorn.yaml";
+const DEFAULT_NAME: &str = "chat";
 const APIS: &str = "apis.yaml";
 const BACKEND_TOKEN: &str = "secrets/backend.token";
 const OPERATOR_TOKEN: &str = "secrets/operator.token";
@@ -32,9 +34,9 @@ pub(super) struct InitArguments {
     /// The folder for the files. It is created if it does not exist.
     #[arg(value_name = "DIR", default_value = ".")]
     folder: PathBuf,
-    /// The name of the cluster and of its API.
-    #[arg(long, default_value = "chat", value_parser = api_name)]
-    name: ClusterName,
+    /// The name of the cluster and of its API. Default: that of the node in the folder, or chat.
+    #[arg(long, value_parser = api_name)]
+    name: Option<ClusterName>,
     /// Write a folder for each of this many machines. Without --host, they are for 127.0.0.1, 127.0.0.2 and so on.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=100))]
     nodes: Option<u8>,
@@ -50,6 +52,10 @@ pub(super) struct InitArguments {
 enum InitError {
     #[error("--nodes is {0}, but --host names {1} machines")]
     Hosts(usize, usize),
+    #[error("--host names {0} twice")]
+    SameHost(String),
+    #[error(transparent)]
+    Name(#[from] NotAClusterName),
     #[error("{} exists already: edit it, or choose another folder", .0.display())]
     Exists(PathBuf),
     #[error("{}: {error}", path.display())]
@@ -63,7 +69,8 @@ pub(super) fn init(arguments: &InitArguments) -> Exit {
         Ok(summary) => print::text(&summary).err().unwrap_or(Exit::Success),
         Err(error) => {
             print::failure(&error.to_string(), None);
-            if matches!(error, InitError::Hosts(..) | InitError::Exists(_)) {
+            if matches!(error, InitError::Hosts(..) | InitError::SameHost(_) | InitError::Exists(_))
+            {
                 Exit::Usage
             } else {
                 Exit::Failed
@@ -82,6 +89,11 @@ fn write(
         named if named == count => hosts.clone(),
         named => return Err(InitError::Hosts(count, named)),
     };
+    if let Some(twice) =
+        hosts.iter().enumerate().find(|(place, host)| hosts[..*place].contains(host))
+    {
+        return Err(InitError::SameHost(twice.1.clone()));
+    }
     let folder_of =
         |node| if count == 1 { folder.clone() } else { folder.join(format!("node-{node}")) };
     if let Some(taken) =
@@ -89,15 +101,24 @@ fn write(
     {
         return Err(InitError::Exists(taken));
     }
+    let single = Config::load(&folder.join(CONFIG)).ok().map(|config| config.cluster.name);
+    if single.is_some() {
+        print::warning(&format!("the new nodes do not get your changes of {CONFIG}: repeat them"));
+    }
+    if count == 2 {
+        print::warning("two nodes stop if node 0 does: use three");
+    }
+    let name = &name.clone().or(single).map_or_else(|| cluster_name(DEFAULT_NAME), Ok)?;
     let secret = |file: &str| keep(&folder.join(file), 0o600, random);
     let (backend, operator, hub_key) =
         (secret(BACKEND_TOKEN)?, secret(OPERATOR_TOKEN)?, secret(HUB_KEY)?);
     let apis = keep(&folder.join(APIS), 0o644, || Ok(apis(name)))?;
+    let apis_mode = folder.join(APIS).metadata().map_or(0o600, |file| file.permissions().mode());
     let mut authority = Authority::kept_in(&folder.join("secrets/authority"), name)?;
     for node in 0..count {
         let own = folder_of(node);
         keep(&own.join(HUB_KEY), 0o600, || Ok(hub_key.clone()))?;
-        keep(&own.join(APIS), 0o644, || Ok(apis.clone()))?;
+        keep(&own.join(APIS), apis_mode, || Ok(apis.clone()))?;
         authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
         keep(&own.join(CONFIG), 0o644, || Ok(config(name, (node, &hosts), [&backend, &operator])))?;
     }
@@ -137,10 +158,13 @@ fn apis(name: &ClusterName) -> String {
     format!(
         "# Nodes reload this file when it changes. Clients connect to /client/hubs/{name}, with a token.
 apis:
-  {name}:
+  \"{name}\":
     route_selection_expression: $request.body.action
     # To get the events of clients:
-    # routes: {{ $default: {{ target: integrations/backend }} }}
+    # routes:
+    #   $connect: {{ target: integrations/backend }}
+    #   $disconnect: {{ target: integrations/backend }}
+    #   $default: {{ target: integrations/backend }}
     # integrations: {{ backend: {{ integration_type: HTTP_EVENT, integration_uri: \"http://127.0.0.1:9000/\" }} }}
     stages:
       hub:
@@ -166,7 +190,7 @@ fn config(name: &ClusterName, (node, hosts): (usize, &[String]), tokens: [&str; 
     format!(
         "node: {{ id: {node}, data_dir: data }}
 cluster:
-  name: {name}
+  name: \"{name}\"
   initial_voters:
 {voters}fabric:
   listen: \"{fabric}:{FABRIC_PORT}\"
@@ -202,7 +226,9 @@ fn keep(
 ) -> Result<String, InitError> {
     let kept = || {
         if !path.exists() {
-            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            path.parent().map_or(Ok(()), |folder| {
+                DirBuilder::new().recursive(true).mode(0o755).create(folder)
+            })?;
             let text = make()?;
             OpenOptions::new()
                 .write(true)
@@ -234,7 +260,8 @@ fn api_name(text: &str) -> Result<ClusterName, String> {
 
 /// Returns the form that precedes a port.
 fn host(text: &str) -> Result<String, &'static str> {
-    match text.parse() {
+    match text.parse::<IpAddr>() {
+        Ok(ip) if ip.is_unspecified() => Err("other machines cannot reach this address"),
         Ok(IpAddr::V6(ip)) => Ok(format!("[{ip}]")),
         _ if is_host(text) && !text.contains(':') => Ok(text.to_owned()),
         _ => Err("expected a name or an IP address, without a port"),

@@ -26,7 +26,7 @@ pub(super) struct TokenArguments {
     #[arg(long = "role", value_name = "ROLE")]
     roles: Vec<String>,
     /// How long the client can connect with it.
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=525_600))]
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=i64::from(Grant::MINUTES_MAX)))]
     minutes: u32,
     /// Print JSON: `token`.
     #[arg(long)]
@@ -53,17 +53,19 @@ pub(super) fn token(arguments: &TokenArguments) -> Exit {
     }
 }
 
-fn sign(config: &Config, arguments: &TokenArguments) -> Result<String, &'static str> {
+fn sign(config: &Config, arguments: &TokenArguments) -> Result<String, String> {
     let api = match (&arguments.hub, &*config.apis) {
         (Some(hub), apis) => {
             apis.iter().find(|api| *api.id == **hub).ok_or("no API has the ID of --hub")?
         }
         (None, [only]) => only,
-        (None, _) => return Err("name one of its APIs with --hub"),
+        (None, _) => return Err("name one of its APIs with --hub".to_owned()),
     };
     let stage = api.stages.keys().find(|name| api.stages.len() == 1 || &***name == HUB_STAGE);
     let stage = stage.ok_or("the API is no hub: it needs one stage, or one named `hub`")?;
     let TokenArguments { user, groups, roles, minutes, .. } = arguments;
     let grant = Grant { user: user.as_deref(), groups, roles, minutes: *minutes };
-    HubKeys::new(&config.principals).sign([&api.id, stage], &grant, epoch_ms() / 1000)
+    HubKeys::new(&config.principals)
+        .sign([&api.id, stage], &grant, epoch_ms() / 1000)
+        .map_err(|error| error.to_string())
 }

@@ -66,13 +66,13 @@ impl HttpClient {
     ) -> Result<HttpAnswer, CallError> {
         let uri = request.uri().clone();
         let response = self.client.request(request).await.map_err(|error| {
-            let text = format!("{}: {}", plain(&uri), root_cause(&error));
+            let text = format!("{}: {}", origin(&uri), root_cause(&error));
             if error.is_connect() { CallError::NotCalled(text) } else { CallError::Failed(text) }
         })?;
         let (head, body) = response.into_parts();
         let body = Limited::new(body, body_bytes_max).collect().await;
         let body = body
-            .map_err(|error| CallError::Failed(format!("{}: {error}", plain(&uri))))?
+            .map_err(|error| CallError::Failed(format!("{}: {error}", origin(&uri))))?
             .to_bytes();
         Ok(HttpAnswer { status: head.status.as_u16(), headers: head.headers, body })
     }
@@ -121,7 +121,13 @@ fn owned(headers: &HeaderMap) -> Vec<(String, String)> {
     headers.iter().map(own).collect()
 }
 
-/// For logs. It omits the query, which may contain secrets.
+/// For errors. The path of a webhook may be its secret.
+fn origin(uri: &Uri) -> String {
+    let authority = uri.authority().map_or("", |authority| authority.as_str());
+    format!("{}://{authority}", uri.scheme_str().unwrap_or_default())
+}
+
+/// For traces. It omits the query, which may contain secrets.
 pub(super) fn plain(uri: &Uri) -> String {
     uri.to_string().split('?').next().unwrap_or_default().to_owned()
 }

@@ -16,7 +16,7 @@ use posthorn_core::protocol::web_pubsub::downstream::{AckError, ServerFrame};
 use posthorn_core::protocol::web_pubsub::upstream::{ClientFrame, StateRequest, StreamRequest};
 
 use crate::backends::in_flight::InFlight;
-use crate::backends::inbound::{Inbound, is_granted, reply_error};
+use crate::backends::inbound::{Inbound, is_granted, reply_error, show_received};
 use crate::clock::epoch_ms;
 use crate::delivery::publishers::Publishers;
 use crate::delivery::{ConnectionHandle, Delivery};

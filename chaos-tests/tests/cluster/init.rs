@@ -14,11 +14,16 @@ use tokio::process::Command;
 async fn a_node_is_closed_to_strangers_and_grows_to_three_with_the_same_secrets() {
     let folder = tempfile::tempdir().unwrap();
     let (folder, hosts) = (folder.path(), [(); 3].map(|()| own_ip().to_string()));
-    posthorn(folder, &["init", "--host", &hosts[0]]).await.unwrap();
+    for bad in [["a", "a"], ["a", "0.0.0.0"]] {
+        posthorn(folder, &["init", "--host", bad[0], "--host", bad[1]]).await.unwrap_err();
+    }
+    // YAML has a meaning for this name.
+    posthorn(folder, &["init", "--name", "null", "--host", &hosts[0]]).await.unwrap();
     assert!(
         posthorn(folder, &["init"]).await.unwrap_err().contains("posthorn.yaml exists already")
     );
     let token = posthorn(folder, &["token", "--user", "ann", "--group", "room-1"]).await.unwrap();
+    assert!(posthorn(folder, &["token", "--group", ""]).await.unwrap_err().contains("groups"));
     let backend = std::fs::read_to_string(folder.join("secrets/backend.token")).unwrap();
     for secret in ["backend.token", "operator.token", "hub.key", "node-0.key", "authority/ca.key"] {
         let mode = folder.join("secrets").join(secret).metadata().unwrap().permissions().mode();
@@ -33,11 +38,11 @@ async fn a_node_is_closed_to_strangers_and_grows_to_three_with_the_same_secrets(
             .await;
         }
         let (edge, api) = (nodes[0].at("edge"), nodes[nodes.len() - 1].at("api"));
-        for path in ["hub", "client/hubs/chat"] {
+        for path in ["hub", "client/hubs/null"] {
             assert!(Client::connect(&format!("ws://{edge}/{path}")).await.is_err(), "{path}");
         }
         let mut client =
-            Client::connect(&format!("ws://{edge}/client/hubs/chat?access_token={}", token.trim()))
+            Client::connect(&format!("ws://{edge}/client/hubs/null?access_token={}", token.trim()))
                 .await
                 .unwrap();
         assert_eq!(Management::new(api).post("/hub/@groups/room-1", b"stranger").await.status, 403);
