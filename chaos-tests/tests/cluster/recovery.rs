@@ -8,6 +8,7 @@ use futures_util::stream;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::management::Management;
@@ -184,6 +185,23 @@ async fn backends_do_not_notice_when_a_node_with_many_connections_fails() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_leaves_a_node_that_is_paused_and_backends_notice_nothing() {
+    leave_a_paused_node(async |_| ()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_leaves_a_node_that_is_paused_until_it_is_evicted() {
+    leave_a_paused_node(async |cluster| await_eviction(cluster, [1, 2]).await).await;
+}
+
+async fn await_eviction(cluster: &Cluster, others: [usize; 2]) {
+    eventually("a node to be evicted", || async {
+        let evictions = others.map(|index| cluster.metric(index, "posthorn_evictions_total"));
+        join_all(evictions).await.contains(&Some(1.0)).then_some(())
+    })
+    .await;
+}
+
+async fn leave_a_paused_node(before_it_resumes: impl AsyncFnOnce(&Cluster)) {
     let backend = Backend::start(|_| (200, String::new())).await;
     let cluster = start_with(&backend, "", "connection_copies: 2").await;
     let mut member = Member::connect(&cluster, 0).await;
@@ -198,13 +216,14 @@ async fn a_connection_leaves_a_node_that_is_paused_and_backends_notice_nothing()
     publish(&cluster, 2, 3..5).await;
     member.expect(3..5).await;
     member.acknowledge(4).await;
-    // The publisher has waited for the eviction. Now the paused node learns of it.
+    before_it_resumes(&cluster).await;
     cluster.node(0).signal(Signal::SIGCONT);
-    await_copies(&cluster, 1).await;
     cluster.wait_ready(0).await;
     publish(&cluster, 0, 5..7).await;
     member.expect(5..7).await;
-    assert_eq!(cluster.metric(0, "posthorn_connections").await, Some(0.0));
+    // The former owner lets go when it learns of its eviction, or when the new owner refuses its records.
+    cluster.await_metric(0, "posthorn_connections", 0.0).await;
+    await_copies(&cluster, 1).await;
     let events = backend.drain().await;
     assert!(events.is_empty(), "{events:?}");
 }
@@ -216,11 +235,7 @@ async fn a_standby_gets_what_a_node_accepts_that_has_lost_its_lease() {
     let mut cluster = start_with(&backend, "", "connection_copies: 2").await;
     let mut member = Member::connect(&cluster, 0).await;
     cluster.node(2).pause().await;
-    eventually("node 2 to be evicted", || async {
-        let evictions = [0, 1].map(|index| cluster.metric(index, "posthorn_evictions_total"));
-        join_all(evictions).await.contains(&Some(1.0)).then_some(())
-    })
-    .await;
+    await_eviction(&cluster, [0, 1]).await;
     cluster.await_metric(1, "posthorn_connection_copies", 1.0).await;
     cluster.await_metric(0, "posthorn_connections_protected", 1.0).await;
     cluster.take(0).kill().await;
