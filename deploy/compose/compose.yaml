@@ -20,15 +20,19 @@ services:
     command: [certs, --cluster, dev, --days, "3650", --dir, /var/lib/posthorn/certs]
     # At this path, a new volume belongs to the image's user.
     volumes: ["certificates:/var/lib/posthorn"]
-  node-0: { <<: *node, hostname: node-0 }
-  node-1: { <<: *node, hostname: node-1 }
-  node-2: { <<: *node, hostname: node-2 }
+  # nginx looks up the nodes only when it starts. So a node that restarts must keep its address.
+  node-0: { <<: *node, hostname: node-0, networks: { default: { ipv4_address: 10.213.46.200 } } }
+  node-1: { <<: *node, hostname: node-1, networks: { default: { ipv4_address: 10.213.46.201 } } }
+  node-2: { <<: *node, hostname: node-2, networks: { default: { ipv4_address: 10.213.46.202 } } }
   front:
     image: nginx:1.28-alpine
     depends_on: [node-0, node-1, node-2]
     volumes: ["./nginx.conf:/etc/nginx/nginx.conf:ro"]
     # Clients; backends; the console.
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:8081:8081", "127.0.0.1:8082:8082"]
+
+networks:
+  default: { ipam: { config: [{ subnet: 10.213.46.0/24 }] } }
 
 volumes:
   certificates:

@@ -58,12 +58,14 @@ fn every_file_states_the_same_version() {
 }
 
 #[tokio::test]
-async fn the_nodes_of_the_compose_file_have_a_valid_configuration() {
+async fn the_nodes_of_the_compose_file_have_a_valid_configuration_and_fixed_addresses() {
     let compose = std::fs::read_to_string(deploy("compose/compose.yaml")).unwrap();
     let compose: Value = serde_saphyr::from_str(&compose).unwrap();
     for node in 0..3 {
         let service = &compose["services"][format!("node-{node}")];
         assert_eq!(service["hostname"], format!("node-{node}"));
+        let address = &service["networks"]["default"]["ipv4_address"];
+        assert!(address.is_string(), "nginx would lose node {node} when it restarts");
         let mut check = Command::new(binary());
         check
             .arg("check")
