@@ -16,7 +16,7 @@ use posthorn_proto::v1::{
     PublishManyRequest, PublishManyResponse, PublishRequest, PublishResponse,
     Reached as WireReached,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use crate::api::call_span::{begin_in_stream, end_in_stream};
@@ -32,6 +32,9 @@ pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const PUBLISH_MANY: &str = "posthorn.v1.GroupService/PublishMany";
 /// Longer than any call lasts by default. Each bounded publish keeps a timer for its time.
 const WAIT_MAX_MS: u32 = 10_000;
+/// Unanswered bytes of a stream for histories. A history takes one batch at a time, so more would only wait, until they are
+/// too many or too late.
+const HISTORY_BYTES_MAX: usize = 1024 * 1024;
 
 /// One stream of messages.
 pub(super) struct PublishStream {
@@ -46,6 +49,7 @@ impl PublishStream {
     /// Publishes in order until the caller ends the stream or disconnects.
     pub(super) async fn run(self, mut requests: Streaming<PublishManyRequest>) {
         let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
+        let history_room = Arc::new(Semaphore::new(HISTORY_BYTES_MAX));
         while let Ok(Ok(place)) =
             tokio::time::timeout(UNREAD_MAX, self.answers.clone().reserve_owned()).await
         {
@@ -69,8 +73,13 @@ impl PublishStream {
             };
             match self.accept(publish.unwrap_or_default(), trace) {
                 Ok((target, command)) => {
+                    let bytes = self.history_bytes(&target, &command);
+                    let room = history_room.clone().acquire_many_owned(bytes).await;
                     let deadline = Instant::now() + self.timeout;
-                    let answer = |reached: Result<_, _>| answer(reached.map_err(ApiError::from));
+                    let answer = move |reached: Result<_, _>| {
+                        drop(room);
+                        answer(reached.map_err(ApiError::from));
+                    };
                     let (waiting, begun) = oneshot::channel();
                     target.send(
                         &self.gateway,
@@ -83,6 +92,15 @@ impl PublishStream {
                 }
                 Err(error) => answer(Err(error)),
             }
+        }
+    }
+
+    fn history_bytes(&self, target: &Target, command: &Command) -> u32 {
+        match (target, command.post()) {
+            (Target::Audience { topic, .. }, Some(post)) if self.gateway.has_history(topic) => {
+                post.body.bytes().min(HISTORY_BYTES_MAX) as u32
+            }
+            _ => 0,
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use posthorn_core::delivery::census::{Census, GroupSize};
+use posthorn_core::delivery::host::Host as _;
 use posthorn_core::message::history::Start;
 use posthorn_core::message::outcome::{DeliverError, Outcome};
 use posthorn_core::message::topic::{Audience, Topic};
@@ -22,6 +23,10 @@ impl Gateway {
                 .replica()
                 .read(|directory| directory.runs_with(all.id()).next().is_some())
         }
+    }
+
+    pub fn has_history(&self, topic: &Topic) -> bool {
+        self.delivery.host.history(topic).is_some()
     }
 
     /// Shows operators that a backend has published to a stage that does not exist.

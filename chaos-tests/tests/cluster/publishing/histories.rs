@@ -16,7 +16,6 @@ use posthorn_proto::v1::{
     ReadHistoryRequest, RemoveFromGroupsRequest,
 };
 use serde_json::{Value, json};
-use tokio_stream::StreamExt as _;
 use tonic::Code;
 
 use super::{Stage, expect, group, json, refusal};
@@ -171,6 +170,37 @@ async fn a_bad_or_expired_position_gets_a_clear_answer() {
     assert!(stage.events(0, "history_after=nonsense", "").await.head.starts_with("HTTP/1.1 400"));
 }
 
+/// Sends messages in one stream, without waiting for answers. All must be accepted.
+async fn stream_to_a_room(
+    stage: &Stage,
+    node: usize,
+    texts: impl Iterator<Item = String> + Send + 'static,
+) {
+    let requests = texts.zip(0..).map(|(text, sequence)| {
+        let (audience, payload) = (group("room-1"), Some(Payload::Text(text)));
+        let publish = Some(PublishRequest { audience, payload, ..Default::default() });
+        PublishManyRequest { sequence, publish }
+    });
+    let answers = stage.grpc(node).await.publish_many(tokio_stream::iter(requests)).await;
+    let mut answers = answers.unwrap().into_inner();
+    while let Some(answer) = answers.message().await.unwrap() {
+        assert_eq!(answer.code, 0, "{answer:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_stream_that_is_faster_than_its_history_is_slowed_and_loses_nothing() {
+    const COUNT: usize = 400;
+    let stage = Stage::start(3).await;
+    let mut reader = stage.client(1, "groups=room-1").await;
+    // More than may wait for one history.
+    let text = |number: usize| format!("{number} {}", "x".repeat(100_000));
+    stream_to_a_room(&stage, 2, (0..COUNT).map(text)).await;
+    for number in 0..COUNT {
+        assert!(reader.text().await == text(number), "message {number}");
+    }
+}
+
 #[tokio::test]
 async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
     const COUNT: u64 = 4000;
@@ -186,20 +216,7 @@ async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
     let remove = RemoveFromGroupsRequest { audience: ben, groups: vec!["room-1".to_owned()] };
     stage.grpc(2).await.remove_from_groups(remove).await.unwrap();
     // Nobody reads meanwhile, and the queues have room for far less.
-    let requests = (0..COUNT).map(|sequence| {
-        let payload = Some(Payload::Text(format!("{sequence:04000}")));
-        PublishManyRequest {
-            sequence,
-            publish: Some(PublishRequest {
-                audience: group("room-1"),
-                payload,
-                ..Default::default()
-            }),
-        }
-    });
-    let answers =
-        stage.grpc(2).await.publish_many(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    assert!(answers.map(|answer| answer.unwrap().code).all(|code| code == 0).await);
+    stream_to_a_room(&stage, 2, (0..COUNT).map(|number| format!("{number:04000}"))).await;
     let mut next = 1;
     while next <= COUNT {
         let frame = json(&reliable.client.text().await);
