@@ -31,6 +31,7 @@ use crate::api::call_span::{
 use crate::api::guard::caller_of;
 use crate::api::listing;
 use crate::api::status::{ApiError, BadRequest};
+use crate::api::streams::next_request;
 use crate::auth::callers::Caller;
 use crate::config::node::ApiSettings;
 use crate::delivery::wire::answers::encode_session;
@@ -42,8 +43,6 @@ const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection
 const POST_TO_CONNECTIONS: &str = "posthorn.v1.ConnectionService/PostToConnections";
 /// Upper bound for deadlines set by callers.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// How long a caller may leave a stream's replies unread before the stream is closed.
-pub(super) const UNREAD_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Connections {
     gateway: Arc<Gateway>,
@@ -201,26 +200,9 @@ impl Posts {
     /// Handles posts in order until the caller ends the stream or disconnects.
     async fn run(self, mut requests: Streaming<PostToConnectionsRequest>) {
         let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
-        while let Ok(Ok(place)) =
-            tokio::time::timeout(UNREAD_MAX, self.answers.clone().reserve_owned()).await
+        while let Some((PostToConnectionsRequest { sequence, post }, place)) =
+            next_request(&mut requests, &self.answers, &mut leaving).await
         {
-            let request = tokio::select! {
-                request = requests.message() => request,
-                // Accepted posts are still answered. The caller must send the others to another
-                // node.
-                () = &mut leaving => {
-                    drop(place.send(Err(ApiError::draining().into())));
-                    return;
-                }
-            };
-            let PostToConnectionsRequest { sequence, post } = match request {
-                Ok(Some(request)) => request,
-                Ok(None) => return,
-                Err(status) => {
-                    drop(place.send(Err(status)));
-                    return;
-                }
-            };
             let mut span = begin_in_stream(POST_TO_CONNECTIONS);
             let trace = span.context().map(Box::new);
             let post = post.unwrap_or_default();

@@ -19,6 +19,7 @@ mod management;
 mod publish;
 mod slot;
 mod status;
+mod streams;
 mod tail;
 mod target;
 mod watch;

@@ -20,8 +20,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use crate::api::call_span::{begin_in_stream, end_in_stream};
-use crate::api::connections::{IDEMPOTENCY_KEY_BYTES_MAX, UNREAD_MAX, progress_of};
+use crate::api::connections::{IDEMPOTENCY_KEY_BYTES_MAX, progress_of};
 use crate::api::status::{ApiError, BadRequest};
+use crate::api::streams::next_request;
 use crate::api::target::Target;
 use crate::auth::callers::Caller;
 use crate::delivery::publishers::Publisher;
@@ -50,21 +51,9 @@ impl PublishStream {
     pub(super) async fn run(self, mut requests: Streaming<PublishManyRequest>) {
         let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
         let history_room = Arc::new(Semaphore::new(HISTORY_BYTES_MAX));
-        while let Ok(Ok(place)) =
-            tokio::time::timeout(UNREAD_MAX, self.answers.clone().reserve_owned()).await
+        while let Some((PublishManyRequest { sequence, publish }, place)) =
+            next_request(&mut requests, &self.answers, &mut leaving).await
         {
-            let request = tokio::select! {
-                request = requests.message() => request,
-                () = &mut leaving => Err(ApiError::draining().into()),
-            };
-            let PublishManyRequest { sequence, publish } = match request {
-                Ok(Some(request)) => request,
-                Ok(None) => return,
-                Err(status) => {
-                    drop(place.send(Err(status)));
-                    return;
-                }
-            };
             let span = begin_in_stream(PUBLISH_MANY);
             let trace = span.context();
             let answer = move |reached: Result<Reached, ApiError>| {

@@ -3,6 +3,7 @@
 mod events;
 mod failures;
 mod histories;
+mod streams;
 
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options};

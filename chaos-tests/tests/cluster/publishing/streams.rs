@@ -1,0 +1,74 @@
+//! A node that shuts down answers all requests of a stream that it has read.
+
+use nix::sys::signal::Signal;
+use posthorn_chaos::backend::id_in;
+use posthorn_chaos::client::Client;
+use posthorn_chaos::eventually;
+use posthorn_proto::v1::{
+    PostToConnectionRequest, PostToConnectionsRequest, PublishManyRequest, PublishRequest, WaitFor,
+    post_to_connection_request, publish_request,
+};
+use tokio_stream::{Stream, StreamExt as _};
+use tonic::Status;
+
+use super::{Stage, expect, group, json};
+
+#[tokio::test]
+async fn a_stream_of_posts_ends_after_its_answers() {
+    let stage = Stage::start(3).await;
+    let client = stage.client(1, "").await;
+    let id = id_in(&json(stage.backend.request().await.text()));
+    let requests = two_requests().map(move |(sequence, wait_for)| {
+        let payload = Some(post_to_connection_request::Payload::Text(sequence.to_string()));
+        let connection_id = id.clone();
+        let post =
+            PostToConnectionRequest { connection_id, payload, wait_for, ..Default::default() };
+        PostToConnectionsRequest { sequence, post: Some(post) }
+    });
+    let answers = stage.cluster.grpc(2).await.post_to_connections(requests).await.unwrap();
+    let answers = answers.into_inner().map(|answer| answer.map(|own| (own.sequence, own.code)));
+    shut_down_between(&stage, client, answers).await;
+}
+
+#[tokio::test]
+async fn a_stream_of_publishes_ends_after_its_answers() {
+    let stage = Stage::start(3).await;
+    let client = stage.client(1, "groups=plain").await;
+    let requests = two_requests().map(|(sequence, wait_for)| {
+        let payload = Some(publish_request::Payload::Text(sequence.to_string()));
+        let publish =
+            PublishRequest { audience: group("plain"), payload, wait_for, ..Default::default() };
+        PublishManyRequest { sequence, publish: Some(publish) }
+    });
+    let answers = stage.grpc(2).await.publish_many(requests).await.unwrap();
+    let answers = answers.into_inner().map(|answer| answer.map(|own| (own.sequence, own.code)));
+    shut_down_between(&stage, client, answers).await;
+}
+
+/// The first has no answer until the client reads. The stream stays open.
+fn two_requests() -> impl Stream<Item = (u64, i32)> {
+    let requests = [(0, WaitFor::Answered.into()), (1, WaitFor::Accepted.into())];
+    tokio_stream::iter(requests).chain(tokio_stream::pending())
+}
+
+async fn shut_down_between(
+    stage: &Stage,
+    mut client: Client,
+    mut answers: impl Stream<Item = Result<(u64, i32), Status>> + Unpin,
+) {
+    assert_eq!(answers.next().await.unwrap().unwrap(), (1, 0));
+    stage.cluster.node(2).signal(Signal::SIGTERM);
+    // The last phase. A node that has already exited has no metrics.
+    eventually("the node to stop serving", || async {
+        let phase = stage.cluster.metric(2, "posthorn_drain_phase").await;
+        phase.is_none_or(|phase| phase == 4.0).then_some(())
+    })
+    .await;
+    expect(&mut client, 0..2).await;
+    // The client answers the ping only while it reads.
+    tokio::select! {
+        answer = answers.next() => assert_eq!(answer.unwrap().unwrap(), (0, 0)),
+        message = client.next() => panic!("{message:?}"),
+    }
+    assert_eq!(answers.next().await.unwrap().unwrap_err().message(), "this node is shutting down");
+}
