@@ -16,7 +16,7 @@ use posthorn_proto::v1::{
     PublishManyRequest, PublishManyResponse, PublishRequest, PublishResponse,
     Reached as WireReached,
 };
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use crate::api::call_span::{begin_in_stream, end_in_stream};
@@ -36,6 +36,8 @@ const WAIT_MAX_MS: u32 = 10_000;
 /// Unanswered bytes of a stream for histories. A history takes one batch at a time, so more would only wait, until they are
 /// too many or too late.
 const HISTORY_BYTES_MAX: usize = 1024 * 1024;
+/// How often a stream looks whether a history has caught up.
+const HISTORY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// One stream of messages.
 pub(super) struct PublishStream {
@@ -62,8 +64,7 @@ impl PublishStream {
             };
             match self.accept(publish.unwrap_or_default(), trace) {
                 Ok((target, command)) => {
-                    let bytes = self.history_bytes(&target, &command);
-                    let room = history_room.clone().acquire_many_owned(bytes).await;
+                    let room = self.wait_for_history(&history_room, &target, &command).await;
                     let deadline = Instant::now() + self.timeout;
                     let answer = move |reached: Result<_, _>| {
                         drop(room);
@@ -84,13 +85,24 @@ impl PublishStream {
         }
     }
 
-    fn history_bytes(&self, target: &Target, command: &Command) -> u32 {
-        match (target, command.post()) {
-            (Target::Audience { topic, .. }, Some(post)) if self.gateway.has_history(topic) => {
-                post.body.bytes().min(HISTORY_BYTES_MAX) as u32
-            }
-            _ => 0,
+    /// Waits until this stream has room for a message with a history, and other callers leave room, too.
+    async fn wait_for_history(
+        &self,
+        room: &Arc<Semaphore>,
+        target: &Target,
+        command: &Command,
+    ) -> Option<OwnedSemaphorePermit> {
+        let topic = match target {
+            Target::Audience { topic, .. } if self.gateway.has_history(topic) => topic,
+            _ => return None,
+        };
+        let bytes = command.post()?.body.bytes().min(HISTORY_BYTES_MAX);
+        let room = room.clone().acquire_many_owned(bytes as u32).await.ok();
+        let given_up_at = Instant::now() + self.timeout;
+        while self.gateway.is_history_behind(topic) && Instant::now() < given_up_at {
+            tokio::time::sleep(HISTORY_INTERVAL).await;
         }
+        room
     }
 
     fn accept(

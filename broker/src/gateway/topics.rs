@@ -29,6 +29,10 @@ impl Gateway {
         self.delivery.host.history(topic).is_some()
     }
 
+    pub fn is_history_behind(&self, topic: &Topic) -> bool {
+        self.delivery.is_history_behind(topic)
+    }
+
     /// Shows operators that a backend has published to a stage that does not exist.
     pub fn on_misdirected(&self, api: &str, stage: &str) {
         self.metrics().publishes.on_unknown_stage();

@@ -1,5 +1,6 @@
 //! A reader gets every message after its position, once and in order, or is told that it cannot.
 
+use futures_util::future::join_all;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_key::hub_token;
@@ -189,15 +190,21 @@ async fn stream_to_a_room(
 }
 
 #[tokio::test]
-async fn a_stream_that_is_faster_than_its_history_is_slowed_and_loses_nothing() {
-    const COUNT: usize = 400;
+async fn streams_that_are_faster_than_their_history_are_slowed_and_lose_nothing() {
+    const STREAMS: usize = 24;
+    const COUNT: usize = 12;
     let stage = Stage::start(3).await;
     let mut reader = stage.client(1, "groups=room-1").await;
-    // More than may wait for one history.
-    let text = |number: usize| format!("{number} {}", "x".repeat(100_000));
-    stream_to_a_room(&stage, 2, (0..COUNT).map(text)).await;
-    for number in 0..COUNT {
-        assert!(reader.text().await == text(number), "message {number}");
+    // Together more than may wait for one history.
+    let text = |stream: usize, number: usize| format!("{stream} {number} {}", "x".repeat(100_000));
+    let texts = |stream| (0..COUNT).map(move |number| text(stream, number));
+    join_all((0..STREAMS).map(|stream| stream_to_a_room(&stage, 2, texts(stream)))).await;
+    let mut next = [0; STREAMS];
+    for _ in 0..STREAMS * COUNT {
+        let message = reader.text().await;
+        let stream: usize = message.split(' ').next().unwrap().parse().unwrap();
+        assert!(message == text(stream, next[stream]), "{stream} {next:?}");
+        next[stream] += 1;
     }
 }
 

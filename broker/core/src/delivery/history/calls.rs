@@ -93,6 +93,13 @@ impl<H: Host> Delivery<H> {
         }
     }
 
+    /// Whether several batches of this node wait for the topic's home. Senders that can wait should do so.
+    pub fn is_history_behind(&self, topic: &Topic) -> bool {
+        self.histories.appends.0.lock().get(topic).is_some_and(|queue| {
+            queue.waiting.len() >= 4 * BATCH_MESSAGES_MAX || queue.bytes >= 4 * BATCH_BYTES_MAX
+        })
+    }
+
     /// Only one call for a topic runs at a time.
     fn send_appends(self: Arc<Self>, topic: Topic, retention: Retention, pause: Duration) {
         let (batch, late) = self.histories.appends.take(&topic, self.host.now());
