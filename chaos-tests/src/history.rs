@@ -1,6 +1,7 @@
 //! A record of what clients, senders and backends observed, on one clock. It does not depend on what
 //! the broker reports.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, BufWriter, Write as _};
 use std::path::Path;
@@ -163,6 +164,19 @@ impl History {
         let records = self.records.lock();
         let first = records.partition_point(|record| record.at < at);
         records[first..].to_vec()
+    }
+
+    /// The connections that their clients began to close before this time.
+    pub fn left_before(&self, at: u64) -> BTreeSet<String> {
+        let (records, mut open, mut left) = (self.records.lock(), BTreeMap::new(), BTreeSet::new());
+        for record in records.iter().take_while(|record| record.at < at) {
+            match &record.event {
+                Event::Opened { client, connection } => _ = open.insert(client, connection),
+                Event::CloseBegin { client } => left.extend(open.remove(client).cloned()),
+                _ => (),
+            }
+        }
+        left
     }
 }
 

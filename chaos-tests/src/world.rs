@@ -369,8 +369,10 @@ impl World {
     }
 
     /// Waits until `$disconnect` was called for all of these connections. Returns the time of the last call,
-    /// relative to `since`.
+    /// relative to `since`. Clients that left by themselves before that do not count.
     pub async fn reported(&self, connections: &[String], since: u64) -> Duration {
+        let left = self.history.left_before(since);
+        let connections: Vec<_> = connections.iter().filter(|id| !left.contains(*id)).collect();
         self.until("$disconnect calls", async || {
             let mut first = BTreeMap::new();
             for record in self.history.since(since) {
@@ -378,7 +380,7 @@ impl World {
                     first.entry(connection).or_insert(record.at);
                 }
             }
-            let reported: Option<Vec<_>> = connections.iter().map(|id| first.get(id)).collect();
+            let reported: Option<Vec<_>> = connections.iter().map(|id| first.get(*id)).collect();
             let last = reported?.into_iter().max().copied().unwrap_or(since);
             Some(Duration::from_micros(last - since))
         })
