@@ -45,13 +45,16 @@ fn main() -> ExitCode {
     }
 }
 
+/// Each scenario ends with a check of its cluster's whole history, which grows during the check, too.
+const ROWS_PER_CLUSTER: usize = 6;
+
 /// Runs the scenarios grouped by layout, so that they share a cluster.
 fn rows(rows: &[Row]) -> ExitCode {
     build::broker();
     for layout in Layout::ALL {
         let rows: Vec<_> = rows.iter().copied().filter(|row| row.layout() == layout).collect();
-        if !rows.is_empty() {
-            rows_of(layout, rows);
+        for rows in rows.chunks(ROWS_PER_CLUSTER) {
+            rows_of(layout, rows.to_vec());
         }
     }
     ExitCode::SUCCESS
