@@ -63,7 +63,8 @@ pub(super) async fn late(world: &mut World) -> Vec<Figure> {
         .until("posts or connections to end", async || {
             let ended = posts(&world.history.since(since), |_, _| true).len();
             let is_met = world.hosts.played() >= 1_000;
-            (is_met && (ended >= POSTS_MET || world.load.sitting().is_empty())).then_some(())
+            // Paused nodes keep their clients, and senders wait long for each response.
+            (is_met && (ended >= POSTS_MET / 3 || world.load.sitting().is_empty())).then_some(())
         })
         .await;
     world.end(&fault).await;
