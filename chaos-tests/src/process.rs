@@ -12,8 +12,11 @@ use tokio::process::{Child, ChildStdin, Command};
 
 use crate::{eventually, within};
 
-/// The binary under test. It is next to this executable, or in the folder above if this is a test.
+/// The binary under test: `POSTHORN_UNDER_TEST`, or the one next to this executable, or in the folder above if this is a test.
 pub fn binary() -> PathBuf {
+    if let Some(other) = std::env::var_os("POSTHORN_UNDER_TEST") {
+        return other.into();
+    }
     let own = std::env::current_exe().expect("the path of the executable is known");
     let folder = own.parent().expect("the executable is in a folder");
     // Tests are in `target/PROFILE/deps`.
