@@ -27,6 +27,9 @@ pub use super::shard::{Context, Entry, StoredEntry};
 use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use crate::message::topic::TopicId;
 
+/// The protocol version that follows release 0.3. Use its features only while [`Directory::version`] is at least this.
+pub const VERSION_3: u32 = 3;
+
 /// Enough shards that copying one causes no noticeable pause, and that an update copies few of them.
 pub(crate) const SHARDS: usize = 2048;
 

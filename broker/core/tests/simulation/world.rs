@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_core::cluster::directory::{Applied, Command, Directory};
-use posthorn_core::cluster::homes::VERSION;
+use posthorn_core::cluster::directory::{Applied, Command, Directory, VERSION_3};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::connection::{CloseCause, Verdict};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
@@ -216,8 +215,8 @@ impl World {
         self.deliver();
         self.govern();
         // The upgrade ends early.
-        if self.truth.version() < VERSION && self.leader.is_some() && self.chance.one_in(50) {
-            self.commit(Command::Raise { version: VERSION });
+        if self.truth.version() < VERSION_3 && self.leader.is_some() && self.chance.one_in(50) {
+            self.commit(Command::Raise { version: self.truth.version() + 1 });
         }
         self.operate();
         for index in 0..self.machines.len() {

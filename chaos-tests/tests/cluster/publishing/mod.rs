@@ -41,7 +41,7 @@ impl Stage {
         (0..nodes as usize).for_each(|node| cluster.equip(node, variables.clone()));
         cluster.bring_up(0..nodes as usize).await;
         for node in cluster.running() {
-            cluster.await_metric(node, "posthorn_protocol_version", 2.0).await;
+            cluster.await_latest_version(node).await;
         }
         Stage { cluster, backend }
     }
