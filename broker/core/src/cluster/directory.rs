@@ -289,8 +289,10 @@ impl Directory {
         self.shards.iter().flat_map(|shard| shard.iter_after(None))
     }
 
-    pub(super) fn share_shard(&self, shard: usize) -> Option<Arc<Shard>> {
-        self.shards.get(shard).cloned()
+    /// The first shard from this index on that has entries, and its index.
+    pub(super) fn share_shard_from(&self, first: usize) -> Option<(usize, Arc<Shard>)> {
+        let index = first + self.shards.get(first..)?.iter().position(|shard| !shard.is_empty())?;
+        Some((index, self.shards[index].clone()))
     }
 
     /// The entries of a shard in order, starting after `behind` if given.

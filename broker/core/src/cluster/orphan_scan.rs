@@ -25,8 +25,11 @@ impl OrphanScan {
     /// None at the end, or once the directory has no orphans.
     pub fn next_part(&mut self, directory: &Directory) -> Option<Part> {
         let evicted: Vec<_> = directory.indebted_runs().map(|(run, _)| run).collect();
-        let shard = directory.share_shard(self.next_shard).filter(|_| !evicted.is_empty())?;
-        self.next_shard += 1;
+        if evicted.is_empty() {
+            return None;
+        }
+        let (index, shard) = directory.share_shard_from(self.next_shard)?;
+        self.next_shard = index + 1;
         Some(Part { shard, evicted })
     }
 }

@@ -145,6 +145,10 @@ impl Shard {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
     /// The entries from an ID on, or after it.
     pub(super) fn iter_after(
         &self,
