@@ -24,40 +24,43 @@ mod world;
 use std::ops::Range;
 
 use coverage::Coverage;
+use parking_lot::Mutex;
 use world::World;
 
 /// The number of scenarios by default.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 40;
+/// This many scenarios must contain each kind of event. `.ci/run` runs them.
+const EVENTFUL_SEEDS: usize = 300;
 
 #[test]
 fn invariants_hold_and_the_directory_matches_the_open_connections_for_all_seeds() {
     let seeds = seeds();
     let (mut coverage, is_shown) = (Coverage::default(), seeds.end - seeds.start == 1);
+    let waiting = Mutex::new(seeds.clone());
     std::thread::scope(|scope| {
         let count = std::thread::available_parallelism().map_or(1, usize::from);
-        let simulate_share = |index| {
-            let share = seeds.clone().skip(index).step_by(count);
-            scope.spawn(move || simulate(share, is_shown))
-        };
-        let threads: Vec<_> = (0..count).map(simulate_share).collect();
+        let spawn = |_| scope.spawn(|| simulate(&waiting, is_shown));
+        let threads: Vec<_> = (0..count).map(spawn).collect();
         for thread in threads {
             coverage.add(&thread.join().expect("a scenario failed: see above"));
         }
     });
     println!("{coverage:?}");
     // The test is meaningless unless faults and recoveries happened.
-    if seeds.count() >= SEEDS as usize {
+    if seeds.count() >= EVENTFUL_SEEDS {
         assert!(coverage.is_eventful(), "{coverage:?}");
     }
 }
 
-fn simulate(seeds: impl Iterator<Item = u64>, is_shown: bool) -> Coverage {
+/// Takes seeds until none is left. A failure removes the rest, so that all threads end.
+fn simulate(waiting: &Mutex<Range<u64>>, is_shown: bool) -> Coverage {
     let mut coverage = Coverage::default();
-    for seed in seeds {
+    for seed in std::iter::from_fn(|| waiting.lock().next()) {
         let scenario = std::panic::AssertUnwindSafe(|| World::new(seed, is_shown).run());
         match std::panic::catch_unwind(scenario) {
             Ok(of_this) => coverage.add(&of_this),
             Err(panic) => {
+                *waiting.lock() = 0..0;
                 eprintln!("replay: cargo sim {seed}");
                 std::panic::resume_unwind(panic);
             }
