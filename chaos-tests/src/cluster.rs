@@ -130,6 +130,7 @@ impl Cluster {
     }
 
     fn prepare_at(options: Options, founding: Founding, place: Place) -> Cluster {
+        crate::processors::share();
         // Tests hold thousands of sockets, and the usual soft limit is 1,024.
         let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("the limit can be read");
         setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("the soft limit can be raised");

@@ -33,6 +33,7 @@ mod packet;
 pub mod placeholders;
 pub mod power;
 pub mod process;
+pub mod processors;
 pub mod raw;
 pub mod readers;
 pub mod recorder;
@@ -45,10 +46,11 @@ mod shim;
 pub mod signers;
 pub mod stateful_set;
 pub mod tools;
+pub mod upgrade;
 pub mod world;
 
 use std::future::Future;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use posthorn_proto::v1::PostToConnectionRequest;
 use posthorn_proto::v1::post_to_connection_request::Payload;
@@ -56,6 +58,8 @@ use tonic::Request;
 
 /// An upper bound for every step, even on a busy machine, so that a test that hangs ends.
 pub const PATIENCE: Duration = Duration::from_secs(60);
+const POLL_MIN: Duration = Duration::from_millis(20);
+const POLL_MAX: Duration = Duration::from_millis(100);
 
 /// A post of a text to a connection.
 pub fn post(id: &str, text: &str) -> PostToConnectionRequest {
@@ -87,12 +91,14 @@ pub async fn eventually<T, F>(what: &str, mut check: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
 {
+    let began = Instant::now();
     let found = async {
         loop {
             if let Some(found) = check().await {
                 return found;
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            // Most checks are work for a node, so a long wait checks less often.
+            tokio::time::sleep((began.elapsed() / 10).clamp(POLL_MIN, POLL_MAX)).await;
         }
     };
     match tokio::time::timeout(PATIENCE, found).await {

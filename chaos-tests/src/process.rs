@@ -199,6 +199,7 @@ impl Drop for Process {
 
 /// Starts `posthorn dev`. Returns the process, and its first line of output.
 pub async fn spawn_dev(mut command: Command) -> (Child, String) {
+    crate::processors::share();
     let spawned = command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn();
     let mut child = spawned.expect("the binary can be started");
     let mut lines = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();

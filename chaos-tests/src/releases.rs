@@ -16,6 +16,8 @@ pub struct Release {
 
 pub const V0_1: Release = Release { version: "0.1.0", commit: "bb0eb1d" };
 pub const V0_2: Release = Release { version: "0.2.0", commit: "3a391f6" };
+pub const V0_3: Release = Release { version: "0.3.0", commit: "37de7f9" };
+pub const ALL: [Release; 3] = [V0_1, V0_2, V0_3];
 
 impl Release {
     /// Starts nodes with the binary of this release. The first call builds it in `target/releases`.
@@ -55,17 +57,19 @@ fn build(folder: &Path, target: &Path) {
     command.current_dir(folder.join("source"));
     command.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env("CARGO_BUILD_BUILD_DIR", target);
     command.args(["build", "--locked", "-p", "posthorn", "--target-dir"]).arg(folder);
-    let optimized = ["crc32fast", "libmimalloc-sys", "ring"];
-    let optimized = optimized.map(|name| format!("package.{name}.opt-level=1"));
+    // Dependencies are shared only if they have today's settings.
+    let manifest = include_str!("../../Cargo.toml");
+    let profile = &manifest[manifest.find("[profile.dev]").expect("the manifest has a profile")..];
+    fs::write(folder.join("profile.toml"), profile).expect("the file can be written");
+    command.arg("--config").arg(folder.join("profile.toml"));
     let plain = ["package.'*'.opt-level=0", "package.posthorn-core.opt-level=0"];
-    let small = ["debug=false", "incremental=false"];
-    for setting in optimized.iter().map(String::as_str).chain(plain).chain(small) {
+    for setting in plain.into_iter().chain(["debug=false", "incremental=false"]) {
         command.arg("--config").arg(format!("profile.dev.{setting}"));
     }
     run(&mut command, "cannot build the release");
 }
 
-fn run(command: &mut Command, advice: &str) {
+pub(crate) fn run(command: &mut Command, advice: &str) {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     assert!(output.status.success(), "{advice}\n{}", String::from_utf8_lossy(&output.stderr));
 }

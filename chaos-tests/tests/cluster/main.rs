@@ -48,7 +48,6 @@ mod references;
 mod reload;
 mod slow_commits;
 mod snapshots;
-mod strangers;
 mod surface;
 mod tail;
 mod throttling;

@@ -1,4 +1,5 @@
-//! With the default settings, a short outage closes no client and loses no accepted message.
+//! With the default settings, a short outage closes no client and loses no accepted message. The suite `faults` has
+//! the longer outages.
 
 use std::time::Duration;
 
@@ -7,8 +8,7 @@ use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::{Cluster, Founding};
-use posthorn_chaos::crowd::{Crowd, echo, options};
-use posthorn_chaos::disk::DiskFaults;
+use posthorn_chaos::crowd::{echo, options};
 use posthorn_chaos::hub_key::{hub_key_variable, hub_send};
 use posthorn_chaos::management::Management;
 use posthorn_chaos::reliable::Member;
@@ -21,60 +21,8 @@ use tungstenite::Message;
 const PAUSE: Duration = Duration::from_millis(3500);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn processes_that_pause_for_longer_than_the_lease_keep_their_clients() {
-    let run = async |nodes: &[usize]| {
-        let (backend, cluster, _) = start(nodes.len(), "").await;
-        let crowd = Crowd::gather(&cluster, &backend, nodes).await;
-        for count in 1..=nodes.len() {
-            crowd.goes_on().await;
-            let paused = &nodes[nodes.len() - count..];
-            paused.iter().for_each(|node| cluster.node(*node).signal(Signal::SIGSTOP));
-            sleep(PAUSE).await;
-            paused.iter().for_each(|node| cluster.node(*node).signal(Signal::SIGCONT));
-            join_all(nodes.iter().map(|node| cluster.wait_ready(*node))).await;
-        }
-        assert_eq!(crowd.finish().await.sent_away, 0);
-        assert!(cluster.metric(0, "posthorn_pauses_total").await >= Some(1.0));
-    };
-    tokio::join!(run(&[0]), run(&[0, 1, 2]));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn two_voters_of_five_nodes_can_be_away_for_longer_than_the_timeout() {
-    let (backend, cluster, _) = start(5, "").await;
-    let crowd = Crowd::gather(&cluster, &backend, &[0, 1, 2, 3, 4]).await;
-    // Without the two learners, the leader still has its quorum.
-    for away in [[0, 1], [3, 4]] {
-        crowd.goes_on().await;
-        away.iter().for_each(|node| cluster.node(*node).signal(Signal::SIGSTOP));
-        sleep(Duration::from_secs(8)).await;
-        away.iter().for_each(|node| cluster.node(*node).signal(Signal::SIGCONT));
-        join_all((0..5).map(|node| cluster.wait_ready(node))).await;
-    }
-    assert_eq!(crowd.finish().await.sent_away, 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_quorum_for_45_seconds_answers_pings_and_continues() {
-    let (backend, mut cluster, _) = start(3, "").await;
-    let crowd = Crowd::gather(&cluster, &backend, &[2]).await;
-    let leaving = cluster.client(2).await;
-    let outage = sleep(Duration::from_secs(45));
-    join_all([0, 1].map(|node| cluster.take(node).kill())).await;
-    cluster.await_metric(2, "posthorn_paused", 1.0).await;
-    backend.drain().await;
-    drop(leaving);
-    outage.await;
-    crowd.until("Pongs", |seen| seen.unanswered_pings == 0).await;
-    assert_eq!(backend.drain().await.first(), None, "a paused node calls no backend");
-    cluster.bring_up([0, 1]).await;
-    backend.event_of("DISCONNECT").await;
-    assert_eq!(crowd.finish().await.sent_away, 1, "the standby might have taken over");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_pause_that_lasts_too_long_closes_the_clients() {
-    let (backend, mut cluster, _) = start(3, "  pause_max_s: 1\n").await;
+    let (backend, mut cluster) = start(3, "  pause_max_s: 1\n").await;
     let mut client = cluster.client(2).await;
     join_all([0, 1].map(|node| cluster.take(node).kill())).await;
     assert_eq!(client.closed().await.0, 1012);
@@ -83,29 +31,8 @@ async fn a_pause_that_lasts_too_long_closes_the_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disks_that_hang_stop_only_what_needs_a_commit() {
-    let run = async |hanging: &[usize]| {
-        let (backend, cluster, disks) = start(3, "").await;
-        let crowd = Crowd::gather(&cluster, &backend, &[0, 1, 2]).await;
-        let leader = cluster.leader().await;
-        let hanging = || hanging.iter().map(|place| (leader + place) % 3);
-        hanging().for_each(|node| disks.begin(node, "slow-sync", "12000"));
-        let commits = async { [cluster.client(leader).await, cluster.client(leader).await] };
-        let meanwhile = async {
-            sleep(PAUSE).await;
-            hanging().for_each(|node| disks.end(node, "slow-sync"));
-            sleep(Duration::from_secs(12) - PAUSE).await;
-        };
-        tokio::join!(commits, meanwhile);
-        let seen = crowd.finish().await;
-        assert_eq!((seen.failed, seen.sent_away), (0, 0), "{:?}", Vec::from_iter(hanging()));
-    };
-    tokio::join!(run(&[0, 1, 2]), run(&[1]));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn nodes_can_be_set_to_serve_without_a_quorum() {
-    let (backend, mut cluster, _) = start(4, "  serve_without_quorum: true\n").await;
+    let (backend, mut cluster) = start(4, "  serve_without_quorum: true\n").await;
     let mut client = cluster.client(3).await;
     let id = posthorn_chaos::backend::id_in(&backend.event_of("CONNECT").await);
     let _of_a_dead_node = cluster.client(0).await;
@@ -128,7 +55,7 @@ async fn nodes_can_be_set_to_serve_without_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_client_publishes_just_before_a_pause_arrives_once() {
-    let (_backend, cluster, _) = start(3, "").await;
+    let (_backend, cluster) = start(3, "").await;
     let (mut sender, mut member) = (sender(&cluster).await, Member::connect(&cluster, 1).await);
     [1, 2].iter().for_each(|node| cluster.node(*node).signal(Signal::SIGSTOP));
     for number in (1..=20).chain([1]) {
@@ -152,7 +79,7 @@ async fn what_a_client_publishes_just_before_a_pause_arrives_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_publishes_without_an_error_while_the_node_of_a_member_restarts() {
-    let (_backend, mut cluster, _) = start(3, "").await;
+    let (_backend, mut cluster) = start(3, "").await;
     let (mut sender, _member) = (sender(&cluster).await, Member::connect(&cluster, 2).await);
     for number in [1, 2] {
         sender.client.send(&send_to_room(number)).await;
@@ -166,7 +93,7 @@ async fn a_client_publishes_without_an_error_while_the_node_of_a_member_restarts
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_cannot_fill_a_paused_node_with_ends_of_streams() {
-    let (_backend, mut cluster, _) = start(3, "").await;
+    let (_backend, mut cluster) = start(3, "").await;
     let mut sender = sender(&cluster).await;
     join_all([1, 2].map(|node| cluster.take(node).kill())).await;
     cluster.await_metric(0, "posthorn_paused", 1.0).await;
@@ -189,14 +116,11 @@ fn send_to_room(number: u64) -> String {
         .to_string()
 }
 
-async fn start(nodes: usize, keys: &str) -> (Backend, Cluster, DiskFaults) {
+async fn start(nodes: usize, keys: &str) -> (Backend, Cluster) {
     let backend = Backend::start(echo).await;
-    let founding = Founding { voters: nodes.min(3), keys: keys.to_owned() };
+    let founding = Founding { voters: 3, keys: keys.to_owned() };
     let mut cluster = Cluster::prepare_founded(options(nodes as u32, &backend), founding);
-    let disks = DiskFaults::build(cluster.folder());
-    for node in 0..nodes {
-        cluster.equip(node, [disks.environment(node), vec![hub_key_variable()]].concat());
-    }
+    (0..nodes).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
     cluster.bring_up(0..nodes).await;
-    (backend, cluster, disks)
+    (backend, cluster)
 }

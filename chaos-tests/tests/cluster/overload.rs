@@ -11,6 +11,7 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options};
 use posthorn_chaos::management::Management;
 use posthorn_chaos::process::Launch;
+use posthorn_chaos::processors;
 use posthorn_chaos::raw::{self, HANDSHAKE, frame, id_of, next_frame, open_narrow};
 use posthorn_chaos::{eventually, within};
 use tokio::io::AsyncWriteExt as _;
@@ -26,6 +27,7 @@ const RATE: usize = 50;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_never_read_do_not_affect_others() {
+    processors::reserve();
     let settings = format!(
         "edge: {{ listen: \"{{ip}}:0\", outbox_bytes_max: 65536, \
          outboxes_bytes_max: {OUTBOXES_BYTES_MAX} }}"
@@ -239,6 +241,7 @@ async fn handshakes_that_hang_take_so_many_places(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handshakes_above_the_rate_limit_get_503_with_retry_after() {
+    processors::reserve();
     let settings = format!(
         "edge: {{ listen: \"{{ip}}:0\", connects_per_s_max: {RATE}, connects_burst_max: {BURST} }}"
     );
@@ -340,6 +343,7 @@ async fn a_node_without_free_files_for_clients_still_serves_other_callers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_node_costs_the_others_neither_memory_nor_traffic() {
+    processors::reserve();
     let cluster = Cluster::start(Options::default()).await;
     let leader = cluster.leader().await;
     let (still, other) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -7,20 +7,23 @@
 mod detours;
 mod full_disks;
 mod histories;
+mod outages;
 mod overload;
 mod recovery;
 mod slow_link;
+mod strangers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_chaos::hosts::Hosts;
 use posthorn_chaos::load::Plan;
+use posthorn_chaos::processors::Exclusive;
 use posthorn_chaos::rows::Row;
 use posthorn_chaos::world::{Layout, World};
 
 /// Held by tests that need all processors, or measure times.
-static PROCESSORS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static PROCESSORS: Exclusive = Exclusive::new();
 
 #[test]
 fn guarantees_hold_through_crashes_pauses_and_partitions() {

@@ -1,7 +1,5 @@
-//! Upgrades from the real binaries of earlier releases. Needs git and the history of the repository.
-
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+//! Upgrades from the real binary of the last release, and from the data of all. Needs git and the history of the
+//! repository.
 
 mod data;
-mod first_release;
 mod rolling;

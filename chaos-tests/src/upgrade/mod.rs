@@ -1,0 +1,6 @@
+//! The parts that the suites `upgrade` and `releases` share.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+pub mod roll;
+pub mod stored;
