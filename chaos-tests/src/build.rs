@@ -24,7 +24,8 @@ pub fn broker() {
     assert!(status.success(), "cannot build the broker: see the output of cargo above");
 }
 
-pub(crate) fn cargo() -> Command {
+/// A command for the cargo that has started this program.
+pub fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     // Cargo sets these variables for the program that it runs. Remove them: otherwise build scripts
     // that depend on them run again, and everything after them is rebuilt.

@@ -425,21 +425,3 @@ impl Mutant {
         }
     }
 }
-
-impl Test {
-    /// The commands that build and run the test, in the root of the workspace. Building `tidy` also
-    /// builds the broker, and building any test of real nodes also builds the `chaos` binary.
-    pub fn commands(self, target: &str) -> (String, String) {
-        let cluster = |file: &str| format!("cargo test --workspace --test tidy --test {file}");
-        let (build, arguments) = match self {
-            Test::Simulation => ("cargo test -p posthorn-core --test simulation".to_owned(), ""),
-            Test::Unit(name) => ("cargo test -p posthorn -p posthorn-core --lib".to_owned(), name),
-            Test::File(file, name) => (cluster(file), name),
-            Test::Row(name) => {
-                let run = format!("{target}/debug/chaos {name}");
-                return (format!("{} --no-run", cluster("faults")), run);
-            }
-        };
-        (format!("{build} --no-run"), format!("{build} {arguments}"))
-    }
-}

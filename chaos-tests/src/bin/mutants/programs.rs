@@ -1,0 +1,170 @@
+//! Builds the programs that contain a bug or its test, and runs them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use posthorn_chaos::mutants::{Mutant, Test};
+use serde_json::Value;
+
+use crate::tree::Tree;
+
+/// A test that takes longer counts as hanging, which also detects the bug.
+const TIME_MAX_S: &str = "900";
+/// The simulation ends at the first of them that fails.
+const SEEDS: &str = "0..300";
+const CORE: &str = "broker/core";
+
+/// A test, and the program that must be built with the bug.
+#[derive(Clone, Copy)]
+pub struct Check {
+    pub test: Test,
+    pub program: Program,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Program {
+    CoreUnitTests,
+    /// An integration test of the core.
+    CoreTest(&'static str),
+    BrokerUnitTests,
+    /// The binary that tests of real nodes start. These tests are not built again.
+    Broker,
+}
+
+pub enum Outcome {
+    Passed,
+    Failed { seed: Option<u64> },
+}
+
+/// The programs without a bug.
+pub struct Originals {
+    root: PathBuf,
+    executables: Executables,
+}
+
+/// By the name of the target, and whether it is a test.
+struct Executables(BTreeMap<(String, bool), PathBuf>);
+
+impl Program {
+    /// Each selection of packages has the features of the whole workspace, so no dependency is built again.
+    pub fn build(self, tree: &Tree) -> Result<PathBuf, String> {
+        let selection = match self {
+            Program::CoreUnitTests => "test --no-run -p posthorn-core -p posthorn-benches --lib",
+            Program::CoreTest(name) => &format!("test --no-run --workspace --test {name}"),
+            Program::BrokerUnitTests => "test --no-run -p posthorn -p posthorn-benches --lib",
+            Program::Broker => "build -p posthorn",
+        };
+        // Only the simulation runs for long enough to gain from optimization.
+        let level = u8::from(self == Program::CoreTest("simulation"));
+        let mut command = tree.cargo();
+        command.args(selection.split(' ')).env("CARGO_INCREMENTAL", "1");
+        for setting in ["debug=false", &format!("package.posthorn-core.opt-level={level}")] {
+            command.arg("--config").arg(format!("profile.dev.{setting}"));
+        }
+        Ok(Executables::build(command)?.get(self.target())?.to_owned())
+    }
+
+    fn target(self) -> (&'static str, bool) {
+        match self {
+            Program::CoreUnitTests => ("posthorn_core", true),
+            Program::CoreTest(name) => (name, true),
+            Program::BrokerUnitTests => ("posthorn", true),
+            Program::Broker => ("posthorn", false),
+        }
+    }
+}
+
+impl Originals {
+    /// After `cargo test`, there is nothing left to build.
+    pub fn build(root: &Tree, tests: impl Iterator<Item = Test>) -> Result<Originals, String> {
+        // Cargo builds the binaries of each package that has one of the tests.
+        let targets = tests.flat_map(|test| match test {
+            Test::Simulation => vec!["--test=simulation".to_owned()],
+            Test::Unit(_) => vec!["--lib".to_owned()],
+            Test::File(name, _) => vec![format!("--test={name}"), "--test=tidy".to_owned()],
+            Test::Row(_) => vec!["--test=cluster".to_owned(), "--test=tidy".to_owned()],
+        });
+        let mut command = root.cargo();
+        command.args(["test", "--no-run", "--workspace"]).args(targets.collect::<BTreeSet<_>>());
+        Ok(Originals { root: root.source.clone(), executables: Executables::build(command)? })
+    }
+
+    pub fn get(&self, program: Program) -> Result<&Path, String> {
+        self.executables.get(program.target())
+    }
+
+    pub fn check_of(&self, mutant: &Mutant) -> Result<Check, String> {
+        let is_of_core = |name| self.root.join(format!("{CORE}/tests/{name}.rs")).exists();
+        let program = match mutant.caught_by {
+            Test::Simulation => Program::CoreTest("simulation"),
+            Test::Unit(filter) if mutant.file.starts_with(CORE) && self.core_has(filter)? => {
+                Program::CoreUnitTests
+            }
+            Test::Unit(_) => Program::BrokerUnitTests,
+            Test::File(name, _) if is_of_core(name) => Program::CoreTest(name),
+            Test::File(..) | Test::Row(_) => Program::Broker,
+        };
+        Ok(Check { test: mutant.caught_by, program })
+    }
+
+    /// Runs the test with this build of its program. `seed` limits the simulation to one scenario.
+    pub fn run(&self, check: Check, built: &Path, seed: Option<u64>) -> Result<Outcome, String> {
+        let mut command = Command::new("timeout");
+        command.arg(TIME_MAX_S);
+        match (check.test, check.program) {
+            (Test::Simulation, _) => {
+                // It gives way to the other worker's nodes.
+                let seeds = seed.map_or(SEEDS.to_owned(), |seed| seed.to_string());
+                command.args(["nice", "-n19"]).arg(built).args(["--nocapture", "seeds", &seeds])
+            }
+            (Test::File(name, filter), Program::Broker) => {
+                command.arg(self.executables.get((name, true))?).arg(filter)
+            }
+            (Test::Unit(filter) | Test::File(_, filter), _) => command.arg(built).arg(filter),
+            (Test::Row(name), _) => command.arg(self.executables.get(("chaos", false))?).arg(name),
+        };
+        // Without `CARGO`, `chaos` does not build the broker.
+        command.env("POSTHORN_UNDER_TEST", built).env_remove("CARGO").env("RUST_BACKTRACE", "0");
+        let output = command.stdin(Stdio::null()).output();
+        let output = output.map_err(|error| format!("cannot run {command:?}: {error}"))?;
+        if output.status.success() {
+            return Ok(Outcome::Passed);
+        }
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let seed_in = |line: &str| line.split_once("replay: cargo sim ")?.1.parse().ok();
+        Ok(Outcome::Failed { seed: errors.lines().find_map(seed_in) })
+    }
+
+    fn core_has(&self, filter: &str) -> Result<bool, String> {
+        let listed =
+            Command::new(self.get(Program::CoreUnitTests)?).args(["--list", filter]).output();
+        let listed = listed.map_err(|error| format!("cannot list the core's tests: {error}"))?;
+        Ok(String::from_utf8_lossy(&listed.stdout).contains(": test"))
+    }
+}
+
+impl Executables {
+    fn build(mut cargo: Command) -> Result<Executables, String> {
+        let output = cargo.args(["--locked", "--message-format=json-render-diagnostics"]).output();
+        let output = output.map_err(|error| format!("cannot run cargo: {error}"))?;
+        if !output.status.success() {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            let lines: Vec<_> = errors.lines().collect();
+            return Err(lines[lines.len().saturating_sub(20)..].join("\n"));
+        }
+        let executable = |line: &str| {
+            let message: Value = serde_json::from_str(line).ok()?;
+            let name = message["target"]["name"].as_str()?.to_owned();
+            let path = PathBuf::from(message["executable"].as_str()?);
+            Some(((name, message["profile"]["test"] == true), path))
+        };
+        let messages = String::from_utf8_lossy(&output.stdout);
+        Ok(Executables(messages.lines().filter_map(executable).collect()))
+    }
+
+    fn get(&self, (name, is_test): (&str, bool)) -> Result<&Path, String> {
+        let path = self.0.get(&(name.to_owned(), is_test)).map(PathBuf::as_path);
+        path.ok_or_else(|| format!("cargo has not built `{name}`"))
+    }
+}

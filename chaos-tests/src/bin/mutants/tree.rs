@@ -1,0 +1,122 @@
+//! The source tree and its copies. A copy has its own build folder, so workers do not wait for each other.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use posthorn_chaos::build;
+use posthorn_chaos::mutants::Mutant;
+
+pub struct Tree {
+    pub source: PathBuf,
+    target: PathBuf,
+}
+
+impl Tree {
+    /// The tree that this program was built from.
+    pub fn root() -> Result<Tree, String> {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize();
+        let source = source.map_err(|error| format!("cannot find the source tree: {error}"))?;
+        let own = std::env::current_exe().map_err(|error| error.to_string())?;
+        let target = own.ancestors().nth(2).ok_or("this program must be in `target/PROFILE`")?;
+        Ok(Tree { source, target: target.to_owned() })
+    }
+
+    /// Creates or updates `target/mutants/NAME`.
+    pub fn copy(&self, name: &str) -> Result<Tree, String> {
+        let folder = self.target.join("mutants").join(name);
+        let copy = Tree { source: folder.join("source"), target: folder.join("target") };
+        let copied = self.copy_source(&copy).and_then(|()| self.copy_dependencies(&copy));
+        copied.map_err(|error| format!("cannot copy to {}: {error}", folder.display()))?;
+        Ok(copy)
+    }
+
+    /// Has a low priority, because the other worker may run real nodes.
+    pub fn cargo(&self) -> Command {
+        let cargo = build::cargo();
+        let mut command = Command::new("nice");
+        command.arg(cargo.get_program()).current_dir(&self.source);
+        for (removed, _) in cargo.get_envs() {
+            command.env_remove(removed);
+        }
+        command.env("CARGO_TARGET_DIR", &self.target);
+        command
+    }
+
+    /// The source has the bug while `build` runs.
+    pub fn with_bug<T>(
+        &self,
+        mutant: &Mutant,
+        build: impl FnOnce() -> Result<T, String>,
+    ) -> Result<T, String> {
+        let path = self.source.join(mutant.file);
+        let failed = |error: io::Error| format!("{}: {error}", path.display());
+        let original = fs::read(&path).map_err(failed)?;
+        fs::write(&path, mutant.plant(&self.source)?).map_err(failed)?;
+        let built = build();
+        fs::write(&path, original).map_err(failed)?;
+        built
+    }
+
+    /// Writes only files that differ, so that cargo rebuilds only those.
+    fn copy_source(&self, copy: &Tree) -> io::Result<()> {
+        let listed = Command::new("git")
+            .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
+            .current_dir(&self.source)
+            .output()?;
+        let listed = String::from_utf8_lossy(&listed.stdout);
+        let files = listed.split_terminator('\0').map(Path::new);
+        // Git also lists files that were deleted but not committed.
+        let files: BTreeSet<_> = files.filter(|file| self.source.join(file).exists()).collect();
+        for file in &files {
+            let (from, to) = (self.source.join(file), copy.source.join(file));
+            if Some(fs::read(&from)?) != fs::read(&to).ok() {
+                fs::create_dir_all(to.parent().unwrap_or(&to))?;
+                fs::copy(from, to)?;
+            }
+        }
+        for path in files_below(&copy.source) {
+            if !files.contains(path.strip_prefix(&copy.source).unwrap_or(&path)) {
+                fs::remove_file(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the compiled dependencies that the copy lacks, with their times, so that cargo does not build them.
+    fn copy_dependencies(&self, copy: &Tree) -> io::Result<()> {
+        for folder in ["debug/.fingerprint", "debug/build", "debug/deps"] {
+            let to = copy.target.join(folder);
+            fs::create_dir_all(&to)?;
+            let entries = fs::read_dir(self.target.join(folder))?.flatten();
+            let lacking = entries.filter(|entry| {
+                let name = entry.file_name().to_string_lossy().into_owned();
+                let is_needed = entry.path().is_dir() || name.starts_with("lib");
+                is_needed && !name.contains("posthorn") && !to.join(name).exists()
+            });
+            let lacking: Vec<_> = lacking.map(|entry| entry.path()).collect();
+            for paths in lacking.chunks(1000) {
+                if !Command::new("cp").arg("-Rp").args(paths).arg(&to).status()?.success() {
+                    return Err(io::Error::other("`cp` has failed"));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let mut folders = vec![folder.to_owned()];
+    let mut files = Vec::new();
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            match entry.file_type() {
+                Ok(kind) if kind.is_dir() => folders.push(entry.path()),
+                Ok(_) | Err(_) => files.push(entry.path()),
+            }
+        }
+    }
+    files
+}
