@@ -39,6 +39,27 @@ pub const ALL: &[Mutant] = &[
         caught_by: Test::File("cluster", "outcomes::a_full_outbound_queue_rejects"),
     },
     Mutant {
+        name: "call-as-a-former-owner",
+        file: "broker/core/src/session/replication.rs",
+        old: "} else if self.protection.is_unnamed()",
+        new: "} else if true",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "send-after-a-queue-or-retry-without-a-lease",
+        file: "broker/core/src/delivery/owner_check.rs",
+        old: "Permit::Paused | Permit::Lost => Step::Withdraw,",
+        new: "Permit::Lost if self.host.standing().is_held => Step::Withdraw,\nPermit::Paused | Permit::Lost => Step::Write,",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "leave-events-unanswered-after-a-takeover",
+        file: "broker/core/src/session/moving.rs",
+        old: "self.conclude_requests(&mut Effects::default());",
+        new: "",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "skip-lease-check",
         file: "broker/src/consensus/lease/state.rs",
         old: "micros(boot_now()) < self.ends_at.load(Ordering::SeqCst)",

@@ -19,6 +19,7 @@ use posthorn_core::cluster::directory::Context;
 use posthorn_core::cluster::orphan_scan::{OrphanScan, Part};
 use posthorn_core::cluster::placement;
 use posthorn_core::connection::CloseCause;
+use posthorn_core::delivery::owner_check::OwnerCheck;
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, ConnectionInfoError};
 use posthorn_core::gateway::event::context::Origin;
 use posthorn_core::gateway::route::table::RouteKey;
@@ -35,6 +36,7 @@ use crate::consensus::Consensus;
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
 use crate::ids::random;
+use crate::integration::Gate;
 use crate::stages::Stages;
 use crate::telemetry::{Metrics, SpanKind, TraceSpan};
 
@@ -68,7 +70,7 @@ struct PendingCall {
     cause: CloseCause,
     /// Includes the run that is responsible for the call. No other run may make it.
     origin: Origin,
-    /// Only if the node of the connection is alive.
+    /// After the failure of the connection's node, only the user is known.
     hub: Option<Box<ClientFacts>>,
     /// The span of the first call, to which later calls belong.
     trace: OnceLock<TraceContext>,
@@ -262,7 +264,9 @@ impl DisconnectRetrier {
 
     async fn attempt(&self, stages: &Stages, call: &Call<StageId, PendingCall>) -> Attempt {
         let Call { pending, failures, .. } = call;
-        if !self.consensus.lease().wait_to_act(pending.origin.run).await {
+        let check = OwnerCheck::of_ended(self.delivery.host.clone(), pending.origin.run);
+        let gate: Arc<dyn Gate> = Arc::new(check);
+        if !gate.wait().await {
             return Attempt::NotOurs;
         }
         let connection = pending.connection;
@@ -285,7 +289,7 @@ impl DisconnectRetrier {
             span.set("posthorn.attempt", i64::from(*failures) + 1);
         }
         let call = (hub.as_deref(), *failures, span);
-        match self.inbound.disconnect(stages, &info, *origin, cause, call).await {
+        match self.inbound.disconnect(stages, &info, (*origin, &gate), cause, call).await {
             Ok(()) => Attempt::Settled,
             Err(error) => {
                 let trace = trace.get().filter(|trace| trace.is_sampled);
@@ -347,17 +351,11 @@ impl Drop for InProgress {
 impl PendingCall {
     fn of_orphan(connection: ConnectionId, context: Context, run: NodeRun) -> PendingCall {
         let (cause, origin) = (CloseCause::Lost, Origin { run, sequence: 1 });
+        let stored = ConnectionInfo::decode_with_user(connection, &context).ok();
+        let hub =
+            stored.and_then(|(_, user)| user).map(|user| Box::new(ClientFacts::of_user(user)));
         let trace = OnceLock::new();
-        PendingCall {
-            connection,
-            context,
-            api_key: None,
-            cause,
-            origin,
-            hub: None,
-            trace,
-            own: None,
-        }
+        PendingCall { connection, context, api_key: None, cause, origin, hub, trace, own: None }
     }
 
     /// The names are empty if the context cannot be read.

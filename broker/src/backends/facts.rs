@@ -25,6 +25,12 @@ impl ClientFacts {
         }
     }
 
+    /// `user` is empty for none.
+    pub(super) fn of_user(user: &str) -> ClientFacts {
+        let user_id = (!user.is_empty()).then(|| user.into());
+        ClientFacts { user_id, subprotocol: None, state: None }
+    }
+
     /// Whether the directory lacks any of them.
     pub(super) fn add_to(&self, info: &ConnectionInfo) -> bool {
         self.subprotocol.is_some() || self.user_id.as_deref() != info.user_id()

@@ -26,7 +26,7 @@ pub struct InFlight {
     volume: Volume,
 }
 
-/// Answers one request in the client's protocol.
+/// Answers one request in the client's protocol. If it is dropped before, it answers with an error.
 pub trait Ticket: Send + Sync {
     /// An error if the client misses the reply.
     fn on_replied(&self, reply: Option<Body>, metrics: &RouteMetrics) -> Outcome;

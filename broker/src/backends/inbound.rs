@@ -1,6 +1,7 @@
 //! Calls backends for client events: `$connect`, messages and `$disconnect`.
 //!
-//! Calls wait while this node is paused, because another node may be responsible for the connection by now.
+//! Calls wait while this node is paused, because another node may be responsible for the connection by now. They are dropped
+//! once it is: see [`OwnerCheck`].
 
 use std::future::Future;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::connection::{CloseCause, Verdict};
+use posthorn_core::delivery::owner_check::OwnerCheck;
 use posthorn_core::gateway::access_log::EventType;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::context::{Origin, Request};
@@ -30,10 +32,9 @@ use crate::backends::connect_answer::{ConnectAnswer, authorize};
 use crate::backends::facts::{ClientFacts, next_origin, set_connection_state};
 use crate::backends::in_flight::{InFlight, Turn};
 use crate::config::api::BinaryMessages;
-use crate::consensus::Consensus;
 use crate::delivery::ConnectionHandle;
 use crate::ids::{random, request, x_ray_id};
-use crate::integration::{Answer, CallError, cloud_event};
+use crate::integration::{Answer, CallError, Gate, cloud_event};
 use crate::sessions::tail::{MessagePreview, TailEventKind};
 use crate::stages::request_record::RequestRecord;
 use crate::stages::{Route, Stage, Stages};
@@ -46,19 +47,14 @@ const FUNCTION_REPETITIONS_MAX: u32 = 2;
 
 #[derive(Clone)]
 pub struct Inbound {
-    consensus: Consensus,
     /// Larger replies are not sent. The client gets an error instead.
     reply_bytes_max: usize,
     hub_reply_bytes_max: usize,
 }
 
 impl Inbound {
-    pub fn new(
-        consensus: Consensus,
-        reply_bytes_max: usize,
-        hub_reply_bytes_max: usize,
-    ) -> Inbound {
-        Inbound { consensus, reply_bytes_max, hub_reply_bytes_max }
+    pub fn new(reply_bytes_max: usize, hub_reply_bytes_max: usize) -> Inbound {
+        Inbound { reply_bytes_max, hub_reply_bytes_max }
     }
 
     /// Calls `$connect`.
@@ -68,7 +64,7 @@ impl Inbound {
         handle: Arc<ConnectionHandle>,
         parts: HandshakeParts,
     ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
-        let consensus = self.consensus.clone();
+        let gate: Arc<dyn Gate> = Arc::new(OwnerCheck::of_call(&handle));
         async move {
             let (info, owner) = (&handle.info, handle.owner);
             stage.metrics.connects.increment(1);
@@ -80,7 +76,7 @@ impl Inbound {
             };
             let span = TraceSpan::child(SpanKind::Internal, RouteKey::CONNECT, parts.trace);
             let request = request(span.context().or(parts.trace));
-            if !consensus.lease().wait_to_act(owner).await {
+            if !gate.wait().await {
                 let verdict = Verdict::Refused { status: 503 };
                 return ConnectAnswer::failed(verdict, info, request.id);
             }
@@ -96,7 +92,7 @@ impl Inbound {
                 shows_origin: stage.has_legacy_events,
             });
             let mut record = RequestRecord::of(&stage, &event).with_span(span);
-            let answer = match record.call(route, &event).await {
+            let answer = match record.call(route, &event, &gate).await {
                 Ok(answer) => authorize(answer, &parts).unwrap_or_else(|verdict| {
                     let error = "the backend selected a subprotocol that the client did not offer";
                     log_failure(info, Some(RouteKey::CONNECT), request, &error);
@@ -109,6 +105,7 @@ impl Inbound {
                         CallError::Overloaded
                         | CallError::QueuedTooLong(_)
                         | CallError::NotCalled(_)
+                        | CallError::Withdrawn
                         | CallError::NotMapped(_)
                         | CallError::NoTemplate => Verdict::Refused { status },
                         CallError::Failed(_)
@@ -202,6 +199,7 @@ impl Inbound {
             key: key.to_owned(),
             route: route.clone(),
             origin: next_origin(handle),
+            gate: Arc::new(OwnerCheck::of_call(handle)),
             turn: (!route.is_concurrent).then(|| in_flight.take_turn()),
             request: request(span.context()),
             span,
@@ -216,7 +214,7 @@ impl Inbound {
         &self,
         stages: &Stages,
         info: &ConnectionInfo,
-        origin: Origin,
+        (origin, gate): (Origin, &Arc<dyn Gate>),
         cause: &CloseCause,
         (hub, failures, span): (Option<&ClientFacts>, u32, TraceSpan),
     ) -> Result<(), CallError> {
@@ -241,7 +239,7 @@ impl Inbound {
             ),
         });
         let mut record = RequestRecord::of(stage, &event).with_span(span);
-        let called = record.call(route, &event).await;
+        let called = record.call(route, &event, gate).await;
         record.end(called.as_ref().map_or_else(CallError::status, |answer| answer.status), None);
         match called {
             Err(error)
@@ -272,6 +270,7 @@ fn is_worth_another_call(error: &CallError, is_function: bool, failures: u32) ->
         CallError::Overloaded
         | CallError::QueuedTooLong(_)
         | CallError::NotCalled(_)
+        | CallError::Withdrawn
         | CallError::TimedOut(_)
         | CallError::Failed(_)
         | CallError::ErrorStatus(_)
@@ -286,6 +285,7 @@ struct MessageCall {
     key: String,
     route: Route,
     origin: Origin,
+    gate: Arc<dyn Gate>,
     /// Set if the route handles messages in order.
     turn: Option<Turn>,
     request: Request,
@@ -304,9 +304,10 @@ impl MessageCall {
     }
 
     async fn call(&self, span: TraceSpan) {
-        let MessageCall { inbound, stage, key, route, request, in_flight, .. } = self;
+        let MessageCall { inbound, stage, key, route, request, in_flight, gate, .. } = self;
         let InFlight { handle, message, .. } = in_flight;
-        if !inbound.consensus.lease().wait_to_act(handle.owner).await {
+        if !gate.wait().await {
+            // Dropping the ticket answers with an error.
             return;
         }
         let client = handle.read(|session| ClientFacts::new(&session.profile, &handle.info));
@@ -326,7 +327,7 @@ impl MessageCall {
         });
         let mut record = RequestRecord::of(stage, &event).with_span(span);
         let started = Some(Instant::now());
-        let called = match record.call(route, &event).await {
+        let called = match record.call(route, &event, gate).await {
             Ok(Answer { status: status @ 500.., is_mapped: false, .. }) => {
                 Err(CallError::ErrorStatus(status))
             }
@@ -483,6 +484,7 @@ fn frame_of(error: &CallError, request: RequestId) -> ErrorFrame {
         CallError::Overloaded
         | CallError::QueuedTooLong(_)
         | CallError::NotCalled(_)
+        | CallError::Withdrawn
         | CallError::NotMapped(_)
         | CallError::Failed(_)
         | CallError::FunctionError(_)

@@ -3,6 +3,7 @@
 pub mod connect_answer;
 pub mod disconnects;
 mod facts;
+mod gate;
 pub mod in_flight;
 pub mod inbound;
 mod notifications;

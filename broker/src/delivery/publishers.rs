@@ -1,7 +1,7 @@
 //! Pushes overload back to publishers: each API has a [`PublishWindow`], and publishes wait for room in it.
 //!
 //! A call of a backend waits briefly, and is then rejected. Streams and clients are slowed instead: they are not read while
-//! their publishes wait. Those of clients also wait for the end of a pause.
+//! their publishes wait. Those of clients also wait for the end of a pause, and then pass the [`OwnerCheck`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::Directory;
 use posthorn_core::delivery::host::BoxThen;
-use posthorn_core::ids::{ConnectionId, NodeRun};
+use posthorn_core::delivery::owner_check::OwnerCheck;
+use posthorn_core::ids::ConnectionId;
 use posthorn_core::limits::publish_window::{PublishWindow, Ticket, WINDOW, cost};
 use posthorn_core::limits::topic_sizes::TopicSizes;
 use posthorn_core::message::command::{AudienceRequest, Command};
 use posthorn_core::message::content::Content;
-use posthorn_core::message::outcome::{DeliverError, Reached, Unavailable};
+use posthorn_core::message::outcome::{Answered, DeliverError, Reached};
 use posthorn_core::message::post::{Body, Post};
 use posthorn_core::message::topic::{Audience, TopicId};
 use tokio::sync::{Notify, oneshot};
@@ -60,9 +61,10 @@ pub enum Publisher {
         deadline: Instant,
         waiting: oneshot::Sender<()>,
     },
+    /// Streams do not move with a connection. So their ends are published even after it has moved.
     Client {
-        connection: ConnectionId,
-        owner: NodeRun,
+        sender: Arc<ConnectionHandle>,
+        ends_stream: bool,
     },
 }
 
@@ -99,7 +101,32 @@ impl Publishers {
     /// Publishes a message of a client to a group.
     pub fn publish_from(
         self: &Arc<Publishers>,
-        sender: &ConnectionHandle,
+        sender: &Arc<ConnectionHandle>,
+        group: Arc<str>,
+        content: Content,
+        no_echo: bool,
+        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
+    ) {
+        let publisher = Publisher::Client { sender: sender.clone(), ends_stream: false };
+        self.publish_as((sender, publisher), group, content, no_echo, respond);
+    }
+
+    /// The same, for the message that ends a stream of the client.
+    pub fn end_stream_of(
+        self: &Arc<Publishers>,
+        sender: &Arc<ConnectionHandle>,
+        group: Arc<str>,
+        content: Content,
+        no_echo: bool,
+        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
+    ) {
+        let publisher = Publisher::Client { sender: sender.clone(), ends_stream: true };
+        self.publish_as((sender, publisher), group, content, no_echo, respond);
+    }
+
+    fn publish_as(
+        self: &Arc<Publishers>,
+        (sender, publisher): (&ConnectionHandle, Publisher),
         group: Arc<str>,
         content: Content,
         no_echo: bool,
@@ -127,8 +154,6 @@ impl Publishers {
             drop(span);
             respond(reached);
         };
-        let publisher =
-            Publisher::Client { connection: sender.info.connection, owner: sender.owner };
         self.send(request, publisher, Box::new(respond));
     }
 
@@ -143,8 +168,10 @@ impl Publishers {
             return self.delivery.send_to_audience(request, (publisher.deadline(), None), respond);
         };
         let (topic, payload_bytes, now) = (request.topic.id(), post.body.bytes(), Instant::now());
-        let (sender, allowance) = match publisher {
-            Publisher::Client { connection, .. } => (Sender::Client(connection), CLIENT_ALLOWANCE),
+        let (sender, allowance) = match &publisher {
+            Publisher::Client { sender, .. } => {
+                (Sender::Client(sender.info.connection), CLIENT_ALLOWANCE)
+            }
             Publisher::Call { .. } | Publisher::Stream { .. } => (Sender::Backends(topic), 0),
         };
         let api = request.topic.api.clone();
@@ -250,19 +277,19 @@ impl Publishers {
             publishers.delivery.host.metrics.publishes.on_published(&reached, now - received_at);
             respond(reached);
         };
+        let deadline = publisher.deadline();
         match publisher {
-            // Another node may have the connection by now.
-            Publisher::Client { owner, .. } if self.consensus.lease().run() != Some(owner) => {
-                respond(Err(DeliverError::Unavailable(Unavailable::Fenced)));
+            Publisher::Client { sender, ends_stream } => {
+                let (delivery, until) = (self.delivery.clone(), (deadline, Some(sender.owner)));
+                let publish = move |permitted: Answered| match permitted {
+                    Err(error) if !(error == DeliverError::MOVED && ends_stream) => {
+                        respond(Err(error));
+                    }
+                    _ => delivery.send_to_audience(request, until, Box::new(respond)),
+                };
+                OwnerCheck::in_order(&sender, Box::new(publish));
             }
-            Publisher::Client { owner, .. } => {
-                self.delivery.send_to_audience(
-                    request,
-                    (publisher.deadline(), Some(owner)),
-                    Box::new(respond),
-                );
-            }
-            Publisher::Call { deadline } | Publisher::Stream { deadline, .. } => {
+            Publisher::Call { .. } | Publisher::Stream { .. } => {
                 self.delivery.send_to_audience(request, (deadline, None), Box::new(respond));
             }
         }

@@ -115,8 +115,7 @@ impl Gateway {
         };
         let delivery = Delivery::new(Arc::new(driver), budget(edge), settings);
         let (publishers, presence) = (Publishers::new(&delivery), Presence::new(&delivery));
-        let inbound =
-            Arc::new(Inbound::new(consensus.clone(), reply_bytes_max, hub_reply_bytes_max));
+        let inbound = Arc::new(Inbound::new(reply_bytes_max, hub_reply_bytes_max));
         let disconnects =
             DisconnectRetrier::new(&delivery, Inbound::clone(&inbound), disconnect_retry_max);
         let relayed = mpsc::channel(RELAYED_MAX);

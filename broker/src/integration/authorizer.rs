@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use crate::config::api::{AuthorizerSettings, AuthorizerTarget, PlacesSettings};
 use crate::integration::call_trace::{CallTrace, end_http};
+use crate::integration::gate::Caller;
 use crate::integration::http_client::USER_AGENT;
 use crate::integration::lambda::Invoked;
 use crate::integration::places::ConcurrencyLimiter;
@@ -53,8 +54,9 @@ impl Authorizer {
             let _place = self.places.take().await.map_err(|error| failed(&error))?;
             match &self.target {
                 AuthorizerTarget::Lambda(function) => {
-                    let (payload, trace) = (event.to_json().into(), event.into());
-                    let invoked = self.clients.aws.invoke(function, payload, &[], trace).await;
+                    let payload = event.to_json().into();
+                    let caller = Caller { trace: event.into(), gate: None };
+                    let invoked = self.clients.aws.invoke(function, payload, &[], caller).await;
                     match invoked.map_err(|error| failed(&error))? {
                         Invoked::Returned(answer) => Ok(answer),
                         Invoked::FunctionError(error) => Err(thrown(&error)),
@@ -67,7 +69,7 @@ impl Authorizer {
                         .body(Full::new(Bytes::from(event.to_json())))
                         .map_err(|error| AuthorizerError::Failed(error.to_string()))?;
                     let span = CallTrace::from(event).begin_http(&mut request, false);
-                    let answered = self.clients.http.send(request).await;
+                    let answered = self.clients.http.send(request, None).await;
                     end_http(span, &answered);
                     let answer = answered.map_err(|error| failed(&error))?;
                     match answer.status {

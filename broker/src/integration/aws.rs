@@ -13,8 +13,9 @@ use posthorn_core::gateway::mapping::service::{Service, ServiceUri, is_host_of_a
 use crate::clock::epoch_ms;
 use crate::config::aws::{AwsSettings, Credentials};
 use crate::integration::aws_role::Role;
-use crate::integration::call_trace::{CallTrace, end_http};
+use crate::integration::call_trace::end_http;
 use crate::integration::egress::EgressPolicy;
+use crate::integration::gate::Caller;
 use crate::integration::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
 use crate::integration::{CallError, not_mapped};
 
@@ -33,7 +34,7 @@ pub(super) struct AwsRequest<'a> {
     /// Without `host`. All headers are signed.
     pub headers: Vec<(&'a str, &'a str)>,
     pub body: Bytes,
-    pub trace: CallTrace<'a>,
+    pub caller: Caller<'a>,
 }
 
 /// Calls a service other than Lambda, such as SQS or DynamoDB, with the output of a template.
@@ -54,7 +55,7 @@ impl AwsClient {
 
     pub(super) async fn send(&self, request: AwsRequest<'_>) -> Result<HttpAnswer, CallError> {
         let refused = |error: &dyn fmt::Display| CallError::NotCalled(error.to_string());
-        let trace = request.trace;
+        let caller = request.caller;
         let keys = self.settings.credentials.as_ref().map(Credentials::as_signer);
         // Local emulators need no credentials, and looking for some takes seconds.
         let needs_role = keys.is_none()
@@ -67,8 +68,8 @@ impl AwsClient {
         });
         let signed = AwsClient::signed(request, keys.or(of_role).as_ref());
         let mut request = signed.map_err(|error| refused(&error))?;
-        let span = trace.begin_http(&mut request, true);
-        let answered = self.http.send(request).await;
+        let span = caller.trace.begin_http(&mut request, true);
+        let answered = self.http.send(request, caller.gate).await;
         end_http(span, &answered);
         answered
     }
@@ -77,7 +78,7 @@ impl AwsClient {
         request: AwsRequest<'_>,
         credentials: Option<&sigv4::Credentials<'_>>,
     ) -> hyper::http::Result<Request<Full<Bytes>>> {
-        let AwsRequest { scope, method, uri, headers, body, trace: _ } = request;
+        let AwsRequest { scope, method, uri, headers, body, caller: _ } = request;
         let host = uri.authority().map_or("", |authority| authority.as_str());
         let mut headers: Vec<_> =
             headers.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
@@ -121,7 +122,7 @@ impl ServiceTarget {
         &self,
         payload: Bytes,
         mapped: &Mapped,
-        trace: CallTrace<'_>,
+        caller: Caller<'_>,
     ) -> Result<HttpAnswer, CallError> {
         let ServiceUri { service, region, uri, headers } = &self.address;
         let uri = uri.fill(&mapped.path, "", &mapped.query).map_err(not_mapped)?;
@@ -132,7 +133,7 @@ impl ServiceTarget {
             uri: uri.parse::<Uri>().map_err(not_mapped)?,
             headers: with_defaults(headers, &mapped.headers),
             body: payload,
-            trace,
+            caller,
         };
         self.client.send(request).await
     }

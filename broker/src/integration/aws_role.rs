@@ -136,7 +136,7 @@ impl HttpConnector for Sender {
             let request = request.map_err(|error| ConnectorError::user(error.into()))?;
             let request = request
                 .map(|body| Full::new(Bytes::copy_from_slice(body.bytes().unwrap_or_default())));
-            let answer = tokio::time::timeout(timeout, http.send(request)).await;
+            let answer = tokio::time::timeout(timeout, http.send(request, None)).await;
             let answer = answer.map_err(|error| ConnectorError::timeout(error.into()))?;
             let HttpAnswer { status, headers, body } =
                 answer.map_err(|error| ConnectorError::io(error.into()))?;

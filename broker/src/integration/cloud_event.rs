@@ -1,13 +1,12 @@
 //! `CLOUD_EVENT`: calls a webhook with CloudEvents over HTTP, in binary mode: attributes are headers, and the body is the
 //! data. Handlers that were written for Azure Web PubSub understand these events.
 
-use std::time::Duration;
-
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::gateway::event::fields::{AllValues, Fields};
 use posthorn_core::gateway::event::proxy::{ConnectEvent, Event, HubFacts};
 use posthorn_core::gateway::mapping::parameters::Mapped;
+use posthorn_core::gateway::retries::Retries;
 use posthorn_core::gateway::route::table::RouteKey;
 use posthorn_core::message::content::{DataType, parse_metadata};
 use posthorn_core::message::names;
@@ -16,6 +15,7 @@ use posthorn_core::timestamps::IsoTime;
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::integration::gate::Caller;
 use crate::integration::http::HttpTarget;
 use crate::integration::http_client::{HttpAnswer, USER_AGENT};
 use crate::integration::{Answer, CallError, GROUP_HEADER, ROLE_HEADER, USER_HEADER};
@@ -27,9 +27,6 @@ const METADATA_PREFIX: &str = "x-webpubsub-metadata-";
 const PLAIN_EVENT: &str = "message";
 /// The ID of a connection's last event, whichever node sends it. It is the largest integer that JavaScript can tell apart.
 const LAST_ID: u64 = (1 << 53) - 1;
-/// The time before each repetition of a call that has failed.
-const WAITS: [Duration; 3] =
-    [Duration::from_secs(1), Duration::from_secs(3), Duration::from_secs(5)];
 
 pub(super) struct CloudEvent {
     pub(super) target: HttpTarget,
@@ -57,7 +54,11 @@ struct Accepted {
 }
 
 impl CloudEvent {
-    pub(super) async fn call(&self, event: &Event<'_>) -> Result<Answer, CallError> {
+    pub(super) async fn call(
+        &self,
+        event: &Event<'_>,
+        caller: Caller<'_>,
+    ) -> Result<Answer, CallError> {
         let (info, outgoing) = (event.info(), outgoing(event));
         let (connection, hub) = (info.connection.to_string(), facts(event));
         let sequence = match event {
@@ -96,13 +97,19 @@ impl CloudEvent {
         let path = [("hub", &*info.endpoint.api_id), ("event", outgoing.name)];
         let path = path.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let mapped = Mapped { path, ..Mapped::default() };
-        // `$disconnect` is repeated for much longer, and by any node.
-        let mut waits = WAITS.iter().filter(|_| !matches!(event, Event::Disconnect(_)));
+        let mut retries = Retries::default();
         let answer = loop {
             let body = outgoing.body.payload.clone();
-            let answer = self.target.send(&headers, "", body, &mapped, event.into()).await;
-            match waits.next().filter(|_| may_pass(&answer)) {
-                Some(wait) => tokio::time::sleep(*wait).await,
+            let answer = self.target.send(&headers, "", body, &mapped, caller).await;
+            let wait = match &answer {
+                // It is repeated for much longer, and by any node.
+                _ if matches!(event, Event::Disconnect(_)) => None,
+                Ok(answer) => retries.on_status(answer.status),
+                Err(CallError::NotCalled(_)) => retries.on_unreachable(),
+                Err(_) => None,
+            };
+            match wait {
+                Some(wait) => tokio::time::sleep(wait).await,
                 None => break answer?,
             }
         };
@@ -116,11 +123,6 @@ impl CloudEvent {
             }
         }
     }
-}
-
-/// Whether this is a failure that another call may not have.
-fn may_pass(answer: &Result<HttpAnswer, CallError>) -> bool {
-    matches!(answer, Ok(HttpAnswer { status: 408 | 500.., .. }) | Err(CallError::NotCalled(_)))
 }
 
 /// Percent-encodes what a header cannot carry, as the HTTP binding of CloudEvents says. Inner spaces stay as they are,

@@ -11,7 +11,7 @@ use posthorn_core::gateway::mapping::facts::Facts;
 
 use crate::config::api::FunctionName;
 use crate::integration::aws::{AwsClient, ServiceTarget};
-use crate::integration::call_trace::CallTrace;
+use crate::integration::gate::Caller;
 use crate::integration::http::HttpTarget;
 use crate::integration::lambda::{Invoked, excerpt};
 use crate::integration::{Answer, CallError, not_mapped};
@@ -41,11 +41,15 @@ struct Answered {
 }
 
 impl Custom {
-    pub(super) async fn call(&self, event: &Event<'_>) -> Result<Answer, CallError> {
+    pub(super) async fn call(
+        &self,
+        event: &Event<'_>,
+        caller: Caller<'_>,
+    ) -> Result<Answer, CallError> {
         let facts = Facts::of(event);
         let outgoing = self.mapping.request.outgoing(&facts, event.message());
         let outgoing = outgoing.map_err(|error| not_sent(&error))?;
-        let answered = self.backend.call(outgoing, event.into()).await?;
+        let answered = self.backend.call(outgoing, caller).await?;
         let Answered { status, headers, body, failure } = answered;
         if let (Event::Disconnect(_), None) = (event, &failure) {
             // The client has disconnected, so there is no reply.
@@ -71,18 +75,18 @@ impl Custom {
 }
 
 impl Backend {
-    async fn call(&self, outgoing: Outgoing, trace: CallTrace<'_>) -> Result<Answered, CallError> {
+    async fn call(&self, outgoing: Outgoing, caller: Caller<'_>) -> Result<Answered, CallError> {
         let Outgoing { body, is_templated, mapped } = outgoing;
         match self {
             Backend::Http(target) => {
-                let answer = target.send_message(body, &mapped, trace).await?;
+                let answer = target.send_message(body, &mapped, caller).await?;
                 let (status, headers, body) = answer.into_unencoded_parts()?;
                 Ok(Answered { status, headers, body, failure: None })
             }
             Backend::Lambda { client, function } => {
                 // The Invoke API accepts only JSON.
                 let payload = if body.payload.is_empty() { "{}".into() } else { body.payload };
-                let invoked = client.invoke(function, payload, &mapped.headers, trace).await?;
+                let invoked = client.invoke(function, payload, &mapped.headers, caller).await?;
                 let (status, body, failure) = match invoked {
                     Invoked::Returned(body) => (200, body, None),
                     Invoked::FunctionError(body) => {
@@ -98,7 +102,7 @@ impl Backend {
                 // request.
                 let is_passed = is_templated || !target.service().takes_forms();
                 let payload = if is_passed { body.payload } else { Bytes::new() };
-                let answer = target.send(payload, &mapped, trace).await?;
+                let answer = target.send(payload, &mapped, caller).await?;
                 let failure = (answer.status >= 400).then(|| {
                     let (name, status) = (target.service().name, answer.status);
                     CallError::Failed(format!("{name}: {status}: {}", excerpt(&answer.body)))

@@ -1,37 +1,42 @@
 //! A backend that implements `posthorn.v1.IntegrationService`.
 
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use hyper::Uri;
+use hyper::http::uri::PathAndQuery;
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::context::{Origin, Request};
 use posthorn_core::gateway::event::proxy::{Event, StageVariables};
 use posthorn_proto::v1::handle_event_request::Event as WireEvent;
 use posthorn_proto::v1::handle_event_response::Payload as Reply;
-use posthorn_proto::v1::integration_service_client::IntegrationServiceClient;
 use posthorn_proto::v1::message_event::Payload;
 use posthorn_proto::v1::{
     AuthorizerContext, ConnectEvent, DisconnectEvent, EventContext, HandleEventRequest,
     HandleEventResponse, Header, MessageEvent,
 };
+use tokio::sync::oneshot;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
+use tonic_prost::ProstCodec;
 use tower_service::Service;
 
 use crate::integration::call_trace::CallTrace;
 use crate::integration::egress::EgressPolicy;
+use crate::integration::gate::{self, Gate};
 use crate::integration::{Answer, CallError};
 
 /// By default, servers end a connection that sends a ping more often than every five minutes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(6 * 60);
-const METHOD: &str = "posthorn.v1.IntegrationService/HandleEvent";
+const PATH: &str = "/posthorn.v1.IntegrationService/HandleEvent";
 /// The same as the maximum for other integrations.
 const ANSWER_BYTES_MAX: usize = 6 * 1024 * 1024;
 
 pub(super) struct Grpc {
-    client: IntegrationServiceClient<Channel>,
+    client: tonic::client::Grpc<Channel>,
 }
 
 /// A connector that always connects to one URL.
@@ -59,14 +64,18 @@ impl Grpc {
         let endpoint = Endpoint::from_static("http://backend").origin(uri.clone());
         let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL);
         let channel = endpoint.connect_with_connector_lazy(Dial(https, uri.clone()));
-        let client = IntegrationServiceClient::new(channel);
+        let client = tonic::client::Grpc::new(channel);
         Grpc { client: client.max_decoding_message_size(ANSWER_BYTES_MAX) }
     }
 
-    pub(super) async fn call(&self, event: &Event<'_>) -> Result<Answer, CallError> {
+    pub(super) async fn call(
+        &self,
+        event: &Event<'_>,
+        gate: Arc<dyn Gate>,
+    ) -> Result<Answer, CallError> {
         let mut request = tonic::Request::new(request_of(event));
-        let mut span = CallTrace::from(event).begin_grpc(METHOD, &mut request);
-        let answered = self.client.clone().handle_event(request).await;
+        let mut span = CallTrace::from(event).begin_grpc(&PATH[1..], &mut request);
+        let answered = self.send(request, gate).await?;
         if let Some(span) = span.recording() {
             let code = answered.as_ref().map_or_else(Status::code, |_| Code::Ok);
             span.set("rpc.response.status_code", format!("{code:?}"));
@@ -77,6 +86,33 @@ impl Grpc {
         }
         drop(span);
         answer_of(answered.map_err(|status| fault_of(&status))?.into_inner())
+    }
+
+    /// The channel waits for its connection in a task of its own. So the message passes the gate when the connection asks for
+    /// it. Without the message, a server does not call its handler.
+    async fn send(
+        &self,
+        request: tonic::Request<HandleEventRequest>,
+        gate: Arc<dyn Gate>,
+    ) -> Result<Result<tonic::Response<HandleEventResponse>, Status>, CallError> {
+        gate::pass(&*gate).await?;
+        // Dropping the receiver also withdraws the message of a call that has timed out.
+        let (withdraw, mut withdrawn) = oneshot::channel();
+        let request = request.map(|message| {
+            let passed = async move {
+                match gate::pass(&*gate).await {
+                    Ok(()) => Some(message).filter(|_| !withdraw.is_closed()),
+                    Err(error) => withdraw.send(error).ok().and(None),
+                }
+            };
+            stream::once(passed).flat_map(stream::iter)
+        });
+        let (mut client, path) = (self.client.clone(), PathAndQuery::from_static(PATH));
+        let answered = match client.ready().await {
+            Ok(()) => client.client_streaming(request, path, ProstCodec::default()).await,
+            Err(error) => Err(Status::unknown(format!("the channel is not ready: {error}"))),
+        };
+        withdrawn.try_recv().map_or(Ok(answered), Err)
     }
 }
 
@@ -182,6 +218,13 @@ fn fault_of(status: &Status) -> CallError {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::FutureExt as _;
+    use posthorn_core::delivery::owner_check::Step;
+    use posthorn_proto::v1::integration_service_server::{
+        IntegrationService, IntegrationServiceServer,
+    };
     use tokio::net::TcpListener;
     use tonic::transport::server::TcpIncoming;
     use tonic::transport::{Identity, Server, ServerTlsConfig};
@@ -190,7 +233,41 @@ mod tests {
 
     use super::*;
     use crate::config::egress::IntegrationsSettings;
+    use crate::integration::gate::tests::Switch;
     use crate::tls::BackendTls;
+
+    struct Counter(Arc<AtomicUsize>);
+
+    #[tonic::async_trait]
+    impl IntegrationService for Counter {
+        async fn handle_event(
+            &self,
+            _: tonic::Request<HandleEventRequest>,
+        ) -> Result<tonic::Response<HandleEventResponse>, Status> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Ok(HandleEventResponse::default().into())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_message_is_checked_after_its_wait_for_the_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let calls = Arc::new(AtomicUsize::new(0));
+        let served =
+            Server::builder().add_service(IntegrationServiceServer::new(Counter(calls.clone())));
+        tokio::spawn(served.serve_with_incoming(TcpIncoming::from(listener)));
+        for (step, expected) in [(Step::Withdraw, 0), (Step::Renew, 1)] {
+            let grpc = Grpc::new(&uri, &EgressPolicy::default());
+            let gate = Arc::new(Switch(Step::Write.into()));
+            let request = tonic::Request::new(HandleEventRequest::default());
+            let mut sent = std::pin::pin!(grpc.send(request, gate.clone()));
+            assert!(sent.as_mut().now_or_never().is_none(), "there is no connection yet");
+            *gate.0.lock() = step;
+            let is_withdrawn = matches!(sent.await, Err(CallError::Withdrawn));
+            assert_eq!((is_withdrawn, calls.load(Ordering::Relaxed)), (expected == 0, expected));
+        }
+    }
 
     #[tokio::test]
     async fn backends_can_use_tls() {
@@ -207,8 +284,9 @@ mod tests {
             let settings = IntegrationsSettings { ca_file, ..IntegrationsSettings::default() };
             let tls = BackendTls::load(&settings).unwrap();
             let egress = EgressPolicy::default().with(&tls, Matcher::builder().build());
-            let Grpc { mut client } = Grpc::new(&uri, &egress);
-            client.handle_event(HandleEventRequest::default()).await.unwrap_err().code()
+            let (grpc, gate) = (Grpc::new(&uri, &egress), Arc::new(Switch(Step::Write.into())));
+            let request = tonic::Request::new(HandleEventRequest::default());
+            grpc.send(request, gate).await.unwrap().unwrap_err().code()
         };
         let trusted = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&trusted, own.cert.pem()).unwrap();

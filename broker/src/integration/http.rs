@@ -13,7 +13,8 @@ use posthorn_core::gateway::mapping::content::ContentHandling;
 use posthorn_core::gateway::mapping::parameters::{Mapped, RequestParameters};
 
 use crate::config::api::HttpAddress;
-use crate::integration::call_trace::{CallTrace, end_http};
+use crate::integration::call_trace::end_http;
+use crate::integration::gate::Caller;
 use crate::integration::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
 use crate::integration::{Answer, CallError, map, not_mapped};
 
@@ -61,11 +62,17 @@ pub(super) struct HttpTarget {
 impl Http {
     /// For `$connect`, the response's status decides whether the client is accepted. Otherwise, its body is
     /// the reply to the client, unless it is empty.
-    pub(super) async fn call(&self, event: &Event<'_>) -> Result<Answer, CallError> {
+    pub(super) async fn call(
+        &self,
+        event: &Event<'_>,
+        caller: Caller<'_>,
+    ) -> Result<Answer, CallError> {
         let mapped = map(&self.parameters, event)?;
         let answer = match self.format {
-            Format::Event => self.target.send_event(event, &mapped).await?,
-            Format::Proxy(handling) => self.target.pass_on(event, handling, &mapped).await?,
+            Format::Event => self.target.send_event(event, &mapped, caller).await?,
+            Format::Proxy(handling) => {
+                self.target.pass_on(event, handling, &mapped, caller).await?
+            }
         };
         if let Event::Connect(_) = event {
             // The client receives the header `content-encoding`, and may have requested that encoding.
@@ -82,6 +89,7 @@ impl HttpTarget {
         &self,
         event: &Event<'_>,
         mapped: &Mapped,
+        caller: Caller<'_>,
     ) -> Result<HttpAnswer, CallError> {
         let origin = event.origin();
         let origin = origin.map(|Origin { run, sequence }| [run.to_string(), sequence.to_string()]);
@@ -89,7 +97,7 @@ impl HttpTarget {
         if let Some([run, sequence]) = &origin {
             headers.extend([("posthorn-run", &**run), ("posthorn-sequence", sequence)]);
         }
-        self.send(&headers, "", event.to_json().into(), mapped, event.into()).await
+        self.send(&headers, "", event.to_json().into(), mapped, caller).await
     }
 
     async fn pass_on(
@@ -97,6 +105,7 @@ impl HttpTarget {
         event: &Event<'_>,
         handling: Option<ContentHandling>,
         mapped: &Mapped,
+        caller: Caller<'_>,
     ) -> Result<HttpAnswer, CallError> {
         let body = match (event, handling) {
             (Event::Connect(connect), _) => {
@@ -106,8 +115,8 @@ impl HttpTarget {
                 };
                 let headers: Vec<_> =
                     headers.pairs().filter(|(name, _)| is_passed_on(name)).collect();
-                let (query, trace) = (connect.handshake.query, event.into());
-                return self.send(&headers, query, Bytes::new(), mapped, trace).await;
+                let query = connect.handshake.query;
+                return self.send(&headers, query, Bytes::new(), mapped, caller).await;
             }
             (Event::Message(message), None) => message.message.clone(),
             (Event::Message(message), Some(handling)) => {
@@ -115,7 +124,7 @@ impl HttpTarget {
             }
             (Event::Disconnect(_), _) => Message::text(""),
         };
-        self.send_message(body, mapped, event.into()).await
+        self.send_message(body, mapped, caller).await
     }
 
     /// Sends a message, with the content type for text or binary data.
@@ -123,14 +132,14 @@ impl HttpTarget {
         &self,
         message: Message,
         mapped: &Mapped,
-        trace: CallTrace<'_>,
+        caller: Caller<'_>,
     ) -> Result<HttpAnswer, CallError> {
         let content_type = match message.kind {
             MessageKind::Text => "application/json",
             MessageKind::Binary => "application/octet-stream",
         };
         let headers = [("content-type", content_type), ("user-agent", USER_AGENT)];
-        self.send(&headers, "", message.payload, mapped, trace).await
+        self.send(&headers, "", message.payload, mapped, caller).await
     }
 
     /// Mapped parameters replace `headers` and `query` of the same names.
@@ -140,7 +149,7 @@ impl HttpTarget {
         query: &str,
         body: Bytes,
         mapped: &Mapped,
-        trace: CallTrace<'_>,
+        caller: Caller<'_>,
     ) -> Result<HttpAnswer, CallError> {
         let HttpAddress { method, uri } = &self.address;
         let uri = uri.fill(&mapped.path, query, &mapped.query).map_err(not_mapped)?;
@@ -153,8 +162,8 @@ impl HttpTarget {
             }
         }
         let mut request = request.body(Full::new(body)).map_err(not_mapped)?;
-        let span = trace.begin_http(&mut request, false);
-        let answered = self.client.send(request).await;
+        let span = caller.trace.begin_http(&mut request, false);
+        let answered = self.client.send(request, caller.gate).await;
         end_http(span, &answered);
         answered
     }

@@ -14,6 +14,7 @@ use posthorn_core::connection::message::{Message, MessageKind};
 
 use crate::integration::CallError;
 use crate::integration::egress::{Connector, EgressPolicy};
+use crate::integration::gate::{self, Gate, Outgoing};
 
 /// The maximum of Lambda. A larger reply could not be sent to the client anyway.
 const BODY_BYTES_MAX: usize = 6 * 1024 * 1024;
@@ -24,7 +25,7 @@ pub(super) const USER_AGENT: &str = concat!("posthorn/", env!("CARGO_PKG_VERSION
 
 #[derive(Clone)]
 pub struct HttpClient {
-    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    client: Client<HttpsConnector<Connector>, Outgoing>,
 }
 
 /// Status, headers and body.
@@ -54,18 +55,22 @@ impl HttpClient {
     pub(super) async fn send(
         &self,
         request: Request<Full<Bytes>>,
+        gate: Option<&dyn Gate>,
     ) -> Result<HttpAnswer, CallError> {
-        self.send_for(request, BODY_BYTES_MAX).await
+        self.send_for(request, gate, BODY_BYTES_MAX).await
     }
 
     /// Limits the size of the response's body.
     pub(super) async fn send_for(
         &self,
         request: Request<Full<Bytes>>,
+        gate: Option<&dyn Gate>,
         body_bytes_max: usize,
     ) -> Result<HttpAnswer, CallError> {
         let uri = request.uri().clone();
-        let response = self.client.request(request).await.map_err(|error| {
+        let (head, body) = request.into_parts();
+        let begin = |body| self.client.request(Request::from_parts(head, body));
+        let response = gate::send(gate, body, begin).await?.map_err(|error| {
             let text = format!("{}: {}", origin(&uri), root_cause(&error));
             if error.is_connect() { CallError::NotCalled(text) } else { CallError::Failed(text) }
         })?;

@@ -187,7 +187,7 @@ impl IssuerKeys {
             .header("user-agent", USER_AGENT)
             .body(Full::default())
             .map_err(|error| error.to_string())?;
-        let answer = self.client.send_for(request, KEY_SET_BYTES_MAX).await;
+        let answer = self.client.send_for(request, None, KEY_SET_BYTES_MAX).await;
         let answer = answer.map_err(|error| error.to_string())?;
         match answer.status {
             200 => Ok((answer.body, age_max(&answer.headers))),

@@ -14,7 +14,7 @@ use posthorn_core::gateway::mapping::service::endpoint_of;
 
 use crate::config::api::FunctionName;
 use crate::integration::aws::{AwsClient, AwsRequest};
-use crate::integration::call_trace::CallTrace;
+use crate::integration::gate::Caller;
 use crate::integration::http_client::with_defaults;
 use crate::integration::{Answer, CallError, map};
 
@@ -45,7 +45,7 @@ impl AwsClient {
         function: &FunctionName,
         payload: Bytes,
         headers: &[(String, String)],
-        trace: CallTrace<'_>,
+        caller: Caller<'_>,
     ) -> Result<Invoked, CallError> {
         let ours =
             [("content-type", "application/json"), ("x-amz-invocation-type", "RequestResponse")];
@@ -57,7 +57,7 @@ impl AwsClient {
             uri: self.invocations_of(function, region)?,
             headers: with_defaults(ours, headers),
             body: payload,
-            trace,
+            caller,
         };
         let answer = self.send(request).await?;
         match answer.status {
@@ -92,11 +92,15 @@ impl AwsClient {
 
 impl AwsProxy {
     /// The function's reply to `$disconnect` is ignored and not parsed.
-    pub(super) async fn call(&self, event: &Event<'_>) -> Result<Answer, CallError> {
+    pub(super) async fn call(
+        &self,
+        event: &Event<'_>,
+        caller: Caller<'_>,
+    ) -> Result<Answer, CallError> {
         let function = self.function.as_str();
         let mapped = map(&self.parameters, event)?;
-        let (payload, trace) = (event.to_json().into(), event.into());
-        let invoked = self.client.invoke(&self.function, payload, &mapped.headers, trace);
+        let payload = event.to_json().into();
+        let invoked = self.client.invoke(&self.function, payload, &mapped.headers, caller);
         match invoked.await? {
             Invoked::Returned(body) if matches!(event, Event::Disconnect(_)) || body.is_empty() => {
                 Ok(Answer::new(200, Vec::new(), None))

@@ -1,6 +1,7 @@
 //! Calls the backends of routes.
 //!
 //! * Every call has a deadline and counts towards its integration's concurrency limit.
+//! * Every attempt passes the call's [`Gate`] directly before it is written.
 //! * This module repeats only the calls of webhooks. Callers repeat others, where necessary.
 
 mod authorizer;
@@ -10,6 +11,7 @@ mod call_trace;
 pub mod cloud_event;
 mod custom;
 pub mod egress;
+mod gate;
 mod grpc;
 mod http;
 mod http_client;
@@ -36,6 +38,8 @@ use crate::integration::aws::{AwsClient, ServiceTarget};
 use crate::integration::cloud_event::CloudEvent;
 use crate::integration::custom::{Backend, Custom};
 use crate::integration::egress::EgressPolicy;
+use crate::integration::gate::Caller;
+pub use crate::integration::gate::Gate;
 use crate::integration::grpc::Grpc;
 use crate::integration::http::{Format, Http, HttpTarget};
 use crate::integration::http_client::HttpClient;
@@ -111,6 +115,9 @@ pub enum CallError {
     /// Not called.
     #[error("{0}")]
     NotCalled(String),
+    /// Not called, or not called again.
+    #[error("this node no longer has the connection")]
+    Withdrawn,
     /// Not called: the event could not be converted to a request.
     #[error("{0}")]
     NotMapped(String),
@@ -162,7 +169,7 @@ impl CallError {
     /// The HTTP status for this error.
     pub fn status(&self) -> u16 {
         match self {
-            CallError::Overloaded | CallError::QueuedTooLong(_) => 503,
+            CallError::Overloaded | CallError::QueuedTooLong(_) | CallError::Withdrawn => 503,
             CallError::NotCalled(_) | CallError::Failed(_) | CallError::FunctionError(_) => 502,
             CallError::NotMapped(_) | CallError::ErrorStatus(_) | CallError::BadAnswer(_) => 500,
             CallError::NoTemplate => 415,
@@ -175,6 +182,7 @@ impl CallError {
         match self {
             CallError::Overloaded
             | CallError::QueuedTooLong(_)
+            | CallError::Withdrawn
             | CallError::NoTemplate
             | CallError::ErrorStatus(_)
             | CallError::TimedOut(_) => self.to_string(),
@@ -192,6 +200,7 @@ impl CallError {
             CallError::QueuedTooLong(_) => Called::QueuedTooLong,
             CallError::TimedOut(_) => Called::TimedOut,
             CallError::NotCalled(_)
+            | CallError::Withdrawn
             | CallError::NotMapped(_)
             | CallError::NoTemplate
             | CallError::Failed(_)
@@ -279,15 +288,19 @@ impl Integration {
         Some(mock::answer(response, info, message))
     }
 
-    pub async fn call(&self, event: &Event<'_>) -> Result<Answer, CallError> {
+    /// A call that a pause interrupts waits for its end, and then begins again.
+    pub async fn call(&self, event: &Event<'_>, gate: &Arc<dyn Gate>) -> Result<Answer, CallError> {
         if let Some(answer) = self.answer_now(event.info(), event.message()) {
             return Ok(answer);
         }
         let started = Instant::now();
         let in_flight = GaugeGuard::new(&self.metrics.integrations.in_flight);
-        let result = match within(self.timeout, self.call_in_turn(event)).await {
-            Ok(result) => result,
-            Err(timeout) => Err(CallError::TimedOut(timeout)),
+        let result = loop {
+            match within(self.timeout, self.call_in_turn(event, gate)).await {
+                Ok(Err(CallError::Withdrawn)) if gate.wait().await => (),
+                Ok(result) => break result,
+                Err(timeout) => break Err(CallError::TimedOut(timeout)),
+            }
         };
         drop(in_flight);
         self.metrics.integrations.call_seconds.record(started.elapsed());
@@ -296,14 +309,19 @@ impl Integration {
         result
     }
 
-    async fn call_in_turn(&self, event: &Event<'_>) -> Result<Answer, CallError> {
+    async fn call_in_turn(
+        &self,
+        event: &Event<'_>,
+        gate: &Arc<dyn Gate>,
+    ) -> Result<Answer, CallError> {
         let _place = self.places.take().await?;
+        let caller = Caller::new(event, &**gate);
         match &self.kind {
-            Kind::AwsProxy(lambda) => lambda.call(event).await,
-            Kind::CloudEvent(webhook) => webhook.call(event).await,
-            Kind::Custom(custom) => custom.call(event).await,
-            Kind::Grpc(grpc) => grpc.call(event).await,
-            Kind::Http(http) => http.call(event).await,
+            Kind::AwsProxy(lambda) => lambda.call(event, caller).await,
+            Kind::CloudEvent(webhook) => webhook.call(event, caller).await,
+            Kind::Custom(custom) => custom.call(event, caller).await,
+            Kind::Grpc(grpc) => grpc.call(event, gate.clone()).await,
+            Kind::Http(http) => http.call(event, caller).await,
             Kind::Mock(response) => Ok(mock::answer(response, event.info(), event.message())),
         }
     }

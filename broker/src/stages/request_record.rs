@@ -14,7 +14,7 @@ use posthorn_core::gateway::failures::{FailedRequest, FailureKind, FailureReason
 use tracing::{Instrument as _, debug_span};
 
 use crate::auth::clients::{Refusal, Rejection};
-use crate::integration::{Answer, CallError};
+use crate::integration::{Answer, CallError, Gate};
 use crate::stages::{Route, Stage};
 use crate::telemetry::{AccessLog, Recording, TraceSpan};
 
@@ -110,12 +110,17 @@ impl<'a> RequestRecord<'a> {
     }
 
     /// Calls the integration of the request's route, and records the result in metrics.
-    pub async fn call(&mut self, route: &Route, event: &Event<'_>) -> Result<Answer, CallError> {
+    pub async fn call(
+        &mut self,
+        route: &Route,
+        event: &Event<'_>,
+        gate: &Arc<dyn Gate>,
+    ) -> Result<Answer, CallError> {
         let started = Instant::now();
         let (api, connection, request) =
             (&self.info.endpoint.api_id, self.info.connection, self.request.id);
         let span = debug_span!("call", %api, route = self.route_key, %connection, %request);
-        let called = route.integration.call(event).instrument(span).await;
+        let called = route.integration.call(event, gate).instrument(span).await;
         let latency = started.elapsed();
         if !route.integration.is_mock() {
             route.metrics.integration_latency.record(latency);
@@ -225,7 +230,7 @@ fn failure_of(called: &Result<Answer, CallError>) -> Option<FailureReason> {
         Err(CallError::NotMapped(_)) => FailureReason::NotMapped,
         Err(CallError::NoTemplate) => FailureReason::InvalidMessage,
         Err(CallError::TimedOut(_)) => FailureReason::TimedOut,
-        Err(CallError::Failed(_)) => FailureReason::Interrupted,
+        Err(CallError::Failed(_) | CallError::Withdrawn) => FailureReason::Interrupted,
         Err(CallError::FunctionError(_)) => FailureReason::FunctionError,
         Err(CallError::ErrorStatus(status)) => FailureReason::Status(*status),
         Err(CallError::BadAnswer(_)) => FailureReason::InvalidResponse,

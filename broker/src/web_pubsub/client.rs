@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
+use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
 use posthorn_core::message::outcome::Outcome;
@@ -14,6 +15,7 @@ use posthorn_core::protocol::web_pubsub::streams::Streams;
 use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use posthorn_core::session::Queued;
 use posthorn_core::session::acks::PendingAcks;
+use posthorn_core::session::unanswered::ClientRequest;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backends::in_flight::{Ticket, send_reply};
@@ -39,12 +41,12 @@ pub(crate) struct Hub {
     pending_acks: Mutex<PendingAcks>,
 }
 
-/// The answer that a client expects to a request.
+/// The answer that a client expects to a request. Dropping it before that is sent answers with an error.
 pub(super) struct Ack {
     handle: Arc<ConnectionHandle>,
     ack_id: Option<u64>,
     /// Set if the client expects the reply in a response to its invocation.
-    pub(super) invocation_id: Option<Box<str>>,
+    invocation_id: Option<Box<str>>,
     /// Then the client may use the ID again.
     is_sent: AtomicBool,
 }
@@ -101,7 +103,20 @@ impl Ack {
             ack.send(Err(AckError::Duplicate));
             return None;
         }
+        if let Some(ack_id) = ack_id {
+            ack.handle.with(|own, out| own.on_request(&ClientRequest::Numbered(ack_id), out));
+        }
         Some(ack)
+    }
+
+    /// The client expects the reply in a response to its invocation.
+    pub(super) fn set_invocation(&mut self, id: Box<str>) {
+        self.handle.with(|own, out| own.on_request(&ClientRequest::Named(id.clone()), out));
+        self.invocation_id = Some(id);
+    }
+
+    fn respond(&self, id: &str, response: Message) -> Outcome {
+        self.handle.with(|own, out| own.answer(&ClientRequest::Named(id.into()), response, out))
     }
 
     /// Tells the client the result of its request, if it asked for one. Only the first call counts.
@@ -116,16 +131,18 @@ impl Ack {
             return;
         }
         if let (Some(id), Err(error)) = (&self.invocation_id, result) {
-            // A client that does not read misses it.
-            let _ = handle.tell(requests::invoke_response(id, Err(error)));
+            // A client that cannot return and does not read misses it.
+            let _ = self.respond(id, requests::invoke_response(id, Err(error)));
         }
         let (Some(ack_id), Some(hub)) = (self.ack_id, hub_of(handle)) else { return };
         if result.is_ok() {
             handle.with(|session, out| session.on_succeeded(ack_id, out));
         }
         let repeats = hub.pending_acks.lock().end(ack_id);
+        let frame = ServerFrame::Ack { ack_id, result }.encode(hub.subprotocol.encoding());
         let send = move |handle: &Arc<ConnectionHandle>| {
-            send_frame(handle, ServerFrame::Ack { ack_id, result });
+            let _ =
+                handle.with(|own, out| own.answer(&ClientRequest::Numbered(ack_id), frame, out));
             let result = result.and(Err(AckError::Duplicate));
             (0..repeats).for_each(|_| send_frame(handle, ServerFrame::Ack { ack_id, result }));
         };
@@ -149,7 +166,8 @@ impl Ticket for Ack {
             return replied;
         };
         let content = reply.as_ref().map(Body::content);
-        self.handle.tell(requests::invoke_response(id, Ok(content.as_deref())))
+        self.is_sent.store(true, Ordering::Release);
+        self.respond(id, requests::invoke_response(id, Ok(content.as_deref())))
     }
 
     fn on_failed(&self, error: ErrorFrame) {
@@ -162,10 +180,6 @@ impl Ticket for Ack {
 
 impl Drop for Ack {
     fn drop(&mut self) {
-        if let (Some(ack_id), Some(hub), false) =
-            (self.ack_id, hub_of(&self.handle), *self.is_sent.get_mut())
-        {
-            hub.pending_acks.lock().end(ack_id);
-        }
+        self.send(Err(AckError::InternalServerError));
     }
 }

@@ -88,7 +88,7 @@ impl Requests {
                 self.publishers.publish_from(&handle, group.into(), content, no_echo, answer);
             }
             ClientFrame::Invoke { invocation_id, event, content } => {
-                ack.invocation_id = Some(invocation_id);
+                ack.set_invocation(invocation_id);
                 self.dispatch(stages, (ack, in_flight), (event, content));
             }
             // The client ignores the reply.

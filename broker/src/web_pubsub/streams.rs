@@ -110,7 +110,7 @@ impl GroupStreams {
             Some(Stream { group, no_echo, next, .. }) => {
                 let end = requests::end_of_stream(id, next, error);
                 let content = Content::new(DataType::Text, "").with_stream(end);
-                self.publishers.publish_from(handle, group, content, no_echo, |_| drop(request));
+                self.publishers.end_stream_of(handle, group, content, no_echo, |_| drop(request));
                 requests::stream_closed(id, error.filter(|error| error.name != USER_ERROR))
             }
         };

@@ -105,6 +105,8 @@ pub struct Update {
     /// The run's first update has number 1.
     pub number: u64,
     pub opened: Vec<(ConnectionId, Context)>,
+    /// New contexts of the run's own connections. Needs [`VERSION_3`].
+    pub amended: Vec<(ConnectionId, Context)>,
     /// Connections that the run takes over, as their standby.
     pub taken_over: Vec<ConnectionId>,
     /// The standbys of the run's own connections.
@@ -389,7 +391,8 @@ impl Directory {
 
     fn update(&mut self, run: NodeRun, update: &Update) -> Applied {
         let Some(known) = self.runs.get_mut(&run) else { return Applied::Fenced };
-        let Update { number, opened, taken_over, standbys, closed, topics, homes } = update;
+        let Update { number, opened, amended, taken_over, standbys, closed, topics, homes } =
+            update;
         if *number <= known.updates {
             return Applied::Repeated;
         }
@@ -400,6 +403,9 @@ impl Directory {
             let entry = Entry { owner: run, standby: None, context: context.clone() };
             let is_new = shard.insert(*connection, &entry, &mut self.common_parts);
             known.connections += u64::from(is_new);
+        }
+        for (connection, context) in amended {
+            self.amend(run, *connection, context);
         }
         for connection in taken_over {
             self.take_over(run, *connection);
@@ -417,6 +423,15 @@ impl Directory {
             |run: &NodeRun| self.runs.get(run).is_some_and(|own| own.evicted_at.is_none());
         homes.iter().for_each(|change| self.homes.apply(run, *change, is_current));
         Applied::Updated
+    }
+
+    /// Does nothing if the connection has ended or moved.
+    fn amend(&mut self, owner: NodeRun, connection: ConnectionId, context: &Context) {
+        let Some(own) = self.entry(connection).filter(|own| own.owner == owner) else { return };
+        let entry = Entry { owner, standby: own.standby, context: context.clone() };
+        let shard = Arc::make_mut(&mut self.shards[shard_of(connection)]);
+        shard.remove(connection);
+        shard.insert(connection, &entry, &mut self.common_parts);
     }
 
     /// Does nothing if the run is not the standby any more.
@@ -506,7 +521,11 @@ impl Update {
     /// Number of changes.
     pub fn len(&self) -> usize {
         let connections = self.opened.len() + self.taken_over.len() + self.closed.len();
-        connections + self.standbys.len() + self.topics.len() + self.homes.len()
+        connections
+            + self.amended.len()
+            + self.standbys.len()
+            + self.topics.len()
+            + self.homes.len()
     }
 
     pub fn is_empty(&self) -> bool {

@@ -32,6 +32,8 @@ pub type ChangeNumber = u64;
 #[derive(Debug)]
 pub enum Change {
     Opened(ConnectionId, Context),
+    /// A connection of this run gets another context.
+    Amended(ConnectionId, Context),
     /// This run takes over a connection, as its standby.
     TakenOver(ConnectionId),
     /// A connection of this run gets another standby, or none.
@@ -99,6 +101,10 @@ impl UpdateBatcher {
                 Some(Change::Opened(connection, context)) => {
                     context_bytes += context.len();
                     update.opened.push((connection, context));
+                }
+                Some(Change::Amended(connection, context)) => {
+                    context_bytes += context.len();
+                    update.amended.push((connection, context));
                 }
                 Some(Change::TakenOver(connection)) => update.taken_over.push(connection),
                 Some(Change::Standby(connection, standby)) => {

@@ -208,6 +208,15 @@ impl<H: Host> Delivery<H> {
         let (delivery, handle) = (self.clone(), copy.handle.clone());
         state.arriving += 1;
         drop(state);
+        let now = self.host.now();
+        match handle.read(|session| session.promised_for(now)) {
+            Duration::ZERO => delivery.commit_takeover(handle),
+            promised => self.host.after(promised, || delivery.commit_takeover(handle)),
+        }
+    }
+
+    fn commit_takeover(self: Arc<Self>, handle: Arc<Handle<H>>) {
+        let (delivery, id) = (self.clone(), handle.info.connection);
         // The directory ignores this if the owner has named another standby before.
         let change = self.host.change(handle.owner, Change::TakenOver(id));
         self.host.when_committed(handle.owner, change, move |is_committed| {

@@ -46,6 +46,10 @@ impl<H: Host> Handle<H> {
         Arc::new(Handle { info, owner, attachment, last_active_at_ms, session, delivery })
     }
 
+    pub(super) fn host(&self) -> &Arc<H> {
+        &self.delivery.host
+    }
+
     pub fn read<T>(&self, read: impl FnOnce(&Session<Responder>) -> T) -> T {
         read(&self.session.lock())
     }

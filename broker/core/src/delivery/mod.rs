@@ -16,6 +16,7 @@ mod history;
 pub mod host;
 mod leases;
 pub mod members;
+pub mod owner_check;
 mod posts;
 mod question;
 mod records;
@@ -25,6 +26,7 @@ mod rescue;
 mod silence;
 mod spread;
 mod standbys;
+pub mod stored_user;
 mod tally;
 
 use std::collections::BTreeSet;

@@ -13,6 +13,7 @@ use crate::ids::{ConnectionId, NodeRun};
 use crate::session::StandbyEvent;
 use crate::session::effects::ToStandby;
 use crate::session::record::{Numbered, Record, Refused};
+use crate::session::unanswered::RequestState;
 
 /// Maximum time for a node to do what takes a change of the directory.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -113,6 +114,12 @@ impl<H: Host> Records<H> {
                 let payload = Some(message.frame.message().payload.as_ptr_range());
                 if std::mem::replace(&mut last, payload.clone()) != payload {
                     bytes += message.frame.bytes();
+                }
+            }
+            if let Record::Request(request, state) = &next.1.record {
+                bytes += request.bytes();
+                if let RequestState::Kept(answer) = state {
+                    bytes += answer.payload.len();
                 }
             }
             let is_alone = next.1.record.is_awaited();

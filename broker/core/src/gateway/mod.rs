@@ -7,5 +7,6 @@ pub mod failures;
 pub mod mapping;
 pub mod model;
 pub mod proxies;
+pub mod retries;
 pub mod route;
 pub mod template;

@@ -12,6 +12,7 @@ pub mod follows;
 mod moving;
 pub mod outgoing;
 mod owner;
+pub mod permit;
 pub mod profile;
 pub mod protection;
 pub mod protocol;
@@ -22,6 +23,7 @@ pub mod resend;
 mod standby;
 #[cfg(test)]
 mod tests;
+pub mod unanswered;
 mod unwritten;
 
 use std::sync::Arc;
@@ -44,8 +46,8 @@ pub use crate::session::owner::Queued;
 use crate::session::profile::{Client, Profile};
 use crate::session::protocol::Protocol;
 use crate::session::record::{MessageRecord, Record};
-pub use crate::session::replication::StandbyEvent;
 use crate::session::replication::{Held, Replication};
+pub use crate::session::replication::{InOrder, StandbyEvent};
 pub use crate::session::standby::Applied;
 use crate::session::standby::Standby;
 
@@ -107,12 +109,12 @@ impl<R> Session<R> {
 
     /// Counts the queues in the node's budget. Call this after other calls.
     pub fn charge(&mut self) {
-        let kept = match &self.role {
-            Role::Simple => 0,
-            Role::Owner(owner) => owner.messages.len(),
-            Role::Standby(standby) => standby.messages.size().0,
+        let (kept, answers) = match &self.role {
+            Role::Simple => (0, 0),
+            Role::Owner(owner) => (owner.messages.len(), owner.unanswered.kept_bytes()),
+            Role::Standby(standby) => (standby.messages.size().0, standby.unanswered.kept_bytes()),
         };
-        self.charge.set(cost(self.outbox.len() + kept, self.outbox.bytes()));
+        self.charge.set(cost(self.outbox.len() + kept, self.outbox.bytes() + answers));
     }
 
     // ---- messages ----
@@ -262,6 +264,8 @@ impl<R> Session<R> {
     ) -> Option<Work> {
         if has_written {
             out.answer_all(self.outbox.on_written(), Ok(()));
+            let written = self.outbox.taken();
+            self.with_unanswered(out, |unanswered, tell| unanswered.on_written(written, tell));
         }
         let mut work = Work { handled: self.calls.take_handled(), ..Work::default() };
         let mut bytes = 0;
@@ -311,6 +315,7 @@ impl<R> Session<R> {
             owner.suspended_at.get_or_insert(now);
             owner.unwritten.discard(Position::MAX);
         }
+        self.with_unanswered(out, |unanswered, tell| unanswered.on_suspended(tell));
         // The messages are kept, so the client may still get them.
         out.answer_all(self.outbox.close().map(|(caller, _)| caller), Err(DeliverError::Unknown));
     }
@@ -331,6 +336,9 @@ impl<R> Session<R> {
         {
             // A client that does not read misses it.
             let _ = self.queue(now, &Outgoing::for_one(&Post::from(Body::Encoded(message))), out);
+        }
+        if matches!(cause, CloseCause::Fenced | CloseCause::CutOff) {
+            self.conclude_requests(out);
         }
         self.request_close(cause, out)
     }

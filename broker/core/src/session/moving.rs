@@ -1,25 +1,30 @@
-//! The calls of a session that give it a standby and move it: at its owner, and at the standby.
+//! The calls of a session that give it a standby and move it: at its owner, and at the standby. The client's requests
+//! move with it.
 
 use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use crate::cluster::liveness::BootTime;
 use crate::connection::CloseCause;
+use crate::connection::message::Message;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::NodeRun;
-use crate::message::outcome::{DeliverError, SessionDetails};
+use crate::message::outcome::{DeliverError, Outcome, SessionDetails};
 use crate::session::budget::Budget;
 use crate::session::effects::Effects;
+use crate::session::permit::Permit;
 use crate::session::profile::{Client, CopiedProfile};
 use crate::session::protection::Protection;
 use crate::session::protocol::Protocol;
 use crate::session::record::{CopyRecord, MessageRecord, Record};
 use crate::session::replication::Held;
 use crate::session::standby::Standby;
-use crate::session::{Applied, Queued, Role, Session, StandbyEvent};
+use crate::session::unanswered::{ClientRequest, RequestState, Tell, Unanswered};
+use crate::session::{Applied, InOrder, Queued, Role, Session, StandbyEvent};
 
 impl<R> Session<R> {
     // ---- at the owner ----
@@ -103,7 +108,8 @@ impl<R> Session<R> {
             let message = MessageRecord { number, frame, expires_at, publication, key, position };
             Record::Message(Box::new(message))
         });
-        let records = [copy].into_iter().chain(messages).collect();
+        let requests = owner.unanswered.copy().map(|(own, state)| Record::Request(own, state));
+        let records = [copy].into_iter().chain(messages).chain(requests).collect();
         owner.replication.get_or_insert_default().begin(standby, records, caller, out);
     }
 
@@ -113,6 +119,7 @@ impl<R> Session<R> {
         let released = replication.on(event, &mut self.profile, out);
         owner.release(&mut self.outbox, released, out);
         if matches!(event, StandbyEvent::Moved) && self.has_moved() {
+            self.conclude_requests(out);
             (self.close_request, out.wakes) = (Some(CloseCause::Moved), true);
         }
     }
@@ -143,6 +150,123 @@ impl<R> Session<R> {
 
     fn protection(&self) -> Option<&Protection<Held<R>>> {
         self.owner()?.protection()
+    }
+
+    // ---- permits ----
+
+    pub(crate) fn last_record(&self) -> u64 {
+        self.protection().map_or(0, |own| own.upcoming_record() - 1)
+    }
+
+    /// Whether the standby lets this node do what it must know of from `record`.
+    pub(crate) fn permit(&mut self, now: BootTime, record: u64) -> Permit {
+        self.role.replication().map_or(Permit::Granted, |own| own.permit(now, record))
+    }
+
+    /// Answers once the standby has. Returns the caller if there is none to ask.
+    pub(crate) fn ask_permit(
+        &mut self,
+        now: BootTime,
+        record: u64,
+        caller: R,
+        out: &mut Effects<R>,
+    ) -> Option<R> {
+        match self.role.replication() {
+            Some(replication) => replication.ask_permit((now, record), caller, out),
+            None => Some(caller),
+        }
+    }
+
+    pub(crate) fn queue_effect(&mut self, effect: R) -> InOrder<R> {
+        let Some(replication) = self.role.replication() else { return InOrder::Now(effect) };
+        let place = if replication.effects.is_some() { InOrder::Behind } else { InOrder::First };
+        replication.effects.get_or_insert_default().push_back(effect);
+        place
+    }
+
+    /// After false, the next effect is the first again.
+    pub(crate) fn has_effects(&mut self) -> bool {
+        let Some(replication) = self.role.replication() else { return false };
+        replication.effects.take_if(|effects| effects.is_empty());
+        replication.effects.is_some()
+    }
+
+    pub(crate) fn next_effect(&mut self) -> Option<R> {
+        self.role.replication()?.effects.as_mut()?.pop_front()
+    }
+
+    // ---- the client's requests ----
+
+    /// From now on, a client that can return gets an answer to this request, at any socket and any node.
+    pub fn on_request(&mut self, request: &ClientRequest, out: &mut Effects<R>) {
+        self.with_unanswered(out, |unanswered, tell| {
+            if unanswered.set(request, RequestState::Open) {
+                tell(request, RequestState::Open);
+            }
+        });
+    }
+
+    /// Queues the answer to a request. After an error, a client that can return gets a short one instead.
+    pub fn answer(
+        &mut self,
+        request: &ClientRequest,
+        answer: Message,
+        out: &mut Effects<R>,
+    ) -> Outcome {
+        let is_reachable = !self.is_shut && !self.is_suspended();
+        let open = self.owner().map(|owner| &owner.unanswered).filter(|own| own.is_open(request));
+        let kept = open.map(Unanswered::kept_bytes);
+        let (bytes, budget) = (answer.payload.len(), &self.charge.budget);
+        let queued = match kept {
+            _ if is_reachable => self.push_plain(answer.clone(), None, out).map(Some),
+            None => Err(DeliverError::Gone),
+            Some(kept) => {
+                let fits = kept + bytes <= budget.limits.protocol_outbox_bytes_max
+                    && budget.has_room(bytes, kept as u64);
+                if fits { Ok(None) } else { Err(DeliverError::TooSlow) }
+            }
+        };
+        out.wakes |= is_reachable;
+        match queued {
+            _ if kept.is_none() => (),
+            Ok(at) => {
+                self.with_unanswered(out, |own, tell| own.on_answered(request, (answer, at), tell));
+            }
+            Err(_) => self.conclude(request, out),
+        }
+        queued.map(drop)
+    }
+
+    /// The client will continue at another node, or has come from one: no answer will follow for its open requests.
+    pub(super) fn conclude_requests(&mut self, out: &mut Effects<R>) {
+        for request in self.owner().map_or(Vec::new(), |owner| owner.unanswered.open()) {
+            self.conclude(&request, out);
+        }
+    }
+
+    fn conclude(&mut self, request: &ClientRequest, out: &mut Effects<R>) {
+        let has_succeeded = matches!((request, self.profile.client()),
+            (ClientRequest::Numbered(id), Some(client)) if client.acks.contains(*id));
+        let answer = self.profile.protocol().and_then(|own| own.conclusion(request, has_succeeded));
+        let Some(answer) = answer else { return };
+        // The limit for unanswered requests bounds these.
+        let is_reachable = !self.is_shut && !self.is_suspended();
+        let at = is_reachable.then(|| self.outbox.push_always(answer.clone(), None));
+        out.wakes |= is_reachable;
+        self.with_unanswered(out, |own, tell| own.on_answered(request, (answer, at), tell));
+    }
+
+    pub(super) fn with_unanswered(
+        &mut self,
+        out: &mut Effects<R>,
+        call: impl FnOnce(&mut Unanswered, Tell<'_>),
+    ) {
+        let Role::Owner(owner) = &mut self.role else { return };
+        call(&mut owner.unanswered, &mut |request, state| {
+            if let Some(replication) = &mut owner.replication {
+                replication.send(|| Record::Request(request.clone(), state), out);
+            }
+        });
     }
 
     // ---- at the standby ----
@@ -192,6 +316,12 @@ impl<R> Session<R> {
         true
     }
 
+    /// How long the owner may still act for the client. The takeover must wait for that.
+    pub fn promised_for(&self, now: Instant) -> Duration {
+        let Role::Standby(standby) = &self.role else { return Duration::ZERO };
+        standby.promised_until.saturating_duration_since(now)
+    }
+
     /// This node owns the connection now, as the `takeover`th that it has taken over.
     pub fn take_over(&mut self, now: Instant, takeover: u64) {
         let Role::Standby(standby) = mem::replace(&mut self.role, Role::Simple) else { return };
@@ -201,5 +331,7 @@ impl<R> Session<R> {
             self.close_request = Some(CloseCause::Unacknowledged);
         }
         (self.role, self.is_shut) = (Role::Owner(Box::new(owner)), false);
+        // Without a socket or a standby, this has no effects.
+        self.conclude_requests(&mut Effects::default());
     }
 }

@@ -18,6 +18,7 @@ use crate::session::protection::Protection;
 use crate::session::record::{MessageRecord, Record};
 use crate::session::replication::{Held, Replication};
 use crate::session::resend::{Pushed, ResendBuffer};
+use crate::session::unanswered::Unanswered;
 use crate::session::unwritten::Unwritten;
 
 /// Where an accepted message is.
@@ -34,6 +35,7 @@ pub enum Queued {
 pub(super) struct Owner<R> {
     pub(super) messages: ResendBuffer,
     pub(super) unwritten: Unwritten,
+    pub(super) unanswered: Unanswered,
     pub(super) received: Received,
     /// Since when the client has had no socket.
     pub(super) suspended_at: Option<Instant>,
@@ -49,6 +51,7 @@ impl<R> Default for Owner<R> {
         Owner {
             messages: ResendBuffer::default(),
             unwritten: Unwritten::default(),
+            unanswered: Unanswered::default(),
             received: Received::default(),
             suspended_at: None,
             replication: None,
@@ -183,6 +186,7 @@ impl<R> Owner<R> {
         for number in resent.map(|(number, _)| number).collect::<Vec<_>>() {
             self.write(outbox, number);
         }
+        self.unanswered.on_resumed(outbox);
     }
 
     /// The number of the first message that waits until the standby has it.

@@ -138,6 +138,21 @@ impl<T> Protection<T> {
         matches!(self.state, State::HandingOver { .. })
     }
 
+    /// Whether the directory names no standby, and has not been asked to.
+    pub fn is_unnamed(&self) -> bool {
+        matches!(self.state, State::Alone | State::Copying { .. })
+    }
+
+    /// Whether the standby may be able to take over, but is not expected to.
+    pub fn gives_permits(&self) -> bool {
+        matches!(self.state, State::Naming { .. } | State::Protected { .. })
+    }
+
+    /// The standby has all records up to this one.
+    pub fn confirmed(&self) -> u64 {
+        self.confirmed
+    }
+
     /// The number that the next record gets.
     pub fn upcoming_record(&self) -> u64 {
         self.sent + 1

@@ -6,6 +6,7 @@ use crate::message::content::Content;
 use crate::message::frame::SharedFrame;
 use crate::message::history::Position;
 use crate::message::post::Source;
+use crate::session::unanswered::ClientRequest;
 
 /// Encodes what a session sends. A client without a protocol gets payloads as they are.
 pub trait Protocol: Sync {
@@ -33,6 +34,11 @@ pub trait Protocol: Sync {
     /// Adds the positions of one such client.
     fn with_positions(&self, message: Message, _positions: &[Position]) -> Message {
         message
+    }
+
+    /// A short answer to a request whose own answer is lost, or will never come.
+    fn conclusion(&self, _request: &ClientRequest, _has_succeeded: bool) -> Option<Message> {
+        None
     }
 
     /// The last message of a connection that a backend closes.

@@ -9,6 +9,7 @@ use crate::ids::ConnectionId;
 use crate::message::frame::SharedFrame;
 use crate::message::history::Position;
 use crate::message::publication::PublicationId;
+use crate::session::unanswered::{ClientRequest, RequestState};
 
 /// A record with its number among those of its connection.
 #[derive(Debug, Clone)]
@@ -29,6 +30,10 @@ pub enum Record {
     Succeeded(u64),
     /// Groups, tags and permissions.
     State(Bytes),
+    /// The standby promises not to take the connection over for this long.
+    Permit(Duration),
+    /// A request of the client has begun, or has come further.
+    Request(ClientRequest, RequestState),
     /// The standby becomes the owner.
     HandOver,
     /// The connection has ended.
@@ -70,7 +75,11 @@ impl Record {
     pub fn is_awaited(&self) -> bool {
         match self {
             Record::Copy(_) | Record::State(_) | Record::HandOver | Record::End => true,
-            Record::Message(_) | Record::Acknowledged(_) | Record::Succeeded(_) => false,
+            Record::Message(_)
+            | Record::Acknowledged(_)
+            | Record::Succeeded(_)
+            | Record::Permit(_)
+            | Record::Request(..) => false,
         }
     }
 }

@@ -2,14 +2,18 @@
 //!
 //! * A change of the profile succeeds only once the standby has it, or can no longer take over.
 //! * A connection is called gone only once the standby has dropped its copy, or can no longer take over.
+//! * The owner acts for the client only while the standby cannot take over.
 //! * One profile is on its way at a time, and later changes share the next.
 
+use std::collections::VecDeque;
 use std::mem;
 
+use crate::cluster::liveness::BootTime;
 use crate::connection::outbox::Progress;
 use crate::ids::NodeRun;
 use crate::message::outcome::{DeliverError, Outcome};
 use crate::session::effects::{Effects, ToStandby};
+use crate::session::permit::{Permit, Permits};
 use crate::session::profile::Profile;
 use crate::session::protection::{Cancelled, Next, Protection};
 use crate::session::record::Record;
@@ -45,6 +49,15 @@ pub enum StandbyEvent {
     Moved,
 }
 
+/// Where an effect is that needs a permit.
+pub enum InOrder<R> {
+    /// The connection has never had a standby, so no effect waits.
+    Now(R),
+    /// The caller must release it, and those that follow.
+    First,
+    Behind,
+}
+
 /// A session has this from its first standby on.
 pub(super) struct Replication<R> {
     pub(super) protection: Protection<Held<R>>,
@@ -57,6 +70,9 @@ pub(super) struct Replication<R> {
     /// Callers that wait while the connection gets or loses a standby.
     settling: Vec<R>,
     ending: Ending<R>,
+    permits: Permits<R>,
+    /// Effects that wait for a permit, while a caller releases them. The limit for the client's messages in flight bounds them.
+    pub(super) effects: Option<VecDeque<R>>,
 }
 
 enum Ending<R> {
@@ -78,6 +94,8 @@ impl<R> Default for Replication<R> {
             changes: Vec::new(),
             settling: Vec::new(),
             ending: Ending::Open,
+            permits: Permits::default(),
+            effects: None,
         }
     }
 }
@@ -126,6 +144,39 @@ impl<R> Replication<R> {
         self.review(profile, out);
     }
 
+    /// Whether the owner may do what the standby must know of from `record`.
+    pub(super) fn permit(&mut self, now: BootTime, record: u64) -> Permit {
+        if self.protection.has_moved() {
+            Permit::Lost
+        } else if self.protection.is_unnamed()
+            || matches!(self.ending, Ending::Confirmed)
+            || self.permits.is_valid(now) && record <= self.protection.confirmed()
+        {
+            Permit::Granted
+        } else {
+            Permit::Pending
+        }
+    }
+
+    /// Returns the caller if the standby cannot be asked, because the directory is about to change.
+    pub(super) fn ask_permit(
+        &mut self,
+        (now, record): (BootTime, u64),
+        caller: R,
+        out: &mut Effects<R>,
+    ) -> Option<R> {
+        if self.permit(now, record) != Permit::Pending {
+            out.answer(caller, Ok(()));
+        } else if !self.protection.gives_permits() {
+            return Some(caller);
+        } else if let Some(duration) =
+            self.permits.ask(now, self.protection.upcoming_record(), caller)
+        {
+            self.send(|| Record::Permit(duration), out);
+        }
+        None
+    }
+
     /// Asks the standby to take over. The caller is answered once it has.
     pub(super) fn hand_over(&mut self, profile: &mut Profile, caller: R, out: &mut Effects<R>) {
         let Some(standby) = self.protection.standby().filter(|_| self.protection.is_protected())
@@ -136,6 +187,7 @@ impl<R> Replication<R> {
         self.send_profile(profile, out);
         let number = self.protection.upcoming_record();
         self.protection.hand_over();
+        self.permits.revoke(out);
         out.records.push(ToStandby { standby, number, record: Record::HandOver });
         self.asked.push((number, caller));
     }
@@ -240,6 +292,10 @@ impl<R> Replication<R> {
     /// Answers the callers whose outcome has become certain.
     fn review(&mut self, profile: &mut Profile, out: &mut Effects<R>) {
         let (is_alone, has_moved) = (self.protection.is_alone(), self.protection.has_moved());
+        match self.protection.gives_permits() {
+            true => self.permits.on_confirmed(self.protection.confirmed(), out),
+            false => self.permits.revoke(out),
+        }
         match &mut self.ending {
             Ending::Unconfirmed { callers, .. } if has_moved => {
                 let callers = mem::take(callers).into_iter().map(|(caller, _)| caller);

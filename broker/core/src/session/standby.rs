@@ -9,16 +9,21 @@ use crate::ids::NodeRun;
 use crate::message::publication::Received;
 use crate::session::copied_messages::CopiedMessages;
 use crate::session::owner::{Owner, Queued};
+use crate::session::permit;
 use crate::session::profile::{CopiedProfile, Profile};
 use crate::session::record::{CopyRecord, MessageRecord, Record};
 use crate::session::resend::ResendLimits;
+use crate::session::unanswered::Unanswered;
 
 /// An owner that fails may have sent more events than its standby knows. Their numbers are skipped.
 const UNKNOWN_EVENTS_MAX: u64 = 1 << 32;
 
 pub(super) struct Standby {
     pub(super) messages: CopiedMessages,
+    pub(super) unanswered: Unanswered,
     pub(super) owner: NodeRun,
+    /// The owner may act for the client until then.
+    pub(super) promised_until: Instant,
     /// The owner has sent everything, including the number of its last event.
     is_handed_over: bool,
     /// From now on, the owner can accept nothing for the connection.
@@ -47,7 +52,14 @@ impl Standby {
             received.remember(now.checked_sub(*age).unwrap_or(now), *key);
         }
         let messages = CopiedMessages::new(record, copy.last, received);
-        Standby { messages, owner, is_handed_over: false, is_taking_over: false }
+        Standby {
+            messages,
+            unanswered: Unanswered::default(),
+            owner,
+            promised_until: now,
+            is_handed_over: false,
+            is_taking_over: false,
+        }
     }
 
     /// `None` if the record is refused: an earlier one is missing, or this node takes the connection over.
@@ -77,8 +89,13 @@ impl Standby {
             Record::State(state) => {
                 return Some(Applied::Groups(profile.restore(CopiedProfile::decode(&state)?)));
             }
+            Record::Permit(duration) => {
+                self.promised_until = self.promised_until.max(now + permit::kept_for(duration));
+            }
+            Record::Request(request, state) => _ = self.unanswered.set(&request, state),
             Record::HandOver => {
-                self.is_handed_over = true;
+                // The owner has given its permit up.
+                (self.is_handed_over, self.promised_until) = (true, now);
                 return Some(Applied::TakeOver);
             }
             Record::End => return Some(Applied::Ended),
@@ -95,6 +112,7 @@ impl Standby {
     ) -> Owner<R> {
         profile.events += if self.is_handed_over { 0 } else { UNKNOWN_EVENTS_MAX };
         let (messages, received) = self.messages.take_over(now, limits);
-        Owner { messages, received, suspended_at: Some(now), takeover, ..Owner::default() }
+        let (unanswered, suspended_at) = (self.unanswered, Some(now));
+        Owner { messages, unanswered, received, suspended_at, takeover, ..Owner::default() }
     }
 }

@@ -4,12 +4,15 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use super::*;
+use crate::cluster::liveness::BootTime;
 use crate::connection::CloseFrame;
 use crate::connection::outbox::OutboxLimits;
 use crate::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use crate::ids::{ConnectionId, NodeId, NodeRun};
 use crate::session::budget::{BudgetLimits, Sum};
+use crate::session::permit::Permit;
 use crate::session::resend::ResendLimits;
+use crate::session::unanswered::ClientRequest;
 
 const STANDBY: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
 
@@ -98,6 +101,44 @@ fn a_close_does_not_overtake_a_message_that_waits_for_the_standby() {
     session.on_standby(confirmed(2), &mut out);
     let work = session.take_work(now, (true, 1000), &mut out).unwrap();
     assert_eq!((work.messages.len(), work.close.is_some()), (1, true));
+}
+
+#[test]
+fn a_permit_needs_the_standbys_answer_and_ends_with_a_handover() {
+    let (mut session, mut out, now) = (protected(), Effects::default(), BootTime(Duration::ZERO));
+    assert_eq!(session.permit(now, 0), Permit::Pending);
+    assert_eq!(session.ask_permit(now, 0, "call", &mut out), None);
+    session.on_standby(confirmed(2), &mut out);
+    assert_eq!(answers(&mut out), [("call", Ok(()))]);
+    assert_eq!(
+        [2, 3].map(|record| session.permit(now, record)),
+        [Permit::Granted, Permit::Pending]
+    );
+    assert_eq!(session.permit(BootTime(Duration::from_secs(1)), 0), Permit::Pending);
+    session.hand_over("drain", &mut out);
+    assert_eq!(session.ask_permit(now, 0, "call", &mut out), Some("call"));
+    session.on_standby(StandbyEvent::Moved, &mut out);
+    assert_eq!(session.permit(now, 0), Permit::Lost);
+}
+
+#[test]
+fn answers_wait_for_their_client_until_they_are_written() {
+    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let requests = ["queued", "kept", "large"].map(|name| ClientRequest::Named(name.into()));
+    requests.iter().for_each(|request| session.on_request(request, &mut out));
+    assert_eq!(session.answer(&requests[0], Message::text("1"), &mut out), Ok(()));
+    session.suspend(now, &mut out);
+    assert_eq!(session.answer(&requests[1], Message::text("2"), &mut out), Ok(()));
+    let large = session.answer(&requests[2], Message::text("3".repeat(20_000)), &mut out);
+    assert_eq!(large, Err(DeliverError::TooSlow));
+    session.resume(now);
+    let messages = session.take_work(now, (true, 1000), &mut out).unwrap().messages;
+    let failure = session.profile.protocol().unwrap().conclusion(&requests[2], false).unwrap();
+    assert_eq!(*messages, [Message::text("1"), Message::text("2"), failure]);
+    assert!(session.take_work(now, (true, 1000), &mut out).is_none());
+    session.suspend(now, &mut out);
+    session.resume(now);
+    assert!(session.take_work(now, (true, 1000), &mut out).is_none());
 }
 
 #[test]

@@ -38,6 +38,11 @@ pub(crate) enum Happened {
     /// A node that is drained has given a connection to its standby.
     GivenAway,
     Received,
+    BackendCalled,
+    /// An attempt was not written after its wait.
+    CallWithdrawn,
+    /// A call was dropped, because its connection had moved.
+    CallLeftBehind,
     LeftGroup,
     CalledGone,
     /// A post was rejected for lack of room.
@@ -88,6 +93,9 @@ impl Coverage {
         Happened::TakenOver,
         Happened::GivenAway,
         Happened::Received,
+        Happened::BackendCalled,
+        Happened::CallWithdrawn,
+        Happened::CallLeftBehind,
         Happened::LeftGroup,
         Happened::CalledGone,
         Happened::QueueFull,

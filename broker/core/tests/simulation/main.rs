@@ -9,6 +9,7 @@ mod backends;
 mod chance;
 mod clients;
 mod coverage;
+mod events;
 mod fabric;
 mod faults;
 mod govern;

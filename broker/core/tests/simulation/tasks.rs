@@ -216,10 +216,15 @@ impl Process {
         let (id, run, host) = (handle.info.connection, handle.owner, self.delivery.host.clone());
         let (held, ending) = (self.held.clone(), self.ending.clone());
         self.delivery.end(handle);
+        let own = handle.clone();
         let call = move |ended: Answered| {
             if ended.is_ok() && host.standing().run == Some(run) {
                 ending.lock().insert(id);
-                held.lock().push(Effect::CallDisconnect(id));
+                let call = move |_| {
+                    let is_own = host.standing().run == Some(run);
+                    held.lock().extend(is_own.then_some(Effect::CallDisconnect(id)));
+                };
+                own.with(|session, out| session.calls.when_quiet(Box::new(call), out));
             }
         };
         handle.with(|session, out| session.when_ended(Box::new(call), Ok(()), out));

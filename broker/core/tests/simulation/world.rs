@@ -16,6 +16,7 @@ use crate::backends::{Call, CallId};
 use crate::chance::Chance;
 use crate::clients::Client;
 use crate::coverage::{Coverage, Happened};
+use crate::events::Events;
 use crate::fabric::Fabric;
 use crate::govern::Leader;
 use crate::histories::Histories;
@@ -56,6 +57,7 @@ pub(crate) struct World {
     pub(crate) network: BTreeMap<(Duration, u64), Packet>,
     pub(crate) packets: u64,
     pub(crate) backend: BTreeMap<ConnectionId, Called>,
+    pub(crate) events: Events,
     pub(crate) fabric: Fabric,
     /// From their status 101 until the directory has no entry for them.
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
@@ -136,6 +138,7 @@ impl World {
             network: BTreeMap::new(),
             packets: 0,
             backend: BTreeMap::new(),
+            events: Events::default(),
             fabric: Fabric::default(),
             clients: BTreeMap::new(),
             calls: Vec::new(),
@@ -176,6 +179,7 @@ impl World {
             self.step();
         }
         self.assert_settled();
+        self.assert_events_answered();
         self.assert_histories_read();
         for _ in 0..RESTING_STEPS {
             // Again and again, because a connection may be moving.
@@ -226,6 +230,7 @@ impl World {
         }
         self.carry_requests();
         self.turn_clients();
+        self.turn_events();
         self.turn_backends();
         self.turn_histories();
         self.assert_promises();
@@ -375,6 +380,7 @@ impl World {
                     self.clients.entry(id).or_default().at = Some((index, life));
                 }
                 Effect::Write { id, messages, ping } => {
+                    self.events.on_written(id, &messages);
                     self.write(id, (index, life), messages, ping);
                 }
                 Effect::Happened(happened) => self.coverage.count(happened),

@@ -126,8 +126,7 @@ impl fmt::Display for Proposal {
             Command::Evict { run } => write!(f, "eviction of {run}"),
             Command::Raise { version } => write!(f, "protocol version {version}"),
             Command::Update { run, update } => {
-                let Update { number, opened, taken_over, standbys, closed, topics, homes: _ } =
-                    update;
+                let Update { number, opened, taken_over, standbys, closed, topics, .. } = update;
                 let (opened, closed, topics) = (opened.len(), closed.len(), topics.len());
                 write!(f, "update {number} of {run}: {opened} opened, {closed} closed, ")?;
                 let (taken_over, standbys) = (taken_over.len(), standbys.len());

@@ -49,6 +49,7 @@ impl Wire for Command {
                 run: Some(run.to_message()),
                 number: update.number,
                 opened: update.opened.iter().map(opened_to_message).collect(),
+                amended: update.amended.iter().map(opened_to_message).collect(),
                 closed: update.closed.iter().map(id_to_message).collect(),
                 topics: update.topics.iter().map(topic_to_message).collect(),
                 taken_over: update.taken_over.iter().map(id_to_message).collect(),
@@ -76,6 +77,7 @@ impl Wire for Command {
                     run,
                     number,
                     opened,
+                    amended,
                     closed,
                     topics,
                     taken_over,
@@ -89,6 +91,7 @@ impl Wire for Command {
                     number,
                     // By reference, because `Vec` would otherwise keep the larger allocation of the messages.
                     opened: opened.iter().map(opened_from_message).collect::<Result<_, _>>()?,
+                    amended: amended.iter().map(opened_from_message).collect::<Result<_, _>>()?,
                     taken_over: taken_over.collect::<Result<_, _>>()?,
                     standbys: standbys
                         .into_iter()

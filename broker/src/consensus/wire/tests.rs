@@ -204,19 +204,19 @@ fn command() -> impl Strategy<Value = Command> {
         step,
     });
     let ids = || vec(id(), 0..5);
-    let update =
-        (
-            any::<u64>(),
-            vec((id(), context()), 0..5),
-            ids(),
-            standbys,
-            ids(),
-            vec(topic, 0..5),
-            vec(home, 0..5),
-        )
-            .prop_map(|(number, opened, taken_over, standbys, closed, topics, homes)| {
-                Update { number, opened, taken_over, standbys, closed, topics, homes }
-            });
+    let update = (
+        any::<u64>(),
+        vec((id(), context()), 0..5),
+        ids(),
+        standbys,
+        ids(),
+        vec(topic, 0..5),
+        vec(home, 0..5),
+    )
+        .prop_map(|(number, opened, taken_over, standbys, closed, topics, homes)| {
+            let amended = opened.iter().skip(1).cloned().collect();
+            Update { number, opened, amended, taken_over, standbys, closed, topics, homes }
+        });
     let update = (run(), update).prop_map(|(run, update)| Command::Update { run, update });
     let raise = any::<u32>().prop_map(|version| Command::Raise { version });
     prop_oneof![join, evict, update, raise]

@@ -11,6 +11,7 @@ use posthorn_core::message::history::Position;
 use posthorn_core::message::publication::PublicationId;
 use posthorn_core::message::topic::TopicId;
 use posthorn_core::session::record::{CopyRecord, MessageRecord, Numbered, Record, Refused};
+use posthorn_core::session::unanswered::{ClientRequest, RequestState};
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::owner_request::Command as WireCommand;
 use posthorn_proto::cluster::v1::standby_record::Record as WireRecord;
@@ -20,7 +21,16 @@ use prost::Message as _;
 pub fn encode_records(standby: NodeRun, owner: NodeRun, records: &[Numbered]) -> Bytes {
     let (now, mut last_payload) = (Instant::now(), Bytes::new());
     let records = records.iter().map(|Numbered { connection, number, record }| {
+        let (mut permit_ms, mut request) = (None, None);
         let record = match record {
+            Record::Permit(duration) => {
+                permit_ms = Some(duration.as_micros().div_ceil(1000) as u64);
+                WireRecord::Acknowledged(0)
+            }
+            Record::Request(own, state) => {
+                request = Some(encode_request(own, state));
+                WireRecord::Acknowledged(0)
+            }
             Record::Copy(copy) => WireRecord::Copy(encode_copy(copy)),
             Record::Message(message) => {
                 WireRecord::Message(encode_message(now, message, &mut last_payload))
@@ -32,7 +42,13 @@ pub fn encode_records(standby: NodeRun, owner: NodeRun, records: &[Numbered]) ->
             Record::End => WireRecord::End(wire::Empty {}),
         };
         let connection_id = Bytes::copy_from_slice(connection.as_bytes());
-        wire::StandbyRecord { connection_id, number: *number, record: Some(record) }
+        wire::StandbyRecord {
+            connection_id,
+            number: *number,
+            record: Some(record),
+            permit_ms,
+            request,
+        }
     });
     let records =
         wire::StandbyRecords { owner: Some(encode_run(owner)), records: records.collect() };
@@ -49,14 +65,18 @@ pub fn decode_records(records: wire::StandbyRecords) -> Option<(NodeRun, Vec<Num
     let (now, mut last_payload) = (Instant::now(), Bytes::new());
     let owner = decode_run(records.owner)?;
     let records = records.records.into_iter().map(|record| {
-        let wire::StandbyRecord { connection_id, number, record } = record;
+        let wire::StandbyRecord { connection_id, number, record, permit_ms, request } = record;
         let connection = ConnectionId::try_from(&*connection_id).ok()?;
         let record = match record? {
             WireRecord::Copy(copy) => Record::Copy(Box::new(decode_copy(copy)?)),
             WireRecord::Message(message) => {
                 Record::Message(Box::new(decode_message(now, message, &mut last_payload)?))
             }
-            WireRecord::Acknowledged(number) => Record::Acknowledged(number),
+            WireRecord::Acknowledged(number) => match (permit_ms, request) {
+                (Some(ms), _) => Record::Permit(Duration::from_millis(ms)),
+                (None, Some(request)) => decode_request(request),
+                (None, None) => Record::Acknowledged(number),
+            },
             WireRecord::Succeeded(ack_id) => Record::Succeeded(ack_id),
             WireRecord::State(state) => Record::State(state),
             WireRecord::HandOver(wire::Empty {}) => Record::HandOver,
@@ -109,6 +129,38 @@ fn encode_run(run: NodeRun) -> wire::NodeRun {
 
 fn decode_run(run: Option<wire::NodeRun>) -> Option<NodeRun> {
     run.map(|wire::NodeRun { node, incarnation }| NodeRun { node: NodeId(node), incarnation })
+}
+
+fn encode_request(request: &ClientRequest, state: &RequestState) -> wire::RequestRecord {
+    let (name, number) = match request {
+        ClientRequest::Numbered(number) => (None, *number),
+        ClientRequest::Named(name) => (Some(name.to_string()), 0),
+    };
+    let answer = match state {
+        RequestState::Kept(answer) => Some(answer),
+        RequestState::Open | RequestState::Written => None,
+    };
+    wire::RequestRecord {
+        name,
+        number,
+        is_written: *state == RequestState::Written,
+        answer: answer.map(|answer| answer.payload.clone()),
+        is_text: answer.is_some_and(|answer| answer.kind == MessageKind::Text),
+    }
+}
+
+fn decode_request(record: wire::RequestRecord) -> Record {
+    let wire::RequestRecord { name, number, is_written, answer, is_text } = record;
+    let request =
+        name.map_or(ClientRequest::Numbered(number), |name| ClientRequest::Named(name.into()));
+    let kind = if is_text { MessageKind::Text } else { MessageKind::Binary };
+    let state = match answer {
+        _ if is_written => RequestState::Written,
+        // Copied, so that it does not keep the other records in memory.
+        Some(answer) => RequestState::Kept(Message::new(kind, Bytes::copy_from_slice(&answer))),
+        None => RequestState::Open,
+    };
+    Record::Request(request, state)
 }
 
 fn encode_copy(copy: &CopyRecord) -> wire::CopyRecord {

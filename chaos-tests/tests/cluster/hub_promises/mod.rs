@@ -6,5 +6,6 @@ mod harness;
 mod limits;
 mod members;
 mod moves;
+mod owners;
 mod queues;
 mod texts;

@@ -10,12 +10,14 @@
 //! info    = common own
 //! common  = length version flags api_id stage domain_name host [user_agent]
 //! own     = source_ip connected_at_ms [api_key_id] [principal_id count *(key value)]
-//!           [account_id access_key user user_arn]
+//!           [account_id access_key user user_arn] [user_id]
 //! length  = 2 bytes: the length of `common`, in little-endian order
 //! version = 1 byte, flags = 1 byte, source_ip = 4 or 16 bytes
 //! number  = unsigned LEB128
 //! text    = its length as a number, and its bytes
 //! ```
+//!
+//! `user_id` is the user that `$connect` has set. Only nodes with protocol version 3 can read it.
 
 pub mod migration;
 
@@ -112,13 +114,8 @@ const USER_AGENT_SHORTENED: u8 = 1 << 3;
 const API_KEY: u8 = 1 << 4;
 const AUTHORIZED: u8 = 1 << 5;
 const SIGNER: u8 = 1 << 6;
-const FLAGS: u8 = IP_V6
-    | HOST_BEGINS_WITH_DOMAIN
-    | USER_AGENT
-    | USER_AGENT_SHORTENED
-    | API_KEY
-    | AUTHORIZED
-    | SIGNER;
+/// The last flag: a further field needs another version.
+const USER_ID: u8 = 1 << 7;
 
 impl UserAgent {
     /// More than browsers send, including browsers embedded in apps.
@@ -141,6 +138,11 @@ impl Deref for UserAgent {
 
 impl ConnectionInfo {
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_with_user(None)
+    }
+
+    /// `user_id` replaces the user of the credentials. It is empty for none.
+    pub fn encode_with_user(&self, user_id: Option<&str>) -> Vec<u8> {
         let ConnectionInfo {
             connection: _,
             endpoint,
@@ -197,6 +199,10 @@ impl ConnectionInfo {
                 put_text(&mut bytes, text);
             }
         }
+        if let Some(user_id) = user_id {
+            flags |= USER_ID;
+            put_text(&mut bytes, user_id);
+        }
         bytes[..2].copy_from_slice(&common.to_le_bytes());
         bytes[3] = flags;
         bytes
@@ -207,6 +213,14 @@ impl ConnectionInfo {
         connection: ConnectionId,
         bytes: &[u8],
     ) -> Result<ConnectionInfo, ConnectionInfoError> {
+        ConnectionInfo::decode_with_user(connection, bytes).map(|(info, _)| info)
+    }
+
+    /// The opposite of [`ConnectionInfo::encode_with_user`].
+    pub fn decode_with_user(
+        connection: ConnectionId,
+        bytes: &[u8],
+    ) -> Result<(ConnectionInfo, Option<&str>), ConnectionInfoError> {
         match bytes {
             [_, _, VERSION, flags, rest @ ..] => decode_version_1(connection, *flags, Reader(rest))
                 .ok_or(ConnectionInfoError::Damaged),
@@ -271,11 +285,8 @@ fn decode_version_1(
     connection: ConnectionId,
     flags: u8,
     mut reader: Reader<'_>,
-) -> Option<ConnectionInfo> {
+) -> Option<(ConnectionInfo, Option<&str>)> {
     let has = |flag: u8| flags & flag != 0;
-    if flags & !FLAGS != 0 {
-        return None;
-    }
     let api_id = reader.text()?.into();
     let stage = reader.text()?.into();
     let domain_name: Arc<str> = reader.text()?.into();
@@ -309,7 +320,8 @@ fn decode_version_1(
     } else {
         None
     };
-    reader.0.is_empty().then_some(ConnectionInfo {
+    let user_id = if has(USER_ID) { Some(reader.text()?) } else { None };
+    let info = ConnectionInfo {
         connection,
         endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
         source_ip,
@@ -318,7 +330,8 @@ fn decode_version_1(
         api_key: api_key.map(Box::new),
         authorized: authorized.map(Box::new),
         signer: signer.map(Box::new),
-    })
+    };
+    reader.0.is_empty().then_some((info, user_id))
 }
 
 fn put_number(bytes: &mut Vec<u8>, number: u64) {

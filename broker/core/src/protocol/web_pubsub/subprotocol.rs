@@ -7,6 +7,7 @@ use crate::message::frame::SharedFrame;
 use crate::message::post::Source;
 use crate::protocol::web_pubsub::downstream::{self, ServerFrame};
 use crate::session::protocol::Protocol;
+use crate::session::unanswered::ClientRequest;
 
 /// A WebSocket subprotocol (RFC 6455 section 1.9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -72,6 +73,17 @@ impl Protocol for Subprotocol {
 
     fn number(&self, frame: &SharedFrame, number: u64) -> Message {
         downstream::numbered(frame, number)
+    }
+
+    fn conclusion(&self, request: &ClientRequest, has_succeeded: bool) -> Option<Message> {
+        let error = downstream::AckError::InternalServerError;
+        Some(match request {
+            ClientRequest::Numbered(ack_id) => {
+                let result = if has_succeeded { Ok(()) } else { Err(error) };
+                ServerFrame::Ack { ack_id: *ack_id, result }.encode(self.encoding())
+            }
+            ClientRequest::Named(id) => downstream::requests::invoke_response(id, Err(error)),
+        })
     }
 
     fn farewell(&self, frame: &CloseFrame) -> Option<Message> {

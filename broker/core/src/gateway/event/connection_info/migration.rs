@@ -15,7 +15,10 @@ use crate::ids::ConnectionId;
 /// Returns stored bytes in today's encoding. Bytes in an unknown one stay as they are.
 pub fn migrate(connection: ConnectionId, stored: &[u8]) -> Context {
     let [VERSION, flags, rest @ ..] = stored else { return stored.into() };
-    let encode_again = |bytes| ConnectionInfo::decode(connection, bytes).map(|info| info.encode());
+    let encode_again = |bytes| {
+        let decoded = ConnectionInfo::decode_with_user(connection, bytes);
+        decoded.map(|(info, user)| info.encode_with_user(user))
+    };
     if encode_again(stored).is_ok_and(|bytes| bytes == stored) {
         return stored.into();
     }
@@ -64,6 +67,10 @@ mod tests {
         for length in 0..512 {
             info.user_agent = Some("~".repeat(length).as_str().into());
             assert_eq!(*migrate(ID, &info.encode()), info.encode());
+            let with_user = info.encode_with_user(Some("ada"));
+            assert_eq!(*migrate(ID, &with_user), with_user);
+            let decoded = ConnectionInfo::decode_with_user(ID, &with_user);
+            assert_eq!(decoded, Ok((info.clone(), Some("ada"))));
         }
     }
 }
