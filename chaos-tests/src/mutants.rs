@@ -395,6 +395,30 @@ pub const ALL: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
+        name: "forget-a-position-when-connect-names-the-same-user",
+        file: "broker/core/src/delivery/joining.rs",
+        old: "if before.as_deref() == Some(user) {\n            return None;",
+        new: "if before.as_deref() == Some(user) {\n\
+              let replay = Replay { after: Vec::new(), last: Some(0) };\n\
+              let wishes = crate::session::profile::Wishes { encoding: None, replay };\n\
+              handle.with(|session, _| session.profile.set_wishes(wishes));",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "take-a-position-only-with-room-for-its-notice",
+        file: "broker/core/src/session/reading.rs",
+        old: "self.profile.is_changed = true;",
+        new: "told?;\nself.profile.is_changed = true;",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "close-before-readers-have-caught-up",
+        file: "broker/core/src/session/closing.rs",
+        old: "self.profile.follows().is_some_and(Follows::is_behind)",
+        new: "self.profile.follows().is_some_and(|_: &Follows| false)",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "forget-a-position-when-its-reader-moves",
         file: "broker/core/src/session/standby.rs",
         old: "profile.follows_mut().on_copied(at)",

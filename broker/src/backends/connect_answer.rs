@@ -17,12 +17,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::header::{HeaderName, HeaderValue};
 use posthorn_core::connection::Verdict;
+use posthorn_core::delivery::joining::{Grant, Incomplete};
 use posthorn_core::gateway::access_log::failure::Failure;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
 use posthorn_core::gateway::event::ids::RequestId;
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
-use posthorn_core::message::command::Change;
 use posthorn_core::message::history::Replay;
 use posthorn_core::message::outcome::DeliverError;
 use posthorn_core::message::permissions::Permissions;
@@ -31,7 +31,7 @@ use serde_json::json;
 use tracing::info;
 
 use crate::backends::facts::set_connection_state;
-use crate::delivery::{ConnectionHandle, Delivery, later};
+use crate::delivery::{ConnectionHandle, Joining, later};
 use crate::integration::cloud_event::STATE_HEADER;
 use crate::integration::{Answer, GROUP_HEADER, ROLE_HEADER, USER_HEADER};
 use crate::telemetry::Refused;
@@ -109,26 +109,16 @@ impl ConnectAnswer {
 
     /// Gives an accepted connection what the answer says. Returns once it has joined its user and its groups.
     /// A connection that cannot follow all its histories is rejected, because it would miss messages without being told.
-    pub async fn apply(&mut self, delivery: &Arc<Delivery>, handle: &Arc<ConnectionHandle>) {
+    pub async fn apply(&mut self, joining: Joining) {
+        let handle = &joining.handle.clone();
         let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
-        let mut error = None;
-        if let Some(user) = &self.user_id {
-            error = later(|then| delivery.set_user(handle, user, then)).await.and_then(Result::err);
-        }
-        if !self.groups.is_empty() {
-            let join = Change::AddToGroups(self.groups.clone(), self.replay.clone());
-            let joined = later(|then| delivery.change(handle, &join, then)).await;
-            error = error.or(joined.and_then(Result::err));
-        }
-        let has_histories = handle.read(|session| session.profile.follows().is_some());
-        if has_histories {
-            handle.with(|session, _| session.profile.follows_mut().prefer(&self.replay));
-            let begun = later(|then| delivery.begin_reading(handle, |_| true, then)).await;
-            error = error.or(begun.and_then(Result::err));
-        }
-        if let Some(error) = error {
-            info!(%api, %connection, %error, "could not join all groups that $connect answered");
-            if has_histories {
+        let (user, groups) = (self.user_id.clone(), self.groups.clone());
+        let grant = Grant { user, groups, replay: self.replay.clone() };
+        let joined = later(|then| joining.finish(grant, then)).await;
+        let lost = Incomplete { error: DeliverError::Unknown, is_fatal: true };
+        if let Err(Incomplete { error, is_fatal }) = joined.unwrap_or(Err(lost)) {
+            info!(%api, %connection, %error, "could not join all groups of a new connection");
+            if is_fatal {
                 let status = if error == DeliverError::TooManyGroups { 400 } else { 503 };
                 // The backend has accepted, so it gets `$disconnect`.
                 (self.verdict, self.label) = (Verdict::Unknown { status }, Refused::NotReady);

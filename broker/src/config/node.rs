@@ -153,7 +153,7 @@ pub struct EdgeSettings {
     pub ping_interval_s: Limit<Seconds>,
     /// A client that sends nothing for this long after a Ping is disconnected (1006).
     pub pong_timeout_s: Seconds,
-    /// How long a client may take to answer a Close frame.
+    /// How long a client may take to read its last messages, and to answer the Close frame.
     pub close_timeout_ms: Millis,
     /// Maximum number of a client's messages that the backend has not answered, including queued ones. At
     /// the limit, the node stops reading the client's socket. At least 1.

@@ -22,6 +22,7 @@ use crate::delivery::driver::Driver;
 
 pub type Delivery = posthorn_core::delivery::Delivery<Driver>;
 pub type ConnectionHandle = Handle<Driver>;
+pub type Joining = posthorn_core::delivery::joining::Joining<Driver>;
 
 /// Makes a call now. The future resolves to its result, or to `None` if the node stops before.
 pub fn later<T: Send + 'static, C: FnOnce(BoxThen<T>)>(

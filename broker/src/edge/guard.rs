@@ -73,7 +73,7 @@ impl ConnectionGuard {
 
     /// Accepts no more messages. Those accepted before are still sent.
     pub(super) fn shut(&self) {
-        self.handle.with(|session, _| session.shut());
+        self.handle.with(|session, _| session.shut(self.machine.close_cause()));
     }
 
     /// Performs [`Action::Retire`].

@@ -19,6 +19,7 @@ use crate::auth::clients::{self, Refusal};
 use crate::auth::hubs::{self, HubClient};
 use crate::backends::connect_answer::ConnectAnswer;
 use crate::clock::epoch_ms;
+use crate::delivery::Joining;
 use crate::edge::event_stream::EventRequest;
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::http::{self, Client};
@@ -71,7 +72,7 @@ struct Opening<S> {
     key: String,
     agreement: Option<Agreement>,
     /// None once `$connect` has been called.
-    parts: Option<HandshakeParts>,
+    parts: Option<(HandshakeParts, Joining)>,
     /// The request to the directory or the backend that is in progress.
     asked: Option<Pin<Box<dyn Future<Output = Event> + Send>>>,
     answer: Option<Box<ConnectAnswer>>,
@@ -159,13 +160,13 @@ where
             return refuse(edge, &mut stream, rejection.refusal.label, reply).map(|()| None).await;
         }
     };
-    let handle = edge.gateway.begin((info, owner), &stage, (client, wishes), &parts.groups);
+    let joining = edge.gateway.begin((info, owner), &stage, (client, wishes), &parts.groups);
     let opening = Opening {
         started_at,
-        guard: ConnectionGuard::new(machine, edge.gateway.clone(), handle),
+        guard: ConnectionGuard::new(machine, edge.gateway.clone(), joining.handle.clone()),
         client: Some((stream, places)),
         early,
-        parts: Some(parts),
+        parts: Some((parts, joining)),
         stage,
         is_of_hub: hub.is_some(),
         events,
@@ -401,9 +402,9 @@ where
                 self.asked = Some(Box::pin(async { Event::Registered(registered.await) }));
             }
             Action::CallConnect => {
-                let Some(parts) = self.parts.take() else { return };
+                let Some((parts, joining)) = self.parts.take() else { return };
                 let stage = self.stage.clone();
-                let answered = self.guard.gateway.call_connect(stage, &self.guard.handle, parts);
+                let answered = self.guard.gateway.call_connect(stage, joining, parts);
                 self.asked = Some(Box::pin(async { Event::Answered(Box::new(answered.await)) }));
             }
             Action::Refuse { status } => self.refuse(status).await,

@@ -10,7 +10,7 @@ use posthorn_core::connection::frames::Incoming;
 use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::connection::outbox::Position;
 use posthorn_core::connection::{Action, CloseCause, CloseFrame};
-use posthorn_core::session::Work;
+use posthorn_core::session::{Session, Work};
 use tokio::time::Sleep;
 use tracing::{Span, debug_span};
 
@@ -149,8 +149,8 @@ impl<T: Transport> Task<T> {
         } else if handle.attachment.has_recovery_request() {
             // The client has noticed before this node that the socket is lost.
             self.end(*now, CloseCause::Lost);
-        } else if is_flushed && self.close_frame.is_some() {
-            self.send_close_frame();
+        } else if is_flushed && let Some(frame) = self.due_close_frame() {
+            self.send_close_frame(&frame);
         } else if is_flushed && self.is_faulty {
             // The kernel has the Close frame. RFC 6455 section 7.1.7 does not require waiting for
             // the client's.
@@ -251,6 +251,10 @@ impl<T: Transport> Task<T> {
         match self.socket.input_due().is_some_and(|due| due <= now) {
             true => self.end(now, CloseCause::Unfinished),
             false => self.guard.machine.handle_timeout(now),
+        }
+        let has_ended = self.close_frame.is_some() && self.guard.machine.close_cause().is_none();
+        if has_ended && self.guard.handle.read(Session::is_catching_up) {
+            self.send_close_frame(&CloseFrame::missed_messages());
         }
     }
 
@@ -354,10 +358,15 @@ impl<T: Transport> Task<T> {
         self.socket.queue(Output::Ping(number));
     }
 
-    fn send_close_frame(&mut self) {
-        let Some(frame) = self.close_frame.take() else { return };
-        self.guard.handle.attachment.tails.show(|_| TailEventKind::CloseSent((*frame).clone()));
-        self.socket.queue(Output::Close(&frame));
+    fn due_close_frame(&self) -> Option<Arc<CloseFrame>> {
+        let (frame, cause) = (self.close_frame.as_ref()?, self.guard.machine.close_cause());
+        self.guard.handle.read(|session| session.close_frame(frame, cause))
+    }
+
+    fn send_close_frame(&mut self, frame: &CloseFrame) {
+        self.close_frame = None;
+        self.guard.handle.attachment.tails.show(|_| TailEventKind::CloseSent(frame.clone()));
+        self.socket.queue(Output::Close(frame));
     }
 
     /// Sends what is still queued, such as the reply to the client's Close frame, and closes the socket.

@@ -19,7 +19,7 @@ use crate::auth::clients::{Accepted, Rejection};
 use crate::auth::hubs::HubClient;
 use crate::backends::connect_answer::{ConnectAnswer, add_tags};
 use crate::backends::in_flight::InFlight;
-use crate::delivery::{ConnectionHandle, later};
+use crate::delivery::{ConnectionHandle, Joining, later};
 use crate::gateway::Gateway;
 use crate::sessions::Attachment;
 use crate::sessions::tail::TailEventKind;
@@ -95,16 +95,16 @@ impl Gateway {
         stage: &Stage,
         (client, wishes): (Option<HubClient>, Wishes),
         groups: &[Arc<str>],
-    ) -> Arc<ConnectionHandle> {
+    ) -> Joining {
         // The client must get nothing of groups that the answer to `$connect` may replace.
         let groups = if replaces_groups(stage) { &[] } else { groups }.iter().cloned();
         let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
         let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
         let (client, mode) = client.and_then(WebPubSub::client).unzip();
         mode.into_iter().for_each(|mode| mode.attach(&attachment));
-        let handle = self.delivery.open((info, owner), (client, wishes), groups, attachment);
-        add_tags(&handle, handle.info.context(TAGS));
-        handle
+        let joining = self.delivery.open((info, owner), (client, wishes), groups, attachment);
+        add_tags(&joining.handle, joining.handle.info.context(TAGS));
+        joining
     }
 
     /// Adds a connection to the directory. Returns true once that and its groups are committed and publishers know of them, and
@@ -128,14 +128,14 @@ impl Gateway {
     pub fn call_connect(
         &self,
         stage: Arc<Stage>,
-        handle: &Arc<ConnectionHandle>,
+        joining: Joining,
         parts: HandshakeParts,
     ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
+        let handle = joining.handle.clone();
         let of_token = if replaces_groups(&stage) { parts.groups.clone() } else { Vec::new() };
         let connected = self.inbound.connect(stage, handle.clone(), parts);
         // Boxed, because the handshake keeps the future.
         let connected = Box::pin(connected);
-        let (delivery, handle) = (self.delivery.clone(), handle.clone());
         async move {
             let mut answer = connected.await;
             if answer.verdict == Verdict::Accepted {
@@ -145,7 +145,7 @@ impl Gateway {
                 // The client's joins do not wait for this commit.
                 let user = answer.user_id.clone();
                 let stored = later(|then| store_user(&handle, user.as_deref(), then));
-                answer.apply(&delivery, &handle).await;
+                answer.apply(joining).await;
                 stored.await;
             }
             handle.read(|session| {

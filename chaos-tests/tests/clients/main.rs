@@ -12,6 +12,7 @@ mod costs;
 mod hubs;
 mod long_use;
 mod openid;
+mod positions;
 mod proxies;
 mod real_clients;
 mod recovery;

@@ -21,6 +21,11 @@ impl CloseFrame {
         // The library does not know 1014, "Bad Gateway".
         CloseCode::from(code).is_allowed() || code == 1014
     }
+
+    /// For a client that has missed messages of a history, and gets no notice of it.
+    pub fn missed_messages() -> Arc<CloseFrame> {
+        Arc::new(CloseFrame { code: 4410, reason: "Missed messages".into() })
+    }
 }
 
 /// Why a connection ended. The list is complete: there is no "other". Every connection has room for a cause, so frames are
@@ -149,6 +154,19 @@ impl CloseCause {
             | CloseCause::Fenced
             | CloseCause::Moved => false,
         }
+    }
+
+    /// Whether the client and this node both work. Then the client first gets the accepted messages that wait in histories.
+    pub(crate) fn is_orderly(&self) -> bool {
+        matches!(
+            self,
+            CloseCause::ByBackend(_)
+                | CloseCause::Drained(_)
+                | CloseCause::Idle
+                | CloseCause::Lifetime
+                | CloseCause::Expired
+                | CloseCause::TooSlow
+        )
     }
 
     pub(crate) fn frame(&self) -> Arc<CloseFrame> {

@@ -416,6 +416,12 @@ impl Connection {
         self.is_recoverable && cause.is_recoverable()
     }
 
+    /// Why this node closes the connection, during the closing handshake.
+    pub fn close_cause(&self) -> Option<&CloseCause> {
+        let State::Closing { cause, .. } = &self.state else { return None };
+        Some(cause)
+    }
+
     pub fn poll_action(&mut self) -> Option<Action> {
         (!self.actions.is_empty()).then(|| self.actions.remove(0))
     }

@@ -8,7 +8,7 @@ use crate::connection::CloseCause;
 use crate::delivery::Delivery;
 use crate::delivery::handle::Handle;
 use crate::delivery::host::{Host, Responder};
-use crate::delivery::tally::Tally;
+use crate::delivery::joining::join;
 use crate::message::command::{Change, Command, PermissionCommand};
 use crate::message::history::Replay;
 use crate::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
@@ -96,21 +96,12 @@ impl<H: Host> Delivery<H> {
         responder: Responder,
     ) {
         let audiences: Vec<_> = groups.iter().cloned().map(Audience::Group).collect();
-        let joins = self.members.join(handle, audiences.iter().cloned(), replay);
-        let ended = handle.clone();
-        let joined = Tally::new(Ok(()), move |outcome: Outcome| match outcome {
+        let (ended, named) = (handle.clone(), audiences.clone());
+        let then = move |outcome: Outcome| match outcome {
             Err(DeliverError::Gone) => gone(&ended, responder),
             outcome => responder(outcome.map(|()| CommandResult::Done)),
-        });
-        let copied = joined.split();
-        // Also if only some have succeeded.
-        let copied = Box::new(|answer: Answered| copied.add(|all| *all = answer.and(*all)));
-        handle.with(|session, out| session.confirm(copied, out));
-        let (delivery, own) = (self.clone(), handle.clone());
-        self.when_joined(handle, joins, move |outcome| {
-            let then = move |read: Outcome| joined.add(|all| *all = all.and(outcome).and(read));
-            delivery.begin_reading(&own, |audience| audiences.contains(audience), then);
-        });
+        };
+        join(self, handle, (audiences, replay), move |audience| named.contains(audience), then);
     }
 }
 

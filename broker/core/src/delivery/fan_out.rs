@@ -258,11 +258,10 @@ impl FanOut<'_> {
         };
         let is_left_out = self.request.except.contains(&handle.info.connection);
         self.reached.accepted += u64::from(!is_left_out);
-        session.on_published((&self.request.topic.audience, mark.position), |session| {
-            match is_left_out {
-                true => Ok(()),
-                false => handle.queue((session, out), (self.now, self.outgoing), None),
-            }
+        let published = (&self.request.topic.audience, mark.position);
+        let outgoing = Some(self.outgoing).filter(|_| !is_left_out);
+        session.on_published(published, outgoing, |session, outgoing| {
+            handle.queue((session, out), (self.now, outgoing), None)
         })
     }
 }

@@ -52,6 +52,12 @@ pub(super) struct Joins {
     outcome: Outcome,
 }
 
+impl Joins {
+    pub(super) fn has_failed(self) -> bool {
+        self.outcome.is_err()
+    }
+}
+
 /// Why a member's state was not set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StateError {

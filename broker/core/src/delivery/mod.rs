@@ -14,6 +14,7 @@ mod flush;
 pub mod handle;
 mod history;
 pub mod host;
+pub mod joining;
 mod leases;
 pub mod members;
 pub mod owner_check;
@@ -38,7 +39,8 @@ use crate::delivery::copies::Copies;
 use crate::delivery::flush::Flushes;
 use crate::delivery::handle::Handle;
 use crate::delivery::history::Histories;
-use crate::delivery::host::{BoxThen, Host, Known, Then};
+use crate::delivery::host::{BoxThen, Host, Known};
+use crate::delivery::joining::Joining;
 use crate::delivery::leases::Leases;
 use crate::delivery::members::Members;
 use crate::delivery::posts::Posts;
@@ -51,8 +53,7 @@ use crate::delivery::spread::Spreads;
 use crate::delivery::standbys::Standbys;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use crate::message::history::Replay;
-use crate::message::outcome::{Answered, Outcome};
+use crate::message::outcome::Answered;
 use crate::message::topic::Audience;
 use crate::session::Session;
 use crate::session::budget::Budget;
@@ -135,42 +136,21 @@ impl<H: Host> Delivery<H> {
     }
 
     /// Accepts messages for a new connection. Its topics are committed before any later change of the directory.
-    /// Call [`Delivery::announce`] after that, and [`Delivery::begin_reading`] once the client is accepted.
+    /// Call [`Delivery::announce`] after that, and [`Joining::finish`] once the client is accepted.
     pub fn open(
         self: &Arc<Self>,
         (info, owner): (ConnectionInfo, NodeRun),
         (client, wishes): (Option<Client>, Wishes),
         groups: impl IntoIterator<Item = Arc<str>>,
         attachment: H::Attachment,
-    ) -> Arc<Handle<H>> {
+    ) -> Joining<H> {
         let mut session = Session::new(&self.budget, client);
         session.profile.set_wishes(wishes);
         let handle = Handle::new(self, (info, owner), session, attachment);
         self.registry.insert(handle.clone());
         let own = handle.read(|session| session.profile.audiences(&handle.info));
         let groups = handle.info.groups().map(Arc::from).chain(groups).map(Audience::Group);
-        let _ = self.members.join(&handle, own.into_iter().chain(groups), &Replay::default());
-        handle
-    }
-
-    /// Replaces the user of the credentials, before the connection is shown.
-    pub fn set_user(
-        self: &Arc<Self>,
-        handle: &Arc<Handle<H>>,
-        user: &str,
-        then: impl Then<Outcome>,
-    ) {
-        if let Some(before) = handle.user_id() {
-            self.members.leave(handle, Audience::User(before.into()));
-        }
-        handle.with(|session, _| session.profile.set_user(user));
-        let user = Some(user).filter(|user| !user.is_empty());
-        let joins = self.members.join(
-            handle,
-            user.map(|user| Audience::User(user.into())),
-            &Replay::default(),
-        );
-        self.when_joined(handle, joins, then);
+        Joining::begin(self, handle.clone(), own.into_iter().chain(groups))
     }
 
     /// The connection has ended at this node, or has moved. It may be called again.

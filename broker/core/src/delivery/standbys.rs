@@ -71,7 +71,8 @@ impl<H: Host> Delivery<H> {
     /// Closes a connection of this node, which is drained. If the client can return, another node gets a copy before.
     /// False if the connection is closing already.
     pub fn drain(self: &Arc<Self>, handle: Arc<Handle<H>>, cause: CloseCause) -> bool {
-        if !handle.read(Session::is_reliable) {
+        // A handshake is rejected. Its copy would not follow a change of the user.
+        if !handle.read(|session| session.is_reliable() && session.profile.is_visible) {
             return handle.close(cause);
         }
         self.protect(&handle.clone(), Box::new(move |_| _ = handle.close(cause)));

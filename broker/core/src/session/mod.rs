@@ -6,7 +6,9 @@
 pub mod acks;
 pub mod budget;
 pub mod calls;
+mod closing;
 mod copied_messages;
+mod early;
 pub mod effects;
 pub mod follows;
 mod moving;
@@ -39,6 +41,7 @@ use crate::message::outcome::{DeliverError, Outcome};
 use crate::message::post::{Body, Post};
 use crate::session::budget::{Backlog, Budget, Charge, cost};
 use crate::session::calls::Calls;
+use crate::session::closing::Closing;
 use crate::session::effects::Effects;
 use crate::session::outgoing::{Encoded, Outgoing};
 use crate::session::owner::Owner;
@@ -114,7 +117,8 @@ impl<R> Session<R> {
             Role::Owner(owner) => (owner.messages.len(), owner.unanswered.kept_bytes()),
             Role::Standby(standby) => (standby.messages.size().0, standby.unanswered.kept_bytes()),
         };
-        self.charge.set(cost(self.outbox.len() + kept, self.outbox.bytes() + answers));
+        let early = self.profile.follows().map_or(0, |follows| follows.early.cost());
+        self.charge.set(cost(self.outbox.len() + kept, self.outbox.bytes() + answers) + early);
     }
 
     // ---- messages ----
@@ -127,7 +131,9 @@ impl<R> Session<R> {
         out: &mut Effects<R>,
     ) -> Result<Accepted, DeliverError> {
         // Answers to the client may still precede the Close frame.
-        if self.is_over() && !self.is_copy() && !matches!(outgoing.post.body, Body::Encoded(_)) {
+        let is_answer = matches!(outgoing.post.body, Body::Encoded(_));
+        let is_owed = || outgoing.post.body.mark().is_some() && self.is_catching_up();
+        if self.is_over() && !self.is_copy() && !is_answer && !is_owed() {
             return Err(DeliverError::Gone);
         }
         let mut key = None;
@@ -156,11 +162,12 @@ impl<R> Session<R> {
     ) -> Result<Queued, DeliverError> {
         let (budget, publication) = (&self.charge.budget, outgoing.publication);
         let expires_at = outgoing.post.time_to_live.map(|time_to_live| now + time_to_live);
-        let is_reachable = !self.is_shut && !self.is_suspended();
         let position = outgoing.post.body.mark().map(|mark| mark.position);
+        let is_reachable =
+            !self.is_shut && !self.is_suspended() || position.is_some() && self.is_catching_up();
         match (outgoing.encode(self.profile.encoding(), budget), &mut self.role, publication) {
             (Encoded::Plain(message), ..) if is_reachable => match position {
-                Some(position) => self.push_of_history(message, position),
+                Some(position) => self.push_of_history(now, message, position),
                 None => self.push_plain(message, expires_at, out),
             }
             .map(Queued::At),
@@ -200,6 +207,7 @@ impl<R> Session<R> {
         }
         if !self.outbox.has_room(limits, bytes) {
             if budget.limits.closes_slow_clients {
+                self.catch_up(&CloseCause::TooSlow, &mut None);
                 self.request_close(CloseCause::TooSlow, out);
             }
             return Err(DeliverError::TooSlow);
@@ -267,6 +275,7 @@ impl<R> Session<R> {
             let written = self.outbox.taken();
             self.with_unanswered(out, |unanswered, tell| unanswered.on_written(written, tell));
         }
+        self.continue_closing();
         let mut work = Work { handled: self.calls.take_handled(), ..Work::default() };
         let mut bytes = 0;
         while bytes < bytes_max
@@ -276,10 +285,7 @@ impl<R> Session<R> {
             work.messages.push(message);
         }
         work.ping = if bytes_max > 0 { self.outbox.poll_ping() } else { None };
-        let awaits_standby = || {
-            matches!(self.close_request, Some(CloseCause::ByBackend(_)))
-                && self.owner().is_some_and(|owner| owner.first_held().is_some())
-        };
+        let awaits_standby = || self.awaits_standby(self.close_request.as_ref());
         if bytes_max == 0 || self.outbox.is_empty() && !awaits_standby() {
             work.close = self.take_close_request();
         }
@@ -331,9 +337,14 @@ impl<R> Session<R> {
 
     /// Asks the connection's task to close it. Only the first cause counts, unless the client could return after it.
     pub fn close(&mut self, now: Instant, cause: CloseCause, out: &mut Effects<R>) -> bool {
-        if let (CloseCause::ByBackend(frame), Some(protocol)) = (&cause, self.profile.encoding())
-            && let Some(message) = protocol.farewell(frame)
-        {
+        let mut farewell = match (&cause, self.profile.encoding()) {
+            (CloseCause::ByBackend(frame), Some(protocol)) => protocol.farewell(frame),
+            _ => None,
+        };
+        if self.is_final(&cause) {
+            self.catch_up(&cause, &mut farewell);
+        }
+        if let Some(message) = farewell.filter(|_| !self.is_catching_up()) {
             // A client that does not read misses it.
             let _ = self.queue(now, &Outgoing::for_one(&Post::from(Body::Encoded(message))), out);
         }
@@ -349,11 +360,6 @@ impl<R> Session<R> {
             (self.close_request, out.wakes) = (Some(cause), true);
         }
         counts
-    }
-
-    /// Accepts no more messages. Those accepted before are still sent.
-    pub fn shut(&mut self) {
-        self.is_shut = true;
     }
 
     /// Whether the connection accepts no more messages. If its client may return, it does so while it is closing.
@@ -376,6 +382,9 @@ impl<R> Session<R> {
     /// The connection has ended at this node. Drops its messages, and answers their senders.
     pub fn end(&mut self, out: &mut Effects<R>) {
         self.is_shut = true;
+        if self.profile.follows().is_some() {
+            self.profile.follows_mut().closing = Closing::Idle;
+        }
         let had_standby = self.had_standby();
         for (caller, unfinished) in self.outbox.close() {
             // The standby may continue the connection, with the message.

@@ -20,6 +20,7 @@ pub struct Outgoing<'p> {
     /// Whether its sender learns that it was rejected, and can repeat it for that client alone.
     pub(super) is_repeatable: bool,
     plain: OnceCell<Message>,
+    kept: OnceCell<Arc<Post>>,
     /// By the name of the protocol.
     frames: RefCell<Vec<(&'static str, SharedFrame)>>,
 }
@@ -33,8 +34,8 @@ pub(super) enum Encoded {
 
 impl<'p> Outgoing<'p> {
     pub fn for_one(post: &'p Post) -> Outgoing<'p> {
-        let (plain, frames) = (OnceCell::new(), RefCell::default());
-        Outgoing { post, topic: None, publication: None, is_repeatable: true, plain, frames }
+        let (plain, kept, frames) = (OnceCell::new(), OnceCell::new(), RefCell::default());
+        Outgoing { post, topic: None, publication: None, is_repeatable: true, plain, kept, frames }
     }
 
     /// A backend's reply to a message of the client.
@@ -51,6 +52,11 @@ impl<'p> Outgoing<'p> {
         let publication = publication.filter(|_| post.body.mark().is_none());
         let is_repeatable = publication.is_none();
         Outgoing { topic: Some(topic), publication, is_repeatable, ..Outgoing::for_one(post) }
+    }
+
+    /// One copy for all clients that keep the message for later.
+    pub(super) fn to_keep(&self) -> Arc<Post> {
+        self.kept.get_or_init(|| Arc::new(self.post.clone())).clone()
     }
 
     pub(super) fn encode(&self, protocol: Option<&dyn Protocol>, budget: &Arc<Budget>) -> Encoded {

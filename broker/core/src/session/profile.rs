@@ -17,13 +17,11 @@ use crate::message::permissions::{Permission, Permissions};
 use crate::message::tags::{TagError, Tags};
 use crate::message::topic::{Audience, TopicId};
 use crate::session::acks::AckIds;
-use crate::session::follows::{CopiedFollows, Follows};
+use crate::session::follows::{CopiedFollows, Follows, POSITIONS_IN_ONE_MAX};
 use crate::session::protocol::Protocol;
 
 /// Maximum number of groups of one connection.
 const GROUPS_MAX: usize = 1_000;
-/// Maximum number of histories of a client that gets all its positions with each message.
-const POSITIONS_IN_ONE_MAX: usize = 32;
 
 pub struct Profile {
     /// Boxed, because many connections have none.
@@ -144,8 +142,14 @@ impl Profile {
             self.labels_mut().encoding = encoding;
         }
         if !replay.is_empty() {
-            self.follows_mut().wish = replay;
+            self.follows_mut().set_wish(replay);
         }
+    }
+
+    /// Applies a backend's `replay` to the histories that the connection has joined. False if it has none, and wishes for none.
+    pub(crate) fn prefer(&mut self, replay: &Replay) -> bool {
+        let follows = self.labels.as_mut().and_then(|labels| labels.follows.as_mut());
+        follows.map(|follows| follows.prefer(replay)).is_some()
     }
 
     /// Whether the client can keep its position in this history, too.

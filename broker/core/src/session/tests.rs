@@ -1,5 +1,7 @@
 //! Orders of events that are too rare for the simulation, and the limits of memory.
 
+mod histories;
+
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 

@@ -21,6 +21,7 @@ use posthorn_core::message::topic::{Audience, Topic};
 
 use crate::clients::{Kind, user_of};
 use crate::coverage::Happened;
+use crate::handshakes::is_visitor;
 use crate::world::World;
 
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -106,7 +107,7 @@ impl World {
             self.on_outcome(id, outcome);
         }
         while !self.calm && self.chance.one_in(2) {
-            let ids: Vec<_> = self.clients.keys().copied().collect();
+            let ids: Vec<_> = self.clients.keys().copied().filter(|id| !is_visitor(*id)).collect();
             let Some(id) = self.chance.pick(&ids) else { return };
             let (target, what) = self.choose(id);
             self.begin(target, what);

@@ -14,6 +14,7 @@ use posthorn_core::message::topic::Audience;
 
 use crate::backends::CallId;
 use crate::coverage::Happened;
+use crate::handshakes::{Handshake, is_bare, is_visitor};
 use crate::world::World;
 
 /// More would only make a scenario slower.
@@ -70,20 +71,22 @@ pub(crate) fn has_envelope(id: ConnectionId) -> bool {
     Kind::of(id) == Kind::Plain && (id.spread() / 64).is_multiple_of(2)
 }
 
-/// Several connections share a user.
+/// Several connections share a user. Backends send nothing to the name that stands for those of visitors.
 pub(crate) fn user_of(id: ConnectionId) -> Arc<str> {
-    format!("user-{}", id.spread() % 3).into()
+    if is_visitor(id) { "visitor".into() } else { format!("user-{}", id.spread() % 3).into() }
 }
 
 impl World {
     /// A client connects to a machine, or one that has a socket there stalls or leaves.
     pub(crate) fn move_clients(&mut self, index: usize) {
-        let (boot, has_room) = (self.boot(index), self.clients.len() < CLIENTS_MAX);
+        let count = self.clients.keys().filter(|id| !is_visitor(**id)).count();
+        let (boot, has_room) = (self.boot(index), count < CLIENTS_MAX);
         let Some(process) = &mut self.machines[index].process else { return };
         let ids: Vec<_> = process.connections.keys().copied().collect();
         let run = process.may_act(boot).filter(|_| !process.is_closing() && has_room);
         let effects = if let Some(run) = run.filter(|_| self.chance.one_in(10)) {
-            process.open(ConnectionId::from_random(self.chance.bits()), run)
+            let id = ConnectionId::from_random(self.chance.bits());
+            process.open(id, run, Handshake::of(id))
         } else if let Some(id) = self.chance.pick(&ids).filter(|_| self.chance.one_in(20)) {
             let goodbye = CloseFrame { code: 1000, reason: "".into() };
             match (self.chance.below(8), process.connections.get_mut(&id)) {
@@ -153,6 +156,19 @@ impl World {
         }
     }
 
+    /// The client gets all that is in its socket. False if it has given that up.
+    pub(crate) fn read_to_end(&mut self, id: ConnectionId, from: (usize, u64)) -> bool {
+        let Some(client) = self.clients.get_mut(&id).filter(|own| own.at == Some(from)) else {
+            return false;
+        };
+        for (written, next) in std::mem::take(&mut client.arriving) {
+            if let Arriving::Message(message) = next {
+                self.receive(id, written, &message);
+            }
+        }
+        true
+    }
+
     fn receive(&mut self, id: ConnectionId, written: Duration, message: &Message) {
         let client = self.clients.get_mut(&id).expect("it is known");
         let json: serde_json::Value = serde_json::from_slice(&message.payload).expect("JSON");
@@ -167,6 +183,9 @@ impl World {
         };
         if json["position"].is_string() {
             return self.receive_of_history(id, &json, data);
+        }
+        if is_visitor(id) && is_bare(id) {
+            return self.receive_bare(id, data.as_u64().expect("a number"));
         }
         // The others are about the connection.
         let Some(number) = data.as_u64().map(|number| number as CallId) else { return };

@@ -60,6 +60,9 @@ pub(crate) enum Happened {
     /// A reader was told that it has missed messages.
     ToldOfLoss,
     ToldOfExpiry,
+    VisitorOpened,
+    /// A connection was closed while accepted messages waited in a history.
+    ClosedBehind,
 }
 
 #[derive(Debug, Default)]
@@ -108,6 +111,8 @@ impl Coverage {
         Happened::HistorySwapped,
         Happened::ToldOfLoss,
         Happened::ToldOfExpiry,
+        Happened::VisitorOpened,
+        Happened::ClosedBehind,
     ];
 
     pub(crate) fn count(&mut self, happened: Happened) {

@@ -13,18 +13,22 @@ use posthorn_core::connection::recent::IdempotencyKey;
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::command::{AudienceRequest, Change, Command, ConnectionRequest};
 use posthorn_core::message::history::{Position, Replay, Retention, Rule, Start};
-use posthorn_core::message::outcome::DeliverError;
+use posthorn_core::message::outcome::{DeliverError, Reached};
 use posthorn_core::message::post::Post;
 use posthorn_core::message::topic::{Audience, Topic, TopicId};
 use serde_json::Value;
 
-use crate::clients::{Kind, has_envelope};
 use crate::coverage::Happened;
+use crate::handshakes::{is_bare, is_visitor};
 use crate::host::Delivery;
 use crate::world::World;
 
 /// With the number of messages that each keeps.
 const GROUPS: [(&str, u32); 2] = [("long", 100_000), ("short", 8)];
+/// The histories of visitors. A new member gets all that a room keeps.
+pub(crate) const ROOMS: [&str; 3] = ["room-0", "room-1", "room-2"];
+pub(crate) const USERS: [&str; 2] = ["reader-0", "reader-1"];
+const ROOM_MESSAGES: u32 = 6;
 const PUBLISHERS: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,7 +44,7 @@ pub(crate) struct Histories {
     epochs: BTreeMap<TopicId, Vec<u64>>,
     readers: BTreeMap<(ConnectionId, TopicId), Reader>,
     calls: Vec<Call>,
-    published: u64,
+    pub(crate) published: u64,
     steps: Vec<Step>,
 }
 
@@ -59,7 +63,7 @@ struct Call {
 }
 
 /// The success of a publish has a position.
-type Outcome = Result<Option<Position>, DeliverError>;
+type Outcome = Result<Reached, DeliverError>;
 
 enum What {
     /// With the last success before its first attempt.
@@ -68,18 +72,62 @@ enum What {
 }
 
 pub(crate) fn rule(topic: &Topic) -> Option<Rule> {
-    let (_, messages_max) = GROUPS.into_iter().find(|(group, _)| *topic == topic_of(group))?;
+    let (messages_max, replay) = match &topic.audience {
+        Audience::Group(name) if ROOMS.contains(&&**name) => (ROOM_MESSAGES, ROOM_MESSAGES),
+        Audience::Group(name) => (GROUPS.into_iter().find(|(own, _)| *own == &**name)?.1, 0),
+        Audience::User(name) if USERS.contains(&&**name) => (100_000, 0),
+        Audience::User(_) | Audience::Everyone => return None,
+    };
     Some(Rule {
         retention: Retention { age_max_s: 1000, messages_max, bytes_max: 1 << 20 },
-        replay: 0,
+        replay,
     })
 }
 
-fn topic_of(group: &str) -> Topic {
-    Topic { api: "api".into(), stage: "stage".into(), audience: Audience::Group(group.into()) }
+pub(crate) fn topic_of(name: &str) -> Topic {
+    let audience = if USERS.contains(&name) { Audience::User } else { Audience::Group };
+    Topic { api: "api".into(), stage: "stage".into(), audience: audience(name.into()) }
+}
+
+fn names() -> impl Iterator<Item = &'static str> {
+    GROUPS.into_iter().map(|(group, _)| group).chain(ROOMS).chain(USERS)
 }
 
 impl Histories {
+    pub(crate) fn acknowledged(&self, topic: TopicId) -> Option<Position> {
+        self.acknowledged.get(&topic).copied()
+    }
+
+    /// `last` is the position that it asks for.
+    pub(crate) fn expect_reader(&mut self, key: (ConnectionId, TopicId), last: Option<Position>) {
+        self.readers.insert(key, Reader { owed_after: None, last, has_joined: false });
+    }
+
+    pub(crate) fn on_joined(&mut self, key: (ConnectionId, TopicId)) {
+        let last = self.acknowledged(key.1);
+        let known = last.and_then(|own| self.messages.range(own..=own.at(u64::MAX)).next_back());
+        let reader = self.readers.get_mut(&key).expect("it joins");
+        reader.has_joined = true;
+        // Each publisher may have had one more on its way.
+        reader.owed_after = known.map(|(own, _)| own.at(own.offset + PUBLISHERS as u64));
+    }
+
+    /// Whether a reader has got the message at this position, or was told that it cannot.
+    pub(crate) fn has_passed(&self, id: ConnectionId, position: Position) -> bool {
+        let last = self.readers[&(id, position.topic)].last;
+        last.is_some_and(|last| last.epoch != position.epoch || last >= position)
+    }
+
+    /// Begins a publish, unless these histories have enough in progress.
+    fn publish(&mut self, group: &'static str, rivals: impl Fn(&str) -> bool) {
+        let is_rival = |call: &&Call| matches!(call.what, What::Publish(..)) && rivals(call.group);
+        if self.calls.iter().filter(is_rival).count() < PUBLISHERS {
+            self.published += 1;
+            let what = What::Publish(self.published, self.acknowledged(topic_of(group).id()));
+            self.calls.push(Call { group, what, attempt: None });
+        }
+    }
+
     pub(crate) fn before_commit(&mut self, truth: &Directory, entry: &Entry) {
         let Entry::Update { run, update } = entry else { return };
         let is_new = truth.is_current(*run)
@@ -90,7 +138,7 @@ impl Histories {
             if (change.step, before.term, before.home.or(before.standby))
                 == (Step::Claim, change.term, None)
             {
-                let topics = GROUPS.iter().map(|(group, _)| topic_of(group).id());
+                let topics = names().map(|name| topic_of(name).id());
                 let lost = topics.filter(|topic| partition_of(*topic) == change.partition);
                 lost.for_each(|topic| *self.beginnings.entry(topic).or_default() += 1);
             }
@@ -134,20 +182,17 @@ impl World {
         }
         let (group, _) = GROUPS[self.chance.below(2) as usize];
         let (topic, histories) = (topic_of(group).id(), &mut self.histories);
-        let publishes =
-            histories.calls.iter().filter(|call| matches!(call.what, What::Publish(..))).count();
-        let before = histories.acknowledged.get(&topic).copied();
-        if !self.calm && publishes < PUBLISHERS && self.chance.one_in(3) {
-            histories.published += 1;
-            histories.calls.push(Call {
-                group,
-                what: What::Publish(histories.published, before),
-                attempt: None,
-            });
+        let before = histories.acknowledged(topic);
+        let is_group = |name: &str| GROUPS.iter().any(|(group, _)| *group == name);
+        if !self.calm && self.chance.one_in(3) {
+            histories.publish(group, is_group);
+        }
+        if !self.calm && self.chance.one_in(5) {
+            let name = self.chance.pick(&[&ROOMS[..], &USERS].concat()).expect("there are some");
+            histories.publish(name, |other| !is_group(other));
         }
         let reads = |id: &ConnectionId| {
-            (Kind::of(*id) != Kind::Plain || has_envelope(*id))
-                && !histories.readers.contains_key(&(*id, topic))
+            !is_bare(*id) && !is_visitor(*id) && !histories.readers.contains_key(&(*id, topic))
         };
         let ids: Vec<_> = self.clients.keys().copied().filter(reads).collect();
         let Some(id) = self.chance.pick(&ids).filter(|_| !self.calm && self.chance.one_in(10))
@@ -160,7 +205,7 @@ impl World {
             Some(position) => (Replay { after: vec![position], last: None }, earlier),
             None => (Replay { after: Vec::new(), last: Some(back as u32) }, None),
         };
-        histories.readers.insert((id, topic), Reader { owed_after: None, last, has_joined: false });
+        histories.expect_reader((id, topic), last);
         histories.calls.push(Call { group, what: What::Join(id, replay), attempt: None });
     }
 
@@ -170,26 +215,22 @@ impl World {
         if let Some((life, until, outcome)) = attempt {
             let is_alive =
                 self.machines.iter().flat_map(|own| &own.process).any(|own| own.life == *life);
-            let outcome = *outcome.lock();
+            let outcome = outcome.lock().clone();
             match (outcome, &*what) {
                 (None, _) if is_alive && self.now < *until => return false,
-                (Some(Ok(Some(position))), What::Publish(message, before)) => {
+                (Some(Ok(reached)), What::Publish(message, before)) => {
+                    let position = reached.position.expect("it is in a history");
                     self.trace(format_args!("message {message} is at {position:?}"));
                     assert!(before.is_none_or(|own| own.epoch != position.epoch || own < position));
                     self.histories.on_message(position, *message);
                     self.histories.acknowledged.insert(topic.id(), position);
+                    if reached.nodes_unknown == 0 {
+                        self.owe_visitors(group, position, *message);
+                    }
                     return true;
                 }
                 (Some(Ok(_)), What::Join(id, _)) => {
-                    let last_epoch =
-                        self.histories.acknowledged.get(&topic.id()).map(|own| own.epoch);
-                    let reader =
-                        self.histories.readers.get_mut(&(*id, topic.id())).expect("it joins");
-                    reader.has_joined = true;
-                    // Each publisher may have had one more on its way.
-                    let known =
-                        self.histories.messages.keys().rfind(|own| Some(own.epoch) == last_epoch);
-                    reader.owed_after = known.map(|own| own.at(own.offset + PUBLISHERS as u64));
+                    self.histories.on_joined((*id, topic.id()));
                     return true;
                 }
                 _ => *attempt = None,
@@ -212,9 +253,7 @@ impl World {
                 process.delivery.send_to_audience(
                     request,
                     (deadline, None),
-                    Box::new(move |total| {
-                        *outcome.lock() = Some(total.map(|reached| reached.position));
-                    }),
+                    Box::new(move |total| *outcome.lock() = Some(total)),
                 );
             }
             What::Join(id, replay) => {
@@ -225,7 +264,7 @@ impl World {
                     request,
                     (Scope::everyone(), deadline),
                     Box::new(move |answered| {
-                        *outcome.lock() = Some(answered.map(|_| None));
+                        *outcome.lock() = Some(answered.map(|_| Reached::default()));
                     }),
                 );
             }
@@ -240,7 +279,8 @@ impl World {
             json["position"].as_str().and_then(|own| own.parse().ok()).expect("a position");
         self.histories.on_position(position);
         let reader = self.histories.readers.get_mut(&(id, position.topic)).expect("it has joined");
-        let is_short = position.topic == topic_of("short").id();
+        let is_short =
+            ROOMS.iter().chain(&["short"]).any(|own| topic_of(own).id() == position.topic);
         let before = position.at(position.offset - u64::from(data.is_u64()));
         let last = reader.last.replace(position);
         if data["notice"] == "reset" {
@@ -273,7 +313,7 @@ impl World {
         let publishes =
             self.histories.calls.iter().filter(|call| matches!(call.what, What::Publish(..)));
         assert_eq!(publishes.count(), 0, "a publish never succeeds");
-        for (group, _) in GROUPS {
+        for group in names() {
             let (topic, page) = (topic_of(group), Arc::new(Mutex::new(None)));
             let delivery: &Arc<Delivery> =
                 &self.machines.iter().flat_map(|own| &own.process).next().expect("a node").delivery;

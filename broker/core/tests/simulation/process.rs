@@ -126,6 +126,8 @@ pub(crate) enum Effect {
     },
     /// A Close frame was sent, which the client should answer.
     SendClose(ConnectionId),
+    /// That frame gives the client no reason to think that it has missed messages.
+    AllSent(ConnectionId),
     /// The connection has ended at this node, although the node has not failed.
     Ended(ConnectionId),
     /// The process has shut down. `run` is set if that run was evicted from the directory, and `left` is the

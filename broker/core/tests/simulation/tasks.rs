@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use posthorn_core::cluster::update_batcher::Change;
 use posthorn_core::connection::message::Volume;
-use posthorn_core::connection::{Action, CloseCause, Connection, Limits, Verdict};
+use posthorn_core::connection::{Action, CloseCause, CloseFrame, Connection, Limits, Verdict};
 use posthorn_core::delivery::host::Host as _;
-use posthorn_core::gateway::event::connection_info::{ConnectionInfo, Endpoint};
+use posthorn_core::delivery::joining::{Grant, Incomplete, Joining};
+use posthorn_core::gateway::event::connection_info::{Authorized, ConnectionInfo, Endpoint};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::message::outcome::Answered;
 use posthorn_core::message::permissions::Permissions;
@@ -18,9 +19,10 @@ use posthorn_core::protocol::envelope::Envelope;
 use posthorn_core::session::profile::{Client, Wishes};
 use posthorn_core::session::{Session, Work};
 
-use crate::clients::{Kind, has_envelope, user_of};
+use crate::clients::{Kind, has_envelope};
 use crate::coverage::Happened;
-use crate::host::Handle;
+use crate::handshakes::Handshake;
+use crate::host::{Handle, SimulatedHost};
 use crate::process::{Effect, Process};
 
 const RELIABLE: &str = "json.reliable.webpubsub.azure.v1";
@@ -35,17 +37,55 @@ pub(crate) struct Task {
     pub(crate) is_stalled: bool,
     /// Set while the connection is handed over. It gets whether that has succeeded.
     handed_over: Option<Arc<Mutex<Option<bool>>>>,
+    /// With what the backend will answer if it accepts the client.
+    joining: Option<(Joining<SimulatedHost>, Grant)>,
+    /// The outcome of the handshake, once the connection has joined what the backend has answered.
+    verdict: Arc<Mutex<Option<Verdict>>>,
+    /// It follows all accepted messages.
+    close_frame: Option<Arc<CloseFrame>>,
 }
 
 impl Task {
     fn new(machine: Connection, handle: Arc<Handle>, was_taken_over: bool) -> Task {
         let (upgraded, is_suspended) = (was_taken_over, was_taken_over);
-        Task { machine, handle, upgraded, is_suspended, is_stalled: false, handed_over: None }
+        Task {
+            machine,
+            handle,
+            upgraded,
+            is_suspended,
+            is_stalled: false,
+            handed_over: None,
+            joining: None,
+            verdict: Arc::default(),
+            close_frame: None,
+        }
+    }
+
+    fn send_close_frame(&mut self, out: &mut Vec<Effect>) {
+        let (id, cause) = (self.handle.info.connection, self.machine.close_cause());
+        let due = |frame| self.handle.read(|session| session.close_frame(frame, cause));
+        let Some(frame) = self.close_frame.as_ref().and_then(due) else { return };
+        self.close_frame = None;
+        let claims_all = matches!(
+            cause,
+            Some(CloseCause::ByBackend(_) | CloseCause::Drained(_) | CloseCause::Expired)
+        );
+        let may_go_on = self.handle.read(|own| own.is_suspended() || own.has_moved());
+        if claims_all && !may_go_on && frame != CloseFrame::missed_messages() {
+            out.push(Effect::AllSent(id));
+        }
+        out.push(Effect::SendClose(id));
     }
 }
 
 impl Process {
-    pub(crate) fn open(&mut self, id: ConnectionId, run: NodeRun) -> Vec<Effect> {
+    pub(crate) fn open(
+        &mut self,
+        id: ConnectionId,
+        run: NodeRun,
+        handshake: Handshake,
+    ) -> Vec<Effect> {
+        let Handshake { user, groups, replay, grant } = handshake;
         let (mut machine, mut client) = (Connection::new(limits(), None), None);
         if Kind::of(id) != Kind::Plain {
             machine.allow_recovery();
@@ -56,17 +96,31 @@ impl Process {
                 ..Client::default()
             });
         }
-        let wishes =
-            Wishes { encoding: has_envelope(id).then_some(&Envelope::Json), ..Wishes::default() };
-        let handle = self.delivery.open((info(id), run), (client, wishes), [], ());
-        // The connection's entry is committed after this.
-        self.delivery.set_user(&handle, &user_of(id), |_| ());
-        self.connections.insert(id, Task::new(machine, handle, false));
+        let wishes = Wishes { encoding: has_envelope(id).then_some(&Envelope::Json), replay };
+        let authorize =
+            |user: Arc<str>| Authorized { principal_id: (*user).into(), context: Vec::new() };
+        let info = ConnectionInfo { authorized: user.map(authorize).map(Box::new), ..info(id) };
+        let joining = self.delivery.open((info, run), (client, wishes), groups, ());
+        let task = Task::new(machine, joining.handle.clone(), false);
+        self.connections.insert(id, Task { joining: Some((joining, grant)), ..task });
         self.perform_actions(id)
     }
 
     pub(crate) fn on_verdict(&mut self, id: ConnectionId, verdict: Verdict) -> Vec<Effect> {
-        self.with(id, |machine, now| machine.on_verdict(now, verdict))
+        let Some(task) = self.connections.get_mut(&id) else { return Vec::new() };
+        if verdict != Verdict::Accepted {
+            return self.with(id, |machine, now| machine.on_verdict(now, verdict));
+        }
+        if let Some((joining, grant)) = task.joining.take() {
+            let outcome = task.verdict.clone();
+            joining.finish(grant, move |joined| {
+                *outcome.lock() = Some(match joined {
+                    Err(Incomplete { is_fatal: true, .. }) => Verdict::Unknown { status: 503 },
+                    _ => Verdict::Accepted,
+                });
+            });
+        }
+        Vec::new()
     }
 
     /// The socket has ended.
@@ -114,6 +168,10 @@ impl Process {
         if task.handle.is_over() && !task.handle.has_moved() {
             out.push(Effect::Ended(id));
         }
+        if let Some(verdict) = task.verdict.lock().take() {
+            task.machine.on_verdict(now, verdict);
+            return;
+        }
         if task.is_suspended && is_closing {
             let result = task.handed_over.get_or_insert_with(|| {
                 let result = Arc::<Mutex<_>>::default();
@@ -138,6 +196,9 @@ impl Process {
         let Work { messages, ping, close, .. } = work.unwrap_or_default();
         if !messages.is_empty() || ping.is_some() {
             out.push(Effect::Write { id, messages: messages.into_vec(), ping });
+        }
+        if writes {
+            task.send_close_frame(out);
         }
         match close {
             Some(CloseCause::Fenced) => task.machine.on_fenced(now),
@@ -179,6 +240,7 @@ impl Process {
                 Action::CallConnect => self.held.lock().push(Effect::CallConnect(id)),
                 Action::Upgrade => {
                     task.upgraded = true;
+                    self.delivery.members.show(&handle);
                     self.protect_if_wanted(&handle);
                     effects.push(Effect::Opened(id));
                 }
@@ -189,15 +251,17 @@ impl Process {
                 Action::Retire { disconnect: None } => {
                     _ = host.change(handle.owner, Change::Closed(id));
                 }
-                Action::SendClose(_) => {
+                Action::SendClose(frame) => {
                     match task.machine.may_return() {
                         true => handle.with(|session, out| session.suspend(now, out)),
-                        false => handle.with(|session, _| Session::shut(session)),
+                        false => handle.with(|session, _| session.shut(task.machine.close_cause())),
                     }
-                    effects.push(Effect::SendClose(id));
+                    task.close_frame = Some(frame);
+                    let is_behind = handle.read(Session::is_catching_up);
+                    effects.extend(is_behind.then_some(Effect::Happened(Happened::ClosedBehind)));
                 }
                 Action::Suspend => {
-                    task.is_suspended = true;
+                    (task.is_suspended, task.close_frame) = (true, None);
                     handle.with(|session, out| session.suspend(now, out));
                     effects.push(Effect::Happened(Happened::Suspended));
                 }
@@ -242,7 +306,7 @@ fn limits() -> Arc<Limits> {
     })
 }
 
-fn info(connection: ConnectionId) -> ConnectionInfo {
+pub(crate) fn info(connection: ConnectionId) -> ConnectionInfo {
     let [api_id, stage, domain_name, host] = ["api", "stage", "host", "host"].map(Arc::from);
     ConnectionInfo {
         connection,

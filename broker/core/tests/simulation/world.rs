@@ -19,6 +19,7 @@ use crate::coverage::{Coverage, Happened};
 use crate::events::Events;
 use crate::fabric::Fabric;
 use crate::govern::Leader;
+use crate::handshakes::Visitor;
 use crate::histories::Histories;
 use crate::network::Packet;
 use crate::process::{Effect, Process};
@@ -67,6 +68,7 @@ pub(crate) struct World {
     /// The groups that connections were certain to be in at some time.
     pub(crate) joined: BTreeSet<(ConnectionId, Arc<str>)>,
     pub(crate) histories: Histories,
+    pub(crate) visitors: BTreeMap<ConnectionId, Visitor>,
     is_shown: bool,
     /// Divides the frequency of faults.
     pub(crate) peace: u64,
@@ -145,6 +147,7 @@ impl World {
             outcomes: Arc::default(),
             joined: BTreeSet::new(),
             histories: Histories::default(),
+            visitors: BTreeMap::new(),
             is_shown,
             calm: false,
             coverage: Coverage::default(),
@@ -181,6 +184,7 @@ impl World {
         self.assert_settled();
         self.assert_events_answered();
         self.assert_histories_read();
+        self.assert_visitors_connect();
         for _ in 0..RESTING_STEPS {
             // Again and again, because a connection may be moving.
             self.close_all();
@@ -233,6 +237,7 @@ impl World {
         self.turn_events();
         self.turn_backends();
         self.turn_histories();
+        self.turn_visitors();
         self.assert_promises();
     }
 
@@ -378,6 +383,7 @@ impl World {
                 Effect::Opened(id) => {
                     self.coverage.count(Happened::Opened);
                     self.clients.entry(id).or_default().at = Some((index, life));
+                    self.on_visitor_opened(id);
                 }
                 Effect::Write { id, messages, ping } => {
                     self.events.on_written(id, &messages);
@@ -388,6 +394,7 @@ impl World {
                 Effect::Ended(id) => {
                     self.clients.entry(id).and_modify(|client| client.has_ended = true);
                 }
+                Effect::AllSent(id) => self.assert_all_sent(id, (index, life)),
                 Effect::SendClose(_) if self.chance.one_in(8) => (),
                 Effect::SendClose(id) => self.later(Packet::Left { to: index, life, id }),
                 Effect::Drained { run, left } => {

@@ -340,6 +340,21 @@ async fn the_largest_history_is_shortened_when_the_budget_is_used_up() {
 }
 
 #[tokio::test]
+async fn histories_of_one_message_are_emptied_only_until_enough_is_free() {
+    const COUNT: usize = 50;
+    let stage = Stage::start_with(1, "", "history: { bytes_max: 1000000 }").await;
+    let mut kept = Vec::new();
+    for number in 0..COUNT {
+        stage.publish(0, &format!("room-{number}"), &"x".repeat(20_000)).await;
+    }
+    for number in 0..COUNT {
+        let page = stage.api(0).get(&format!("/dev/@groups/room-{number}/history")).await;
+        kept.extend(json(&page.body)["messages"].get(0).map(|_| number));
+    }
+    assert!((35..45).contains(&kept.len()), "{kept:?}");
+}
+
+#[tokio::test]
 async fn empty_histories_displace_no_messages_and_a_client_that_gets_no_position_is_rejected() {
     let stage = Stage::start_with(1, "", "history: { bytes_max: 30000 }").await;
     stage.count("room-kept", 0..3).await;

@@ -3,6 +3,7 @@
 mod events;
 mod failures;
 mod histories;
+mod joins;
 mod streams;
 
 use posthorn_chaos::client::Client;

@@ -29,6 +29,8 @@ const HELD_MAX: usize = 4096;
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an empty history without members keeps its positions valid, in seconds, unless memory is short.
 const UNUSED_MAX_S: u32 = 600;
+/// How often to look whether a history has members. The last one may leave that much later than it was seen.
+const LOOK_INTERVAL_S: u32 = 10;
 
 impl<H: Host> Delivery<H> {
     pub(in crate::delivery) fn on_call(
@@ -143,16 +145,21 @@ impl<H: Host> Delivery<H> {
                 if is_home && std::mem::take(&mut history.is_in_doubt) {
                     in_doubt.push(topic.clone());
                 }
-                if !is_home || !history.is_empty() {
-                    return;
-                }
-                let unused_max =
-                    if is_tight || crowded.contains_key(&topic.api) { 0 } else { UNUSED_MAX_S };
-                if now > history.used_at + unused_max {
-                    match self.host.directory(|all| all.runs_with(topic.id()).next().is_some()) {
-                        true => history.used_at = now,
-                        false => return unused.push(topic.clone()),
+                let is_droppable = is_home && history.is_empty();
+                let is_short = is_tight || crowded.contains_key(&topic.api);
+                let unused_max = if is_short { 0 } else { UNUSED_MAX_S + LOOK_INTERVAL_S };
+                let is_due = is_droppable && now > history.used_at + unused_max;
+                // Also for one that has messages, or at its standby: both can change at any time.
+                if is_due || now >= history.looked_at + LOOK_INTERVAL_S {
+                    history.looked_at = now;
+                    if self.host.directory(|all| all.runs_with(topic.id()).next().is_some()) {
+                        history.used_at = now;
+                    } else if is_due {
+                        return unused.push(topic.clone());
                     }
+                }
+                if !is_droppable {
+                    return;
                 }
                 *empty_bytes.entry(topic.api.clone()).or_default() += overhead(topic);
             });

@@ -25,7 +25,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::cluster::homes::PartitionId;
+use crate::cluster::homes::{PartitionId, partition_of};
 use crate::cluster::placement::mix;
 use crate::delivery::Delivery;
 use crate::delivery::census::HistorySize;
@@ -142,21 +142,29 @@ impl<H: Host> Delivery<H> {
         result
     }
 
-    /// Shortens the largest histories to one size, so that all take four fifths of the budget.
+    /// Shortens the largest histories to one size, so that all take four fifths of the budget. Where that size lies within a
+    /// message, the oldest of these messages go first.
     fn trim_largest(self: &Arc<Self>) {
         let partitions = self.histories.partitions.iter();
         let mut sizes: Vec<_> = partitions.flat_map(|own| own.lock().store.sizes()).collect();
         sizes.sort_unstable_by(|one, other| other.cmp(one));
         let bytes = self.histories.bytes.load(Ordering::Relaxed);
-        let excess = bytes.saturating_sub(self.settings.history_bytes_max / 5 * 4);
+        let target = self.settings.history_bytes_max / 5 * 4;
+        let excess = bytes.saturating_sub(target);
         let (mut sum, mut level) = (0, 0);
         for (count, size) in (1..).zip(sizes) {
             sum += size;
             level = level.max(sum.saturating_sub(excess) / count);
         }
         let now = self.seconds();
-        for id in 0..=PartitionId::MAX {
-            self.with_partition(id, |partition| partition.store.shorten(now, level));
+        let shorten = |id| self.with_partition(id, |own| own.store.shorten(now, level));
+        let mut larger: Vec<_> = (0..=PartitionId::MAX).flat_map(shorten).collect();
+        larger.sort_by_key(|(at, _)| *at);
+        let is_over_target = |_: &_| self.histories.bytes.load(Ordering::Relaxed) > target;
+        for (_, topic) in larger.into_iter().take_while(is_over_target) {
+            self.with_partition(partition_of(topic.id()), |own| {
+                own.store.drop_oldest(&topic, level);
+            });
         }
         self.host.on_report(Report::Trimmed);
         // Keys and empty histories may fill the budget. Then the next attempt must not follow at once.

@@ -19,7 +19,7 @@ use crate::message::outcome::{Answered, DeliverError, Outcome};
 use crate::message::topic::{Audience, Topic, TopicId};
 use crate::session::Session;
 use crate::session::outgoing::Outgoing;
-use crate::session::reading::{Next, Page};
+use crate::session::reading::{Due, Next, Page};
 
 /// Reads of this node at the same time.
 const CONCURRENT_MAX: usize = 64;
@@ -62,7 +62,7 @@ impl<H: Host> Readers<H> {
 impl<H: Host> Delivery<H> {
     /// Finds a connection's first position in the histories that it has joined. Publishers must know of these joins. Continues
     /// when the positions hold at any node that may continue the connection.
-    pub fn begin_reading(
+    pub(in crate::delivery) fn begin_reading(
         self: &Arc<Self>,
         handle: &Arc<Handle<H>>,
         is_wanted: impl Fn(&Audience) -> bool,
@@ -132,11 +132,7 @@ impl<H: Host> Delivery<H> {
         let id = topic.id();
         for mut reader in readers {
             let Some(start) = reader.handle.with(|session, _| session.begin_read(id)) else {
-                reader.answer(if reader.handle.is_over() {
-                    Err(DeliverError::Gone)
-                } else {
-                    Ok(())
-                });
+                reader.stop();
                 continue;
             };
             let State { waiting, order, .. } = &mut *self.histories.readers.0.lock();
@@ -188,27 +184,26 @@ impl<H: Host> Delivery<H> {
         let (now, mut again) = (self.host.now(), Vec::new());
         for mut reader in readers {
             let handle = reader.handle.clone();
-            let (next, waiting, has_begun) =
-                handle.with(|session, out| {
-                    let next =
-                        session.on_page((now, topic, start), page, out, |session, out, index| {
-                            match page.messages[index].1.contains(&handle.info.connection) {
-                                true => Ok(()),
-                                false => {
-                                    handle.queue((session, out), (now, &outgoing[index]), None)
-                                }
-                            }
-                        });
-                    (next, session.waiting(), session.has_begun(page.from.topic))
-                });
-            let told = page.gap.filter(|_| next != Next::Wait || waiting > 0 || handle.is_over());
+            let queue = |session: &mut Session<_>, out: &mut _, due: Due<'_>| match due {
+                Due::InPage(index) if page.messages[index].1.contains(&handle.info.connection) => {
+                    Ok(())
+                }
+                Due::InPage(index) => handle.queue((session, out), (now, &outgoing[index]), None),
+                Due::Early(post) => {
+                    let outgoing = Outgoing::for_topic(post, topic, None);
+                    handle.queue((session, out), (now, &outgoing), None)
+                }
+            };
+            let ((next, told), waiting, has_begun) = handle.with(|session, out| {
+                let step = session.on_page((now, topic, start), page, out, queue);
+                (step, session.waiting(), session.has_begun(page.from.topic))
+            });
             told.into_iter().for_each(|gap| self.host.on_report(Report::Missed(gap)));
-            match has_begun {
-                true => reader.answer(Ok(())),
-                false => reader.give_up(now, DeliverError::TooSlow),
+            if has_begun {
+                reader.answer(Ok(()));
             }
             match next {
-                Next::Stop => reader.answer(Err(DeliverError::Gone)),
+                Next::Stop => reader.stop(),
                 Next::Read => again.push(reader),
                 Next::Wait if waiting == 0 => {
                     self.clone().wait_for_room(topic.clone(), reader, (0, WAIT_MAX));
@@ -225,9 +220,10 @@ impl<H: Host> Delivery<H> {
         if let DeliverError::History(_) = error {
             // The settings have changed.
             for mut reader in readers {
-                reader
-                    .handle
-                    .with(|session, _| session.profile.follows_mut().remove(&topic.audience));
+                reader.handle.with(|session, out| {
+                    session.profile.follows_mut().remove(&topic.audience);
+                    out.wakes |= session.is_catching_up();
+                });
                 reader.answer(Ok(()));
             }
             return;
@@ -240,14 +236,11 @@ impl<H: Host> Delivery<H> {
     fn wait_for_room(
         self: Arc<Self>,
         topic: Topic,
-        mut reader: Reader<H>,
+        reader: Reader<H>,
         (waiting_max, pause): (usize, Duration),
     ) {
         self.host.clone().after(pause, move || {
-            reader.give_up(self.host.now(), DeliverError::TooSlow);
-            let is_due = |own: &Session<_>| {
-                own.waiting() <= waiting_max || own.is_over() || !own.follows(topic.id())
-            };
+            let is_due = |own: &Session<_>| own.waiting() <= waiting_max || !own.reads(topic.id());
             match reader.handle.read(is_due) {
                 true => self.read_for(&topic, [reader]),
                 false => self.wait_for_room(topic, reader, (waiting_max, WAIT_MAX.min(pause * 2))),
@@ -261,6 +254,11 @@ impl<H: Host> Reader<H> {
         if let Some((tally, _)) = self.join.take() {
             tally.add(|all| *all = all.and(outcome));
         }
+    }
+
+    /// The connection has left the topic, or has ended.
+    fn stop(&mut self) {
+        self.answer(if self.handle.is_over() { Err(DeliverError::Gone) } else { Ok(()) });
     }
 
     /// The join fails if it is late. The reader goes on.

@@ -32,7 +32,10 @@ pub(super) struct History {
     pub(super) has_ended: bool,
     /// Members may have missed a message without knowing.
     pub(super) is_in_doubt: bool,
+    /// When it last had a call, or was seen with members.
     pub(super) used_at: u32,
+    /// When this node last looked for members.
+    pub(super) looked_at: u32,
     /// Oldest first. The last `kept` have their bytes in `ring`.
     slots: VecDeque<Slot>,
     kept: usize,
@@ -90,12 +93,32 @@ impl Store {
         self.histories.values().map(|history| history.ring.len() as u64).collect()
     }
 
-    pub(super) fn shorten(&mut self, now: u32, bytes_max: u64) {
-        self.for_each(|_, history| {
-            while history.ring.len() as u64 > bytes_max {
+    /// Shortens the histories towards a size, but none below it. Returns those that one more message would take below, each with
+    /// the time of that message.
+    pub(super) fn shorten(&mut self, now: u32, bytes: u64) -> Vec<(u32, Topic)> {
+        let mut larger = Vec::new();
+        self.for_each(|topic, history| {
+            while history.ring.len() as u64 > bytes {
+                let Slot { at, end, .. } = history.slots[history.slots.len() - history.kept];
+                let rest = history.ring.len() - end.wrapping_sub(history.dropped) as usize;
+                if (rest as u64) < bytes {
+                    larger.push((at, topic.clone()));
+                    break;
+                }
                 history.drop_oldest();
             }
             history.expire(now);
+            history.ring.shrink_to_fit();
+        });
+        larger
+    }
+
+    /// Drops the oldest message of a history that is larger than this.
+    pub(super) fn drop_oldest(&mut self, topic: &Topic, bytes: u64) {
+        let larger = self.histories.get_mut(topic).filter(|own| own.ring.len() as u64 > bytes);
+        let Some(history) = larger else { return };
+        history.measured(&mut self.bytes, |history| {
+            history.drop_oldest();
             history.ring.shrink_to_fit();
         });
     }
