@@ -110,6 +110,8 @@ pub struct Rooms {
 struct Shared {
     /// The listeners for clients and for backends, by node.
     addresses: Mutex<BTreeMap<usize, (SocketAddr, SocketAddr)>>,
+    /// More headers of each publish, as lines that end in CR LF.
+    headers: String,
     published: AtomicU64,
     slowest_ms: AtomicU64,
     is_over: AtomicBool,
@@ -117,8 +119,13 @@ struct Shared {
 
 impl Rooms {
     pub fn open(cluster: &Cluster) -> Rooms {
-        let mut rooms =
-            Rooms { shared: Arc::default(), publishers: Vec::new(), readers: Vec::new() };
+        Rooms::open_with(cluster, String::new())
+    }
+
+    /// The publishers send these headers, too. Each line ends in CR LF.
+    pub fn open_with(cluster: &Cluster, headers: String) -> Rooms {
+        let shared = Arc::new(Shared { headers, ..Shared::default() });
+        let mut rooms = Rooms { shared, publishers: Vec::new(), readers: Vec::new() };
         rooms.look_at(cluster);
         for number in 0..ROOMS * PUBLISHERS_PER_ROOM {
             rooms.publishers.push(tokio::spawn(publish(rooms.shared.clone(), number)));
@@ -197,8 +204,9 @@ async fn publish(shared: Arc<Shared>, number: usize) -> u64 {
         let (text, began) = (format!("{number}-{count}"), Instant::now());
         let request = format!(
             "POST /dev/@groups/room-{} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nIdempotency-Key: {text}\r\n\
-             Content-Length: {}\r\n\r\n{text}",
+             {}Content-Length: {}\r\n\r\n{text}",
             number % ROOMS,
+            shared.headers,
             text.len()
         );
         while tokio::time::timeout(ATTEMPT_MAX, call(shared.at(node).1, &request)).await

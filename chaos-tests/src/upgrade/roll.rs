@@ -42,7 +42,7 @@ pub async fn with_posts(release: Release) {
     let _alone = PROCESSORS.lock().await;
     let history = Arc::new(History::default());
     let recorder = Arc::new(Recorder::start(([127, 0, 0, 1], 0).into(), history.clone()).await);
-    let mut roll = Roll::start(release, backend_api(&recorder.url()), "").await;
+    let mut roll = Roll::start(release, backend_api(&recorder.url())).await;
     let plan = Plan {
         clients_per_node: CLIENTS / 3,
         post_interval: Duration::from_millis(20),
@@ -76,9 +76,8 @@ pub async fn with_posts(release: Release) {
 pub async fn with_histories(release: Release) {
     let _alone = PROCESSORS.lock().await;
     let backend = Server::start(readers::answer).await;
-    let api = "api: { listen: \"{ip}:0\", insecure: true, allow_anonymous: true }\n";
-    let mut roll = Roll::start(release, readers::options(&backend.url(), "").apis, api).await;
-    let mut rooms = Rooms::open(&roll.cluster);
+    let mut roll = Roll::start(release, readers::options(&backend.url(), "").apis).await;
+    let mut rooms = Rooms::open_with(&roll.cluster, format!("Authorization: Bearer {TOKEN}\r\n"));
     roll.there_and_back(async |cluster| {
         println!("the longest publish took {:?}", rooms.go_on().await);
         for node in 0..3 {
@@ -90,11 +89,11 @@ pub async fn with_histories(release: Release) {
 }
 
 impl Roll {
-    async fn start(release: Release, apis: String, settings: &str) -> Roll {
+    async fn start(release: Release, apis: String) -> Roll {
         let hub = "  hub:\n    route_selection_expression: $request.body.action\n    \
                    stages: { hub: { connection_copies: 2 } }\n";
         let settings = format!(
-            "{settings}drain: {{ grace_s: 1, window_s: 1 }}\n\
+            "drain: {{ grace_s: 1, window_s: 1 }}\n\
              principals:\n  app:\n    permissions: ['*/*/*']\n    token_sha256: [{}]\n    \
              hub_keys: [{{ key_file: hub.key }}]\n",
             Sha256::of(TOKEN.as_bytes())
