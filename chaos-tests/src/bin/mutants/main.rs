@@ -16,7 +16,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use posthorn_chaos::mutants::{ALL, Mutant, Test};
+use posthorn_chaos::mutants::{ALL, Mutant};
 
 use programs::{Check, Originals, Outcome};
 use tree::Tree;
@@ -92,13 +92,16 @@ fn try_out(
     check: Check,
     mutant: &Mutant,
 ) -> Result<Verdict, String> {
-    let built = tree.with_bug(mutant, || check.program.build(tree))?;
-    let Outcome::Failed { seed } = originals.run(check, &built, None)? else {
-        return Ok(Verdict::Survived);
-    };
-    let seed = seed.filter(|_| check.test == Test::Simulation);
-    match originals.run(check, originals.get(check.program)?, seed)? {
-        Outcome::Passed => Ok(Verdict::Caught(seed)),
-        Outcome::Failed { .. } => Err("the test also fails without the bug".to_owned()),
+    for attempt in check.attempts() {
+        let built = tree.with_bug(mutant, || check.program.build(tree, attempt.level))?;
+        let Outcome::Failed { seed } = originals.run(check, &built, attempt.seeds)? else {
+            continue;
+        };
+        let seeds = seed.map_or(attempt.seeds.to_owned(), |seed| seed.to_string());
+        return match originals.run(check, originals.get(check.program)?, &seeds)? {
+            Outcome::Passed => Ok(Verdict::Caught(seed)),
+            Outcome::Failed { .. } => Err("the test also fails without the bug".to_owned()),
+        };
     }
+    Ok(Verdict::Survived)
 }

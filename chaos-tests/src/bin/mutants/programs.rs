@@ -11,8 +11,6 @@ use crate::tree::Tree;
 
 /// A test that takes longer counts as hanging, which also detects the bug.
 const TIME_MAX_S: &str = "900";
-/// The simulation ends at the first of them that fails.
-const SEEDS: &str = "0..300";
 const CORE: &str = "broker/core";
 
 /// A test, and the program that must be built with the bug.
@@ -20,6 +18,14 @@ const CORE: &str = "broker/core";
 pub struct Check {
     pub test: Test,
     pub program: Program,
+}
+
+/// One build and run of a test.
+pub struct Attempt {
+    /// The optimization level of the core.
+    pub level: u8,
+    /// Only for the simulation, which ends at the first seed that fails.
+    pub seeds: &'static str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,17 +52,27 @@ pub struct Originals {
 /// By the name of the target, and whether it is a test.
 struct Executables(BTreeMap<(String, bool), PathBuf>);
 
+impl Check {
+    /// A bug survives if all of them pass. Most bugs show in the first seeds, and optimizing takes as long as a dozen.
+    pub fn attempts(self) -> &'static [Attempt] {
+        match self.test {
+            Test::Simulation => {
+                &[Attempt { level: 0, seeds: "0..10" }, Attempt { level: 1, seeds: "0..300" }]
+            }
+            Test::Unit(_) | Test::File(..) | Test::Row(_) => &[Attempt { level: 0, seeds: "" }],
+        }
+    }
+}
+
 impl Program {
     /// Each selection of packages has the features of the whole workspace, so no dependency is built again.
-    pub fn build(self, tree: &Tree) -> Result<PathBuf, String> {
+    pub fn build(self, tree: &Tree, level: u8) -> Result<PathBuf, String> {
         let selection = match self {
             Program::CoreUnitTests => "test --no-run -p posthorn-core -p posthorn-benches --lib",
             Program::CoreTest(name) => &format!("test --no-run --workspace --test {name}"),
             Program::BrokerUnitTests => "test --no-run -p posthorn -p posthorn-benches --lib",
             Program::Broker => "build -p posthorn",
         };
-        // Only the simulation runs for long enough to gain from optimization.
-        let level = u8::from(self == Program::CoreTest("simulation"));
         let mut command = tree.cargo();
         command.args(selection.split(' ')).env("CARGO_INCREMENTAL", "1");
         for setting in ["debug=false", &format!("package.posthorn-core.opt-level={level}")] {
@@ -108,15 +124,14 @@ impl Originals {
         Ok(Check { test: mutant.caught_by, program })
     }
 
-    /// Runs the test with this build of its program. `seed` limits the simulation to one scenario.
-    pub fn run(&self, check: Check, built: &Path, seed: Option<u64>) -> Result<Outcome, String> {
+    /// Runs the test with this build of its program.
+    pub fn run(&self, check: Check, built: &Path, seeds: &str) -> Result<Outcome, String> {
         let mut command = Command::new("timeout");
         command.arg(TIME_MAX_S);
         match (check.test, check.program) {
             (Test::Simulation, _) => {
                 // It gives way to the other worker's nodes.
-                let seeds = seed.map_or(SEEDS.to_owned(), |seed| seed.to_string());
-                command.args(["nice", "-n19"]).arg(built).args(["--nocapture", "seeds", &seeds])
+                command.args(["nice", "-n19"]).arg(built).args(["--nocapture", "seeds", seeds])
             }
             (Test::File(name, filter), Program::Broker) => {
                 command.arg(self.executables.get((name, true))?).arg(filter)
