@@ -37,7 +37,6 @@ struct Permit(Weight);
 /// The time of all processors since the machine has started.
 #[derive(Debug, PartialEq, Eq)]
 struct Ticks {
-    /// Includes programs with a low priority, because they give way.
     idle: u64,
     all: u64,
 }
@@ -116,8 +115,8 @@ impl Ticks {
         let mut lines = stat.lines().filter(|line| line.starts_with("cpu"));
         let columns = lines.next()?.split_whitespace().skip(1).take(8);
         let columns: Vec<u64> = columns.map_while(|column| column.parse().ok()).collect();
-        let [_user, nice, _system, idle, ..] = columns[..] else { return None };
-        let ticks = Ticks { idle: nice + idle, all: columns.iter().sum() };
+        let [_user, _nice, _system, idle, ..] = columns[..] else { return None };
+        let ticks = Ticks { idle, all: columns.iter().sum() };
         (lines.count() == processors).then_some(ticks)
     }
 }
@@ -129,7 +128,7 @@ mod tests {
     #[test]
     fn idle_time_counts_only_if_all_processors_can_be_used() {
         let stat = "cpu  100 20 30 400 5 0 6 7 50 0\ncpu0 1\ncpu1 1\nintr 9\n";
-        assert_eq!(Ticks::parse(stat, 2), Some(Ticks { idle: 420, all: 568 }));
+        assert_eq!(Ticks::parse(stat, 2), Some(Ticks { idle: 400, all: 568 }));
         assert_eq!(Ticks::parse(stat, 1), None);
         assert_eq!(Ticks::parse("", 2), None);
     }
