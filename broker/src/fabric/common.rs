@@ -12,6 +12,7 @@ use super::contacts::Contacts;
 use super::hello::{ClusterId, Introduction, PeerIdentity, ProtocolVersions};
 use super::refusals::Refusals;
 use super::settings::FabricSettings;
+use super::socket::Routes;
 use super::tls::TlsIdentity;
 use super::usage::OpenLinks;
 use crate::telemetry::FabricMetrics;
@@ -27,6 +28,7 @@ pub(super) struct Common {
     /// The data directory that this process holds. Set once the directory is open.
     pub(super) disk: OnceLock<DiskId>,
     pub(super) contacts: Contacts,
+    pub(super) routes: Arc<Routes>,
     pub(super) open_links: OpenLinks,
     pub(super) tls_identity: watch::Sender<Arc<TlsIdentity>>,
     pub(super) cluster: watch::Sender<Option<ClusterId>>,
@@ -57,6 +59,7 @@ impl Common {
             process,
             disk: OnceLock::new(),
             contacts: Contacts::default(),
+            routes: Arc::default(),
             open_links: OpenLinks::default(),
             tls_identity: watch::Sender::new(Arc::new(tls_identity)),
             cluster: watch::Sender::new(None),

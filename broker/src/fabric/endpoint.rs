@@ -17,7 +17,9 @@ use quinn_proto::HashedConnectionIdGenerator;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio_util::task::TaskTracker;
 
+use super::common::Common;
 use super::settings::FabricSettings;
+use super::socket::ForwardingSocket;
 use crate::telemetry::Purpose;
 
 /// Requested size of the socket's buffers, large enough for a burst of datagrams. The kernel may
@@ -57,15 +59,15 @@ struct TrackedRuntime {
 }
 
 pub(super) fn bind(
-    settings: &FabricSettings,
+    common: &Common,
     crypto: QuicServerConfig,
     reset_seed: &[u8; 32],
-    tasks: TaskTracker,
 ) -> io::Result<Endpoint> {
-    let runtime = Arc::new(TrackedRuntime { inner: TokioRuntime, tasks });
-    let socket = bind_socket(settings.listen)?;
-    let server = server_config(settings, crypto);
-    Endpoint::new(endpoint_config(reset_seed), Some(server), socket, runtime)
+    let runtime = Arc::new(TrackedRuntime { inner: TokioRuntime, tasks: common.tasks.clone() });
+    let socket = runtime.wrap_udp_socket(bind_socket(common.settings.listen)?)?;
+    let socket = ForwardingSocket::new(socket, common.routes.clone(), common.metrics.clone())?;
+    let (config, server) = (endpoint_config(reset_seed), server_config(&common.settings, crypto));
+    Endpoint::new_with_abstract_socket(config, Some(server), Arc::new(socket), runtime)
 }
 
 pub(super) fn server_config(settings: &FabricSettings, crypto: QuicServerConfig) -> ServerConfig {

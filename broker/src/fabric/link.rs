@@ -387,6 +387,7 @@ pub(super) async fn connect(
     let verdict = Verdict::default();
     let crypto = common.tls_identity().client_config(purpose, verdict.clone())?;
     let config = endpoint::client_config(&common.settings, purpose, crypto);
+    common.routes.add(address);
     let connecting = endpoint.connect_with(config, address, name)?;
     connecting.await.map_err(|error| from_handshake(&error, verdict.get().copied()))
 }

@@ -18,6 +18,7 @@
 //! * A call fails with `Unreachable` only if nothing was sent. A post fails with `NotSent` only if it will
 //!   never be delivered.
 //! * A lost connection alone never loses, duplicates or reorders posts (see `lane`).
+//! * If the link between two nodes breaks, their connections continue through a third node (see `socket`).
 //! * The fabric reconnects by itself, but never repeats a call or a post without the caller's knowledge.
 
 mod accept;
@@ -28,6 +29,7 @@ mod contacts;
 mod control;
 mod dev_ca;
 mod endpoint;
+mod envelope;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod hello;
@@ -40,6 +42,7 @@ mod posts;
 mod refusals;
 mod revocations;
 mod settings;
+mod socket;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -145,8 +148,7 @@ impl Fabric {
         let cannot = |error| FabricError::Listen { listen, error };
         let control_plane = common.control_plane().clone();
         let _entered = control_plane.enter();
-        let endpoint = endpoint::bind(&common.settings, crypto, &reset_seed, common.tasks.clone())
-            .map_err(cannot)?;
+        let endpoint = endpoint::bind(&common, crypto, &reset_seed).map_err(cannot)?;
         let local = endpoint.local_addr().map_err(cannot)?;
         let endpoint = Arc::new(Mutex::new(Some(endpoint)));
         Ok(Fabric { common, local, endpoint, peers: Arc::default() })
@@ -189,6 +191,7 @@ impl Fabric {
     /// From now on, accepts only peers that belong to this cluster or to none yet. Closes connections to
     /// nodes that are known to belong to another cluster.
     pub fn set_cluster_id(&self, id: ClusterId) {
+        self.common.routes.set_cluster(&id);
         let before = self.common.cluster.send_replace(Some(id));
         debug_assert!(!are_apart(before, Some(id)), "a node does not change its cluster");
     }

@@ -51,6 +51,7 @@ impl Established {
         let Agreed { version, peer, cluster, software } = agreed;
         common.refusals.on_established(peer.node);
         common.contacts.on_met(&peer, connection.remote_address());
+        common.routes.add(connection.remote_address());
         tracing::debug!(node = %peer.node, version, software, "peer introduced itself");
         Established { connection, peer, cluster }
     }

@@ -21,6 +21,14 @@ pub struct FabricMetrics {
     pub lanes_lost: Counter,
     pub lanes_full: Counter,
     pub lanes_broken: Counter,
+    pub paths: PathMetrics,
+}
+
+/// Datagrams that travel through a third node.
+#[derive(Clone)]
+pub struct PathMetrics {
+    pub links_broken: Gauge,
+    pub datagrams_carried: Counter,
 }
 
 label! {
@@ -141,6 +149,22 @@ impl FabricMetrics {
             lanes_broken: registry.counter(
                 "posthorn_fabric_lanes_broken_total",
                 "Lane streams closed because the other node violated the protocol.",
+            ),
+            paths: PathMetrics::new(registry),
+        }
+    }
+}
+
+impl PathMetrics {
+    fn new(registry: &mut Registry) -> PathMetrics {
+        PathMetrics {
+            links_broken: registry.gauge(
+                "posthorn_fabric_links_broken",
+                "Other nodes whose datagrams reach this node only through a third node.",
+            ),
+            datagrams_carried: registry.counter(
+                "posthorn_fabric_datagrams_carried_total",
+                "Datagrams that this node passed on between two other nodes.",
             ),
         }
     }

@@ -1,6 +1,6 @@
 //! Scenarios with network partitions between nodes. Clients and backends can reach all nodes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::{
     POSTS_MET, SLACK, all_closed, all_paused, at_most, evictions, others, outcomes, posted,
@@ -56,58 +56,16 @@ pub(super) async fn mute_follower(world: &mut World) -> Vec<Figure> {
     vec![("$disconnects", reported), ("connects", connects)]
 }
 
-/// Cuts the connection between two followers.
+/// Cuts the link between two followers.
 pub(super) async fn partial_partition(world: &mut World) -> Vec<Figure> {
-    let leader = world.leader().await;
-    let followers = others(world, leader);
-    let (one, other) = (followers[0], followers[1]);
-    let known = world.connections_of(other);
-    let between = Cut::between(Host::Node(one), Host::Node(other), Traffic::All);
-    let fault = Fault::Cut(between.to_vec());
-    let since = world.history.now();
-    let evicted = evictions(world).await;
-    world.begin(&fault).await;
-    // Posts between the two fail at their deadline. Wait for one such post, and for successful ones
-    // elsewhere.
-    let late = world
-        .until("a failed post between the two", async || {
-            let late = posts_between(world, since, one, &known);
-            late.iter().any(|(_, outcome)| *outcome != Outcome::Ok).then_some(late)
-        })
-        .await;
-    let reported: Vec<_> = late.iter().map(|(_, outcome)| *outcome).collect();
-    assert!(
-        !reported.contains(&Outcome::Gone),
-        "no open connection is reported as gone: {reported:?}"
-    );
-    assert!(!reported.contains(&Outcome::Silence), "each post is answered: {reported:?}");
-    let slowest = late.iter().map(|(took, _)| *took).max().unwrap_or_default();
-    at_most(slowest, Duration::from_secs(3) + SLACK / 5, "posts");
-    // Both reach the leader, so neither is evicted.
-    assert_eq!(world.leader().await, leader, "the leader stays");
-    assert_eq!(evictions(world).await, evicted, "no run is evicted");
-    let connects = world.connects_at(&[one]).await.max(world.connects_at(&[other]).await);
-    world.end(&fault).await;
-    vec![("slowest post", slowest), ("connects", connects)]
+    let followers = others(world, world.leader().await);
+    break_links(world, &[(followers[0], followers[1])]).await
 }
 
-/// Cuts the connection between the leader and a follower. A follower that cannot reach the leader
-/// learns of its eviction from the other, and closes its clients.
+/// Cuts the link between the leader and a follower.
 pub(super) async fn leader_partly_cut(world: &mut World) -> Vec<Figure> {
     let leader = world.leader().await;
-    let cut = others(world, leader)[0];
-    let between = Cut::between(Host::Node(leader), Host::Node(cut), Traffic::All);
-    let fault = Fault::Cut(between.to_vec());
-    let term = term(world, leader).await;
-    let (known, since) = (world.connections_of(cut), world.history.now());
-    world.begin(&fault).await;
-    world.reported(&known, since).await;
-    all_closed(world, &known, since, 1012).await;
-    let connects = world.connects_at(&others(world, cut)).await;
-    let later = self::term(world, leader).await;
-    assert!(later <= term + 2.0, "too many elections: the term rose from {term} to {later}");
-    world.end(&fault).await;
-    vec![("connects", connects)]
+    break_links(world, &[(leader, others(world, leader)[0])]).await
 }
 
 /// Cuts all connections between nodes for longer than any lease.
@@ -144,36 +102,33 @@ pub(super) async fn two_alone(world: &mut World) -> Vec<Figure> {
     cut_off(world, &minority, majority, cuts).await
 }
 
-/// Each node reaches only its two neighbours. The leader has a quorum with them. The other nodes close
-/// their clients.
+/// Each node reaches only its two neighbours.
 pub(super) async fn ring(world: &mut World) -> Vec<Figure> {
-    let nodes = world.cluster.len();
     let far = |(one, other): &(usize, usize)| !matches!(one - other, 1 | 4);
-    let pairs = (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))).filter(far);
-    let fault = Fault::Cut(pairs.flat_map(both_ways).collect());
-    let term = highest_term(world).await;
-    let before = evictions(world).await;
+    let pairs = (0..world.cluster.len()).flat_map(|one| (0..one).map(move |other| (one, other)));
+    break_links(world, &pairs.filter(far).collect::<Vec<_>>()).await
+}
+
+/// Cuts links whose ends have a common neighbour, for longer than an eviction takes. No post fails, and no node is evicted.
+async fn break_links(world: &mut World, pairs: &[(usize, usize)]) -> Vec<Figure> {
+    let (one, other) = pairs[0];
+    let (known, since) = (world.connections_of(other), world.history.now());
+    let (term, evicted) = (highest_term(world).await, evictions(world).await);
+    let fault = Fault::Cut(pairs.iter().copied().flat_map(both_ways).collect());
     world.begin(&fault).await;
-    world
-        .until("two nodes to be evicted", async || {
-            (evictions(world).await >= before + 2.0).then_some(())
-        })
-        .await;
-    let began = Instant::now();
-    world
-        .until("three of five nodes to accept clients", async || {
-            let mut open = 0;
-            for node in 0..nodes {
-                open += usize::from(world.load.visit(node).await.is_ok());
-            }
-            (open >= 3).then_some(())
-        })
-        .await;
-    let connects = began.elapsed();
+    tokio::time::sleep(PATIENCE + Duration::from_secs(1)).await;
+    let across = posts_between(world, since, one, &known);
+    // Clients also leave by themselves. The oracle checks that these are the ones that are gone.
+    let has_failed =
+        |(_, outcome): &&(Duration, Outcome)| !matches!(outcome, Outcome::Ok | Outcome::Gone);
+    assert_eq!(across.iter().find(has_failed), None, "no post across the link fails");
+    let slowest = across.iter().map(|(took, _)| *took).max().expect("posts cross the link");
+    assert_eq!(evictions(world).await, evicted, "no run is evicted");
     let later = highest_term(world).await;
-    assert!(later <= term + 3.0, "too many elections: the term rose from {term} to {later}");
+    assert!(later <= term + 2.0, "too many elections: the term rose from {term} to {later}");
+    let connects = world.connects_at(&[one]).await.max(world.connects_at(&[other]).await);
     world.end(&fault).await;
-    vec![("connects", connects)]
+    vec![("slowest post", slowest), ("connects", connects)]
 }
 
 /// Disconnects the cables of all nodes one after the other, and reconnects them in another order.

@@ -8,6 +8,7 @@ mod detours;
 mod full_disks;
 mod histories;
 mod outages;
+mod links;
 mod overload;
 mod recovery;
 mod slow_link;

@@ -11,6 +11,7 @@ pub mod liveness;
 pub mod membership;
 pub mod orphan_scan;
 pub mod pacing;
+pub mod paths;
 pub mod placement;
 pub mod run_lifecycle;
 mod shard;

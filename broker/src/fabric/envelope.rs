@@ -1,0 +1,114 @@
+//! The format of a datagram that travels through a third node, the carrier (see `paths` in the core).
+//!
+//! ```text
+//!   prefix 5 | tag 8 | is_carried 1 bit, is_v6 1 bit, asks_for 6 bits | address 4 or 16 | port 2 | QUIC datagram
+//! ```
+//!
+//! To QUIC, the prefix is a long header of an unknown version. So it begins no valid datagram, and nodes of earlier releases
+//! ignore it. The tag proves that the sender knows the cluster's ID: a stranger can neither use a node as a carrier, nor ask
+//! it for copies. With IPv4, an envelope around QUIC's largest datagram still fits a packet of 1,500 bytes.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use ring::hmac;
+
+use super::hello::ClusterId;
+
+const PREFIX: &[u8] = b"\xc0path";
+const TAG_BYTES: usize = 8;
+const IS_CARRIED: u8 = 0x80;
+const IS_V6: u8 = 0x40;
+const TICKS: u8 = 0x3f;
+const TICK_MS: u32 = 50;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Envelope<'datagram> {
+    /// False on the way to the carrier, and true from there.
+    pub(super) is_carried: bool,
+    /// The receiver on the way to the carrier, and the sender from there.
+    pub(super) address: SocketAddr,
+    /// For how long the receiver should send copies in return.
+    pub(super) asks_for: Duration,
+    pub(super) datagram: &'datagram [u8],
+}
+
+#[derive(Debug)]
+pub(super) struct EnvelopeKey(hmac::Key);
+
+pub(super) fn is_envelope(datagram: &[u8]) -> bool {
+    datagram.starts_with(PREFIX)
+}
+
+impl EnvelopeKey {
+    pub(super) fn new(cluster: &ClusterId) -> EnvelopeKey {
+        let secret = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, cluster), b"posthorn envelopes");
+        EnvelopeKey(hmac::Key::new(hmac::HMAC_SHA256, secret.as_ref()))
+    }
+
+    pub(super) fn seal(&self, envelope: &Envelope<'_>) -> Vec<u8> {
+        let Envelope { is_carried, address, asks_for, datagram } = *envelope;
+        let ticks = u8::try_from(asks_for.as_millis() / u128::from(TICK_MS)).unwrap_or(TICKS);
+        let flags = ticks.min(TICKS) | if is_carried { IS_CARRIED } else { 0 };
+        let (flags, ip): (u8, &[u8]) = match address.ip() {
+            IpAddr::V4(ip) => (flags, &ip.octets()),
+            IpAddr::V6(ip) => (flags | IS_V6, &ip.octets()),
+        };
+        let port = address.port().to_be_bytes();
+        let mut sealed = [PREFIX, &[0; TAG_BYTES], &[flags], ip, &port, datagram].concat();
+        let (tag, signed) = sealed[PREFIX.len()..].split_at_mut(TAG_BYTES);
+        tag.copy_from_slice(&self.tag(signed).to_be_bytes());
+        sealed
+    }
+
+    /// `None` if it is malformed, or not from this cluster.
+    pub(super) fn open<'datagram>(&self, sealed: &'datagram [u8]) -> Option<Envelope<'datagram>> {
+        let (tag, signed) = sealed.strip_prefix(PREFIX)?.split_first_chunk()?;
+        // One comparison of words takes the same time for any tag.
+        if u64::from_be_bytes(*tag) != self.tag(signed) {
+            return None;
+        }
+        let (flags, rest) = signed.split_first()?;
+        let (ip, rest) = match flags & IS_V6 {
+            0 => rest.split_first_chunk::<4>().map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
+            _ => rest.split_first_chunk::<16>().map(|(ip, rest)| (IpAddr::from(*ip), rest))?,
+        };
+        let (port, datagram) = rest.split_first_chunk()?;
+        Some(Envelope {
+            is_carried: flags & IS_CARRIED != 0,
+            address: SocketAddr::new(ip, u16::from_be_bytes(*port)),
+            asks_for: Duration::from_millis((u32::from(flags & TICKS) * TICK_MS).into()),
+            datagram,
+        })
+    }
+
+    fn tag(&self, signed: &[u8]) -> u64 {
+        let mut tag = [0; TAG_BYTES];
+        tag.copy_from_slice(&hmac::sign(&self.0, signed).as_ref()[..TAG_BYTES]);
+        u64::from_be_bytes(tag)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unchanged_envelope_of_the_same_cluster_opens() {
+        let (key, other) = (EnvelopeKey::new(&[1; 16]), EnvelopeKey::new(&[2; 16]));
+        for (address, is_carried, length) in
+            [("10.0.0.1:7946", true, 24), ("[fd00::1]:1", false, 36)]
+        {
+            let (address, asks_for) = (address.parse().unwrap(), Duration::from_secs(3));
+            let envelope = Envelope { is_carried, address, asks_for, datagram: b"quic" };
+            let sealed = key.seal(&envelope);
+            assert_eq!((sealed.len(), key.open(&sealed)), (length, Some(envelope)));
+            assert_eq!(other.open(&sealed), None);
+            for at in 0..sealed.len() {
+                let mut changed = sealed.clone();
+                changed[at] ^= 1;
+                assert_eq!((key.open(&changed), key.open(&sealed[..at])), (None, None));
+            }
+        }
+    }
+}
