@@ -37,7 +37,7 @@ pub struct NodeSettings {
     #[serde(default = "defaults::disk_free_bytes_min")]
     pub disk_free_bytes_min: u64,
     /// The name of what can fail together with this node, such as an availability zone or a rack. Voters are spread
-    /// over the zones.
+    /// over the zones, and the second copy of a connection or a history is in another zone.
     pub zone: Option<String>,
 }
 

@@ -30,6 +30,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Config as RaftConfig, SnapshotPolicy};
 use posthorn_core::cluster::directory::Command;
 use posthorn_core::cluster::run_lifecycle::Timing;
+use posthorn_core::cluster::zones::Zones;
 use posthorn_core::ids::{DiskId, NodeId, NodeRun};
 use posthorn_proto::cluster::v1::Method;
 use tokio::sync::{mpsc, watch};
@@ -241,6 +242,10 @@ impl Consensus {
     /// This node's copy of the directory. It may be behind.
     pub fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    pub fn zones(&self) -> Arc<Zones> {
+        self.proposals.zones()
     }
 
     pub fn registrar(&self) -> &Registrar {

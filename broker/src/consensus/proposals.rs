@@ -3,13 +3,16 @@
 //! Each function makes one attempt. The caller decides whether to retry.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
 use posthorn_core::cluster::directory::{Applied, Command};
 use posthorn_core::cluster::pacing::Pacing;
-use posthorn_core::ids::DiskId;
+use posthorn_core::cluster::zones::Zones;
+use posthorn_core::ids::{DiskId, NodeId};
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::Method;
 use prost::Message as _;
@@ -26,6 +29,7 @@ pub(crate) struct Proposals {
     raft: Raft,
     fabric: Fabric,
     leadership: Leadership,
+    zones: Arc<Mutex<Arc<Zones>>>,
 }
 
 pub(crate) enum Leader {
@@ -35,7 +39,7 @@ pub(crate) enum Leader {
 
 impl Proposals {
     pub(crate) fn new(raft: Raft, fabric: Fabric, leadership: Leadership) -> Proposals {
-        Proposals { raft, fabric, leadership }
+        Proposals { raft, fabric, leadership, zones: Arc::default() }
     }
 
     /// Proposes a command. Returns when it is committed and applied.
@@ -128,17 +132,25 @@ impl Proposals {
         beat: wire::BeatRequest,
         timeout: Duration,
     ) -> Result<bool, AskError> {
-        match to {
-            Leader::Here => self.leadership.on_beat(beat).ok_or_else(not_leading),
+        let answer = match to {
+            Leader::Here => self.leadership.answer_beat(beat).ok_or_else(not_leading)?,
             Leader::There(peer) => {
                 let answer =
                     self.ask(&peer, Method::Beat, beat.encode_to_vec().into(), timeout).await?;
-                match wire::BeatAnswer::decode(answer) {
-                    Ok(answer) => Ok(answer.is_current),
-                    Err(error) => Err(AskError::Unknown(error.to_string())),
-                }
+                wire::BeatAnswer::decode(answer)
+                    .map_err(|error| AskError::Unknown(error.to_string()))?
             }
+        };
+        if !answer.zones.is_empty() {
+            let zones = answer.zones.into_iter().map(|(node, zone)| (NodeId(node), zone));
+            Arc::make_mut(&mut self.zones.lock()).merge(zones);
         }
+        Ok(answer.is_current)
+    }
+
+    /// As the answers to heartbeats have shown them.
+    pub(crate) fn zones(&self) -> Arc<Zones> {
+        self.zones.lock().clone()
     }
 
     pub(crate) fn cluster_id(&self) -> Option<[u8; ClusterId::BYTES]> {

@@ -76,13 +76,13 @@ impl ControlService for Service {
                 Method::Beat => {
                     let beat = wire::BeatRequest::decode(request).map_err(mistaken)?;
                     let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
-                    let is_current = self.leadership.on_beat(beat);
-                    let is_current = is_current
-                        .ok_or_else(|| refusal(NOT_LEADER, "this node is not the leader"))?;
-                    if is_current {
+                    let answer = self.leadership.answer_beat(beat);
+                    let answer =
+                        answer.ok_or_else(|| refusal(NOT_LEADER, "this node is not the leader"))?;
+                    if answer.is_current {
                         self.peer_versions.on_beat(run, from.versions);
                     }
-                    Ok(wire::BeatAnswer { is_current }.encode_to_vec().into())
+                    Ok(answer.encode_to_vec().into())
                 }
                 Method::Discover => Ok(self.discover()),
                 Method::Admit => {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use posthorn_core::cluster::directory::Directory;
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::update_batcher::{Change, ChangeNumber};
+use posthorn_core::cluster::zones::Zones;
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::{
     BoxThen, Host, Known, Lost, Report, Responder, Spread, Standing, Then,
@@ -135,6 +136,10 @@ impl Host for Driver {
 
     fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {
         self.consensus.replica().read(read)
+    }
+
+    fn zones(&self) -> Arc<Zones> {
+        self.consensus.zones()
     }
 
     fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
@@ -320,6 +325,7 @@ impl Host for Driver {
         match report {
             Report::Protected(true) => self.metrics.edge.protected.increment(1),
             Report::Protected(false) => self.metrics.edge.protected.decrement(1),
+            Report::Unprotected(count) => self.metrics.edge.unprotected.set(count as f64),
             Report::Copies(count) => self.metrics.edge.copies.set(count as f64),
             Report::Histories { count, bytes, unprotected } => {
                 self.metrics.publishes.histories.set(count as f64);

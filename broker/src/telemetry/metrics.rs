@@ -47,6 +47,7 @@ pub struct EdgeMetrics {
     pub recovered: Counter,
     pub copies: Gauge,
     pub protected: Gauge,
+    pub unprotected: Gauge,
     pub taken_over: Counter,
 }
 
@@ -325,6 +326,10 @@ impl EdgeMetrics {
             protected: registry.gauge(
                 "posthorn_connections_protected",
                 "Connections of this node that continue at another node if this one fails.",
+            ),
+            unprotected: registry.gauge(
+                "posthorn_connections_unprotected",
+                "Connections of this node that should have a second copy, but have had none for a second or more.",
             ),
             taken_over: registry.counter(
                 "posthorn_connections_taken_over_total",

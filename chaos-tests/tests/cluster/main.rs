@@ -54,3 +54,4 @@ mod throttling;
 mod tls;
 mod versions;
 mod voters;
+mod zones;

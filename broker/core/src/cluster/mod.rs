@@ -16,3 +16,4 @@ pub mod placement;
 pub mod run_lifecycle;
 mod shard;
 pub mod update_batcher;
+pub mod zones;

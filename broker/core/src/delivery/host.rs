@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::cluster::directory::Directory;
 use crate::cluster::liveness::BootTime;
 use crate::cluster::update_batcher::{Change, ChangeNumber};
+use crate::cluster::zones::Zones;
 use crate::delivery::handle::Handle;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::NodeRun;
@@ -58,6 +59,8 @@ pub trait Host: Sized + Send + Sync + 'static {
 
     /// Reads this node's replica.
     fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T;
+
+    fn zones(&self) -> Arc<Zones>;
 
     /// Queues a change of the directory. `None` if the run is over.
     fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber>;
@@ -224,6 +227,8 @@ pub struct Spread {
 pub enum Report {
     /// A connection now would, or no longer would, continue at another node.
     Protected(bool),
+    /// This many connections should have a standby, but have had none since the previous report.
+    Unprotected(usize),
     /// This node has this many copies.
     Copies(usize),
     /// This run begins to take over this many connections of evicted runs.

@@ -26,6 +26,7 @@ mod repeats;
 mod rescue;
 mod silence;
 mod spread;
+mod standby_audit;
 mod standbys;
 pub mod stored_user;
 mod tally;

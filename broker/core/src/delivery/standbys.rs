@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use crate::cluster::{placement, update_batcher};
 use crate::connection::CloseCause;
 use crate::delivery::handle::Handle;
-use crate::delivery::host::{BoxThen, Host, Responder};
+use crate::delivery::host::{BoxThen, Host, Report, Responder};
+use crate::delivery::standby_audit::StandbyAudit;
 use crate::delivery::{Delivery, RETRY_PAUSE, REVIEW_INTERVAL};
 use crate::ids::NodeRun;
 use crate::message::outcome::Answered;
@@ -38,12 +39,20 @@ struct State<H: Host> {
     /// Connections that wait for a new standby, and how many are getting one.
     unprotected: Vec<Arc<Handle<H>>>,
     replacing: usize,
+    audit: StandbyAudit,
 }
 
 impl<H: Host> Default for Standbys<H> {
     fn default() -> Standbys<H> {
         let (used, silent, unprotected) = (BTreeSet::new(), BTreeMap::new(), Vec::new());
-        Standbys(Mutex::new(State { used, silent, review_at: None, unprotected, replacing: 0 }))
+        let (review_at, audit) = (None, StandbyAudit::default());
+        Standbys(Mutex::new(State { used, silent, review_at, unprotected, replacing: 0, audit }))
+    }
+}
+
+impl<H: Host> State<H> {
+    fn avoids(&self, run: NodeRun, now: Instant) -> bool {
+        self.silent.get(&run).is_some_and(|at| now < *at + SILENCE)
     }
 }
 
@@ -171,12 +180,13 @@ impl<H: Host> Delivery<H> {
         });
     }
 
-    /// The nodes that can be the standby. Those that do not answer at the moment come last.
+    /// The nodes that can be the standby. Those in other zones come first, and those that do not answer at the moment last.
     fn candidates(&self, handle: &Handle<H>) -> Vec<NodeRun> {
         let (id, owner, now) = (handle.info.connection, handle.owner, self.host.now());
         let mut candidates = self.host.directory(|own| placement::standbys(own, id, owner));
-        let silent = &self.standbys.0.lock().silent;
-        candidates.sort_by_key(|run| silent.get(run).is_some_and(|at| now < *at + SILENCE));
+        let (zones, state) = (self.host.zones(), self.standbys.0.lock());
+        candidates
+            .sort_by_key(|run| (state.avoids(*run, now), !zones.are_apart(owner.node, run.node)));
         candidates
     }
 
@@ -206,31 +216,49 @@ impl<H: Host> Delivery<H> {
         });
     }
 
-    /// Gives up standbys that were evicted, and replaces lost ones.
+    /// Gives up standbys that were evicted, and replaces lost ones and those in this node's zone.
     pub(super) fn review_standbys(self: &Arc<Self>) {
         let current: BTreeSet<_> =
             self.host.directory(|directory| directory.current_runs().map(|(run, _)| run).collect());
+        let (zones, is_paused) = (self.host.zones(), self.host.standing().is_paused());
+        let is_apart = |run: &NodeRun| zones.are_apart(self.settings.node, run.node);
         let (now, mut state) = (self.host.now(), self.standbys.0.lock());
         let evicted: Vec<_> = state.used.extract_if(.., |run| !current.contains(run)).collect();
         state.silent.retain(|run, _| current.contains(run));
-        let is_due = state.review_at.is_some_and(|at| at <= now)
-            && state.unprotected.is_empty()
-            && !self.host.standing().is_paused();
+        let is_due = state.review_at.is_some_and(|at| at <= now);
         if is_due {
             state.review_at = Some(now + REVIEW_INTERVAL / 2);
         }
+        let replaces = is_due && state.unprotected.is_empty() && !is_paused;
+        let elsewhere = current.iter().copied().filter(is_apart);
+        let elsewhere = elsewhere.filter(|run| !state.avoids(*run, now)).collect();
+        let moves = replaces && state.audit.should_move(now, elsewhere);
         drop(state);
         for standby in evicted {
             for handle in self.registry.iter() {
                 handle.with(|session, out| session.on_standby(StandbyEvent::Failed(standby), out));
             }
         }
-        if is_due {
-            let unprotected = self.registry.iter().filter(|own| own.read(Session::needs_standby));
-            let unprotected = unprotected.collect();
-            self.standbys.0.lock().unprotected = unprotected;
-            self.replace_standbys();
+        if !is_due {
+            return;
         }
+        let (mut lacking, mut unprotected) = (BTreeSet::new(), Vec::new());
+        for handle in self.registry.iter() {
+            let is_replaced = handle.read(|session| {
+                if session.wants_standby() && !session.is_protected() {
+                    lacking.insert(handle.info.connection);
+                }
+                let is_misplaced = |run| session.wants_standby() && !is_apart(&run);
+                session.needs_standby() || moves && session.standby().is_some_and(is_misplaced)
+            });
+            unprotected.extend((replaces && is_replaced).then_some(handle));
+        }
+        let mut state = self.standbys.0.lock();
+        state.unprotected.append(&mut unprotected);
+        let lacking = state.audit.count_lacking(lacking);
+        drop(state);
+        self.host.on_report(Report::Unprotected(lacking));
+        self.replace_standbys();
     }
 
     fn replace_standbys(self: &Arc<Self>) {
@@ -244,7 +272,31 @@ impl<H: Host> Delivery<H> {
                 done.standbys.0.lock().replacing -= 1;
                 done.replace_standbys();
             });
-            self.host.after(Duration::ZERO, move || delivery.protect(&handle, done));
+            self.host.after(Duration::ZERO, move || delivery.replace_standby(&handle, done));
         }
+    }
+
+    fn replace_standby(self: Arc<Self>, handle: &Arc<Handle<H>>, then: BoxThen<bool>) {
+        let (zones, node) = (self.host.zones(), self.settings.node);
+        let is_near = move |run: &NodeRun| !zones.are_apart(node, run.node);
+        let has_better =
+            |_: &NodeRun| self.candidates(handle).first().is_some_and(|own| !is_near(own));
+        let Some(near) = handle.read(Session::standby).filter(&is_near).filter(has_better) else {
+            return self.protect(handle, then);
+        };
+        let (delivery, own) = (self.clone(), handle.clone());
+        let on_replaced = Box::new(move |is_protected| {
+            if own.read(Session::standby).as_ref().is_some_and(is_near) {
+                // The other zones refuse copies. So the remaining connections keep theirs.
+                let remaining = std::mem::take(&mut delivery.standbys.0.lock().unprotected);
+                drop(remaining);
+            }
+            then(is_protected);
+        });
+        let own = handle.clone();
+        handle.with(|session, out| {
+            session.on_standby(StandbyEvent::Failed(near), out);
+            session.when_settled(Box::new(move |_| self.protect(&own, on_replaced)), out);
+        });
     }
 }

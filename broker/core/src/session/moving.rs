@@ -71,8 +71,15 @@ impl<R> Session<R> {
         }
     }
 
+    /// Whether the connection is to have a standby at all times.
+    pub fn wants_standby(&self) -> bool {
+        self.owner().is_some_and(|owner| owner.wants_standby)
+            && self.is_reliable()
+            && !self.is_over()
+    }
+
     pub fn needs_standby(&self) -> bool {
-        self.owner().is_some_and(|owner| owner.wants_standby) && self.next_copy().is_some()
+        self.wants_standby() && self.next_copy().is_some()
     }
 
     /// The number of the first record of a new copy. `None` if the connection has a standby, is over, or cannot have one.

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::Directory;
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
+use posthorn_core::cluster::zones::Zones;
 use posthorn_core::delivery::host::{
     BoxThen, Host, Known, Lost, Report, Responder, Spread, Standing, Then,
 };
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
-use posthorn_core::ids::NodeRun;
+use posthorn_core::ids::{NodeId, NodeRun};
 use posthorn_core::message::command::ConnectionRequest;
 use posthorn_core::message::history::Rule;
 use posthorn_core::message::outcome::{Answered, DeliverError, Reached};
@@ -44,6 +45,7 @@ pub(crate) struct State {
     pub(crate) requests: Vec<Request>,
     pub(crate) taken_over: Vec<Arc<Handle>>,
     pub(crate) protected: i64,
+    pub(crate) unprotected: usize,
 }
 
 pub(crate) struct Barrier {
@@ -99,6 +101,7 @@ impl State {
             requests: Vec::new(),
             taken_over: Vec::new(),
             protected: 0,
+            unprotected: 0,
         }
     }
 
@@ -159,6 +162,15 @@ impl Host for SimulatedHost {
 
     fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {
         self.state(|state| read(&state.replica))
+    }
+
+    fn zones(&self) -> Arc<Zones> {
+        static ZONES: LazyLock<Arc<Zones>> = LazyLock::new(|| {
+            let mut zones = Zones::default();
+            zones.merge((0..).map(NodeId).zip(["a", "b", "a", "c", "b"].map(str::to_owned)));
+            Arc::new(zones)
+        });
+        ZONES.clone()
     }
 
     fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
@@ -291,8 +303,10 @@ impl Host for SimulatedHost {
     }
 
     fn on_report(&self, report: Report) {
-        if let Report::Protected(is_protected) = report {
-            self.state(|state| state.protected += if is_protected { 1 } else { -1 });
+        match report {
+            Report::Protected(is) => self.state(|state| state.protected += if is { 1 } else { -1 }),
+            Report::Unprotected(count) => self.state(|state| state.unprotected = count),
+            _ => (),
         }
     }
 }

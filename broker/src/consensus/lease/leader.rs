@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use posthorn_core::cluster::directory::{Applied, Command, Directory};
 use posthorn_core::cluster::liveness::FailureDetector;
 use posthorn_core::ids::{NodeId, NodeRun};
-use posthorn_proto::cluster::v1::{BeatRequest, ReadIndexAnswer};
+use posthorn_proto::cluster::v1::{BeatAnswer, BeatRequest, ReadIndexAnswer};
 use tracing::{info, warn};
 
 use crate::clock::boot_now;
@@ -84,8 +84,15 @@ impl Leadership {
         }
     }
 
-    /// Handles a run's heartbeat. Returns whether the run is current, or None if this node cannot know.
-    pub(crate) fn on_beat(&self, beat: BeatRequest) -> Option<bool> {
+    /// Handles a run's heartbeat. None if this node cannot know whether the run is current.
+    pub(crate) fn answer_beat(&self, beat: BeatRequest) -> Option<BeatAnswer> {
+        let is_current = self.on_beat(beat)?;
+        let has_zones = is_current && self.beats.lock().values().any(|beat| !beat.zone.is_empty());
+        let zones = has_zones.then(|| self.zones()).into_iter().flatten();
+        Some(BeatAnswer { is_current, zones: zones.map(|(node, zone)| (node.0, zone)).collect() })
+    }
+
+    fn on_beat(&self, beat: BeatRequest) -> Option<bool> {
         let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
         if self.replica.read(|directory| directory.is_over(run)) {
             return Some(false);

@@ -93,11 +93,17 @@ impl<H: Host> Delivery<H> {
         }
         own.links.retain(|link| link.is_named || !link.has_failed);
         let candidates = self.home_candidates(id);
-        let best = candidates.iter().copied().find(|run| Some(*run) != own.run);
         let named = own.links.iter().find(|link| link.is_named);
         let moves = |run: Option<NodeRun>| {
             cause == Cause::Rebalance || run.is_some_and(|run| self.is_leaving(run))
         };
+        // A home moves by way of its standby. So the preferred node becomes that first, in any zone.
+        let successor = candidates.first().copied().filter(|run| Some(*run) != own.run);
+        let others = candidates.iter().copied().filter(|run| Some(*run) != own.run);
+        let (node, zones) = (self.settings.node, self.host.zones());
+        let best = successor
+            .filter(|_| named.is_some() && moves(own.run))
+            .or_else(|| others.min_by_key(|run| !zones.are_apart(node, run.node)));
         let step = match (named, own.links.iter().find(|link| !link.is_named)) {
             (_, Some(next)) if next.is_whole() && next.confirmed >= next.copied => {
                 Step::Standby(Some(next.run))

@@ -1,0 +1,58 @@
+//! Finds connections whose second copy is missing, or is in their owner's zone without need.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use crate::ids::{ConnectionId, NodeRun};
+
+/// Lets a new node settle, and copies that are in progress finish.
+const MOVE_DELAY: Duration = Duration::from_secs(2);
+/// A node may have refused copies, for example because it had no room.
+const MOVE_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct StandbyAudit {
+    /// The connections that lacked a standby at the last count.
+    lacking: BTreeSet<ConnectionId>,
+    /// The runs in other zones that can get copies.
+    elsewhere: BTreeSet<NodeRun>,
+    move_at: Option<Instant>,
+}
+
+impl StandbyAudit {
+    /// Counts those that lacked a standby the last time, too. Every connection lacks one in its first moments.
+    pub(super) fn count_lacking(&mut self, lacking: BTreeSet<ConnectionId>) -> usize {
+        let before = std::mem::replace(&mut self.lacking, lacking);
+        before.intersection(&self.lacking).count()
+    }
+
+    /// Whether to move copies to other zones now. A connection has no second copy while that moves, so this is rare.
+    pub(super) fn should_move(&mut self, now: Instant, elsewhere: BTreeSet<NodeRun>) -> bool {
+        if !elsewhere.is_subset(&self.elsewhere) {
+            self.move_at = Some(now + MOVE_DELAY);
+        }
+        self.elsewhere = elsewhere;
+        let is_due = !self.elsewhere.is_empty() && self.move_at.is_some_and(|at| at <= now);
+        if is_due {
+            self.move_at = Some(now + MOVE_INTERVAL);
+        }
+        is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::NodeId;
+
+    #[test]
+    fn copies_move_soon_after_a_zone_returns_and_then_rarely() {
+        let (mut audit, start) = (StandbyAudit::default(), Instant::now());
+        let run = NodeRun { node: NodeId(1), incarnation: 1 };
+        let is_due = |second: &u64| {
+            let elsewhere = (10..150).contains(second).then_some(run).into_iter().collect();
+            audit.should_move(start + Duration::from_secs(*second), elsewhere)
+        };
+        assert_eq!((0..300).filter(is_due).collect::<Vec<_>>(), [12, 72, 132]);
+    }
+}
