@@ -60,6 +60,27 @@ pub const ALL: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
+        name: "use-only-the-direct-link",
+        file: "broker/core/src/cluster/paths.rs",
+        old: "let asks = unanswered >= UNANSWERED_MAX;",
+        new: "let asks = false;",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "ignore-a-request-for-copies",
+        file: "broker/core/src/cluster/paths.rs",
+        old: "peer.wants_copies_until = Some(now + asks_for.min(ACTIVE_MAX));",
+        new: "let _ = asks_for;",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "never-replace-a-lost-standby",
+        file: "broker/core/src/delivery/standbys.rs",
+        old: "session.needs_standby() || moves &&",
+        new: "moves &&",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "skip-lease-check",
         file: "broker/src/consensus/lease/state.rs",
         old: "micros(boot_now()) < self.ends_at.load(Ordering::SeqCst)",

@@ -63,6 +63,9 @@ pub(crate) enum Happened {
     VisitorOpened,
     /// A connection was closed while accepted messages waited in a history.
     ClosedBehind,
+    /// A datagram has passed a broken link through a third node.
+    Carried,
+    CarriedOneWay,
 }
 
 #[derive(Debug, Default)]
@@ -113,6 +116,8 @@ impl Coverage {
         Happened::ToldOfExpiry,
         Happened::VisitorOpened,
         Happened::ClosedBehind,
+        Happened::Carried,
+        Happened::CarriedOneWay,
     ];
 
     pub(crate) fn count(&mut self, happened: Happened) {

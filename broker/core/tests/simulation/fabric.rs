@@ -10,6 +10,7 @@ use posthorn_core::delivery::host::{BoxThen, Known, Lost};
 use posthorn_core::ids::NodeRun;
 
 use crate::host::{Answer, Delivery, Question, Request};
+use crate::links::Links;
 use crate::process::TIMING;
 use crate::world::World;
 
@@ -17,8 +18,9 @@ use crate::world::World;
 pub(crate) struct Fabric {
     /// By the sending machine and its process, the receiver and the number of the lane.
     lanes: BTreeMap<(usize, u64, NodeRun, u64), VecDeque<Frame>>,
-    /// Until when nothing gets from one machine to another.
+    /// Until when nothing gets from one machine to another, on any path.
     pub(crate) cuts: BTreeMap<(usize, usize), Duration>,
+    pub(crate) links: Links,
 }
 
 struct Frame {
@@ -94,7 +96,8 @@ impl World {
 
     /// Whether something that one machine sends gets to another.
     pub(crate) fn is_linked(&self, from: usize, to: usize) -> bool {
-        let is_cut = self.fabric.cuts.get(&(from, to)).is_some_and(|until| self.now < *until);
+        let is_cut = self.fabric.cuts.get(&(from, to)).is_some_and(|until| self.now < *until)
+            || self.fabric.links.down.contains(&(from, to));
         !is_cut && [from, to].iter().all(|index| self.machines[*index].cut_at.is_none())
     }
 

@@ -17,6 +17,7 @@ mod handshakes;
 mod histories;
 mod host;
 mod idle_histories;
+mod links;
 mod network;
 mod process;
 mod promises;

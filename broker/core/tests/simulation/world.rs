@@ -181,6 +181,7 @@ impl World {
         for _ in 0..settling_steps {
             self.step();
         }
+        self.assert_linked();
         self.assert_settled();
         self.assert_events_answered();
         self.assert_histories_read();
@@ -218,6 +219,7 @@ impl World {
             self.disturb(index);
         }
         self.cut_link();
+        self.turn_links();
         self.disturb_leader();
         self.elect();
         self.deliver();
