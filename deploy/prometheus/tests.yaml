@@ -247,6 +247,28 @@ tests:
         exp_samples:
           - { labels: '{alertname="PosthornPeersRefused",severity="ticket",cause="expired_certificate"}', value: 1 }
 
+  - name: PosthornLinkBroken
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_fabric_links_broken{job="posthorn",instance="0"}', values: '0x4 1x40' }
+      - { series: 'posthorn_fabric_links_broken{job="posthorn",instance="1"}', values: '0x20 1x4 0x20' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="PosthornLinkBroken",severity="ticket",instance="0"}', value: 1 }]
+
+  - name: PosthornConnectionsUnprotected
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_connections_unprotected{job="posthorn",instance="0"}', values: '0x4 1x40' }
+      - { series: 'posthorn_connections_unprotected{job="posthorn",instance="1"}', values: '0x20 1x4 0x20' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="PosthornConnectionsUnprotected",severity="ticket",instance="0"}', value: 1 }]
+
   - name: PosthornClientsTooSlow
     interval: 15s
     input_series:

@@ -302,6 +302,27 @@ spec:
           > 0
         labels:
           severity: ticket
+      - alert: PosthornLinkBroken
+        annotations:
+          description: Clients are not affected, but the traffic takes one more hop and
+            depends on the third node.
+          runbook: docs/runbook.md#posthornlinkbroken
+          summary: '{{ $labels.instance }} hears {{ $value }} nodes only through a third
+            one'
+        expr: posthorn_fabric_links_broken > 0
+        for: 5m
+        labels:
+          severity: ticket
+      - alert: PosthornConnectionsUnprotected
+        annotations:
+          description: They end if this node fails.
+          runbook: docs/runbook.md#posthornconnectionsunprotected
+          summary: '{{ $value }} connections of {{ $labels.instance }} have no second
+            copy'
+        expr: posthorn_connections_unprotected > 0
+        for: 5m
+        labels:
+          severity: ticket
       - alert: PosthornClientsTooSlow
         annotations:
           description: Backends send more to some clients than these or their networks

@@ -190,6 +190,22 @@ groups:
           summary: '{{ $labels.instance }} rejects other nodes: {{ $labels.cause }}'
           description: 'A node has the wrong certificate, cluster, generation or version, or someone else connects to the port for nodes.'
           runbook: docs/runbook.md#posthornpeersrefused
+      - alert: PosthornLinkBroken
+        expr: posthorn_fabric_links_broken > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} hears {{ $value }} nodes only through a third one'
+          description: 'Clients are not affected, but the traffic takes one more hop and depends on the third node.'
+          runbook: docs/runbook.md#posthornlinkbroken
+      - alert: PosthornConnectionsUnprotected
+        expr: posthorn_connections_unprotected > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $value }} connections of {{ $labels.instance }} have no second copy'
+          description: 'They end if this node fails.'
+          runbook: docs/runbook.md#posthornconnectionsunprotected
       - alert: PosthornClientsTooSlow
         expr: >-
           sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome="too_slow"}) / installation:posthorn_posts:rate5m > 0.01
