@@ -1,5 +1,6 @@
 //! The link between two living nodes breaks, and they go on through the third.
 
+use std::process::Command;
 use std::sync::Arc;
 
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
@@ -49,7 +50,11 @@ fn large_posts_pass_a_link_that_is_broken_in_one_direction_also_at_the_leader() 
     let hosts = Arc::new(Hosts::build(3));
     hosts.run_outside(async || {
         // As in a tunnel: an envelope around the largest datagram is too long.
-        hosts.shorten(1400);
+        for node in 0..3 {
+            let namespace = hosts.namespace(Host::Node(node));
+            let arguments = ["-n", &namespace, "link", "set", "eth0", "mtu", "1400"];
+            assert!(Command::new("ip").args(arguments).status().unwrap().success());
+        }
         let cluster = start(&hosts).await;
         let leader = cluster.leader().await;
         let (deaf, text) = ((leader + 1) % 3, "x".repeat(100_000));

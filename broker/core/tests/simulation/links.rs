@@ -60,9 +60,15 @@ impl World {
     pub(crate) fn assert_linked(&self) {
         assert_eq!(self.fabric.links.down, BTreeSet::new(), "no way around a broken link");
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
-        for process in processes.filter(|_| self.is_gentle) {
+        for process in processes.clone().filter(|_| self.is_gentle) {
             let (node, unprotected) = (process.node, process.state.lock().unprotected);
-            assert_eq!(unprotected, 0, "connections of {node} have no standby");
+            let mut others = processes.clone().filter(|other| other.node != node);
+            let has_room = others.any(|other| !other.delivery.budget.is_full());
+            let counters = process.delivery.counters();
+            assert!(
+                unprotected == 0 || !has_room,
+                "{unprotected} of {node} have no standby: {counters:?}"
+            );
         }
     }
 }
