@@ -367,6 +367,20 @@ pub const ALL: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
+        name: "keep-the-numbers-of-old-feeds",
+        file: "broker/core/src/delivery/watches/subscription.rs",
+        old: "self.view.on_restart();",
+        new: "",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "end-a-node-that-was-absent",
+        file: "broker/core/src/cluster/admission.rs",
+        old: "None if was_member && !may_return =>",
+        new: "None if was_member || was_member && !may_return =>",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "publish-without-a-barrier",
         file: "broker/core/src/delivery/spread.rs",
         old: "Known::Everything => self.runs_with(topic),",

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use posthorn_core::delivery::watches::{MemberNews, Unread};
 use posthorn_core::message::member_view::{Member, MemberEvent, batch_size};
 use posthorn_proto::v1::watch_members_response::News;
 use posthorn_proto::v1::{Member as WireMember, MemberList, WatchMembersResponse};
@@ -10,7 +11,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use crate::api::status::ApiError;
-use crate::delivery::presence::{MemberNews, MemberWatch, Unread};
+use crate::delivery::presence::MemberWatch;
 use crate::gateway::Gateway;
 
 /// Responses on their way to the caller. At this limit, further changes are queued in the watch.

@@ -13,12 +13,12 @@ use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::{
     BoxThen, Host, Known, Lost, Report, Responder, Spread, Standing, Then,
 };
+use posthorn_core::delivery::watches::request::WatchRequest;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::NodeRun;
 use posthorn_core::message::command::{AudienceRequest, ConnectionRequest};
 use posthorn_core::message::history::Rule;
-use posthorn_core::message::member_view::MemberEvent;
-use posthorn_core::message::outcome::{DeliverError, Reached};
+use posthorn_core::message::outcome::{DeliverError, Outcome, Reached};
 use posthorn_core::message::topic::Topic;
 use posthorn_core::session::Accepted;
 use posthorn_core::session::outgoing::Outgoing;
@@ -29,7 +29,6 @@ use tracing::info;
 
 use crate::clock::boot_now;
 use crate::consensus::Consensus;
-use crate::delivery::feeds::Feeds;
 use crate::delivery::pacer::{Pacer, Recipients};
 use crate::delivery::wire::{answers, records};
 use crate::delivery::{trace, wire};
@@ -53,7 +52,6 @@ pub struct Driver {
     pub metrics: Arc<Metrics>,
     /// Called with a connection that is open and the name of a group, when it has joined (true) or left.
     pub on_group: OnceLock<Box<OnGroup>>,
-    pub(super) feeds: Feeds,
     pacer: Arc<Pacer<Driver>>,
     /// Bounded by the number of copies.
     taken_over: mpsc::UnboundedSender<Arc<Handle<Driver>>>,
@@ -78,7 +76,6 @@ impl Driver {
             load,
             metrics,
             on_group: OnceLock::new(),
-            feeds: Feeds::default(),
             pacer: Arc::default(),
             taken_over,
             runtime: tokio::runtime::Handle::current(),
@@ -244,6 +241,25 @@ impl Host for Driver {
         self.send(to, wire::encode_question(to.0, question), timeout, then);
     }
 
+    fn send_watch_request(
+        &self,
+        to: NodeRun,
+        request: &WatchRequest,
+        timeout: Duration,
+        then: impl Then<Outcome>,
+    ) {
+        self.send(
+            (to, request.watch()),
+            wire::encode_watch_request(to, request),
+            timeout,
+            |answer| {
+                then(
+                    answer.map_or(Err(DeliverError::Unknown), |own| answers::decode_outcome(&own)),
+                );
+            },
+        );
+    }
+
     fn probe(&self, run: NodeRun, timeout: Duration, then: impl Then<bool>) {
         let consensus = self.consensus.clone();
         self.runtime.spawn(async move { then(consensus.reaches(run, timeout).await) });
@@ -307,14 +323,6 @@ impl Host for Driver {
 
     fn on_fan_out(&self, request: &AudienceRequest) -> Option<BoxThen<Reached>> {
         trace::begin_publishing(request)
-    }
-
-    fn is_watched(&self) -> bool {
-        !self.feeds.is_empty()
-    }
-
-    fn on_member(&self, topic: &Topic, event: impl FnOnce() -> MemberEvent) {
-        self.feeds.on_change(topic, event);
     }
 
     fn on_group(&self, handle: &Arc<Handle<Driver>>, group: &str, has_joined: bool) {

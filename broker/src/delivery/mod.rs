@@ -1,7 +1,6 @@
 //! Runs the core's [`Delivery`](posthorn_core::delivery::Delivery) on this node, and admits publishes and watches.
 
 pub mod driver;
-mod feeds;
 pub mod listing;
 pub mod online;
 mod pacer;
@@ -16,6 +15,7 @@ use std::sync::Arc;
 use posthorn_core::delivery::REVIEW_INTERVAL;
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::BoxThen;
+use posthorn_core::delivery::watches::Watches;
 use tokio::sync::oneshot;
 
 use crate::delivery::driver::Driver;
@@ -34,7 +34,7 @@ pub fn later<T: Send + 'static, C: FnOnce(BoxThen<T>)>(
 }
 
 /// Fails requests to runs that were evicted, and lets `delivery` replace them. Never returns.
-pub async fn follow_evictions(delivery: Arc<Delivery>) {
+pub async fn follow_evictions(delivery: Arc<Delivery>, watches: &Arc<Watches<Driver>>) {
     let Driver { consensus, fabric, .. } = &*delivery.host;
     let (mut epoch, mut ready) = (consensus.replica().watch_epoch(), consensus.watch_ready());
     let mut known = BTreeSet::new();
@@ -47,6 +47,7 @@ pub async fn follow_evictions(delivery: Arc<Delivery>) {
         }
         known = current;
         delivery.review();
+        watches.review();
         // Both senders live as long as this node.
         tokio::select! {
             _ = epoch.changed() => (),

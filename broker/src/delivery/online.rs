@@ -13,9 +13,11 @@ use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::notice::Notice;
 use posthorn_core::message::topic::{Audience, Topic};
 use tokio::sync::Notify;
+use tracing::warn;
 
-use crate::delivery::presence::{Presence, Share};
+use crate::delivery::presence::{Presence, Share, WATCHES_MAX};
 use crate::delivery::{ConnectionHandle, Delivery};
+use crate::stages::count_limit::CountPermit;
 
 const USERS_MAX: usize = 1000;
 const USER_BYTES_MAX: usize = 32 * 1024;
@@ -96,7 +98,8 @@ impl Online {
     }
 
     async fn serve(self: Arc<Online>, topic: Topic, joined: Arc<Notify>) {
-        while self.follow(&topic, &joined).await.is_none() {
+        let Some(place) = self.wait_for_place(&topic).await else { return };
+        while self.follow(&topic, &place, &joined).await.is_none() {
             self.take_new(&topic);
             if self.has_ended(&topic) {
                 return;
@@ -105,10 +108,32 @@ impl Online {
         }
     }
 
+    /// Meanwhile each member is told once that it gets no list. `None` if the group has no members at this node any more.
+    async fn wait_for_place(&self, topic: &Topic) -> Option<Arc<CountPermit>> {
+        let reserve = || self.presence.reserve(Share::Clients(topic.api.clone()));
+        let mut place = reserve();
+        if place.is_err() {
+            let (api, stage, watches_max) = (&topic.api, &topic.stage, WATCHES_MAX);
+            warn!(%api, %stage, watches_max, "a group gets no list of who is online: this node watches too many groups");
+        }
+        while place.is_err() {
+            let new = self.take_new(topic);
+            if self.has_ended(topic) {
+                return None;
+            }
+            if !new.is_empty() {
+                self.delivery.notify(topic, Notice::OnlineUnknown, |id| new.contains(&id));
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+            place = reserve();
+        }
+        place.ok()
+    }
+
     /// Runs until the group has no members at this node. `None` if the watch fails before.
-    async fn follow(&self, topic: &Topic, joined: &Notify) -> Option<()> {
-        let place = self.presence.reserve(Share::Clients(topic.api.clone())).ok()?;
-        let (mut watch, mut shown) = (self.presence.watch(topic.clone(), place).await.ok()?, None);
+    async fn follow(&self, topic: &Topic, place: &Arc<CountPermit>, joined: &Notify) -> Option<()> {
+        let mut watch = self.presence.watch(topic.clone(), place.clone()).await.ok()?;
+        let mut shown = None;
         loop {
             tokio::select! {
                 news = watch.next() => drop(news.ok()?),

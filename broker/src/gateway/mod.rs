@@ -249,7 +249,7 @@ impl Gateway {
     /// Handles evictions of other runs: takes over their `$disconnect` calls, and fails requests that wait for them.
     /// Never returns.
     pub async fn follow_evictions(self: Arc<Gateway>) {
-        let delivery = delivery::follow_evictions(self.delivery.clone());
+        let delivery = delivery::follow_evictions(self.delivery.clone(), &self.presence.watches);
         tokio::join!(self.disconnects.clone().inherit(), delivery);
     }
 

@@ -26,7 +26,9 @@ impl PostService for Gateway {
                 };
                 self.delivery.on_spread(run, &spread, Box::new(then));
             }
-            PeerRequest::Presence(request) => send(reply, self.presence.on_request(run, request)),
+            PeerRequest::Presence(request) => {
+                send(reply, self.presence.watches.on_request(run, request));
+            }
             PeerRequest::Records(owner, records) => {
                 let then = |refused| reply.send(encode_refused(&refused));
                 self.delivery.on_records(owner, records, then);

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_core::connection::{CloseCause, CloseFrame};
+use posthorn_core::delivery::watches::MemberNews;
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::member_view::MemberEvent;
 use posthorn_core::message::outcome::DeliverError;
@@ -19,7 +20,7 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::delivery::ConnectionHandle;
-use crate::delivery::presence::{MemberNews, MemberWatch, Presence, Share};
+use crate::delivery::presence::{MemberWatch, Presence, Share};
 use crate::stages::count_limit::CountPermit;
 
 /// Maximum number of groups to whose states one client subscribes.

@@ -4,6 +4,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Founding, Options, http_get};
 use posthorn_chaos::process::{Process, binary};
@@ -116,6 +117,31 @@ async fn a_node_joins_through_peers_if_all_initial_voters_have_moved() {
     let id = client.id().await;
     cluster.grpc(leader).await.post_to_connection(post(&id, "found")).await.unwrap();
     assert_eq!(client.text().await, "found");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dismissed_node_joins_again_but_a_removed_one_exits() {
+    let mut cluster = prepare(5, 3, "");
+    cluster.bring_up(0..5).await;
+    assert_members(&cluster, 4, &[0, 1, 2], &[3, 4]).await;
+    let leader = leader(&cluster, 4).await;
+    let others: Vec<_> = (0..4).filter(|node| *node != leader).collect();
+    cluster.await_latest_version(leader as usize).await;
+
+    // Node 4 is removed while it is away, and the leader that knows of this is then dismissed.
+    cluster.node(4).pause().await;
+    assert_eq!(remove(&cluster, 3, 4).await.0, 0);
+    cluster.node(leader as usize).pause().await;
+    assert_members(&cluster, 3, &others, &[]).await;
+    for node in [leader as usize, 4] {
+        cluster.node(node).signal(Signal::SIGCONT);
+    }
+    assert_eq!(cluster.take(4).wait().await.code(), Some(9));
+    assert_members(&cluster, 3, &[0, 1, 2], &[3]).await;
+    cluster.wait_ready(leader as usize).await;
+    let mut client = cluster.client(leader as usize).await;
+    cluster.post(3, &client.id().await, "back").await.unwrap();
+    assert_eq!(client.text().await, "back");
 }
 
 /// A second process with the same node ID and its own disk never serves while the node does.

@@ -2,11 +2,14 @@
 //!
 //! * A node is a member from one data directory at a time: while one of its runs is current, no other data directory is
 //!   admitted.
-//! * A data directory that was removed from the group is not admitted again.
+//! * A node that was dismissed for its absence is admitted again, as a learner. That is safe: its data directory still has every
+//!   vote and entry that it has confirmed.
+//! * A process whose node an operator has removed is not admitted again. The directory records the cause before each dismissal,
+//!   so that every later leader knows it.
 
-use crate::cluster::directory::Directory;
+use crate::cluster::directory::{Command, Directory, VERSION_3};
 use crate::cluster::group::Group;
-use crate::cluster::membership::Membership;
+use crate::cluster::membership::{Membership, Step};
 use crate::ids::{DiskId, NodeId};
 
 /// A node that asks to join, or whether it is still a member. `disk` is its data directory.
@@ -21,7 +24,7 @@ pub struct Candidate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     Member,
-    /// It was a member and has been removed.
+    /// It was a member, and an operator has removed it.
     Outside,
     /// Another process, with another data directory, is running as this node.
     Occupied,
@@ -63,10 +66,12 @@ impl Membership {
         directory: &Directory,
     ) -> Result<Asked, AdmitError> {
         let Candidate { node, disk, was_member } = candidate;
+        // Before this version, the cause of a dismissal is unknown.
+        let may_return = directory.version() >= VERSION_3 && !directory.was_removed(node);
         match group.members.get(&disk) {
             Some(member) if member.node != node => Err(AdmitError::OfAnother(member.node)),
             Some(_) => Ok(Asked::Answered(Admission::Member)),
-            None if was_member => Ok(Asked::Answered(Admission::Outside)),
+            None if was_member && !may_return => Ok(Asked::Answered(Admission::Outside)),
             None if self.is_leaving(node) => Ok(Asked::Answered(Admission::Leaving)),
             None if directory.current(node).is_some() => Ok(Asked::Answered(Admission::Occupied)),
             None if group.members.len() >= MEMBERS_MAX => Err(AdmitError::Full),
@@ -80,12 +85,19 @@ impl Membership {
             }
         }
     }
+
+    /// The command to commit before a step, if the directory does not have its cause yet.
+    pub fn cause_of(&self, step: Step, group: &Group, directory: &Directory) -> Option<Command> {
+        let Step::Dismiss(disk) = step else { return None };
+        let node = group.node(disk).filter(|_| directory.version() >= VERSION_3)?;
+        let is_removed = self.is_leaving(node);
+        (directory.was_removed(node) != is_removed).then_some(Command::Dismiss { node, is_removed })
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::directory::Command;
     use crate::cluster::group::{Member, MemberHealth};
     use crate::cluster::liveness::BootTime;
     use crate::cluster::membership::Rules;
@@ -131,6 +143,35 @@ mod tests {
             .members
             .extend((100..100 + MEMBERS_MAX as u32).map(|number| (disk(number), member(number))));
         assert_eq!(membership.admit(new, &group, &directory), Err(AdmitError::Full));
+    }
+
+    #[test]
+    fn a_dismissed_node_is_admitted_again_unless_an_operator_has_removed_it() {
+        let member = |node| Member { node: NodeId(node), health: MemberHealth::Silent };
+        let members = [(disk(0), member(0)), (disk(1), member(1))].into();
+        let with = Group { leader: disk(0), voters: vec![[disk(0)].into()], members };
+        let (step, mut without) = (Step::Dismiss(disk(1)), with.clone());
+        without.take(step);
+        let rules = Rules { voters_max: 3, absence_max: Duration::from_secs(300) };
+        let mut removing = Membership::new(rules);
+        removing.remove(at(0), NodeId(1), &with).unwrap();
+        let mut directory = Directory::default();
+        assert_eq!(removing.cause_of(step, &with, &directory), None, "older nodes cannot read it");
+        directory.apply(&Command::Raise { version: VERSION_3 });
+
+        let returning = Candidate { node: NodeId(1), disk: disk(1), was_member: true };
+        let mut answer_after = |leader: &Membership| {
+            leader
+                .cause_of(step, &with, &directory)
+                .iter()
+                .for_each(|own| _ = directory.apply(own));
+            let restored = Directory::restore(directory.header()).unwrap();
+            Membership::new(rules).admit(returning, &without, &restored).unwrap()
+        };
+        let admitted = Asked::Admit { stale: vec![] };
+        assert_eq!(answer_after(&Membership::new(rules)), admitted);
+        assert_eq!(answer_after(&removing), Asked::Answered(Admission::Outside));
+        assert_eq!(answer_after(&Membership::new(rules)), admitted, "it was restarted meanwhile");
     }
 
     fn disk(number: u32) -> DiskId {

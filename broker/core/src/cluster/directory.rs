@@ -42,6 +42,8 @@ pub struct Directory {
     version: u32,
     runs: BTreeMap<NodeRun, Run>,
     latest: BTreeMap<NodeId, u32>,
+    /// The nodes whose last dismissal was a removal by an operator.
+    removed: BTreeSet<NodeId>,
     homes: Homes,
     shards: Vec<Arc<Shard>>,
     common_parts: CommonParts,
@@ -94,6 +96,8 @@ pub enum Command {
     Update { run: NodeRun, update: Update },
     /// All members support this protocol version: from now on, the log may contain commands that need it.
     Raise { version: u32 },
+    /// A node is about to lose its membership: because an operator removes it, or because it is absent. Needs version 3.
+    Dismiss { node: NodeId, is_removed: bool },
 }
 
 /// The changes of a run since its last update.
@@ -147,6 +151,7 @@ pub struct Header {
     pub version: u32,
     pub runs: Vec<(NodeRun, Run)>,
     pub latest: Vec<(NodeId, u32)>,
+    pub removed: BTreeSet<NodeId>,
     pub homes: Homes,
 }
 
@@ -168,6 +173,7 @@ impl Default for Directory {
             version: 1,
             runs: BTreeMap::new(),
             latest: BTreeMap::new(),
+            removed: BTreeSet::new(),
             homes: Homes::default(),
             shards: vec![Arc::default(); SHARDS],
             common_parts: CommonParts::default(),
@@ -177,8 +183,10 @@ impl Default for Directory {
 
 impl PartialEq for Directory {
     fn eq(&self, other: &Directory) -> bool {
-        let Directory { epoch, version, runs, latest, homes, shards, common_parts: _ } = self;
-        (epoch, version, runs) == (&other.epoch, &other.version, &other.runs)
+        let Directory { epoch, version, runs, latest, removed, homes, shards, common_parts: _ } =
+            self;
+        (epoch, version, runs, removed)
+            == (&other.epoch, &other.version, &other.runs, &other.removed)
             && (latest, homes, shards) == (&other.latest, &other.homes, &other.shards)
     }
 }
@@ -198,6 +206,11 @@ impl Directory {
             Command::Raise { version } => {
                 self.version = self.version.max(*version);
                 Applied::Raised
+            }
+            Command::Dismiss { node, is_removed } => {
+                self.removed.remove(node);
+                self.removed.extend(is_removed.then_some(*node));
+                Applied::Updated
             }
         }
     }
@@ -233,6 +246,11 @@ impl Directory {
     /// The node's highest incarnation so far.
     pub fn latest(&self, node: NodeId) -> Option<u32> {
         self.latest.get(&node).copied()
+    }
+
+    /// Whether the node's last dismissal was a removal by an operator.
+    pub fn was_removed(&self, node: NodeId) -> bool {
+        self.removed.contains(&node)
     }
 
     pub fn current_runs(&self) -> impl Iterator<Item = (NodeRun, &Run)> {
@@ -319,15 +337,17 @@ impl Directory {
             version: self.version,
             runs: self.runs.iter().map(|(id, run)| (*id, run.clone())).collect(),
             latest: self.latest.iter().map(|(node, latest)| (*node, *latest)).collect(),
+            removed: self.removed.clone(),
             homes: self.homes.clone(),
         }
     }
 
     /// Creates a directory without entries. Add them with [`Directory::restore_entry`].
     pub fn restore(header: Header) -> Result<Directory, RestoreError> {
-        let Header { epoch, version, runs, latest, homes } = header;
+        let Header { epoch, version, runs, latest, removed, homes } = header;
         let latest = latest.into_iter().collect();
-        let mut directory = Directory { epoch, version, latest, homes, ..Directory::default() };
+        let mut directory =
+            Directory { epoch, version, latest, removed, homes, ..Directory::default() };
         for (id, run) in runs {
             let run = Run { connections: 0, topics: Topics::default(), ..run };
             if directory.runs.insert(id, run).is_some() {

@@ -12,12 +12,12 @@ use crate::cluster::liveness::BootTime;
 use crate::cluster::update_batcher::{Change, ChangeNumber};
 use crate::cluster::zones::Zones;
 use crate::delivery::handle::Handle;
+use crate::delivery::watches::request::WatchRequest;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::NodeRun;
 use crate::message::command::{AudienceRequest, ConnectionRequest};
 use crate::message::history::{Gap, Rule};
-use crate::message::member_view::MemberEvent;
-use crate::message::outcome::{Answered, DeliverError, Reached};
+use crate::message::outcome::{Answered, DeliverError, Outcome, Reached};
 use crate::message::publication::PublicationId;
 use crate::message::topic::Topic;
 use crate::session::Accepted;
@@ -120,6 +120,15 @@ pub trait Host: Sized + Send + Sync + 'static {
         then: impl Then<Result<Bytes, Lost>>,
     );
 
+    /// Carries a request to [`Watches::on_request`](super::watches::Watches::on_request). Without an answer, the outcome is unknown.
+    fn send_watch_request(
+        &self,
+        to: NodeRun,
+        request: &WatchRequest,
+        timeout: Duration,
+        then: impl Then<Outcome>,
+    );
+
     /// Whether the process of a run answers, however busy it is.
     fn probe(&self, run: NodeRun, timeout: Duration, then: impl Then<bool>);
 
@@ -165,13 +174,6 @@ pub trait Host: Sized + Send + Sync + 'static {
     fn on_fan_out(&self, _request: &AudienceRequest) -> Option<BoxThen<Reached>> {
         None
     }
-
-    /// Whether any topic is watched.
-    fn is_watched(&self) -> bool {
-        false
-    }
-
-    fn on_member(&self, _topic: &Topic, _event: impl FnOnce() -> MemberEvent) {}
 
     /// An open connection has joined or left a group.
     fn on_group(&self, _handle: &Arc<Handle<Self>>, _group: &str, _has_joined: bool) {}

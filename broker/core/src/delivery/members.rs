@@ -17,6 +17,7 @@ use crate::cluster::update_batcher::{Change, ChangeNumber};
 use crate::delivery::Delivery;
 use crate::delivery::handle::Handle;
 use crate::delivery::host::{Host, Then};
+use crate::delivery::watches::feeds::Feeds;
 use crate::ids::{ConnectionId, NodeRun};
 use crate::message::group_state::{Texts, TooLong};
 use crate::message::history::Replay;
@@ -28,6 +29,7 @@ const SHARDS: usize = 64;
 
 pub struct Members<H: Host> {
     host: Arc<H>,
+    pub(super) feeds: Feeds,
     shards: [RwLock<Shard<H>>; SHARDS],
     /// Topics that were not announced yet. Each join that waits for its commit takes all up to its own.
     added: Mutex<Vec<(NodeRun, ChangeNumber, TopicId)>>,
@@ -68,7 +70,7 @@ pub enum StateError {
 impl<H: Host> Members<H> {
     pub(super) fn new(host: &Arc<H>) -> Members<H> {
         let shards = std::array::from_fn(|_| RwLock::default());
-        Members { host: host.clone(), shards, added: Mutex::default() }
+        Members { host: host.clone(), feeds: Feeds::default(), shards, added: Mutex::default() }
     }
 
     /// Joins as many as possible.
@@ -120,7 +122,7 @@ impl<H: Host> Members<H> {
                 None => same_id.topics.push_mut((topic, IndexSet::new())),
             };
         if connections.replace(ById(handle.clone())).is_none() && is_visible {
-            self.host.on_member(topic, || MemberEvent::Joined(member(handle, topic)));
+            self.feeds.on_member(topic, || MemberEvent::Joined(member(handle, topic)));
             if let Audience::Group(group) = &topic.audience {
                 self.host.on_group(handle, group, true);
             }
@@ -145,7 +147,7 @@ impl<H: Host> Members<H> {
         connections.swap_remove(&id);
         let (is_visible, is_over) = handle.read(|own| (own.profile.is_visible, own.is_over()));
         if is_visible {
-            self.host.on_member(&topic, || MemberEvent::Left(member(handle, &topic)));
+            self.feeds.on_member(&topic, || MemberEvent::Left(member(handle, &topic)));
         }
         handle.with(|session, _| session.profile.leave(&topic.audience));
         // The end of a connection says that it has left all groups.
@@ -182,22 +184,38 @@ impl<H: Host> Members<H> {
             let states = &mut client.ok_or(StateError::NotMember)?.group_states;
             states.set(now_ms, group, texts).map_err(|TooLong| StateError::TooLong)
         })?;
-        self.host.on_member(&topic, || MemberEvent::Changed(member(handle, &topic)));
+        if handle.read(|session| session.profile.is_visible) {
+            self.feeds.on_member(&topic, || MemberEvent::Changed(member(handle, &topic)));
+        }
         Ok(())
     }
 
     /// From now on, watchers see the connection.
     pub fn show(&self, handle: &Arc<Handle<H>>) {
         handle.with(|session, _| session.profile.is_visible = true);
-        if !self.host.is_watched() {
+        if self.feeds.is_empty() {
             return;
         }
         for audience in handle.read(|session| session.profile.audiences(&handle.info)) {
             let topic = handle.topic(audience);
             let shard = self.shard(topic.id()).read();
             if find(&shard, &topic).is_some_and(|all| all.contains(&handle.info.connection)) {
-                self.host.on_member(&topic, || MemberEvent::Joined(member(handle, &topic)));
+                self.feeds.on_member(&topic, || MemberEvent::Joined(member(handle, &topic)));
             }
+        }
+    }
+
+    /// The connection continues at another node. For watchers, it stays in its groups.
+    pub(super) fn on_moved(&self, handle: &Arc<Handle<H>>) {
+        let audiences = handle.with(|session, _| {
+            let was_visible = std::mem::take(&mut session.profile.is_visible);
+            let is_watched = was_visible && !self.feeds.is_empty();
+            is_watched.then(|| session.profile.audiences(&handle.info))
+        });
+        for audience in audiences.into_iter().flatten() {
+            let topic = handle.topic(audience);
+            let _unchanged = self.shard(topic.id()).read();
+            self.feeds.on_moved(&topic, handle.info.connection);
         }
     }
 

@@ -30,6 +30,7 @@ mod standby_audit;
 mod standbys;
 pub mod stored_user;
 mod tally;
+pub mod watches;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -168,8 +169,7 @@ impl<H: Host> Delivery<H> {
         let (delivery, own) = (self.clone(), handle.clone());
         let remove = Box::new(move |ended: Answered| {
             if ended.is_err() {
-                // For watchers, it stays in its groups.
-                own.with(|session, _| session.profile.is_visible = false);
+                delivery.members.on_moved(&own);
                 delivery.copies.on_passed_on(own.read(Session::takeover));
             }
             delivery.members.leave_all(&own);

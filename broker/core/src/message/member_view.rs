@@ -1,23 +1,30 @@
 //! The members of a topic on all nodes, as a node that watches the topic knows them.
 //!
-//! Each node first sends a list of its members, in one or more updates, and then every change. It numbers the updates,
+//! Each run first sends a list of its members, in one or more updates, and then every change. It numbers the updates,
 //! because it repeats an update whose outcome is unknown.
+//!
+//! A run *claims* the members that it has sent. The updates of different runs have no order, and a former owner may not know yet
+//! that a connection has moved. So the view keeps all claims, and the directory decides between them.
 //!
 //! Invariants:
 //!
 //! * A connection joins before it changes or leaves, and leaves before it joins again.
 //! * A connection that moves to another node neither leaves nor joins.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use smallvec::SmallVec;
 
 use crate::ids::{ConnectionId, NodeRun};
 use crate::message::group_state::GroupState;
 
 /// Limit for the members that are sent together, unless there is only one.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
+/// How long a member stays although the run that has it, according to the directory, has not sent it.
+const MOVE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
@@ -45,12 +52,50 @@ pub struct MemberUpdate {
     /// Whether the list is complete after this update.
     pub is_complete: bool,
     pub events: Vec<MemberEvent>,
+    /// Members that have moved to another node, after these events.
+    pub moved: BTreeSet<ConnectionId>,
 }
 
 #[derive(Debug, Default)]
 pub struct MemberView {
-    members: BTreeMap<ConnectionId, (NodeRun, Member)>,
+    connections: BTreeMap<ConnectionId, Claimed>,
+    /// Connections whose claims the directory has not confirmed, or that have several or none.
+    doubts: BTreeMap<ConnectionId, Doubt>,
     sources: BTreeMap<NodeRun, Source>,
+}
+
+/// The knowledge of the watching node.
+#[derive(Clone, Copy)]
+pub struct Facts<'f> {
+    pub now: Instant,
+    /// The replica has everything that was committed before this time.
+    pub synchronized_at: Instant,
+    /// The run that has a connection, according to the replica.
+    pub holder: &'f dyn Fn(ConnectionId) -> Option<NodeRun>,
+}
+
+#[derive(Debug, Default)]
+struct Claimed {
+    /// In the order of their arrival.
+    claims: SmallVec<[(NodeRun, Member); 1]>,
+    shown: Option<Member>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Doubt {
+    /// A replica that was synchronized after this time is right.
+    until: Instant,
+    cause: Cause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// A run has sent it, or has said that it has moved. The replica may not know of that yet.
+    Moved,
+    /// Its run has ended, or no longer lists it. It stays while the directory names a run for it.
+    Missing,
+    /// A run has said so. Only a claim of the connection's holder counts.
+    Left,
 }
 
 #[derive(Debug, Default)]
@@ -95,62 +140,42 @@ pub fn batch_size<'m>(members: impl IntoIterator<Item = &'m Member>) -> usize {
 
 impl MemberView {
     /// Returns the events that change the members.
-    pub fn on_update(&mut self, run: NodeRun, update: MemberUpdate) -> Vec<MemberEvent> {
-        let source = self.sources.entry(run).or_default();
-        if update.number <= source.number {
-            return Vec::new();
-        }
-        source.number = update.number;
-        if update.begins {
-            let own = self.members.iter().filter(|(_, (owner, _))| *owner == run);
-            source.unconfirmed = own.map(|(connection, _)| *connection).collect();
-        }
+    pub fn on_update(
+        &mut self,
+        facts: Facts<'_>,
+        run: NodeRun,
+        update: MemberUpdate,
+    ) -> Vec<MemberEvent> {
+        let mut source = self.sources.remove(&run).unwrap_or_default();
         let mut effective = Vec::new();
-        for event in update.events {
-            source.unconfirmed.remove(&event.member().connection);
-            effective.extend(match event {
-                MemberEvent::Joined(member) | MemberEvent::Changed(member) => {
-                    match self.members.insert(member.connection, (run, member.clone())) {
-                        None => Some(MemberEvent::Joined(member)),
-                        Some((_, before)) => {
-                            (before.state != member.state).then_some(MemberEvent::Changed(member))
-                        }
-                    }
-                }
-                MemberEvent::Left(member) => match self.members.entry(member.connection) {
-                    Entry::Occupied(known) if known.get().0 == run => {
-                        Some(MemberEvent::Left(known.remove().1))
-                    }
-                    Entry::Occupied(_) | Entry::Vacant(_) => None,
-                },
-            });
+        if update.number > source.number {
+            effective = self.apply(facts, (run, &mut source), update);
         }
-        if update.is_complete {
-            source.is_complete = true;
-            let unconfirmed = mem::take(&mut source.unconfirmed);
-            let is_over = |connection: &ConnectionId, owner: NodeRun| {
-                owner == run && unconfirmed.contains(connection)
-            };
-            let left =
-                self.members.extract_if(.., |connection, (owner, _)| is_over(connection, *owner));
-            effective.extend(left.map(|(_, (_, member))| MemberEvent::Left(member)));
-        }
+        self.sources.insert(run, source);
         effective
     }
 
-    /// The members of this run leave, except those that may continue at another node. The run stays among
-    /// [`MemberView::runs`] until a later call finds none of them: their new nodes have sent them, or they have ended.
-    pub fn on_run_ended(
-        &mut self,
-        run: NodeRun,
-        continues: impl Fn(ConnectionId) -> bool,
-    ) -> Vec<MemberEvent> {
-        let ended = self.members.extract_if(.., |id, (owner, _)| *owner == run && !continues(*id));
-        let left = ended.map(|(_, (_, member))| MemberEvent::Left(member)).collect();
-        if !self.members.values().any(|(owner, _)| *owner == run) {
-            self.sources.remove(&run);
-        }
-        left
+    /// All runs number their updates from 1 again, and begin with a list. The members stay until then.
+    pub fn on_restart(&mut self) {
+        self.sources.values_mut().for_each(|source| source.number = 0);
+    }
+
+    /// The members of this run leave, except those that may continue at another node.
+    pub fn on_run_ended(&mut self, facts: Facts<'_>, run: NodeRun) -> Vec<MemberEvent> {
+        self.sources.remove(&run);
+        let claimed = self.claimed_by(run).into_iter();
+        claimed.filter_map(|id| self.withdraw(facts, (run, id), Cause::Missing)).collect()
+    }
+
+    /// Call this regularly. The directory may have decided about more members.
+    pub fn review(&mut self, facts: Facts<'_>) -> Vec<MemberEvent> {
+        let ids: Vec<_> = self.doubts.keys().copied().collect();
+        ids.into_iter().filter_map(|id| self.settle(facts, id)).collect()
+    }
+
+    /// Whether a decision waits for a synchronization of the replica.
+    pub fn needs_synchronization(&self, facts: Facts<'_>) -> bool {
+        self.doubts.values().any(|doubt| (facts.synchronized_at..facts.now).contains(&doubt.until))
     }
 
     /// Whether the members of this run are known.
@@ -165,7 +190,113 @@ impl MemberView {
 
     /// In the order of their connection IDs.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
-        self.members.values().map(|(_, member)| member)
+        self.connections.values().filter_map(|claimed| claimed.shown.as_ref())
+    }
+
+    fn apply(
+        &mut self,
+        facts: Facts<'_>,
+        (run, source): (NodeRun, &mut Source),
+        update: MemberUpdate,
+    ) -> Vec<MemberEvent> {
+        source.number = update.number;
+        if update.begins {
+            source.unconfirmed = self.claimed_by(run);
+        }
+        let mut effective = Vec::new();
+        for event in update.events {
+            source.unconfirmed.remove(&event.member().connection);
+            effective.extend(match event {
+                MemberEvent::Joined(member) | MemberEvent::Changed(member) => {
+                    self.claim(facts, run, member)
+                }
+                MemberEvent::Left(member) => {
+                    self.withdraw(facts, (run, member.connection), Cause::Left)
+                }
+            });
+        }
+        for id in update.moved {
+            effective.extend(self.withdraw(facts, (run, id), Cause::Moved));
+        }
+        if update.is_complete {
+            source.is_complete = true;
+            for id in mem::take(&mut source.unconfirmed) {
+                let is_here = (facts.holder)(id) == Some(run);
+                let cause = if is_here { Cause::Left } else { Cause::Missing };
+                effective.extend(self.withdraw(facts, (run, id), cause));
+            }
+        }
+        effective
+    }
+
+    fn claimed_by(&self, run: NodeRun) -> BTreeSet<ConnectionId> {
+        let claimed = self.connections.iter().filter(|(_, claimed)| claimed.by(run).is_some());
+        claimed.map(|(id, _)| *id).collect()
+    }
+
+    fn claim(&mut self, facts: Facts<'_>, run: NodeRun, member: Member) -> Option<MemberEvent> {
+        let id = member.connection;
+        let claims = &mut self.connections.entry(id).or_default().claims;
+        claims.retain(|(other, _)| *other != run);
+        claims.push((run, member));
+        self.doubts.insert(id, Doubt::new(facts.now, Cause::Moved));
+        self.settle(facts, id)
+    }
+
+    fn withdraw(
+        &mut self,
+        facts: Facts<'_>,
+        (run, id): (NodeRun, ConnectionId),
+        cause: Cause,
+    ) -> Option<MemberEvent> {
+        let claims = &mut self.connections.get_mut(&id)?.claims;
+        claims.remove(claims.iter().position(|(other, _)| *other == run)?);
+        self.doubts.insert(id, Doubt::new(facts.now, cause));
+        self.settle(facts, id)
+    }
+
+    /// Decides whether a connection in doubt is shown, and as which run has sent it.
+    fn settle(&mut self, facts: Facts<'_>, id: ConnectionId) -> Option<MemberEvent> {
+        let (claimed, doubt) = (self.connections.get_mut(&id)?, *self.doubts.get(&id)?);
+        let (holder, is_late) = ((facts.holder)(id), doubt.until < facts.synchronized_at);
+        let confirmed = holder.and_then(|holder| claimed.by(holder));
+        let last = claimed.claims.last().map(|(_, member)| member);
+        let is_presumed = match doubt.cause {
+            Cause::Moved => !is_late,
+            Cause::Missing => !is_late && holder.is_some(),
+            Cause::Left => false,
+        };
+        let shown = confirmed.or(last.or(claimed.shown.as_ref()).filter(|_| is_presumed)).cloned();
+        if confirmed.is_some()
+            && claimed.claims.len() == 1
+            && (is_late || doubt.cause != Cause::Left)
+        {
+            self.doubts.remove(&id);
+        }
+        let before = mem::replace(&mut claimed.shown, shown.clone());
+        if shown.is_none() && claimed.claims.is_empty() {
+            self.connections.remove(&id);
+            self.doubts.remove(&id);
+        }
+        match (before, shown) {
+            (None, shown) => shown.map(MemberEvent::Joined),
+            (Some(before), None) => Some(MemberEvent::Left(before)),
+            (Some(before), Some(shown)) => {
+                (before.state != shown.state).then_some(MemberEvent::Changed(shown))
+            }
+        }
+    }
+}
+
+impl Claimed {
+    fn by(&self, run: NodeRun) -> Option<&Member> {
+        self.claims.iter().find(|(other, _)| *other == run).map(|(_, member)| member)
+    }
+}
+
+impl Doubt {
+    fn new(now: Instant, cause: Cause) -> Doubt {
+        Doubt { until: if cause == Cause::Left { now } else { now + MOVE_MAX }, cause }
     }
 }
 
@@ -178,25 +309,27 @@ mod tests {
 
     #[test]
     fn a_connection_that_moves_stays_a_member() {
-        let mut view = MemberView::default();
+        let mut view = Watcher::new();
         assert_eq!(view.on_update(run(0), list(1, &[1])), [joined(1)]);
-        assert!(view.is_complete(run(0)) && !view.is_complete(run(1)));
+        assert!(view.view.is_complete(run(0)) && !view.view.is_complete(run(1)));
+        view.holder = Some(run(1));
         assert_eq!(view.on_update(run(1), list(1, &[1, 2])), [joined(2)]);
         assert_eq!(view.on_update(run(0), change(2, left(1))), []);
-        assert_eq!(view.on_run_ended(run(0), |_| false), []);
-        assert_eq!(view.on_run_ended(run(1), |_| false), [left(1), left(2)]);
+        assert_eq!(view.on_run_ended(run(0)), []);
+        view.holder = None;
+        assert_eq!(view.on_run_ended(run(1)), [left(1), left(2)]);
     }
 
     #[test]
     fn a_new_list_replaces_the_members_of_its_run() {
-        let mut view = MemberView::default();
+        let mut view = Watcher::new();
         view.on_update(run(0), list(1, &[1, 2]));
         view.on_update(run(1), list(1, &[3]));
         let begins = MemberUpdate { is_complete: false, ..list(2, &[2]) };
         assert_eq!(view.on_update(run(0), begins), []);
         let rest = MemberUpdate { begins: false, ..list(3, &[4]) };
         assert_eq!(view.on_update(run(0), rest), [joined(4), left(1)]);
-        let members: Vec<_> = view.members().cloned().map(MemberEvent::Joined).collect();
+        let members: Vec<_> = view.view.members().cloned().map(MemberEvent::Joined).collect();
         assert_eq!(members, [joined(2), joined(3), joined(4)]);
     }
 
@@ -204,13 +337,48 @@ mod tests {
     fn a_member_changes_if_its_state_does() {
         let state = Some(Arc::new(GroupState { texts: None, updated_at_ms: 1 }));
         let with_state = || member(1, state.clone());
-        let mut view = MemberView::default();
+        let mut view = Watcher::new();
         view.on_update(run(0), list(1, &[1]));
         let news = change(2, MemberEvent::Changed(with_state()));
         assert_eq!(view.on_update(run(0), news), [MemberEvent::Changed(with_state())]);
         let repeated = change(3, MemberEvent::Joined(with_state()));
         assert_eq!(view.on_update(run(0), repeated), []);
-        assert_eq!(view.on_run_ended(run(0), |_| false), [MemberEvent::Left(with_state())]);
+        view.holder = None;
+        assert_eq!(view.on_run_ended(run(0)), [MemberEvent::Left(with_state())]);
+    }
+
+    #[test]
+    fn feeds_count_from_one_again_after_a_restart() {
+        let mut view = Watcher::new();
+        view.on_update(run(0), list(7, &[1, 2]));
+        view.view.on_restart();
+        assert_eq!(view.on_update(run(0), list(1, &[2, 3])), [joined(3), left(1)]);
+    }
+
+    #[test]
+    fn a_member_that_has_moved_leaves_if_its_new_node_does_not_send_it() {
+        let mut view = Watcher::new();
+        view.on_update(run(0), list(1, &[1, 2]));
+        let moved = [id_of(1), id_of(2)].into();
+        let update = MemberUpdate { number: 2, moved, ..MemberUpdate::default() };
+        assert_eq!(view.on_update(run(0), update), []);
+        view.holder = Some(run(1));
+        assert_eq!(view.on_update(run(1), list(1, &[2])), []);
+        assert_eq!(view.review_after(MOVE_MAX / 2), []);
+        assert_eq!(view.review_after(MOVE_MAX), [left(1)]);
+        assert!(view.view.doubts.is_empty());
+    }
+
+    #[test]
+    fn the_claim_of_a_former_owner_does_not_keep_a_member() {
+        let mut view = Watcher::new();
+        view.on_update(run(1), list(1, &[1]));
+        assert_eq!(view.on_update(run(0), list(1, &[1])), []);
+        assert_eq!(view.on_update(run(1), change(2, left(1))), [], "the replica is behind");
+        view.holder = Some(run(1));
+        assert_eq!(view.review_after(Duration::from_millis(1)), [left(1)]);
+        assert_eq!(view.on_run_ended(run(0)), []);
+        assert!(view.view.connections.is_empty() && view.view.doubts.is_empty());
     }
 
     proptest! {
@@ -219,7 +387,7 @@ mod tests {
         fn connections_join_and_leave_in_turn(
             changes in proptest::collection::vec((0..4_u8, any::<bool>(), 1..3_usize), 0..50)
         ) {
-            let mut view = MemberView::default();
+            let mut view = Watcher::new();
             let (mut truth, mut watched) = (BTreeSet::new(), BTreeSet::new());
             for (number, (id, joins, times)) in changes.into_iter().enumerate() {
                 let event = if joins { joined(id) } else { left(id) };
@@ -242,9 +410,40 @@ mod tests {
         }
     }
 
+    /// A view whose replica names one run for all connections.
+    struct Watcher {
+        view: MemberView,
+        now: Instant,
+        holder: Option<NodeRun>,
+    }
+
+    impl Watcher {
+        fn new() -> Watcher {
+            Watcher { view: MemberView::default(), now: Instant::now(), holder: Some(run(0)) }
+        }
+
+        fn on_update(&mut self, run: NodeRun, update: MemberUpdate) -> Vec<MemberEvent> {
+            self.with(|view, facts| view.on_update(facts, run, update))
+        }
+
+        fn on_run_ended(&mut self, run: NodeRun) -> Vec<MemberEvent> {
+            self.with(|view, facts| view.on_run_ended(facts, run))
+        }
+
+        fn review_after(&mut self, time: Duration) -> Vec<MemberEvent> {
+            self.now += time;
+            self.with(MemberView::review)
+        }
+
+        fn with<T>(&mut self, call: impl FnOnce(&mut MemberView, Facts<'_>) -> T) -> T {
+            let (now, holder) = (self.now, self.holder);
+            call(&mut self.view, Facts { now, synchronized_at: now, holder: &|_| holder })
+        }
+    }
+
     fn list(number: u64, ids: &[u8]) -> MemberUpdate {
         let events = ids.iter().copied().map(joined).collect();
-        MemberUpdate { number, begins: true, is_complete: true, events }
+        MemberUpdate { number, begins: true, is_complete: true, events, moved: BTreeSet::new() }
     }
 
     fn change(number: u64, event: MemberEvent) -> MemberUpdate {

@@ -17,6 +17,9 @@ pub enum Notice<'n> {
     Reset { position: Position, reason: Gap },
     /// The first users by name that are members, and the number of all.
     Online { users: &'n [Arc<str>], count: usize },
+    /// This node cannot watch one more group. `Online` follows once it can.
+    #[serde(rename = "online_unknown")]
+    OnlineUnknown,
 }
 
 #[derive(Serialize)]
@@ -35,6 +38,7 @@ impl Notice<'_> {
             Notice::Joined { position, .. } => ("joined", Some(position)),
             Notice::Reset { position, .. } => ("reset", Some(position)),
             Notice::Online { .. } => ("online", None),
+            Notice::OnlineUnknown => ("online_unknown", None),
         };
         let group = if let Audience::Group(group) = audience { Some(&**group) } else { None };
         // Texts and numbers can always be serialized.

@@ -136,6 +136,10 @@ impl World {
         }
     }
 
+    pub(crate) fn count_members(&mut self, audience: Audience) {
+        self.begin(Target::Many(audience), What::Count);
+    }
+
     fn begin(&mut self, target: Target, what: What) {
         let (id, mut clients) = (self.calls.len(), Vec::new());
         for (connection, client) in &mut self.clients {
@@ -268,7 +272,7 @@ impl World {
                         .into_iter()
                         .for_each(|at| call.assert_in_time(*connection, *at));
                 }
-                What::Count => members += u64::from(living.contains(connection)),
+                What::Count => members += u64::from(has_stayed && living.contains(connection)),
                 _ if reached.rejected > 0 => (),
                 What::Join(group) => _ = client.groups.insert(group.clone(), true),
                 What::Remove(group) if self.joined.contains(&(*connection, group.clone())) => {
@@ -284,5 +288,24 @@ impl World {
             }
         }
         assert!(reached.accepted >= members, "{reached:?} misses members of {call:?}");
+        self.follow_up(id);
+    }
+
+    /// Makes the calls that are most likely to fail directly after a success.
+    fn follow_up(&mut self, id: CallId) {
+        match &self.calls[id].what {
+            _ if self.calm => (),
+            // The publisher's replica may not have the group yet.
+            What::Join(group) => {
+                let what =
+                    What::Send { progress: Progress::Accepted, expires: false, has_key: false };
+                self.begin(Target::Many(Audience::Group(group.clone())), what);
+            }
+            // The answer was lost. Members may have moved since the first attempt.
+            What::Send { .. } if self.calls[id].audience().is_some() && self.chance.one_in(4) => {
+                self.repeat(id);
+            }
+            _ => (),
+        }
     }
 }

@@ -85,7 +85,11 @@ impl World {
         let ids: Vec<_> = process.connections.keys().copied().collect();
         let run = process.may_act(boot).filter(|_| !process.is_closing() && has_room);
         let effects = if let Some(run) = run.filter(|_| self.chance.one_in(10)) {
-            let id = ConnectionId::from_random(self.chance.bits());
+            // Publishes do not wait for a silent node if all its connections have standbys.
+            let is_wanted =
+                |id: &_| !self.is_gentle || self.peace > 2 || Kind::of(*id) == Kind::TwoCopies;
+            let mut ids = std::iter::repeat_with(|| ConnectionId::from_random(self.chance.bits()));
+            let id = ids.find(is_wanted).expect("they never end");
             process.open(id, run, Handshake::of(id))
         } else if let Some(id) = self.chance.pick(&ids).filter(|_| self.chance.one_in(20)) {
             let goodbye = CloseFrame { code: 1000, reason: "".into() };

@@ -21,6 +21,16 @@ pub(crate) enum Happened {
     Removed,
     /// A node learned that it is no longer a member.
     Outside,
+    /// A process was admitted again after its node was dismissed for its absence.
+    Readmitted,
+    /// A watch has shown that a member has left.
+    SeenLeaving,
+    /// A watch was right at the end, although its node was evicted meanwhile.
+    WatchOutlivedRun,
+    /// A connection has moved twice during one call for its group.
+    MovedTwice,
+    /// The home of a history has crashed before it sent the last message to the readers.
+    LastMessageHeld,
     /// A node was drained completely: it left no `$disconnect` calls to other nodes.
     Drained,
     /// A node left before it had finished.
@@ -89,6 +99,11 @@ impl Coverage {
         Happened::DiskLost,
         Happened::Removed,
         Happened::Outside,
+        Happened::Readmitted,
+        Happened::SeenLeaving,
+        Happened::WatchOutlivedRun,
+        Happened::MovedTwice,
+        Happened::LastMessageHeld,
         Happened::Drained,
         Happened::DrainedInPart,
         Happened::LeaderDrained,

@@ -141,6 +141,7 @@ fn answer(node: &Arc<Delivery>, to: NodeRun, question: Question, slot: Arc<Mutex
             node.on_question(to, question, move |own| send(Answer::Encoded(own)));
         }
         Question::Probe => send(Answer::Probe),
+        Question::Watch(request) => send(Answer::Watch(node.host.on_watch_request(to, request))),
         Question::Flush(asker) => node.on_flush(asker, move |is_done| send(Answer::Flush(is_done))),
     }
 }

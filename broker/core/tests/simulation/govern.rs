@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use posthorn_core::cluster::admission::{Admission, Asked, Candidate};
-use posthorn_core::cluster::directory::Command;
+use posthorn_core::cluster::directory::{Command, VERSION_3};
 use posthorn_core::cluster::group::{Following, Group};
 use posthorn_core::cluster::liveness::{BootTime, FailureDetector};
 use posthorn_core::cluster::membership::{Membership, Rules, Step};
@@ -125,11 +125,20 @@ impl World {
         leader.membership.on_seen(boot, &group);
         let replica = &self.machines[leader.machine].process.as_ref()?.state.clone();
         let replica = &replica.lock().replica.clone();
-        match leader
-            .membership
-            .admit(candidate, &group, replica)
-            .expect("the candidate can become a member")
-        {
+        let asked = leader.membership.admit(candidate, &group, replica);
+        let asked = asked.expect("the candidate can become a member");
+        let has_returned = candidate.was_member && !group.members.contains_key(&candidate.disk);
+        if let Some(is_removed) = self.dismissals.get(&candidate.node).filter(|_| has_returned) {
+            let ends = asked == Asked::Answered(Admission::Outside);
+            assert_eq!(
+                ends, *is_removed,
+                "only a removal ends a node: {asked:?} for {candidate:?}"
+            );
+            if matches!(asked, Asked::Admit { .. }) {
+                self.coverage.count(Happened::Readmitted);
+            }
+        }
+        match asked {
             Asked::Answered(admission) => Some(admission),
             Asked::Admit { stale } => {
                 for disk in stale {
@@ -233,6 +242,7 @@ impl World {
         let reached = self.reached();
         if let Step::Dismiss(learner) = step {
             assert!(!self.raft.voters.iter().flatten().any(|voter| *voter == learner));
+            self.record_cause(step, &group, self.raft.members[&learner]);
             let node = self.raft.members.remove(&learner);
             let is_gone = !self.raft.members.values().any(|other| Some(*other) == node);
             if let (Some(node), true, Some(leader)) = (node, is_gone, &mut self.leader) {
@@ -251,6 +261,25 @@ impl World {
             if let Some(leader) = &mut self.leader {
                 leader.settles_at = Some(settles_at);
             }
+        }
+    }
+
+    /// The leader continues once it has applied its own command.
+    fn record_cause(&mut self, step: Step, group: &Group, node: NodeId) {
+        let Some(leader) = &self.leader else { return };
+        let (index, life, disk) = (leader.machine, leader.life, leader.disk);
+        let Some(process) = &self.machines[index].process else { return };
+        let state = process.state.lock();
+        if state.replica.version() >= VERSION_3 {
+            self.dismissals.insert(node, leader.membership.is_leaving(node));
+        }
+        let Some(cause) = leader.membership.cause_of(step, group, &state.replica) else { return };
+        drop(state);
+        self.commit(cause);
+        let (length, truth) = (self.raft.log.len(), self.truth.clone());
+        self.raft.disks.insert(disk, length);
+        if let Some(process) = self.process(index, life) {
+            (process.state.lock().replica, process.applied) = (truth, length);
         }
     }
 

@@ -13,11 +13,12 @@ use posthorn_core::cluster::zones::Zones;
 use posthorn_core::delivery::host::{
     BoxThen, Host, Known, Lost, Report, Responder, Spread, Standing, Then,
 };
+use posthorn_core::delivery::watches::request::WatchRequest;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::{NodeId, NodeRun};
 use posthorn_core::message::command::ConnectionRequest;
 use posthorn_core::message::history::Rule;
-use posthorn_core::message::outcome::{Answered, DeliverError, Reached};
+use posthorn_core::message::outcome::{Answered, DeliverError, Outcome, Reached};
 use posthorn_core::message::topic::Topic;
 use posthorn_core::session::budget::Sum;
 use posthorn_core::session::protocol::Protocol;
@@ -25,6 +26,7 @@ use posthorn_core::session::record::{Numbered, Record, Refused};
 
 pub(crate) type Delivery = posthorn_core::delivery::Delivery<SimulatedHost>;
 pub(crate) type Handle = posthorn_core::delivery::handle::Handle<SimulatedHost>;
+pub(crate) type Watches = posthorn_core::delivery::watches::Watches<SimulatedHost>;
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// The state is gone after a crash.
@@ -35,6 +37,7 @@ pub(crate) struct State {
     pub(crate) boot: BootTime,
     pub(crate) standing: Standing,
     pub(crate) replica: Directory,
+    pub(crate) watches: Weak<Watches>,
     pub(crate) batcher: UpdateBatcher,
     pub(crate) accepts_copies: bool,
     /// By when they are due, in the order of the calls.
@@ -69,6 +72,7 @@ pub(crate) enum Question {
     Spread(Spread),
     Records(NodeRun, Vec<Numbered>),
     Flush(NodeRun),
+    Watch(WatchRequest),
     Encoded(bytes::Bytes),
     Probe,
 }
@@ -78,6 +82,7 @@ pub(crate) enum Answer {
     Spread(Result<Reached, DeliverError>),
     Records(Refused),
     Flush(bool),
+    Watch(Outcome),
     Encoded(bytes::Bytes),
     Probe,
 }
@@ -92,6 +97,7 @@ impl State {
             boot: BootTime(Duration::ZERO),
             standing: Standing::default(),
             replica: Directory::default(),
+            watches: Weak::new(),
             batcher: UpdateBatcher::default(),
             accepts_copies: true,
             timers: BTreeMap::new(),
@@ -121,6 +127,10 @@ impl State {
 }
 
 impl SimulatedHost {
+    pub(crate) fn on_watch_request(&self, to: NodeRun, request: WatchRequest) -> Outcome {
+        self.state(|state| state.watches.upgrade()).expect("it runs").on_request(to, request)
+    }
+
     fn state<T>(&self, call: impl FnOnce(&mut State) -> T) -> T {
         call(&mut self.0.upgrade().expect("a process that has crashed does nothing").lock())
     }
@@ -270,6 +280,20 @@ impl Host for SimulatedHost {
             Ok(Answer::Encoded(reply)) => then(Ok(reply)),
             Ok(_) => unreachable!("the answer has the kind of its question"),
             Err(lost) => then(Err(lost)),
+        });
+    }
+
+    fn send_watch_request(
+        &self,
+        to: NodeRun,
+        request: &WatchRequest,
+        timeout: Duration,
+        then: impl Then<Outcome>,
+    ) {
+        let question = Question::Watch(request.clone());
+        self.request((to, request.watch()), question, timeout, |answer| match answer {
+            Ok(Answer::Watch(outcome)) => then(outcome),
+            _ => then(Err(DeliverError::Unknown)),
         });
     }
 

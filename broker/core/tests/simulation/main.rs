@@ -7,6 +7,7 @@
 
 mod backends;
 mod chance;
+mod chase;
 mod clients;
 mod coverage;
 mod events;
@@ -17,12 +18,14 @@ mod handshakes;
 mod histories;
 mod host;
 mod idle_histories;
+mod last_message;
 mod links;
 mod network;
 mod process;
 mod promises;
 mod raft;
 mod tasks;
+mod watches;
 mod world;
 
 use std::ops::Range;

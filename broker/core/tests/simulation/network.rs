@@ -131,7 +131,10 @@ impl World {
                         Vec::new()
                     }
                     (Command::Evict { run }, _) => process.on_evicted(run).into_iter().collect(),
-                    (Command::Update { .. } | Command::Raise { .. }, _) => Vec::new(),
+                    (
+                        Command::Update { .. } | Command::Raise { .. } | Command::Dismiss { .. },
+                        _,
+                    ) => Vec::new(),
                 };
                 self.grant(to, effects);
             }
@@ -178,6 +181,7 @@ impl World {
         match command {
             Command::Join { disk, .. } => self.raft.members.contains_key(disk),
             Command::Update { .. } | Command::Evict { .. } | Command::Raise { .. } => true,
+            Command::Dismiss { .. } => false,
         }
     }
 

@@ -24,8 +24,9 @@ use posthorn_core::session::resend::ResendLimits;
 
 use crate::chance::Chance;
 use crate::coverage::Happened;
-use crate::host::{Bytes, Delivery, SimulatedHost, State};
+use crate::host::{Bytes, Delivery, SimulatedHost, State, Watches};
 use crate::tasks::Task;
+use crate::watches::Reader;
 
 pub(crate) const TIMING: Timing = Timing {
     lease_max: Duration::from_millis(2000),
@@ -66,6 +67,9 @@ pub(crate) struct Process {
     /// Connections that all publishers know of, until their tasks have noticed.
     pub(crate) registered: Arc<Mutex<Vec<ConnectionId>>>,
     paused_at: Option<BootTime>,
+    /// Before `state`, which a watch needs when it is dropped.
+    pub(crate) readers: Vec<Reader>,
+    pub(crate) watches: Arc<Watches>,
     pub(crate) state: Arc<Mutex<State>>,
     pub(crate) delivery: Arc<Delivery>,
     /// The epoch and the lease at the last review, and when that was.
@@ -158,6 +162,9 @@ impl Process {
             standby_timeout: Duration::from_millis(500),
             history_bytes_max: 1 << 20,
         };
+        let delivery = Delivery::new(host, Budget::new(BUDGET, Bytes::default()), settings);
+        let watches = Watches::new(&delivery);
+        state.lock().watches = Arc::downgrade(&watches);
         Process {
             node,
             disk,
@@ -167,8 +174,10 @@ impl Process {
             held: Arc::default(),
             registered: Arc::default(),
             paused_at: None,
+            readers: Vec::new(),
+            watches,
             state,
-            delivery: Delivery::new(host, Budget::new(BUDGET, Bytes::default()), settings),
+            delivery,
             reviewed: ((0, false), now),
             applied: 0,
             connections: BTreeMap::new(),
@@ -341,6 +350,7 @@ impl Process {
         if self.reviewed.0 != seen || self.reviewed.1 + REVIEW_INTERVAL <= now {
             self.reviewed = (seen, now);
             self.delivery.review();
+            self.watches.review();
         }
         for _ in 0..3 {
             let due = |_: &_, _: &mut _| !chance.one_in(3);

@@ -14,6 +14,7 @@ use posthorn_core::message::outcome::{DeliverError, Reached};
 
 use crate::backends::{Call, CallId};
 use crate::chance::Chance;
+use crate::chase::Chase;
 use crate::clients::Client;
 use crate::coverage::{Coverage, Happened};
 use crate::events::Events;
@@ -54,6 +55,9 @@ pub(crate) struct World {
     pub(crate) truth: Directory,
     /// Runs whose heartbeats a leader has rejected.
     pub(crate) rejected: BTreeSet<NodeRun>,
+    /// Whether an operator has asked for the last dismissal of each node, if the directory could record that.
+    pub(crate) dismissals: BTreeMap<NodeId, bool>,
+    pub(crate) chase: Option<Chase>,
     /// Packets in flight, by arrival time.
     pub(crate) network: BTreeMap<(Duration, u64), Packet>,
     pub(crate) packets: u64,
@@ -137,6 +141,8 @@ impl World {
             successor: None,
             truth: Directory::default(),
             rejected: BTreeSet::new(),
+            dismissals: BTreeMap::new(),
+            chase: None,
             network: BTreeMap::new(),
             packets: 0,
             backend: BTreeMap::new(),
@@ -182,9 +188,11 @@ impl World {
             self.step();
         }
         self.assert_linked();
+        self.crash_at_last_message();
         self.assert_settled();
         self.assert_events_answered();
         self.assert_histories_read();
+        self.assert_watches_agree();
         self.assert_visitors_connect();
         for _ in 0..RESTING_STEPS {
             // Again and again, because a connection may be moving.
@@ -225,7 +233,7 @@ impl World {
         self.deliver();
         self.govern();
         // The upgrade ends early.
-        if self.truth.version() < VERSION_3 && self.leader.is_some() && self.chance.one_in(50) {
+        if self.truth.version() < VERSION_3 && self.is_governed() && self.chance.one_in(50) {
             self.commit(Command::Raise { version: self.truth.version() + 1 });
         }
         self.operate();
@@ -240,6 +248,8 @@ impl World {
         self.turn_backends();
         self.turn_histories();
         self.turn_visitors();
+        self.turn_watches();
+        self.turn_chase();
         self.assert_promises();
     }
 
@@ -291,7 +301,7 @@ impl World {
     pub(crate) fn commit(&mut self, command: Command) -> Applied {
         let fenced = match &command {
             Command::Update { run, .. } | Command::Evict { run } => !self.truth.is_current(*run),
-            Command::Join { .. } | Command::Raise { .. } => false,
+            Command::Join { .. } | Command::Raise { .. } | Command::Dismiss { .. } => false,
         };
         let before = fenced.then(|| self.truth.clone());
         self.histories.before_commit(&self.truth, &command);

@@ -169,6 +169,9 @@ impl PeerAuthorizer {
                             "only the leader may raise the protocol version",
                         ));
                     }
+                    Some(Command::Dismiss(_)) => {
+                        return Err(refusal(MISTAKEN, "only the leader may dismiss a node"));
+                    }
                     None => None,
                 };
                 Ok(run.map(|run| NodeId(run.node)))

@@ -1,5 +1,5 @@
-//! Makes this node a member of its cluster, reports its current address, and detects that it was
-//! removed.
+//! Makes this node a member of its cluster, reports its current address, and detects that an
+//! operator has removed it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,8 +54,8 @@ impl JoinLoop {
         }
     }
 
-    /// Asks until this node is a member, and again whenever it may have been removed. Returns when
-    /// it is no longer a member.
+    /// Asks until this node is a member, and again whenever it may have been dismissed. Returns when
+    /// an operator has removed it.
     pub(crate) async fn keep(self) {
         let mut due = tokio::time::Instant::now();
         let mut is_member = false;
@@ -110,7 +110,12 @@ impl JoinLoop {
         let (raft_id, fabric_address) = (self.raft_id, self.fabric_address.clone());
         let request = AdmitRequest { raft_id, fabric_address, was_member };
         match self.proposals.leader() {
-            Ok(Leader::Here) => return self.members.admit(self.node, request).await.ok(),
+            // A leader that was dismissed while it was cut off is never told of its successor.
+            Ok(Leader::Here) => {
+                if let Ok(admission) = self.members.admit(self.node, request.clone()).await {
+                    return Some(admission);
+                }
+            }
             Ok(Leader::There(leader)) => {
                 if let Some(admission) = self.ask_leader(&leader, &request).await {
                     return Some(admission);

@@ -12,6 +12,7 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::raft::Precondition;
 use parking_lot::Mutex;
 use posthorn_core::cluster::admission::{Admission, Asked, Candidate};
+use posthorn_core::cluster::directory::Command;
 use posthorn_core::cluster::group::{Following, Group};
 use posthorn_core::cluster::membership::{Membership, RemoveError, Rules, Step};
 use posthorn_core::ids::{DiskId, NodeId};
@@ -21,7 +22,7 @@ use crate::clock::boot_now;
 use crate::config::node::{ClusterSettings, NodeSettings};
 use crate::consensus::lease::leader::Leadership;
 use crate::consensus::raft::machine::Replica;
-use crate::consensus::raft::requests::{AskError, not_leading};
+use crate::consensus::raft::requests::{AskError, commit, not_leading};
 use crate::consensus::raft::types::{LogId, Member, Raft, RaftId, StoredMembership};
 use crate::load::grid;
 use crate::telemetry::{MembershipStep, Metrics};
@@ -169,11 +170,11 @@ impl Members {
     pub(crate) async fn govern(self) {
         loop {
             grid::tick(CHECK_INTERVAL).await;
-            let Some((step, known)) = self.next_step() else {
+            let Some((step, cause, known)) = self.next_step() else {
                 self.leadership.elected().await;
                 continue;
             };
-            let taken = self.take(step, &known).await;
+            let taken = self.take(step, cause, &known).await;
             match taken {
                 Ok(()) => {
                     info!(?step, "changed the cluster's membership");
@@ -184,7 +185,8 @@ impl Members {
         }
     }
 
-    fn next_step(&self) -> Option<(Step, Arc<StoredMembership>)> {
+    /// With the command that must precede it.
+    fn next_step(&self) -> Option<(Step, Option<Command>, Arc<StoredMembership>)> {
         let Some(term) = self.leadership.begun_term() else {
             *self.governed.lock() = None;
             return None;
@@ -201,10 +203,22 @@ impl Members {
             .on_zones(self.leadership.zones().into_iter().chain([self.own.clone()]).collect());
         let nodes = group.members.values().map(|member| member.node);
         membership.on_stopping(nodes.filter(|node| self.leadership.is_leaving(*node)).collect());
-        membership.next_step(now, &group).map(|step| (step, known))
+        let step = membership.next_step(now, &group)?;
+        let cause = self.replica.read(|directory| membership.cause_of(step, &group, directory));
+        Some((step, cause, known))
     }
 
-    async fn take(&self, step: Step, known: &StoredMembership) -> Result<(), String> {
+    async fn take(
+        &self,
+        step: Step,
+        cause: Option<Command>,
+        known: &StoredMembership,
+    ) -> Result<(), String> {
+        if let Some(cause) = cause {
+            let committed = tokio::time::timeout(CHANGE_TIMEOUT, commit(&self.raft, cause.into()));
+            let committed = committed.await.map_err(|_| "timed out waiting for the commit")?;
+            committed.map_err(|error| error.to_string())?;
+        }
         let one = |disk: DiskId| BTreeSet::from([disk.0]);
         let changes = match step {
             Step::HandOver { to } => {

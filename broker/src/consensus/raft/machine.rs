@@ -278,7 +278,10 @@ fn command_of(entry: &RaftEntry) -> Option<&Command> {
 
 fn changes_of(command: &Command) -> usize {
     match command {
-        Command::Join { .. } | Command::Evict { .. } | Command::Raise { .. } => 1,
+        Command::Join { .. }
+        | Command::Evict { .. }
+        | Command::Raise { .. }
+        | Command::Dismiss { .. } => 1,
         Command::Update { update, .. } => update.len(),
     }
 }

@@ -44,6 +44,9 @@ impl Wire for Command {
                 fabric_address: fabric_address.to_string(),
             }),
             Command::Raise { version } => Kind::Raise(proto::Raise { version: *version }),
+            Command::Dismiss { node, is_removed } => {
+                Kind::Dismiss(proto::Dismiss { node: node.0, is_removed: *is_removed })
+            }
             Command::Evict { run } => Kind::Evict(proto::Evict { run: Some(run.to_message()) }),
             Command::Update { run, update } => Kind::Update(proto::Update {
                 run: Some(run.to_message()),
@@ -69,6 +72,9 @@ impl Wire for Command {
                 fabric_address: Arc::from(fabric_address),
             }),
             Kind::Raise(proto::Raise { version }) => Ok(Command::Raise { version }),
+            Kind::Dismiss(proto::Dismiss { node, is_removed }) => {
+                Ok(Command::Dismiss { node: NodeId(node), is_removed })
+            }
             Kind::Evict(proto::Evict { run }) => {
                 Ok(Command::Evict { run: required::<Command, _>("evict.run", run)? })
             }
@@ -165,18 +171,19 @@ impl Wire for Header {
     const NAME: &'static str = "DirectoryHeader";
 
     fn to_message(&self) -> proto::DirectoryHeader {
-        let Header { epoch, version, runs, latest, homes } = self;
+        let Header { epoch, version, runs, latest, removed, homes } = self;
         proto::DirectoryHeader {
             epoch: *epoch,
             version: *version,
             runs: runs.iter().map(Wire::to_message).collect(),
             latest: latest.iter().map(|(node, latest)| (node.0, *latest)).collect(),
+            removed: removed.iter().map(|node| node.0).collect(),
             homes: homes.0.iter().map(|(id, own)| (u32::from(*id), own.to_message())).collect(),
         }
     }
 
     fn from_message(message: proto::DirectoryHeader) -> Result<Header, WireError> {
-        let proto::DirectoryHeader { epoch, version, runs, latest, homes } = message;
+        let proto::DirectoryHeader { epoch, version, runs, latest, removed, homes } = message;
         let homes =
             homes.into_iter().map(|(id, own)| Ok((partition(id)?, Wire::from_message(own)?)));
         Ok(Header {
@@ -184,6 +191,7 @@ impl Wire for Header {
             version: version.max(1),
             runs: runs.into_iter().map(Wire::from_message).collect::<Result<_, _>>()?,
             latest: latest.into_iter().map(|(node, latest)| (NodeId(node), latest)).collect(),
+            removed: removed.into_iter().map(NodeId).collect(),
             homes: Homes(Arc::new(homes.collect::<Result<_, _>>()?)),
         })
     }

@@ -219,7 +219,9 @@ fn command() -> impl Strategy<Value = Command> {
         });
     let update = (run(), update).prop_map(|(run, update)| Command::Update { run, update });
     let raise = any::<u32>().prop_map(|version| Command::Raise { version });
-    prop_oneof![join, evict, update, raise]
+    let dismiss = any::<(u32, bool)>()
+        .prop_map(|(node, is_removed)| Command::Dismiss { node: NodeId(node), is_removed });
+    prop_oneof![join, evict, update, raise, dismiss]
 }
 
 fn applied() -> impl Strategy<Value = Applied> {
@@ -253,8 +255,9 @@ fn header() -> impl Strategy<Value = Header> {
         btree_map(any::<u8>(), assignment, 0..5),
     );
     parts.prop_map(|(epoch, version, runs, latest, homes)| {
+        let removed = latest.keys().step_by(2).copied().map(NodeId).collect();
         let latest = latest.into_iter().map(|(node, latest)| (NodeId(node), latest)).collect();
-        Header { epoch, version, runs, latest, homes: Homes(Arc::new(homes)) }
+        Header { epoch, version, runs, latest, removed, homes: Homes(Arc::new(homes)) }
     })
 }
 

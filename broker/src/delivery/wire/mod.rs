@@ -15,6 +15,7 @@ use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::connection::recent::IdempotencyKey;
 use posthorn_core::delivery::host::Spread;
+use posthorn_core::delivery::watches::request::{WatchRequest, Watcher};
 use posthorn_core::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_core::message::command::Change::{
     self, AddToGroups, Close, RemoveFromGroups, SetTags,
@@ -44,7 +45,6 @@ use posthorn_proto::cluster::v1::permission_command::{
 use posthorn_proto::cluster::v1::post_command::Payload;
 use prost::Message as _;
 
-use crate::delivery::feeds::{PresenceRequest, Watcher};
 use crate::delivery::trace;
 use crate::telemetry::TraceSpan;
 use records::{
@@ -55,7 +55,7 @@ use records::{
 pub enum PeerRequest {
     Connection(ConnectionRequest),
     Audience(Spread),
-    Presence(PresenceRequest),
+    Presence(WatchRequest),
     /// Changes of connections of a run, for which this node is the standby.
     Records(NodeRun, Vec<Numbered>),
     /// A run asks for everything that this node has published to it.
@@ -146,16 +146,16 @@ fn encode_topic(Topic { api, stage, audience }: &Topic) -> wire::AudienceRequest
     wire::AudienceRequest { api_id, stage, audience, ..Default::default() }
 }
 
-pub(super) fn encode_presence_request(to: NodeRun, request: &PresenceRequest) -> Bytes {
+pub(super) fn encode_watch_request(to: NodeRun, request: &WatchRequest) -> Bytes {
     let command = match request {
-        PresenceRequest::Watch { topic, watcher, ends } => WireCommand::Watch(wire::WatchCommand {
+        WatchRequest::Watch { topic, watcher, ends } => WireCommand::Watch(wire::WatchCommand {
             topic: Some(encode_topic(topic)),
             watcher: Some(encode_run(watcher.run)),
             watch: watcher.watch,
             ends: *ends,
         }),
-        PresenceRequest::Update { watch, run, update } => {
-            let MemberUpdate { number, begins, is_complete, events } = update;
+        WatchRequest::Update { watch, run, update } => {
+            let MemberUpdate { number, begins, is_complete, events, moved } = update;
             let event = |event: &MemberEvent| {
                 let member = event.member();
                 let connection_id = encode_id(Some(member.connection));
@@ -179,6 +179,7 @@ pub(super) fn encode_presence_request(to: NodeRun, request: &PresenceRequest) ->
                 begins: *begins,
                 is_complete: *is_complete,
                 events: events.iter().map(event).collect(),
+                moved: moved.iter().map(|id| encode_id(Some(*id))).collect(),
             })
         }
     };
@@ -186,18 +187,18 @@ pub(super) fn encode_presence_request(to: NodeRun, request: &PresenceRequest) ->
     wire::OwnerRequest { owner, command, ..Default::default() }.encode_to_vec().into()
 }
 
-fn decode_watch(watch: wire::WatchCommand) -> Result<PresenceRequest, Malformed> {
+fn decode_watch(watch: wire::WatchCommand) -> Result<WatchRequest, Malformed> {
     let topic = decode_audience_request(watch.topic.ok_or(Malformed)?, None)?.topic;
     let run = decode_run(watch.watcher)?;
-    Ok(PresenceRequest::Watch {
+    Ok(WatchRequest::Watch {
         topic,
         watcher: Watcher { run, watch: watch.watch },
         ends: watch.ends,
     })
 }
 
-fn decode_members(update: wire::MemberUpdate) -> Result<PresenceRequest, Malformed> {
-    let wire::MemberUpdate { watch, run, number, begins, is_complete, events } = update;
+fn decode_members(update: wire::MemberUpdate) -> Result<WatchRequest, Malformed> {
+    let wire::MemberUpdate { watch, run, number, begins, is_complete, events, moved } = update;
     let event = |wire::MemberEvent { member, has_left, state }| {
         let wire::Member { connection_id, user_id } = member.ok_or(Malformed)?;
         let connection = ConnectionId::try_from(&*connection_id).map_err(|_| Malformed)?;
@@ -208,8 +209,10 @@ fn decode_members(update: wire::MemberUpdate) -> Result<PresenceRequest, Malform
         Ok(if has_left { MemberEvent::Left(member) } else { MemberEvent::Joined(member) })
     };
     let events = events.into_iter().map(event).collect::<Result<_, _>>()?;
-    let update = MemberUpdate { number, begins, is_complete, events };
-    Ok(PresenceRequest::Update { watch, run: decode_run(run)?, update })
+    let moved = moved.iter().map(|id| ConnectionId::try_from(&**id).map_err(|_| Malformed));
+    let moved = moved.collect::<Result<_, _>>()?;
+    let update = MemberUpdate { number, begins, is_complete, events, moved };
+    Ok(WatchRequest::Update { watch, run: decode_run(run)?, update })
 }
 
 fn encode_run(run: NodeRun) -> wire::NodeRun {

@@ -4,6 +4,7 @@ mod events;
 mod failures;
 mod histories;
 mod joins;
+mod presence;
 mod streams;
 
 use posthorn_chaos::client::Client;

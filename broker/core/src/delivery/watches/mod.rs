@@ -1,0 +1,277 @@
+//! Shows which connections belong to a topic, on all nodes: first all of them, then every change.
+//!
+//! ```text
+//! members ──> feed ── numbered updates ──> subscription ──> reader
+//! (each run)                               (the watching node)
+//! ```
+//!
+//! * The first list includes every connection that joined before the watch began: the replica is synchronized first, and then
+//!   names every run that can have such connections.
+//! * When a run is evicted, its members have left, except those that a standby continues.
+//! * A feed ends with either of its two runs, or when the watching node says so or no longer knows the watch.
+
+pub(super) mod feeds;
+pub mod request;
+mod subscription;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::delivery::Delivery;
+use crate::delivery::host::{Host, Known, Then};
+use crate::delivery::watches::feeds::{Feed, Feeds};
+use crate::delivery::watches::request::{WatchRequest, Watcher};
+use crate::delivery::watches::subscription::Subscription;
+pub use crate::delivery::watches::subscription::{MemberNews, Unread};
+use crate::ids::NodeRun;
+use crate::message::member_view::{Facts, Member};
+use crate::message::outcome::{DeliverError, Outcome};
+use crate::message::topic::Topic;
+
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// After this time without changes, a feed checks whether its watch still exists.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// One node's part: its own watches, and its feeds for the watches of all nodes.
+pub struct Watches<H: Host> {
+    delivery: Arc<Delivery<H>>,
+    state: Mutex<State>,
+}
+
+struct State {
+    by_number: BTreeMap<u64, Arc<Shared>>,
+    last_number: u64,
+    /// When the last successful synchronization began.
+    synchronized_at: Instant,
+    is_synchronizing: bool,
+}
+
+/// A watch of a topic. Ends when dropped.
+pub struct Watch<H: Host> {
+    watches: Arc<Watches<H>>,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    number: u64,
+    topic: Topic,
+    subscription: Mutex<Subscription>,
+    wake: Box<dyn Fn() + Send + Sync>,
+}
+
+impl<H: Host> Watches<H> {
+    pub fn new(delivery: &Arc<Delivery<H>>) -> Arc<Watches<H>> {
+        let (by_number, synchronized_at) = (BTreeMap::new(), delivery.host.now());
+        let state = State { by_number, last_number: 0, synchronized_at, is_synchronizing: false };
+        Arc::new(Watches { delivery: delivery.clone(), state: Mutex::new(state) })
+    }
+
+    /// Begins a watch. `wake` is called when it has news.
+    pub fn begin(
+        self: &Arc<Self>,
+        topic: Topic,
+        wake: impl Fn() + Send + Sync + 'static,
+        then: impl Then<Result<Watch<H>, DeliverError>>,
+    ) {
+        let watches = self.clone();
+        self.delivery.host.synchronize(None, move |known| {
+            if known != Known::Everything {
+                return then(Err(DeliverError::NO_QUORUM));
+            }
+            let subscription = Mutex::new(Subscription::new(watches.current_runs()));
+            let mut state = watches.state.lock();
+            state.last_number += 1;
+            let (number, wake) = (state.last_number, Box::new(wake));
+            let shared = Arc::new(Shared { number, topic, subscription, wake });
+            state.by_number.insert(number, shared.clone());
+            drop(state);
+            watches.follow_runs(&shared);
+            then(Ok(Watch { watches, shared }));
+        });
+    }
+
+    /// Handles a request for the run `to`.
+    pub fn on_request(self: &Arc<Self>, to: NodeRun, request: WatchRequest) -> Outcome {
+        if self.delivery.host.standing().may_act() != Some(to) {
+            return Err(DeliverError::FENCED);
+        }
+        match request {
+            WatchRequest::Watch { topic, watcher, ends: true } => {
+                self.feeds().detach(&topic, (to, watcher));
+                Ok(())
+            }
+            WatchRequest::Watch { topic, watcher, ends: false } => {
+                let watches = Arc::downgrade(self);
+                let wake = move |feed| {
+                    let Some(watches) = watches.upgrade() else { return };
+                    let host = watches.delivery.host.clone();
+                    host.after(Duration::ZERO, move || watches.send_update(feed));
+                };
+                self.feeds().attach(topic, (to, watcher), Box::new(wake))
+            }
+            WatchRequest::Update { watch, run, update } => {
+                let shared = self.state.lock().by_number.get(&watch).cloned();
+                let shared = shared.ok_or(DeliverError::Gone)?;
+                self.change(&shared, |own, facts| own.on_update(facts, (run, to), update))
+            }
+        }
+    }
+
+    /// Call this whenever [`Delivery::review`] is due.
+    pub fn review(self: &Arc<Self>) {
+        let now = self.delivery.host.now();
+        for feed in self.feeds().all() {
+            match self.is_needed(&feed) {
+                true => feed.probe(|since| since + SILENCE_MAX <= now),
+                false => self.feeds().detach(&feed.topic, (feed.run, feed.watcher)),
+            }
+        }
+        let all: Vec<_> = self.state.lock().by_number.values().cloned().collect();
+        all.iter().for_each(|shared| self.follow_runs(shared));
+    }
+
+    /// The numbers of watches and of feeds, by name.
+    pub fn counters(&self) -> [(&'static str, usize); 2] {
+        [("watches", self.state.lock().by_number.len()), ("feeds", self.feeds().len())]
+    }
+
+    // ---- at the watching node ----
+
+    /// Asks each new run for its members, and removes those of evicted runs.
+    fn follow_runs(self: &Arc<Self>, shared: &Arc<Shared>) {
+        // The runs are read under the lock, so that a slow thread cannot bring older ones.
+        let (own, new, is_in_doubt) = self.change(shared, |subscription, facts| {
+            let own = self.delivery.host.standing().run;
+            let new = subscription.on_runs(facts, own, &self.current_runs());
+            (own, new, subscription.needs_synchronization(facts))
+        });
+        for (run, to) in new.into_iter().filter_map(|to| Some((own?, to))) {
+            self.clone().ask_for_feed(shared.clone(), run, to);
+        }
+        if is_in_doubt {
+            self.synchronize();
+        }
+    }
+
+    fn ask_for_feed(self: Arc<Self>, shared: Arc<Shared>, run: NodeRun, to: NodeRun) {
+        let is_wanted = |(own, asked): (_, &BTreeSet<_>)| own == run && asked.contains(&to);
+        let is_open = self.state.lock().by_number.contains_key(&shared.number);
+        if !is_open || !shared.subscription.lock().feeders().is_some_and(is_wanted) {
+            return;
+        }
+        let (topic, watcher) = (shared.topic.clone(), Watcher { run, watch: shared.number });
+        self.clone().send(to, &WatchRequest::Watch { topic, watcher, ends: false }, move |sent| {
+            if sent.is_err() {
+                let host = self.delivery.host.clone();
+                host.after(RETRY_PAUSE, move || self.ask_for_feed(shared, run, to));
+            }
+        });
+    }
+
+    fn synchronize(self: &Arc<Self>) {
+        if std::mem::replace(&mut self.state.lock().is_synchronizing, true) {
+            return;
+        }
+        let (watches, began_at) = (self.clone(), self.delivery.host.now());
+        self.delivery.host.synchronize(None, move |known| {
+            let mut state = watches.state.lock();
+            state.is_synchronizing = false;
+            if known == Known::Everything {
+                state.synchronized_at = began_at;
+            }
+        });
+    }
+
+    /// Locks a subscription. Afterwards, wakes its reader if it has news.
+    fn change<T>(
+        &self,
+        shared: &Shared,
+        call: impl FnOnce(&mut Subscription, Facts<'_>) -> T,
+    ) -> T {
+        let (host, synchronized_at) = (&self.delivery.host, self.state.lock().synchronized_at);
+        let holder = |id| host.directory(|directory| directory.holder(directory.entry(id)?));
+        let mut subscription = shared.subscription.lock();
+        let facts = Facts { now: host.now(), synchronized_at, holder: &holder };
+        let result = call(&mut subscription, facts);
+        if subscription.has_news() {
+            (shared.wake)();
+        }
+        result
+    }
+
+    fn current_runs(&self) -> BTreeSet<NodeRun> {
+        self.delivery.host.directory(|all| all.current_runs().map(|(run, _)| run).collect())
+    }
+
+    // ---- at a node with members ----
+
+    /// Only one call for a feed runs at a time.
+    fn send_update(self: Arc<Self>, feed: Arc<Feed>) {
+        let list = || self.delivery.members.list(&feed.topic);
+        let Some(update) = feed.next(self.delivery.host.now(), list) else { return };
+        let request = WatchRequest::Update { watch: feed.watcher.watch, run: feed.run, update };
+        self.send_until_answered(feed, Arc::new(request));
+    }
+
+    fn send_until_answered(self: Arc<Self>, feed: Arc<Feed>, request: Arc<WatchRequest>) {
+        // Once this run is over, its connections close here although their standbys continue them.
+        if feed.has_ended() || !self.is_needed(&feed) {
+            return;
+        }
+        let host = self.delivery.host.clone();
+        self.clone().send(feed.watcher.run, &request.clone(), move |sent| match sent {
+            Ok(()) => host.after(Duration::ZERO, move || self.send_update(feed)),
+            Err(DeliverError::Gone) => self.feeds().detach(&feed.topic, (feed.run, feed.watcher)),
+            Err(_) => host.after(RETRY_PAUSE, move || self.send_until_answered(feed, request)),
+        });
+    }
+
+    /// The watcher's run may be newer than this replica.
+    fn is_needed(&self, feed: &Feed) -> bool {
+        let host = &self.delivery.host;
+        host.standing().run == Some(feed.run)
+            && !host.directory(|all| all.is_over(feed.watcher.run))
+    }
+
+    fn feeds(&self) -> &Feeds {
+        &self.delivery.members.feeds
+    }
+
+    // ---- both ----
+
+    fn send(self: &Arc<Self>, to: NodeRun, request: &WatchRequest, then: impl Then<Outcome>) {
+        match to.node == self.delivery.settings.node {
+            true => then(self.on_request(to, request.clone())),
+            false => self.delivery.host.send_watch_request(to, request, REPLY_TIMEOUT, then),
+        }
+    }
+}
+
+impl<H: Host> Watch<H> {
+    /// `None` if there is no news.
+    pub fn take(&self) -> Result<Option<MemberNews>, Unread> {
+        self.shared.subscription.lock().take()
+    }
+
+    /// All members that are known now. `None` before the first news.
+    pub fn members(&self) -> Option<Vec<Member>> {
+        self.shared.subscription.lock().members()
+    }
+}
+
+impl<H: Host> Drop for Watch<H> {
+    fn drop(&mut self) {
+        let Shared { number, topic, subscription, .. } = &*self.shared;
+        self.watches.state.lock().by_number.remove(number);
+        let feeders = subscription.lock().feeders().map(|(run, asked)| (run, asked.clone()));
+        let Some((run, asked)) = feeders else { return };
+        let watcher = Watcher { run, watch: *number };
+        let request = WatchRequest::Watch { topic: topic.clone(), watcher, ends: true };
+        // A feed that misses this ends with its next update.
+        asked.into_iter().for_each(|to| self.watches.send(to, &request, drop));
+    }
+}

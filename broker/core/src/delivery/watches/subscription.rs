@@ -1,0 +1,128 @@
+//! One watch at its node: the runs that feed it, its view, and the changes that its reader has not taken yet.
+//!
+//! It outlives the runs of its node. Each of them asks for new feeds, which count their updates from 1.
+
+use std::collections::BTreeSet;
+use std::mem;
+
+use crate::ids::NodeRun;
+use crate::message::member_view::{Facts, Member, MemberEvent, MemberUpdate, MemberView};
+use crate::message::outcome::{DeliverError, Outcome};
+
+/// Changes that a reader may leave unread.
+const UNREAD_MAX: usize = 100_000;
+const UNREAD_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+#[derive(Default)]
+pub(super) struct Subscription {
+    /// The run of this node, and the runs that it has asked for feeds.
+    own: Option<NodeRun>,
+    asked: BTreeSet<NodeRun>,
+    view: MemberView,
+    /// Runs whose members must be known before the reader sees any.
+    awaited: BTreeSet<NodeRun>,
+    has_begun: bool,
+    unread: Vec<MemberEvent>,
+    unread_bytes: usize,
+}
+
+/// The next news for a reader.
+#[derive(Debug)]
+pub enum MemberNews {
+    /// All members. This comes first, and once.
+    All(Vec<Member>),
+    Changes(Vec<MemberEvent>),
+}
+
+/// The reader did not take the changes in time.
+#[derive(Debug, Clone, Copy)]
+pub struct Unread;
+
+impl Subscription {
+    pub(super) fn new(awaited: BTreeSet<NodeRun>) -> Subscription {
+        Subscription { awaited, ..Subscription::default() }
+    }
+
+    /// `own` is the run of this node. Returns the runs that it must ask for feeds.
+    pub(super) fn on_runs(
+        &mut self,
+        facts: Facts<'_>,
+        own: Option<NodeRun>,
+        current: &BTreeSet<NodeRun>,
+    ) -> Vec<NodeRun> {
+        if mem::replace(&mut self.own, own) != own {
+            self.asked.clear();
+            self.view.on_restart();
+        }
+        self.awaited.retain(|run| current.contains(run));
+        self.asked.retain(|run| current.contains(run));
+        for run in self.view.runs().into_iter().filter(|run| !current.contains(run)) {
+            let events = self.view.on_run_ended(facts, run);
+            self.add(events);
+        }
+        let events = self.view.review(facts);
+        self.add(events);
+        current.iter().copied().filter(|run| own.is_some() && self.asked.insert(*run)).collect()
+    }
+
+    /// An update of the run `from` for the run `to`.
+    pub(super) fn on_update(
+        &mut self,
+        facts: Facts<'_>,
+        (from, to): (NodeRun, NodeRun),
+        update: MemberUpdate,
+    ) -> Outcome {
+        if self.own != Some(to) || !self.asked.contains(&from) {
+            return Err(DeliverError::Gone);
+        }
+        let events = self.view.on_update(facts, from, update);
+        if self.view.is_complete(from) {
+            self.awaited.remove(&from);
+        }
+        self.add(events);
+        Ok(())
+    }
+
+    /// The run of this node, and the runs that may feed it.
+    pub(super) fn feeders(&self) -> Option<(NodeRun, &BTreeSet<NodeRun>)> {
+        Some((self.own?, &self.asked))
+    }
+
+    pub(super) fn needs_synchronization(&self, facts: Facts<'_>) -> bool {
+        self.view.needs_synchronization(facts)
+    }
+
+    pub(super) fn has_news(&self) -> bool {
+        if self.has_begun { !self.unread.is_empty() } else { self.awaited.is_empty() }
+    }
+
+    pub(super) fn take(&mut self) -> Result<Option<MemberNews>, Unread> {
+        if !self.has_news() {
+            return Ok(None);
+        }
+        if !mem::replace(&mut self.has_begun, true) {
+            return Ok(self.members().map(MemberNews::All));
+        }
+        if self.is_full() {
+            return Err(Unread);
+        }
+        self.unread_bytes = 0;
+        Ok(Some(MemberNews::Changes(mem::take(&mut self.unread))))
+    }
+
+    pub(super) fn members(&self) -> Option<Vec<Member>> {
+        self.has_begun.then(|| self.view.members().cloned().collect())
+    }
+
+    /// Before the reader has seen all members, changes only affect these.
+    fn add(&mut self, events: Vec<MemberEvent>) {
+        if self.has_begun && !self.is_full() {
+            self.unread_bytes += events.iter().map(|event| event.member().bytes()).sum::<usize>();
+            self.unread.extend(events);
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.unread.len() > UNREAD_MAX || self.unread_bytes > UNREAD_BYTES_MAX
+    }
+}

@@ -1,0 +1,101 @@
+//! Watches and the list of who is online, after an eviction and at their limit.
+
+use std::collections::BTreeSet;
+
+use nix::sys::signal::Signal;
+use posthorn_chaos::{eventually, within};
+use posthorn_proto::v1::watch_members_response::News;
+use posthorn_proto::v1::{WatchMembersRequest, WatchMembersResponse};
+use serde_json::json;
+use tonic::Streaming;
+
+use super::{Stage, group, json};
+
+#[tokio::test]
+async fn watches_at_all_nodes_continue_after_an_eviction() {
+    let stage = Stage::start(3).await;
+    let other = stage.cluster.leader().await;
+    let evicted = (other + 1) % 3;
+    let mut there = Watcher::start(&stage, evicted).await;
+    let mut elsewhere = Watcher::start(&stage, other).await;
+    let mut ann = stage.client(other, "user=ann&groups=online-1").await;
+    there.sees(&["ann"]).await;
+    for _ in 0..5 {
+        let mut visitor = stage.client(other, "user=visitor&groups=online-1").await;
+        there.sees(&["ann", "visitor"]).await;
+        visitor.close().await;
+        there.sees(&["ann"]).await;
+    }
+
+    stage.cluster.node(evicted).pause().await;
+    ann.close().await;
+    eventually("the eviction", || async {
+        let evictions = async |node| stage.cluster.metric(node, "posthorn_evictions_total").await;
+        (evictions(other).await? + evictions((other + 2) % 3).await? > 0.0).then_some(())
+    })
+    .await;
+    stage.cluster.node(evicted).signal(Signal::SIGCONT);
+    await_log(&stage, evicted, "fenced").await;
+    stage.cluster.wait_ready(evicted).await;
+
+    let _ben = stage.client(other, "user=ben&groups=online-1").await;
+    let mut cat = stage.client(evicted, "user=cat&groups=online-1&envelope=json").await;
+    there.sees(&["ben", "cat"]).await;
+    elsewhere.sees(&["ben", "cat"]).await;
+    while json(&cat.text().await)["users"] != json!(["ben", "cat"]) {}
+}
+
+#[tokio::test]
+async fn a_member_is_told_while_its_node_has_no_watch_for_its_group() {
+    const WATCHES_MAX: usize = 4096;
+    const GROUPS: usize = 256;
+    let stage = Stage::start(1).await;
+    let mut others = Vec::new();
+    for first in (0..WATCHES_MAX).step_by(GROUPS) {
+        let groups: Vec<_> = (first..first + GROUPS).map(|own| format!("online-{own}")).collect();
+        let mut client =
+            stage.client(0, &format!("envelope=json&groups={}", groups.join(","))).await;
+        for _ in 0..GROUPS {
+            assert_eq!(json(&client.text().await)["notice"], "online");
+        }
+        others.push(client);
+    }
+    let mut ann = stage.client(0, "user=ann&groups=online-late&envelope=json").await;
+    let notice = json!({ "type": "notice", "notice": "online_unknown", "group": "online-late" });
+    assert_eq!(json(&ann.text().await), notice);
+    await_log(&stage, 0, "too many groups").await;
+    others.pop().unwrap().close().await;
+    assert_eq!(json(&ann.text().await)["users"], json!(["ann"]));
+}
+
+async fn await_log(stage: &Stage, node: usize, text: &str) {
+    eventually(text, || async { stage.cluster.node(node).log().contains(text).then_some(()) })
+        .await;
+}
+
+/// A backend's watch of one group.
+struct Watcher {
+    news: Streaming<WatchMembersResponse>,
+    users: BTreeSet<String>,
+}
+
+impl Watcher {
+    async fn start(stage: &Stage, node: usize) -> Watcher {
+        let request = WatchMembersRequest { audience: group("online-1") };
+        let mut news = stage.grpc(node).await.watch_members(request).await.unwrap().into_inner();
+        let first = within("the members", news.message()).await.unwrap().unwrap().news;
+        assert!(matches!(first, Some(News::Members(list)) if list.members.is_empty()));
+        Watcher { news, users: BTreeSet::new() }
+    }
+
+    async fn sees(&mut self, users: &[&str]) {
+        while !self.users.iter().eq(users) {
+            let what = format!("{users:?} instead of {:?}", self.users);
+            match within(&what, self.news.message()).await.unwrap().unwrap().news.unwrap() {
+                News::Joined(member) => assert!(self.users.insert(member.user_id.unwrap())),
+                News::Left(member) => assert!(self.users.remove(&member.user_id.unwrap())),
+                News::Members(_) => panic!("a second list"),
+            }
+        }
+    }
+}
