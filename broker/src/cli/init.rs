@@ -7,7 +7,7 @@ use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use posthorn_core::auth::hash::Sha256;
 use posthorn_core::gateway::address::is_host;
@@ -15,7 +15,7 @@ use posthorn_core::ids::{ClusterName, NodeId, NotAClusterName};
 use serde_json::json;
 
 use crate::cli::{Exit, cluster_name, print};
-use crate::config::Config;
+use crate::config::{Config, ConfigErrors};
 use crate::fabric::{Authority, DevAuthorityError};
 
 pub(super) const CONFIG: &str = "posthorn.yaml";
@@ -27,7 +27,7 @@ const HUB_KEY: &str = "secrets/hub.key";
 /// As long as the authority. Nobody has to renew them.
 const CERTIFICATE_DAYS: u16 = 3650;
 const FABRIC_PORT: u16 = 7946;
-const VOTERS: usize = 3;
+const AUTHORITY: &str = "secrets/authority";
 
 #[derive(clap::Args)]
 pub(super) struct InitArguments {
@@ -56,7 +56,7 @@ enum InitError {
     SameHost(String),
     #[error(transparent)]
     Name(#[from] NotAClusterName),
-    #[error("{} exists already: edit it, or choose another folder", .0.display())]
+    #[error("{} exists already: edit or move it, or choose another folder", .0.display())]
     Exists(PathBuf),
     #[error("{}: {error}", path.display())]
     File { path: PathBuf, error: io::Error },
@@ -96,9 +96,7 @@ fn write(
     }
     let folder_of =
         |node| if count == 1 { folder.clone() } else { folder.join(format!("node-{node}")) };
-    if let Some(taken) =
-        (0..count).map(|node| folder_of(node).join(CONFIG)).find(|own| own.exists())
-    {
+    if let Some(taken) = in_the_way(folder, (0..count).map(folder_of)) {
         return Err(InitError::Exists(taken));
     }
     let single = Config::load(&folder.join(CONFIG)).ok().map(|config| config.cluster.name);
@@ -113,14 +111,19 @@ fn write(
     let (backend, operator, hub_key) =
         (secret(BACKEND_TOKEN)?, secret(OPERATOR_TOKEN)?, secret(HUB_KEY)?);
     let apis = keep(&folder.join(APIS), 0o644, || Ok(apis(name)))?;
-    let apis_mode = folder.join(APIS).metadata().map_or(0o600, |file| file.permissions().mode());
-    let mut authority = Authority::kept_in(&folder.join("secrets/authority"), name)?;
+    let apis_mode = mode_of(&folder.join(APIS));
+    let mut authority = Authority::kept_in(&folder.join(AUTHORITY), name)?;
+    let mut faults = None;
     for node in 0..count {
         let own = folder_of(node);
         keep(&own.join(HUB_KEY), 0o600, || Ok(hub_key.clone()))?;
         keep(&own.join(APIS), apis_mode, || Ok(apis.clone()))?;
         authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
         keep(&own.join(CONFIG), 0o644, || Ok(config(name, (node, &hosts), [&backend, &operator])))?;
+        faults = faults.or(copy_named_files(folder, &own)?);
+    }
+    if let Some(faults) = faults {
+        print::warning(&format!("correct this before you start the nodes:\n{faults}"));
     }
     if *json {
         let [backend, operator, hub_key] = [BACKEND_TOKEN, OPERATOR_TOKEN, HUB_KEY]
@@ -130,6 +133,45 @@ fn write(
         let files = json!({ "configs": configs, "backend_token": backend, "operator_token": operator, "hub_key": hub_key });
         return Ok(format!("{files}\n"));
     }
+    Ok(summary(folder, count))
+}
+
+/// An existing file that would be replaced. `nodes` are the folders of the nodes.
+fn in_the_way(folder: &Path, nodes: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
+    let exists = |path: &PathBuf| path.symlink_metadata().is_ok();
+    let of_nodes = nodes.enumerate().flat_map(|(node, own)| {
+        let [certificate, key] = ["pem", "key"].map(|kind| format!("secrets/node-{node}.{kind}"));
+        [CONFIG, "secrets/ca.pem", &certificate, &key].map(|file| own.join(file))
+    });
+    // Without its key, a new authority is created.
+    let [certificate, key] = ["ca.pem", "ca.key"].map(|file| folder.join(AUTHORITY).join(file));
+    of_nodes.chain((!key.exists()).then_some(certificate)).find(exists)
+}
+
+/// Copies the files that a node's configuration names from `folder` to the node's own. Returns what is still wrong with it.
+fn copy_named_files(folder: &Path, own: &Path) -> Result<Option<ConfigErrors>, InitError> {
+    let is_inside = |name: &&Path| name.components().all(|part| part != Component::ParentDir);
+    let is_missing = |name: &&Path| folder.join(name).is_file() && !own.join(name).exists();
+    loop {
+        let (config, files) = Config::load_noting_files(&own.join(CONFIG));
+        let names = files.iter().filter_map(|file| file.strip_prefix(own).ok());
+        let missing: Vec<_> = names.filter(is_inside).filter(is_missing).collect();
+        if missing.is_empty() {
+            return Ok(config.err());
+        }
+        for name in missing {
+            let source = folder.join(name);
+            let read = || crate::text_file::read(&source, u32::MAX.into());
+            keep(&own.join(name), mode_of(&source), read)?;
+        }
+    }
+}
+
+fn mode_of(file: &Path) -> u32 {
+    file.metadata().map_or(0o600, |file| file.permissions().mode())
+}
+
+fn summary(folder: &Path, count: usize) -> String {
     let at = |file: &str| {
         folder.join(file).strip_prefix(".").unwrap_or(&folder.join(file)).display().to_string()
     };
@@ -145,13 +187,13 @@ fn write(
             at(&format!("node-{}", count - 1))
         ),
     };
-    Ok(format!(
+    format!(
         "{}   the token of your backend\n{}  the token for the command line, the console and Prometheus\n\
          {}         signs the tokens of clients: see `posthorn token`\n{next}\n",
         at(BACKEND_TOKEN),
         at(OPERATOR_TOKEN),
         at(HUB_KEY),
-    ))
+    )
 }
 
 fn apis(name: &ClusterName) -> String {
@@ -178,7 +220,8 @@ apis:
 
 fn config(name: &ClusterName, (node, hosts): (usize, &[String]), tokens: [&str; 2]) -> String {
     let mut voters = String::new();
-    for (id, host) in hosts.iter().enumerate().take(if hosts.len() < VOTERS { 1 } else { VOTERS }) {
+    let count = [5, 3].into_iter().find(|count| hosts.len() >= *count).unwrap_or(1);
+    for (id, host) in hosts.iter().enumerate().take(count) {
         // A string has room.
         let _ = writeln!(voters, "    - {{ id: {id}, address: \"{host}:{FABRIC_PORT}\" }}");
     }

@@ -77,6 +77,44 @@ async fn a_node_is_closed_to_strangers_and_grows_to_three_with_the_same_secrets(
     );
 }
 
+#[tokio::test]
+async fn existing_keys_and_certificates_are_never_replaced() {
+    for name in ["ca.pem", "node-0.pem", "node-0.key", "authority/ca.pem"] {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("secrets").join(name);
+        std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+        std::fs::write(&file, "precious").unwrap();
+        let error = posthorn(folder.path(), &["init"]).await.unwrap_err();
+        assert!(error.contains(&format!("secrets/{name} exists already")), "{error}");
+        assert_eq!(std::fs::read_to_string(file).unwrap(), "precious");
+        assert!(!folder.path().join("apis.yaml").exists(), "nothing is written");
+    }
+}
+
+#[tokio::test]
+async fn new_nodes_get_the_files_that_the_apis_name() {
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    posthorn(folder, &["init"]).await.unwrap();
+    let apis = std::fs::read_to_string(folder.join("apis.yaml")).unwrap();
+    let models = "    models: { Move: { schema_file: schemas/move.json } }\n";
+    std::fs::write(folder.join("apis.yaml"), apis + models).unwrap();
+    std::fs::create_dir(folder.join("schemas")).unwrap();
+    std::fs::write(folder.join("schemas/move.json"), "{}").unwrap();
+    posthorn(folder, &["init", "--nodes", "3"]).await.unwrap();
+    posthorn(&folder.join("node-2"), &["check", "posthorn.yaml"]).await.unwrap();
+}
+
+#[tokio::test]
+async fn five_nodes_or_more_have_five_voters() {
+    for (nodes, voters) in [("2", 1), ("4", 3), ("5", 5), ("6", 5)] {
+        let folder = tempfile::tempdir().unwrap();
+        posthorn(folder.path(), &["init", "--nodes", nodes]).await.unwrap();
+        let config = std::fs::read_to_string(folder.path().join("node-1/posthorn.yaml")).unwrap();
+        assert_eq!(config.matches("- { id: ").count(), voters, "{config}");
+    }
+}
+
 /// Returns the output, or the error.
 async fn posthorn(folder: &Path, arguments: &[&str]) -> Result<String, String> {
     let output = Command::new(binary()).current_dir(folder).args(arguments).output().await.unwrap();
