@@ -213,7 +213,7 @@ impl Config {
         let mut main = tree(&source::text_of(path).ok()?, &environment)?;
         let data_dir = main.get("node")?.get("data_dir")?.as_str()?;
         let folder = path.parent().unwrap_or(Path::new(""));
-        let mut kept = fallback::kept(&folder.join(data_dir))?;
+        let mut kept = fallback::kept(&folder.join(data_dir), path)?;
         fallback::replace_definitions(&mut main, &tree(kept.get(path)?, &[])?);
         // JSON is YAML.
         kept.insert(path.to_owned(), main.to_string());

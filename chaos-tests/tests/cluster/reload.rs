@@ -6,6 +6,8 @@ use std::path::Path;
 use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::eventually;
+use posthorn_chaos::process::Process;
 
 const APPLIED: &str = "posthorn_config_reloads_total{outcome=\"applied\"}";
 const INVALID: &str = "posthorn_config_invalid";
@@ -98,6 +100,24 @@ async fn a_node_starts_with_the_previous_definitions_if_new_ones_are_invalid() {
     let (code, error) = cluster.start_in_vain(0).await;
     assert_eq!(code, Some(2), "{error}");
     assert!(error.contains("edge.connections_maximum"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_previous_definitions_are_found_by_any_path_of_the_configuration() {
+    let apis = "api_files: [chat.yaml]\n".to_owned();
+    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let file = cluster.folder().join("chat.yaml");
+    std::fs::write(&file, chat("one", "dev: {}")).unwrap();
+    cluster.bring_up([0]).await;
+    cluster.take(0).kill().await;
+
+    std::fs::write(&file, "apis: [").unwrap();
+    symlink(".", cluster.folder().join("link")).unwrap();
+    let name = cluster.config_path(0).file_name().unwrap().to_owned();
+    let node = Process::start(&cluster.folder().join("link").join(name)).await;
+    let url = format!("ws://{}/dev", node.at("edge"));
+    let mut client = eventually("a client", || async { Client::connect(&url).await.ok() }).await;
+    assert_eq!(ask(&mut client).await, "one");
 }
 
 async fn end(cluster: &mut Cluster) {
