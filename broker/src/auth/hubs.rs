@@ -166,7 +166,7 @@ impl HubKeys {
         let protocol = |name: &String| Some((Subprotocol::named(name)?, name.as_str().into()));
         let protocol = parts.subprotocols.iter().find_map(protocol);
         let is_reliable = protocol.as_ref().is_some_and(|(one, _)| one.is_reliable());
-        let create = || reconnection_token::create(&self.keys[key], hub, connection, now_s).into();
+        let create = || reconnection_token::create(&self.keys[key], hub, connection).into();
         let client = HubClient {
             permissions,
             principal: self.principals[key].name.clone(),
@@ -183,9 +183,8 @@ impl HubKeys {
         stage: &StageIdentity,
         (hub, connection): (&str, ConnectionId),
         token: &str,
-        now_s: u64,
     ) -> Result<Signature, HubError> {
-        let signer = reconnection_token::signer(token, &self.keys, hub, connection, now_s)?;
+        let signer = reconnection_token::signer(token, &self.keys, hub, connection)?;
         let Some(key) = signer else { return Ok(Signature::Unverified) };
         let may_connect = self.principals[key].may(Verb::Connect, &stage.api_id, &stage.name);
         may_connect.then_some(Signature::Verified).ok_or(HubError::Denied)

@@ -96,18 +96,19 @@ pub struct EdgeSettings {
     pub url_bytes_max: u32,
     /// Maximum number of open connections to this node, including handshakes. Further ones are rejected
     /// with 503, also when the process reaches its limit of open files. One address can use at most seven
-    /// eighths, so that others can still connect.
+    /// eighths, so that others can still connect. Returning clients, probes and API calls may exceed
+    /// [this and the following limits](operating.md#limits-and-overload).
     pub connections_max: Limit<u64>,
     /// Maximum number of handshakes in progress, including those that wait for the backend's answer to
     /// `$connect`. Further ones are rejected with 503. One address can use at most seven eighths, so that
     /// others can still connect.
     pub handshakes_max: Limit<u64>,
-    /// Maximum rate of new connections per second to this node. Further ones are rejected with 503 before
-    /// any other processing. With TLS, they are closed without an answer.
+    /// Maximum rate of new clients per second at this node. Further ones are rejected with 503, before they
+    /// are authenticated. Returning clients, probes and API calls do not count.
     pub connects_per_s_max: Limit<u64>,
     /// Maximum burst of new connections. Default: `connects_per_s_max`.
     pub connects_burst_max: Option<u32>,
-    /// New connections are rejected while the node uses more physical memory than this.
+    /// New clients are rejected while the node uses more physical memory than this.
     pub memory_bytes_max: Limit<u64>,
     /// New connections are rejected and publishers are slowed while the node's container or service (its control group) uses
     /// more than this share of its memory limit. Socket buffers count, and cached files do not.

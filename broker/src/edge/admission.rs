@@ -1,5 +1,12 @@
-//! Limits that apply to a new connection before anything is read from it: the rate limit of new connections, the maximum of
-//! open connections per IP address, handshakes and memory. Rejecting a connection here costs no more than a response.
+//! The limits of the clients' listener: sockets, handshakes, memory and the rate of new clients.
+//!
+//! They reject only new clients, and only its request shows what a socket is for. So a socket beyond the limits gets a short time to
+//! send it, in one of a few overflow places.
+//!
+//! Invariants:
+//!
+//! * Until its caller has authenticated, a socket holds a place among the handshakes or an overflow place.
+//! * All sockets together stay within the clients' share of the open files.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,10 +26,13 @@ use crate::edge::places::{Handshake, Places, Pool};
 use crate::edge::reply::Reply;
 use crate::telemetry::Refused;
 
-/// Maximum number of rejected connections that are closed gracefully. Closing a socket at once,
-/// with its request unread, discards the response; this happens to further ones. With few open
-/// files, the limit is a 16th of the clients' share.
-const SEEN_OUT_MAX: u64 = 1024;
+/// Files that new clients never get. With few open files, it is a 16th of the clients' share.
+const RESERVE_MAX: u64 = 1024;
+/// The number of overflow places is `edge.handshakes_max`, within these bounds and the free files.
+const OVERFLOW_MIN: u64 = 64;
+const OVERFLOW_MAX: u64 = 4096;
+/// Maximum time for a socket in an overflow place to send its request.
+pub(super) const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a measurement of the memory is reused.
 const MEMORY_LOOK: Duration = Duration::from_millis(100);
 
@@ -30,10 +40,16 @@ pub(super) struct Admission {
     /// Open sockets of clients, including handshakes.
     sockets: Pool,
     handshakes: Pool,
+    /// For the handshakes of sockets that found no place in one of the two.
+    overflow: Pool,
+    /// Sockets of returning clients and backends that exceed the limits.
+    extra: Pool,
     gauge: Gauge,
     rate: Option<(Throttle, Mutex<TokenBucket>)>,
     memory: Option<Memory>,
     retry_after_max: Duration,
+    /// Sockets without any place that are closed gracefully. Closing one at once, with its request unread, may discard the
+    /// response.
     seen_out: Arc<Semaphore>,
 }
 
@@ -46,14 +62,19 @@ struct Memory {
 impl Admission {
     /// `files_max` is the clients' share of the process's open files.
     pub(super) fn new(settings: &EdgeSettings, files_max: u64, gauge: Gauge) -> Admission {
-        let seen_out_max = (files_max / 16).min(SEEN_OUT_MAX);
-        let written_max = settings.connections_max.0.unwrap_or(u64::MAX);
-        let sockets_max = Some(written_max.min(files_max - seen_out_max));
+        let reserve = (files_max / 16).min(RESERVE_MAX);
+        let sockets_max = settings.connections_max.0.unwrap_or(u64::MAX).min(files_max - reserve);
+        let seen_out_max = reserve / 4;
+        let files_left = files_max - sockets_max - seen_out_max;
+        let overflow_max = settings.handshakes_max.0.unwrap_or(u64::MAX);
+        let overflow_max = overflow_max.clamp(OVERFLOW_MIN, OVERFLOW_MAX).min(files_left / 2);
         let per_address_max = settings.connections_per_address_max.0;
         let rate = settings.connects_throttle();
         Admission {
-            sockets: Pool::new(sockets_max, per_address_max, Refused::TooMany),
+            sockets: Pool::new(Some(sockets_max), per_address_max, Refused::TooMany),
             handshakes: Pool::new(settings.handshakes_max.0, None, Refused::TooManyHandshakes),
+            overflow: Pool::new(Some(overflow_max), None, Refused::TooManyHandshakes),
+            extra: Pool::new(Some(files_left - overflow_max), None, Refused::TooMany),
             gauge,
             rate: rate.map(|rate| (rate, Mutex::new(TokenBucket::new(Instant::now())))),
             memory: settings.memory_bytes_max.0.map(Memory::new),
@@ -62,22 +83,61 @@ impl Admission {
         }
     }
 
-    /// Reserves places for a connection, or returns why there are none. The address of a trusted
-    /// proxy is not counted, because the request will name the client's. The rate comes last, so
-    /// that a connection rejected for another reason does not use it up.
+    /// Reserves places for a socket whose request is not known yet, or returns why there are none. The address of a trusted
+    /// proxy is not counted, because the request will name the client's.
     pub(super) fn let_in(&self, address: IpAddr, proxies: &Proxies) -> Result<Places, Refused> {
         let address = (!proxies.trust(address)).then_some(address);
-        let socket = self.sockets.acquire(address)?;
+        let socket = self.sockets.acquire(address);
+        match socket.and_then(|socket| Ok((socket, self.handshakes.acquire(address)?))) {
+            Ok((socket, handshake)) => {
+                let handshake = Some(Handshake::new(handshake, &self.gauge));
+                Ok(Places { socket: Some(socket), handshake, ..Places::default() })
+            }
+            Err(exceeded) => self.overflow(address, exceeded),
+        }
+    }
+
+    /// Applies the limits to a client whose request was read.
+    pub(super) fn admit(
+        &self,
+        places: &mut Places,
+        client: IpAddr,
+        is_returning: bool,
+    ) -> Result<(), Refused> {
+        if is_returning {
+            self.admit_exempt(places, client)
+        } else {
+            self.admit_new(places, client)
+        }
+    }
+
+    /// The rate comes last, so that a client rejected for another reason does not use it up.
+    fn admit_new(&self, places: &mut Places, client: IpAddr) -> Result<(), Refused> {
+        places.exceeded.map_or(Ok(()), Err)?;
+        places.attribute(client)?;
         if self.memory.as_ref().is_some_and(Memory::is_short) {
             return Err(Refused::Memory);
         }
-        let handshake = self.handshakes.acquire(address)?;
-        if let Some((throttle, bucket)) = &self.rate {
-            let taken = bucket.lock().take(Instant::now(), *throttle);
-            taken.map_err(|_| Refused::TooFast)?;
+        let Some((throttle, bucket)) = &self.rate else { return Ok(()) };
+        bucket.lock().take(Instant::now(), *throttle).map_err(|_| Refused::TooFast)
+    }
+
+    /// Makes room for a returning client or an API call. It fails only for lack of files or of overflow places.
+    pub(super) fn admit_exempt(&self, places: &mut Places, client: IpAddr) -> Result<(), Refused> {
+        if let Err(exceeded) = places.attribute(client) {
+            *places = self.overflow(Some(client), exceeded)?;
         }
-        let handshake = Some(Handshake::new(handshake, &self.gauge));
-        Ok(Places { socket: Some(socket), handshake, stage: None })
+        if places.exceeded.take().is_some() {
+            let socket = self.sockets.acquire(Some(client));
+            places.socket = Some(socket.or_else(|_| self.extra.acquire(Some(client)))?);
+        }
+        Ok(())
+    }
+
+    fn overflow(&self, address: Option<IpAddr>, exceeded: Refused) -> Result<Places, Refused> {
+        let place = self.overflow.acquire(address).map_err(|_| exceeded)?;
+        let handshake = Some(Handshake::new(place, &self.gauge));
+        Ok(Places { handshake, exceeded: Some(exceeded), ..Places::default() })
     }
 
     /// A random delay for `Retry-After`, in whole seconds, so that clients that were rejected
@@ -162,8 +222,7 @@ mod tests {
         let memory_bytes_max = Limit(Some(1));
         let settings = EdgeSettings { memory_bytes_max, ..EdgeSettings::default() };
         let admission = Admission::new(&settings, u64::MAX, Gauge::noop());
-        let entered = admission.let_in([127, 0, 0, 1].into(), &Proxies::default());
-        assert_eq!(entered.err().map(|label| format!("{label:?}")).as_deref(), Some("Memory"));
+        assert_eq!(enter(&admission, 1, Admission::admit_new).err(), Some(Refused::Memory));
     }
 
     #[test]
@@ -175,18 +234,42 @@ mod tests {
             ..EdgeSettings::default()
         };
         let admission = Admission::new(&settings, u64::MAX, Gauge::noop());
-        let enter = || {
-            let entered = admission.let_in([127, 0, 0, 1].into(), &Proxies::default());
-            entered.map_err(|label| format!("{label:?}"))
-        };
+        let enter = || enter(&admission, 1, Admission::admit_new);
         let first = enter();
         assert!(first.is_ok());
         for _ in 0..3 {
-            assert_eq!(enter().err().as_deref(), Some("TooMany"));
+            assert_eq!(enter().err(), Some(Refused::TooMany));
         }
         drop(first);
         assert!(enter().is_ok(), "a token was left");
-        assert_eq!(enter().err().as_deref(), Some("TooFast"));
+        assert_eq!(enter().err(), Some(Refused::TooFast));
         assert!((1..=10).contains(&admission.retry_after_s()));
+    }
+
+    #[test]
+    fn sockets_beyond_the_limits_stay_within_the_files() {
+        let admission = Admission::new(&EdgeSettings::default(), 160, Gauge::noop());
+        let mut held = Vec::new();
+        let mut fill = |admit: Admit| {
+            let before = held.len();
+            for host in 0..=255 {
+                let opened = enter(&admission, host, admit);
+                held.extend(opened.map(|places| Places { handshake: None, ..places }));
+            }
+            held.len() - before
+        };
+        assert_eq!((fill(Admission::admit_new), fill(Admission::admit_exempt)), (150, 4));
+        // Probes still get a place, but silent sockets only these few.
+        let unread: Vec<_> =
+            (0..=255).flat_map(|host| enter(&admission, host, |_, _, _| Ok(()))).collect();
+        assert_eq!((unread.len(), admission.seen_out.available_permits()), (4, 2));
+    }
+
+    type Admit = fn(&Admission, &mut Places, IpAddr) -> Result<(), Refused>;
+
+    fn enter(admission: &Admission, host: u8, admit: Admit) -> Result<Places, Refused> {
+        let address = [192, 0, 2, host].into();
+        let mut places = admission.let_in(address, &Proxies::default())?;
+        admit(admission, &mut places, address).map(|()| places)
     }
 }

@@ -166,7 +166,7 @@ mod tests {
 
         let edge = Edge::new(&config.edge, None, gateway.clone(), u64::MAX, None);
         let address = "127.0.0.1:1".parse().unwrap();
-        let peer = Peer { address, local: address, is_secure: false };
+        let peer = Peer { address, local: address, is_secure: false, may_forward: true };
         let places = edge.admission.let_in(address.ip(), &Proxies::default()).ok().unwrap();
         let (mut client, stream) = tokio::io::duplex(1024);
         let panics = Arc::new(AtomicBool::new(false));

@@ -119,14 +119,13 @@ where
     if let Some(reply) = events.as_ref().and_then(|events| events.short_reply(&head)) {
         return reply.send(&mut stream).map(|()| None).await;
     }
-    let attributed = if places.lack_address() { places.attribute(client.ip) } else { Ok(()) };
-    if let (Some(hub), Ok(()), Kind::WebSocket) = (&hub, attributed, head.kind)
-        && hubs::recovery_of(query).is_some()
-    {
+    let returns_to = hub.as_ref().filter(|_| Returning::is_request(&head));
+    let placed = edge.admission.admit(&mut places, client.ip, returns_to.is_some());
+    if let (Some(hub), Ok(())) = (returns_to, placed) {
         let returned = accept_returning(edge, (stream, early), (head, client), hub, places);
         return Box::pin(returned).await.map(Accepted::Returned);
     }
-    let admitted = match attributed {
+    let admitted = match placed {
         Ok(()) => admit(edge, (&head, &client), hub.as_deref(), &mut places).await,
         Err(label) => Err((label, edge.admission.too_many(label))),
     };

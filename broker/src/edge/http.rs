@@ -8,6 +8,8 @@
 //! | the first request is read, until its caller has authenticated | 1 | 1 |
 //! | an authenticated call is answered, and while waiting for the next request | 1 | – |
 //! | a WebSocket is opened, also after calls | 1 | 1, like a new connection |
+//!
+//! Beyond the limits, `admission` has other places in their stead.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -78,7 +80,12 @@ where
                 return None;
             }
             Err(_) => {
-                edge.gateway.metrics().edge.refused.at(Refused::TimedOut).increment(1);
+                match places.exceeded {
+                    Some(label) => {
+                        refuse(edge, stream, label, edge.admission.too_many(label)).await;
+                    }
+                    None => edge.gateway.metrics().edge.refused.at(Refused::TimedOut).increment(1),
+                }
                 return None;
             }
         }
@@ -102,9 +109,7 @@ where
         return None;
     };
     let Client { ip, is_secure, .. } = client(&edge.proxies, &call.headers, peer);
-    if places.lack_address()
-        && let Err(label) = places.attribute(ip)
-    {
+    if let Err(label) = edge.admission.admit_exempt(places, ip) {
         refuse(edge, stream, label, edge.admission.too_many(label)).await;
         return None;
     }
@@ -124,7 +129,8 @@ fn readmit(edge: &Edge, peer: Peer, places: &mut Places) -> Result<(), Refused> 
 }
 
 pub(super) fn client(proxies: &Proxies, headers: &Headers, peer: Peer) -> Client {
-    let ip = peer.address.ip();
+    let (ip, none) = (peer.address.ip(), Proxies::default());
+    let proxies = if peer.may_forward { proxies } else { &none };
     let values = |name: &'static str| {
         let is_named = move |(other, _): &&(String, String)| other.eq_ignore_ascii_case(name);
         headers.iter().filter(is_named).map(|(_, value)| value.trim())

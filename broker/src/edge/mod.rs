@@ -40,7 +40,7 @@ use tracing::{Instrument as _, debug};
 use crate::api::EdgeCalls;
 use crate::config::node::{CompressionSetting, EdgeSettings};
 use crate::descriptors::Backoff;
-use crate::edge::admission::Admission;
+use crate::edge::admission::{Admission, OVERFLOW_TIMEOUT};
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::limits::KindLimits;
 use crate::edge::places::Places;
@@ -85,6 +85,8 @@ struct Peer {
     local: SocketAddr,
     /// Whether the client uses TLS: to this node, or to its proxy.
     is_secure: bool,
+    /// False if a TCP proxy has not named its client. The client has then written the `X-Forwarded` headers, not the proxy.
+    may_forward: bool,
 }
 
 impl Edge {
@@ -182,8 +184,9 @@ impl Edge {
         let Ok(local) = stream.local_addr() else { return };
         // Messages are small, so do not delay them.
         let _ = stream.set_nodelay(true);
-        let deadline = Instant::now() + self.handshake_timeout;
-        let peer = Peer { address, local, is_secure: false };
+        let timeout = places.exceeded.map_or(Duration::MAX, |_| OVERFLOW_TIMEOUT);
+        let deadline = Instant::now() + timeout.min(self.handshake_timeout);
+        let peer = Peer { address, local, is_secure: false, may_forward: true };
         if !self.has_proxy_protocol || !self.proxies.trust(address.ip()) {
             return self.begin(stream, peer, deadline, tasks, places);
         }
@@ -283,7 +286,7 @@ fn until_end<T: Transport>(
     places: Places,
     tasks: TaskTracker,
 ) -> impl Future<Output = ()> + Send {
-    let Places { socket, stage, handshake: _ } = places;
+    let Places { socket, stage, handshake: _, exceeded: _ } = places;
     async move {
         if std::future::poll_fn(|cx| session.poll_end(cx)).await {
             tasks.spawn(suspension::wait(session.into_guard(), stage));

@@ -14,12 +14,14 @@ use crate::telemetry::{GaugeGuard, Refused};
 /// The places that a socket occupies while it is open.
 #[derive(Default)]
 pub(super) struct Places {
-    /// None if the client's socket is at another node.
+    /// None if the client's socket is at another node, or has only an overflow place.
     pub(super) socket: Option<Reservation>,
     /// None once the handshake is complete.
     pub(super) handshake: Option<Handshake>,
     /// None until the stage is known.
     pub(super) stage: Option<CountPermit>,
+    /// The limit that left the socket only an overflow place. A new client is rejected with it.
+    pub(super) exceeded: Option<Refused>,
 }
 
 /// The place of a handshake in progress.
@@ -43,12 +45,7 @@ pub(super) struct Reservation {
 }
 
 impl Places {
-    /// Whether only the address of the client's proxy is known.
-    pub(super) fn lack_address(&self) -> bool {
-        self.socket.as_ref().is_some_and(|socket| socket.address.is_none())
-    }
-
-    /// Assigns the places to the client's address, which a trusted proxy reported.
+    /// Assigns the places to the client's address, if only that of its proxy was known.
     pub(super) fn attribute(&mut self, address: IpAddr) -> Result<(), Refused> {
         self.socket.as_mut().map_or(Ok(()), |socket| socket.attribute(address))?;
         self.handshake.as_mut().map_or(Ok(()), |handshake| handshake.place.attribute(address))
@@ -77,6 +74,9 @@ impl Pool {
 
 impl Reservation {
     fn attribute(&mut self, address: IpAddr) -> Result<(), Refused> {
+        if self.address.is_some() {
+            return Ok(());
+        }
         let counted = self.shared.lock().attribute(address);
         counted.map_err(|TooManyOfAddress| Refused::TooManyOfAddress)?;
         self.address = Some(address);

@@ -56,7 +56,9 @@ fn parse(header: &[u8], proxy: Peer) -> Option<Peer> {
         address: SocketAddr::from(source),
         local: SocketAddr::from(destination),
         is_secure,
+        may_forward: true,
     };
+    let unnamed = |is_secure| Peer { is_secure, may_forward: false, ..proxy };
     let of_v4 = |own: v2::IPv4, is_secure| {
         let destination = (own.destination_address.into(), own.destination_port);
         peer((own.source_address.into(), own.source_port), destination, is_secure)
@@ -73,7 +75,7 @@ fn parse(header: &[u8], proxy: Peer) -> Option<Peer> {
         HeaderResult::V1(header) => match header.ok()?.addresses {
             v1::Addresses::Tcp4(addresses) => of_v4(addresses, false),
             v1::Addresses::Tcp6(addresses) => of_v6(addresses, false),
-            v1::Addresses::Unknown => proxy,
+            v1::Addresses::Unknown => unnamed(false),
         },
         HeaderResult::V2(header) => {
             let header = header.ok()?;
@@ -84,7 +86,7 @@ fn parse(header: &[u8], proxy: Peer) -> Option<Peer> {
             match (header.command, header.addresses) {
                 (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => of_v4(addresses, is_secure),
                 (v2::Command::Proxy, v2::Addresses::IPv6(addresses)) => of_v6(addresses, is_secure),
-                _ => proxy,
+                _ => unnamed(is_secure),
             }
         }
     })
@@ -103,7 +105,7 @@ mod tests {
             rest in prop::collection::vec(prop::sample::select(b"\r\n 1.\x00\x0c\x11\x20\x21\xc3\xa4".to_vec()), 0..40),
         ) {
             let address = SocketAddr::from(([127, 0, 0, 1], 1));
-            parse(&[start, &rest].concat(), Peer { address, local: address, is_secure: false });
+            parse(&[start, &rest].concat(), Peer { address, local: address, is_secure: false, may_forward: true });
         }
     }
 }

@@ -15,6 +15,8 @@ use posthorn_core::cluster::drain::Phase;
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::ids::NodeRun;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::Notify;
+use tokio_util::io::InspectReader;
 use tracing::info;
 
 use crate::delivery::{ConnectionHandle, later};
@@ -262,7 +264,7 @@ async fn open_relay(
 fn relay<S>(
     edge: &Edge,
     mut client: S,
-    Answered { stream: mut owner, first }: Answered,
+    Answered { stream: owner, first }: Answered,
     places: Places,
 ) -> BoxFuture<'static, ()>
 where
@@ -272,6 +274,12 @@ where
     Box::pin(async move {
         let _places = places;
         let mut drain = gateway.draining().watch();
+        let ended = Notify::new();
+        let mut owner = InspectReader::new(owner, |read: &[u8]| {
+            if read.is_empty() {
+                ended.notify_one();
+            }
+        });
         let copied = async {
             client.write_all(&first).await.ok()?;
             // Either side may end at any time: the owner then keeps the connection for a while.
@@ -282,6 +290,8 @@ where
         };
         tokio::select! {
             _ = copied => (),
+            // A client that the owner has rejected must not keep its place.
+            () = async { ended.notified().await; tokio::time::sleep(REFUSAL_MAX).await } => (),
             // The client returns through another node.
             _ = drain.wait_for(|progress| {
                 progress.is_some_and(|progress| progress.phase >= Phase::Closing)

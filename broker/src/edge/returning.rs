@@ -13,8 +13,7 @@ use tracing::info;
 
 use crate::auth::clients::Refusal;
 use crate::auth::hubs::{self, Signature};
-use crate::clock::epoch_ms;
-use crate::edge::request::Head;
+use crate::edge::request::{Head, Kind};
 use crate::fabric::PeerStream;
 use crate::stages::Stages;
 
@@ -42,6 +41,11 @@ pub(super) enum Rejected {
 }
 
 impl Returning {
+    /// Whether a request to a hub asks to continue a connection.
+    pub(super) fn is_request(head: &Head) -> bool {
+        head.kind == Kind::WebSocket && head.query.as_deref().and_then(hubs::recovery_of).is_some()
+    }
+
     /// A client whose connection is not known before [`Returning::authorize`].
     pub(super) fn new(head: &Head) -> Returning {
         let subprotocol = head.subprotocols.iter().find(|name| Subprotocol::named(name).is_some());
@@ -67,8 +71,7 @@ impl Returning {
         stage.clients.check_any_handshake(parts).map_err(Rejected::ByPolicy)?;
         let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;
         let (connection, stage) = (id.parse().map_err(|_| Rejected::ForGood)?, &stage.identity);
-        let now_s = epoch_ms() / 1000;
-        let accepted = stages.hub_keys.accept_recovery(stage, (hub, connection), &token, now_s);
+        let accepted = stages.hub_keys.accept_recovery(stage, (hub, connection), &token);
         self.signature = accepted.map_err(|reason| {
             info!(api = %stage.api_id, %connection, %reason, "rejected a returning client");
             Rejected::ForGood

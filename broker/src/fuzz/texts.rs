@@ -149,7 +149,7 @@ pub(super) fn token(input: &[u8]) {
     }
     assert!(ClientToken::verify(&text, &keys, "", "chat", NOW_S).is_err(), "a forged token");
     let connection = ConnectionId::from_random([1; 16]);
-    let signer = reconnection_token::signer(&text, &keys, "chat", connection, NOW_S);
+    let signer = reconnection_token::signer(&text, &keys, "chat", connection);
     assert!(!matches!(signer, Ok(Some(_))), "a forged token");
     if let (Ok(set), Some(token)) = (KeySet::parse(input), tokens().next()) {
         drop(jwt::verify(token, &set));

@@ -54,6 +54,26 @@ async fn only_a_trusted_proxy_can_name_the_client_and_it_must() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_its_tcp_proxy_does_not_name_cannot_name_itself() {
+    let backend = Backend::start(|_| (200, String::new())).await;
+    let edge = "edge: { listen: '{ip}:0', trusted_proxies: [127.0.0.9], proxy_protocol: true }";
+    let mut cluster = one_node(backend_api(&backend.url()), edge);
+    cluster.bring_up([0]).await;
+    let edge = cluster.node(0).at("edge");
+    let claims = "\r\nX-Forwarded-For: 192.0.2.1\r\nX-Forwarded-Proto: https\r\n";
+    let request = raw::HANDSHAKE.replacen("\r\n", claims, 1);
+    let unix = [&V2[..12], b"\x21\x31\0\xd8", &[0; 216]].concat();
+    let local = [&V2[..12], b"\x20\0\0\0"].concat();
+    for header in [&b"PROXY UNKNOWN\r\n"[..], &unix, &local] {
+        let mut stream = raw::connect_from([127, 0, 0, 9].into(), edge).await.unwrap();
+        assert_eq!(raw::ask(&mut stream, &[header, request.as_bytes()].concat()).await.0, 101);
+        let event = backend.event_of("CONNECT").await;
+        assert_eq!(event["requestContext"]["identity"]["sourceIp"], "127.0.0.9");
+        assert_eq!(event["headers"]["X-Forwarded-Proto"], "http");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_clients_port_says_whether_the_node_is_ready() {
     let mut cluster = Cluster::prepare(Options::default());
     cluster.spawn(0).await;

@@ -1,7 +1,6 @@
 //! Every way to a connection makes the same checks.
 
 use posthorn_chaos::hub_key::HUB_KEY;
-use posthorn_chaos::management::now_ms;
 use posthorn_chaos::reliable::{RELIABLE, await_copies};
 use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use posthorn_core::protocol::web_pubsub::reconnection_token;
@@ -27,7 +26,7 @@ async fn a_returning_client_is_checked_like_a_new_one() {
         [(OTHER_KEY, "other-hub"), (OTHER_KEY, "chat"), (HUB_KEY, "other-hub"), (&unknown, "chat")]
     {
         let key = AccessKey::new(key).unwrap();
-        let token = reconnection_token::create(&key, hub, ann.id.parse().unwrap(), now_ms() / 1000);
+        let token = reconnection_token::create(&key, hub, ann.id.parse().unwrap());
         for node in [0, 1] {
             is_refused(node, &return_path(hub, &ann.id, &token)).await;
         }

@@ -8,4 +8,5 @@ mod members;
 mod moves;
 mod owners;
 mod queues;
+mod returns;
 mod texts;

@@ -1,7 +1,9 @@
 //! Tokens with which a client recovers its connection after it has lost the socket.
 //!
-//! A token is the time when it expires and a signature that also covers the hub and the connection ID. So any node can
-//! reject a wrong one while it has the key. The nodes that have the connection know its token, and need no key.
+//! A token is a time and a signature that also covers the hub and the connection ID. So any node can reject a wrong one while
+//! it has the key. The nodes that have the connection know its token, and need no key.
+//!
+//! A token is valid for as long as its connection lives. Only nodes of release 0.3 and earlier read the time, as its end.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -10,23 +12,18 @@ use ring::{digest, hmac};
 use crate::ids::ConnectionId;
 use crate::protocol::web_pubsub::client_token::AccessKey;
 
-/// How long a token is valid.
-const AGE_MAX_S: u64 = 7 * 24 * 60 * 60;
+const NEVER: [u8; 8] = u64::MAX.to_be_bytes();
 const SIGNATURE_BYTES: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReconnectionError {
     #[error("the reconnection token is not for this connection")]
     Invalid,
-    #[error("the reconnection token has expired")]
-    Expired,
 }
 
-/// `now_s` is in seconds since 1970.
-pub fn create(key: &AccessKey, hub: &str, connection: ConnectionId, now_s: u64) -> String {
-    let expires_at_s = now_s.saturating_add(AGE_MAX_S).to_be_bytes();
-    let signature = hmac::sign(&key.reconnections, &signed(expires_at_s, hub, connection));
-    URL_SAFE_NO_PAD.encode([&expires_at_s[..], signature.as_ref()].concat())
+pub fn create(key: &AccessKey, hub: &str, connection: ConnectionId) -> String {
+    let signature = hmac::sign(&key.reconnections, &signed(NEVER, hub, connection));
+    URL_SAFE_NO_PAD.encode([&NEVER[..], signature.as_ref()].concat())
 }
 
 /// Returns the place of the key that signed the token. `None` if none did: the key may have been replaced since.
@@ -35,14 +32,10 @@ pub fn signer(
     keys: &[AccessKey],
     hub: &str,
     connection: ConnectionId,
-    now_s: u64,
 ) -> Result<Option<usize>, ReconnectionError> {
     let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| ReconnectionError::Invalid)?;
     let parts = bytes.split_first_chunk().filter(|(_, rest)| rest.len() == SIGNATURE_BYTES);
     let (expires_at_s, signature) = parts.ok_or(ReconnectionError::Invalid)?;
-    if now_s >= u64::from_be_bytes(*expires_at_s) {
-        return Err(ReconnectionError::Expired);
-    }
     let signed = signed(*expires_at_s, hub, connection);
     Ok(keys.iter().position(|key| hmac::verify(&key.reconnections, &signed, signature).is_ok()))
 }
@@ -63,35 +56,40 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const NOW_S: u64 = 1_790_000_000;
     const ID: ConnectionId = ConnectionId::from_random([1; 16]);
 
     #[test]
-    fn a_token_is_for_one_connection_of_one_hub_and_expires() {
+    fn a_token_is_for_one_connection_of_one_hub() {
         let [old, new, other] = ["old", "new", "other"].map(key);
-        let token = create(&old, "chat", ID, NOW_S);
+        let token = create(&old, "chat", ID);
         let keys = [new, old];
-        let result = |hub, id, now_s| signer(&token, &keys, hub, id, now_s);
-        assert_eq!(result("Chat", ID, NOW_S + AGE_MAX_S - 1), Ok(Some(1)));
-        assert_eq!(result("chat", ID, NOW_S + AGE_MAX_S), Err(ReconnectionError::Expired));
-        assert_eq!(result("chats", ID, NOW_S), Ok(None));
-        let another = ConnectionId::from_random([2; 16]);
-        assert_eq!(result("chat", another, NOW_S), Ok(None));
-        assert_eq!(signer(&token, &[other], "chat", ID, NOW_S), Ok(None));
+        let result = |hub, id| signer(&token, &keys, hub, id);
+        assert_eq!(result("Chat", ID), Ok(Some(1)));
+        assert_eq!(result("chats", ID), Ok(None));
+        assert_eq!(result("chat", ConnectionId::from_random([2; 16])), Ok(None));
+        assert_eq!(signer(&token, &[other], "chat", ID), Ok(None));
+    }
+
+    #[test]
+    fn a_token_of_an_earlier_release_outlasts_its_time() {
+        let (keys, long_ago) = ([key("a")], 1_000_000_u64.to_be_bytes());
+        let signature = hmac::sign(&keys[0].reconnections, &signed(long_ago, "chat", ID));
+        let token = URL_SAFE_NO_PAD.encode([&long_ago[..], signature.as_ref()].concat());
+        assert_eq!(signer(&token, &keys, "chat", ID), Ok(Some(0)));
     }
 
     proptest! {
         #[test]
         fn changed_tokens_are_rejected(at in 0..40_usize, byte: u8, any: String) {
             let keys = [key("a")];
-            let token = URL_SAFE_NO_PAD.decode(create(&keys[0], "chat", ID, NOW_S)).unwrap();
+            let token = URL_SAFE_NO_PAD.decode(create(&keys[0], "chat", ID)).unwrap();
             let mut changed = token.clone();
             changed[at] = byte;
             let [changed, token] = [changed, token].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
-            let result = signer(&changed, &keys, "chat", ID, NOW_S);
+            let result = signer(&changed, &keys, "chat", ID);
             prop_assert_eq!(result == Ok(Some(0)), changed == token);
             prop_assert_eq!(is_same(&changed, &token), changed == token);
-            prop_assert_eq!(signer(&any, &keys, "chat", ID, NOW_S), Err(ReconnectionError::Invalid));
+            prop_assert_eq!(signer(&any, &keys, "chat", ID), Err(ReconnectionError::Invalid));
         }
     }
 
