@@ -149,6 +149,7 @@ impl Node {
             disconnect_retry_max: config.cluster.disconnect_retry_max_s.0,
             standby_timeout: config.cluster.node_timeout_ms.0 / 5,
             history_bytes_max: config.history.bytes_max,
+            key_bytes_max: config.api.idempotency_keys_bytes_max,
         };
         let consensus = started.consensus.clone();
         let gateway = Gateway::new(

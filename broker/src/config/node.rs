@@ -251,6 +251,9 @@ pub struct ApiSettings {
     pub post_timeout_ms: Millis,
     /// Maximum number of unanswered posts in one stream. At the limit, the node stops reading the stream.
     pub stream_posts_in_flight_max: u32,
+    /// Memory for the [idempotency keys](guarantees.md#idempotency-keys) at this node. Near the limit, the APIs and
+    /// connections with the most keys lose their oldest before two minutes have passed.
+    pub idempotency_keys_bytes_max: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -402,6 +405,7 @@ impl Default for ApiSettings {
             payload_bytes_max: 128 * 1024,
             post_timeout_ms: Millis::new(10_000),
             stream_posts_in_flight_max: 4096,
+            idempotency_keys_bytes_max: 256 * 1024 * 1024,
         }
     }
 }

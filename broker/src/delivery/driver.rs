@@ -340,6 +340,10 @@ impl Host for Driver {
                 self.metrics.publishes.history_bytes.set(bytes as f64);
                 self.metrics.publishes.histories_unprotected.set(unprotected as f64);
             }
+            Report::KeyBytes(bytes) => self.metrics.publishes.key_bytes.set(bytes as f64),
+            Report::KeysDropped(kind, keys) => {
+                self.metrics.publishes.keys_dropped.at(kind.into()).increment(keys);
+            }
             Report::Trimmed => self.metrics.publishes.history_trims.increment(1),
             Report::Missed(gap) => self.metrics.publishes.history_gaps.at(gap.into()).increment(1),
             Report::Orphans(run, connections) => {

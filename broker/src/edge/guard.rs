@@ -236,6 +236,7 @@ mod tests {
                 disconnect_retry_max: PATIENCE,
                 standby_timeout: PATIENCE,
                 history_bytes_max: 0,
+                key_bytes_max: 0,
             },
             (load, metrics),
         );

@@ -81,6 +81,7 @@ pub struct Limits {
     /// Maximum time for a standby to confirm a message.
     pub standby_timeout: Duration,
     pub history_bytes_max: u64,
+    pub key_bytes_max: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -105,6 +106,7 @@ impl Gateway {
             disconnect_retry_max,
             standby_timeout,
             history_bytes_max,
+            key_bytes_max,
         } = limits;
         let (driver, taken_over) = Driver::new((consensus.clone(), fabric), stages, observers);
         let settings = Settings {
@@ -112,6 +114,7 @@ impl Gateway {
             disk: consensus.disk(),
             standby_timeout,
             history_bytes_max,
+            key_bytes_max,
         };
         let delivery = Delivery::new(Arc::new(driver), budget(edge), settings);
         let (publishers, presence) = (Publishers::new(&delivery), Presence::new(&delivery));

@@ -1,8 +1,9 @@
-//! Metrics of publishes and histories.
+//! Metrics of publishes, histories and idempotency keys.
 
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
+use posthorn_core::limits::key_budget::KeyKind;
 use posthorn_core::message::history::Gap;
 use posthorn_core::message::outcome::{DeliverError, Reached};
 
@@ -13,6 +14,8 @@ pub struct PublishMetrics {
     seconds: Histogram,
     reached: Counter,
     pub synchronizations: Counter,
+    pub key_bytes: Gauge,
+    pub keys_dropped: ByLabel<Keyed, Counter>,
     pub histories: Gauge,
     pub history_bytes: Gauge,
     pub histories_unprotected: Gauge,
@@ -39,6 +42,25 @@ label! {
     Missed {
         Expired => "expired",
         Lost => "lost",
+    }
+}
+
+label! {
+    /// What an idempotency key is remembered for.
+    Keyed {
+        Post => "post",
+        Publish => "publish",
+        Carried => "carried",
+    }
+}
+
+impl From<KeyKind> for Keyed {
+    fn from(kind: KeyKind) -> Keyed {
+        match kind {
+            KeyKind::Post => Keyed::Post,
+            KeyKind::Publish => Keyed::Publish,
+            KeyKind::Carried => Keyed::Carried,
+        }
     }
 }
 
@@ -72,6 +94,17 @@ impl PublishMetrics {
                 "posthorn_synchronizations_total",
                 "Times that calls at this node have waited for the leader. A busy publisher needs \
                  about five a second.",
+            ),
+            key_bytes: registry.gauge(
+                "posthorn_idempotency_key_bytes",
+                "Memory of idempotency keys that counts for `api.idempotency_keys_bytes_max`.",
+            ),
+            keys_dropped: registry.counters(
+                "posthorn_idempotency_keys_dropped_total",
+                "kind",
+                "Idempotency keys that were dropped before their two minutes for lack of room, or left \
+                 out of a connection's copy. A repetition may then arrive twice. `carried` are keys of \
+                 publishes, which matter only if a connection moves.",
             ),
             histories: registry
                 .gauge("posthorn_histories", "Histories of which this node has one of the copies."),

@@ -70,6 +70,10 @@ impl<H: Host> Copies<H> {
         self.0.lock().by_id.len()
     }
 
+    pub(super) fn handles(&self) -> Vec<Arc<Handle<H>>> {
+        self.0.lock().by_id.values().map(|copy| copy.handle.clone()).collect()
+    }
+
     pub(super) fn takeovers(&self) -> u64 {
         self.0.lock().takeovers
     }

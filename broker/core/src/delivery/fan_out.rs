@@ -4,18 +4,17 @@
 //! alone and report them, so that the caller's node asks again.
 //!
 //! A publish with a known idempotency key is not queued again. Connections that were elsewhere at the first attempt remember
-//! their last keys themselves.
+//! their keys themselves.
 
 use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::connection::outbox::Progress;
-use crate::connection::recent::Fingerprint;
 use crate::delivery::Delivery;
 use crate::delivery::handle::Handle;
 use crate::delivery::host::{BoxThen, Host, Known, Responder, Spread};
-use crate::delivery::repeats::First;
+use crate::delivery::keys::{self, First};
 use crate::delivery::spread::Total;
 use crate::delivery::tally::Tally;
 use crate::ids::{ConnectionId, NodeRun};
@@ -70,9 +69,9 @@ impl<H: Host> Delivery<H> {
         let key = outgoing.publication.and_then(|id| id.key).map(|key| (&topic.api, key));
         let mut first = None;
         if let Some(key) = key {
-            let fingerprint = Fingerprint::of(&body.plain());
+            let fingerprint = keys::fingerprint(request, outgoing.post);
             let own = First { fingerprint, takeovers: self.copies.takeovers(), rejected: 0 };
-            first = self.repeats.on_attempt(now, key, own);
+            first = self.keys.on_attempt(now, key, own);
             if first.is_some_and(|first| first.fingerprint != fingerprint) {
                 return then(Err(DeliverError::KeyReused));
             }
@@ -114,7 +113,7 @@ impl<H: Host> Delivery<H> {
         });
         let FanOut { tally, mut reached, refused, .. } = fan_out;
         if let (Some(key), None, 1..) = (key, first, refused) {
-            self.repeats.on_rejected(key, refused);
+            self.keys.on_rejected(now, key, refused);
         }
         self.catch_up(topic, behind);
         let fullness = self.budget.fullness(backlog.bytes());

@@ -64,6 +64,7 @@ impl<H: Host> Handle<H> {
         let was_protected = session.is_protected();
         let result = call(&mut session, &mut out);
         session.charge();
+        session.charge_keys(&self.delivery.keys.budget, &self.info.endpoint.api_id);
         if session.is_protected() != was_protected {
             host.on_report(Report::Protected(!was_protected));
         }

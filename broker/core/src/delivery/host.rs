@@ -15,6 +15,7 @@ use crate::delivery::handle::Handle;
 use crate::delivery::watches::request::WatchRequest;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::NodeRun;
+use crate::limits::key_budget::KeyKind;
 use crate::message::command::{AudienceRequest, ConnectionRequest};
 use crate::message::history::{Gap, Rule};
 use crate::message::outcome::{Answered, DeliverError, Outcome, Reached};
@@ -241,6 +242,10 @@ pub enum Report {
     Trimmed,
     /// A reader was told that it has missed messages.
     Missed(Gap),
+    /// Idempotency keys use this much of their budget.
+    KeyBytes(u64),
+    /// This many more were dropped before their time.
+    KeysDropped(KeyKind, u64),
 }
 
 impl Standing {

@@ -15,6 +15,7 @@ pub mod handle;
 mod history;
 pub mod host;
 pub mod joining;
+mod keys;
 mod leases;
 pub mod members;
 pub mod owner_check;
@@ -22,7 +23,6 @@ mod posts;
 mod question;
 mod records;
 pub mod registry;
-mod repeats;
 mod rescue;
 mod silence;
 mod spread;
@@ -43,12 +43,12 @@ use crate::delivery::handle::Handle;
 use crate::delivery::history::Histories;
 use crate::delivery::host::{BoxThen, Host, Known};
 use crate::delivery::joining::Joining;
+use crate::delivery::keys::Keys;
 use crate::delivery::leases::Leases;
 use crate::delivery::members::Members;
 use crate::delivery::posts::Posts;
 use crate::delivery::records::Records;
 use crate::delivery::registry::Registry;
-use crate::delivery::repeats::Repeats;
 use crate::delivery::rescue::Dispensable;
 use crate::delivery::silence::{Hooks, Silence};
 use crate::delivery::spread::Spreads;
@@ -78,7 +78,7 @@ pub struct Delivery<H: Host> {
     flushes: Flushes,
     copies: Copies<H>,
     leases: Leases,
-    repeats: Repeats,
+    keys: Keys,
     silence: Silence,
     hooks: Hooks,
     dispensable: Dispensable,
@@ -94,6 +94,8 @@ pub struct Settings {
     pub standby_timeout: Duration,
     /// The memory for all histories at this node.
     pub history_bytes_max: u64,
+    /// The memory for idempotency keys.
+    pub key_bytes_max: u64,
 }
 
 /// Where a connection is, as far as this node knows.
@@ -119,6 +121,7 @@ impl<H: Host> Delivery<H> {
         Arc::new(Delivery {
             members: Members::new(&host),
             histories: Histories::new(host.now()),
+            keys: Keys::new(host.now(), settings.key_bytes_max),
             host,
             budget,
             registry: Registry::default(),
@@ -130,7 +133,6 @@ impl<H: Host> Delivery<H> {
             flushes: Flushes::default(),
             copies: Copies::default(),
             leases: Leases::default(),
-            repeats: Repeats::default(),
             silence: Silence::default(),
             hooks: Hooks::default(),
             dispensable: Dispensable::default(),
@@ -217,7 +219,7 @@ impl<H: Host> Delivery<H> {
         self.review_copies();
         self.review_leases();
         self.review_histories();
-        self.repeats.expire(self.host.now());
+        self.keys.review(&*self.host, || self.registry.iter().chain(self.copies.handles()));
     }
 
     /// Number of connections of this node, including those that are opening, closing or moving here.

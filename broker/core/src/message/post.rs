@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::connection::message::{Message, MessageKind};
 use crate::connection::outbox::Progress;
-use crate::connection::recent::IdempotencyKey;
+use crate::connection::recent::{Fingerprint, IdempotencyKey};
 use crate::message::content::{Content, DataType};
 use crate::message::history::Mark;
 use crate::trace::TraceContext;
@@ -79,6 +79,16 @@ impl Body {
             Body::Unchecked(message, _) | Body::Encoded(message) => message.clone(),
             Body::Typed(content) => content.plain(),
         }
+    }
+
+    /// The same at the node that accepts a post and at the owner.
+    pub fn fingerprint(&self) -> Fingerprint {
+        let details: (_, &[_]) = match self {
+            Body::Unchecked(_, data_type) => (*data_type, &[]),
+            Body::Typed(content) => (Some(content.data_type), &content.metadata),
+            Body::Encoded(_) => (None, &[]),
+        };
+        Fingerprint::of(&self.plain(), details)
     }
 
     pub fn mark(&self) -> Option<Mark> {

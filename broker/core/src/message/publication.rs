@@ -3,17 +3,16 @@
 //! While two nodes hold a connection, each message for its topics goes to both. So whichever node continues the connection
 //! has it. These numbers tell what the other node has already passed on.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::connection::recent::AGE_MAX as KEY_AGE_MAX;
 use crate::ids::NodeRun;
+use crate::limits::key_budget::{KeyBudget, KeyKind};
+use crate::limits::key_table::KeyTable;
 use crate::message::topic::TopicId;
 
 /// Longer than a message is on its way to a node.
 const AGE_MAX: Duration = Duration::from_secs(60);
-/// Only a connection that has moved depends on these: a node remembers many more.
-const KEYS_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicationId {
@@ -26,12 +25,12 @@ pub struct PublicationId {
 }
 
 /// The last message of each publisher for each topic that a connection has received.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct Received {
     /// Sorted by publisher and topic.
     last: Vec<(PublicationId, Instant)>,
-    /// The last messages that had keys. Oldest first.
-    keyed: VecDeque<(u64, Instant)>,
+    /// The keys of messages. Only a connection that moves depends on them: its node remembers them, too.
+    keyed: KeyTable<8, ()>,
 }
 
 impl Received {
@@ -63,20 +62,25 @@ impl Received {
 
     /// A message with this key was received at this time.
     pub fn remember(&mut self, at: Instant, key: u64) {
-        let is_old = |since: Instant| at.saturating_duration_since(since) > KEY_AGE_MAX;
-        while self.keyed.len() >= KEYS_MAX || self.keyed.front().is_some_and(|own| is_old(own.1)) {
-            self.keyed.pop_front();
-        }
-        self.keyed.push_back((key, at));
+        self.keyed.insert(at, key.to_le_bytes(), ());
     }
 
-    /// The keys, and when they were received. Oldest first.
-    pub fn keys(&self) -> impl Iterator<Item = (u64, Instant)> {
-        self.keyed.iter().copied()
+    /// At most `count` of the newest keys, and how long ago they were received. Oldest first.
+    pub fn copy_keys(&mut self, now: Instant, count: usize) -> Vec<(u64, Duration)> {
+        let keys = self.keyed.copy(now, count).into_iter();
+        keys.map(|(key, (), age)| (u64::from_le_bytes(key), age)).collect()
+    }
+
+    pub fn expire_keys(&mut self, now: Instant) {
+        self.keyed.expire(now);
+    }
+
+    pub fn charge_keys(&mut self, budget: &KeyBudget, api: &Arc<str>) {
+        self.keyed.charge(budget, api, KeyKind::Carried);
     }
 
     fn has_key(&self, now: Instant, key: u64) -> bool {
-        self.keys().any(|(own, at)| own == key && now.saturating_duration_since(at) <= KEY_AGE_MAX)
+        self.keyed.get(now, &key.to_le_bytes()).is_some()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = PublicationId> {

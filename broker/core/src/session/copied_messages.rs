@@ -25,7 +25,7 @@ pub struct CopiedMessages {
     /// Number of the owner's last record.
     record: u64,
     numbered: ResendBuffer,
-    received: Received,
+    pub(super) received: Received,
     /// Messages from publishers that the owner has not numbered yet, as far as this node knows. Oldest first.
     unnumbered: VecDeque<Unnumbered>,
     unnumbered_bytes: usize,

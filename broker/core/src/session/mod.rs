@@ -37,8 +37,10 @@ use crate::connection::CloseCause;
 use crate::connection::message::{Message, Volume};
 use crate::connection::outbox::{Outbox, Position, Progress, Unfinished};
 use crate::connection::recent::{Fingerprint, IdempotencyKey, Recent, Seen};
+use crate::limits::key_budget::KeyBudget;
 use crate::message::outcome::{DeliverError, Outcome};
 use crate::message::post::{Body, Post};
+use crate::message::publication::Received;
 use crate::session::budget::{Backlog, Budget, Charge, cost};
 use crate::session::calls::Calls;
 use crate::session::closing::Closing;
@@ -59,8 +61,7 @@ pub struct Session<R> {
     pub profile: Profile,
     pub calls: Calls<R>,
     outbox: Outbox<R>,
-    /// Allocated with the first idempotency key, because most connections never use one.
-    recent: Option<Box<Recent<Queued>>>,
+    recent: Recent<Queued>,
     close_request: Option<CloseCause>,
     is_shut: bool,
     role: Role<R>,
@@ -102,7 +103,7 @@ impl<R> Session<R> {
             profile,
             calls: Calls::default(),
             outbox: Outbox::default(),
-            recent: None,
+            recent: Recent::default(),
             close_request: None,
             is_shut: false,
             role: if is_reliable { Role::Owner(Box::default()) } else { Role::Simple },
@@ -119,6 +120,17 @@ impl<R> Session<R> {
         };
         let early = self.profile.follows().map_or(0, |follows| follows.early.cost());
         self.charge.set(cost(self.outbox.len() + kept, self.outbox.bytes() + answers) + early);
+    }
+
+    /// Counts the idempotency keys in the node's budget for them. Call this after other calls.
+    pub fn charge_keys(&mut self, budget: &KeyBudget, api: &Arc<str>) {
+        self.recent.charge(budget, api);
+        self.role.received().into_iter().for_each(|received| received.charge_keys(budget, api));
+    }
+
+    pub fn expire_keys(&mut self, now: Instant) {
+        self.recent.expire(now);
+        self.role.received().into_iter().for_each(|received| received.expire_keys(now));
     }
 
     // ---- messages ----
@@ -138,16 +150,16 @@ impl<R> Session<R> {
         }
         let mut key = None;
         if let (Some(used), None) = (outgoing.post.idempotency_key, outgoing.topic) {
-            let message = outgoing.post.body.plain();
-            match self.recent.get_or_insert_default().look_up(now, used, &message) {
+            let fingerprint = outgoing.post.body.fingerprint();
+            match self.recent.look_up(now, used, fingerprint) {
                 Seen::Accepted(queued) => return Ok(Accepted { queued, is_repeated: true }),
                 Seen::Otherwise => return Err(DeliverError::KeyReused),
-                Seen::Never => key = Some((used, Fingerprint::of(&message))),
+                Seen::Never => key = Some((used, fingerprint)),
             }
         }
         let queued = self.push(now, outgoing, key, out)?;
-        if let (Some((key, fingerprint)), Some(recent)) = (key, &mut self.recent) {
-            recent.on_accepted(now, key, fingerprint, queued);
+        if let Some((key, fingerprint)) = key {
+            self.recent.on_accepted(now, key, fingerprint, queued);
         }
         out.wakes |= matches!(queued, Queued::At(_));
         Ok(Accepted { queued, is_repeated: false })
@@ -431,6 +443,14 @@ impl<R> Session<R> {
 }
 
 impl<R> Role<R> {
+    fn received(&mut self) -> Option<&mut Received> {
+        match self {
+            Role::Simple => None,
+            Role::Owner(owner) => Some(&mut owner.received),
+            Role::Standby(standby) => Some(&mut standby.messages.received),
+        }
+    }
+
     fn replication(&mut self) -> Option<&mut Replication<R>> {
         let Role::Owner(owner) = self else { return None };
         owner.replication.as_deref_mut()

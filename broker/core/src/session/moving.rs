@@ -13,6 +13,7 @@ use crate::connection::CloseCause;
 use crate::connection::message::Message;
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::NodeRun;
+use crate::limits::key_budget::KeyKind;
 use crate::message::outcome::{DeliverError, Outcome, SessionDetails};
 use crate::session::budget::Budget;
 use crate::session::effects::Effects;
@@ -25,6 +26,12 @@ use crate::session::replication::Held;
 use crate::session::standby::Standby;
 use crate::session::unanswered::{ClientRequest, RequestState, Tell, Unanswered};
 use crate::session::{Applied, InOrder, Queued, Role, Session, StandbyEvent};
+
+/// The keys in a copy take the room that its state leaves of this. Nodes do not send much larger requests.
+const COPY_BYTES: usize = 4 * 1024 * 1024;
+/// The encoded size of the key of a post, and of a publish.
+const POST_KEY_BYTES: usize = 40;
+const PUBLISHED_KEY_BYTES: usize = 16;
 
 impl<R> Session<R> {
     // ---- at the owner ----
@@ -101,14 +108,17 @@ impl<R> Session<R> {
         // The copy has the user even if the credentials name it.
         let user = Box::<str>::from(self.profile.user(info).unwrap_or_default());
         self.profile.set_user(&user);
-        let (messages, keys) = (&owner.messages, self.recent.iter().flat_map(|keys| keys.iter()));
+        let (messages, state) = (&owner.messages, self.profile.copy());
+        let room = COPY_BYTES.saturating_sub(state.len()) / 2;
+        let posts = KeyKind::Post.allowance().max(room / POST_KEY_BYTES);
+        let publishes = KeyKind::Carried.allowance().max(room / PUBLISHED_KEY_BYTES);
         let copy = Record::Copy(Box::new(CopyRecord {
             context: Bytes::from(info.encode()),
-            state: self.profile.copy(),
+            state,
             last: messages.iter().next().map_or(messages.last(), |(first, ..)| first - 1),
             received: owner.received.iter().collect(),
-            published_keys: owner.received.keys().map(|(key, at)| (key, now - at)).collect(),
-            keys: keys.map(|(key, print, at)| (key, print, now.duration_since(at))).collect(),
+            published_keys: owner.received.copy_keys(now, publishes),
+            keys: self.recent.copy(now, posts),
         }));
         let messages = messages.iter().map(|(number, frame, expires_at)| {
             let (frame, publication, key, position) = (frame.clone(), None, None, None);
@@ -287,10 +297,9 @@ impl<R> Session<R> {
         let copied = CopiedProfile::decode(&copy.state)?;
         let client = Client { protocol: Some(protocol(&copied.subprotocol)?), ..Client::default() };
         let mut session = Session::new(budget, Some(client));
-        let recent = session.recent.insert(Box::default());
         for (key, fingerprint, age) in &copy.keys {
             let at = now.checked_sub(*age).unwrap_or(now);
-            recent.on_accepted(at, *key, *fingerprint, Queued::Kept);
+            session.recent.on_accepted(at, *key, *fingerprint, Queued::Kept);
         }
         session.role = Role::Standby(Box::new(Standby::new(now, owner, number, copy)));
         session.is_shut = true;
@@ -307,7 +316,7 @@ impl<R> Session<R> {
     /// Applies a record of an owner, with its number. `None` if it is refused.
     pub fn on_record(&mut self, now: Instant, record: (NodeRun, u64, Record)) -> Option<Applied> {
         let Role::Standby(standby) = &mut self.role else { return None };
-        let (limits, recent) = (self.charge.budget.limits, self.recent.get_or_insert_default());
+        let (limits, recent) = (self.charge.budget.limits, &mut self.recent);
         let applied =
             standby.apply((now, limits.unacknowledged), record, &mut self.profile, recent);
         if applied == Some(Applied::Ended) {

@@ -11,6 +11,9 @@ use crate::connection::CloseFrame;
 use crate::connection::outbox::OutboxLimits;
 use crate::gateway::event::connection_info::{ConnectionInfo, Endpoint};
 use crate::ids::{ConnectionId, NodeId, NodeRun};
+use crate::limits::key_budget::KeyKind;
+use crate::message::publication::PublicationId;
+use crate::message::topic::TopicId;
 use crate::session::budget::{BudgetLimits, Sum};
 use crate::session::permit::Permit;
 use crate::session::resend::ResendLimits;
@@ -184,10 +187,9 @@ fn reliable() -> Session<Caller> {
     Session::new(&budget(), Some(Client { protocol, ..Client::default() }))
 }
 
-/// Its copy is record 1.
-fn protected() -> Session<Caller> {
+fn info() -> ConnectionInfo {
     let [api_id, stage, domain_name, host] = ["api", "stage", "host", "host"].map(Arc::from);
-    let info = ConnectionInfo {
+    ConnectionInfo {
         connection: ConnectionId::from_random([1; 16]),
         endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
         source_ip: [127, 0, 0, 1].into(),
@@ -196,9 +198,13 @@ fn protected() -> Session<Caller> {
         api_key: None,
         authorized: None,
         signer: None,
-    };
+    }
+}
+
+/// Its copy is record 1.
+fn protected() -> Session<Caller> {
     let (mut session, mut out) = (reliable(), Effects::default());
-    session.copy_to(Instant::now(), (STANDBY, &info), "copy", &mut out);
+    session.copy_to(Instant::now(), (STANDBY, &info()), "copy", &mut out);
     let flushed = StandbyEvent::Flushed { first: 1, is_flushed: true };
     for event in [confirmed(1), flushed, StandbyEvent::Named(STANDBY)] {
         session.on_standby(event, &mut out);
@@ -220,4 +226,42 @@ fn post(session: &mut Session<Caller>, bytes: usize) -> Outcome {
 
 fn answers(out: &mut Effects<Caller>) -> Vec<(Caller, Outcome)> {
     out.answers.drain(..).map(|(caller, answered)| (caller, answered.map(drop))).collect()
+}
+
+#[test]
+fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
+    let (now, keys, api) = (Instant::now(), KeyBudget::new(1 << 30), Arc::from("api"));
+    let (mut session, mut out) = (reliable(), Effects::default());
+    let key =
+        |number: u64| IdempotencyKey::try_from(&u128::from(number).to_le_bytes()[..]).unwrap();
+    let post =
+        |number| Post { idempotency_key: Some(key(number)), ..Post::new(Message::text("x")) };
+    let fingerprint = post(0).body.fingerprint();
+    for number in 0..140_000 {
+        session.recent.on_accepted(now, key(number), fingerprint, Queued::Kept);
+        session.role.received().unwrap().remember(now, number);
+    }
+    session.copy_to(now, (STANDBY, &info()), "copy", &mut out);
+    session.charge_keys(&keys, &api);
+    let Record::Copy(record) = &out.records[0].record else { panic!("not a copy") };
+    let copied = [record.keys.len(), record.published_keys.len()];
+    assert!((50_000..53_000).contains(&copied[0]) && (130_000..132_000).contains(&copied[1]));
+    let left_out = [KeyKind::Post, KeyKind::Carried].map(|kind| keys.take_dropped(kind));
+    assert_eq!(left_out, copied.map(|copied| 140_000 - copied as u64));
+
+    let (mut copy, _) =
+        Session::of_copy((now, &budget()), (STANDBY, 1, record), crate::protocol::named).unwrap();
+    copy.take_over(now, 1);
+    let later = now + Duration::from_secs(120);
+    for (session, number) in [(&mut session, 0), (&mut copy, 100_000)] {
+        let accepted = session.queue(later, &Outgoing::for_one(&post(number)), &mut out);
+        assert!(accepted.unwrap().is_repeated, "{number}");
+        let id =
+            PublicationId { publisher: STANDBY, topic: TopicId(1), number: 1, key: Some(number) };
+        assert!(session.role.received().unwrap().has_received(later, id), "{number}");
+        session.charge_keys(&keys, &api);
+        assert!(keys.bytes() > 0);
+        session.expire_keys(later + Duration::from_secs(1));
+        assert_eq!(keys.bytes(), 0);
+    }
 }

@@ -161,6 +161,7 @@ impl Process {
             disk,
             standby_timeout: Duration::from_millis(500),
             history_bytes_max: 1 << 20,
+            key_bytes_max: 1 << 20,
         };
         let delivery = Delivery::new(host, Budget::new(BUDGET, Bytes::default()), settings);
         let watches = Watches::new(&delivery);

@@ -1,5 +1,6 @@
 //! How nodes encode the records for a standby.
 
+use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -169,11 +170,7 @@ fn encode_copy(copy: &CopyRecord) -> wire::CopyRecord {
         key: *key,
         age_ms: age.as_millis() as u64,
     };
-    let keys = keys.iter().map(|(key, Fingerprint(fingerprint), age)| wire::UsedKey {
-        key: Bytes::copy_from_slice(key.as_bytes()),
-        fingerprint: *fingerprint,
-        age_ms: age.as_millis() as u64,
-    });
+    let keys = keys.iter().map(|(key, fingerprint, age)| encode_key(key, *fingerprint, *age));
     wire::CopyRecord {
         context: context.clone(),
         state: state.clone(),
@@ -188,10 +185,7 @@ fn decode_copy(copy: wire::CopyRecord) -> Option<CopyRecord> {
     let wire::CopyRecord { context, state, last, received, keys, published_keys } = copy;
     let published_keys =
         published_keys.iter().map(|own| (own.key, Duration::from_millis(own.age_ms))).collect();
-    let keys = keys.into_iter().map(|wire::UsedKey { key, fingerprint, age_ms }| {
-        let key = IdempotencyKey::try_from(&*key).ok()?;
-        Some((key, Fingerprint(fingerprint), Duration::from_millis(age_ms)))
-    });
+    let keys = keys.iter().map(decode_key);
     let received = received.into_iter().map(decode_publication).collect::<Option<_>>()?;
     Some(CopyRecord {
         context,
@@ -201,6 +195,21 @@ fn decode_copy(copy: wire::CopyRecord) -> Option<CopyRecord> {
         published_keys,
         keys: keys.collect::<Option<_>>()?,
     })
+}
+
+fn encode_key(key: &IdempotencyKey, fingerprint: Fingerprint, age: Duration) -> wire::UsedKey {
+    wire::UsedKey {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        fingerprint: fingerprint.message,
+        age_ms: age.as_millis() as u64,
+        details: fingerprint.details.map_or(0, NonZeroU32::get),
+    }
+}
+
+fn decode_key(used: &wire::UsedKey) -> Option<(IdempotencyKey, Fingerprint, Duration)> {
+    let key = IdempotencyKey::try_from(&*used.key).ok()?;
+    let (message, details) = (used.fingerprint, NonZeroU32::new(used.details));
+    Some((key, Fingerprint { message, details }, Duration::from_millis(used.age_ms)))
 }
 
 /// A message to many connections is sent once.
@@ -224,11 +233,7 @@ fn encode_message(
         expires_in_ms: expires_in.map(|expires_in| expires_in.as_millis() as u64),
         publication: publication.map(encode_publication),
         position: position.map(encode_position),
-        key: key.map(|(key, Fingerprint(fingerprint))| wire::UsedKey {
-            key: Bytes::copy_from_slice(key.as_bytes()),
-            fingerprint,
-            age_ms: 0,
-        }),
+        key: key.map(|(key, fingerprint)| encode_key(&key, fingerprint, Duration::ZERO)),
     }
 }
 
@@ -243,10 +248,8 @@ fn decode_message(
     let kind = if message.is_text { MessageKind::Text } else { MessageKind::Binary };
     let frame = Message::new(kind, last_payload.clone());
     let publication = message.publication.map(|id| decode_publication(id).ok_or(()));
-    let key = message.key.map(|used| {
-        let key = IdempotencyKey::try_from(&*used.key).map_err(|_| ())?;
-        Ok::<_, ()>((key, Fingerprint(used.fingerprint)))
-    });
+    let key =
+        message.key.map(|used| decode_key(&used).map(|(key, print, _)| (key, print)).ok_or(()));
     Some(MessageRecord {
         number: message.number,
         frame: SharedFrame::new(frame, message.fields_at as usize)?,

@@ -3,6 +3,7 @@
 mod defaults;
 mod entrances;
 mod harness;
+mod keys;
 mod limits;
 mod members;
 mod moves;
