@@ -57,7 +57,7 @@ pub const ALL: &[Mutant] = &[
         file: "broker/core/src/session/moving.rs",
         old: "self.conclude_requests(&mut Effects::default());",
         new: "",
-        caught_by: Test::Simulation,
+        caught_by: Test::File("cluster", "owners::a_former_owner_drops_its_calls"),
     },
     Mutant {
         name: "use-only-the-direct-link",
