@@ -18,6 +18,7 @@ use posthorn_core::message::outcome::{Answered, DeliverError, Reached};
 use posthorn_core::message::permissions::{Permission, PermissionAction};
 use posthorn_core::message::post::Post;
 use posthorn_core::message::topic::{Audience, Topic};
+use posthorn_core::session::Session;
 
 use crate::clients::{Kind, user_of};
 use crate::coverage::Happened;
@@ -41,10 +42,15 @@ pub(crate) struct Call {
     pub(crate) run: Option<NodeRun>,
     /// The clients that it is certain to be for, as long as they live.
     clients: Vec<ConnectionId>,
+    /// Where they were when it began.
+    places: BTreeSet<Place>,
     pub(crate) attempts: u32,
     pub(crate) is_open: bool,
     succeeded_at: Option<Duration>,
 }
+
+/// A connection, its owner, and its number among that node's takeovers.
+type Place = (ConnectionId, NodeRun, u64);
 
 #[derive(Debug, Clone)]
 enum Target {
@@ -160,6 +166,7 @@ impl World {
             }
         }
         let (life, is_open, succeeded_at) = (0, false, None);
+        let places = self.places().filter(|(id, ..)| clients.contains(id)).collect();
         self.calls.push(Call {
             id,
             target,
@@ -167,6 +174,7 @@ impl World {
             life,
             run: None,
             clients,
+            places,
             attempts: 0,
             is_open,
             succeeded_at,
@@ -237,6 +245,7 @@ impl World {
     }
 
     fn on_success(&mut self, id: CallId, reached: &Reached) {
+        self.assert_owners_answered(&self.calls[id], reached);
         let living: BTreeSet<_> = self.living().map(|handle| handle.info.connection).collect();
         let next = self.calls.len();
         let call = &mut self.calls[id];
@@ -289,6 +298,23 @@ impl World {
         }
         assert!(reached.accepted >= members, "{reached:?} misses members of {call:?}");
         self.follow_up(id);
+    }
+
+    /// A publish may succeed without a run only if that run has lost its members.
+    fn assert_owners_answered(&self, call: &Call, reached: &Reached) {
+        let (What::Send { .. }, Some(audience)) = (&call.what, call.audience()) else { return };
+        for (id, owner, _) in self.places().filter(|place| call.places.contains(place)) {
+            let is_member = self.clients.get(&id).is_some_and(|client| match audience {
+                Audience::Group(group) => client.groups.get(group) == Some(&true),
+                _ => true,
+            });
+            let has_answered = reached.answered.contains(&owner);
+            assert!(!is_member || has_answered, "{id} stays at {owner}, which may miss {call:?}");
+        }
+    }
+
+    fn places(&self) -> impl Iterator<Item = Place> {
+        self.living().map(|own| (own.info.connection, own.owner, own.read(Session::takeover)))
     }
 
     /// Makes the calls that are most likely to fail directly after a success.
