@@ -256,8 +256,9 @@ mod tests {
     async fn a_host_name_is_resolved_and_checked_at_each_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let good = listener.local_addr().expect("an address");
-        let bad = SocketAddr::from(([169, 254, 169, 254], 80));
-        let mapped: SocketAddr = "[::ffff:169.254.169.254]:80".parse().expect("an address");
+        let ip = std::net::Ipv4Addr::new(127, 0, 0, 2);
+        let bad = SocketAddr::from((ip, good.port()));
+        let mapped = SocketAddr::from((ip.to_ipv6_mapped(), good.port()));
         let turn = AtomicU32::new(0);
         // Simulates DNS rebinding: the name resolves to another address each time.
         let look_up: LookUp = Arc::new(move |host, port| {
@@ -271,7 +272,8 @@ mod tests {
             };
             Box::pin(std::future::ready(Ok(addresses)))
         });
-        let egress = EgressPolicy::default();
+        let blocks = "127.0.0.2/32".parse().expect("a block");
+        let egress = EgressPolicy::new(blocks, Vec::new(), usize::MAX);
         let mut connector = Connector { look_up, ..egress.connector() };
         let mut dial = async || {
             let uri = Uri::from_static("http://rebound.test/");
@@ -313,7 +315,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let everywhere = SocketAddr::from(([0, 0, 0, 0], port));
-        let mut denied: DeniedAddresses = "10.0.0.0/8".parse().expect("a block");
+        let mut denied: DeniedAddresses = "127.0.0.2/32".parse().expect("a block");
         denied.own_listeners = true;
         let egress = EgressPolicy::new(denied, vec![everywhere], usize::MAX);
         for host in ["127.0.0.1", "[::ffff:127.0.0.1]", "[::1]", "localhost", "2130706433", "127.1"]
@@ -325,9 +327,11 @@ mod tests {
                 "{host}: {error}"
             );
         }
-        let uri = Uri::from_static("http://10.1.2.3/");
+        let other = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = format!("127.0.0.2:{}", other.local_addr().expect("an address").port());
+        let uri = format!("http://{address}/").parse().expect("a valid URI");
         let error = egress.connector().call(uri).await.expect_err("it is denied").to_string();
-        assert_eq!(error, "10.1.2.3:80 is denied by integrations.denied_addresses");
+        assert_eq!(error, format!("{address} is denied by integrations.denied_addresses"));
         let allowing = EgressPolicy::new(DeniedAddresses::none(), vec![everywhere], usize::MAX);
         let uri = format!("http://127.0.0.1:{port}/").parse().expect("a valid URI");
         allowing.connector().call(uri).await.expect("nothing is denied");

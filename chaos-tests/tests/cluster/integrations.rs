@@ -96,7 +96,7 @@ fn hostile(case: &str) -> Reply {
              HTTP/1.1 200 OK\r\nContent-Length: 4\r\nConnection: close\r\n\r\nlate",
         ),
         "redirect" => Reply::new(302, "Location: /elsewhere\r\n", "moved"),
-        "redirect-away" => Reply::new(307, "Location: http://169.254.169.254/\r\n", "away"),
+        "redirect-away" => Reply::new(307, "Location: http://localhost:0/\r\n", "away"),
         "no-content" => Reply::raw(
             "HTTP/1.1 204 No Content\r\nContent-Length: 4\r\nConnection: close\r\n\r\nbody",
         ),

@@ -109,7 +109,7 @@ async fn a_node_joins_through_peers_if_all_initial_voters_have_moved() {
     // Only one of the two peers exists, and it is not the leader.
     let leader = leader(&cluster, 0).await as usize;
     let peer = cluster.node((leader + 1) % 3).at("fabric");
-    let names = format!("cluster:\n  peers: [\"nowhere.invalid:7946\", \"{peer}\"]\n");
+    let names = format!("cluster:\n  peers: [\"nowhere..invalid:7946\", \"{peer}\"]\n");
     std::fs::write(cluster.config_path(3), config.replacen("cluster:\n", &names, 1)).unwrap();
     cluster.bring_up([3]).await;
     assert_members(&cluster, 3, &[0, 1, 2], &[3]).await;

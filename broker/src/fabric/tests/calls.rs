@@ -38,7 +38,7 @@ async fn a_call_to_a_peer_that_does_not_answer_is_unreachable() {
     assert!(matches!(error, CallError::Unreachable(DialError::Deadline)), "{error}");
     let error = one.call(&to, ECHO, "hello").await.unwrap_err();
     assert!(matches!(error, CallError::Unreachable(DialError::TimedOut)), "{error}");
-    let nowhere = Peer { address: "posthorn.invalid:7946".into(), ..peer(3, to_address(&to)) };
+    let nowhere = Peer { address: "posthorn..invalid:7946".into(), ..peer(3, to_address(&to)) };
     let error = one.call(&nowhere, ECHO, "hello").await.unwrap_err();
     assert!(matches!(error, CallError::Unreachable(DialError::Unresolved(_))), "{error}");
 }
