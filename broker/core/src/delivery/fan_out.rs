@@ -149,13 +149,14 @@ impl<H: Host> Delivery<H> {
         then: BoxThen<Reached>,
     ) {
         let (mut reached, mut changed) = (Reached::default(), Vec::new());
-        let (takeovers, mut has_copies) = (self.copies.takeovers(), false);
+        let (takeovers, mut has_copies, mut has_lost) = (self.copies.takeovers(), false, false);
         self.members.for_each(&request.topic, |handle| {
             handle.read(|session| {
                 has_copies |= session.is_copy();
                 let is_new = |after| session.takeover() > after;
                 let is_wanted = request.taken_over_after.is_none_or(is_new);
                 // One that has moved stays a member until its old socket is closed.
+                has_lost |= session.has_moved() && request.taken_over_after.is_some_and(is_new);
                 let is_elsewhere = session.is_copy() || session.has_moved();
                 if is_elsewhere || !is_wanted || !is_for(request, handle, session) {
                     return;
@@ -177,7 +178,7 @@ impl<H: Host> Delivery<H> {
             reached.standbys.push((run, takeovers));
         }
         // A member may have come and gone again since this node was first asked.
-        let has_passed_on = |after| self.copies.passed_on() > after;
+        let has_passed_on = |after| has_lost || self.copies.passed_on() > after;
         reached.is_incomplete = request.taken_over_after.is_some_and(has_passed_on);
         self.clone().change_all(changed, request.command.clone(), Tally::new(reached, then));
     }
