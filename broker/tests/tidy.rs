@@ -103,7 +103,7 @@ fn only_one_module_uses_each_restricted_library() {
 #[test]
 fn the_core_is_pure() {
     // Tests may read the clock.
-    for (path, text) in sources("core/src").filter(|(path, _)| !path.ends_with("tests.rs")) {
+    for (path, text) in sources("core/src").filter(|(path, _)| !is_test(path)) {
         for (number, line) in code_of(&text) {
             for word in IMPURE {
                 assert!(
@@ -119,7 +119,7 @@ fn the_core_is_pure() {
 #[test]
 fn delivery_in_the_core_knows_no_protocol_and_uses_only_the_folders_before_it() {
     const ORDER: &[&str] = &["message", "cluster", "session", "delivery", "protocol"];
-    for (path, text) in sources("core/src").filter(|(path, _)| !path.ends_with("tests.rs")) {
+    for (path, text) in sources("core/src").filter(|(path, _)| !is_test(path)) {
         let is_in = |folder: &&str| path.starts_with(root().join("core/src").join(folder));
         // Other folders come between `cluster` and `session`.
         let later = &ORDER[ORDER.iter().position(is_in).unwrap_or(1) + 1..];
@@ -251,6 +251,10 @@ fn outside_quotes(line: &str) -> String {
 
 fn first_word(text: &str) -> String {
     text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
+}
+
+fn is_test(path: &Path) -> bool {
+    path.ends_with("tests.rs") || path.parent().is_some_and(|folder| folder.ends_with("tests"))
 }
 
 fn module_of(path: &Path) -> String {

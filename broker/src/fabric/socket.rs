@@ -23,7 +23,7 @@ use crate::telemetry::FabricMetrics;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the fabric tells its socket.
+/// The peers and the key, which the fabric shares with its socket.
 #[derive(Default)]
 pub(super) struct Routes {
     paths: Mutex<Paths<SocketAddr>>,

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use crate::config::api::{AuthorizerSettings, AuthorizerTarget, PlacesSettings};
 use crate::integration::call_trace::{CallTrace, end_http};
-use crate::integration::gate::Caller;
+use crate::integration::caller::Caller;
 use crate::integration::http_client::USER_AGENT;
 use crate::integration::lambda::Invoked;
 use crate::integration::places::ConcurrencyLimiter;

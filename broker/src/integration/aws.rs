@@ -14,8 +14,8 @@ use crate::clock::epoch_ms;
 use crate::config::aws::{AwsSettings, Credentials};
 use crate::integration::aws_role::Role;
 use crate::integration::call_trace::end_http;
+use crate::integration::caller::Caller;
 use crate::integration::egress::EgressPolicy;
-use crate::integration::gate::Caller;
 use crate::integration::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
 use crate::integration::{CallError, not_mapped};
 

@@ -15,7 +15,7 @@ use posthorn_core::timestamps::IsoTime;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::integration::gate::Caller;
+use crate::integration::caller::Caller;
 use crate::integration::http::HttpTarget;
 use crate::integration::http_client::{HttpAnswer, USER_AGENT};
 use crate::integration::{Answer, CallError, GROUP_HEADER, ROLE_HEADER, USER_HEADER};

@@ -11,7 +11,7 @@ use posthorn_core::gateway::mapping::facts::Facts;
 
 use crate::config::api::FunctionName;
 use crate::integration::aws::{AwsClient, ServiceTarget};
-use crate::integration::gate::Caller;
+use crate::integration::caller::Caller;
 use crate::integration::http::HttpTarget;
 use crate::integration::lambda::{Invoked, excerpt};
 use crate::integration::{Answer, CallError, not_mapped};

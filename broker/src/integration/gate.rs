@@ -14,10 +14,8 @@ use futures_util::future::BoxFuture;
 use http_body_util::Full;
 use hyper::body::{Body, Frame, SizeHint};
 use posthorn_core::delivery::owner_check::Step;
-use posthorn_core::gateway::event::proxy::Event;
 
 use crate::integration::CallError;
-use crate::integration::call_trace::CallTrace;
 
 /// The [check](posthorn_core::delivery::owner_check) of one call.
 pub trait Gate: Send + Sync {
@@ -30,24 +28,10 @@ pub trait Gate: Send + Sync {
     fn renew(&self) -> BoxFuture<'static, ()>;
 }
 
-/// The origin of a request.
-#[derive(Clone, Copy)]
-pub(super) struct Caller<'e> {
-    pub(super) trace: CallTrace<'e>,
-    /// Absent for an authorizer, which is asked before there is a connection.
-    pub(super) gate: Option<&'e dyn Gate>,
-}
-
 /// The body of an HTTP/1 request. It notes that a connection has taken the request, and so has begun to write it.
 pub(super) struct Outgoing {
     body: Full<Bytes>,
     is_taken: Arc<AtomicBool>,
-}
-
-impl<'e> Caller<'e> {
-    pub(super) fn new(event: &Event<'e>, gate: &'e dyn Gate) -> Caller<'e> {
-        Caller { trace: event.into(), gate: Some(gate) }
-    }
 }
 
 /// Returns at a moment at which the request may be written.
@@ -149,26 +133,27 @@ pub(super) mod tests {
             let client = HttpClient::new(&EgressPolicy::new(DeniedAddresses::none(), vec![], 1));
             let gates = [(); 2].map(|()| Switch(Mutex::new(Step::Write)));
             let request = || Request::get(&url).body(Full::default()).unwrap();
-            let answer = async || {
+            let receive = async || {
                 let (mut socket, _) = listener.accept().await.unwrap();
                 assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
-                async move {
-                    let response = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
-                    socket.write_all(response).await.unwrap();
-                }
+                socket
+            };
+            let respond = async |mut socket: tokio::net::TcpStream| {
+                let response = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+                socket.write_all(response).await.unwrap();
             };
             let mut first = pin!(client.send(request(), Some(&gates[0])));
-            let respond = tokio::select! {
-                respond = answer() => respond,
+            let socket = tokio::select! {
+                socket = receive() => socket,
                 _ = &mut first => panic!("it has no response yet"),
             };
             let mut second = pin!(client.send(request(), Some(&gates[1])));
             assert!(second.as_mut().now_or_never().is_none(), "the only socket is in use");
             (*gates[0].0.lock(), *gates[1].0.lock()) = (Step::Withdraw, step);
-            respond.await;
+            respond(socket).await;
             assert_eq!(first.await.unwrap().status, 204);
             if is_sent {
-                let (second, ()) = tokio::join!(second, async { answer().await.await });
+                let (second, ()) = tokio::join!(second, async { respond(receive().await).await });
                 assert_eq!((second.unwrap().status, *gates[1].0.lock()), (204, Step::Write));
             } else {
                 assert!(matches!(second.await, Err(CallError::Withdrawn)));

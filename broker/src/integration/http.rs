@@ -14,7 +14,7 @@ use posthorn_core::gateway::mapping::parameters::{Mapped, RequestParameters};
 
 use crate::config::api::HttpAddress;
 use crate::integration::call_trace::end_http;
-use crate::integration::gate::Caller;
+use crate::integration::caller::Caller;
 use crate::integration::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
 use crate::integration::{Answer, CallError, map, not_mapped};
 

@@ -14,7 +14,7 @@ use posthorn_core::gateway::mapping::service::endpoint_of;
 
 use crate::config::api::FunctionName;
 use crate::integration::aws::{AwsClient, AwsRequest};
-use crate::integration::gate::Caller;
+use crate::integration::caller::Caller;
 use crate::integration::http_client::with_defaults;
 use crate::integration::{Answer, CallError, map};
 

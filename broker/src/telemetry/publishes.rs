@@ -46,7 +46,7 @@ label! {
 }
 
 label! {
-    /// What an idempotency key is remembered for.
+    /// The use of an idempotency key.
     Keyed {
         Post => "post",
         Publish => "publish",

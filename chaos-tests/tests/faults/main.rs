@@ -7,8 +7,8 @@
 mod detours;
 mod full_disks;
 mod histories;
-mod outages;
 mod links;
+mod outages;
 mod overload;
 mod recovery;
 mod slow_link;

@@ -22,7 +22,7 @@ pub struct Joining<H: Host> {
     refused: Vec<Audience>,
 }
 
-/// What the reply to `$connect` gives a connection.
+/// The parts of the reply to `$connect` that change a connection.
 #[derive(Debug, Clone, Default)]
 pub struct Grant {
     /// Replaces the user of the credentials. Empty for none.

@@ -250,7 +250,8 @@ fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
     assert_eq!(left_out, copied.map(|copied| 140_000 - copied as u64));
 
     let (mut copy, _) =
-        Session::of_copy((now, &budget()), (STANDBY, 1, record), crate::protocol::named).unwrap();
+        Session::of_copy((now, &budget()), (STANDBY, 1, record), |_| session.profile.protocol())
+            .unwrap();
     copy.take_over(now, 1);
     let later = now + Duration::from_secs(120);
     for (session, number) in [(&mut session, 0), (&mut copy, 100_000)] {

@@ -26,7 +26,7 @@ async fn start_with_authorizer() -> (Stage, Server) {
             "policyDocument": { "Version": "2012-10-17", "Statement": [statement] },
             "context": { "posthornGroups": groups },
         });
-        Reply::new(200, "", &body.to_string())
+        Reply::new(200, "", body.to_string())
     })
     .await;
     let backend = Server::start(readers::answer).await;
@@ -140,8 +140,8 @@ async fn a_close_follows_the_messages_that_a_reliable_client_had_no_room_for() {
 #[tokio::test]
 async fn a_close_and_a_drain_wait_for_a_plain_client_that_is_behind() {
     // More than a socket holds.
-    const COUNT: usize = 40;
-    let text = |number: usize| format!("{number} {}", "x".repeat(500_000));
+    const COUNT: usize = 160;
+    let text = |number: usize| format!("{number} {}", "x".repeat(125_000));
     let mut stage = Stage::start_with(1, "", SMALL_QUEUES).await;
     let mut closed = stage.client(0, "groups=room-1").await;
     let id = id_in(&json(stage.backend.request().await.text()));

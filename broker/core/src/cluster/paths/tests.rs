@@ -1,3 +1,5 @@
+//! When datagrams are copied, and through which nodes.
+
 use super::*;
 
 const PEER: u32 = 0;
