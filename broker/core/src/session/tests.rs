@@ -266,3 +266,14 @@ fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
         assert_eq!(keys.bytes(), 0);
     }
 }
+
+#[test]
+fn a_client_that_repeats_one_request_without_reading_cannot_grow_its_outbox() {
+    let (mut session, request) = (reliable(), ClientRequest::Numbered(1));
+    for _ in 0..100_000 {
+        let out = &mut Effects::default();
+        session.on_request(&request, out);
+        let _ = session.answer(&request, Message::text("forbidden"), out);
+    }
+    assert!(session.outbox.len() <= 1000, "{} answers wait", session.outbox.len());
+}

@@ -68,6 +68,10 @@ impl Unanswered {
 
     /// False if the request is beyond the limits, and is not remembered.
     pub(super) fn set(&mut self, request: &ClientRequest, state: RequestState) -> bool {
+        // An answer that is still in the outbox must go on counting.
+        if self.0.iter().any(|entry| entry.request == *request && entry.position.is_some()) {
+            return false;
+        }
         self.remove(|entry| entry.request == *request);
         let answer = match state {
             RequestState::Open => None,
