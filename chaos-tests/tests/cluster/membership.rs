@@ -142,6 +142,13 @@ async fn a_dismissed_node_joins_again_but_a_removed_one_exits() {
     let mut client = cluster.client(leader as usize).await;
     cluster.post(3, &client.id().await, "back").await.unwrap();
     assert_eq!(client.text().await, "back");
+
+    // Node 3 is removed only after it was dismissed.
+    cluster.node(3).pause().await;
+    assert_members(&cluster, 0, &[0, 1, 2], &[]).await;
+    assert_eq!(remove(&cluster, 0, 3).await.0, 0);
+    cluster.node(3).signal(Signal::SIGCONT);
+    assert_eq!(cluster.take(3).wait().await.code(), Some(9));
 }
 
 /// A second process with the same node ID and its own disk never serves while the node does.

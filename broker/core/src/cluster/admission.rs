@@ -68,6 +68,8 @@ impl Membership {
         let Candidate { node, disk, was_member } = candidate;
         // Before this version, the cause of a dismissal is unknown.
         let may_return = directory.version() >= VERSION_3 && !directory.was_removed(node);
+        // Another data directory may have taken its place.
+        let may_return = may_return && !group.has(node);
         match group.members.get(&disk) {
             Some(member) if member.node != node => Err(AdmitError::OfAnother(member.node)),
             Some(_) => Ok(Asked::Answered(Admission::Member)),
@@ -172,6 +174,10 @@ mod tests {
         assert_eq!(answer_after(&Membership::new(rules)), admitted);
         assert_eq!(answer_after(&removing), Asked::Answered(Admission::Outside));
         assert_eq!(answer_after(&Membership::new(rules)), admitted, "it was restarted meanwhile");
+
+        without.members.insert(disk(11), member(1));
+        let replaced = Membership::new(rules).admit(returning, &without, &directory);
+        assert_eq!(replaced, Ok(Asked::Answered(Admission::Outside)));
     }
 
     fn disk(number: u32) -> DiskId {

@@ -12,7 +12,7 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::raft::Precondition;
 use parking_lot::Mutex;
 use posthorn_core::cluster::admission::{Admission, Asked, Candidate};
-use posthorn_core::cluster::directory::Command;
+use posthorn_core::cluster::directory::{Command, VERSION_3};
 use posthorn_core::cluster::group::{Following, Group};
 use posthorn_core::cluster::membership::{Membership, RemoveError, Rules, Step};
 use posthorn_core::ids::{DiskId, NodeId};
@@ -146,6 +146,16 @@ impl Members {
             }
             Some(_) | None => return Err(not_leading()),
         };
+        // A node that was dismissed for its absence would join again.
+        let may_return = self.replica.read(|own| {
+            own.version() >= VERSION_3 && own.latest(node).is_some() && !own.was_removed(node)
+        });
+        if matches!(wished, Err(RemoveError::NoMember)) && may_return {
+            let removed = commit(&self.raft, Command::Dismiss { node, is_removed: true }.into());
+            let removed = tokio::time::timeout(REMOVE_TIMEOUT, removed).await;
+            removed.map_err(|_| AskError::Unknown("the removal is not committed".to_owned()))??;
+            return Ok(Ok(()));
+        }
         if let Err(error) = wished {
             return Ok(Err(error));
         }
