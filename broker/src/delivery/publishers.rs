@@ -277,19 +277,22 @@ impl Publishers {
             publishers.delivery.host.metrics.publishes.on_published(&reached, now - received_at);
             respond(reached);
         };
-        let deadline = publisher.deadline();
         match publisher {
             Publisher::Client { sender, ends_stream } => {
-                let (delivery, until) = (self.delivery.clone(), (deadline, Some(sender.owner)));
+                let (delivery, owner) = (self.delivery.clone(), sender.owner);
                 let publish = move |permitted: Answered| match permitted {
                     Err(error) if !(error == DeliverError::MOVED && ends_stream) => {
                         respond(Err(error));
                     }
-                    _ => delivery.send_to_audience(request, until, Box::new(respond)),
+                    _ => {
+                        // The wait for the permit may have lasted a whole pause.
+                        let until = (Instant::now() + PUBLISH_TIMEOUT, Some(owner));
+                        delivery.send_to_audience(request, until, Box::new(respond));
+                    }
                 };
                 OwnerCheck::in_order(&sender, Box::new(publish));
             }
-            Publisher::Call { .. } | Publisher::Stream { .. } => {
+            Publisher::Call { deadline } | Publisher::Stream { deadline, .. } => {
                 self.delivery.send_to_audience(request, (deadline, None), Box::new(respond));
             }
         }
