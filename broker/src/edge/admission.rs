@@ -27,7 +27,7 @@ use crate::edge::reply::Reply;
 use crate::telemetry::Refused;
 
 /// Files that new clients never get. With few open files, it is a 16th of the clients' share.
-const RESERVE_MAX: u64 = 1024;
+const RESERVE_MAX: u64 = 12 * 1024;
 /// The number of overflow places is `edge.handshakes_max`, within these bounds and the free files.
 const OVERFLOW_MIN: u64 = 64;
 const OVERFLOW_MAX: u64 = 4096;
