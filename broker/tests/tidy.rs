@@ -239,7 +239,8 @@ fn layer_of(module: &str) -> Option<(usize, usize)> {
 
 /// Lines that are neither comments nor tests.
 fn code_of(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let code = text.split("\n#[cfg(test)]\nmod ").next().unwrap_or_default();
+    let tests = ["\n#[cfg(test)]\nmod ", "\n#[cfg(test)]\npub(super) mod tests"];
+    let code = &text[..tests.iter().filter_map(|own| text.find(own)).min().unwrap_or(text.len())];
     let lines = code.lines().enumerate().map(|(index, line)| (index + 1, line));
     lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
