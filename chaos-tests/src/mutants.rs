@@ -119,9 +119,10 @@ pub const ALL: &[Mutant] = &[
         name: "evict-without-disconnect-calls",
         file: "broker/core/src/cluster/directory.rs",
         old: "            evicted.topics = Topics::default();\n        }\n",
-        new: "            evicted.topics = Topics::default();\n            evicted.connections = 0;\n        \
-              }\n        for shard in &mut self.shards {\n            \
-              Arc::make_mut(shard).retain(|_, entry| entry.owner != run);\n        }\n",
+        new: "evicted.topics = Topics::default();\nevicted.connections = 0;\n}\n\
+              let own = self.entries().filter(|(_, entry)| entry.owner == run);\n\
+              for id in own.map(|(id, _)| id).collect::<Vec<_>>() {\n\
+              Arc::make_mut(&mut self.shards[shard_of(id)]).remove(id);\n}\n",
         caught_by: Test::Simulation,
     },
     Mutant {
