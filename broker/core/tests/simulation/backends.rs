@@ -309,7 +309,10 @@ impl World {
                 _ => true,
             });
             let has_answered = reached.answered.contains(&owner);
-            assert!(!is_member || has_answered, "{id} stays at {owner}, which may miss {call:?}");
+            // A run that deregisters has given its connections up.
+            let process = self.machines[owner.node.0 as usize].process.as_ref();
+            let is_served = is_member && process.is_some_and(|own| own.run() == Some(owner));
+            assert!(!is_served || has_answered, "{id} stays at {owner}, which may miss {call:?}");
         }
     }
 
