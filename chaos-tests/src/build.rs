@@ -32,7 +32,7 @@ pub fn cargo() -> Command {
     for (name, _) in std::env::vars_os() {
         let is_of_package =
             |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-        if name.to_str().is_some_and(is_of_package) {
+        if name == "OUT_DIR" || name.to_str().is_some_and(is_of_package) {
             command.env_remove(name);
         }
     }
