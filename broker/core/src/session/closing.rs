@@ -1,7 +1,7 @@
 //! The last messages of a connection that this node closes.
 //!
 //! A message of a history counts as accepted even if it has to wait there. So the readers of a closing session go on, up to the
-//! newest message that was accepted before the close. Only then follow the farewell and the Close frame. A client that does not
+//! newest message that was accepted before the close. The closing message and the Close frame follow it. A client that does not
 //! get that far is closed with [`CloseFrame::missed_messages`], or loses its socket without a Close frame.
 
 use std::mem;
@@ -57,7 +57,7 @@ impl<R> Session<R> {
             && !self.has_moved()
     }
 
-    /// Call this just before the session is over. Takes the farewell if it must wait.
+    /// Call this just before the session is over. Takes the closing message if it must wait.
     pub(super) fn catch_up(&mut self, cause: &CloseCause, farewell: &mut Option<Message>) {
         let is_due = cause.is_orderly() && !self.is_over() && !self.is_suspended();
         if is_due
@@ -68,7 +68,7 @@ impl<R> Session<R> {
         }
     }
 
-    /// Makes room for the readers, or queues the farewell if they are done.
+    /// Makes room for the readers, or queues the closing message if they are done.
     pub(super) fn continue_closing(&mut self) {
         if !self.is_catching_up() {
             return;

@@ -1,4 +1,4 @@
-//! A handshake joins its histories whoever names them, and a close waits for their readers.
+//! A handshake joins the histories of its credentials and of `$connect` alike, and a close waits for their readers.
 
 use posthorn_chaos::backend::id_in;
 use posthorn_chaos::client::Client;
