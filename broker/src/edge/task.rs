@@ -359,8 +359,8 @@ impl<T: Transport> Task<T> {
     }
 
     fn due_close_frame(&self) -> Option<Arc<CloseFrame>> {
-        let (frame, cause) = (self.close_frame.as_ref()?, self.guard.machine.close_cause());
-        self.guard.handle.read(|session| session.close_frame(frame, cause))
+        let frame = self.close_frame.as_ref()?;
+        self.guard.handle.read(|session| session.close_frame(frame))
     }
 
     fn send_close_frame(&mut self, frame: &CloseFrame) {

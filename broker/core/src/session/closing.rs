@@ -1,8 +1,9 @@
 //! The last messages of a connection that this node closes.
 //!
 //! A message of a history counts as accepted even if it has to wait there. So the readers of a closing session go on, up to the
-//! newest message that was accepted before the close. The closing message and the Close frame follow it. A client that does not
-//! get that far is closed with [`CloseFrame::missed_messages`], or loses its socket without a Close frame.
+//! newest message that was accepted before the close. Messages that wait for the standby count, too. The closing message and the
+//! Close frame follow them. A client that does not get that far is closed with [`CloseFrame::missed_messages`], or loses its socket
+//! without a Close frame.
 
 use std::mem;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ pub(super) enum Closing {
     #[default]
     Idle,
     CatchingUp {
-        farewell: Option<Message>,
+        closing_message: Option<Message>,
     },
     /// The client has missed messages, and cannot get a notice.
     Missed,
@@ -34,12 +35,8 @@ impl<R> Session<R> {
     }
 
     /// The Close frame to send instead of `frame`. `None` until the connection's task has taken all accepted messages.
-    pub fn close_frame(
-        &self,
-        frame: &Arc<CloseFrame>,
-        cause: Option<&CloseCause>,
-    ) -> Option<Arc<CloseFrame>> {
-        if !self.outbox.is_empty() || self.is_catching_up() || self.awaits_standby(cause) {
+    pub fn close_frame(&self, frame: &Arc<CloseFrame>) -> Option<Arc<CloseFrame>> {
+        if !self.outbox.is_empty() || self.is_catching_up() {
             return None;
         }
         Some(match self.closing() {
@@ -50,7 +47,7 @@ impl<R> Session<R> {
         })
     }
 
-    /// Whether the connection is closing, and accepted messages of histories are not in its outbox yet.
+    /// Whether the connection is closing, and accepted messages are not in its outbox yet.
     pub fn is_catching_up(&self) -> bool {
         matches!(self.closing(), Some(Closing::CatchingUp { .. }))
             && !self.is_suspended()
@@ -58,13 +55,13 @@ impl<R> Session<R> {
     }
 
     /// Call this just before the session is over. Takes the closing message if it must wait.
-    pub(super) fn catch_up(&mut self, cause: &CloseCause, farewell: &mut Option<Message>) {
+    pub(super) fn catch_up(&mut self, cause: &CloseCause, closing_message: &mut Option<Message>) {
         let is_due = cause.is_orderly() && !self.is_over() && !self.is_suspended();
-        if is_due
-            && matches!(self.closing(), Some(Closing::Idle))
-            && self.profile.follows().is_some_and(Follows::is_behind)
-        {
-            self.profile.follows_mut().closing = Closing::CatchingUp { farewell: farewell.take() };
+        let is_behind = self.profile.follows().is_some_and(Follows::is_behind)
+            || self.owner().is_some_and(|owner| owner.first_held().is_some());
+        if is_due && is_behind && matches!(self.closing(), None | Some(Closing::Idle)) {
+            let closing_message = closing_message.take();
+            self.profile.follows_mut().closing = Closing::CatchingUp { closing_message };
         }
     }
 
@@ -85,17 +82,11 @@ impl<R> Session<R> {
         }
         let follows = self.profile.follows_mut();
         if !follows.is_behind()
-            && let Closing::CatchingUp { farewell: Some(last) } = mem::take(&mut follows.closing)
+            && let Closing::CatchingUp { closing_message: Some(last) } =
+                mem::take(&mut follows.closing)
         {
             self.outbox.push_always(last, None);
         }
-    }
-
-    /// Whether a backend's close would overtake messages that wait for the standby.
-    pub(super) fn awaits_standby(&self, cause: Option<&CloseCause>) -> bool {
-        matches!(cause, Some(CloseCause::ByBackend(_)))
-            && self.owner().is_some_and(|owner| owner.first_held().is_some())
-            && !self.has_moved()
     }
 
     fn closing(&self) -> Option<&Closing> {

@@ -297,8 +297,7 @@ impl<R> Session<R> {
             work.messages.push(message);
         }
         work.ping = if bytes_max > 0 { self.outbox.poll_ping() } else { None };
-        let awaits_standby = || self.awaits_standby(self.close_request.as_ref());
-        if bytes_max == 0 || self.outbox.is_empty() && !awaits_standby() {
+        if bytes_max == 0 || self.outbox.is_empty() {
             work.close = self.take_close_request();
         }
         let Work { handled, messages, ping, close } = &work;
@@ -349,14 +348,14 @@ impl<R> Session<R> {
 
     /// Asks the connection's task to close it. Only the first cause counts, unless the client could return after it.
     pub fn close(&mut self, now: Instant, cause: CloseCause, out: &mut Effects<R>) -> bool {
-        let mut farewell = match (&cause, self.profile.encoding()) {
+        let mut closing_message = match (&cause, self.profile.encoding()) {
             (CloseCause::ByBackend(frame), Some(protocol)) => protocol.farewell(frame),
             _ => None,
         };
         if self.is_final(&cause) {
-            self.catch_up(&cause, &mut farewell);
+            self.catch_up(&cause, &mut closing_message);
         }
-        if let Some(message) = farewell.filter(|_| !self.is_catching_up()) {
+        if let Some(message) = closing_message.filter(|_| !self.is_catching_up()) {
             // A client that does not read misses it.
             let _ = self.queue(now, &Outgoing::for_one(&Post::from(Body::Encoded(message))), out);
         }

@@ -98,14 +98,20 @@ fn a_client_that_would_miss_a_reply_is_closed() {
 
 #[test]
 fn a_close_does_not_overtake_a_message_that_waits_for_the_standby() {
-    let (mut session, mut out, now) = (protected(), Effects::default(), Instant::now());
-    assert_eq!(post(&mut session, 1), Ok(()));
     let frame = Arc::new(CloseFrame { code: 1000, reason: "".into() });
-    session.close(now, CloseCause::ByBackend(frame), &mut out);
-    assert!(session.take_work(now, (true, 1000), &mut out).unwrap().close.is_none());
-    session.on_standby(confirmed(2), &mut out);
-    let work = session.take_work(now, (true, 1000), &mut out).unwrap();
-    assert_eq!((work.messages.len(), work.close.is_some()), (1, true));
+    for (cause, messages) in [(CloseCause::ByBackend(frame.clone()), 2), (CloseCause::Expired, 1)] {
+        let (mut session, mut out, now) = (protected(), Effects::default(), Instant::now());
+        assert_eq!(post(&mut session, 1), Ok(()));
+        session.close(now, cause.clone(), &mut out);
+        // The task gets the request at once, so that its time limit for closing applies.
+        let work = session.take_work(now, (true, 1000), &mut out).unwrap();
+        assert_eq!((work.messages.len(), work.close), (0, Some(cause)));
+        assert_eq!(session.close_frame(&frame), None);
+        session.on_standby(confirmed(2), &mut out);
+        let sent = session.take_work(now, (true, 1000), &mut out).unwrap().messages;
+        assert!(String::from_utf8_lossy(&sent[0].payload).contains("sequenceId"));
+        assert_eq!((sent.len(), session.close_frame(&frame)), (messages, Some(frame.clone())));
+    }
 }
 
 #[test]

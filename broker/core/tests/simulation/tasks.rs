@@ -63,7 +63,7 @@ impl Task {
 
     fn send_close_frame(&mut self, out: &mut Vec<Effect>) {
         let (id, cause) = (self.handle.info.connection, self.machine.close_cause());
-        let due = |frame| self.handle.read(|session| session.close_frame(frame, cause));
+        let due = |frame| self.handle.read(|session| session.close_frame(frame));
         let Some(frame) = self.close_frame.as_ref().and_then(due) else { return };
         self.close_frame = None;
         let claims_all = matches!(

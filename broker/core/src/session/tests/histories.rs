@@ -64,12 +64,12 @@ fn a_close_follows_the_messages_before_it_or_says_that_they_are_missing() {
         let cause = CloseCause::ByBackend(normal.clone());
         member.session.close(member.now, cause.clone(), &mut Effects::default());
         assert_eq!(member.take(), [""; 0]);
-        assert_eq!(member.session.close_frame(&normal, Some(&cause)), None);
+        assert_eq!(member.session.close_frame(&normal), None);
         let asked = member.begin_read();
         assert_eq!(member.on_page(asked, kept), Next::Stop);
         assert_eq!(member.take(), expected);
         member.take();
-        assert_eq!(member.session.close_frame(&normal, Some(&cause)).unwrap().code, code);
+        assert_eq!(member.session.close_frame(&normal).unwrap().code, code);
     }
 }
 
