@@ -9,8 +9,10 @@ use serde_json::Value;
 
 use crate::tree::Tree;
 
-/// A test that takes longer counts as hanging, which also detects the bug.
+/// A test that takes longer proves nothing, because a busy machine has the same effect as a bug.
 const TIME_MAX_S: &str = "900";
+/// The exit code of `timeout` after that time.
+const TIMED_OUT: i32 = 124;
 const CORE: &str = "broker/core";
 
 /// A test, and the program that must be built with the bug.
@@ -145,6 +147,9 @@ impl Originals {
         let output = output.map_err(|error| format!("cannot run {command:?}: {error}"))?;
         if output.status.success() {
             return Ok(Outcome::Passed);
+        }
+        if output.status.code() == Some(TIMED_OUT) {
+            return Err(format!("the test did not end within {TIME_MAX_S} s"));
         }
         let errors = String::from_utf8_lossy(&output.stderr);
         let seed_in = |line: &str| line.split_once("replay: cargo sim ")?.1.parse().ok();
