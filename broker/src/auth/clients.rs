@@ -285,12 +285,17 @@ impl ClientPolicy {
         accepted.map_err(|refusal| Rejection { request, refusal })
     }
 
-    /// Runs the checks that need no credentials. They also apply to clients that return to their connections.
-    pub fn check_any_handshake(&self, parts: &HandshakeParts) -> Result<(), Refusal> {
+    /// Counts a handshake against the rate limits of the account and of `$connect`.
+    pub fn check_rate(&self) -> Result<(), Refusal> {
         let (account, handshakes) = (self.account.as_ref(), self.handshakes.as_ref());
         if account.is_some() || handshakes.is_some() {
             Limiter::take_both(account, handshakes, Instant::now())?;
         }
+        Ok(())
+    }
+
+    /// Also applies to clients that return to their connections.
+    pub fn check_origin(&self, parts: &HandshakeParts) -> Result<(), Refusal> {
         if let Some(rules) = &self.allowed_origins {
             let origin = parts.header("origin");
             if origin.is_some_and(|origin| rules.check(origin).is_err()) {
@@ -307,7 +312,8 @@ impl ClientPolicy {
         request: Request,
         hub: Option<(&HubKeys, &str)>,
     ) -> Result<Accepted, Refusal> {
-        self.check_any_handshake(parts)?;
+        self.check_rate()?;
+        self.check_origin(parts)?;
         let mut api_key = match &self.api_keys {
             Some(keys) if keys.source == ApiKeySource::Header => {
                 Some(keys.accept(parts.header(API_KEY), request.at_ms)?)

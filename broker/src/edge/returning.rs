@@ -1,6 +1,6 @@
 //! A client that asks to continue its connection: its checks at the node that it reaches, and its header for other nodes.
 //!
-//! It passes the checks of a new client, except that its reconnection token replaces the credentials.
+//! Its reconnection token replaces the credentials. The rate limits for new clients apply only if this node cannot verify the token.
 
 use posthorn_core::auth::scope::Scope;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
@@ -68,14 +68,18 @@ impl Returning {
         parts: &HandshakeParts,
     ) -> Result<Scope, Rejected> {
         let stage = stages.for_hub_client(hub).ok_or(Rejected::ForGood)?;
-        stage.clients.check_any_handshake(parts).map_err(Rejected::ByPolicy)?;
+        stage.clients.check_origin(parts).map_err(Rejected::ByPolicy)?;
         let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;
-        let (connection, stage) = (id.parse().map_err(|_| Rejected::ForGood)?, &stage.identity);
+        let connection = id.parse().map_err(|_| Rejected::ForGood)?;
+        let (policy, stage) = (&stage.clients, &stage.identity);
         let accepted = stages.hub_keys.accept_recovery(stage, (hub, connection), &token);
         self.signature = accepted.map_err(|reason| {
             info!(api = %stage.api_id, %connection, %reason, "rejected a returning client");
             Rejected::ForGood
         })?;
+        if self.signature == Signature::Unverified {
+            policy.check_rate().map_err(Rejected::ByPolicy)?;
+        }
         (self.connection, self.token) = (connection, Some(token));
         Ok(Scope::everyone().within_stage(stage.api_id.clone(), stage.name.clone()))
     }

@@ -47,6 +47,19 @@ async fn limits_for_new_clients_reject_no_returning_client_probe_or_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_throttle_of_connect_rejects_no_returning_client() {
+    let stage =
+        "route_settings: { $connect: { throttling_rate_limit: 0.001, throttling_burst_limit: 1 } }";
+    let hubs = Hubs::start(1, Setup { routes: &["$connect"], stage, ..Setup::default() }).await;
+    let mut ann = hubs.connect(0, "ann", &[]).await;
+    assert_eq!(hubs.open(0, &client_path("ben", &[]), &[]).await.err().unwrap().status, 429);
+    let forged = return_path("chat", &ann.id, &"A".repeat(ann.token.len()));
+    assert_eq!(hubs.open(0, &forged, &PROTOCOL).await.err().unwrap().status, 429);
+    ann.client = hubs.open(0, &return_path("chat", &ann.id, &ann.token), &PROTOCOL).await.unwrap();
+    assert_eq!(ann.ask(about("joinGroup", "room")).await, "ok");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_returns_to_a_connection_that_is_a_month_old() {
     let mut hubs = Hubs::start(1, Setup::default()).await;
     let clock = Clock::build(hubs.cluster.folder());
