@@ -47,7 +47,8 @@ impl Installation {
         let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
         let temporary = temporary.map(|kind| format!("{kind}_temp_path {kind};")).concat();
         let mut config = config
-            .replace("http {", &format!("http {{ access_log off; {temporary}"))
+            .replace("http {", &format!("http {{ {temporary}"))
+            .replace("/var/log/nginx", folder.to_str().unwrap())
             .replace("0.0.0.0:443", &address.to_string())
             .replace("/etc/ssl", folder.to_str().unwrap());
         for node in 0..3 {
