@@ -49,12 +49,14 @@ const handlers = {
 // posted again.
 async function post(id, text) {
   const key = { 'amz-sdk-invocation-id': randomUUID() };
-  for (let attempt = 0; attempt < 3; attempt += 1) {
+  for (let attempt = 0; attempt < 7; attempt += 1) {
     const response = await fetch(`${endpoint}/@connections/${id}`, {
       method: 'POST',
       headers: { ...headers, ...key },
       body: text,
-    });
+      // A frozen node never answers.
+      signal: AbortSignal.timeout(3000),
+    }).catch(() => new Response(null, { status: 504 }));
     if (response.ok) {
       return true;
     }
@@ -63,10 +65,10 @@ async function post(id, text) {
       members.delete(id);
       return false;
     }
-    if (response.status !== 503 && response.status !== 504) {
+    if (![429, 502, 503, 504].includes(response.status)) {
       throw new Error(`${response.status} ${await response.text()}`);
     }
-    // The message was not delivered (503), or may have been (504). Post it again.
+    // The message was not delivered, or may have been (502, 504, no answer). Post it again.
     await new Promise((resolve) => setTimeout(resolve, 100 * 2 ** attempt * Math.random()));
   }
   return false;

@@ -9,9 +9,12 @@ import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import boto3
+from botocore.config import Config
 
 # boto3 signs with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Any region works.
-posthorn = boto3.client("apigatewaymanagementapi", endpoint_url=sys.argv[2], region_name="us-east-1")
+# It repeats a failed post with the same key. By default, it would first wait a minute for a frozen node.
+config = Config(region_name="us-east-1", connect_timeout=3, read_timeout=3)
+posthorn = boto3.client("apigatewaymanagementapi", endpoint_url=sys.argv[2], config=config)
 
 # Names by connection ID. If your backend has several processes, use a shared database instead.
 members = {}

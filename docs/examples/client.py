@@ -15,10 +15,12 @@ FIRST_WAIT_S = 0.5
 WAIT_MAX_S = 30
 # After a connection that lasted this long, waiting times start again with the shortest.
 STABLE_S = 10
+# A frozen node or a lost network closes no socket. With these, the client notices within ten seconds.
+HEARTBEAT = {"ping_interval": 4, "ping_timeout": 5, "close_timeout": 1}
 
-# Close codes after which the client does not reconnect: the connection was closed on purpose, or the client violated a
-# rule. Add your backend's own codes (4000 to 4999) if they mean this.
-FINAL = {1000, 1002, 1003, 1007, 1008, 1009}
+# Close codes after which the client does not reconnect: the connection was closed on purpose, or the client exceeded a
+# limit. Add your backend's own codes (4000 to 4999) if they mean this.
+FINAL = {1000, 1008}
 # With this reason, code 1008 means: reconnect with a new token.
 TOKEN_EXPIRED = "Token expired"
 # If a handshake is rejected with one of these, a later one may succeed.
@@ -32,7 +34,7 @@ async def stay_connected(url):
         opened = time.monotonic()
         retry_after, reason = None, ""
         try:
-            async with websockets.connect(url() if callable(url) else url) as socket:
+            async with websockets.connect(url() if callable(url) else url, **HEARTBEAT) as socket:
                 # The connection has a new ID, so the backend needs the client's subscriptions again.
                 print("connected", flush=True)
                 async for message in socket:
@@ -56,7 +58,7 @@ async def stay_connected(url):
             attempts = 0
         # Random, so that clients that lost the same node do not return at the same moment. `Retry-After` is
         # already random.
-        longest = min(WAIT_MAX_S, FIRST_WAIT_S * 2**attempts)
+        longest = min(WAIT_MAX_S, FIRST_WAIT_S * 2 ** min(attempts, 10))
         wait = float(retry_after) if retry_after else random.uniform(0, longest)
         attempts += 1
         print(f"{code}: again in {wait:.1f} s", flush=True)
