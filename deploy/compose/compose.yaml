@@ -20,14 +20,14 @@ services:
     command: [certs, --cluster, dev, --days, "3650", --dir, /var/lib/posthorn/certs]
     # At this path, a new volume belongs to the image's user.
     volumes: ["certificates:/var/lib/posthorn"]
-  # nginx looks up the nodes only when it starts. So a node that restarts must keep its address.
+  # HAProxy looks up the nodes only when it starts. So a node that restarts must keep its address.
   node-0: { <<: *node, hostname: node-0, networks: { default: { ipv4_address: 10.213.46.200 } } }
   node-1: { <<: *node, hostname: node-1, networks: { default: { ipv4_address: 10.213.46.201 } } }
   node-2: { <<: *node, hostname: node-2, networks: { default: { ipv4_address: 10.213.46.202 } } }
   front:
-    image: nginx:1.28-alpine
+    image: haproxy:3.2-alpine
     depends_on: [node-0, node-1, node-2]
-    volumes: ["./nginx.conf:/etc/nginx/nginx.conf:ro"]
+    volumes: ["./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro"]
     # Clients; backends; the console.
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:8081:8081", "127.0.0.1:8082:8082"]
 

@@ -14,7 +14,8 @@ fabric:
 edge: { listen: "0.0.0.0:8080", insecure: true }
 api: { listen: "0.0.0.0:8081", insecure: true, allow_anonymous: true }
 admin: { listen: "0.0.0.0:9090", allow_anonymous: true, console: true }
-drain: { grace_s: 0, window_s: 1, disconnect_timeout_s: 5 }
+# The proxy needs a second to notice that a node shuts down.
+drain: { grace_s: 2, window_s: 1, disconnect_timeout_s: 5 }
 principals:
   dev: { permissions: ["*/*/*"], hub_keys: [{ key_env: HUB_KEY }] }
 apis:

@@ -65,7 +65,7 @@ async fn the_nodes_of_the_compose_file_have_a_valid_configuration_and_fixed_addr
         let service = &compose["services"][format!("node-{node}")];
         assert_eq!(service["hostname"], format!("node-{node}"));
         let address = &service["networks"]["default"]["ipv4_address"];
-        assert!(address.is_string(), "nginx would lose node {node} when it restarts");
+        assert!(address.is_string(), "the proxy would lose node {node} when it restarts");
         let mut check = Command::new(binary());
         check
             .arg("check")
