@@ -16,7 +16,7 @@ from urllib3 import PoolManager, Retry
 
 STAGE = sys.argv[2]
 PAGE = Path(__file__).with_suffix(".html").read_text().replace("STAGE", STAGE)
-http = PoolManager(timeout=3, retries=Retry(9, allowed_methods=None, status_forcelist=[502, 503, 504], backoff_factor=0.05))
+http = PoolManager(timeout=3, retries=Retry(9, allowed_methods=None, status_forcelist=[429, 502, 503, 504], backoff_factor=0.05))
 
 
 def publish(group: str, **message: object) -> None:
