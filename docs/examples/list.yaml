@@ -8,4 +8,4 @@ apis:
     integrations:
       webhook: { integration_type: CLOUD_EVENT, integration_uri: "http://127.0.0.1:9000/events" }
     stages:
-      hub: { clients: [hub] }
+      hub: { clients: [hub], connection_copies: 2 }

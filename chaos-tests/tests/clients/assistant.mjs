@@ -1,4 +1,4 @@
-// Opens the documented assistant chat in tabs of a browser. It asks for nodes to be killed, and waits for a line in reply.
+// Opens the documented assistant chat in tabs of a browser. It asks for nodes to be killed or frozen, and waits for a line in reply.
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { createInterface } from "node:readline";
@@ -56,6 +56,11 @@ for (const node of [0, 1, 2]) {
   await order(`start ${node}`);
   for (const tab of tabs) await tab.expect("#room li", said);
 }
+// The proxy prefers the first node, so the tabs have been there since node 1 was killed.
+await ann.ask(100);
+await ann.expectDraft(10);
+await order("freeze 0");
+for (const tab of tabs) await tab.expect("#room li", said);
 for (const tab of tabs) assert.ok(await tab.evaluate(() => window.hasStayed));
 
 while (said.length < 56) {

@@ -1,31 +1,30 @@
-//! The documented assistant chat, in a browser, while each node is killed in turn.
+//! The documented assistant chat, in a browser, while each node is killed in turn, and one is frozen.
 
 use std::net::TcpListener;
 use std::process::Stdio;
 
-use posthorn_chaos::balancer::Balancer;
-use posthorn_chaos::cluster::{Cluster, Options, own_ip};
-use posthorn_chaos::{eventually, tools, within};
+use posthorn_chaos::cluster::own_ip;
+use posthorn_chaos::{tools, within};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 
+use crate::reverse_proxy::{Proxy, recover, start_nodes};
+
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_is_whole_after_a_reload_in_a_second_tab_and_when_any_node_is_killed() {
+async fn an_answer_is_whole_after_a_reload_in_a_second_tab_and_when_its_node_is_killed_or_frozen() {
     let ip = own_ip();
     let listens =
         [(); 2].map(|()| TcpListener::bind((ip, 0)).unwrap()).map(|own| own.local_addr().unwrap());
     let apis = include_str!("../../../docs/examples/assistant.yaml")
         .replace("127.0.0.1:9000", &listens[0].to_string());
     let settings = "edge: { listen: \"{ip}:0\", connections_api: anyone }\n".to_owned();
-    let mut cluster = Cluster::prepare(Options { nodes: 3, apis, settings });
-    (0..3).for_each(|node| cluster.fix_ports(node));
-    cluster.bring_up(0..3).await;
-    let balancer = Balancer::start(&cluster, "edge").await;
+    let mut cluster = start_nodes(apis, settings).await;
+    let proxy = Proxy::in_order(&cluster).await;
 
     let (python, mut backends) = (tools::python(&["urllib3==2.5.0"]).await, Vec::new());
     for listen in listens {
         let mut backend = python.command("python");
         backend.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/assistant.py"));
-        backend.args([listen.to_string(), format!("http://{}/chat", balancer.address)]);
+        backend.args([listen.to_string(), format!("http://{}/chat", proxy.address)]);
         let mut backend = backend
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -50,16 +49,11 @@ async fn an_answer_is_whole_after_a_reload_in_a_second_tab_and_when_any_node_is_
             within("the browser", orders.next_line()).await.unwrap().expect("see its errors above");
         match order.split_once(' ').map(|(verb, node)| (verb, node.parse().unwrap())) {
             Some(("kill", node)) => cluster.take(node).kill().await,
-            Some((_, node)) => {
-                cluster.bring_up([node]).await;
-                for node in 0..3 {
-                    let alone = || cluster.metric(node, "posthorn_histories_unprotected");
-                    eventually("two copies", || async {
-                        alone().await.filter(|count| *count == 0.0)
-                    })
-                    .await;
-                }
+            Some(("freeze", node)) => {
+                assert_eq!(cluster.metric(node, "posthorn_connections").await, Some(3.0));
+                cluster.node(node).pause().await;
             }
+            Some(_) => recover(&mut cluster).await,
             None => return assert_eq!(order, "ok"),
         }
         replies.write_all(b"\n").await.unwrap();

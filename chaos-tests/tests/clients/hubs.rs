@@ -1,18 +1,21 @@
 //! Clients and backends that use the published SDKs for hubs, against three nodes.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::Stdio;
 
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
-use posthorn_chaos::hubs::{start, start_as, start_with};
+use posthorn_chaos::cluster::{Cluster, ECHO_API};
+use posthorn_chaos::hub_key::{HUB_KEY, HUB_PRINCIPAL, hub_token};
+use posthorn_chaos::hubs::{start, start_with};
+use posthorn_chaos::reliable::await_copies;
 use posthorn_chaos::tools;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
+
+use crate::reverse_proxy::{FAILURES, Proxy, recover, start_nodes};
 
 const SDKS_FOR_JAVASCRIPT: [&str; 2] =
     ["@azure/web-pubsub@1.2.0", "@azure/web-pubsub-client@1.1.0"];
@@ -148,16 +151,17 @@ async fn handlers_of_the_middleware_for_express_get_all_events() {
     assert_eq!(told().await, r#""disconnected" "ann!" 3"#);
 }
 
-/// One program of the documented chat room.
+/// A program that reads and writes lines, such as one of the documented chat room.
 struct Guest {
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
 impl Guest {
-    async fn enter(mut command: Command, cluster: &Cluster, name: &str) -> Guest {
-        let endpoint = format!("http://{}", cluster.node(0).at("edge"));
-        command.arg(format!("Endpoint={endpoint};AccessKey={HUB_KEY};Version=1.0;")).arg(name);
+    async fn enter(mut command: Command, address: SocketAddr, name: &str) -> Guest {
+        command
+            .arg(format!("Endpoint=http://{address};AccessKey={HUB_KEY};Version=1.0;"))
+            .arg(name);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let mut guest = Guest { process, lines };
@@ -194,6 +198,7 @@ async fn example(name: &str, packages: &[&str]) -> (Command, TempDir) {
 }
 
 /// The application has a list, shows which users are online, and sends notifications to all devices of a user.
+/// It goes on when the node of its tabs is killed or frozen.
 #[tokio::test(flavor = "multi_thread")]
 async fn tabs_of_a_browser_share_the_documented_list() {
     let packages = [
@@ -208,9 +213,9 @@ async fn tabs_of_a_browser_share_the_documented_list() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let definition = std::fs::read_to_string(folder.path().join("list.yaml")).unwrap();
     let definition = definition.replace("127.0.0.1:9000", &format!("127.0.0.1:{port}"));
-    let cluster = start_with("list", 3, definition).await;
-    let endpoint = format!("http://{}", cluster.node(1).at("edge"));
-    backend.arg(format!("Endpoint={endpoint};AccessKey={HUB_KEY};Version=1.0;"));
+    let mut cluster = start_nodes(definition, HUB_PRINCIPAL.to_owned()).await;
+    let proxy = Proxy::in_order(&cluster).await;
+    backend.arg(format!("Endpoint=http://{};AccessKey={HUB_KEY};Version=1.0;", proxy.address));
     backend.env("PORT", port.to_string()).stdout(Stdio::piped());
     let mut backend = backend.spawn().unwrap();
     let mut lines = BufReader::new(backend.stdout.take().unwrap()).lines();
@@ -221,23 +226,42 @@ async fn tabs_of_a_browser_share_the_documented_list() {
     tabs.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/tabs.mjs"));
     let browser = tools::installed("chromium");
     tabs.arg(browser.as_std().get_program()).arg(format!("http://127.0.0.1:{port}"));
-    let output = posthorn_chaos::within("the browser to end", tabs.output()).await.unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "ok\n", "{error}");
+    let mut process = tabs.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(process.stdout.take().unwrap()).lines();
+    let mut tabs = Guest { process, lines };
+    for (node, failure) in FAILURES {
+        assert_eq!(tabs.hear().await, "ready");
+        recover(&mut cluster).await;
+        await_copies(&cluster, 3).await;
+        failure.hit(&mut cluster, node).await;
+        tabs.say(&format!("{failure:?}")).await;
+    }
+    assert_eq!(tabs.hear().await, "ok");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_documented_chat_rooms_are_one_room() {
+async fn the_documented_chat_rooms_are_one_room_also_when_their_node_is_killed_or_frozen() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/examples");
-    let cluster = start_as("dev", 1).await;
+    let apis = ECHO_API.replace("dev: {}", "dev: { connection_copies: 2 }");
+    let mut cluster = start_nodes(apis, HUB_PRINCIPAL.to_owned()).await;
+    let proxy = Proxy::in_order(&cluster).await;
     let (node, _folder) = example("hub.mjs", &SDKS_FOR_JAVASCRIPT).await;
     let mut python = tools::python(&SDKS_FOR_PYTHON).await.command("python");
     python.arg(examples.join("hub.py"));
 
-    let mut ann = Guest::enter(node, &cluster, "ann").await;
-    let mut bob = Guest::enter(python, &cluster, "bob").await;
+    let mut ann = Guest::enter(node, proxy.address, "ann").await;
+    let mut bob = Guest::enter(python, proxy.address, "bob").await;
     ann.say("hello, bob").await;
     assert_eq!(bob.hear().await, "ann: hello, bob");
     bob.say("hello, ann").await;
     assert_eq!(ann.hear().await, "bob: hello, ann");
+    for (node, failure) in FAILURES {
+        recover(&mut cluster).await;
+        await_copies(&cluster, 2).await;
+        failure.hit(&mut cluster, node).await;
+        ann.say(&format!("{failure:?}")).await;
+        bob.say(&format!("{failure:?}")).await;
+        assert_eq!(bob.hear().await, format!("ann: {failure:?}"));
+        assert_eq!(ann.hear().await, format!("bob: {failure:?}"));
+    }
 }

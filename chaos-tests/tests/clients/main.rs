@@ -16,6 +16,8 @@ mod positions;
 mod proxies;
 mod real_clients;
 mod recovery;
+mod retries;
+mod reverse_proxy;
 mod signatures;
 mod terminals;
 mod tools;

@@ -2,36 +2,33 @@
 
 use std::process::Stdio;
 
-use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::hub_key::{HUB_KEY, HUB_PRINCIPAL, hub_key_variable};
+use posthorn_chaos::hub_key::{HUB_KEY, HUB_PRINCIPAL};
 use posthorn_chaos::server::Server;
-use posthorn_chaos::{eventually, readers, tools, within};
+use posthorn_chaos::{readers, tools, within};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
+use crate::reverse_proxy::{FAILURES, Proxy, recover, start_nodes};
+
 #[tokio::test(flavor = "multi_thread")]
-async fn the_example_for_hubs_misses_and_repeats_nothing_when_its_node_is_killed() {
+async fn the_example_for_hubs_misses_and_repeats_nothing_when_its_node_is_killed_or_frozen() {
     let backend = Server::start(readers::answer).await;
-    let mut options = readers::options(&backend.url(), "");
-    options.apis = options.apis.replace("connection_copies: 2", "connection_copies: 1");
-    options.settings = HUB_PRINCIPAL.to_owned();
-    let mut cluster = Cluster::prepare(options);
-    (0..3).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
-    cluster.bring_up(0..3).await;
+    let apis = readers::options(&backend.url(), "").apis;
+    let apis = apis.replace("connection_copies: 2", "connection_copies: 1");
+    let mut cluster = start_nodes(apis, HUB_PRINCIPAL.to_owned()).await;
+    let proxy = Proxy::in_order(&cluster).await;
 
     let packages = ["@azure/web-pubsub@1.2.0", "@azure/web-pubsub-client@1.1.0"];
     let mut command = tools::node(&packages).await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/positions.mjs"));
-    command
-        .arg(HUB_KEY)
-        .args([0, 1].map(|node| format!("http://{}", cluster.node(node).at("edge"))));
+    command.args([HUB_KEY, &proxy.address.to_string(), &cluster.node(2).at("edge").to_string()]);
     let mut program = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
     let mut next = async || within("a line", lines.next_line()).await.unwrap();
-    assert_eq!(next().await.as_deref(), Some("ready"), "see its errors above");
-    for node in 0..3 {
-        let alone = || cluster.metric(node, "posthorn_histories_unprotected");
-        eventually("two copies", || async { alone().await.filter(|count| *count == 0.0) }).await;
+    for (node, failure) in FAILURES {
+        assert_eq!(next().await.as_deref(), Some("ready"), "see its errors above");
+        recover(&mut cluster).await;
+        assert_eq!(cluster.metric(node, "posthorn_connections").await, Some(1.0));
+        failure.hit(&mut cluster, node).await;
     }
-    cluster.take(0).kill().await;
     assert_eq!(next().await.as_deref(), Some("ok"), "see its errors above");
 }

@@ -1,6 +1,7 @@
 // Opens the documented list in tabs of a browser. Ends with an error if anything is not as expected.
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
+import { createInterface } from "node:readline";
 
 const { chromium } = createRequire(`${process.env.NODE_PATH}/`)("playwright-core");
 const [executablePath, url] = process.argv.slice(2);
@@ -35,6 +36,15 @@ await ben.write("add", "bread");
 for (const page of [phone, laptop, ben]) await page.expect("items", ["milk", "bread"]);
 await ben.write("greet", "ann");
 for (const page of [phone, laptop]) await page.expect("notices", ["ben greets you"]);
+
+// After each "ready", the node of the tabs fails, and a line names the failure.
+const [failures, items] = [createInterface({ input: process.stdin })[Symbol.asyncIterator](), ["milk", "bread"]];
+while (items.length < 4) {
+  console.log("ready");
+  items.push((await failures.next()).value);
+  await ben.write("add", items.at(-1));
+  for (const page of [phone, laptop, ben]) await page.expect("items", items);
+}
 await ben.goto("about:blank");
 for (const page of [phone, laptop]) await page.expect("online", ["ann"]);
 
@@ -45,3 +55,4 @@ assert.match(await (await access(`Bearer ${session}`)).text(), /^ws:/);
 assert.equal((await access("Bearer x")).status, 401);
 await browser.close();
 console.log("ok");
+process.exit();
