@@ -1,0 +1,25 @@
+// @ts-check
+// Builds the module and its types into `dist`, or into the folder that the argument names.
+import { execFileSync } from 'node:child_process';
+import { readdirSync, rmSync } from 'node:fs';
+import { join, resolve } from 'node:path';
+
+const PUBLIC = ['api.d.ts', 'index.d.ts'];
+const here = import.meta.dirname;
+const folder = resolve(process.argv[2] ?? join(here, 'dist'));
+
+/**
+ * @param {string} program
+ * @param {string[]} options
+ */
+const run = (program, options) => execFileSync(join(here, 'node_modules/.bin', program), options, { cwd: here, stdio: 'inherit' });
+
+run('tsc', ['--outDir', folder]);
+run('esbuild', [
+  'src/index.ts', '--bundle', '--minify', '--format=esm', '--target=es2022', '--log-level=warning',
+  '--banner:js=// posthorn-client, Apache-2.0. Generated from clients/js/src by `npm run build`.',
+  `--outfile=${join(folder, 'posthorn.js')}`,
+]);
+for (const file of readdirSync(folder)) {
+  if (file.endsWith('.d.ts') && !PUBLIC.includes(file)) rmSync(join(folder, file));
+}

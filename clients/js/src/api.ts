@@ -1,0 +1,120 @@
+// The types that applications see, and the library's error.
+
+/** `waiting` is the pause before the next attempt. `closed` is final. */
+export type State = 'connecting' | 'open' | 'waiting' | 'closed';
+
+/** The facts about a message besides its data. */
+export interface Message {
+  /** Absent in a message to the user, to the connection or to everyone. */
+  group?: string;
+  /** The sender, if a client has sent the message. */
+  fromUserId?: string;
+  dataType: 'json' | 'text' | 'binary' | 'protobuf';
+  /** The message's place in its history, if it has one. */
+  position?: string;
+  /** The message ends its history. */
+  isLast?: boolean;
+}
+
+/** Messages may have been missed. Load the current state from your backend. */
+export interface Reset {
+  group?: string;
+  /**
+   * - `reconnected`: the client has a new connection, and these messages have no history.
+   * - `expired`: the history no longer has them.
+   * - `lost`: the history no longer exists.
+   * - `moved`: the messages do not begin where the client asked.
+   */
+  reason: 'reconnected' | 'expired' | 'lost' | 'moved';
+}
+
+/** `Data` is the type that you expect. The library does not check it. */
+export interface Handlers<Data = unknown> {
+  /** Gets parsed JSON, a string, or a `Uint8Array`. */
+  onMessage?(data: Data, message: Message): void;
+  /** Gets the first 1,000 users that are online in a group, and the number of all. */
+  onOnline?(users: string[], count: number, group: string): void;
+  onReset?(reset: Reset): void;
+}
+
+/** The handlers get everything that belongs to no group of `join`. */
+export interface Options<Data = unknown> extends Handlers<Data> {
+  /**
+   * Returns a current token, for each new connection and each refresh. `null` closes the client. After an exception, the
+   * function is called again later.
+   */
+  token?: () => string | null | Promise<string | null>;
+  /** Gets the errors that have no other receiver, and the exceptions of your callbacks. Default: `console.error`. */
+  onError?(error: unknown): void;
+  /** Default: the global one. Node.js 20 has none, so pass that of the package `ws`. */
+  WebSocket?: new (url: string, protocols: string[]) => object;
+  /** The silence after which the client sends a ping. Default: 25,000. */
+  pingAfterMs?: number;
+  /** The time limit for the answer to a ping, for a handshake, and for your functions `token` and `url`. Default: 10,000. */
+  patienceMs?: number;
+}
+
+export interface JoinOptions<Data = unknown> extends Handlers<Data> {
+  /** Begin with this many of the newest messages of the group's history. */
+  last?: number;
+  /** Begin after this `position` of an earlier message. It takes precedence over `last`. */
+  after?: string;
+  /** The join was rejected, and has ended. This can also happen later, on a new connection. */
+  onError?(error: PosthornError): void;
+}
+
+export interface Membership {
+  /** True once the client is a member. False if the join has ended before that. */
+  readonly joined: Promise<boolean>;
+  /** No callback of this join is called afterwards. */
+  leave(): void;
+}
+
+export interface RequestOptions {
+  /** Includes the wait for a connection. Default: 30,000. */
+  timeoutMs?: number;
+}
+
+export interface GroupRequestOptions extends RequestOptions {
+  /** Do not send the message to this connection. */
+  noEcho?: boolean;
+}
+
+/** Its functions need no `this`, so you can pass them on. */
+export interface Client {
+  readonly state: State;
+  readonly connectionId: string | undefined;
+  readonly userId: string | undefined;
+  /** Joins a group, and joins it again on each new connection. Throws a `TypeError` if an argument is invalid. */
+  join<Data = unknown>(group: string, options?: JoinOptions<Data>): Membership;
+  /** Sends an event to the route with this name, at most once, and returns the reply. */
+  request<Reply = unknown>(event: string, data?: unknown, options?: RequestOptions): Promise<Reply>;
+  /** Sends an event, at most once. You may ignore the promise: a failure also goes to `onError`. */
+  send(event: string, data?: unknown, options?: RequestOptions): Promise<void>;
+  /** Like `send`, but to the members of a group. The client needs a role for this. */
+  sendToGroup(group: string, data: unknown, options?: GroupRequestOptions): Promise<void>;
+  /** Calls the listener now and after each change. Returns a function that ends the calls. */
+  onState(listener: (state: State, cause?: PosthornError) => void): () => void;
+  close(): void;
+}
+
+/**
+ * - `not sent`: the request has not left the client. It is safe to repeat it.
+ * - `rejected`: the node has not performed the request.
+ * - `outcome unknown`: the request may have been performed.
+ * - `disconnected`: the client has lost its socket, or could not open one.
+ */
+export type ErrorCode = 'not sent' | 'rejected' | 'outcome unknown' | 'disconnected';
+
+export class PosthornError extends Error {
+  override name = 'PosthornError';
+
+  constructor(
+    readonly code: ErrorCode,
+    message: string,
+    /** The node's name for the error, such as `Forbidden`, or the code of its Close frame. */
+    readonly reason?: string | number,
+  ) {
+    super(`${code}: ${message}`);
+  }
+}

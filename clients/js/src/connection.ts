@@ -1,0 +1,185 @@
+// Keeps a connection to a hub: returns to it after a lost socket, and opens a new one if it has ended.
+//
+// Invariants:
+//
+// * Only `#dial` opens sockets, and there is at most one.
+// * No token is stored. Each new connection asks the application for one.
+// * Each numbered message is passed on once.
+
+import { PosthornError, type State } from './api.js';
+import { type Frame, SUBPROTOCOL } from './frames.js';
+import { type Settings, Socket } from './socket.js';
+import { pauseMs, Timer } from './timer.js';
+
+/** A socket that ends sooner counts as a failed attempt. */
+const STABLE_MS = 1000;
+const POSITIONS_MAX = 100;
+/** The close codes for a frame that is invalid or too large. */
+const BAD_FRAME = [1002, 1003, 1007, 1009];
+
+/** 4410 is a node's own code, for a close that could not wait for all messages. */
+const isByBackend = (code: number): boolean => code === 1000 || (code >= 3000 && code !== 4410);
+
+export interface Owner {
+  url(): URL | Promise<URL>;
+  /** Undefined if the client needs no token. */
+  token(): Promise<string | null | undefined>;
+  /** The most important first. */
+  positions(): string[];
+  /** Whether the application's data may be the reason for a close. */
+  hasSentData(): boolean;
+  onConnected(frame: Frame): void;
+  /** Follows `onConnected`, and each return. */
+  onOpen(): void;
+  onFrame(frame: Frame): void;
+  /** The connection is over, and the next one is new. */
+  onEnded(cause: string): void;
+  onState(cause?: PosthornError): void;
+  onError(error: unknown): void;
+}
+
+export class Connection {
+  state: State = 'connecting';
+  /** The first frame of the connection, as long as the client may return to it. */
+  connected?: Frame;
+  readonly #settings: Settings;
+  readonly #owner: Owner;
+  readonly #timer = new Timer();
+  #socket?: Socket;
+  /** Changes when an attempt is given up, so that its late results are ignored. */
+  #attempt = 0;
+  #failures = 0;
+  #openedAt = 0;
+  #sequenceId = 0;
+
+  constructor(settings: Settings, owner: Owner) {
+    this.#settings = settings;
+    this.#owner = owner;
+    // The application first gets its client, and joins groups whose positions belong in the URL.
+    queueMicrotask(() => this.state === 'closed' || this.#dial());
+  }
+
+  get canSend(): boolean {
+    return this.state === 'open' && !!this.#socket;
+  }
+
+  send(text: string): void {
+    this.#socket?.send(text);
+  }
+
+  /** Something suggests that the socket is dead, or that the network is back. */
+  check(): void {
+    if (this.state === 'open') this.#socket?.ping();
+    else if (this.state === 'waiting') this.#dial();
+  }
+
+  /** Ends the connection, and opens a new one. */
+  renew(reason: string): void {
+    this.#retry(true, new PosthornError('disconnected', reason));
+  }
+
+  close(cause?: PosthornError): void {
+    if (this.state === 'closed') return;
+    this.#drop(true, cause?.message ?? 'the client was closed');
+    this.#setState('closed', cause);
+  }
+
+  async #dial(): Promise<void> {
+    const attempt = ++this.#attempt;
+    const isCurrent = () => attempt === this.#attempt;
+    const fail = (error: unknown) => {
+      if (!isCurrent()) return;
+      this.#retry(false, new PosthornError('disconnected', `${error}`));
+      this.#owner.onError(error);
+    };
+    this.#timer.set(this.#settings.patienceMs, () => fail(new Error('the function url or token has not returned in time')));
+    this.#setState('connecting');
+    try {
+      const url = await this.#owner.url();
+      if (!isCurrent()) return;
+      const token = this.connected ? undefined : await this.#owner.token();
+      if (!isCurrent()) return;
+      if (token === null) return this.close();
+      const protocols = token ? [SUBPROTOCOL, `bearer.${percentEncoded(token)}`] : [SUBPROTOCOL];
+      this.#addParameters(url.searchParams);
+      this.#socket = new Socket(url.href, protocols, this.#settings, {
+        onFrame: (frame) => this.#onFrame(frame),
+        onLost: (code, reason) => this.#onLost(code, reason),
+      });
+      this.#timer.clear();
+    } catch (error) {
+      fail(error);
+    }
+  }
+
+  #addParameters(query: URLSearchParams): void {
+    if (this.connected) {
+      query.set('awps_connection_id', this.connected.connectionId);
+      query.set('awps_reconnection_token', this.connected.reconnectionToken);
+      return;
+    }
+    query.set('notices', 'joined');
+    // Of two positions in one history, the first counts.
+    const positions = [...this.#owner.positions(), ...(query.get('history_after')?.split(',') ?? [])];
+    if (positions.length) query.set('history_after', positions.slice(0, POSITIONS_MAX).join());
+  }
+
+  #onFrame(frame: Frame): void {
+    const socket = this.#socket;
+    if (frame.event === 'connected' && !this.connected) {
+      this.connected = frame;
+      this.#sequenceId = 0;
+      this.#owner.onConnected(frame);
+    }
+    if (socket === this.#socket && this.connected && this.state !== 'open') {
+      this.#openedAt = performance.now();
+      this.state = 'open';
+      this.#owner.onOpen();
+      this.#owner.onState();
+    }
+    // A callback may have closed the client.
+    if (socket !== this.#socket) return;
+    if (frame.sequenceId) {
+      if (frame.sequenceId <= this.#sequenceId) return;
+      this.#sequenceId = frame.sequenceId;
+    }
+    this.#owner.onFrame(frame);
+  }
+
+  #onLost(code: number, reason: string): void {
+    const cause = new PosthornError('disconnected', `${code} ${reason}`.trim(), code);
+    const isBadFrame = BAD_FRAME.includes(code);
+    // Data is never sent again. Any other frame would be, and would end the next connection too.
+    if (isByBackend(code) || (isBadFrame && !this.#owner.hasSentData())) this.close(cause);
+    else this.#retry(isBadFrame || code === 1008, cause);
+    if (isBadFrame) this.#owner.onError(cause);
+  }
+
+  #retry(endsConnection: boolean, cause: PosthornError): void {
+    if (this.state === 'open' && performance.now() - this.#openedAt > STABLE_MS) this.#failures = 0;
+    this.#drop(endsConnection || !this.connected, cause.message);
+    const failures = this.#failures++;
+    if (this.connected && !failures) return void this.#dial();
+    this.#timer.set(pauseMs(Math.max(failures - 1, 0)), () => this.#dial());
+    this.#setState('waiting', cause);
+  }
+
+  #drop(endsConnection: boolean, cause: string): void {
+    this.#attempt++;
+    this.#timer.clear();
+    this.#socket?.end(endsConnection);
+    this.#socket = undefined;
+    if (!endsConnection || !this.connected) return;
+    this.connected = undefined;
+    this.#owner.onEnded(cause);
+  }
+
+  #setState(state: State, cause?: PosthornError): void {
+    if (state === this.state) return;
+    this.state = state;
+    this.#owner.onState(cause);
+  }
+}
+
+/** `encodeURIComponent` keeps parentheses, which a subprotocol must not have. */
+const percentEncoded = (token: string): string => encodeURIComponent(token).replaceAll('(', '%28').replaceAll(')', '%29');

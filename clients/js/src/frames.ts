@@ -1,0 +1,70 @@
+// The frames of the subprotocol, and the data and names in them.
+
+import type { Message, Reset } from './api.js';
+
+export const SUBPROTOCOL = 'json.reliable.webpubsub.azure.v1';
+
+/** The members of all frames that a node sends. Each type of frame has only some of them. */
+export interface Frame extends Message {
+  type: 'system' | 'message' | 'ack' | 'invokeResponse' | 'pong';
+  event?: 'connected' | 'disconnected' | 'tokenRefreshed' | 'tokenRejected';
+  connectionId: string;
+  reconnectionToken: string;
+  userId?: string | null;
+  expiresIn?: number;
+  sequenceId?: number;
+  ackId?: number;
+  invocationId?: string;
+  error?: { name: string; message: string };
+  notice?: 'joined' | 'reset' | 'online' | 'online_unknown';
+  data?: unknown;
+}
+
+/** The data of a frame with `notice`. */
+export interface Notice {
+  group?: string;
+  reason: Reset['reason'];
+  users: string[];
+  count: number;
+}
+
+/** Whether a request that has failed with this error may succeed later. */
+export const isTemporary = (name: string): boolean => name === 'TooManyRequests' || name === 'InternalServerError';
+
+export function decode({ dataType, data }: Frame): unknown {
+  const isBinary = dataType === 'binary' || dataType === 'protobuf';
+  return isBinary ? Uint8Array.from(atob(data as string), (char) => char.charCodeAt(0)) : data;
+}
+
+export function encode(data: unknown): { dataType: Message['dataType']; data: unknown } {
+  if (data instanceof ArrayBuffer) data = new Uint8Array(data);
+  if (ArrayBuffer.isView(data)) {
+    let text = '';
+    for (const byte of new Uint8Array(data.buffer, data.byteOffset, data.byteLength)) text += String.fromCharCode(byte);
+    return { dataType: 'binary', data: btoa(text) };
+  }
+  if (typeof data === 'string') return { dataType: 'text', data };
+  // The subprotocol has no null.
+  return (JSON.stringify(data) ?? 'null') === 'null' ? { dataType: 'text', data: '' } : { dataType: 'json', data };
+}
+
+// A node closes the connection for an invalid name or position, so the client checks them first.
+
+export function check(isValid: boolean, rule: string, value: unknown): void {
+  if (!isValid) throw new TypeError(`${rule}, not ${JSON.stringify(value)}`);
+}
+
+const matches = (pattern: RegExp, text: unknown): boolean => typeof text === 'string' && pattern.test(text);
+
+export function checkGroup(group: string): void {
+  check(matches(/^(?!\p{White_Space}*$)\P{Cs}{1,1024}$/u, group), 'a group must have 1 to 1024 characters', group);
+}
+
+export function checkEvent(event: string): void {
+  check(matches(/^[a-z][\w.-]{0,127}$/i, event), 'an event must be a letter and up to 127 of a-z, A-Z, 0-9 and _.-', event);
+}
+
+export function checkStart(after: string | undefined, last: number | undefined): void {
+  check(after == null || matches(/^\d{1,18}\.[\w-]{21}[AQgw]$/, after), 'after must be the position of a message', after);
+  check(last == null || last === last >>> 0, 'last must be a whole number', last);
+}

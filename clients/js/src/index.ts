@@ -1,0 +1,164 @@
+// The entry of the library: puts a client together from its parts.
+
+import type { Client, JoinOptions, Options, PosthornError, RequestOptions, State } from './api.js';
+import { Calls } from './calls.js';
+import { Connection, type Owner } from './connection.js';
+import { check, checkEvent, checkGroup, checkStart, encode } from './frames.js';
+import { watchPage } from './page.js';
+import { Refresh } from './refresh.js';
+import type { Settings } from './socket.js';
+import { Topics } from './topics.js';
+
+export * from './api.js';
+
+/**
+ * Connects to a hub, such as `wss://HOST/client/hubs/orders`, and stays connected until `close`. If `url` is a function, each
+ * attempt calls it.
+ */
+export function connect<Data = unknown>(url: string | (() => string | Promise<string>), options: Options<Data> = {}): Client {
+  const settings = settingsOf(options);
+  if (typeof url !== 'function') parseUrl(url);
+  const listeners = new Set<(state: State, cause?: PosthornError) => void>();
+  /** Undefined before the first connection. */
+  let user: string | null | undefined;
+  let lastCause: PosthornError | undefined;
+
+  const onError = (error: unknown) => {
+    try {
+      (options.onError ?? console.error)(error);
+    } catch (thrown) {
+      console.error(thrown);
+    }
+  };
+  const guard = (callback: () => void) => {
+    try {
+      callback();
+    } catch (error) {
+      onError(error);
+    }
+  };
+
+  const owner: Owner = {
+    url: async () => parseUrl(typeof url === 'function' ? await url() : url),
+    token: () => tokenOf(options),
+    positions: () => topics.positions(),
+    hasSentData: () => calls.hasSentData,
+    onConnected({ userId = null, expiresIn }) {
+      const isFirst = user === undefined;
+      const isOtherUser = !isFirst && userId !== user;
+      user = userId;
+      if (isOtherUser) calls.failAll('the user has changed');
+      refresh.plan(expiresIn);
+      for (const topic of topics.all()) topic.onConnected(isOtherUser);
+      if (!isFirst) guard(() => options.onReset?.({ reason: 'reconnected' }));
+    },
+    onOpen() {
+      refresh.check();
+      calls.onOpen();
+    },
+    onFrame(frame) {
+      if (frame.type === 'message') topics.onMessage(frame);
+      else if (frame.type === 'system') refresh.onFrame(frame);
+      else if (frame.type === 'ack' || frame.type === 'invokeResponse') calls.onAnswer(frame);
+    },
+    onEnded(cause) {
+      refresh.plan();
+      for (const topic of topics.all()) topic.onEnded();
+      calls.onEnded(cause);
+    },
+    onState(cause) {
+      const { state } = connection;
+      lastCause = cause;
+      if (state === 'closed') {
+        unwatch();
+        calls.failAll('the client is closed');
+        for (const topic of topics.all()) topic.end();
+      }
+      // A listener may close the client, or remove another listener.
+      for (const listener of [...listeners]) {
+        if (state === connection.state && listeners.has(listener)) guard(() => listener(state, cause));
+      }
+    },
+    onError,
+  };
+  const connection = new Connection(settings, owner);
+  const refresh = new Refresh(connection, owner, settings.patienceMs);
+  const calls = new Calls(connection);
+  const topics = new Topics({ calls, handlers: options, guard, onError });
+  const onWake = () => {
+    connection.check();
+    refresh.check();
+  };
+  // Otherwise the user would seem to be online until the node stops waiting for a return.
+  const unwatch = watchPage(onWake, () => connection.renew('the user has left the page'));
+
+  const send = (frame: (ackId: number) => object, { timeoutMs }: RequestOptions = {}) => {
+    const sent = calls.request(frame, timeoutMs) as Promise<void>;
+    sent.catch((error) => connection.state === 'closed' || onError(error));
+    return sent;
+  };
+
+  return {
+    get state() {
+      return connection.state;
+    },
+    get connectionId() {
+      return connection.connected?.connectionId;
+    },
+    get userId() {
+      return user ?? undefined;
+    },
+    join(group: string, join: JoinOptions = {}) {
+      checkGroup(group);
+      checkStart(join.after, join.last);
+      return connection.state === 'closed' ? { joined: Promise.resolve(false), leave() {} } : topics.join(group, join);
+    },
+    request<Reply>(event: string, data?: unknown, { timeoutMs }: RequestOptions = {}) {
+      const frame = (id: number) => ({ type: 'invoke', target: 'event', invocationId: `${id}`, ...eventOf(event, data) });
+      return calls.request(frame, timeoutMs) as Promise<Reply>;
+    },
+    send: (event, data, request) => send((ackId) => ({ type: 'event', ackId, ...eventOf(event, data) }), request),
+    sendToGroup: (group, data, request) =>
+      send((ackId) => {
+        checkGroup(group);
+        return { type: 'sendToGroup', ackId, group, noEcho: !!request?.noEcho, ...encode(data) };
+      }, request),
+    onState(listener) {
+      // One function may be added twice.
+      const own: typeof listener = (state, cause) => listener(state, cause);
+      listeners.add(own);
+      guard(() => listener(connection.state, lastCause));
+      return () => void listeners.delete(own);
+    },
+    close: () => connection.close(),
+  };
+}
+
+function settingsOf({ WebSocket = globalThis.WebSocket, pingAfterMs = 25_000, patienceMs = 10_000, token }: Options): Settings {
+  if (!WebSocket) throw new TypeError('there is no global WebSocket: pass the option WebSocket, such as that of the package ws');
+  check(!token || typeof token === 'function', 'token must be a function', typeof token);
+  check(pingAfterMs > 0 && patienceMs > 0, 'pingAfterMs and patienceMs must be positive', [pingAfterMs, patienceMs]);
+  return { WebSocket, pingAfterMs, patienceMs };
+}
+
+/** In a page, the URL may be relative. */
+function parseUrl(text: string): URL {
+  const url = new URL(text, globalThis.location?.href);
+  url.protocol = url.protocol.replace('http', 'ws');
+  url.hash = '';
+  check(/^wss?:$/.test(url.protocol), 'the URL must begin with ws: or wss:', url.protocol);
+  return url;
+}
+
+async function tokenOf(options: Options): Promise<string | null | undefined> {
+  if (!options.token) return undefined;
+  const token = await options.token();
+  // The error must not show a token.
+  check(token === null || (typeof token === 'string' && token !== ''), 'token must return a token or null', token && typeof token);
+  return token;
+}
+
+function eventOf(event: string, data: unknown): object {
+  checkEvent(event);
+  return { event, ...encode(data) };
+}

@@ -1,0 +1,105 @@
+// One WebSocket: it notices silence, and acknowledges messages. After it has ended, it calls nothing.
+
+import type { Options } from './api.js';
+import type { Frame } from './frames.js';
+import { Timer } from './timer.js';
+
+// By default, a node closes a connection with 1,000 unacknowledged messages or 16 MiB.
+const UNACKNOWLEDGED_MAX = 100;
+const UNACKNOWLEDGED_CHARS_MAX = 256 * 1024;
+const UNACKNOWLEDGED_MS_MAX = 500;
+
+export type Settings = Required<Pick<Options, 'WebSocket' | 'pingAfterMs' | 'patienceMs'>>;
+
+export interface SocketEvents {
+  onFrame(frame: Frame): void;
+  onLost(code: number, reason: string): void;
+}
+
+export class Socket {
+  /** The package `ws` has `terminate`. */
+  readonly #socket: WebSocket & { terminate?(): void };
+  readonly #settings: Settings;
+  readonly #events: SocketEvents;
+  readonly #silence = new Timer();
+  readonly #acknowledgement = new Timer();
+  #heardAt = 0;
+  #isWaiting = true;
+  #sequenceId = 0;
+  #unacknowledged = 0;
+  #unacknowledgedChars = 0;
+
+  constructor(url: string, protocols: string[], settings: Settings, events: SocketEvents) {
+    this.#settings = settings;
+    this.#events = events;
+    const socket = (this.#socket = new settings.WebSocket(url, protocols) as WebSocket);
+    // A node also rejects a return with 101, and accepts one without a frame. So only the answer proves success.
+    socket.onopen = () => this.send('{"type":"ping"}');
+    socket.onmessage = ({ data }) => this.#onMessage(data);
+    socket.onclose = ({ code, reason }) => events.onLost(code, reason);
+    // Node.js has the cause of a failed handshake here, and not always a `close` afterwards.
+    socket.onerror = (event) => events.onLost(1006, (event as ErrorEvent).message ?? '');
+    this.#awaitAnswer();
+  }
+
+  send(text: string): void {
+    this.#socket.send(text);
+  }
+
+  /** Finds out whether the socket still works. The time limit begins now, however late a timer has fired. */
+  ping(): void {
+    if (this.#isWaiting) return;
+    this.send('{"type":"ping"}');
+    this.#awaitAnswer();
+  }
+
+  /** Does not wait for the node, because that can take minutes on a dead socket. */
+  end(endsConnection: boolean): void {
+    const socket = this.#socket;
+    this.#silence.clear();
+    this.#acknowledgement.clear();
+    socket.onopen = socket.onmessage = socket.onclose = null;
+    socket.onerror = () => {};
+    socket.close(endsConnection ? 1000 : 4000);
+    if (!endsConnection) socket.terminate?.();
+  }
+
+  #onMessage(text: string): void {
+    let frame: Frame;
+    try {
+      frame = JSON.parse(text);
+    } catch {
+      return this.#events.onLost(1006, 'received a frame that is not JSON');
+    }
+    this.#heardAt = performance.now();
+    if (this.#isWaiting) this.#watchSilence();
+    if (frame.sequenceId) this.#count(frame.sequenceId, text.length);
+    this.#events.onFrame(frame);
+  }
+
+  #awaitAnswer(): void {
+    this.#isWaiting = true;
+    this.#silence.set(this.#settings.patienceMs, () => this.#events.onLost(1006, 'no answer in time'));
+  }
+
+  #watchSilence(): void {
+    this.#isWaiting = false;
+    const leftMs = this.#heardAt + this.#settings.pingAfterMs - performance.now();
+    if (leftMs > 0) this.#silence.set(leftMs, () => this.#watchSilence());
+    else this.ping();
+  }
+
+  /** The count and the size need no timer, which a hidden tab would delay. */
+  #count(sequenceId: number, chars: number): void {
+    this.#sequenceId = sequenceId;
+    this.#unacknowledgedChars += chars;
+    if (++this.#unacknowledged >= UNACKNOWLEDGED_MAX || this.#unacknowledgedChars >= UNACKNOWLEDGED_CHARS_MAX) this.#acknowledge();
+    else if (this.#unacknowledged === 1) this.#acknowledgement.set(UNACKNOWLEDGED_MS_MAX, () => this.#acknowledge());
+  }
+
+  #acknowledge(): void {
+    this.#acknowledgement.clear();
+    this.#unacknowledged = this.#unacknowledgedChars = 0;
+    this.send(`{"type":"sequenceAck","sequenceId":${this.#sequenceId}}`);
+  }
+}

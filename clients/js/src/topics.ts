@@ -1,0 +1,56 @@
+// All groups that the client has joined or heard of, and its user.
+
+import type { JoinOptions, Membership } from './api.js';
+import type { Frame, Notice } from './frames.js';
+import { type Context, Topic } from './topic.js';
+
+/** A connection is in at most 1,000 groups. The client does not learn when a backend removes it from one. */
+const GROUPS_MAX = 1000;
+
+export class Topics {
+  readonly #context: Context;
+  /** Also gets the messages to the connection and to everyone. */
+  readonly #user: Topic;
+  /** The one that was used last is last. */
+  readonly #groups = new Map<string, Topic>();
+
+  constructor(context: Context) {
+    this.#context = context;
+    this.#user = new Topic(undefined, context);
+  }
+
+  all(): Topic[] {
+    return [this.#user, ...this.#groups.values()];
+  }
+
+  join(group: string, options: JoinOptions): Membership {
+    return this.#use(group).join(options);
+  }
+
+  onMessage(frame: Frame): void {
+    const { group } = frame.notice ? (frame.data as Notice) : frame;
+    (group === undefined ? this.#user : this.#use(group)).onMessage(frame);
+  }
+
+  /** A URL has room for only some. Groups with joins come last, because a join names its position too. */
+  positions(): string[] {
+    const groups = [...this.#groups.values()].reverse().sort((one, other) => +one.isInUse - +other.isInUse);
+    return [this.#user, ...groups].flatMap(({ position }) => position ?? []);
+  }
+
+  #use(group: string): Topic {
+    const known = this.#groups.get(group);
+    const topic = known ?? new Topic(group, this.#context);
+    this.#groups.delete(group);
+    if (!known && this.#groups.size >= GROUPS_MAX) this.#forgetOne();
+    this.#groups.set(group, topic);
+    return topic;
+  }
+
+  /** Prefers a group without a position, such as one that was left. */
+  #forgetOne(): void {
+    const unused = [...this.#groups].filter(([, topic]) => !topic.isInUse);
+    const oldest = unused.find(([, topic]) => !topic.position) ?? unused[0];
+    if (oldest) this.#groups.delete(oldest[0]);
+  }
+}
