@@ -77,7 +77,7 @@ fn news_of(event: &MemberEvent) -> Option<News> {
     }
 }
 
-fn wire(Member { connection, user, state: _ }: &Member) -> WireMember {
+fn wire(Member { connection, user, .. }: &Member) -> WireMember {
     let user_id = user.as_ref().map(ToString::to_string);
     WireMember { connection_id: connection.to_string(), user_id }
 }

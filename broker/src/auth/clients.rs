@@ -4,38 +4,34 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use posthorn_core::auth::arn::INVOKE;
 use posthorn_core::auth::authorizer::AuthorizerAnswer;
 use posthorn_core::auth::identity_source::{IdentityFields, first_absent};
-use posthorn_core::auth::jwt::ClaimsError;
 use posthorn_core::auth::origin::OriginRules;
 use posthorn_core::auth::policy::PolicyContext;
-use posthorn_core::auth::sigv4::VerifyError;
-use posthorn_core::auth::throttle::Throttled;
-use posthorn_core::auth::usage_plan::Refusal as NoUse;
-use posthorn_core::gateway::access_log::failure::ResponseType;
 use posthorn_core::gateway::event::connection_info::{ApiKey, Authorized, ConnectionInfo, Signer};
 use posthorn_core::gateway::event::context::Request;
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::gateway::event::proxy::AuthorizerEvent;
 use posthorn_core::gateway::mapping::declared::RequiredParameters;
-use posthorn_core::protocol::web_pubsub::client_token::AccessError;
+use posthorn_core::protocol::web_pubsub::downstream::refresh::RefreshError;
+use posthorn_core::session::login::{Changed, Login};
 use tracing::field::display;
 use tracing::info;
 
 use crate::auth::StageIdentity;
 use crate::auth::api_keys::ApiKeys;
-use crate::auth::hubs::{HubClient, HubError, HubKeys};
-use crate::auth::jwt::{JwtAuthorizer, TokenRefused};
-use crate::auth::sigv4::{NotPermitted, Signers};
+use crate::auth::hubs::{self, HubClient, HubRequest};
+use crate::auth::jwt::JwtAuthorizer;
+use crate::auth::refusal::{BROKEN, FORBIDDEN, Refusal, Rejection, UNAUTHORIZED};
+use crate::auth::sigv4::Signers;
 use crate::auth::throttles::Limiter;
-use crate::config::api::{ApiKeySource, Authorization};
+use crate::config::api::{ApiKeySource, Authorization, HubAuthorization};
 use crate::config::principals::PrincipalSettings;
 use crate::ids::{request, x_ray_id};
-use crate::integration::key_sets::NotVerified;
 use crate::integration::{Authorizer, AuthorizerError, Clients};
 use crate::telemetry::Refused;
 
@@ -55,6 +51,7 @@ pub struct ClientPolicy {
     pub authorizer: ConnectAuthorizer,
     /// Whether clients of the hub need no token.
     pub allows_anonymous: bool,
+    pub hub_authorization: HubAuthorization,
 }
 
 /// How the clients of a stage are authorized.
@@ -80,174 +77,13 @@ pub struct Accepted {
     pub signer: Option<Box<Signer>>,
     /// Set for clients of a hub.
     pub hub: Option<HubClient>,
-    /// When the connection must end at the latest, in seconds since 1970.
-    pub expires_at_s: Option<u64>,
+    /// Set if the connection ends with its token.
+    pub login: Option<Login>,
     /// The API key that the authorizer returned.
     usage_identifier_key: Option<Box<str>>,
 }
 
-/// A rejected handshake, and its request.
-#[derive(Debug)]
-pub struct Rejection {
-    pub request: Request,
-    pub refusal: Refusal,
-}
-
-/// The response to a rejected client, and its label in metrics.
-#[derive(Debug)]
-pub struct Refusal {
-    pub status: u16,
-    pub message: Cow<'static, str>,
-    /// The reason for logs, if the client gets a less specific message.
-    pub reason: Option<String>,
-    /// The AWS exception name, if AWS rejects such clients with an exception.
-    pub exception: Option<&'static str>,
-    pub retry_after: Option<Duration>,
-    pub response_type: ResponseType,
-    pub label: Refused,
-}
-
-const UNAUTHORIZED: Refusal = Refusal {
-    status: 401,
-    message: Cow::Borrowed("Unauthorized"),
-    reason: None,
-    exception: None,
-    retry_after: None,
-    response_type: ResponseType::Unauthorized,
-    label: Refused::Unauthorized,
-};
-const FORBIDDEN: Refusal = Refusal {
-    status: 403,
-    message: Cow::Borrowed("Forbidden"),
-    response_type: ResponseType::AccessDenied,
-    ..UNAUTHORIZED
-};
-const NO_SUBPROTOCOL: Refusal = Refusal {
-    status: 400,
-    message: Cow::Borrowed(
-        "Offer another subprotocol besides the one that contains the token: the server selects that one",
-    ),
-    response_type: ResponseType::BadRequestParameters,
-    label: Refused::Parameters,
-    ..UNAUTHORIZED
-};
-/// If the authorizer fails, the client is rejected.
-const BROKEN: Refusal = Refusal {
-    status: 500,
-    message: Cow::Borrowed("Internal server error"),
-    response_type: ResponseType::AuthorizerFailure,
-    ..UNAUTHORIZED
-};
-
 const API_KEY: &str = "x-api-key";
-
-impl From<Throttled> for Refusal {
-    fn from(Throttled { retry_after }: Throttled) -> Refusal {
-        Refusal {
-            status: 429,
-            message: "Too Many Requests".into(),
-            retry_after,
-            response_type: ResponseType::Throttled,
-            label: Refused::Throttled,
-            ..UNAUTHORIZED
-        }
-    }
-}
-
-/// Rejections by the key's usage plan. The two responses with status 429 use the messages of API Gateway's THROTTLED
-/// and QUOTA_EXCEEDED.
-impl From<NoUse> for Refusal {
-    fn from(refused: NoUse) -> Refusal {
-        match refused {
-            NoUse::Forbidden => Refusal { response_type: ResponseType::InvalidApiKey, ..FORBIDDEN },
-            NoUse::Throttled { retry_after } => Throttled { retry_after }.into(),
-            NoUse::QuotaExceeded => Refusal {
-                message: "Limit Exceeded".into(),
-                response_type: ResponseType::QuotaExceeded,
-                ..Throttled { retry_after: None }.into()
-            },
-        }
-    }
-}
-
-impl From<TokenRefused> for Refusal {
-    fn from(refused: TokenRefused) -> Refusal {
-        let refusal = match &refused {
-            TokenRefused::Missing | TokenRefused::NotVerified(NotVerified::Token(_)) => {
-                UNAUTHORIZED
-            }
-            TokenRefused::NotVerified(NotVerified::Claims(error)) => match error {
-                ClaimsError::Scope => FORBIDDEN,
-                ClaimsError::Issuer
-                | ClaimsError::Audience
-                | ClaimsError::NoExpiry
-                | ClaimsError::Expired
-                | ClaimsError::NotYetValid
-                | ClaimsError::IssuedInTheFuture => UNAUTHORIZED,
-            },
-            TokenRefused::NotVerified(NotVerified::NoKeys(_)) => BROKEN,
-            TokenRefused::NoSubprotocol => NO_SUBPROTOCOL,
-        };
-        Refusal { reason: Some(refused.to_string()), ..refusal }
-    }
-}
-
-impl From<HubError> for Refusal {
-    fn from(error: HubError) -> Refusal {
-        let refusal = match &error {
-            HubError::Token(AccessError::Group) | HubError::Role(_) => Refusal {
-                status: 400,
-                message: error.to_string().into(),
-                response_type: ResponseType::BadRequestParameters,
-                label: Refused::Parameters,
-                ..UNAUTHORIZED
-            },
-            HubError::Missing
-            | HubError::Token(_)
-            | HubError::Reconnection(_)
-            | HubError::Denied => UNAUTHORIZED,
-        };
-        Refusal { reason: Some(error.to_string()), ..refusal }
-    }
-}
-
-/// The AWS exception whose response contains a `Message`.
-pub const ACCESS_DENIED: &str = "AccessDeniedException";
-
-impl From<NotPermitted> for Refusal {
-    fn from(refused: NotPermitted) -> Refusal {
-        let (exception, message, response_type) = match refused {
-            NotPermitted::Signature(error) => {
-                (error.exception(), error.to_string(), kind_of(&error))
-            }
-            NotPermitted::Denied(message) => (ACCESS_DENIED, message, ResponseType::AccessDenied),
-        };
-        Refusal { message: message.into(), exception: Some(exception), response_type, ..FORBIDDEN }
-    }
-}
-
-fn kind_of(error: &VerifyError) -> ResponseType {
-    match error {
-        VerifyError::Missing | VerifyError::Incomplete(_) => {
-            ResponseType::MissingAuthenticationToken
-        }
-        VerifyError::Expired { .. } | VerifyError::LifetimeOver { .. } => {
-            ResponseType::ExpiredToken
-        }
-        VerifyError::UnknownKey => ResponseType::AccessDenied,
-        VerifyError::TwoPlaces
-        | VerifyError::HostNotSigned
-        | VerifyError::NotYetCurrent { .. }
-        | VerifyError::WrongDay
-        | VerifyError::WrongRegion
-        | VerifyError::WrongService { .. }
-        | VerifyError::WrongTerminator
-        | VerifyError::WrongPayload
-        | VerifyError::UnsignedPayload
-        | VerifyError::SignedHeaderAbsent
-        | VerifyError::Mismatch => ResponseType::InvalidSignature,
-    }
-}
 
 impl ConnectAuthorizer {
     pub fn new(
@@ -278,7 +114,7 @@ impl ClientPolicy {
         &self,
         info: &ConnectionInfo,
         parts: &mut HandshakeParts,
-        hub: Option<(&HubKeys, &str)>,
+        hub: Option<HubRequest<'_>>,
     ) -> Result<Accepted, Rejection> {
         let request = request(parts.trace);
         let accepted = self.check_request(info, parts, request, hub).await;
@@ -299,7 +135,8 @@ impl ClientPolicy {
         if let Some(rules) = &self.allowed_origins {
             let origin = parts.header("origin");
             if origin.is_some_and(|origin| rules.check(origin).is_err()) {
-                return Err(Refusal { label: Refused::Origin, ..FORBIDDEN });
+                let reason = Some("the page's origin is not in allowed_origins".to_owned());
+                return Err(Refusal { label: Refused::Origin, reason, ..FORBIDDEN });
             }
         }
         Ok(())
@@ -310,7 +147,7 @@ impl ClientPolicy {
         info: &ConnectionInfo,
         parts: &mut HandshakeParts,
         request: Request,
-        hub: Option<(&HubKeys, &str)>,
+        hub: Option<HubRequest<'_>>,
     ) -> Result<Accepted, Refusal> {
         self.check_rate()?;
         self.check_origin(parts)?;
@@ -323,10 +160,16 @@ impl ClientPolicy {
         // Check this before the token is removed: it may be a required parameter.
         let missing = self.missing_parameters(parts);
         let accepted = match hub {
-            Some((keys, hub)) => {
-                let client = keys.accept_client(
+            Some(hub)
+                if self.hub_authorization == HubAuthorization::Stage
+                    && !hub.keys.have_signed(parts) =>
+            {
+                Box::pin(self.check_hub_client(info, parts, request, hub)).await?
+            }
+            Some(hub) => {
+                let client = hub.keys.accept_client(
                     (&self.stage, self.allows_anonymous),
-                    (hub, info.connection),
+                    (hub.name, info.connection),
                     parts,
                     request.at_ms / 1000,
                 );
@@ -336,17 +179,12 @@ impl ClientPolicy {
                 Accepted { authorized, hub: Some(client), ..Accepted::default() }
             }
             // Boxed, because the call of an authorizer would take kilobytes before the client has sent anything.
-            None => Box::pin(self.check_credentials(info, parts, request)).await?,
+            None => Box::pin(self.check_credentials(info, parts, (request, None))).await?,
         };
         if let Some(names) = missing {
             // The wording of API Gateway's REST APIs.
-            return Err(Refusal {
-                status: 400,
-                message: format!("Missing required request parameters: [{names}]").into(),
-                response_type: ResponseType::BadRequestParameters,
-                label: Refused::Parameters,
-                ..UNAUTHORIZED
-            });
+            let message = format!("Missing required request parameters: [{names}]");
+            return Err(Refusal::bad_parameter(message));
         }
         if let Some(keys) = self.api_keys.as_ref().filter(|_| api_key.is_none()) {
             api_key = Some(keys.accept(accepted.usage_identifier_key.as_deref(), request.at_ms)?);
@@ -360,11 +198,64 @@ impl ClientPolicy {
         required.missing(&Fields::of_headers(headers), &Fields::of_query(&parts.query))
     }
 
-    async fn check_credentials(
+    /// Lets the stage's authorizers decide about a client of its hub. They find its token in the header `Authorization`.
+    async fn check_hub_client(
         &self,
         info: &ConnectionInfo,
         parts: &mut HandshakeParts,
         request: Request,
+        hub: HubRequest<'_>,
+    ) -> Result<Accepted, Refusal> {
+        let token = hubs::take_offered_token(parts).or_else(|| hubs::find_token(parts));
+        hubs::set_token_header(parts, token.as_deref());
+        let accepted = self.check_credentials(info, parts, (request, token.as_deref())).await?;
+        hubs::take_token(parts);
+        if matches!(self.authorizer, ConnectAuthorizer::Open) {
+            // Only `$connect` can check it.
+            hubs::set_token_header(parts, token.as_deref());
+        }
+        let client = hub.accept_authorized(info.connection, parts, accepted.authorized.as_ref());
+        let client = client.inspect_err(|reason| log_rejected_token(info, request, &reason))?;
+        Ok(Accepted {
+            hub: Some(HubClient { login: accepted.login.clone(), ..client }),
+            ..accepted
+        })
+    }
+
+    /// Verifies a later token of a client. The result is like its current `login`.
+    pub async fn refresh(
+        &self,
+        (token, login): (&str, &Login),
+        now_s: u64,
+    ) -> Result<Login, RefreshError> {
+        let authorizers = match &self.authorizer {
+            ConnectAuthorizer::Any(authorizers) => authorizers,
+            authorizer => std::slice::from_ref(authorizer),
+        };
+        // A reload may have removed the authorizer that accepted the client.
+        let mut errors = Vec::new();
+        for authorizer in authorizers {
+            let ConnectAuthorizer::Tokens(authorizer) = authorizer else { continue };
+            match authorizer.refresh(token, now_s).await {
+                Ok(later) if later.is_like(login) => return Ok(later),
+                Ok(_) => errors.push(Changed.into()),
+                Err(error) => errors.push(error),
+            }
+        }
+        let rank = |error: &RefreshError| match error {
+            RefreshError::Unavailable | RefreshError::TooManyRequests => 0,
+            RefreshError::Changed(_) => 1,
+            RefreshError::Invalid(_) => 2,
+        };
+        Err(errors.into_iter().min_by_key(rank).unwrap_or(Changed.into()))
+    }
+
+    /// `request` has the token of a hub's client, wherever it has sent it.
+    async fn check_credentials(
+        &self,
+        info: &ConnectionInfo,
+        parts: &mut HandshakeParts,
+        request: (Request, Option<&str>),
     ) -> Result<Accepted, Refusal> {
         let ConnectAuthorizer::Any(authorizers) = &self.authorizer else {
             return self.ask_one(&self.authorizer, info, parts, request).await;
@@ -391,7 +282,7 @@ impl ClientPolicy {
         authorizer: &ConnectAuthorizer,
         info: &ConnectionInfo,
         parts: &mut HandshakeParts,
-        request: Request,
+        (request, hub_token): (Request, Option<&str>),
     ) -> Result<Accepted, Refusal> {
         match authorizer {
             // The configuration allows no nesting.
@@ -406,13 +297,13 @@ impl ClientPolicy {
                 Ok(Accepted { signer: Some(Box::new(signer)), ..Accepted::default() })
             }
             ConnectAuthorizer::Tokens(authorizer) => {
-                let claims = authorizer.authorize(parts, request.at_ms / 1000).await;
+                let claims = authorizer.authorize(parts, hub_token, request.at_ms / 1000).await;
                 let claims = claims.inspect_err(|reason| {
                     log_rejected_token(info, request, &reason);
                 })?;
                 Ok(Accepted {
                     authorized: Some(claims.authorized()),
-                    expires_at_s: authorizer.end_of(&claims),
+                    login: authorizer.login_of(&claims),
                     ..Accepted::default()
                 })
             }

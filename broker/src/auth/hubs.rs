@@ -1,4 +1,5 @@
-//! Authorizes clients and callers of hubs, by tokens that are signed with an access key.
+//! Authorizes clients and callers of hubs, by tokens that are signed with an access key. Also describes the clients that a
+//! stage's authorizers have accepted.
 //!
 //! The token is removed from the handshake, so that it does not reach the `$connect` integration or a log.
 
@@ -6,7 +7,8 @@ use std::sync::Arc;
 
 use percent_encoding::percent_decode_str;
 use posthorn_core::auth::principal::{Principal, Verb, bearer_token};
-use posthorn_core::gateway::event::connection_info::Authorized;
+use posthorn_core::auth::token_source::TokenSource;
+use posthorn_core::gateway::event::connection_info::{Authorized, ROLES};
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::ids::ConnectionId;
@@ -17,10 +19,11 @@ use posthorn_core::protocol::web_pubsub::client_token::{
 };
 use posthorn_core::protocol::web_pubsub::reconnection_token::{self, ReconnectionError};
 use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
+use posthorn_core::session::login::Login;
 use posthorn_core::session::protocol::Protocol as _;
 use serde_json::json;
 
-use crate::auth::StageIdentity;
+use crate::auth::{StageIdentity, jwt};
 use crate::config::principals::PrincipalSettings;
 
 /// The access keys of all principals.
@@ -31,11 +34,25 @@ pub struct HubKeys {
     principals: Vec<Arc<Principal>>,
 }
 
+/// A client's request to a hub.
+#[derive(Clone, Copy)]
+pub struct HubRequest<'r> {
+    /// As in the URL.
+    pub name: &'r str,
+    pub keys: &'r HubKeys,
+    pub cluster_id: Option<[u8; 16]>,
+}
+
 /// A client of a hub, after it was accepted.
 pub struct HubClient {
     pub permissions: Permissions,
-    /// The principal whose key signed the token, or the first with a key if there is no token.
-    pub principal: Arc<str>,
+    /// The principal whose key signed the token, or the first with a key if there is no token. `None` if the stage's
+    /// authorizers have accepted the client.
+    pub principal: Option<Arc<str>>,
+    /// Set if the connection ends with its token.
+    pub login: Option<Login>,
+    /// Whether it wants the notice `joined`.
+    pub shows_joins: bool,
     /// The first subprotocol with groups that the client offers, and its name as the client wrote it.
     pub protocol: Option<(Subprotocol, Box<str>)>,
     /// With it, the client can recover its connection. Only for reliable subprotocols.
@@ -51,6 +68,26 @@ impl Grant<'_> {
 }
 
 impl HubClient {
+    /// It has no principal yet.
+    fn new(
+        parts: &HandshakeParts,
+        permissions: Permissions,
+        reconnection_token: impl FnOnce() -> String,
+    ) -> HubClient {
+        let protocol = |name: &String| Some((Subprotocol::named(name)?, name.as_str().into()));
+        let protocol = parts.subprotocols.iter().find_map(protocol);
+        let is_reliable = protocol.as_ref().is_some_and(|(one, _)| one.is_reliable());
+        HubClient {
+            permissions,
+            principal: None,
+            login: None,
+            shows_joins: parameter(&parts.query, "notices").is_some_and(|own| own == "joined"),
+            reconnection_token: is_reliable.then(|| reconnection_token().into()),
+            sends_to_group: raw_group(&parts.query).filter(|_| protocol.is_none()),
+            protocol,
+        }
+    }
+
     pub fn is_reliable(&self) -> bool {
         self.protocol.as_ref().is_some_and(|(protocol, _)| protocol.is_reliable())
     }
@@ -59,7 +96,7 @@ impl HubClient {
 /// How much a node without the connection knows about a reconnection token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signature {
-    /// A key that may connect clients to the hub signed it.
+    /// The cluster signed it, or a key that may connect clients to the hub.
     Verified,
     /// No current key signed it. Only the nodes that have the connection can tell whether an earlier one did.
     Unverified,
@@ -95,6 +132,31 @@ pub enum HubError {
     Reconnection(#[from] ReconnectionError),
     #[error("the principal of the access key lacks the permission for this hub")]
     Denied,
+    #[error("this node has no secret for a reconnection token")]
+    NoSecret,
+}
+
+impl HubRequest<'_> {
+    /// Describes a client that the stage's authorizers have accepted.
+    pub(super) fn accept_authorized(
+        self,
+        connection: ConnectionId,
+        parts: &HandshakeParts,
+        authorized: Option<&Authorized>,
+    ) -> Result<HubClient, HubError> {
+        // The context has no lists.
+        let claims = parts.claims.iter().map(|(name, value)| (&**name, &**value));
+        let context = authorized.iter().flat_map(|own| &own.context);
+        let context = context.map(|(name, value)| (&**name, &**value));
+        let roles = claims.chain(context.filter(|_| parts.claims.is_empty()));
+        let roles = roles.filter(|(name, _)| *name == ROLES).flat_map(|(_, own)| own.split(','));
+        let permissions = Permissions::from_roles(roles.map(str::trim))?;
+        let (cluster_id, mut random) = (self.cluster_id.ok_or(HubError::NoSecret)?, [0; 8]);
+        getrandom::fill(&mut random).map_err(|_| HubError::NoSecret)?;
+        let create =
+            || reconnection_token::create_in_cluster((&cluster_id, random), self.name, connection);
+        Ok(HubClient::new(parts, permissions, create))
+    }
 }
 
 impl HubKeys {
@@ -163,18 +225,15 @@ impl HubKeys {
             None => return Err(HubError::Missing),
         };
         let key = key.ok_or(HubError::Denied)?;
-        let protocol = |name: &String| Some((Subprotocol::named(name)?, name.as_str().into()));
-        let protocol = parts.subprotocols.iter().find_map(protocol);
-        let is_reliable = protocol.as_ref().is_some_and(|(one, _)| one.is_reliable());
-        let create = || reconnection_token::create(&self.keys[key], hub, connection).into();
-        let client = HubClient {
-            permissions,
-            principal: self.principals[key].name.clone(),
-            reconnection_token: is_reliable.then(create),
-            sends_to_group: raw_group(&parts.query).filter(|_| protocol.is_none()),
-            protocol,
-        };
-        Ok((client, authorized))
+        let create = || reconnection_token::create(&self.keys[key], hub, connection);
+        let principal = Some(self.principals[key].name.clone());
+        Ok((HubClient { principal, ..HubClient::new(parts, permissions, create) }, authorized))
+    }
+
+    /// Whether one of the keys has signed the client's token.
+    pub fn have_signed(&self, parts: &HandshakeParts) -> bool {
+        !self.keys.is_empty()
+            && find_token(parts).is_some_and(|token| ClientToken::is_signed_by(&token, &self.keys))
     }
 
     /// Checks the token of a client that wants to recover a connection of a stage.
@@ -182,10 +241,13 @@ impl HubKeys {
         &self,
         stage: &StageIdentity,
         (hub, connection): (&str, ConnectionId),
-        token: &str,
+        (token, cluster_id): (&str, Option<[u8; 16]>),
     ) -> Result<Signature, HubError> {
-        let signer = reconnection_token::signer(token, &self.keys, hub, connection)?;
-        let Some(key) = signer else { return Ok(Signature::Unverified) };
+        let Some(key) = reconnection_token::signer(token, &self.keys, hub, connection)? else {
+            let key = cluster_id.as_ref().map(reconnection_token::cluster_key);
+            let signer = reconnection_token::signer(token, key.as_slice(), hub, connection)?;
+            return Ok(signer.map_or(Signature::Unverified, |_| Signature::Verified));
+        };
         let may_connect = self.principals[key].may(Verb::Connect, &stage.api_id, &stage.name);
         may_connect.then_some(Signature::Verified).ok_or(HubError::Denied)
     }
@@ -239,15 +301,42 @@ fn parameter(query: &str, name: &str) -> Option<String> {
     found.map(|(_, value)| value.to_owned())
 }
 
-fn take_token(parts: &mut HandshakeParts) -> Option<String> {
-    const PARAMETER: &str = "access_token";
-    let is_token = |pair: &&str| {
-        pair.split_once('=').is_some_and(|(name, _)| name.eq_ignore_ascii_case(PARAMETER))
+const TOKEN_PARAMETER: &str = "access_token";
+/// A client offers the subprotocol with this name, a dot, and its percent-encoded token.
+const TOKEN_SUBPROTOCOL: &str = "bearer";
+
+pub(super) fn find_token(parts: &HandshakeParts) -> Option<String> {
+    let in_header = || parts.header("authorization").and_then(bearer_token).map(str::to_owned);
+    let offered = || {
+        let source = TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into());
+        parts.subprotocols.iter().find_map(|own| source.token_in_subprotocol(own)).map(decode)
     };
-    let in_query = parameter(&parts.query, PARAMETER);
-    let in_header = parts.header("authorization").and_then(bearer_token).map(str::to_owned);
+    parameter(&parts.query, TOKEN_PARAMETER).or_else(in_header).or_else(offered)
+}
+
+/// Removes the token from all places where it can be.
+pub(super) fn take_token(parts: &mut HandshakeParts) -> Option<String> {
+    let token = find_token(parts);
+    let is_token = |pair: &&str| parameter(pair, TOKEN_PARAMETER).is_some();
     let others: Vec<_> = parts.query.split('&').filter(|pair| !is_token(pair)).collect();
     parts.query = others.join("&");
     parts.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
-    in_query.or(in_header)
+    take_offered_token(parts);
+    token
+}
+
+pub(super) fn take_offered_token(parts: &mut HandshakeParts) -> Option<String> {
+    jwt::take(&[TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into())], parts).as_deref().map(decode)
+}
+
+/// Adds the header `Authorization`, unless there is one.
+pub(super) fn set_token_header(parts: &mut HandshakeParts, token: Option<&str>) {
+    let token = token.filter(|token| !token.contains(char::is_control));
+    if let Some(token) = token.filter(|_| parts.header("authorization").is_none()) {
+        parts.headers.push(("Authorization".to_owned(), format!("Bearer {token}")));
+    }
+}
+
+fn decode(token: &str) -> String {
+    percent_decode_str(token).decode_utf8_lossy().into_owned()
 }

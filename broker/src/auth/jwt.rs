@@ -10,6 +10,8 @@ use posthorn_core::auth::token_source::TokenSource;
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
 use posthorn_core::message::names;
+use posthorn_core::protocol::web_pubsub::downstream::refresh::RefreshError;
+use posthorn_core::session::login::Login;
 
 use crate::config::api::JwtAuthorizerSettings;
 use crate::integration::Clients;
@@ -45,13 +47,16 @@ impl JwtAuthorizer {
         JwtAuthorizer { token_sources, rules: jwt.rules, keys, closes_on_expiry, groups_claim }
     }
 
+    /// A hub's client need not send its token where `identity_source` says.
     pub(super) async fn authorize(
         &self,
         parts: &mut HandshakeParts,
+        hub_token: Option<&str>,
         now_s: u64,
     ) -> Result<Claims, TokenRefused> {
         let offers_any = !parts.subprotocols.is_empty();
-        let token = take(&self.token_sources, parts).ok_or(TokenRefused::Missing)?;
+        let token = take(&self.token_sources, parts).or_else(|| hub_token.map(str::to_owned));
+        let token = token.ok_or(TokenRefused::Missing)?;
         if offers_any && parts.subprotocols.is_empty() {
             return Err(TokenRefused::NoSubprotocol);
         }
@@ -62,15 +67,23 @@ impl JwtAuthorizer {
         Ok(claims)
     }
 
-    /// When a connection opened with this token must end, in seconds since 1970. `None` if it may outlive the token.
-    pub(super) fn end_of(&self, claims: &Claims) -> Option<u64> {
-        let expires_at_s = claims.expires_at_s().filter(|_| self.closes_on_expiry)?;
-        Some(expires_at_s.saturating_add(self.rules.leeway_s))
+    /// `None` if a connection may outlive its token.
+    pub(super) fn login_of(&self, claims: &Claims) -> Option<Login> {
+        self.closes_on_expiry.then(|| Login::new(claims, &self.rules, self.groups_claim.as_deref()))
+    }
+
+    /// Verifies a later token of a client.
+    pub(super) async fn refresh(&self, token: &str, now_s: u64) -> Result<Login, RefreshError> {
+        match self.keys.accept(token, &self.rules, now_s).await {
+            Ok(claims) => Ok(Login::new(&claims, &self.rules, self.groups_claim.as_deref())),
+            Err(NotVerified::NoKeys(_)) => Err(RefreshError::Unavailable),
+            Err(error) => Err(RefreshError::Invalid(error.to_string())),
+        }
     }
 }
 
 /// Returns the first token found, and removes all tokens from the handshake.
-fn take(sources: &[TokenSource], parts: &mut HandshakeParts) -> Option<String> {
+pub(super) fn take(sources: &[TokenSource], parts: &mut HandshakeParts) -> Option<String> {
     let mut token = None;
     for source in sources {
         let taken = match source {

@@ -7,6 +7,7 @@ pub mod callers;
 pub mod clients;
 pub mod hubs;
 mod jwt;
+pub mod refusal;
 mod sigv4;
 pub mod throttles;
 

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
+use posthorn_core::gateway::event::connection_info::{ConnectionInfo, TAGS};
 use posthorn_core::gateway::event::context::Origin;
 use posthorn_core::gateway::event::proxy::HubFacts;
+use posthorn_core::message::tags::Tags;
 use posthorn_core::session::profile::Profile;
 use posthorn_core::session::protocol::Protocol;
 
@@ -12,6 +13,8 @@ use crate::delivery::ConnectionHandle;
 
 pub struct ClientFacts {
     user_id: Option<Box<str>>,
+    /// `None` if they were lost with the connection's node.
+    tags: Option<Tags>,
     subprotocol: Option<&'static str>,
     state: Option<Arc<str>>,
 }
@@ -20,6 +23,7 @@ impl ClientFacts {
     pub(super) fn new(profile: &Profile, info: &ConnectionInfo) -> ClientFacts {
         ClientFacts {
             user_id: profile.user(info).map(Box::from),
+            tags: Some(profile.tags().clone()),
             subprotocol: profile.protocol().map(Protocol::name),
             state: profile.client().and_then(|client| client.connection_state.clone()),
         }
@@ -28,17 +32,25 @@ impl ClientFacts {
     /// `user` is empty for none.
     pub(super) fn of_user(user: &str) -> ClientFacts {
         let user_id = (!user.is_empty()).then(|| user.into());
-        ClientFacts { user_id, subprotocol: None, state: None }
+        ClientFacts { user_id, tags: None, subprotocol: None, state: None }
     }
 
     /// Whether the directory lacks any of them.
     pub(super) fn add_to(&self, info: &ConnectionInfo) -> bool {
-        self.subprotocol.is_some() || self.user_id.as_deref() != info.user_id()
+        let has_tags =
+            self.tags.as_ref().is_some_and(|tags| !tags.is_empty()) || info.context(TAGS).is_some();
+        has_tags || self.subprotocol.is_some() || self.user_id.as_deref() != info.user_id()
     }
 
     pub(super) fn for_event(&self) -> HubFacts<'_> {
         let (user_id, state) = (self.user_id.as_deref(), self.state.as_deref());
-        HubFacts { user_id, subprotocol: self.subprotocol, state, event: None }
+        HubFacts {
+            user_id,
+            tags: self.tags.as_ref(),
+            subprotocol: self.subprotocol,
+            state,
+            event: None,
+        }
     }
 }
 

@@ -28,8 +28,8 @@ pub struct InFlight {
 
 /// Answers one request in the client's protocol. If it is dropped before, it answers with an error.
 pub trait Ticket: Send + Sync {
-    /// An error if the client misses the reply.
-    fn on_replied(&self, reply: Option<Body>, metrics: &RouteMetrics) -> Outcome;
+    /// `reply` has the backend's status. An error if the client misses the reply.
+    fn on_replied(&self, reply: (u16, Option<Body>), metrics: &RouteMetrics) -> Outcome;
 
     fn on_failed(&self, error: ErrorFrame);
 }
@@ -70,10 +70,10 @@ impl InFlight {
         Turn { handle: self.handle.clone(), begun }
     }
 
-    pub(super) fn on_replied(&self, reply: Option<Body>, metrics: &RouteMetrics) -> Outcome {
+    pub(super) fn on_replied(&self, reply: (u16, Option<Body>), metrics: &RouteMetrics) -> Outcome {
         match &self.ticket {
             Some(ticket) => ticket.on_replied(reply, metrics),
-            None => send_reply(&self.handle, reply, metrics),
+            None => send_reply(&self.handle, reply.1, metrics),
         }
     }
 }

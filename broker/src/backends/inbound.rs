@@ -345,7 +345,7 @@ impl MessageCall {
 }
 
 /// Each message of a client begins a trace: one for each connection would never end.
-fn begin_span() -> TraceSpan {
+pub(super) fn begin_span() -> TraceSpan {
     TraceSpan::begin(SpanKind::Server, "message", None)
 }
 
@@ -451,7 +451,7 @@ fn reply(
         }
         (body, _) => body,
     };
-    let replied = in_flight.on_replied(body, &route.metrics);
+    let replied = in_flight.on_replied((answer.status, body), &route.metrics);
     if let (Some(span), Err(error)) = (span.recording(), replied) {
         span.fail(error.to_string());
     }
@@ -459,7 +459,7 @@ fn reply(
 }
 
 /// Logs a failure with the IDs that the client received.
-fn log_failure(
+pub(super) fn log_failure(
     info: &ConnectionInfo,
     route: Option<&str>,
     request: Request,
@@ -517,7 +517,7 @@ pub fn show_received(handle: &ConnectionHandle, message: &Message, route: Option
 }
 
 /// Shows a message's outcome to observers. `reported` is the error that the client received, if any.
-fn show_handled(
+pub(super) fn show_handled(
     handle: &ConnectionHandle,
     route: Option<&str>,
     reported: Option<(u16, &str)>,

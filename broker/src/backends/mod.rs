@@ -6,4 +6,6 @@ mod facts;
 mod gate;
 pub mod in_flight;
 pub mod inbound;
+pub mod may_join;
 mod notifications;
+pub mod protocols;

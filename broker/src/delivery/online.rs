@@ -1,4 +1,4 @@
-//! Tells the members of a group which users are online, if their stage says so.
+//! Tells the members of a group which users are online, if their stage and their role say so.
 //!
 //! The members at this node share one watch of the group. Each gets the whole list when it joins and when that changes, so a page
 //! has nothing to merge.
@@ -11,7 +11,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::notice::Notice;
+use posthorn_core::message::presence_role::PresenceRole;
 use posthorn_core::message::topic::{Audience, Topic};
+use posthorn_core::session::profile::Profile;
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -82,8 +84,8 @@ impl Online {
     /// The members of the group may be locked.
     pub fn on_joined(self: &Arc<Online>, handle: &ConnectionHandle, group: &str) {
         let stages = self.delivery.host.stages.load();
-        let is_wanted = stages.of(&handle.info).is_some_and(|own| own.topics.has_presence(group));
-        if is_wanted && handle.read(|session| session.profile.encoding().is_some()) {
+        let default = stages.of(&handle.info).and_then(|own| own.topics.presence(group));
+        if default.is_some() && handle.read(|session| gets_list(&session.profile, group, default)) {
             let mut groups = self.groups.lock();
             let group = groups
                 .entry(handle.topic(Audience::Group(group.into())))
@@ -122,7 +124,9 @@ impl Online {
                 return None;
             }
             if !new.is_empty() {
-                self.delivery.notify(topic, Notice::OnlineUnknown, |id| new.contains(&id));
+                let is_reader = self.readers_of(topic);
+                let is_due = |id, profile: &Profile| new.contains(&id) && is_reader(profile);
+                self.delivery.notify(topic, Notice::OnlineUnknown, is_due);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
             place = reserve();
@@ -147,7 +151,8 @@ impl Online {
             }
             let Some(members) = watch.members() else { continue };
             let mut pause = PAUSE_MIN + PAUSE_PER_MEMBER * members.len() as u32;
-            let all: BTreeSet<_> = members.into_iter().filter_map(|member| member.user).collect();
+            let listed = members.into_iter().filter(|member| !member.is_unlisted);
+            let all: BTreeSet<_> = listed.filter_map(|member| member.user).collect();
             let (count, mut bytes) = (all.len(), 0);
             let fits = |user: &Arc<str>| {
                 bytes += user.len();
@@ -155,8 +160,9 @@ impl Online {
             };
             let users: Vec<_> = all.into_iter().take(USERS_MAX).take_while(fits).collect();
             let has_changed = shown.replace((users.clone(), count)) != Some((users.clone(), count));
-            self.delivery.notify(topic, Notice::Online { users: &users, count }, |id| {
-                let is_due = has_changed || new.contains(&id);
+            let is_reader = self.readers_of(topic);
+            self.delivery.notify(topic, Notice::Online { users: &users, count }, |id, profile| {
+                let is_due = (has_changed || new.contains(&id)) && is_reader(profile);
                 pause += PAUSE_PER_BYTE * if is_due { bytes as u32 } else { 0 };
                 is_due
             });
@@ -168,22 +174,34 @@ impl Online {
         self.groups.lock().get_mut(topic).map(|group| mem::take(&mut group.new)).unwrap_or_default()
     }
 
-    /// Forgets the group, unless its stage still names it, and it has members here or one has just joined.
+    /// The role of members for which no backend has named one. `None` if the group has no list.
+    fn default_role(&self, topic: &Topic) -> Option<PresenceRole> {
+        let Audience::Group(name) = &topic.audience else { return None };
+        self.delivery.host.stages.load().named(&topic.api, &topic.stage)?.topics.presence(name)
+    }
+
+    /// Tells the members that get the list from the others.
+    fn readers_of<'t>(&self, topic: &'t Topic) -> impl Fn(&Profile) -> bool + use<'t> {
+        let default = self.default_role(topic);
+        move |profile| matches!(&topic.audience, Audience::Group(name) if gets_list(profile, name, default))
+    }
+
+    /// Forgets the group, unless its stage still names it, and a member here gets the list or has just joined.
     fn has_ended(&self, topic: &Topic) -> bool {
-        let (stages, Audience::Group(name)) = (self.delivery.host.stages.load(), &topic.audience)
-        else {
-            return true;
-        };
-        if !stages.named(&topic.api, &topic.stage).is_some_and(|own| own.topics.has_presence(name))
-        {
+        if self.default_role(topic).is_none() {
             self.groups.lock().remove(topic);
             return true;
         }
-        if !self.delivery.members.list(topic).is_empty() {
+        if self.delivery.members.has_any(topic, self.readers_of(topic)) {
             return false;
         }
         let mut groups = self.groups.lock();
         groups.get(topic).is_some_and(|group| group.new.is_empty())
             && groups.remove(topic).is_some()
     }
+}
+
+fn gets_list(profile: &Profile, group: &str, default: Option<PresenceRole>) -> bool {
+    let role = default.map(|default| profile.presence_role(group).unwrap_or(default));
+    profile.encoding().is_some() && role.is_some_and(PresenceRole::gets_list)
 }

@@ -2,15 +2,20 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::{Action, CloseCause, Connection, Verdict};
 use posthorn_core::session::Session;
+use posthorn_core::session::login::Login;
 
+use crate::clock::epoch_ms;
 use crate::delivery::ConnectionHandle;
 use crate::gateway::Gateway;
 use crate::sessions::tail::TailEventKind;
+
+/// A later time might not fit into an `Instant`.
+const LOGIN_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// A connection from its registration at this node until its socket is closed. Dropping the guard
 /// removes the connection from the node's registry and the directory, and calls `$disconnect` if it
@@ -36,11 +41,18 @@ impl ConnectionGuard {
 
     /// For an open connection that another guard has released.
     pub(super) fn resumed(
-        machine: Connection,
+        mut machine: Connection,
         gateway: Arc<Gateway>,
         handle: Arc<ConnectionHandle>,
     ) -> ConnectionGuard {
+        handle.read(|own| follow_login(&mut machine, own.profile.login(), Instant::now()));
         ConnectionGuard { machine, handle, gateway, is_open: true, is_released: false }
+    }
+
+    /// The machine's timer has fired. The client may have refreshed its token since it was set.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.handle.read(|own| follow_login(&mut self.machine, own.profile.login(), now));
+        self.machine.handle_timeout(now);
     }
 
     /// Gives the connection to another guard.
@@ -98,6 +110,14 @@ impl ConnectionGuard {
     pub(super) fn let_go(&self) {
         self.gateway.let_go(&self.handle);
     }
+}
+
+/// Lets a connection end with its token.
+pub(super) fn follow_login(machine: &mut Connection, login: Option<&Login>, now: Instant) {
+    let Some(login) = login else { return };
+    let left =
+        Duration::from_secs(login.ends_at_s).saturating_sub(Duration::from_millis(epoch_ms()));
+    machine.expire_at(now + left.min(LOGIN_MAX));
 }
 
 impl Drop for ConnectionGuard {

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::FutureExt as _;
 use posthorn_core::connection::compression::Agreement;
@@ -15,13 +15,14 @@ use posthorn_core::ids::ConnectionId;
 use posthorn_core::session::profile::Wishes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use crate::auth::clients::{self, Refusal};
+use crate::auth::clients;
 use crate::auth::hubs::{self, HubClient};
+use crate::auth::refusal::{Refusal, Rejection};
 use crate::backends::connect_answer::ConnectAnswer;
 use crate::clock::epoch_ms;
 use crate::delivery::Joining;
 use crate::edge::event_stream::EventRequest;
-use crate::edge::guard::ConnectionGuard;
+use crate::edge::guard::{ConnectionGuard, follow_login};
 use crate::edge::http::{self, Client};
 use crate::edge::places::Places;
 use crate::edge::recovery::{Recovered, recover, refuse_recovery};
@@ -37,7 +38,8 @@ use crate::edge::transport::{Output, Transport as _};
 use crate::edge::wishes::wishes_of;
 use crate::edge::{Edge, Peer, handshake_span};
 use crate::gateway::clients::{Admission, Admitted};
-use crate::stages::Stage;
+use crate::ids::request;
+use crate::stages::{Stage, request_record};
 use crate::telemetry::{Refused, TraceSpan};
 
 /// How much a client may send before the response. The rest stays in the socket.
@@ -185,9 +187,7 @@ fn apply_credentials(
     info: &mut ConnectionInfo,
     parts: &mut HandshakeParts,
 ) -> Option<HubClient> {
-    if let Some(expires_at) = accepted.expires_at_s.and_then(instant_of) {
-        machine.expire_at(expires_at);
-    }
+    follow_login(machine, accepted.login.as_ref(), Instant::now());
     info.authorized = accepted.authorized.map(Box::new);
     info.api_key = accepted.api_key.map(Box::new);
     info.signer = accepted.signer;
@@ -210,7 +210,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut returning = Returning::new(&head);
-    let authorized = returning.authorize(&edge.gateway.stages(), hub, &parts(head, client));
+    let authorized = returning.authorize(&edge.gateway, hub, &parts(head, client));
     match authorized {
         Ok(scope) => return recover(edge, stream, early, (returning, scope), places).await,
         Err(Rejected::ForGood) => refuse_recovery(edge, stream, &returning).await,
@@ -272,11 +272,14 @@ async fn admit(
     if places.stage.is_none() {
         return Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage)));
     }
-    let wishes = wishes_of(head, &admitted.stage, hub.is_some());
-    let wishes = wishes.map_err(|rule| (Refused::Parameters, Reply::message(400, rule)))?;
     let info = describe(head, &admitted.stage, client);
     let info =
         info.ok_or_else(|| (Refused::NotReady, Reply::message(503, "Service Unavailable")))?;
+    let wishes = wishes_of(head, &admitted.stage, hub.is_some()).map_err(|rule| {
+        let rejection = Rejection { request: request(None), refusal: Refusal::bad_parameter(rule) };
+        request_record::rejection(&admitted.stage, &info, &rejection);
+        (Refused::Parameters, Reply::message(400, rule))
+    })?;
     Ok((admitted, info, wishes))
 }
 
@@ -301,12 +304,6 @@ fn describe(head: &Head, stage: &Stage, client: &Client) -> Option<ConnectionInf
         authorized: None,
         signer: None,
     })
-}
-
-/// None if the time is too far in the future for an `Instant`.
-fn instant_of(epoch_s: u64) -> Option<Instant> {
-    let left = Duration::from_secs(epoch_s).saturating_sub(Duration::from_millis(epoch_ms()));
-    Instant::now().checked_add(left)
 }
 
 fn parts(head: Head, client: Client) -> HandshakeParts {

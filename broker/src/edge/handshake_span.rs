@@ -4,7 +4,7 @@ use posthorn_core::gateway::access_log::failure::ResponseType;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 
-use crate::auth::clients::Refusal;
+use crate::auth::refusal::Refusal;
 use crate::stages::request_record::set_connection;
 use crate::telemetry::{SpanKind, TRACEPARENT, TRACESTATE, TraceSpan, parse_client_traceparent};
 

@@ -138,7 +138,7 @@ async fn release(
     }
     if !edge.gateway.may_return(handle, client.token.as_deref()) {
         let (api, connection) = (&handle.info.endpoint.api_id, client.connection);
-        let reason = "the token is not that of the connection, or its principal may not connect";
+        let reason = "wrong reconnection token, expired login, or a principal that may not connect";
         info!(%api, %connection, reason, "rejected a returning client");
         return Err(Unreleased::Over);
     }

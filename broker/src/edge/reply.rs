@@ -6,7 +6,7 @@ use bytes::Bytes;
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
-use crate::auth::clients::{ACCESS_DENIED, Refusal, Rejection};
+use crate::auth::refusal::{ACCESS_DENIED, Refusal, Rejection};
 use crate::backends::connect_answer::ConnectAnswer;
 use crate::edge::{Edge, lingering_close};
 use crate::telemetry::Refused;

@@ -11,11 +11,11 @@ use prost::Message as _;
 use tokio::io::AsyncReadExt as _;
 use tracing::info;
 
-use crate::auth::clients::Refusal;
 use crate::auth::hubs::{self, Signature};
+use crate::auth::refusal::Refusal;
 use crate::edge::request::{Head, Kind};
 use crate::fabric::PeerStream;
-use crate::stages::Stages;
+use crate::gateway::Gateway;
 
 const HEADER_BYTES_MAX: usize = 1024;
 /// Longer offers of extensions are ignored, so that they fit into the header.
@@ -63,16 +63,21 @@ impl Returning {
     /// Returns the connections among which the client's must be.
     pub(super) fn authorize(
         &mut self,
-        stages: &Stages,
+        gateway: &Gateway,
         hub: &str,
         parts: &HandshakeParts,
     ) -> Result<Scope, Rejected> {
+        let stages = gateway.stages();
         let stage = stages.for_hub_client(hub).ok_or(Rejected::ForGood)?;
         stage.clients.check_origin(parts).map_err(Rejected::ByPolicy)?;
         let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;
         let connection = id.parse().map_err(|_| Rejected::ForGood)?;
         let (policy, stage) = (&stage.clients, &stage.identity);
-        let accepted = stages.hub_keys.accept_recovery(stage, (hub, connection), &token);
+        let accepted = stages.hub_keys.accept_recovery(
+            stage,
+            (hub, connection),
+            (&token, gateway.cluster_id()),
+        );
         self.signature = accepted.map_err(|reason| {
             info!(api = %stage.api_id, %connection, %reason, "rejected a returning client");
             Rejected::ForGood

@@ -60,7 +60,7 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut place: Option<CountPerm
                 if let Some(paused_at) = guard.gateway.lease().last_paused_at() {
                     guard.machine.on_paused_until(paused_at);
                 }
-                guard.machine.handle_timeout(Instant::now());
+                guard.handle_timeout(Instant::now());
             }
         }
     }

@@ -250,7 +250,7 @@ impl<T: Transport> Task<T> {
     fn on_timeout(&mut self, now: Instant) {
         match self.socket.input_due().is_some_and(|due| due <= now) {
             true => self.end(now, CloseCause::Unfinished),
-            false => self.guard.machine.handle_timeout(now),
+            false => self.guard.handle_timeout(now),
         }
         let has_ended = self.close_frame.is_some() && self.guard.machine.close_cause().is_none();
         if has_ended && self.guard.handle.read(Session::is_catching_up) {

@@ -15,8 +15,9 @@ use posthorn_core::ids::NodeRun;
 use posthorn_core::session::profile::Wishes;
 use tracing::info;
 
-use crate::auth::clients::{Accepted, Rejection};
-use crate::auth::hubs::HubClient;
+use crate::auth::clients::Accepted;
+use crate::auth::hubs::{HubClient, HubRequest};
+use crate::auth::refusal::Rejection;
 use crate::backends::connect_answer::{ConnectAnswer, add_tags};
 use crate::backends::in_flight::InFlight;
 use crate::delivery::{ConnectionHandle, Joining, later};
@@ -25,7 +26,6 @@ use crate::sessions::Attachment;
 use crate::sessions::tail::TailEventKind;
 use crate::stages::count_limit::CountPermit;
 use crate::stages::{Stage, request_record};
-use crate::web_pubsub::WebPubSub;
 
 /// Whether a handshake may continue.
 pub enum Admission {
@@ -79,9 +79,9 @@ impl Gateway {
         parts: &'a mut HandshakeParts,
         hub: Option<&'a str>,
     ) -> impl Future<Output = Result<Accepted, Rejection>> + Send + use<'a> {
-        let stages = self.stages();
+        let (stages, cluster_id) = (self.stages(), hub.and_then(|_| self.cluster_id()));
         async move {
-            let hub = hub.map(|hub| (&stages.hub_keys, hub));
+            let hub = hub.map(|name| HubRequest { name, keys: &stages.hub_keys, cluster_id });
             let authorized = stage.clients.authorize(info, parts, hub).await;
             authorized.inspect_err(|rejection| request_record::rejection(stage, info, rejection))
         }
@@ -100,8 +100,7 @@ impl Gateway {
         let groups = if replaces_groups(stage) { &[] } else { groups }.iter().cloned();
         let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
         let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
-        let (client, mode) = client.and_then(WebPubSub::client).unzip();
-        mode.into_iter().for_each(|mode| mode.attach(&attachment));
+        let client = client.and_then(|client| self.protocols.open(&client, &attachment));
         let joining = self.delivery.open((info, owner), (client, wishes), groups, attachment);
         add_tags(&joining.handle, joining.handle.info.context(TAGS));
         joining
@@ -166,14 +165,14 @@ impl Gateway {
         self.inbound.notify(&self.stages(), handle, RouteKey::CONNECTED, None);
         self.metrics().edge.opened.increment(1);
         self.metrics().edge.connections.increment(1);
-        WebPubSub::greeting(handle)
+        self.protocols.of(handle)?.greeting(handle)
     }
 
     /// The client has returned to its connection with another socket. Queues what it has missed.
     pub fn on_recovered(&self, handle: &Arc<ConnectionHandle>, now: Instant) {
         handle.attachment.tails.show(|_| TailEventKind::Recovered);
         handle.with(|session, _| session.resume(now));
-        self.web_pubsub.on_recovered(handle);
+        self.protocols.of(handle).into_iter().for_each(|own| own.on_recovered(handle));
         self.metrics().edge.recovered.increment(1);
     }
 
@@ -181,8 +180,10 @@ impl Gateway {
     pub fn dispatch(&self, handle: &Arc<ConnectionHandle>, message: Message) {
         self.metrics().edge.messages_received.increment(1);
         let stages = self.delivery.host.stages.load();
-        if let Some(routed) = self.web_pubsub.on_message(&stages, InFlight::new(handle, message)) {
-            self.inbound.dispatch(&stages, routed);
+        let in_flight = InFlight::new(handle, message);
+        match self.protocols.of(handle) {
+            Some(protocol) => protocol.on_message(&stages, in_flight),
+            None => self.inbound.dispatch(&stages, in_flight),
         }
     }
 
@@ -206,7 +207,7 @@ impl Gateway {
     /// The connection has ended or moved. It may be called again.
     pub fn let_go(&self, handle: &Arc<ConnectionHandle>) {
         self.delivery.end(handle);
-        self.web_pubsub.on_ended(handle);
+        self.protocols.of(handle).into_iter().for_each(|own| own.on_ended(handle));
         // A client that waits for the connection looks for it again.
         drop(handle.attachment.take_recovery_request());
     }
@@ -226,7 +227,7 @@ impl Gateway {
         let handle = self.taken_over.lock().await.recv().await?;
         self.metrics().edge.taken_over.increment(1);
         self.metrics().edge.connections.increment(1);
-        self.web_pubsub.on_taken_over(&handle);
+        self.protocols.on_taken_over(&handle);
         self.online.on_shown(&handle);
         self.protect_if_wanted(&handle);
         // It is not a new client, so the limit does not apply.

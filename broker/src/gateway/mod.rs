@@ -25,6 +25,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc};
 
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::inbound::Inbound;
+use crate::backends::protocols::Protocols;
 use crate::config::node::{EdgeSettings, SlowClients};
 use crate::consensus::{Consensus, LeaseState};
 use crate::delivery::driver::Driver;
@@ -55,7 +56,7 @@ pub struct Gateway {
     presence: Arc<Presence>,
     online: Arc<Online>,
     inbound: Arc<Inbound>,
-    web_pubsub: WebPubSub,
+    protocols: Protocols,
     disconnects: Arc<DisconnectRetrier>,
     /// Connections that this node has taken over.
     taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
@@ -122,9 +123,11 @@ impl Gateway {
         let disconnects =
             DisconnectRetrier::new(&delivery, Inbound::clone(&inbound), disconnect_retry_max);
         let relayed = mpsc::channel(RELAYED_MAX);
+        let online = Online::new(&delivery, &presence);
+        let hubs = WebPubSub::new(&delivery, (&publishers, &presence, &online), &inbound);
         let gateway = Arc::new(Gateway {
-            web_pubsub: WebPubSub::new(&delivery, (&publishers, &presence), &inbound),
-            online: Online::new(&delivery, &presence),
+            protocols: Protocols(vec![Box::new(hubs)]),
+            online,
             delivery,
             publishers,
             presence,

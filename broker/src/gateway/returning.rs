@@ -12,6 +12,7 @@ use posthorn_core::gateway::event::connection_info::Endpoint;
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::protocol::web_pubsub::reconnection_token;
 
+use crate::clock::epoch_ms;
 use crate::delivery::{ConnectionHandle, later};
 use crate::fabric::PeerStream;
 use crate::gateway::Gateway;
@@ -43,6 +44,7 @@ impl Gateway {
             let Some(issued) = &client.reconnection_token else { return false };
             token.is_none_or(|token| reconnection_token::is_same(token, issued))
                 && client.principal.as_deref().is_none_or(may_connect)
+                && !client.login.as_ref().is_some_and(|login| login.has_ended(epoch_ms()))
         })
     }
 

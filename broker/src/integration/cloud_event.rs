@@ -4,7 +4,7 @@
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::gateway::event::fields::{AllValues, Fields};
-use posthorn_core::gateway::event::proxy::{ConnectEvent, Event, HubFacts};
+use posthorn_core::gateway::event::proxy::{ConnectEvent, Event};
 use posthorn_core::gateway::mapping::parameters::Mapped;
 use posthorn_core::gateway::retries::Retries;
 use posthorn_core::gateway::route::table::RouteKey;
@@ -60,7 +60,7 @@ impl CloudEvent {
         caller: Caller<'_>,
     ) -> Result<Answer, CallError> {
         let (info, outgoing) = (event.info(), outgoing(event));
-        let (connection, hub) = (info.connection.to_string(), facts(event));
+        let (connection, hub) = (info.connection.to_string(), event.client());
         let sequence = match event {
             Event::Disconnect(_) => LAST_ID,
             _ => event.origin().map_or(0, |origin| origin.sequence.saturating_sub(1)),
@@ -118,6 +118,10 @@ impl CloudEvent {
             Event::Message(message) if RouteKey::is_for_messages(message.route_key) => {
                 replied(answer)
             }
+            Event::Message(_) if event.is_question() => {
+                let (status, headers, _) = answer.into_parts();
+                Ok(Answer::new(status, headers, None))
+            }
             Event::Message(_) | Event::Disconnect(_) => {
                 Ok(Answer::new(answer.status, Vec::new(), None))
             }
@@ -134,14 +138,6 @@ fn header_text(text: &str) -> String {
     let [before, after] =
         [before, text.len() - inner.len() - before].map(|spaces| "%20".repeat(spaces));
     format!("{before}{}{after}", utf8_percent_encode(inner, ENCODED))
-}
-
-fn facts<'e>(event: &Event<'e>) -> HubFacts<'e> {
-    match event {
-        Event::Connect(_) => HubFacts { user_id: event.info().user_id(), ..HubFacts::default() },
-        Event::Message(message) => message.hub,
-        Event::Disconnect(end) => end.hub,
-    }
 }
 
 fn outgoing<'e>(event: &Event<'e>) -> Outgoing<'e> {
@@ -161,6 +157,8 @@ fn outgoing<'e>(event: &Event<'e>) -> Outgoing<'e> {
             let body = || String::from_utf8_lossy(&message.message.payload).into_owned();
             match message.route_key {
                 RouteKey::CONNECTED => json("sys.connected", "connected", body()),
+                // The handlers' libraries pass only a user's events on. No client can use this name.
+                RouteKey::MAY_JOIN => json("user.$mayJoin", RouteKey::MAY_JOIN, body()),
                 RouteKey::JOINED => json("gp.joined", "joined", body()),
                 RouteKey::LEFT => json("gp.left", "left", body()),
                 _ => {

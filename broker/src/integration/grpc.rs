@@ -8,9 +8,7 @@ use futures_util::{StreamExt as _, stream};
 use hyper::Uri;
 use hyper::http::uri::PathAndQuery;
 use posthorn_core::connection::message::{Message, MessageKind};
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
-use posthorn_core::gateway::event::context::{Origin, Request};
-use posthorn_core::gateway::event::proxy::{Event, StageVariables};
+use posthorn_core::gateway::event::proxy::Event;
 use posthorn_proto::v1::handle_event_request::Event as WireEvent;
 use posthorn_proto::v1::handle_event_response::Payload as Reply;
 use posthorn_proto::v1::message_event::Payload;
@@ -117,7 +115,7 @@ impl Grpc {
 }
 
 fn request_of(event: &Event<'_>) -> HandleEventRequest {
-    let (route_key, context, wire) = match event {
+    let (route_key, wire) = match event {
         Event::Connect(connect) => {
             let headers = connect.handshake.integration_headers();
             let header = |(name, value): (&str, &str)| Header {
@@ -128,9 +126,7 @@ fn request_of(event: &Event<'_>) -> HandleEventRequest {
                 headers: headers.pairs().map(header).collect(),
                 query: connect.handshake.query.to_owned(),
             };
-            let context =
-                context(connect.info, connect.request, connect.stage_variables, connect.origin);
-            ("$connect", context, WireEvent::Connect(wire))
+            ("$connect", WireEvent::Connect(wire))
         }
         Event::Message(message) => {
             let payload = match message.message.kind {
@@ -139,34 +135,30 @@ fn request_of(event: &Event<'_>) -> HandleEventRequest {
                 }
                 MessageKind::Binary => Payload::Binary(message.message.payload.clone()),
             };
-            let wire =
-                MessageEvent { message_id: message.message_id.to_string(), payload: Some(payload) };
-            let context =
-                context(message.info, message.request, message.stage_variables, message.origin);
-            (message.route_key, context, WireEvent::Message(wire))
+            let wire = MessageEvent {
+                message_id: message.message_id.to_string(),
+                payload: Some(payload),
+                event: message.hub.event.map(|(name, _)| name.to_owned()).unwrap_or_default(),
+            };
+            (message.route_key, WireEvent::Message(wire))
         }
         Event::Disconnect(end) => {
             let wire = DisconnectEvent {
                 status_code: end.status_code.into(),
                 reason: end.reason.to_owned(),
             };
-            let context = context(end.info, end.request, end.stage_variables, end.origin);
-            ("$disconnect", context, WireEvent::Disconnect(wire))
+            ("$disconnect", WireEvent::Disconnect(wire))
         }
     };
     HandleEventRequest {
         route_key: route_key.to_owned(),
-        context: Some(context),
+        context: Some(context(event)),
         event: Some(wire),
     }
 }
 
-fn context(
-    info: &ConnectionInfo,
-    request: Request,
-    stage_variables: &StageVariables,
-    origin: Option<Origin>,
-) -> EventContext {
+fn context(event: &Event<'_>) -> EventContext {
+    let (info, request, origin) = (event.info(), event.request(), event.origin());
     let authorizer = info.authorized.as_ref().map(|authorized| AuthorizerContext {
         principal_id: authorized.principal_id.to_string(),
         context: authorized
@@ -185,10 +177,12 @@ fn context(
         connected_at_ms: info.connected_at_ms,
         request_id: request.id.to_string(),
         requested_at_ms: request.at_ms,
-        stage_variables: stage_variables.clone(),
+        stage_variables: event.stage_variables().clone(),
         authorizer,
         run: origin.map_or_else(String::new, |origin| origin.run.to_string()),
         sequence: origin.map_or(0, |origin| origin.sequence),
+        user_id: event.client().user_id.unwrap_or_default().to_owned(),
+        tags: event.tags().iter().map(|(name, value)| (name.into(), value.into())).collect(),
     }
 }
 

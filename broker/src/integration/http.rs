@@ -6,6 +6,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;
 use hyper::header::{HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::gateway::event::context::Origin;
 use posthorn_core::gateway::event::proxy::Event;
@@ -97,6 +98,8 @@ impl HttpTarget {
         if let Some([run, sequence]) = &origin {
             headers.extend([("posthorn-run", &**run), ("posthorn-sequence", sequence)]);
         }
+        let client = client_headers(event);
+        headers.extend(client.iter().map(|(name, value)| (*name, &**value)));
         self.send(&headers, "", event.to_json().into(), mapped, caller).await
     }
 
@@ -167,4 +170,16 @@ impl HttpTarget {
         end_http(span, &answered);
         answered
     }
+}
+
+/// The connection's user and tags, and the name of a hub client's event.
+fn client_headers(event: &Event<'_>) -> Vec<(&'static str, String)> {
+    const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'+').add(b',').add(b'=');
+    let (client, tags) = (event.client(), event.tags());
+    let tag = |(name, value)| format!("{name}={}", utf8_percent_encode(value, ENCODED));
+    let tags = tags.iter().map(tag).collect::<Vec<_>>().join(",");
+    let user = utf8_percent_encode(client.user_id.unwrap_or_default(), ENCODED).to_string();
+    let name = client.event.map(|(name, _)| name.to_owned()).unwrap_or_default();
+    let headers = [("posthorn-user-id", user), ("posthorn-tags", tags), ("posthorn-event", name)];
+    headers.into_iter().filter(|(_, value)| !value.is_empty()).collect()
 }

@@ -108,7 +108,7 @@ impl AwsProxy {
             Invoked::Returned(body) => {
                 // The status of a reply to a message has no meaning: the function has returned, so the call
                 // succeeded.
-                let status = event.message().map(|_| 200);
+                let status = (!event.is_question()).then_some(200);
                 let answer = ProxyAnswer::parse(&body, status)
                     .map_err(|error| CallError::BadAnswer(format!("{function}: {error}")))?;
                 let ProxyAnswer { status: answered, headers, body } = answer;

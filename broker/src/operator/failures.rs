@@ -148,6 +148,8 @@ fn reason_of(reason: core::FailureReason) -> (FailureReason, u16) {
         core::FailureReason::InvalidMessage => FailureReason::InvalidMessage,
         core::FailureReason::Throttled => FailureReason::Throttled,
         core::FailureReason::UnknownStage => FailureReason::UnknownStage,
+        core::FailureReason::Credentials => FailureReason::Credentials,
+        core::FailureReason::InvalidParameter => FailureReason::InvalidParameter,
     };
     (reason, 0)
 }

@@ -12,6 +12,8 @@ use crate::sessions::tail::TailSubscribers;
 use crate::sessions::task_waker::TaskWaker;
 use crate::telemetry::StageMetrics;
 
+pub type ProtocolState = Box<dyn Any + Send + Sync>;
+
 pub struct Attachment {
     /// Metrics of the connection's stage.
     pub metrics: Arc<StageMetrics>,
@@ -21,7 +23,7 @@ pub struct Attachment {
     /// Set if the client can return.
     pub recovery: Option<Box<Recovery>>,
     /// Belongs to the module of the client's protocol. It does not move with the connection.
-    pub protocol_state: OnceLock<Box<dyn Any + Send + Sync>>,
+    pub protocol_state: OnceLock<ProtocolState>,
 }
 
 impl Attachment {

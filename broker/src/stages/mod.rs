@@ -321,6 +321,7 @@ impl StageBuilder<'_> {
         let connect = api.routes.iter().find(|(key, _)| key.as_str() == RouteKey::CONNECT);
         ClientPolicy {
             allows_anonymous: settings.accepts(ClientKind::Anonymous),
+            hub_authorization: settings.hub_authorization,
             account: self.account.clone(),
             handshakes: self.limiter((&api.id, &stage.name), settings, RouteKey::CONNECT),
             allowed_origins: settings.allowed_origins.clone(),

@@ -13,7 +13,8 @@ use posthorn_core::gateway::event::proxy::Event;
 use posthorn_core::gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
 use tracing::{Instrument as _, debug_span};
 
-use crate::auth::clients::{Refusal, Rejection};
+use crate::auth::refusal::{Refusal, Rejection};
+use crate::ids::request;
 use crate::integration::{Answer, CallError, Gate};
 use crate::stages::{Route, Stage};
 use crate::telemetry::{AccessLog, Recording, TraceSpan};
@@ -149,7 +150,7 @@ impl<'a> RequestRecord<'a> {
         if status >= 400
             && let Some(reason) = self.failure_reason(status, failure)
         {
-            self.keep_failure(reason);
+            self.keep_failure(reason, failure);
         }
         let Some(StageLog { log, format }) = &self.stage.access_log else { return };
         let integration = self.called.as_ref().map(|called| IntegrationCall {
@@ -184,8 +185,12 @@ impl<'a> RequestRecord<'a> {
         }
         let response_type = failure?.response_type?;
         if self.event_type == EventType::Connect {
-            let has_failed = response_type == ResponseType::AuthorizerFailure;
-            return has_failed.then_some(FailureReason::Authorizer);
+            return match (response_type, status) {
+                (ResponseType::AuthorizerFailure, _) => Some(FailureReason::Authorizer),
+                (_, 400) => Some(FailureReason::InvalidParameter),
+                (_, 401 | 403) => Some(FailureReason::Credentials),
+                _ => None,
+            };
         }
         Some(match response_type {
             ResponseType::ResourceNotFound => FailureReason::NoRoute,
@@ -195,9 +200,11 @@ impl<'a> RequestRecord<'a> {
         })
     }
 
-    fn keep_failure(&self, reason: FailureReason) {
+    fn keep_failure(&self, reason: FailureReason, failure: Option<Failure<'_>>) {
+        let is_clients =
+            matches!(reason, FailureReason::Credentials | FailureReason::InvalidParameter);
         let route = self.route_key.and_then(|key| self.stage.routes.get(key));
-        let route = route.filter(|_| reason != FailureReason::Authorizer);
+        let route = route.filter(|_| reason != FailureReason::Authorizer && !is_clients);
         let kind = FailureKind {
             api: self.info.endpoint.api_id.clone(),
             stage: self.info.endpoint.stage.clone(),
@@ -209,7 +216,8 @@ impl<'a> RequestRecord<'a> {
             .called
             .as_ref()
             .and_then(|called| called.error.as_deref())
-            .or(self.authorizer_error);
+            .or(self.authorizer_error)
+            .or(failure.filter(|_| is_clients).map(|failure| failure.message));
         let request = FailedRequest {
             error: excerpt(error.unwrap_or_default()),
             at_ms: self.request.at_ms,
@@ -270,6 +278,19 @@ pub fn set_connection(span: &mut Recording, info: &ConnectionInfo) {
 }
 
 impl Stage {
+    /// Keeps the failure of a request that has no route. `kind` is its type in the client's protocol.
+    pub fn on_rejected(
+        &self,
+        info: &ConnectionInfo,
+        kind: &str,
+        reason: FailureReason,
+        error: &str,
+    ) {
+        let record = RequestRecord::new(self, info, request(None), EventType::Message);
+        let failure = Failure { message: error, response_type: None };
+        record.with_route(Some(kind)).keep_failure(reason, Some(failure));
+    }
+
     /// Logs a call of the `@connections` API. `info` describes the caller.
     pub fn log_call(
         &self,

@@ -20,7 +20,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backends::in_flight::{Ticket, send_reply};
 use crate::delivery::ConnectionHandle;
-use crate::sessions::Attachment;
 use crate::telemetry::RouteMetrics;
 
 /// How a client uses groups.
@@ -52,10 +51,6 @@ pub(super) struct Ack {
 }
 
 impl Mode {
-    pub(crate) fn attach(self, attachment: &Attachment) {
-        attachment.protocol_state.get_or_init(|| Box::new(self));
-    }
-
     pub(super) fn of(handle: &ConnectionHandle) -> Option<&Mode> {
         handle.attachment.protocol_state.get()?.downcast_ref()
     }
@@ -158,7 +153,7 @@ impl Ack {
 
 impl Ticket for Ack {
     /// The client gets the reply before the acknowledgement, or with the response to its invocation.
-    fn on_replied(&self, reply: Option<Body>, metrics: &RouteMetrics) -> Outcome {
+    fn on_replied(&self, (status, reply): (u16, Option<Body>), metrics: &RouteMetrics) -> Outcome {
         let Some(id) = &self.invocation_id else {
             let has_reply = reply.is_some();
             let replied = send_reply(&self.handle, reply, metrics);
@@ -167,7 +162,7 @@ impl Ticket for Ack {
         };
         let content = reply.as_ref().map(Body::content);
         self.is_sent.store(true, Ordering::Release);
-        self.respond(id, requests::invoke_response(id, Ok(content.as_deref())))
+        self.respond(id, requests::invoke_response(id, Ok((status, content.as_deref()))))
     }
 
     fn on_failed(&self, error: ErrorFrame) {

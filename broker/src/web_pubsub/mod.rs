@@ -2,6 +2,8 @@
 
 mod client;
 mod group_states;
+mod joins;
+mod refresh;
 mod requests;
 mod streams;
 
@@ -15,13 +17,17 @@ use posthorn_core::session::profile::Client;
 use crate::auth::hubs::HubClient;
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
+use crate::backends::protocols::ClientProtocol;
+use crate::clock::epoch_ms;
+use crate::delivery::online::Online;
 use crate::delivery::presence::Presence;
 use crate::delivery::publishers::Publishers;
 use crate::delivery::{ConnectionHandle, Delivery};
+use crate::sessions::ProtocolState;
 use crate::stages::Stages;
-pub(crate) use crate::web_pubsub::client::Mode;
-use crate::web_pubsub::client::{Hub, hub_of};
+use crate::web_pubsub::client::{Hub, Mode, hub_of};
 use crate::web_pubsub::group_states::GroupStates;
+use crate::web_pubsub::joins::Joins;
 use crate::web_pubsub::requests::Requests;
 use crate::web_pubsub::streams::GroupStreams;
 
@@ -30,65 +36,75 @@ pub(crate) struct WebPubSub(Requests);
 impl WebPubSub {
     pub(crate) fn new(
         delivery: &Arc<Delivery>,
-        (publishers, presence): (&Arc<Publishers>, &Arc<Presence>),
+        (publishers, presence, online): (&Arc<Publishers>, &Arc<Presence>, &Arc<Online>),
         inbound: &Arc<Inbound>,
     ) -> WebPubSub {
         WebPubSub(Requests {
             delivery: delivery.clone(),
             publishers: publishers.clone(),
             inbound: inbound.clone(),
+            joins: Joins { delivery: delivery.clone(), online: online.clone() },
             states: Arc::new(GroupStates::new(presence.clone())),
             streams: GroupStreams { publishers: publishers.clone() },
         })
     }
+}
 
-    /// The parts of a new session. `None` if the client cannot use groups by itself.
-    pub(crate) fn client(client: HubClient) -> Option<(Client, Mode)> {
-        let HubClient { permissions, reconnection_token, principal, .. } = client;
-        let own = Client { permissions, reconnection_token, ..Client::default() };
-        if let Some((protocol, subprotocol)) = client.protocol {
+impl ClientProtocol for WebPubSub {
+    /// `None` if the client cannot use groups by itself.
+    fn open(&self, client: &HubClient) -> Option<(Client, ProtocolState)> {
+        let own = Client {
+            permissions: client.permissions.clone(),
+            reconnection_token: client.reconnection_token.clone(),
+            principal: client.principal.clone(),
+            login: client.login.clone(),
+            shows_joins: client.shows_joins,
+            ..Client::default()
+        };
+        if let Some((protocol, subprotocol)) = client.protocol.clone() {
             let (mode, protocol) = (Mode::Hub(Hub::new(protocol)), Some(protocol.as_protocol()));
-            return Some((
-                Client { protocol, subprotocol, principal: Some(principal), ..own },
-                mode,
-            ));
+            return Some((Client { protocol, subprotocol, ..own }, Box::new(mode)));
         }
-        let (group, no_echo) = client.sends_to_group?;
-        Some((own, Mode::Sender { group: group.into(), no_echo }))
+        let (group, no_echo) = client.sends_to_group.clone()?;
+        Some((own, Box::new(Mode::Sender { group: group.into(), no_echo })))
     }
 
-    /// The first message after the handshake, if the client's subprotocol has one.
-    pub(crate) fn greeting(handle: &ConnectionHandle) -> Option<Message> {
+    fn adopt(&self, handle: &ConnectionHandle) -> Option<ProtocolState> {
+        let name = handle.read(|session| session.profile.protocol().map(|own| own.name()))?;
+        Some(Box::new(Mode::Hub(Hub::new(Subprotocol::named(name)?))))
+    }
+
+    fn has_made(&self, state: &ProtocolState) -> bool {
+        state.is::<Mode>()
+    }
+
+    fn greeting(&self, handle: &ConnectionHandle) -> Option<Message> {
         let (hub, id) = (hub_of(handle)?, handle.info.connection.to_string());
         handle.read(|session| {
             let frame = ServerFrame::Connected {
                 connection_id: &id,
                 user_id: session.profile.user(&handle.info),
                 reconnection_token: session.profile.client()?.reconnection_token.as_deref(),
+                expires_in_ms: session.profile.login().map(|login| login.left_ms(epoch_ms())),
             };
             Some(frame.encode(hub.subprotocol.encoding()))
         })
     }
 
-    /// Returns the message if it is for a route.
-    pub(crate) fn on_message(&self, stages: &Stages, in_flight: InFlight) -> Option<InFlight> {
-        if Mode::of(&in_flight.handle).is_none() {
-            return Some(in_flight);
-        }
+    fn on_message(&self, stages: &Stages, in_flight: InFlight) {
         let handle = in_flight.handle.clone();
-        match Mode::of(&handle)? {
-            Mode::Hub(hub) => self.0.on_message(stages, hub, in_flight),
-            Mode::Sender { group, no_echo } => {
+        match Mode::of(&handle) {
+            Some(Mode::Hub(hub)) => self.0.on_message(stages, hub, in_flight),
+            Some(Mode::Sender { group, no_echo }) => {
                 self.0.on_raw_message(stages, (group, *no_echo), in_flight);
             }
+            None => (),
         }
-        None
     }
 
-    /// The client has returned.
-    pub(crate) fn on_recovered(&self, handle: &Arc<ConnectionHandle>) {
+    fn on_recovered(&self, handle: &Arc<ConnectionHandle>) {
         if hub_of(handle).is_some_and(|hub| !hub.streams.lock().is_empty())
-            && let Some(message) = WebPubSub::greeting(handle)
+            && let Some(message) = self.greeting(handle)
         {
             // The libraries continue their streams when they get it. If it is lost, the client returns again.
             let _ = handle.tell(message);
@@ -96,16 +112,11 @@ impl WebPubSub {
         self.0.states.on_recovered(handle);
     }
 
-    pub(crate) fn on_taken_over(&self, handle: &Arc<ConnectionHandle>) {
-        let name = handle.read(|session| session.profile.protocol().map(|own| own.name()));
-        if let Some(subprotocol) = name.and_then(Subprotocol::named) {
-            Mode::Hub(Hub::new(subprotocol)).attach(&handle.attachment);
-            self.0.states.on_taken_over(handle);
-        }
+    fn on_taken_over(&self, handle: &Arc<ConnectionHandle>) {
+        self.0.states.on_taken_over(handle);
     }
 
-    /// The connection has ended or moved.
-    pub(crate) fn on_ended(&self, handle: &Arc<ConnectionHandle>) {
+    fn on_ended(&self, handle: &Arc<ConnectionHandle>) {
         if hub_of(handle).is_some() {
             self.0.streams.end_all(handle);
             self.0.states.unsubscribe_all(handle);

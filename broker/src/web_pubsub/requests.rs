@@ -3,17 +3,19 @@
 use std::sync::Arc;
 
 use posthorn_core::connection::{CloseCause, CloseFrame};
+use posthorn_core::delivery::client_joins::ClientJoin;
 use posthorn_core::delivery::host::Responder;
 use posthorn_core::delivery::members::StateError;
+use posthorn_core::gateway::failures::FailureReason;
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
-use posthorn_core::gateway::route::table::RouteKey;
-use posthorn_core::message::command::Change;
 use posthorn_core::message::content::Content;
 use posthorn_core::message::outcome::DeliverError;
 use posthorn_core::message::permissions::Permission::{JoinLeaveGroup, SendToGroup};
 use posthorn_core::message::post::Body;
 use posthorn_core::protocol::web_pubsub::downstream::{AckError, ServerFrame};
-use posthorn_core::protocol::web_pubsub::upstream::{ClientFrame, StateRequest, StreamRequest};
+use posthorn_core::protocol::web_pubsub::upstream::{
+    ClientFrame, FrameError, StateRequest, StreamRequest,
+};
 
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::{Inbound, is_granted, reply_error, show_received};
@@ -24,12 +26,15 @@ use crate::ids::request;
 use crate::stages::Stages;
 use crate::web_pubsub::client::{Ack, Hub, hub_of, may, send_frame};
 use crate::web_pubsub::group_states::GroupStates;
+use crate::web_pubsub::joins::Joins;
+use crate::web_pubsub::refresh::refresh;
 use crate::web_pubsub::streams::GroupStreams;
 
 pub(super) struct Requests {
     pub(super) delivery: Arc<Delivery>,
     pub(super) publishers: Arc<Publishers>,
     pub(super) inbound: Arc<Inbound>,
+    pub(super) joins: Joins,
     pub(super) states: Arc<GroupStates>,
     pub(super) streams: GroupStreams,
 }
@@ -40,10 +45,13 @@ impl Requests {
         let handle = &in_flight.handle;
         let frame = match ClientFrame::parse(hub.subprotocol.encoding(), &in_flight.message) {
             Ok(frame) => frame,
-            Err(error) => return close(handle, error.close_code(), &error.to_string()),
+            Err(error) => return on_invalid_frame(stages, handle, error),
         };
-        // The others are shown with their route.
-        if !matches!(frame, ClientFrame::Event { .. } | ClientFrame::Invoke { .. }) {
+        // The others are shown with their route, or without their token.
+        if !matches!(
+            frame,
+            ClientFrame::Event { .. } | ClientFrame::Invoke { .. } | ClientFrame::RefreshToken(_)
+        ) {
             show_received(handle, &in_flight.message, None);
         }
         let Some(ack) = Ack::begin(handle, hub, ack_id_of(&frame)) else { return };
@@ -65,20 +73,13 @@ impl Requests {
             ClientFrame::SequenceAck { sequence_id } => {
                 handle.with(|session, out| session.on_acknowledged(sequence_id, out));
             }
-            ClientFrame::JoinGroup { group, .. } | ClientFrame::LeaveGroup { group, .. }
-                if !may(&handle, JoinLeaveGroup, &group) =>
-            {
-                ack.send(Err(AckError::Forbidden));
-            }
-            ClientFrame::JoinGroup { group, .. } => {
-                self.change(stages, (ack, in_flight), &Change::join(vec![group.into()]));
+            ClientFrame::RefreshToken(token) => refresh(stages, in_flight, token),
+            ClientFrame::JoinGroup { group, replay, .. } => {
+                let join = ClientJoin { group: group.into(), replay };
+                self.joins.join(stages.of(&handle.info), (ack, in_flight), join);
             }
             ClientFrame::LeaveGroup { group, .. } => {
-                self.change(
-                    stages,
-                    (ack, in_flight),
-                    &Change::RemoveFromGroups(vec![group.into()]),
-                );
+                self.joins.leave(stages.of(&handle.info), (ack, in_flight), group.into());
             }
             ClientFrame::SendToGroup { group, .. } if !may(&handle, SendToGroup, &group) => {
                 ack.send(Err(AckError::Forbidden));
@@ -111,22 +112,6 @@ impl Requests {
         in_flight.event = Some(Box::new(event));
         in_flight.ticket = Some(Box::new(ack));
         self.inbound.dispatch(stages, in_flight);
-    }
-
-    /// Joins or leaves a group. The request stays in flight until the backend has been told, so that a client cannot cause
-    /// calls faster than they are made.
-    fn change(&self, stages: &Stages, (ack, in_flight): (Ack, InFlight), change: &Change) {
-        let (handle, in_flight) = (in_flight.handle.clone(), Arc::new(in_flight));
-        self.delivery.change(&handle, change, Box::new(answer((ack, in_flight.clone()))));
-        let keys = [RouteKey::JOINED, RouteKey::LEFT];
-        let routes = stages.of(&handle.info).map(|stage| &stage.routes);
-        if routes.is_some_and(|routes| keys.iter().any(|key| routes.notification(key).is_some())) {
-            let mut turn = in_flight.take_turn();
-            tokio::spawn(async move {
-                turn.begin().await;
-                drop((turn, in_flight));
-            });
-        }
     }
 
     fn on_stream(&self, in_flight: InFlight, id: Box<str>, request: StreamRequest) {
@@ -212,6 +197,14 @@ fn answer<T, F>(request: (Ack, F)) -> impl FnOnce(Result<T, DeliverError>) + use
     }
 }
 
+fn on_invalid_frame(stages: &Stages, handle: &Arc<ConnectionHandle>, error: FrameError) {
+    let text = error.to_string();
+    if let Some(stage) = stages.of(&handle.info).filter(|_| error == FrameError::Position) {
+        stage.on_rejected(&handle.info, "joinGroup", FailureReason::InvalidParameter, &text);
+    }
+    close(handle, error.close_code(), &text);
+}
+
 fn close(handle: &Arc<ConnectionHandle>, code: u16, reason: &str) {
     handle.close(CloseCause::InvalidFrame(Arc::new(CloseFrame { code, reason: reason.into() })));
 }
@@ -234,6 +227,7 @@ fn is_for_group(frame: &ClientFrame) -> bool {
         | ClientFrame::Invoke { .. }
         | ClientFrame::CancelInvocation
         | ClientFrame::SequenceAck { .. }
+        | ClientFrame::RefreshToken(_)
         | ClientFrame::Ping => false,
     }
 }
@@ -247,6 +241,7 @@ fn ack_id_of(frame: &ClientFrame) -> Option<u64> {
         | ClientFrame::Event { ack_id, .. } => *ack_id,
         ClientFrame::SequenceAck { .. }
         | ClientFrame::Ping
+        | ClientFrame::RefreshToken(_)
         | ClientFrame::Invoke { .. }
         | ClientFrame::CancelInvocation
         | ClientFrame::Stream { .. } => None,

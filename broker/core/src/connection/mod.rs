@@ -376,6 +376,9 @@ impl Connection {
                 }
             },
             State::Closing { .. } => self.on_ended(now, CloseCause::Lost),
+            State::Suspended { .. } if self.expires_at.is_some_and(|at| at <= now) => {
+                self.close(now, CloseCause::Expired);
+            }
             State::Suspended { .. } => self.end_absence(),
             State::Registering | State::Connecting | State::Abandoned { .. } | State::Closed => (),
         }
@@ -400,7 +403,7 @@ impl Connection {
         match &self.state {
             State::Open(open) => open.next_timeout(&self.limits, self.expires_at),
             State::Closing { deadline, .. } => Some(*deadline),
-            State::Suspended { until, .. } => Some(*until),
+            State::Suspended { until, .. } => self.expires_at.into_iter().chain([*until]).min(),
             State::Registering | State::Connecting | State::Abandoned { .. } | State::Closed => {
                 None
             }

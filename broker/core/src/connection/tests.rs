@@ -197,6 +197,20 @@ fn a_connection_closes_when_its_credentials_expire() {
 }
 
 #[test]
+fn a_suspended_connection_ends_when_its_credentials_expire() {
+    let start = Instant::now();
+    let mut connection = open(start, limit_values());
+    connection.allow_recovery();
+    connection.expire_at(start + ABSENCE / 2);
+    connection.on_ended(start, CloseCause::Lost);
+    connection.handle_timeout(start + ABSENCE / 2);
+    assert_eq!(
+        drain(&mut connection),
+        [Action::Suspend, retired(CloseCause::Expired), Action::Drop]
+    );
+}
+
+#[test]
 fn a_client_that_does_not_answer_a_ping_is_dropped() {
     let start = Instant::now();
     let mut connection = open(start, limit_values());

@@ -12,7 +12,7 @@ use crate::delivery::joining::join;
 use crate::message::command::{Change, Command, PermissionCommand};
 use crate::message::history::Replay;
 use crate::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
-use crate::message::permissions::{PermissionAction, TooManyExceptions};
+use crate::message::permissions::{Permission, PermissionAction, TooManyExceptions};
 use crate::message::topic::Audience;
 use crate::session::outgoing::Outgoing;
 use crate::session::profile::Profile;
@@ -63,6 +63,9 @@ impl<H: Host> Delivery<H> {
                 return self.add_to_groups(handle, (groups, replay), responder);
             }
             Change::RemoveFromGroups(groups) => {
+                let is_named =
+                    |own: &str| groups.is_empty() || groups.iter().any(|one| **one == *own);
+                handle.with(|session, _| cancel_joins(&mut session.profile, is_named));
                 let all = || handle.read(|own| own.profile.groups().iter().cloned().collect());
                 for group in if groups.is_empty() { all() } else { groups.clone() } {
                     self.members.leave(handle, Audience::Group(group));
@@ -110,8 +113,18 @@ fn gone<H: Host>(handle: &Arc<Handle<H>>, responder: Responder) {
     handle.with(|session, out| session.when_ended(responder, Err(DeliverError::Gone), out));
 }
 
+/// Joins that wait for a backend's consent must not succeed after a removal.
+fn cancel_joins(profile: &mut Profile, is_cancelled: impl Fn(&str) -> bool) {
+    if let Some(consents) = profile.consents_mut() {
+        consents.cancel(is_cancelled);
+    }
+}
+
 fn apply_permission(profile: &mut Profile, command: &PermissionCommand) -> Answered {
     let PermissionCommand { action, permission, group } = command;
+    if (*action, *permission) == (PermissionAction::Revoke, Permission::JoinLeaveGroup) {
+        cancel_joins(profile, |own| *own == **group);
+    }
     // Only clients that can use groups by themselves have permissions.
     let has = match action {
         PermissionAction::Check => profile.client().map(|_| Ok(profile.may(*permission, group))),

@@ -27,6 +27,7 @@ use crate::session::Session;
 use crate::session::budget::Backlog;
 use crate::session::effects::Effects;
 use crate::session::outgoing::Outgoing;
+use crate::session::profile::Profile;
 
 /// Members that are changed before other work gets a turn.
 const SLICE: usize = 128;
@@ -126,14 +127,15 @@ impl<H: Host> Delivery<H> {
         &self,
         topic: &Topic,
         notice: Notice<'_>,
-        mut is_for: impl FnMut(ConnectionId) -> bool,
+        mut is_for: impl FnMut(ConnectionId, &Profile) -> bool,
     ) {
         let (now, post) =
             (self.host.now(), Post::from(Body::Typed(notice.content(&topic.audience))));
         let outgoing = Outgoing::reply(&post);
         self.members.for_each(topic, |handle| {
             handle.with(|session, out| {
-                if session.profile.encoding().is_some() && is_for(handle.info.connection) {
+                let profile = &session.profile;
+                if profile.encoding().is_some() && is_for(handle.info.connection, profile) {
                     // As for other messages, a client that does not read misses it or is closed.
                     let _ = session.queue(now, &outgoing, out);
                 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::delivery::Delivery;
 use crate::delivery::handle::Handle;
 use crate::delivery::host::{Host, Then};
+use crate::delivery::members::Joins;
 use crate::delivery::tally::Tally;
 use crate::message::history::Replay;
 use crate::message::outcome::{Answered, DeliverError, Outcome};
@@ -90,7 +91,17 @@ pub(super) fn join<H: Host>(
     is_read: impl Fn(&Audience) -> bool + Send + 'static,
     then: impl Then<Outcome>,
 ) {
-    let joins = delivery.members.join(handle, audiences, replay);
+    complete(delivery, handle, delivery.members.join(handle, audiences, replay), is_read, then);
+}
+
+/// The same, for joins that have begun.
+pub(super) fn complete<H: Host>(
+    delivery: &Arc<Delivery<H>>,
+    handle: &Arc<Handle<H>>,
+    joins: Joins,
+    is_read: impl Fn(&Audience) -> bool + Send + 'static,
+    then: impl Then<Outcome>,
+) {
     let joined = Tally::new(Ok(()), then);
     let copied = joined.split();
     // Also if only some have succeeded.

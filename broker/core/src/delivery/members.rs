@@ -24,6 +24,7 @@ use crate::message::history::Replay;
 use crate::message::member_view::{Member, MemberEvent};
 use crate::message::outcome::{DeliverError, Outcome};
 use crate::message::topic::{Audience, Topic, TopicId};
+use crate::session::profile::Profile;
 
 const SHARDS: usize = 64;
 
@@ -82,7 +83,8 @@ impl<H: Host> Members<H> {
     ) -> Joins {
         let mut joins = Joins { last: None, outcome: Ok(()) };
         for audience in audiences {
-            match self.add(handle, handle.topic(audience), replay) {
+            let topic = handle.topic(audience.clone());
+            match self.add(handle, (topic, replay), |profile| profile.join(&audience)) {
                 Ok(change) => joins.last = joins.last.max(Some(change)),
                 Err(error) => joins.outcome = joins.outcome.and(Err(error)),
             }
@@ -90,25 +92,41 @@ impl<H: Host> Members<H> {
         joins
     }
 
+    /// `join` adds the topic to the profile, unless it fails. Meanwhile the topic's members cannot change.
+    pub(super) fn join_with(
+        &self,
+        handle: &Arc<Handle<H>>,
+        topic: (Topic, &Replay),
+        join: impl FnOnce(&mut Profile) -> Outcome,
+    ) -> Joins {
+        let added = self.add(handle, topic, join);
+        Joins { last: added.ok(), outcome: added.map(drop) }
+    }
+
     fn add(
         &self,
         handle: &Arc<Handle<H>>,
-        topic: Topic,
-        replay: &Replay,
+        (topic, replay): (Topic, &Replay),
+        join: impl FnOnce(&mut Profile) -> Outcome,
     ) -> Result<ChangeNumber, DeliverError> {
         let (id, run, rule) = (topic.id(), handle.owner, self.host.history(&topic));
         let mut shard = self.shard(id).write();
-        let is_visible = handle.with(|session, _| {
+        let role = |profile: &Profile| match &topic.audience {
+            Audience::Group(group) => profile.presence_role(group),
+            Audience::User(_) | Audience::Everyone => None,
+        };
+        let (is_visible, has_new_role) = handle.with(|session, _| {
             // A copy gets its positions from the owner.
             let (rule, profile) = (rule.filter(|_| !session.is_copy()), &mut session.profile);
             if rule.is_some() && !profile.may_follow(id) {
                 return Err(DeliverError::TooManyGroups);
             }
-            profile.join(&topic.audience)?;
+            let role_before = role(profile);
+            join(profile)?;
             if let Some(rule) = rule {
                 profile.follows_mut().add((id, &topic.audience), replay, rule.replay);
             }
-            Ok(profile.is_visible)
+            Ok((profile.is_visible, role(profile) != role_before))
         })?;
         let same_id = shard.entry(id).or_insert(SameId { run, added: None, topics: Vec::new() });
         if same_id.added.is_none() || same_id.run != run {
@@ -126,6 +144,8 @@ impl<H: Host> Members<H> {
             if let Audience::Group(group) = &topic.audience {
                 self.host.on_group(handle, group, true);
             }
+        } else if is_visible && has_new_role {
+            self.feeds.on_member(topic, || MemberEvent::Changed(member(handle, topic)));
         }
         same_id.added.ok_or(DeliverError::FENCED)
     }
@@ -228,6 +248,13 @@ impl<H: Host> Members<H> {
             }
         });
         members
+    }
+
+    /// Whether a member that watchers see has such a profile.
+    pub fn has_any(&self, topic: &Topic, is_such: impl Fn(&Profile) -> bool) -> bool {
+        let shard = self.shard(topic.id()).read();
+        let mut members = find(&shard, topic).into_iter().flatten();
+        members.any(|ById(own)| own.read(|own| own.profile.is_visible && is_such(&own.profile)))
     }
 
     pub(super) fn for_each(&self, topic: &Topic, visit: impl FnMut(&Arc<Handle<H>>)) {

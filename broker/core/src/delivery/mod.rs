@@ -7,6 +7,7 @@
 //! the queue of records.
 
 pub mod census;
+pub mod client_joins;
 mod commands;
 mod copies;
 mod fan_out;

@@ -66,6 +66,10 @@ pub enum FailureReason {
     Throttled,
     /// A publish for an API or a stage that does not exist.
     UnknownStage,
+    /// A client's token, signature, API key or origin was rejected.
+    Credentials,
+    /// A client's handshake or join has an invalid parameter, such as a position.
+    InvalidParameter,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -32,6 +32,8 @@ pub struct Member {
     pub user: Option<Arc<str>>,
     /// Only members of groups can have one.
     pub state: Option<Arc<GroupState>>,
+    /// It does not count in the list of who is online. Backends still see it.
+    pub is_unlisted: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -282,7 +284,9 @@ impl MemberView {
             (None, shown) => shown.map(MemberEvent::Joined),
             (Some(before), None) => Some(MemberEvent::Left(before)),
             (Some(before), Some(shown)) => {
-                (before.state != shown.state).then_some(MemberEvent::Changed(shown))
+                let is_same =
+                    before.state == shown.state && before.is_unlisted == shown.is_unlisted;
+                (!is_same).then_some(MemberEvent::Changed(shown))
             }
         }
     }
@@ -459,7 +463,7 @@ mod tests {
     }
 
     fn member(id: u8, state: Option<Arc<GroupState>>) -> Member {
-        Member { connection: id_of(id), user: None, state }
+        Member { connection: id_of(id), user: None, state, is_unlisted: false }
     }
 
     fn id_of(id: u8) -> ConnectionId {

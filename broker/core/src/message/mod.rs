@@ -14,6 +14,7 @@ pub mod outcome;
 pub mod pattern;
 pub mod permissions;
 pub mod post;
+pub mod presence_role;
 pub mod publication;
 pub mod tags;
 pub mod topic;

@@ -94,8 +94,13 @@ impl Follows {
         }
     }
 
-    pub(super) fn on_begun(&mut self, id: TopicId) -> Option<&mut Follow> {
+    /// The position that the client named in its handshake no longer applies.
+    pub(crate) fn forget_wish(&mut self, id: TopicId) {
         self.wish.after.retain(|position| position.topic != id);
+    }
+
+    pub(super) fn on_begun(&mut self, id: TopicId) -> Option<&mut Follow> {
+        self.forget_wish(id);
         let follow = self.by_topic.get_mut(&id)?;
         follow.has_begun = true;
         Some(follow)

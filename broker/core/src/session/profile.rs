@@ -14,10 +14,13 @@ use crate::message::history::Replay;
 use crate::message::member_view::Member;
 use crate::message::outcome::{DeliverError, Outcome};
 use crate::message::permissions::{Permission, Permissions};
+use crate::message::presence_role::PresenceRole;
 use crate::message::tags::{TagError, Tags};
 use crate::message::topic::{Audience, TopicId};
 use crate::session::acks::AckIds;
+use crate::session::consents::{Consents, Given};
 use crate::session::follows::{CopiedFollows, Follows, POSITIONS_IN_ONE_MAX};
+use crate::session::login::Login;
 use crate::session::protocol::Protocol;
 
 /// Maximum number of groups of one connection.
@@ -56,7 +59,7 @@ pub struct Client {
     pub subprotocol: Box<str>,
     /// A reliable client returns with it.
     pub reconnection_token: Option<Box<str>>,
-    /// The principal that vouches for the client. Absent if the copy came from release 0.2.
+    /// The principal that vouches for the client. Absent if the stage's authorizer does, or if the copy came from release 0.2.
     pub principal: Option<Arc<str>>,
     pub permissions: Permissions,
     /// Its last requests that succeeded.
@@ -66,6 +69,11 @@ pub struct Client {
     pub group_states: GroupStates,
     /// Groups to whose states the client subscribes.
     pub subscriptions: BTreeSet<Arc<str>>,
+    /// Set if the connection ends with its token.
+    pub login: Option<Login>,
+    pub consents: Consents,
+    /// Whether it has asked to be told its first position in each history.
+    pub shows_joins: bool,
 }
 
 /// The wishes of a client in the request that opens its connection.
@@ -93,6 +101,12 @@ pub struct CopiedProfile {
     principal: Option<Arc<str>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     follows: Option<CopiedFollows>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    login: Option<Login>,
+    #[serde(default, skip_serializing_if = "Given::is_empty")]
+    consents: Given,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    shows_joins: bool,
 }
 
 impl Profile {
@@ -116,6 +130,27 @@ impl Profile {
     pub fn client_mut(&mut self) -> Option<&mut Client> {
         self.is_changed = true;
         self.client.as_deref_mut()
+    }
+
+    /// For joins that wait. A standby does not know these, so this is no change.
+    pub fn consents_mut(&mut self) -> Option<&mut Consents> {
+        Some(&mut self.client.as_mut()?.consents)
+    }
+
+    pub fn login(&self) -> Option<&Login> {
+        self.client()?.login.as_ref()
+    }
+
+    /// The role that a backend has named with its consent.
+    pub fn presence_role(&self, group: &str) -> Option<PresenceRole> {
+        *self.client()?.consents.given.get(group)?
+    }
+
+    /// Whether the client is told its position when it joins a topic with a history.
+    pub(super) fn shows_joins(&self) -> bool {
+        self.encoding().is_some_and(|encoding| {
+            encoding.shows_joins() || self.client().is_some_and(|client| client.shows_joins)
+        })
     }
 
     pub fn protocol(&self) -> Option<&'static dyn Protocol> {
@@ -192,11 +227,17 @@ impl Profile {
 
     /// The connection as watchers of one of its topics see it.
     pub fn member(&self, info: &ConnectionInfo, audience: &Audience) -> Member {
-        let state = match (audience, self.client()) {
-            (Audience::Group(group), Some(client)) => client.group_states.get(group).cloned(),
-            (Audience::Everyone | Audience::User(_), _) | (Audience::Group(_), None) => None,
+        let (state, role) = match (audience, self.client()) {
+            (Audience::Group(group), Some(client)) => {
+                (client.group_states.get(group).cloned(), self.presence_role(group))
+            }
+            (Audience::Everyone | Audience::User(_), _) | (Audience::Group(_), None) => {
+                (None, None)
+            }
         };
-        Member { connection: info.connection, user: self.user(info).map(Arc::from), state }
+        let is_unlisted = role.is_some_and(|role| !role.is_listed());
+        let user = self.user(info).map(Arc::from);
+        Member { connection: info.connection, user, state, is_unlisted }
     }
 
     /// Everything that the connection is a member of.
@@ -243,7 +284,10 @@ impl Profile {
             && self.groups().contains(name)
         {
             self.labels_mut().groups.remove(name);
-            self.client.iter_mut().for_each(|client| client.group_states.remove(name));
+            if let Some(client) = &mut self.client {
+                client.group_states.remove(name);
+                client.consents.given.remove(name);
+            }
         }
     }
 
@@ -275,6 +319,9 @@ impl Profile {
             events: self.events,
             principal: client.principal.clone(),
             follows: self.follows().and_then(Follows::copy),
+            login: client.login.clone(),
+            consents: client.consents.given.clone(),
+            shows_joins: client.shows_joins,
         };
         // Texts, numbers and sets of them can always be serialized.
         serde_json::to_vec(&copied).unwrap_or_default().into()
@@ -296,6 +343,9 @@ impl Profile {
             connection_state: copied.connection_state,
             group_states: copied.group_states,
             subscriptions: copied.subscriptions,
+            login: copied.login,
+            consents: copied.consents.into(),
+            shows_joins: copied.shows_joins,
         }));
         copied.groups
     }

@@ -171,9 +171,7 @@ impl<R> Session<R> {
         let has_ended = page.has_ended && position.offset == page.last;
         let notice = match gap {
             Some(reason) => Some(Notice::Reset { position, reason }),
-            None => encoding
-                .filter(|encoding| encoding.shows_joins())
-                .map(|_| Notice::Joined { position, has_ended }),
+            None => self.profile.shows_joins().then_some(Notice::Joined { position, has_ended }),
         };
         let told = match notice {
             None => Ok(()),

@@ -4,7 +4,7 @@ use posthorn_core::auth::principal::Verb;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::config::api::{Api, Authorization, StageSettings};
+use crate::config::api::{Api, Authorization, RawStage, StageSettings};
 use crate::config::error::Fault;
 use crate::config::principals::PrincipalSettings;
 
@@ -23,6 +23,34 @@ pub enum ClientKind {
     Anonymous,
     /// At the stage's URL, authorized like `plain`, with server-sent events instead of a WebSocket.
     Sse,
+}
+
+/// How clients at a hub's URL are authorized.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum HubAuthorization {
+    /// By a token that is signed with an access key.
+    #[default]
+    HubKey,
+    /// As the route `$connect` says, like plain clients. The hub needs no access key, but tokens that are signed with one are
+    /// still accepted.
+    Stage,
+}
+
+impl RawStage {
+    pub(super) fn hub_authorization(&self, place: &str) -> Result<HubAuthorization, Fault> {
+        let names = |kind| self.clients.as_ref().map(|kinds| kinds.contains(&kind));
+        let rule = match self.hub_authorization {
+            HubAuthorization::Stage if names(ClientKind::Anonymous) == Some(true) => {
+                "cannot be `stage` while `clients` has `anonymous`: write `hub` there"
+            }
+            HubAuthorization::Stage if names(ClientKind::Hub) == Some(false) => {
+                "has no effect: add `hub` to `clients`"
+            }
+            valid @ (HubAuthorization::HubKey | HubAuthorization::Stage) => return Ok(valid),
+        };
+        Err(Fault::new(format!("{place}.hub_authorization"), rule))
+    }
 }
 
 impl StageSettings {
@@ -44,7 +72,9 @@ impl Api {
         });
         let rule = "clients can connect to this hub without a token, at the stage's URL: \
                     set `clients: [hub]`, or `clients: [plain, hub]` to keep this";
-        let is_unnoticed = is_open && has_key && stage.clients.is_none();
+        let is_chosen =
+            stage.clients.is_some() || stage.hub_authorization == HubAuthorization::Stage;
+        let is_unnoticed = is_open && has_key && !is_chosen;
         is_unnoticed.then(|| Fault::new(format!("apis.{}.stages.{name}", self.id), rule))
     }
 }

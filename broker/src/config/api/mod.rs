@@ -36,7 +36,7 @@ use crate::config::api::authorizer::RawAuthorizer;
 pub use crate::config::api::authorizer::{
     AuthorizerSettings, AuthorizerTarget, JwtAuthorizerSettings,
 };
-pub use crate::config::api::client_kinds::{ClientKind, HUB_STAGE, stage_paths};
+pub use crate::config::api::client_kinds::{ClientKind, HUB_STAGE, HubAuthorization, stage_paths};
 use crate::config::api::integration::RawIntegration;
 pub(super) use crate::config::api::integration::http_uri;
 pub use crate::config::api::integration::{
@@ -82,6 +82,7 @@ pub struct StageSettings {
     pub integrations: BTreeMap<Arc<str>, IntegrationSettings>,
     /// None accepts all kinds.
     clients: Option<Vec<ClientKind>>,
+    pub hub_authorization: HubAuthorization,
     /// How clients are authorized to connect.
     pub authorization: Authorization,
     pub allowed_origins: Option<OriginRules>,
@@ -261,6 +262,9 @@ struct RawStage {
     /// The kinds of client that may connect: `plain` and `sse` at the stage's URL, and `hub` at the hub's URL with a token.
     /// Others get 403. Default: `plain` and `hub`, with a warning if that leaves a hub open to clients without credentials.
     clients: Option<Vec<ClientKind>>,
+    /// How clients at the hub's URL are authorized.
+    #[serde(default)]
+    hub_authorization: HubAuthorization,
     /// Origins of web pages that may connect. Each is an origin (`https://chat.example.com`), optionally
     /// with `*` for all subdomains (`https://*.example.com`) or all ports (`http://localhost:*`), or
     /// `null`, or `*`. Default: all. Clients that send no `Origin` header are not browsers, and are
@@ -281,6 +285,10 @@ struct RawStage {
     /// Patterns, as in `history`, for groups whose members are told which users are online.
     #[serde(default)]
     presence: Vec<String>,
+    /// Patterns for groups whose members are listed as online, but get no list themselves. Only those get it that the reply to
+    /// `$mayJoin` makes observers. This wins over `presence`.
+    #[serde(default)]
+    observed_presence: Vec<String>,
     /// Send events as release 0.1 did: with `requestContext.posthorn`, and without a port in `domainName`.
     #[serde(default)]
     legacy_events: bool,
@@ -388,6 +396,7 @@ impl RawStage {
             throttles: self.throttles(&place, api, findings),
             group_throttle: self.default_route_settings.alone(),
             clients: self.clients.clone(),
+            hub_authorization: findings.accept(self.hub_authorization(&place)).unwrap_or_default(),
             authorization: authorization.unwrap_or_default(),
             allowed_origins: findings.accept(self.origin_rules(&place)).flatten(),
             connections_max: self.connections_max.0,
@@ -467,7 +476,9 @@ impl RawRoute {
                 "unknown integration `{target}`: use integrations/ and the ID of one of the API's integrations"
             )));
         };
-        if integration.is_mute() && (is_two_way || key == RouteKey::CONNECT) {
+        if integration.is_mute()
+            && (is_two_way || matches!(key, RouteKey::CONNECT | RouteKey::MAY_JOIN))
+        {
             return Err(fault(format!(
                 "this route needs a reply, but integrations.{id} has no integration_responses: add $default"
             )));
@@ -477,7 +488,7 @@ impl RawRoute {
 
     fn is_concurrent(&self, place: &str, route: &str) -> Result<bool, Fault> {
         let Some(is_concurrent) = self.concurrent else { return Ok(false) };
-        if !RouteKey::is_for_messages(route) {
+        if !RouteKey::is_for_messages(route) && route != RouteKey::MAY_JOIN {
             let rule = "is only valid on routes for messages: remove it";
             return Err(Fault::new(format!("{place}.concurrent"), rule));
         }

@@ -2,6 +2,7 @@
 
 use posthorn_core::message::history::{Retention, Rule};
 use posthorn_core::message::pattern::Pattern;
+use posthorn_core::message::presence_role::PresenceRole;
 use posthorn_core::message::topic::Audience;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,8 @@ const BYTES_MAX: u32 = 1 << 30;
 pub struct TopicRules {
     groups: Vec<(Pattern, Rule)>,
     users: Vec<(Pattern, Rule)>,
-    presence: Vec<Pattern>,
+    /// With the role of members for which no backend names one. The first that matches applies.
+    presence: Vec<(Pattern, PresenceRole)>,
 }
 
 /// Keeps the recent messages of some groups or users. Each has a history of its own, with these limits.
@@ -48,8 +50,9 @@ impl TopicRules {
         rules.iter().find(|(pattern, _)| pattern.matches(name)).map(|(_, rule)| *rule)
     }
 
-    pub fn has_presence(&self, group: &str) -> bool {
-        self.presence.iter().any(|pattern| pattern.matches(group))
+    /// The default role of its members, if the group has a list of who is online.
+    pub fn presence(&self, group: &str) -> Option<PresenceRole> {
+        self.presence.iter().find(|(pattern, _)| pattern.matches(group)).map(|(_, role)| *role)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -59,7 +62,14 @@ impl TopicRules {
 
 impl RawStage {
     pub(super) fn topic_rules(&self, place: &str) -> Result<TopicRules, Fault> {
-        let presence = parse_all(&format!("{place}.presence"), &self.presence)?;
+        let mut presence = Vec::new();
+        for (key, written, role) in [
+            ("observed_presence", &self.observed_presence, PresenceRole::Observed),
+            ("presence", &self.presence, PresenceRole::Member),
+        ] {
+            let patterns: Vec<Pattern> = parse_all(&format!("{place}.{key}"), written)?;
+            presence.extend(patterns.into_iter().map(|pattern| (pattern, role)));
+        }
         let mut rules = TopicRules { presence, ..TopicRules::default() };
         for (index, written) in self.history.iter().enumerate() {
             let place = format!("{place}.history[{index}]");

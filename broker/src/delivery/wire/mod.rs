@@ -170,6 +170,7 @@ pub(super) fn encode_watch_request(to: NodeRun, request: &WatchRequest) -> Bytes
                     member: Some(wire::Member { connection_id, user_id }),
                     has_left,
                     state,
+                    is_unlisted: member.is_unlisted,
                 }
             };
             WireCommand::Members(wire::MemberUpdate {
@@ -199,13 +200,13 @@ fn decode_watch(watch: wire::WatchCommand) -> Result<WatchRequest, Malformed> {
 
 fn decode_members(update: wire::MemberUpdate) -> Result<WatchRequest, Malformed> {
     let wire::MemberUpdate { watch, run, number, begins, is_complete, events, moved } = update;
-    let event = |wire::MemberEvent { member, has_left, state }| {
+    let event = |wire::MemberEvent { member, has_left, state, is_unlisted }| {
         let wire::Member { connection_id, user_id } = member.ok_or(Malformed)?;
         let connection = ConnectionId::try_from(&*connection_id).map_err(|_| Malformed)?;
         let state = state.map(|wire::GroupState { texts, is_cleared, updated_at_ms }| {
             Arc::new(GroupState { texts: (!is_cleared).then_some(texts), updated_at_ms })
         });
-        let member = Member { connection, user: user_id.map(Arc::from), state };
+        let member = Member { connection, user: user_id.map(Arc::from), state, is_unlisted };
         Ok(if has_left { MemberEvent::Left(member) } else { MemberEvent::Joined(member) })
     };
     let events = events.into_iter().map(event).collect::<Result<_, _>>()?;

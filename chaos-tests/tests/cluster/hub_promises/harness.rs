@@ -36,6 +36,8 @@ pub struct Setup {
     /// Begins with a comma.
     pub edge: &'static str,
     pub cluster: &'static str,
+    /// The keys of the API's authorizer `login`, which then guards `$connect`.
+    pub authorizer: Option<String>,
 }
 
 pub struct Hubs {
@@ -47,9 +49,12 @@ pub struct Hubs {
 /// Answers an event with its own body, as JSON.
 pub struct Webhook {
     pub events: Mutex<Vec<HeaderMap>>,
+    pub bodies: Mutex<Vec<String>>,
     pub connect_answer: Mutex<&'static str>,
     /// The next calls get these statuses.
     pub failures: Mutex<Vec<u16>>,
+    /// The header `Posthorn-Presence` of answers.
+    pub presence: Mutex<Option<&'static str>>,
     /// Calls wait while this is false.
     pub answers: watch::Sender<bool>,
 }
@@ -58,18 +63,23 @@ pub struct Peer {
     pub client: Client,
     pub id: String,
     pub token: String,
+    /// The frame `connected`.
+    pub first: Value,
     ack_id: u64,
     /// Frames that arrived while the test waited for another type.
     skipped: VecDeque<Value>,
 }
 
 impl Hubs {
-    pub async fn start(nodes: u32, Setup { routes, stage, edge, cluster }: Setup) -> Hubs {
-        let (events, connect_answer, failures) = Default::default();
+    pub async fn start(nodes: u32, setup: Setup) -> Hubs {
+        let Setup { routes, stage, edge, cluster, authorizer } = setup;
+        let (events, bodies, connect_answer, failures, presence) = Default::default();
         let webhook = Arc::new(Webhook {
             events,
+            bodies,
             connect_answer,
             failures,
+            presence,
             answers: watch::Sender::new(true),
         });
         let router = Router::new().route("/", post(answer)).with_state(webhook.clone());
@@ -77,10 +87,16 @@ impl Hubs {
         let url = format!("http://{}", listener.local_addr().unwrap());
         let serving =
             AbortOnDropHandle::new(tokio::spawn(axum::serve(listener, router).into_future()));
-        let route = |key| format!("      {key}: {{ target: integrations/hook }}\n");
+        let route = |key: &&str| {
+            let is_guarded = *key == "$connect" && authorizer.is_some();
+            let guard =
+                if is_guarded { ", authorization_type: ANY, authorizer_ids: [login]" } else { "" };
+            format!("      {key}: {{ target: integrations/hook{guard} }}\n")
+        };
         let routes: String = routes.iter().map(route).collect();
+        let authorizers = authorizer.map(|keys| format!("login: {{ {keys} }}")).unwrap_or_default();
         let apis = format!(
-            "apis:\n  chat:\n    route_selection_expression: $request.body.action\n    routes:\n{routes}      \
+            "apis:\n  chat:\n    authorizers: {{ {authorizers} }}\n    route_selection_expression: $request.body.action\n    routes:\n{routes}      \
              echo: {{ target: integrations/hook, route_response_selection_expression: $default }}\n      \
              $default: {{ target: integrations/mock }}\n    integrations:\n      \
              hook: {{ integration_type: CLOUD_EVENT, integration_uri: '{url}/' }}\n      \
@@ -141,7 +157,7 @@ impl Hubs {
         let first: Value = serde_json::from_str(&client.text().await).unwrap();
         let field = |name: &str| first[name].as_str().unwrap_or_default().to_owned();
         let (id, token) = (field("connectionId"), field("reconnectionToken"));
-        Peer { client, id, token, ack_id: 0, skipped: VecDeque::new() }
+        Peer { client, id, token, first, ack_id: 0, skipped: VecDeque::new() }
     }
 
     /// Gives the client a new socket. Like the libraries, it tries again after an error.
@@ -189,13 +205,19 @@ async fn answer(
     State(webhook): State<Arc<Webhook>>,
     headers: HeaderMap,
     body: String,
-) -> (axum::http::StatusCode, [(&'static str, &'static str); 1], String) {
+) -> (axum::http::StatusCode, HeaderMap, String) {
     let is_connect = headers["ce-eventname"] == "connect";
+    webhook.bodies.lock().push(body.clone());
     webhook.events.lock().push(headers);
     webhook.answers.subscribe().wait_for(|answers| *answers).await.unwrap();
     let body = if is_connect { (*webhook.connect_answer.lock()).to_owned() } else { body };
     let status = webhook.failures.lock().pop().unwrap_or(200);
-    (status.try_into().unwrap(), [("content-type", "application/json")], body)
+    let mut headers = HeaderMap::new();
+    headers.insert("content-type", "application/json".parse().unwrap());
+    if let Some(role) = *webhook.presence.lock() {
+        headers.insert("posthorn-presence", role.parse().unwrap());
+    }
+    (status.try_into().unwrap(), headers, body)
 }
 
 impl Peer {
@@ -204,12 +226,23 @@ impl Peer {
     }
 
     /// Sends a request. Returns the name of its error, or `ok`.
-    pub async fn ask(&mut self, mut frame: Value) -> String {
+    pub async fn ask(&mut self, frame: Value) -> String {
+        let ack_id = self.begin(frame).await;
+        self.outcome(ack_id).await
+    }
+
+    /// Sends a request, and returns its ID.
+    pub async fn begin(&mut self, mut frame: Value) -> u64 {
         self.ack_id += 1;
         frame["ackId"] = self.ack_id.into();
         self.send(&frame).await;
+        self.ack_id
+    }
+
+    /// The next acknowledgement must be for this request.
+    pub async fn outcome(&mut self, ack_id: u64) -> String {
         let ack = self.next("ack").await;
-        assert_eq!(ack["ackId"], self.ack_id);
+        assert_eq!(ack["ackId"], ack_id);
         ack["error"]["name"].as_str().unwrap_or("ok").to_owned()
     }
 

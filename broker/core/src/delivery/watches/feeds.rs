@@ -88,7 +88,9 @@ impl Feeds {
 
     /// Like [`Feeds::on_member`], for a member that continues at another node.
     pub(in crate::delivery) fn on_moved(&self, topic: &Topic, connection: ConnectionId) {
-        self.push(topic, || Change::Moved(Member { connection, user: None, state: None }));
+        self.push(topic, || {
+            Change::Moved(Member { connection, user: None, state: None, is_unlisted: false })
+        });
     }
 
     pub(in crate::delivery) fn is_empty(&self) -> bool {
@@ -294,6 +296,11 @@ mod tests {
     }
 
     fn member(id: u128) -> Member {
-        Member { connection: ConnectionId::from_random(id.to_be_bytes()), user: None, state: None }
+        Member {
+            connection: ConnectionId::from_random(id.to_be_bytes()),
+            user: None,
+            state: None,
+            is_unlisted: false,
+        }
     }
 }

@@ -102,6 +102,8 @@ pub enum ConnectionInfoError {
 pub const GROUPS: &str = "posthornGroups";
 /// The key of its tags.
 pub const TAGS: &str = "posthornTags";
+/// The key of its roles at a hub.
+pub const ROLES: &str = "posthornRoles";
 
 const VERSION: u8 = 1;
 

@@ -12,12 +12,14 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 
 use crate::connection::message::{Message, MessageKind};
-use crate::gateway::event::connection_info::ConnectionInfo;
+use crate::gateway::event::connection_info::{ConnectionInfo, TAGS};
 use crate::gateway::event::context::{Occasion, Origin, Request, RequestContext};
 use crate::gateway::event::fields::{AllValues, Fields, LastValues};
 use crate::gateway::event::handshake::{Handshake, disconnect_headers};
 use crate::gateway::event::ids::MessageId;
+use crate::gateway::route::table::RouteKey;
 use crate::message::content::Content;
+use crate::message::tags::Tags;
 
 /// The variables that are configured for a stage.
 pub type StageVariables = BTreeMap<String, String>;
@@ -48,6 +50,8 @@ pub struct ConnectEvent<'a> {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HubFacts<'a> {
     pub user_id: Option<&'a str>,
+    /// `None` if only those of the credentials are known.
+    pub tags: Option<&'a Tags>,
     pub subprotocol: Option<&'a str>,
     /// A text that a backend has attached to the connection.
     pub state: Option<&'a str>,
@@ -179,6 +183,29 @@ impl<'a> Event<'a> {
             Event::Connect(event) => event.origin,
             Event::Message(event) => event.origin,
             Event::Disconnect(event) => event.origin,
+        }
+    }
+
+    pub fn client(&self) -> HubFacts<'a> {
+        match self {
+            Event::Connect(own) => HubFacts { user_id: own.info.user_id(), ..HubFacts::default() },
+            Event::Message(event) => event.hub,
+            Event::Disconnect(event) => event.hub,
+        }
+    }
+
+    pub fn tags(&self) -> Cow<'a, Tags> {
+        let of_credentials = || Tags::parse(self.info().context(TAGS).unwrap_or_default());
+        let of_credentials = || Cow::Owned(of_credentials().unwrap_or_default());
+        self.client().tags.map_or_else(of_credentials, Cow::Borrowed)
+    }
+
+    /// Whether the status of the reply decides what the client may do.
+    pub fn is_question(&self) -> bool {
+        match self {
+            Event::Connect(_) => true,
+            Event::Message(event) => event.route_key == RouteKey::MAY_JOIN,
+            Event::Disconnect(_) => false,
         }
     }
 

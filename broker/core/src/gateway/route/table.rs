@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //!
-//! * A message never selects `$connect`, `$disconnect` or a notification, whatever it contains.
+//! * A message never selects `$connect`, `$disconnect`, `$mayJoin` or a notification, whatever it contains.
 //! * A message that selects no other route takes `$default`, if it exists.
 //!
 //! Where API Gateway's documentation leaves a choice:
@@ -32,6 +32,7 @@ pub struct RouteTable<T> {
     connect: Option<T>,
     disconnect: Option<T>,
     default: Option<T>,
+    may_join: Option<T>,
     /// `$connected`, `$joined` and `$left`.
     notifications: BTreeMap<RouteKey, T>,
 }
@@ -60,8 +61,8 @@ pub enum RouteKeyError {
     #[error("a route key must not contain control characters")]
     ControlCharacter,
     #[error(
-        "a route key must not begin with a dollar sign, except $connect, $disconnect, $default, $connected, $joined \
-         and $left"
+        "a route key must not begin with a dollar sign, except $connect, $disconnect, $default, $mayJoin, $connected, \
+         $joined and $left"
     )]
     Reserved,
 }
@@ -77,6 +78,7 @@ impl<T> RouteTable<T> {
             connect: routes.remove(RouteKey::CONNECT),
             disconnect: routes.remove(RouteKey::DISCONNECT),
             default: routes.remove(RouteKey::DEFAULT),
+            may_join: routes.remove(RouteKey::MAY_JOIN),
             routes,
         }
     }
@@ -102,6 +104,7 @@ impl<T> RouteTable<T> {
             RouteKey::CONNECT => self.connect(),
             RouteKey::DISCONNECT => self.disconnect(),
             RouteKey::DEFAULT => self.default.as_ref(),
+            RouteKey::MAY_JOIN => self.may_join(),
             key => self.routes.get(key).or_else(|| self.notification(key)),
         }
     }
@@ -112,6 +115,10 @@ impl<T> RouteTable<T> {
 
     pub fn disconnect(&self) -> Option<&T> {
         self.disconnect.as_ref()
+    }
+
+    pub fn may_join(&self) -> Option<&T> {
+        self.may_join.as_ref()
     }
 
     /// The route for one of [`RouteKey::NOTIFICATIONS`].
@@ -151,6 +158,8 @@ impl RouteKey {
     pub const CONNECT: &str = "$connect";
     pub const DISCONNECT: &str = "$disconnect";
     pub const DEFAULT: &str = "$default";
+    /// A client without a role for a group asks to join it.
+    pub const MAY_JOIN: &str = "$mayJoin";
     /// The client has received its 101.
     pub const CONNECTED: &str = "$connected";
     /// The connection has joined a group.
@@ -185,7 +194,9 @@ impl FromStr for RouteKey {
         }
         match text {
             Self::CONNECT | Self::DISCONNECT | Self::DEFAULT => Ok(RouteKey(text.into())),
-            Self::CONNECTED | Self::JOINED | Self::LEFT => Ok(RouteKey(text.into())),
+            Self::MAY_JOIN | Self::CONNECTED | Self::JOINED | Self::LEFT => {
+                Ok(RouteKey(text.into()))
+            }
             _ if text.starts_with('$') => Err(RouteKeyError::Reserved),
             _ => Ok(RouteKey(text.into())),
         }

@@ -62,10 +62,14 @@ impl AccessKey {
         if secret.len() < AccessKey::BYTES_MIN {
             return Err(ShortAccessKey);
         }
-        let tokens = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
+        Ok(AccessKey::of_bytes(secret.as_bytes()))
+    }
+
+    pub(super) fn of_bytes(secret: &[u8]) -> AccessKey {
+        let tokens = hmac::Key::new(hmac::HMAC_SHA256, secret);
         let derived = hmac::sign(&tokens, b"reconnection tokens, version 1");
         let reconnections = hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref());
-        Ok(AccessKey { tokens, reconnections })
+        AccessKey { tokens, reconnections }
     }
 }
 
@@ -97,6 +101,11 @@ impl fmt::Debug for AccessKey {
 }
 
 impl ClientToken {
+    /// Whether one of the keys has signed a token, whatever it says.
+    pub fn is_signed_by(token: &str, keys: &[AccessKey]) -> bool {
+        jwt::verify_hs256(token, keys.iter().map(|key| &key.tokens)).is_ok()
+    }
+
     /// Verifies the token of a client that connects to this hub. `prefix` is the path of the endpoint's URL.
     pub fn verify(
         token: &str,

@@ -22,8 +22,27 @@ pub enum ReconnectionError {
 }
 
 pub fn create(key: &AccessKey, hub: &str, connection: ConnectionId) -> String {
-    let signature = hmac::sign(&key.reconnections, &signed(NEVER, hub, connection));
-    URL_SAFE_NO_PAD.encode([&NEVER[..], signature.as_ref()].concat())
+    sign(key, NEVER, hub, connection)
+}
+
+/// For a client that no access key vouches for. The random bytes take the place of the time. Without them, the cluster's ID
+/// would be enough to take a connection over.
+pub fn create_in_cluster(
+    (cluster_id, random): (&[u8; 16], [u8; 8]),
+    hub: &str,
+    connection: ConnectionId,
+) -> String {
+    sign(&cluster_key(cluster_id), random, hub, connection)
+}
+
+/// The key of [`create_in_cluster`]. It must not verify access tokens.
+pub fn cluster_key(cluster_id: &[u8; 16]) -> AccessKey {
+    AccessKey::of_bytes(&[&cluster_id[..], b"reconnection tokens of a cluster"].concat())
+}
+
+fn sign(key: &AccessKey, time: [u8; 8], hub: &str, connection: ConnectionId) -> String {
+    let signature = hmac::sign(&key.reconnections, &signed(time, hub, connection));
+    URL_SAFE_NO_PAD.encode([&time[..], signature.as_ref()].concat())
 }
 
 /// Returns the place of the key that signed the token. `None` if none did: the key may have been replaced since.

@@ -17,6 +17,8 @@ const REASONS = {
   NO_ROUTE: 'The message matches no route',
   INVALID_MESSAGE: 'The message does not match the model',
   THROTTLED: 'The client exceeded a rate limit',
+  CREDENTIALS: 'The credentials of a client were rejected',
+  INVALID_PARAMETER: 'A client sent an invalid position or parameter',
 };
 
 const reasonOf = ({ reason, status }) => (status ? `The backend answered with status ${status}` : REASONS[reason.replace('FAILURE_REASON_', '')] ?? reason);

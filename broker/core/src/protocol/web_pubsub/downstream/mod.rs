@@ -1,6 +1,7 @@
 //! Encodes the messages that clients of a [`Subprotocol`](super::subprotocol::Subprotocol) receive.
 
 pub mod group_state;
+pub mod refresh;
 pub mod requests;
 
 use base64::Engine as _;
@@ -28,6 +29,8 @@ pub enum ServerFrame<'f> {
         user_id: Option<&'f str>,
         /// Only for reliable subprotocols.
         reconnection_token: Option<&'f str>,
+        /// Set if the connection ends with its token. Protobuf has no place for it.
+        expires_in_ms: Option<u64>,
     },
     /// The last message before a Close frame of the server.
     Disconnected {
@@ -47,6 +50,14 @@ pub enum AckError {
     Forbidden,
     #[error("the history of the group has ended, or cannot keep this message")]
     NotForHistory,
+    #[error("the backend has refused the join")]
+    JoinRefused,
+    #[error("the join was cancelled while it waited for the backend")]
+    JoinCancelled,
+    #[error("the connection is in too many groups")]
+    TooManyGroups,
+    #[error("`after` is not a position in the history of this group")]
+    ForeignPosition,
     /// Clients treat this as success.
     #[error("a request with this ackId already succeeded")]
     Duplicate,
@@ -74,7 +85,12 @@ impl ServerFrame<'_> {
 impl AckError {
     pub fn name(self) -> &'static str {
         match self {
-            AckError::Forbidden | AckError::NotForHistory => "Forbidden",
+            AckError::Forbidden
+            | AckError::NotForHistory
+            | AckError::JoinRefused
+            | AckError::JoinCancelled
+            | AckError::TooManyGroups => "Forbidden",
+            AckError::ForeignPosition => "BadRequest",
             AckError::Duplicate => "Duplicate",
             AckError::TooManyRequests => "TooManyRequests",
             AckError::InternalServerError => "InternalServerError",
@@ -136,6 +152,8 @@ enum JsonSystem<'f> {
         user_id: Option<&'f str>,
         #[serde(skip_serializing_if = "Option::is_none")]
         reconnection_token: Option<&'f str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        expires_in: Option<f64>,
     },
     Disconnected {
         message: &'f str,
@@ -154,6 +172,9 @@ struct JsonError {
 struct JsonHead<'f> {
     r#type: &'static str,
     from: &'static str,
+    /// Tells a notice from a backend's message with the same data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    notice: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<&'f str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -176,9 +197,19 @@ impl From<AckError> for JsonError {
 impl<'f> From<ServerFrame<'f>> for JsonFrame<'f> {
     fn from(frame: ServerFrame<'f>) -> JsonFrame<'f> {
         match frame {
-            ServerFrame::Connected { connection_id, user_id, reconnection_token } => {
-                let connected =
-                    JsonSystem::Connected { connection_id, user_id, reconnection_token };
+            ServerFrame::Connected {
+                connection_id,
+                user_id,
+                reconnection_token,
+                expires_in_ms,
+            } => {
+                let expires_in = expires_in_ms.map(seconds);
+                let connected = JsonSystem::Connected {
+                    connection_id,
+                    user_id,
+                    reconnection_token,
+                    expires_in,
+                };
                 JsonFrame::System(connected)
             }
             ServerFrame::Disconnected { reason } => {
@@ -197,7 +228,7 @@ impl From<ServerFrame<'_>> for Response {
     fn from(frame: ServerFrame<'_>) -> Response {
         let system = |event| Response::System(protobuf::System { event: Some(event) });
         match frame {
-            ServerFrame::Connected { connection_id, user_id, reconnection_token } => {
+            ServerFrame::Connected { connection_id, user_id, reconnection_token, .. } => {
                 system(SystemEvent::Connected(protobuf::Connected {
                     connection_id: connection_id.to_owned(),
                     user_id: user_id.unwrap_or_default().to_owned(),
@@ -247,6 +278,7 @@ pub(in crate::protocol) fn json(source: Source<'_>, content: &Content) -> String
     let head = JsonHead {
         r#type: "message",
         from: source.name(),
+        notice: content.notice,
         group: source.group(),
         from_user_id: source.user(),
         metadata: &content.metadata,
@@ -255,6 +287,10 @@ pub(in crate::protocol) fn json(source: Source<'_>, content: &Content) -> String
         is_last: content.mark.is_some_and(|mark| mark.is_last),
     };
     with_data(&head, content)
+}
+
+fn seconds(milliseconds: u64) -> f64 {
+    milliseconds as f64 / 1000.0
 }
 
 fn data_type_name(data_type: DataType) -> &'static str {

@@ -31,6 +31,9 @@ enum Frame<'f> {
         error: Option<JsonError>,
         #[serde(skip_serializing_if = "Option::is_none")]
         data_type: Option<&'static str>,
+        /// Set if the backend's reply has an error status. Azure's libraries take such a reply for a success.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        status: Option<u16>,
     },
 }
 
@@ -99,12 +102,16 @@ pub fn stream_closed(stream_id: &str, error: Option<&StreamError>) -> Message {
     encode(&Frame::StreamClosed { stream_id, error })
 }
 
-/// The answer of a backend may have no content.
-pub fn invoke_response(invocation_id: &str, result: Result<Option<&Content>, AckError>) -> Message {
+/// The answer of a backend has a status, and may have no content.
+pub fn invoke_response(
+    invocation_id: &str,
+    result: Result<(u16, Option<&Content>), AckError>,
+) -> Message {
     let (success, error) = (result.is_ok(), result.err().map(JsonError::from));
-    let content = result.ok().flatten();
+    let (status, content) = result.unwrap_or_default();
+    let status = Some(status).filter(|status| *status >= 400);
     let data_type = content.map(|content| data_type_name(content.data_type));
-    let frame = Frame::InvokeResponse { invocation_id, success, error, data_type };
+    let frame = Frame::InvokeResponse { invocation_id, success, error, data_type, status };
     match content {
         Some(content) => Message::text(with_data(&frame, content)),
         None => encode(&frame),

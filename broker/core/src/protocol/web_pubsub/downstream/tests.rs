@@ -12,9 +12,14 @@ fn messages_about_the_connection_are_encoded_as_json() {
         connection_id: "c",
         user_id: Some("\"ann\""),
         reconnection_token: Some("t"),
+        expires_in_ms: None,
     };
-    let anonymous =
-        ServerFrame::Connected { connection_id: "c", user_id: None, reconnection_token: None };
+    let anonymous = ServerFrame::Connected {
+        connection_id: "c",
+        user_id: None,
+        reconnection_token: None,
+        expires_in_ms: None,
+    };
     let failed = |error| ServerFrame::Ack { ack_id: u64::MAX, result: Err(error) };
     for (frame, json) in [
         (
@@ -51,6 +56,7 @@ fn messages_about_the_connection_are_encoded_as_protobuf() {
         connection_id: "c",
         user_id: Some("u"),
         reconnection_token: Some("t"),
+        expires_in_ms: None,
     };
     let duplicate = ServerFrame::Ack { ack_id: 4, result: Err(AckError::Duplicate) };
     for (frame, bytes) in [

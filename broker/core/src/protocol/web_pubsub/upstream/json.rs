@@ -14,6 +14,7 @@ use super::{
 };
 use crate::gateway::route::json::{self, Kind, Value};
 use crate::message::content::{Content, DataType};
+use crate::message::history::{NotAPosition, Replay};
 use crate::protocol::web_pubsub::downstream::requests::{StreamError, USER_ERROR};
 
 /// Maximum time between two pieces of a stream.
@@ -39,6 +40,9 @@ struct Fields<'f> {
     stream_id: Option<Value<'f>>,
     stream_sequence_id: Option<Value<'f>>,
     error: Option<Value<'f>>,
+    after: Option<Value<'f>>,
+    last: Option<Value<'f>>,
+    token: Option<Value<'f>>,
 }
 
 pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
@@ -63,7 +67,8 @@ pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
         return Ok(ClientFrame::Event { event, content, ack_id });
     }
     if is("joinGroup") {
-        return Ok(ClientFrame::JoinGroup { group: fields.group()?, ack_id: fields.ack_id()? });
+        let (group, replay) = (fields.group()?, fields.replay()?);
+        return Ok(ClientFrame::JoinGroup { group, replay, ack_id: fields.ack_id()? });
     }
     if is("leaveGroup") {
         return Ok(ClientFrame::LeaveGroup { group: fields.group()?, ack_id: fields.ack_id()? });
@@ -86,6 +91,9 @@ pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
     match fields.stream_or_invocation(&kind) {
         Some(frame) => frame,
         None if is("ping") => Ok(ClientFrame::Ping),
+        None if is("refreshToken") => {
+            Ok(ClientFrame::RefreshToken(required("token", fields.token, text)?.into()))
+        }
         None => Err(FrameError::UnknownType),
     }
 }
@@ -115,6 +123,9 @@ impl<'f> Fields<'f> {
                 "streamId" => &mut fields.stream_id,
                 "streamSequenceId" => &mut fields.stream_sequence_id,
                 "error" => &mut fields.error,
+                "after" => &mut fields.after,
+                "last" => &mut fields.last,
+                "token" => &mut fields.token,
                 _ => continue,
             };
             *field = Some(value).filter(|value| value.kind() != Kind::Null);
@@ -186,6 +197,15 @@ impl<'f> Fields<'f> {
 
     fn group(&self) -> Result<Box<str>, FrameError> {
         group(required("group", self.group, text)?)
+    }
+
+    fn replay(&self) -> Result<Replay, FrameError> {
+        let after = optional("after", self.after, text)?.map(|position| position.parse());
+        let after = after.transpose().map_err(|NotAPosition| FrameError::Position)?;
+        Ok(Replay {
+            after: after.into_iter().collect(),
+            last: optional("last", self.last, literal)?,
+        })
     }
 
     fn ack_id(&self) -> Result<Option<u64>, FrameError> {

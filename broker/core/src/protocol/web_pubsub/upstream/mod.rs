@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::connection::message::{Message, MessageKind};
 use crate::message::content::{self, Content, ContentError, DataType, MetadataError};
 use crate::message::group_state::Texts;
+use crate::message::history::Replay;
 use crate::message::names;
 use crate::protocol::web_pubsub::downstream::requests::StreamError;
 use crate::protocol::web_pubsub::subprotocol::Encoding;
@@ -20,6 +21,8 @@ use crate::protocol::web_pubsub::subprotocol::Encoding;
 pub enum ClientFrame {
     JoinGroup {
         group: Box<str>,
+        /// Has at most one position.
+        replay: Replay,
         ack_id: Option<u64>,
     },
     LeaveGroup {
@@ -63,6 +66,8 @@ pub enum ClientFrame {
         sequence_id: u64,
     },
     Ping,
+    /// A later token for a connection that ends with its token.
+    RefreshToken(Box<str>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,6 +114,8 @@ pub enum FrameError {
     Event,
     #[error("the ID of a stream or an invocation must have 1 to {ID_BYTES_MAX} bytes")]
     Id,
+    #[error("`after` is not a position of a history")]
+    Position,
     #[error("`ttlSeconds` must be at most {TTL_MAX_S}")]
     Ttl,
     #[error("`dataType` must be json, text, binary or protobuf")]
@@ -149,6 +156,7 @@ impl FrameError {
             | FrameError::Group
             | FrameError::Event
             | FrameError::Id
+            | FrameError::Position
             | FrameError::Ttl
             | FrameError::DataType
             | FrameError::NotBase64

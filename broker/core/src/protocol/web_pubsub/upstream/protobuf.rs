@@ -5,6 +5,7 @@ use prost::Message as _;
 
 use super::{ClientFrame, FrameError, content, event, group, with_ttl};
 use crate::message::content::{Content, DataType};
+use crate::message::history::Replay;
 use crate::protocol::web_pubsub::protobuf::{self, Data, Payload, Request, Upstream};
 
 /// Copies payloads, so that a small one does not keep a large message in memory.
@@ -25,7 +26,8 @@ pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
             ClientFrame::Event { event: event(name)?, content, ack_id }
         }
         Request::JoinGroup(request) => {
-            ClientFrame::JoinGroup { group: group(request.group)?, ack_id: request.ack_id }
+            let (group, replay) = (group(request.group)?, Replay::default());
+            ClientFrame::JoinGroup { group, replay, ack_id: request.ack_id }
         }
         Request::LeaveGroup(request) => {
             ClientFrame::LeaveGroup { group: group(request.group)?, ack_id: request.ack_id }

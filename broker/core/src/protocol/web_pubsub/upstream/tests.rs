@@ -20,7 +20,11 @@ fn json_messages_are_parsed() {
     for (message, frame) in [
         (
             r#" {"type":"joinGroup","group":"room","ackId":18446744073709551615}"#,
-            ClientFrame::JoinGroup { group: group.clone(), ack_id: Some(u64::MAX) },
+            ClientFrame::JoinGroup {
+                group: group.clone(),
+                replay: Replay::default(),
+                ack_id: Some(u64::MAX),
+            },
         ),
         (
             r#"{"group":"r\u006fom","other":[1],"TYPE":1,"type":"LEAVEgroup","ackId":null}"#,
@@ -155,7 +159,11 @@ fn protobuf_messages_are_parsed() {
         ),
         (
             b"\x32\x05\x0a\x01r\x10\x07",
-            ClientFrame::JoinGroup { group: "r".into(), ack_id: Some(7) },
+            ClientFrame::JoinGroup {
+                group: "r".into(),
+                replay: Replay::default(),
+                ack_id: Some(7),
+            },
         ),
         (b"\x3a\x03\x0a\x01r", ClientFrame::LeaveGroup { group: "r".into(), ack_id: None }),
         (b"\x42\x02\x08\x05", ClientFrame::SequenceAck { sequence_id: 5 }),

@@ -1,0 +1,172 @@
+//! Joins that a backend allows with `$mayJoin`, joins that name a position, and lists of who is online for observers.
+
+use posthorn_chaos::eventually;
+use posthorn_chaos::hub_key::hub_token;
+use posthorn_chaos::reliable::{RELIABLE, await_copies};
+use posthorn_proto::v1::FailureReason;
+use serde_json::{Value, json};
+
+use super::harness::{Hubs, Peer, Setup, about};
+
+const MAY_JOIN: &str = "$mayJoin";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backends_status_decides_a_join() {
+    let hubs = Hubs::start(1, Setup { routes: &[MAY_JOIN], ..Setup::default() }).await;
+    let mut ann = connect(&hubs, 0, "ann").await;
+    for (status, outcome) in [
+        (403, "Forbidden"),
+        (404, "Forbidden"),
+        (429, "TooManyRequests"),
+        (302, "InternalServerError"),
+    ] {
+        hubs.webhook.failures.lock().push(status);
+        assert_eq!(ann.ask(about("joinGroup", "room")).await, outcome, "{status}");
+        assert!(!is_member(&hubs, &mut ann, "room").await, "{status}");
+    }
+    *hubs.webhook.presence.lock() = Some("observr");
+    assert_eq!(ann.ask(about("joinGroup", "room")).await, "InternalServerError");
+    *hubs.webhook.presence.lock() = None;
+    assert_eq!(ann.ask(about("joinGroup", "room")).await, "ok");
+    assert!(is_member(&hubs, &mut ann, "room").await);
+    assert_eq!(hubs.webhook.bodies.lock().last().unwrap(), r#"{"group":"room"}"#);
+    assert_eq!(hubs.webhook.headers(MAY_JOIN, "ce-userid"), ["ann"; 6]);
+
+    assert_eq!(ann.ask(about("leaveGroup", "room")).await, "ok");
+    assert!(!is_member(&hubs, &mut ann, "room").await);
+    assert_eq!(ann.ask(about("leaveGroup", "muted")).await, "Forbidden", "its token names it");
+    assert_eq!(hubs.connect(0, "ben", &[]).await.ask(about("joinGroup", "room")).await, "ok");
+    assert_eq!(hubs.webhook.headers(MAY_JOIN, "ce-userid").len(), 6, "a role needs no call");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leave_a_removal_and_a_revocation_cancel_a_join_that_waits() {
+    let hubs = Hubs::start(3, Setup { routes: &[MAY_JOIN], ..Setup::default() }).await;
+    let mut ann = connect(&hubs, 0, "ann").await;
+    let id = ann.id.clone();
+    let removals = [
+        String::new(),
+        format!("groups/room/connections/{id}"),
+        "users/ann/groups/room".to_owned(),
+        "users/ann/groups".to_owned(),
+        format!("permissions/joinLeaveGroup/connections/{id}?targetName=room"),
+    ];
+    for (calls, removal) in removals.iter().enumerate() {
+        hubs.webhook.answers.send_replace(false);
+        let join = ann.begin(about("joinGroup", "room")).await;
+        let is_asked = || async { (hubs.webhook.events.lock().len() > calls).then_some(()) };
+        eventually("the backend to be asked", is_asked).await;
+        match &**removal {
+            "" => assert_eq!(ann.ask(about("leaveGroup", "room")).await, "ok"),
+            path => assert_eq!(hubs.rest(1, "DELETE", path, "").await.status / 100, 2, "{path}"),
+        }
+        hubs.webhook.answers.send_replace(true);
+        assert_eq!(ann.outcome(join).await, "Forbidden", "{removal}");
+        assert!(!is_member(&hubs, &mut ann, "room").await, "{removal}");
+    }
+    assert_eq!(ann.ask(about("joinGroup", "room")).await, "ok");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_join_names_its_position() {
+    let stage = "history: [{ groups: 'room-*' }]";
+    let hubs = Hubs::start(1, Setup { routes: &[MAY_JOIN], stage, ..Setup::default() }).await;
+    let join = |group: &str, name: &str, value: &Value| json!({ "type": "joinGroup", "group": group, name: value });
+    let mut ann = connect(&hubs, 0, "ann").await;
+    assert_eq!(ann.ask(about("joinGroup", "room-1")).await, "ok");
+    let joined = ann.next("message").await;
+    assert_eq!((&joined["notice"], &joined["data"]["group"]), (&json!("joined"), &json!("room-1")));
+    let mut positions = vec![joined["position"].clone()];
+    for text in ["1", "2", "3"] {
+        assert_eq!(hubs.rest(0, "POST", "groups/room-1/:send", text).await.status, 202);
+        positions.push(ann.next("message").await["position"].clone());
+    }
+    // The join wins over the URL.
+    let path = format!("{}&history_after={}", path_of("ben"), positions[0].as_str().unwrap());
+    for (name, value, first) in [("after", &positions[1], "2"), ("last", &json!(1), "3")] {
+        let mut ben = hubs.connect_with(0, &path.replace("notices=", "other="), RELIABLE).await;
+        assert_eq!(ben.ask(join("room-1", name, value)).await, "ok");
+        assert_eq!(ben.data().await, first);
+    }
+    for group in ["room-2", "plain"] {
+        assert_eq!(ann.ask(join(group, "after", &positions[1])).await, "BadRequest");
+    }
+    ann.send(&join("room-2", "after", &json!("undefined"))).await;
+    assert_eq!(ann.client.closed().await, (1007, "`after` is not a position of a history".into()));
+    assert_eq!(hubs.cluster.failures(0).await[0].0, FailureReason::InvalidParameter);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_observers_see_who_is_online_also_after_their_node_has_failed() {
+    let stage = "connection_copies: 2, observed_presence: [shop], presence: ['*']";
+    let mut hubs = Hubs::start(3, Setup { routes: &[MAY_JOIN], stage, ..Setup::default() }).await;
+    let mut peers = Vec::new();
+    for (node, user, role) in
+        [(2, "boss", Some("observer")), (2, "ann", None), (0, "ghost", Some("none"))]
+    {
+        let mut peer = connect(&hubs, node, user).await;
+        *hubs.webhook.presence.lock() = role;
+        assert_eq!(peer.ask(about("joinGroup", "shop")).await, "ok");
+        peers.push(peer);
+    }
+    let [boss, ann, ghost] = &mut peers[..] else { unreachable!() };
+    await_online(boss, &["ann"]).await;
+    await_copies(&hubs.cluster, 3).await;
+    hubs.cluster.take(2).kill().await;
+    hubs.reconnect(0, boss).await;
+    hubs.reconnect(1, ann).await;
+
+    *hubs.webhook.presence.lock() = Some("member");
+    let mut ben = connect(&hubs, 1, "ben").await;
+    assert_eq!(ben.ask(about("joinGroup", "shop")).await, "ok");
+    await_online(boss, &["ann", "ben"]).await;
+    await_online(&mut ben, &["ann", "ben"]).await;
+    assert!(is_member(&hubs, ann, "shop").await, "it gets no list of the group before");
+    assert_eq!(ann.ask(about("leaveGroup", "shop")).await, "ok", "the consent has moved");
+    await_online(boss, &["ben"]).await;
+    assert_eq!(ghost.ask(about("joinGroup", "shop")).await, "ok");
+    await_online(boss, &["ben", "ghost"]).await;
+    await_online(ghost, &["ben", "ghost"]).await;
+    assert_eq!(
+        hubs.webhook.headers(MAY_JOIN, "ce-userid"),
+        ["boss", "ann", "ghost", "ben", "ghost"]
+    );
+}
+
+/// The client has no roles, and is in the group `muted`.
+fn path_of(user: &str) -> String {
+    let token =
+        hub_token("/client/hubs/chat", &json!({ "sub": user, "webpubsub.group": ["muted"] }));
+    format!("/client/hubs/chat?notices=joined&access_token={token}")
+}
+
+async fn connect(hubs: &Hubs, node: usize, user: &str) -> Peer {
+    hubs.connect_with(node, &path_of(user), RELIABLE).await
+}
+
+/// Whether a message to the group arrives before one to the connection. No notice of the group may arrive.
+async fn is_member(hubs: &Hubs, peer: &mut Peer, group: &str) -> bool {
+    for path in [format!("groups/{group}/:send"), format!("connections/{}/:send", peer.id)] {
+        assert_eq!(hubs.rest(0, "POST", &path, "text").await.status, 202);
+    }
+    let mut is_member = false;
+    loop {
+        let message = peer.next("message").await;
+        match (message["from"].as_str(), &message["notice"]) {
+            (Some("group"), _) => is_member = true,
+            (_, Value::Null) => return is_member,
+            _ => assert_ne!(message["data"]["group"], group),
+        }
+    }
+}
+
+async fn await_online(peer: &mut Peer, users: &[&str]) {
+    loop {
+        let notice = peer.next("message").await["data"].take();
+        if notice["group"] == "shop" && notice["users"] == json!(users) {
+            return;
+        }
+        let is_hidden = |user: &Value| notice["group"] == "shop" && user == "boss";
+        assert!(!notice["users"].as_array().into_iter().flatten().any(is_hidden), "{notice}");
+    }
+}

@@ -1,0 +1,172 @@
+//! A hub that uses its stage's authorizers, and tokens that are refreshed on the open connection.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use posthorn_chaos::backend::Backend;
+use posthorn_chaos::eventually;
+use posthorn_chaos::issuer::{Issuer, SigningKey};
+use posthorn_chaos::lambda::allowed;
+use posthorn_chaos::reliable::{RELIABLE, await_copies};
+use posthorn_proto::v1::FailureReason;
+use serde_json::{Value, json};
+
+use super::harness::{Hubs, Peer, Setup, about, return_path};
+
+const PATH: &str = "/client/hubs/chat";
+const PROTOCOL: &str = "sec-websocket-protocol";
+
+struct Company {
+    key: SigningKey,
+    hubs: Hubs,
+    _issuer: Issuer,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hub_accepts_the_tokens_of_its_stages_authorizer_wherever_they_are() {
+    let company = Company::start(1, "hub_authorization: stage, history: [{ users: '**' }]").await;
+    let (hubs, token) = (&company.hubs, company.token("ann", 600, &json!({})));
+    let (bearer, offered) = (format!("Bearer {token}"), format!("{RELIABLE}, bearer.{token}"));
+    for (query, headers) in [
+        (format!("?access_token={token}"), vec![(PROTOCOL, RELIABLE)]),
+        (String::new(), vec![(PROTOCOL, RELIABLE), ("authorization", &*bearer)]),
+        (String::new(), vec![(PROTOCOL, &*offered)]),
+    ] {
+        let mut client = hubs.open(0, &format!("{PATH}{query}"), &headers).await.unwrap();
+        assert!(client.text().await.contains(r#""userId":"ann""#));
+    }
+    let bodies = hubs.webhook.bodies.lock().join(" ");
+    assert!(bodies.contains("ann") && !bodies.contains(&token), "{bodies}");
+
+    let mut ann = company.connect(0, &token).await;
+    assert_eq!(ann.ask(about("joinGroup", "room-1")).await, "Forbidden");
+    let roles = json!({ "posthornRoles": ["webpubsub.joinLeaveGroups.room-*"] });
+    let mut ben = company.connect(0, &company.token("ben", 600, &roles)).await;
+    assert_eq!(ben.ask(about("joinGroup", "room-1")).await, "ok");
+    assert_eq!(ben.ask(about("joinGroup", "staff")).await, "Forbidden");
+    assert_eq!(hubs.connect(0, "eve", &[]).await.first["userId"], "eve", "a hub key still works");
+
+    let foreign = company.token("ann", 600, &json!({ "aud": "other" }));
+    for (query, status) in [
+        (String::new(), 401),
+        (format!("access_token={foreign}"), 401),
+        (format!("access_token={token}&history_after=undefined"), 400),
+    ] {
+        let refused = hubs.open(0, &format!("{PATH}?{query}"), &[]).await.err().unwrap();
+        assert_eq!(refused.status, status, "{query}");
+    }
+    let mut failures = hubs.cluster.failures(0).await;
+    failures.sort();
+    let failures: Vec<_> = failures.into_iter().map(|(reason, _)| reason).collect();
+    assert_eq!(failures, [FailureReason::Credentials, FailureReason::InvalidParameter]);
+    let elsewhere = format!("/client/hubs/other-hub?access_token={token}");
+    assert_eq!(hubs.open(0, &elsewhere, &[]).await.err().unwrap().status, 401);
+    hubs.reconfigure("hub_authorization: stage, ", "").await;
+    let path = format!("{PATH}?access_token={token}");
+    assert_eq!(hubs.open(0, &path, &[]).await.err().unwrap().status, 401, "a stage must opt in");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_http_authorizer_finds_an_offered_token_in_its_header() {
+    let authorizer = Backend::start(|event| match event["headers"]["Authorization"].as_str() {
+        Some("Bearer a/b=") => {
+            let context = json!({ "posthornRoles": "webpubsub.joinLeaveGroup.a, webpubsub.joinLeaveGroup.b" });
+            (200, allowed(&json!({ "context": context })).to_string())
+        }
+        _ => (401, String::new()),
+    })
+    .await;
+    let keys = format!(
+        "authorizer_type: REQUEST, authorizer_uri: '{}', identity_source: [route.request.header.Authorization]",
+        authorizer.url()
+    );
+    let (routes, stage, authorizer) = (&["$connect"], "hub_authorization: stage", Some(keys));
+    let hubs = Hubs::start(1, Setup { routes, stage, authorizer, ..Setup::default() }).await;
+    let wrong = format!("{RELIABLE}, bearer.x");
+    assert_eq!(hubs.open(0, PATH, &[(PROTOCOL, &wrong)]).await.err().unwrap().status, 401);
+    let mut ada = hubs.connect_with(0, PATH, &format!("{RELIABLE}, bearer.a%2Fb%3D")).await;
+    assert_eq!((&ada.first["userId"], &ada.first["expiresIn"]), (&json!("ada"), &Value::Null));
+    assert_eq!(ada.ask(about("joinGroup", "b")).await, "ok");
+    assert_eq!(ada.ask(about("joinGroup", "c")).await, "Forbidden");
+    assert!(!hubs.webhook.bodies.lock()[0].contains("Bearer"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_like_token_extends_a_connection_and_its_expiry_moves_with_it() {
+    let mut company = Company::start(3, "hub_authorization: stage, connection_copies: 2").await;
+    let (none, lifetime_s) = (json!({}), 6);
+    let mut ann = company.connect(2, &company.token("ann", lifetime_s, &none)).await;
+    assert!((0.0..=6.0).contains(&ann.first["expiresIn"].as_f64().unwrap()));
+    let answer = refresh(&mut ann, &company.token("ann", 600, &none)).await;
+    assert!(answer["expiresIn"].as_f64().unwrap() > 500.0, "{answer}");
+    let mut ben = company.connect(2, &company.token("ben", lifetime_s, &none)).await;
+    for (token, error) in [
+        (company.token("ann", 600, &none), "Changed"),
+        (company.token("ben", 600, &json!({ "posthornGroups": "staff" })), "Changed"),
+        (company.token("ben", 600, &json!({ "aud": "other" })), "Forbidden"),
+        (company.token("ben", 0, &none), "Forbidden"),
+        (SigningKey::new("key").token(&json!({ "sub": "ben" })), "Forbidden"),
+    ] {
+        assert_eq!(refresh(&mut ben, &token).await["error"]["name"], error);
+    }
+    let mut eve = company.connect(2, &company.token("eve", lifetime_s, &none)).await;
+    await_copies(&company.hubs.cluster, 3).await;
+
+    company.hubs.cluster.take(2).kill().await;
+    let hubs = &company.hubs;
+    hubs.reconnect(0, &mut ann).await;
+    hubs.reconnect(1, &mut ben).await;
+    assert_eq!(ben.client.closed().await.0, 1008);
+    eventually("the connection to expire while its client is away", || async {
+        let status = hubs.rest(0, "HEAD", &format!("connections/{}", eve.id), "").await.status;
+        (status == 404).then_some(())
+    })
+    .await;
+    let path = return_path("chat", &eve.id, &eve.token);
+    eve.client = hubs.open(0, &path, &[(PROTOCOL, RELIABLE)]).await.unwrap();
+    assert_eq!(eve.client.closed().await.0, 1008);
+
+    assert_eq!(
+        refresh(&mut ann, &company.token("ann", 900, &none)).await["event"],
+        "tokenRefreshed"
+    );
+    assert_eq!(
+        refresh(&mut ann, &company.token("ben", 900, &none)).await["error"]["name"],
+        "Changed"
+    );
+    assert_eq!(hubs.webhook.headers("connect", "ce-userid"), ["ann", "ben", "eve"]);
+    ann.send(&json!({ "type": "refreshToken", "token": 7 })).await;
+    assert_eq!(
+        ann.client.closed().await,
+        (1007, "`token` has the wrong type or is out of range".into())
+    );
+}
+
+impl Company {
+    async fn start(nodes: u32, stage: &'static str) -> Company {
+        let key = SigningKey::new("key");
+        let issuer = Issuer::start(&[&key]).await;
+        let authorizer = Some(format!(
+            "authorizer_type: JWT, identity_source: [route.request.querystring.jwt], close_when_token_expires: true, \
+             jwt_configuration: {{ issuer: company, audience: [chat], jwks_uri: '{}', leeway_s: 0 }}",
+            issuer.url()
+        ));
+        let setup = Setup { routes: &["$connect"], stage, authorizer, ..Setup::default() };
+        Company { key, hubs: Hubs::start(nodes, setup).await, _issuer: issuer }
+    }
+
+    fn token(&self, user: &str, lifetime_s: u64, more: &Value) -> String {
+        let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + lifetime_s;
+        let mut claims = json!({ "iss": "company", "aud": "chat", "sub": user, "exp": expiry });
+        claims.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        self.key.token(&claims)
+    }
+
+    async fn connect(&self, node: usize, token: &str) -> Peer {
+        self.hubs.connect_with(node, PATH, &format!("{RELIABLE}, bearer.{token}")).await
+    }
+}
+
+async fn refresh(peer: &mut Peer, token: &str) -> Value {
+    peer.send(&json!({ "type": "refreshToken", "token": token })).await;
+    peer.next("system").await
+}
