@@ -113,13 +113,12 @@ func TestOnlySafeCallsAreRepeated(t *testing.T) {
 		"a slow client":          {publish, []step{refusal(codes.ResourceExhausted, "CLIENT_TOO_SLOW", pause)}, 1, 0, []error{posthorn.ErrTooSlow}},
 		"gone after a break":     {publish, []step{broken, refusal(codes.NotFound, "CONNECTION_GONE", 0)}, 2, 0, []error{posthorn.ErrGone, unknown}},
 		"an unconfirmed change":  {ban, []step{partial}, 2, 0, nil},
-		"a silent change":        {ban, []step{silence}, 2, 1200 * time.Millisecond, nil},
 		"a rejected admin call":  {drain, []step{busy}, 2, 0, nil},
 		"a broken admin call":    {drain, []step{broken}, 1, 0, []error{unknown}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			node, began := script(t, test.steps...), time.Now()
-			err := test.call(t.Context(), dial(t, posthorn.Config{Nodes: []string{node.address}, ChangeTimeout: 1200 * time.Millisecond}))
+			err := test.call(t.Context(), dial(t, posthorn.Config{Nodes: []string{node.address}, AttemptTimeout: time.Minute}))
 			if fails(t, err, test.errors...); test.errors == nil {
 				succeeds(t, err)
 			}
@@ -128,6 +127,13 @@ func TestOnlySafeCallsAreRepeated(t *testing.T) {
 			equal(t, time.Since(began) >= test.atLeast, true)
 		})
 	}
+}
+
+func TestAChangeWaitsLongerForASilentNodeThanAMessage(t *testing.T) {
+	node, began := script(t, silence), time.Now()
+	config := posthorn.Config{Nodes: []string{node.address}, AttemptTimeout: 100 * time.Millisecond, ChangeTimeout: 700 * time.Millisecond}
+	value(dial(t, config).RemoveFromGroups(t.Context(), posthorn.User("ann"), "room"))(t)
+	equal(t, time.Since(began) >= config.ChangeTimeout, true)
 }
 
 func TestTheContextEndsACall(t *testing.T) {

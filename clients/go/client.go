@@ -13,7 +13,7 @@ import (
 // A Client calls the nodes of one cluster. Any number of goroutines can use it.
 type Client struct {
 	// The stubs of all calls. They choose nodes, add keys and repeat calls like the methods of Client, and fail with an
-	// [*Error]. A stream opens at a healthy node, and is not reopened.
+	// [*Error]. A stream only opens at a healthy node: it gets no keys, and is not reopened.
 	Groups      posthornv1.GroupServiceClient
 	Connections posthornv1.ConnectionServiceClient
 	Admin       posthornv1.AdminServiceClient

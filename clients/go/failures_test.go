@@ -24,6 +24,7 @@ type traffic struct {
 	cluster *posthorntest.Cluster
 	broker  *posthorn.Client
 	groups  []string
+	clients []*posthorntest.Client
 	counts  []atomic.Int64
 	// Successful publishes, by the node that was called.
 	served    []atomic.Int64
@@ -36,19 +37,9 @@ type numbered struct {
 	SentAt time.Time
 }
 
-// groupNames has enough groups that each node gets some, except once in many thousand runs.
-func groupNames() (groups []string) {
-	for number := range 8 {
-		for _, kind := range []string{"a", "b", "c", "history"} {
-			groups = append(groups, fmt.Sprint(kind, "-", number))
-		}
-	}
-	return groups
-}
-
+// startTraffic also connects a member of all groups at each node.
 func startTraffic(t *testing.T, cluster *posthorntest.Cluster) *traffic {
-	groups, config := groupNames(), cluster.Config()
-	r := &traffic{t: t, cluster: cluster, groups: groups, counts: make([]atomic.Int64, len(groups)), served: make([]atomic.Int64, 3)}
+	r, config := &traffic{t: t, cluster: cluster, served: make([]atomic.Int64, len(cluster.Nodes))}, cluster.Config()
 	count := func(ctx context.Context, method string, in, out any, link *grpc.ClientConn, call grpc.UnaryInvoker, options ...grpc.CallOption) error {
 		err := call(ctx, method, in, out, link, options...)
 		for index, node := range cluster.Nodes {
@@ -60,9 +51,16 @@ func startTraffic(t *testing.T, cluster *posthorntest.Cluster) *traffic {
 	}
 	config.DialOptions = []grpc.DialOption{grpc.WithUnaryInterceptor(count)}
 	r.broker = dial(t, config)
-	for index, group := range groups {
+	for index := range cluster.Nodes {
+		r.groups = append(r.groups, r.groupAt(index, "plain-"), r.groupAt(index, "history-"))
+	}
+	for index, node := range cluster.Nodes {
+		r.clients = append(r.clients, node.Connect(fmt.Sprint("the client of node ", index), inGroups(r.groups...)))
+	}
+	r.counts = make([]atomic.Int64, len(r.groups))
+	for index, group := range r.groups {
 		r.publisher.Go(func() {
-			for count := &r.counts[index]; !r.isOver.Load(); time.Sleep(200 * time.Millisecond) {
+			for count := &r.counts[index]; !r.isOver.Load(); time.Sleep(100 * time.Millisecond) {
 				if _, err := r.broker.Publish(context.Background(), posthorn.Group(group), numbered{count.Load(), time.Now()}); err != nil {
 					t.Errorf("%s, message %d: %v", group, count.Load(), err)
 					return
@@ -73,6 +71,19 @@ func startTraffic(t *testing.T, cluster *posthorntest.Cluster) *traffic {
 	}
 	t.Cleanup(r.stop)
 	return r
+}
+
+// groupAt finds a group whose publishes go to a node.
+func (r *traffic) groupAt(node int, prefix string) (group string) {
+	r.t.Helper()
+	before, number := r.served[node].Load(), 0
+	eventually(r.t, fmt.Sprint("a group at node ", node), func() bool {
+		number++
+		group = fmt.Sprint(prefix, node, "-", number)
+		value(r.broker.Publish(r.t.Context(), posthorn.Group(group), "before any member"))(r.t)
+		return r.served[node].Load() > before
+	})
+	return group
 }
 
 func (r *traffic) stop() {
@@ -111,8 +122,8 @@ func (r *traffic) isProtected() {
 	})
 }
 
-// check reads all messages of a client, and returns how long the slowest took from the call of Publish.
-func (r *traffic) check(client *posthorntest.Client) (latest time.Duration) {
+// check reads all messages of a client, and logs how long the slowest took from the call of Publish.
+func (r *traffic) check(client *posthorntest.Client) {
 	r.t.Helper()
 	r.stop()
 	value(r.broker.Publish(r.t.Context(), posthorn.Connection(client.ConnectionID), numbered{Number: -1}))(r.t)
@@ -120,7 +131,7 @@ func (r *traffic) check(client *posthorntest.Client) (latest time.Duration) {
 	for index := range r.counts {
 		missing += r.counts[index].Load()
 	}
-	total := missing
+	total, latest := missing, time.Duration(0)
 	for missing > 0 || !hasEnded {
 		message := client.Next()
 		var got numbered
@@ -137,27 +148,17 @@ func (r *traffic) check(client *posthorntest.Client) (latest time.Duration) {
 		latest = max(latest, message.ReceivedAt.Sub(got.SentAt))
 	}
 	r.t.Logf("%s got %d messages once and in order, the latest after %v", client.UserID, total, latest.Round(time.Millisecond))
-	return latest
-}
-
-func connectAtEachNode(cluster *posthorntest.Cluster) (clients []*posthorntest.Client) {
-	for index, node := range cluster.Nodes {
-		clients = append(clients, node.Connect(fmt.Sprint("the client of node ", index), inGroups(groupNames()...)))
-	}
-	return clients
 }
 
 // throughFailure uses the stage `dev`, whose connections have two copies. So every client must get every message.
 func throughFailure(t *testing.T, fail func(*traffic, []*posthorntest.Node)) {
-	t.Parallel()
 	cluster := posthorntest.Start(t, posthorntest.Options{Nodes: 3})
-	clients := connectAtEachNode(cluster)
 	r := startTraffic(t, cluster)
 	r.goesOn()
 	r.isProtected()
 	r.uses(0)
 	fail(r, cluster.Nodes)
-	for _, client := range clients {
+	for _, client := range r.clients {
 		r.check(client)
 	}
 }
@@ -195,9 +196,7 @@ func TestMessagesArriveOnceAndInOrderThroughARollingDrain(t *testing.T) {
 
 // Without copies, each call is repeated until the frozen node is evicted, because that node has a member.
 func TestRepeatedCallsHaveOneEffectWhileAFrozenNodeIsEvicted(t *testing.T) {
-	t.Parallel()
 	cluster := posthorntest.Start(t, posthorntest.Options{Nodes: 3, APIFile: "testdata/one-copy.yaml"})
-	clients := connectAtEachNode(cluster)
 	r := startTraffic(t, cluster)
 	r.uses(0)
 	r.goesOn()
@@ -207,7 +206,7 @@ func TestRepeatedCallsHaveOneEffectWhileAFrozenNodeIsEvicted(t *testing.T) {
 	r.goesOn()
 	cluster.Nodes[0].Thaw()
 	r.uses(0)
-	for _, client := range clients[1:] {
+	for _, client := range r.clients[1:] {
 		r.check(client)
 	}
 }

@@ -139,16 +139,12 @@ func TestRoutesReplyRefuseAndSurvivePanics(t *testing.T) {
 	for _, event := range []string{"panic", "fail", "broken"} {
 		isRejected(t, errorOf(ann.TryRequest(event, 1)), "InternalServerError")
 	}
-	for event, data := range map[string]string{
-		"double": "42", "text": `"plain"`, "binary": `"/w=="`, "none": "",
-		"refuse":  `{"error":"sold out","status":409}`,
-		"missing": `{"error":"the backend does not handle this message","status":404}`,
-	} {
+	for event, data := range map[string]string{"double": "42", "text": `"plain"`, "binary": `"/w=="`, "none": ""} {
 		equal(t, string(value(ann.TryRequest(event, 21))(t).Data), data)
 	}
-	var refusal struct{ Status int }
-	ann.Request("double", "no number", &refusal)
-	equal(t, refusal.Status, 400)
+	equal(t, fmt.Sprint(errorOf(ann.TryRequest("refuse", 1))), `409: {"error":"sold out","status":409}`)
+	isRejected(t, errorOf(ann.TryRequest("missing", 1)), "404")
+	isRejected(t, errorOf(ann.TryRequest("double", "no number")), "400")
 	ann.Send("double", 2)
 	ann.Expect(4)
 }

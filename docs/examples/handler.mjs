@@ -5,11 +5,11 @@ import { createRequire } from "node:module";
 import { fileURLToPath } from "node:url";
 import { callbackify, promisify } from "node:util";
 
-const require = createRequire(import.meta.url);
-const grpc = require("@grpc/grpc-js");
+const load = createRequire(import.meta.url);
+const grpc = load("@grpc/grpc-js");
 // The loader generates the stubs at each start, from the folder with Posthorn's .proto files.
 const includeDirs = [fileURLToPath(new URL("../../proto", import.meta.url))];
-const definition = require("@grpc/proto-loader").loadSync("posthorn/v1/integration_service.proto", { includeDirs });
+const definition = load("@grpc/proto-loader").loadSync("posthorn/v1/integration_service.proto", { includeDirs });
 const { IntegrationService } = grpc.loadPackageDefinition(definition).posthorn.v1;
 
 /**

@@ -8,11 +8,11 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 
-const require = createRequire(import.meta.url);
-const grpc = require("@grpc/grpc-js");
+const load = createRequire(import.meta.url);
+const grpc = load("@grpc/grpc-js");
 // The loader generates the stubs at each start, from the folder with Posthorn's .proto files.
 const includeDirs = [fileURLToPath(new URL("../../proto", import.meta.url))];
-const definition = require("@grpc/proto-loader").loadSync("posthorn/v1/group_service.proto", { includeDirs });
+const definition = load("@grpc/proto-loader").loadSync("posthorn/v1/group_service.proto", { includeDirs });
 const { GroupService } = grpc.loadPackageDefinition(definition).posthorn.v1;
 
 const TRANSIENT = [grpc.status.UNAVAILABLE, grpc.status.DEADLINE_EXCEEDED, grpc.status.RESOURCE_EXHAUSTED];

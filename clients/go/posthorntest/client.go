@@ -41,7 +41,7 @@ func (m Message) Decode(into any) error { return json.Unmarshal(m.Data, into) }
 
 // A Rejection is a node's negative answer.
 type Rejection struct {
-	// For a request, a name such as "Forbidden". For a handshake, a status such as "401".
+	// A name such as "Forbidden", or the status of a refused handshake or request, such as "401".
 	Name    string
 	Message string
 }
@@ -125,7 +125,7 @@ func (c *Client) Request(event string, data, into any) {
 	c.must("request "+event, err)
 }
 
-// TryRequest returns the reply to an event, or a [*Rejection] if the backend has failed.
+// TryRequest returns the reply to an event, or a [*Rejection] if the backend has refused it or has failed.
 func (c *Client) TryRequest(event string, data any) (Message, error) {
 	return c.socket.ask(section{"type": "invoke", "target": "event", "event": event, "dataType": "json", "data": data})
 }

@@ -50,6 +50,7 @@ type frame struct {
 	ConnectionID, UserID, ReconnectionToken string
 	SequenceID, AckID                       uint64
 	InvocationID                            string
+	Status                                  int
 	Success                                 bool
 	Error                                   Rejection
 }
@@ -192,6 +193,9 @@ func (s *socket) ask(request section) (Message, error) {
 	case f := <-answer:
 		if !f.Success {
 			return Message{}, &f.Error
+		}
+		if f.Status != 0 {
+			return Message{}, &Rejection{Name: strconv.Itoa(f.Status), Message: string(f.Data)}
 		}
 		return f.Message, nil
 	case <-s.life.Done():

@@ -185,6 +185,10 @@ const (
 	FailureReason_FAILURE_REASON_THROTTLED FailureReason = 13
 	// A backend has published to an API or a stage that does not exist. Such a request has no connection.
 	FailureReason_FAILURE_REASON_UNKNOWN_STAGE FailureReason = 14
+	// A client's token, signature, API key or origin was rejected, in its handshake or in a refresh.
+	FailureReason_FAILURE_REASON_CREDENTIALS FailureReason = 15
+	// A client's handshake or join has an invalid parameter, such as a position.
+	FailureReason_FAILURE_REASON_INVALID_PARAMETER FailureReason = 16
 )
 
 // Enum value maps for FailureReason.
@@ -205,23 +209,27 @@ var (
 		12: "FAILURE_REASON_INVALID_MESSAGE",
 		13: "FAILURE_REASON_THROTTLED",
 		14: "FAILURE_REASON_UNKNOWN_STAGE",
+		15: "FAILURE_REASON_CREDENTIALS",
+		16: "FAILURE_REASON_INVALID_PARAMETER",
 	}
 	FailureReason_value = map[string]int32{
-		"FAILURE_REASON_UNSPECIFIED":      0,
-		"FAILURE_REASON_ERROR_STATUS":     1,
-		"FAILURE_REASON_TIMED_OUT":        2,
-		"FAILURE_REASON_UNREACHABLE":      3,
-		"FAILURE_REASON_INTERRUPTED":      4,
-		"FAILURE_REASON_FUNCTION_ERROR":   5,
-		"FAILURE_REASON_INVALID_RESPONSE": 6,
-		"FAILURE_REASON_QUEUE_FULL":       7,
-		"FAILURE_REASON_NOT_MAPPED":       8,
-		"FAILURE_REASON_AUTHORIZER":       9,
-		"FAILURE_REASON_GIVEN_UP":         10,
-		"FAILURE_REASON_NO_ROUTE":         11,
-		"FAILURE_REASON_INVALID_MESSAGE":  12,
-		"FAILURE_REASON_THROTTLED":        13,
-		"FAILURE_REASON_UNKNOWN_STAGE":    14,
+		"FAILURE_REASON_UNSPECIFIED":       0,
+		"FAILURE_REASON_ERROR_STATUS":      1,
+		"FAILURE_REASON_TIMED_OUT":         2,
+		"FAILURE_REASON_UNREACHABLE":       3,
+		"FAILURE_REASON_INTERRUPTED":       4,
+		"FAILURE_REASON_FUNCTION_ERROR":    5,
+		"FAILURE_REASON_INVALID_RESPONSE":  6,
+		"FAILURE_REASON_QUEUE_FULL":        7,
+		"FAILURE_REASON_NOT_MAPPED":        8,
+		"FAILURE_REASON_AUTHORIZER":        9,
+		"FAILURE_REASON_GIVEN_UP":          10,
+		"FAILURE_REASON_NO_ROUTE":          11,
+		"FAILURE_REASON_INVALID_MESSAGE":   12,
+		"FAILURE_REASON_THROTTLED":         13,
+		"FAILURE_REASON_UNKNOWN_STAGE":     14,
+		"FAILURE_REASON_CREDENTIALS":       15,
+		"FAILURE_REASON_INVALID_PARAMETER": 16,
 	}
 )
 
@@ -2361,7 +2369,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x15DRAIN_PHASE_ANNOUNCED\x10\x01\x12\x17\n" +
 	"\x13DRAIN_PHASE_CLOSING\x10\x02\x12\x18\n" +
 	"\x14DRAIN_PHASE_SETTLING\x10\x03\x12\x17\n" +
-	"\x13DRAIN_PHASE_LEAVING\x10\x04*\xf1\x03\n" +
+	"\x13DRAIN_PHASE_LEAVING\x10\x04*\xb7\x04\n" +
 	"\rFailureReason\x12\x1e\n" +
 	"\x1aFAILURE_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bFAILURE_REASON_ERROR_STATUS\x10\x01\x12\x1c\n" +
@@ -2378,7 +2386,9 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x17FAILURE_REASON_NO_ROUTE\x10\v\x12\"\n" +
 	"\x1eFAILURE_REASON_INVALID_MESSAGE\x10\f\x12\x1c\n" +
 	"\x18FAILURE_REASON_THROTTLED\x10\r\x12 \n" +
-	"\x1cFAILURE_REASON_UNKNOWN_STAGE\x10\x0e*\xf5\x02\n" +
+	"\x1cFAILURE_REASON_UNKNOWN_STAGE\x10\x0e\x12\x1e\n" +
+	"\x1aFAILURE_REASON_CREDENTIALS\x10\x0f\x12$\n" +
+	" FAILURE_REASON_INVALID_PARAMETER\x10\x10*\xf5\x02\n" +
 	"\tTailEvent\x12\x1a\n" +
 	"\x16TAIL_EVENT_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10TAIL_EVENT_BEGAN\x10\x01\x12\x17\n" +

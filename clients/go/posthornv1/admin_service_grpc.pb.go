@@ -74,8 +74,8 @@ type AdminServiceClient interface {
 	// | `RESOURCE_EXHAUSTED` | `UNREAD` | the caller has read nothing for a minute |
 	// | `UNAVAILABLE` | `NODE_UNREACHABLE`, `NO_QUORUM`, `OWNER_UNREACHABLE` | the connection's owner is unreachable, or became so |
 	Tail(ctx context.Context, in *TailRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[TailResponse], error)
-	// Lists the latest failures of all nodes: calls of integrations and authorizers that failed, and messages that
-	// were rejected. Each node keeps the latest in memory, grouped by stage, route and reason. They contain no
+	// Lists the latest failures of all nodes: calls of integrations and authorizers that failed, and messages, tokens
+	// and positions that were rejected. Each node keeps the latest in memory, grouped by stage, route and reason. They contain no
 	// payloads, unless a backend quotes one in its error. The log has each, under its request ID.
 	ListFailures(ctx context.Context, in *ListFailuresRequest, opts ...grpc.CallOption) (*ListFailuresResponse, error)
 	// Lists the groups of a stage that have members or a history, ordered by name. Each page makes every node look at all
@@ -222,8 +222,8 @@ type AdminServiceServer interface {
 	// | `RESOURCE_EXHAUSTED` | `UNREAD` | the caller has read nothing for a minute |
 	// | `UNAVAILABLE` | `NODE_UNREACHABLE`, `NO_QUORUM`, `OWNER_UNREACHABLE` | the connection's owner is unreachable, or became so |
 	Tail(*TailRequest, grpc.ServerStreamingServer[TailResponse]) error
-	// Lists the latest failures of all nodes: calls of integrations and authorizers that failed, and messages that
-	// were rejected. Each node keeps the latest in memory, grouped by stage, route and reason. They contain no
+	// Lists the latest failures of all nodes: calls of integrations and authorizers that failed, and messages, tokens
+	// and positions that were rejected. Each node keeps the latest in memory, grouped by stage, route and reason. They contain no
 	// payloads, unless a backend quotes one in its error. The log has each, under its request ID.
 	ListFailures(context.Context, *ListFailuresRequest) (*ListFailuresResponse, error)
 	// Lists the groups of a stage that have members or a history, ordered by name. Each page makes every node look at all

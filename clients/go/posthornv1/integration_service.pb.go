@@ -25,7 +25,7 @@ const (
 
 type HandleEventRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// `$connect`, `$disconnect`, `$default`, or a route key defined by the API.
+	// `$connect`, `$disconnect`, `$default`, `$mayJoin`, a notification such as `$joined`, or a route key defined by the API.
 	RouteKey string        `protobuf:"bytes,1,opt,name=route_key,json=routeKey,proto3" json:"route_key,omitempty"`
 	Context  *EventContext `protobuf:"bytes,2,opt,name=context,proto3" json:"context,omitempty"`
 	// Types that are valid to be assigned to Event:
@@ -160,9 +160,11 @@ type EventContext struct {
 	Authorizer *AuthorizerContext `protobuf:"bytes,11,opt,name=authorizer,proto3" json:"authorizer,omitempty"`
 	// The run of the node that sends the event, as `node/incarnation`. `sequence` numbers the events of the
 	// connection. With both, a backend can ignore late events from a run that was cut off.
-	Run           string            `protobuf:"bytes,12,opt,name=run,proto3" json:"run,omitempty"`
-	Sequence      uint64            `protobuf:"varint,13,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	UserId        string            `protobuf:"bytes,14,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	Run      string `protobuf:"bytes,12,opt,name=run,proto3" json:"run,omitempty"`
+	Sequence uint64 `protobuf:"varint,13,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// The user of the connection, as its credentials or the reply to `$connect` name it. Empty if it has none.
+	UserId string `protobuf:"bytes,14,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// Its tags. For `$connect`, and for `$disconnect` after a crash of its node, only those of its credentials.
 	Tags          map[string]string `protobuf:"bytes,15,rep,name=tags,proto3" json:"tags,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -470,8 +472,9 @@ type MessageEvent struct {
 	//
 	//	*MessageEvent_Text
 	//	*MessageEvent_Binary
-	Payload       isMessageEvent_Payload `protobuf_oneof:"payload"`
-	Event         string                 `protobuf:"bytes,4,opt,name=event,proto3" json:"event,omitempty"`
+	Payload isMessageEvent_Payload `protobuf_oneof:"payload"`
+	// The name that a client of a hub has given its event or request. Empty for other messages.
+	Event         string `protobuf:"bytes,4,opt,name=event,proto3" json:"event,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -618,11 +621,13 @@ func (x *DisconnectEvent) GetReason() string {
 type HandleEventResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// For `$connect`: 2xx accepts the client. Any other status rejects it and is sent to the client.
-	// 0 means 200. Ignored for other events.
+	// For `$mayJoin`: 2xx lets the client join, and 4xx refuses. For a request of a hub's client, 4xx rejects it.
+	// 0 means 200.
 	Status uint32 `protobuf:"varint,1,opt,name=status,proto3" json:"status,omitempty"`
 	// For `$connect`: `Sec-WebSocket-Protocol` selects one of the subprotocols that the client
 	// offered. `Posthorn-User-Id` sets the user of the connection, and `Posthorn-Groups` adds it to
 	// groups, with commas between their names. If the client is rejected, it gets all headers.
+	// For `$mayJoin`: `Posthorn-Presence` is `member`, `observer`, `observed` or `none`.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
 	// Sent to the client if the route has a route response. If `$connect` is rejected: the response
 	// body.
