@@ -9,6 +9,7 @@ mod aws_services;
 mod conformance;
 mod console;
 mod costs;
+mod go;
 mod hubs;
 mod long_use;
 mod openid;
