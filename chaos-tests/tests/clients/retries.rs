@@ -121,10 +121,12 @@ async fn start_javascript_client(node: SocketAddr) -> Example {
     command.args(["--input-type=module", "--eval", script, &format!("{EXAMPLES}/client.mjs")]);
     let mut client = Example::start(command, "ws://HOST/dev", node).await;
     within("two heartbeats on one connection", async {
-        while {
+        loop {
             client.await_line(r#"{"action":"ping"}"#).await;
-            client.line().await == "connected"
-        } {}
+            if client.line().await != "connected" {
+                break;
+            }
+        }
     })
     .await;
     client
