@@ -66,7 +66,8 @@ impl Admin {
         stop: impl Future<Output = ()>,
     ) {
         let Admin { router, metrics } = self;
-        let http = HttpListener::new("the admin listener", router, None, sockets_max, metrics);
+        let http =
+            HttpListener::new("the admin listener", router, None, sockets_max, None, metrics);
         http.serve(listener, stop).await;
     }
 }
@@ -105,11 +106,11 @@ impl Desk {
             return Ok(());
         }
         match self.callers.known().identify(headers, None).await {
-            Ok(caller) if caller.may_administer() => Ok(()),
+            Ok(caller) if caller.may_read_metrics() => Ok(()),
             Ok(_) => Err((
                 StatusCode::FORBIDDEN,
                 challenge,
-                "the caller needs the permission */*/admin\n",
+                "the caller needs the permission */*/metrics or */*/admin\n",
             )),
             Err(unauthenticated) => {
                 if let Some(reason) = unauthenticated.reason() {

@@ -28,6 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::api::call_span::{
     begin_grpc, begin_in_stream, end_grpc, end_in_stream, set_connection_id,
 };
+use crate::api::framing::LastRequest;
 use crate::api::guard::caller_of;
 use crate::api::listing;
 use crate::api::status::{ApiError, BadRequest};
@@ -120,6 +121,7 @@ impl ConnectionService for Connections {
             scope,
             payload_bytes_max: self.payload_bytes_max,
             post_timeout: self.post_timeout,
+            last: LastRequest::of(&request),
             answers,
         };
         tokio::spawn(posts.run(request.into_inner()));
@@ -193,6 +195,7 @@ struct Posts {
     scope: Scope,
     payload_bytes_max: usize,
     post_timeout: Duration,
+    last: LastRequest,
     answers: mpsc::Sender<Result<PostToConnectionsResponse, Status>>,
 }
 
@@ -215,7 +218,11 @@ impl Posts {
                 answer(Err(throttled.into()));
                 continue;
             }
-            match post_of(&self.caller, post, self.payload_bytes_max) {
+            match self
+                .last
+                .check_size()
+                .and_then(|()| post_of(&self.caller, post, self.payload_bytes_max))
+            {
                 Ok((id, post)) => {
                     let deadline = Instant::now() + self.post_timeout;
                     let answer = |outcome: Result<(), _>| answer(outcome.map_err(ApiError::from));

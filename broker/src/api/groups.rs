@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::call_span::{begin_grpc, end_grpc};
 use crate::api::connections::{close_frame_of, deadline_of};
+use crate::api::framing::LastRequest;
 use crate::api::guard::caller_of;
 use crate::api::publish::{PublishStream, reached_of};
 use crate::api::status::{ApiError, BadRequest};
@@ -113,6 +114,7 @@ impl GroupService for Groups {
             caller: caller_of(&request)?,
             payload_bytes_max: self.payload_bytes_max,
             timeout: self.timeout,
+            last: LastRequest::of(&request),
             answers,
         };
         tokio::spawn(stream.run(request.into_inner()));
@@ -253,7 +255,7 @@ impl GroupService for Groups {
     }
 }
 
-fn groups_of(groups: Vec<String>) -> Result<Vec<Arc<str>>, BadRequest> {
+pub(super) fn groups_of(groups: Vec<String>) -> Result<Vec<Arc<str>>, BadRequest> {
     if groups.is_empty() || groups.len() > GROUPS_MAX {
         return Err(BadRequest::Invalid("groups: must have 1 to 100 names"));
     }

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use tonic::Status;
 
 use crate::api::listener::log_refusal;
-use crate::api::slot::on_authenticated;
+use crate::api::slot::{on_authenticated, on_grpc_call};
 use crate::api::status::ApiError;
 use crate::auth::callers::{Caller, Callers, Certified};
 
@@ -26,6 +26,7 @@ pub(super) async fn authenticate(
     match callers.known().identify(request.headers(), certified.as_ref()).await {
         Ok(caller) => {
             on_authenticated(request.extensions());
+            on_grpc_call(request.extensions(), request.headers());
             request.extensions_mut().insert(caller);
             next.run(request).await
         }

@@ -14,7 +14,7 @@ use hyper::body::Frame;
 use tonic::Status;
 use tonic_health::server::HealthReporter;
 
-use crate::api::path_of;
+use crate::api::router_of;
 use crate::api::slot::Slot;
 
 /// A request contains only the name of a service.
@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) fn service() -> (HealthReporter, Router) {
     let (reporter, health) = tonic_health::server::health_reporter();
     let health = health.max_decoding_message_size(REQUEST_BYTES_MAX);
-    let router = Router::new().route_service(&path_of(&health), health);
+    let router = router_of(health, REQUEST_BYTES_MAX);
     (reporter, router.route_layer(from_fn(limited)))
 }
 

@@ -36,6 +36,7 @@ use tracing::{debug, info};
 
 use crate::api::slot::{SharedSlots, Slot};
 use crate::api::status::is_grpc;
+use crate::api::turns::{RESETS_MAX, Turns};
 use crate::auth::callers::Certified;
 use crate::descriptors::Backoff;
 use crate::telemetry::{ConnectionRefused, GaugeGuard, ListenerMetrics};
@@ -81,6 +82,8 @@ pub(super) struct HttpListener {
     builder: Builder<TokioExecutor>,
     router: Router,
     tls: Option<Arc<ServerTls>>,
+    /// The age at which gRPC's libraries are asked to replace a connection.
+    age_max: Option<Duration>,
     slots: SharedSlots,
     /// One permit per socket.
     sockets: Arc<Semaphore>,
@@ -116,6 +119,7 @@ impl HttpListener {
         router: Router,
         tls: Option<Arc<ServerTls>>,
         sockets_max: usize,
+        age_max: Option<Duration>,
         metrics: ListenerMetrics,
     ) -> Arc<HttpListener> {
         let refusals_max = (sockets_max / 8).clamp(1, REFUSALS_MAX);
@@ -126,6 +130,7 @@ impl HttpListener {
             builder: builder(),
             router,
             tls,
+            age_max,
             slots: Arc::new(Mutex::new(Slots::new(slots_max))),
             sockets: Arc::new(Semaphore::new(sockets_max)),
             refusals: Arc::new(Semaphore::new(refusals_max)),
@@ -213,19 +218,27 @@ impl HttpListener {
         let count = move |bytes: &[u8]| {
             counter.fetch_add(bytes.len(), Ordering::Relaxed);
         };
-        let io = TokioIo::new(InspectReader::new(stream, count));
+        let turns = Turns::default();
+        let io = TokioIo::new(turns.limit(InspectReader::new(stream, count)));
         let mut connection = std::pin::pin!(self.builder.serve_connection(io, service));
         let ended = tokio::select! {
-            ended = &mut connection => ended,
+            ended = turns.run(connection.as_mut()) => ended,
             () = preface_missing(&received) => Err("the first bytes did not arrive in time".into()),
             () = self.ending.cancelled() => {
                 connection.as_mut().graceful_shutdown();
-                connection.await
+                turns.run(connection.as_mut()).await
+            }
+            () = slot.aged(self.age_max) => {
+                connection.as_mut().graceful_shutdown();
+                let ended = turns.run(connection.as_mut()).await;
+                // A closed socket would answer the caller's next frame with a reset, which may overtake the last responses.
+                self.ending.run_until_cancelled(tokio::time::sleep(CLOSE_TIMEOUT)).await;
+                ended
             }
             () = slot.expired(UNAUTHENTICATED_MAX) => {
                 self.metrics.refused.at(ConnectionRefused::Unauthenticated).increment(1);
                 connection.as_mut().graceful_shutdown();
-                tokio::time::timeout(CLOSE_TIMEOUT, connection).await.unwrap_or(Ok(()))
+                tokio::time::timeout(CLOSE_TIMEOUT, turns.run(connection.as_mut())).await.unwrap_or(Ok(()))
             }
         };
         if let Err(error) = ended {
@@ -317,6 +330,7 @@ fn builder() -> Builder<TokioExecutor> {
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -7,6 +7,7 @@ mod call_span;
 mod connections;
 mod console;
 mod edge_calls;
+mod framing;
 mod groups;
 mod guard;
 mod health;
@@ -22,20 +23,26 @@ mod status;
 mod streams;
 mod tail;
 mod target;
+mod turns;
 mod watch;
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
+use axum::extract::Request;
 use axum::middleware::from_fn_with_state;
+use axum::response::IntoResponse;
 use axum::routing::any;
 use posthorn_proto::FILE_DESCRIPTOR_SET;
 use posthorn_proto::v1::admin_service_server::AdminServiceServer;
 use posthorn_proto::v1::connection_service_server::ConnectionServiceServer;
 use posthorn_proto::v1::group_service_server::GroupServiceServer;
 use tokio::net::TcpListener;
+use tonic::codegen::Service;
 use tonic::server::NamedService;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -60,9 +67,9 @@ use crate::tls::ServerTls;
 
 /// Maximum size of requests by operators and for reflection, which contain only names and numbers.
 const OTHER_REQUEST_BYTES_MAX: usize = 16 * 1024;
-/// Allowance for IDs, keys and framing, in addition to the payload.
 /// Allowance for the IDs of connections that a message must not reach.
 const EXCEPTIONS_BYTES_MAX: usize = 32 * 1024;
+/// Allowance for IDs, keys and framing, in addition to the payload.
 const REQUEST_BYTES_BESIDE_PAYLOAD: usize = 4 * 1024;
 const SERVICES: [&str; 3] =
     ["posthorn.v1.ConnectionService", "posthorn.v1.GroupService", "posthorn.v1.AdminService"];
@@ -81,6 +88,7 @@ pub(crate) struct Api {
     /// The gRPC services alone.
     services: Router,
     tls: Option<Arc<ServerTls>>,
+    age_max: Option<Duration>,
     gateway: Arc<Gateway>,
     reporter: HealthReporter,
 }
@@ -107,7 +115,8 @@ impl Api {
             .merge(hubs)
             .fallback(any(management::handle).with_state(Arc::new(management)))
             .layer(from_fn_with_state(hosts, hosts::check));
-        Api { router, services, tls, gateway, reporter }
+        let age_max = settings.grpc_connection_age_max_s.0.map(|seconds| seconds.0);
+        Api { router, services, tls, age_max, gateway, reporter }
     }
 
     /// The console for the admin listener, if it is enabled. `edge` is the address that clients connect to.
@@ -132,9 +141,9 @@ impl Api {
         sockets_max: usize,
         stop: impl Future<Output = ()>,
     ) {
-        let Api { router, services: _, tls, gateway, reporter } = self;
+        let Api { router, services: _, tls, age_max, gateway, reporter } = self;
         let metrics = gateway.metrics().api.clone();
-        let callers = HttpListener::new("the API", router, tls, sockets_max, metrics);
+        let callers = HttpListener::new("the API", router, tls, sockets_max, age_max, metrics);
         tokio::select! {
             () = callers.serve(listener, stop) => (),
             () = report_health(reporter, gateway) => (),
@@ -145,8 +154,9 @@ impl Api {
 /// The services that require authentication.
 fn services(settings: &ApiSettings, gateway: Arc<Gateway>, operator: Arc<Operator>) -> Router {
     let request_bytes_max = settings.payload_bytes_max as usize + REQUEST_BYTES_BESIDE_PAYLOAD;
+    let publish_bytes_max = request_bytes_max + EXCEPTIONS_BYTES_MAX;
     let groups = GroupServiceServer::new(Groups::new(gateway.clone(), settings))
-        .max_decoding_message_size(request_bytes_max + EXCEPTIONS_BYTES_MAX);
+        .max_decoding_message_size(publish_bytes_max);
     let connections = Connections::new(gateway.clone(), settings);
     let connections =
         ConnectionServiceServer::new(connections).max_decoding_message_size(request_bytes_max);
@@ -165,15 +175,21 @@ fn services(settings: &ApiSettings, gateway: Arc<Gateway>, operator: Arc<Operato
         // The descriptors are compiled in, so this cannot fail at run time.
         Err(error) => unreachable!("{error}"),
     };
-    Router::new()
-        .route_service(&path_of(&connections), connections)
-        .route_service(&path_of(&groups), groups)
-        .route_service(&path_of(&administration), administration)
-        .route_service(&path_of(&reflection), reflection)
+    router_of(connections, request_bytes_max)
+        .merge(router_of(groups, publish_bytes_max))
+        .merge(router_of(administration, OTHER_REQUEST_BYTES_MAX))
+        .merge(router_of(reflection, OTHER_REQUEST_BYTES_MAX))
 }
 
-fn path_of<S: NamedService>(_service: &S) -> String {
-    format!("/{}/{{*method}}", S::NAME)
+/// The routes of a gRPC service whose requests have at most `bytes_max` bytes.
+fn router_of<S>(service: S, bytes_max: usize) -> Router
+where
+    S: NamedService + Service<Request, Error = Infallible> + Clone + Send + Sync + 'static,
+    S::Response: IntoResponse,
+    S::Future: Send + 'static,
+{
+    let router = Router::new().route_service(&format!("/{}/{{*method}}", S::NAME), service);
+    router.route_layer(from_fn_with_state(bytes_max, framing::read))
 }
 
 /// Reports the node's readiness to the health service. Never returns.

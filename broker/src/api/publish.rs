@@ -21,6 +21,7 @@ use tonic::{Status, Streaming};
 
 use crate::api::call_span::{begin_in_stream, end_in_stream};
 use crate::api::connections::{IDEMPOTENCY_KEY_BYTES_MAX, progress_of};
+use crate::api::framing::LastRequest;
 use crate::api::status::{ApiError, BadRequest};
 use crate::api::streams::next_request;
 use crate::api::target::Target;
@@ -45,6 +46,7 @@ pub(super) struct PublishStream {
     pub(super) caller: Caller,
     pub(super) payload_bytes_max: usize,
     pub(super) timeout: Duration,
+    pub(super) last: LastRequest,
     pub(super) answers: mpsc::Sender<Result<PublishManyResponse, Status>>,
 }
 
@@ -111,6 +113,7 @@ impl PublishStream {
         trace: Option<TraceContext>,
     ) -> Result<(Target, Command), ApiError> {
         self.caller.take().and_then(|()| self.gateway.charge_call())?;
+        self.last.check_size()?;
         accept(&self.gateway, (&self.caller, self.payload_bytes_max), publish, trace)
     }
 }

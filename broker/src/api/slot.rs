@@ -1,14 +1,16 @@
-//! Limits for a connection until a caller has authenticated over it.
+//! Limits for a connection until a caller has authenticated over it, and for its age.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use axum::http::Extensions;
+use axum::http::{Extensions, HeaderMap, header};
 use parking_lot::Mutex;
 use posthorn_core::limits::slots::{SlotId, Slots};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
+
+use crate::ids;
 
 /// Maximum number of health checks in progress on one connection, including `Watch` streams.
 const HEALTH_CALLS_MAX: usize = 8;
@@ -20,13 +22,16 @@ pub(super) struct Slot {
     slots: SharedSlots,
     id: SlotId,
     is_authenticated: AtomicBool,
+    /// Notified if the caller can move to a new connection without a failed call.
+    replaceable: Notify,
     pub(super) health_calls: Arc<Semaphore>,
 }
 
 impl Slot {
     pub(super) fn new(slots: SharedSlots, id: SlotId) -> Arc<Slot> {
         let health_calls = Arc::new(Semaphore::new(HEALTH_CALLS_MAX));
-        Arc::new(Slot { slots, id, is_authenticated: AtomicBool::new(false), health_calls })
+        let (is_authenticated, replaceable) = (AtomicBool::new(false), Notify::new());
+        Arc::new(Slot { slots, id, is_authenticated, replaceable, health_calls })
     }
 
     fn on_authenticated(&self) {
@@ -41,6 +46,15 @@ impl Slot {
         if self.is_authenticated.load(Ordering::Relaxed) {
             std::future::pending::<()>().await;
         }
+    }
+
+    /// Returns when the caller should replace the connection. That is up to a fifth before `age_max`, so that callers that
+    /// connected together do not return together.
+    pub(super) async fn aged(&self, age_max: Option<Duration>) {
+        let Some(age_max) = age_max else { return std::future::pending().await };
+        let share = f64::from(u16::from_le_bytes(ids::random())) / f64::from(u16::MAX);
+        tokio::time::sleep(age_max.mul_f64(1.0 - share / 5.0)).await;
+        self.replaceable.notified().await;
     }
 }
 
@@ -73,6 +87,17 @@ pub(super) fn on_authenticated(extensions: &Extensions) {
     }
     if let Some(Deposit(held)) = extensions.get::<Arc<Deposit>>().map(|deposit| &**deposit) {
         drop(held.lock().take());
+    }
+}
+
+/// Records an authenticated gRPC call. The libraries of the gRPC project, whose user agents have `grpc-`, send a call that
+/// meets a GOAWAY again (gRFC A6). Others, such as tonic, report it as failed, so they keep their connection.
+pub(super) fn on_grpc_call(extensions: &Extensions, headers: &HeaderMap) {
+    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
+    if let Some(slot) = extensions.get::<Arc<Slot>>()
+        && agent.is_some_and(|agent| agent.split(' ').any(|word| word.starts_with("grpc-")))
+    {
+        slot.replaceable.notify_one();
     }
 }
 

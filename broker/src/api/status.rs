@@ -11,16 +11,21 @@ use posthorn_core::message::filter::FilterError;
 use posthorn_core::message::history::{Gap, HistoryError};
 use posthorn_core::message::outcome::{DeliverError, Unavailable};
 use posthorn_core::message::tags::TagError;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::auth::callers::{Denied, Unauthenticated};
 use crate::auth::hubs::GrantError;
+use crate::ids;
 use crate::operator::{OperatorError, TailError};
 
 const DOMAIN: &str = "posthorn";
 /// Suggested delay before a retry if an outbound queue is full, or nodes are overloaded.
 const TOO_SLOW_RETRY: Duration = Duration::from_secs(1);
+/// Upper bound of the random time that is added to the delay for retry policies. They wait exactly as long as they are
+/// told, so calls that were rejected together would return together, and use up their attempts.
+const PUSHBACK_SPREAD_MS: u16 = 1000;
 
 /// Whether a request is a gRPC call, and so needs a gRPC status.
 pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
@@ -35,6 +40,10 @@ pub(super) enum BadRequest {
     ConnectionId,
     #[error("payload: has {bytes} bytes, but the maximum is {bytes_max}")]
     PayloadTooLarge { bytes: usize, bytes_max: usize },
+    #[error("request: has more than {bytes_max} bytes, the maximum for this call")]
+    TooLarge { bytes_max: usize },
+    #[error("request: is not valid gzip: {0}")]
+    Gzip(String),
     #[error("page_token: {0}")]
     PageToken(TokenError),
     #[error("audience.filter: {0}")]
@@ -154,11 +163,12 @@ impl From<BadRequest> for ApiError {
     fn from(bad: BadRequest) -> ApiError {
         let reason = match bad {
             BadRequest::ConnectionId => "INVALID_CONNECTION_ID",
-            BadRequest::PayloadTooLarge { .. } => "PAYLOAD_TOO_LARGE",
+            BadRequest::PayloadTooLarge { .. } | BadRequest::TooLarge { .. } => "PAYLOAD_TOO_LARGE",
             BadRequest::PageToken(_) => "INVALID_PAGE_TOKEN",
             BadRequest::Filter(_)
             | BadRequest::Tag(_)
             | BadRequest::Json(_)
+            | BadRequest::Gzip(_)
             | BadRequest::Invalid(_) => "INVALID_REQUEST",
         };
         let code = Code::InvalidArgument;
@@ -198,10 +208,15 @@ impl From<TailError> for ApiError {
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Status {
         let mut details = ErrorDetails::with_error_info(error.reason, DOMAIN, HashMap::new());
+        let mut metadata = MetadataMap::new();
         if let Some(retry_after) = error.retry_after {
             details.set_retry_info(Some(retry_after));
+            // Retry policies read only this header (gRFC A6).
+            let spread_ms = u16::from_le_bytes(ids::random()) % PUSHBACK_SPREAD_MS;
+            let delay_ms = retry_after.as_micros().div_ceil(1000) as u64 + u64::from(spread_ms);
+            metadata.insert("grpc-retry-pushback-ms", delay_ms.into());
         }
-        Status::with_error_details(error.code, error.message, details)
+        Status::with_error_details_and_metadata(error.code, error.message, details, metadata)
     }
 }
 

@@ -326,6 +326,11 @@ impl Caller {
         principal.map_or(!self.may_be_remote, |principal| principal.may_administer())
     }
 
+    pub(crate) fn may_read_metrics(&self) -> bool {
+        let principal = self.principal.as_ref();
+        principal.map_or(!self.may_be_remote, |principal| principal.may_read_metrics())
+    }
+
     pub(crate) fn name(&self) -> &str {
         self.principal.as_ref().map_or("anyone", |principal| &principal.name)
     }

@@ -23,6 +23,7 @@ const DEFAULT_NAME: &str = "chat";
 const APIS: &str = "apis.yaml";
 const BACKEND_TOKEN: &str = "secrets/backend.token";
 const OPERATOR_TOKEN: &str = "secrets/operator.token";
+const METRICS_TOKEN: &str = "secrets/metrics.token";
 const HUB_KEY: &str = "secrets/hub.key";
 /// As long as the authority. Nobody has to renew them.
 const CERTIFICATE_DAYS: u16 = 3650;
@@ -43,7 +44,7 @@ pub(super) struct InitArguments {
     /// The name or IP address at which the others reach a machine. Repeat it for each.
     #[arg(long = "host", value_name = "HOST", value_parser = host)]
     hosts: Vec<String>,
-    /// Print JSON: `configs`, and the files `backend_token`, `operator_token` and `hub_key`.
+    /// Print JSON: `configs`, and the files `backend_token`, `operator_token`, `metrics_token` and `hub_key`.
     #[arg(long)]
     json: bool,
 }
@@ -108,8 +109,8 @@ fn write(
     }
     let name = &name.clone().or(single).map_or_else(|| cluster_name(DEFAULT_NAME), Ok)?;
     let secret = |file: &str| keep(&folder.join(file), 0o600, random);
-    let (backend, operator, hub_key) =
-        (secret(BACKEND_TOKEN)?, secret(OPERATOR_TOKEN)?, secret(HUB_KEY)?);
+    let tokens = [secret(BACKEND_TOKEN)?, secret(OPERATOR_TOKEN)?, secret(METRICS_TOKEN)?];
+    let hub_key = secret(HUB_KEY)?;
     let apis = keep(&folder.join(APIS), 0o644, || Ok(apis(name)))?;
     let apis_mode = mode_of(&folder.join(APIS));
     let mut authority = Authority::kept_in(&folder.join(AUTHORITY), name)?;
@@ -119,18 +120,19 @@ fn write(
         keep(&own.join(HUB_KEY), 0o600, || Ok(hub_key.clone()))?;
         keep(&own.join(APIS), apis_mode, || Ok(apis.clone()))?;
         authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
-        keep(&own.join(CONFIG), 0o644, || Ok(config(name, (node, &hosts), [&backend, &operator])))?;
+        keep(&own.join(CONFIG), 0o644, || Ok(config(name, (node, &hosts), &tokens)))?;
         faults = faults.or(copy_named_files(folder, &own)?);
     }
     if let Some(faults) = faults {
         print::warning(&format!("correct this before you start the nodes:\n{faults}"));
     }
     if *json {
-        let [backend, operator, hub_key] = [BACKEND_TOKEN, OPERATOR_TOKEN, HUB_KEY]
-            .map(|file| folder.join(file).display().to_string());
+        let [backend, operator, metrics, hub_key] =
+            [BACKEND_TOKEN, OPERATOR_TOKEN, METRICS_TOKEN, HUB_KEY]
+                .map(|file| folder.join(file).display().to_string());
         let configs: Vec<_> =
             (0..count).map(|node| folder_of(node).join(CONFIG).display().to_string()).collect();
-        let files = json!({ "configs": configs, "backend_token": backend, "operator_token": operator, "hub_key": hub_key });
+        let files = json!({ "configs": configs, "backend_token": backend, "operator_token": operator, "metrics_token": metrics, "hub_key": hub_key });
         return Ok(format!("{files}\n"));
     }
     Ok(summary(folder, count))
@@ -188,10 +190,12 @@ fn summary(folder: &Path, count: usize) -> String {
         ),
     };
     format!(
-        "{}   the token of your backend\n{}  the token for the command line, the console and Prometheus\n\
+        "{}   the token of your backend\n{}  the token for the command line and the console\n\
+         {}   the token for Prometheus\n\
          {}         signs the tokens of clients: see `posthorn token`\n{next}\n",
         at(BACKEND_TOKEN),
         at(OPERATOR_TOKEN),
+        at(METRICS_TOKEN),
         at(HUB_KEY),
     )
 }
@@ -218,7 +222,7 @@ apis:
     )
 }
 
-fn config(name: &ClusterName, (node, hosts): (usize, &[String]), tokens: [&str; 2]) -> String {
+fn config(name: &ClusterName, (node, hosts): (usize, &[String]), tokens: &[String; 3]) -> String {
     let mut voters = String::new();
     let count = [5, 3].into_iter().find(|count| hosts.len() >= *count).unwrap_or(1);
     for (id, host) in hosts.iter().enumerate().take(count) {
@@ -229,7 +233,8 @@ fn config(name: &ClusterName, (node, hosts): (usize, &[String]), tokens: [&str; 
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
     let fabric = if ip.is_some() { host } else { "0.0.0.0" };
     let local = if ip.is_some_and(|ip| ip.is_loopback()) { host } else { "127.0.0.1" };
-    let [backend, operator] = tokens.map(|token| Sha256::of(token.trim().as_bytes()));
+    let [backend, operator, metrics] =
+        tokens.each_ref().map(|token| Sha256::of(token.trim().as_bytes()));
     format!(
         "node: {{ id: {node}, data_dir: data }}
 cluster:
@@ -255,6 +260,9 @@ principals:
   operator:
     permissions: [\"*/*/admin\", \"*/*/*\"]
     token_sha256: [{operator}]
+  prometheus:
+    permissions: [\"*/*/metrics\"]
+    token_sha256: [{metrics}]
 
 api_files: [{APIS}]
 "

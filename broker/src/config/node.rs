@@ -129,7 +129,8 @@ pub struct EdgeSettings {
     pub proxy_protocol: bool,
     /// Maximum size of a client's message. A larger one closes the connection with 1009.
     pub message_bytes_max: Limit<u64>,
-    /// Maximum size of a client's frame. A larger one closes the connection with 1009.
+    /// Maximum size of a client's frame. A larger one closes the connection with 1009. API Gateway's limit is 32768, which keeps
+    /// browsers from sending larger messages: they choose the size of frames themselves.
     pub frame_bytes_max: Limit<u64>,
     /// Maximum number of frames in a client's message. More close the connection with 1008.
     pub fragments_max: Limit<u64>,
@@ -251,6 +252,9 @@ pub struct ApiSettings {
     pub post_timeout_ms: Millis,
     /// Maximum number of unanswered posts in one stream. At the limit, the node stops reading the stream.
     pub stream_posts_in_flight_max: u32,
+    /// At this age, or randomly up to a fifth earlier, a gRPC library is asked to [replace its connection](backends.md#grpc),
+    /// so that it finds new nodes. Calls and streams in progress continue on the old one.
+    pub grpc_connection_age_max_s: Limit<Seconds>,
     /// Memory for the [idempotency keys](guarantees.md#idempotency-keys) at this node. Near the limit, the APIs and
     /// connections with the most keys lose their oldest before two minutes have passed.
     pub idempotency_keys_bytes_max: u64,
@@ -270,10 +274,10 @@ pub enum NonUtf8Payload {
 #[serde(deny_unknown_fields, default)]
 pub struct AdminSettings {
     /// IP address and port for `/metrics`, `/livez` and `/readyz`. If it is not a loopback address, a
-    /// principal with the permission `*/*/admin` or `allow_anonymous` is required.
+    /// principal with the permission `*/*/metrics` or `*/*/admin`, or `allow_anonymous`, is required.
     pub listen: SocketAddr,
     /// Allow other machines to read the metrics without a credential. Otherwise, callers need the bearer
-    /// token of a principal with the permission `*/*/admin`, unless `listen` is a loopback address.
+    /// token of a principal with the permission `*/*/metrics` or `*/*/admin`, unless `listen` is a loopback address.
     pub allow_anonymous: bool,
     /// Serve the [console](console.md), a web page for operators, at `/console`. It shows and does what its user's bearer
     /// token permits, or everything if the API allows anonymous callers.
@@ -370,7 +374,7 @@ impl Default for EdgeSettings {
             trusted_proxies: Proxies::default(),
             proxy_protocol: false,
             message_bytes_max: Limit(Some(128 * 1024)),
-            frame_bytes_max: Limit(Some(32 * 1024)),
+            frame_bytes_max: Limit(None),
             fragments_max: Limit(Some(4096)),
             compression: CompressionSetting::None,
             message_timeout_ms: Limit(Some(Millis::new(30_000))),
@@ -405,6 +409,7 @@ impl Default for ApiSettings {
             payload_bytes_max: 128 * 1024,
             post_timeout_ms: Millis::new(10_000),
             stream_posts_in_flight_max: 4096,
+            grpc_connection_age_max_s: Limit(Some(Seconds::new(300))),
             idempotency_keys_bytes_max: 256 * 1024 * 1024,
         }
     }

@@ -61,9 +61,9 @@ pub struct JwtRule {
 #[serde(deny_unknown_fields)]
 pub(super) struct RawPrincipal {
     /// Permissions of the form `{api}/{stage}/{verb}`, with the wildcards `*` and `?`. The verbs are post,
-    /// get, delete, list, group, connect, admin, and `*` for all except `admin`. `group` allows changing
+    /// get, delete, list, group, connect, metrics, admin, and `*` for all except the last two. `group` allows changing
     /// the members of groups. `connect` allows clients with tokens of the principal's `hub_keys`, and signed
-    /// handshakes if `$connect` has the authorization type `AWS_IAM`. `admin` ignores API and stage.
+    /// handshakes if `$connect` has the authorization type `AWS_IAM`. `metrics` and `admin` ignore API and stage.
     permissions: Vec<String>,
     /// SHA-256 hashes of bearer tokens, in hexadecimal. To create a token and its hash: `openssl rand -hex
     /// 32 | tee token | tr -d '\n' | sha256sum`.

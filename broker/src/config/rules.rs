@@ -149,10 +149,10 @@ impl Config {
             whole.error(Fault::new("edge.connections_api", rule));
         }
         let is_exposed = !admin.listen.ip().is_loopback() && !admin.allow_anonymous;
-        if is_exposed && !principals.known.iter().any(|one| one.may_administer()) {
+        if is_exposed && !principals.known.iter().any(|one| one.may_read_metrics()) {
             let rule = format!(
                 "`{}` can be reached from other machines, and no principal has the permission \
-                 */*/admin: add one, or set admin.allow_anonymous: true",
+                 */*/admin or */*/metrics: add one, or set admin.allow_anonymous: true",
                 admin.listen
             );
             whole.error(Fault::new("admin.listen", rule));

@@ -92,7 +92,7 @@ async fn health_checks_are_limited_in_size_number_and_time() {
     let mut health = HealthClient::new(channel);
     health.check(HealthCheckRequest::default()).await.unwrap();
     let large = HealthCheckRequest { service: "x".repeat(2000) };
-    assert_eq!(health.check(large).await.unwrap_err().code(), Code::OutOfRange);
+    assert_eq!(health.check(large).await.unwrap_err().code(), Code::InvalidArgument);
 
     let mut watches = Vec::new();
     let refused = loop {

@@ -15,7 +15,8 @@ async fn strict(backend: &Backend) -> Cluster {
     let apis = echo_api_with("$disconnect", &backend.url())
         + "      textual: { binary_messages: refuse }\n";
     let settings = "edge: { listen: \"{ip}:0\", fragments_max: 100, message_timeout_ms: 2000, \
-        control_frames_per_s_max: 50, close_timeout_ms: 500, outbox_bytes_max: 65536 }"
+        control_frames_per_s_max: 50, close_timeout_ms: 500, outbox_bytes_max: 65536, \
+        frame_bytes_max: 32768 }"
         .to_owned();
     Cluster::start(Options { nodes: 1, apis, settings }).await
 }

@@ -61,7 +61,7 @@ async fn invalid_calls_get_an_error_and_invalid_deadlines_are_ignored() {
 
     let mut not_utf8 = post("xy");
     not_utf8.splice(id.len() + 4.., [0xff, 0xfe]);
-    let gzip = ("grpc-encoding", "gzip");
+    let [gzip, zstd] = ["gzip", "zstd"].map(|name| ("grpc-encoding", name));
     let announced = |bytes: u32| [&[0][..], &bytes.to_be_bytes(), b"short"].concat();
     for (what, headers, body, expected) in [
         ("an invalid message", &[][..], prefixed(0, &[0xff; 20]), Code::Internal),
@@ -73,7 +73,8 @@ async fn invalid_calls_get_an_error_and_invalid_deadlines_are_ignored() {
         ("a body shorter than announced", &[], announced(100), Code::Internal),
         ("4 GiB announced", &[], announced(u32::MAX), Code::OutOfRange),
         ("compressed without grpc-encoding", &[], prefixed(1, &post("x")), Code::Internal),
-        ("an unsupported compression", &[gzip], prefixed(1, &post("x")), Code::Unimplemented),
+        ("an unsupported compression", &[zstd], prefixed(1, &post("x")), Code::Unimplemented),
+        ("invalid gzip", &[gzip], prefixed(1, &post("x")), Code::InvalidArgument),
         ("an invalid compression flag", &[], prefixed(2, &post("x")), Code::Internal),
     ] {
         assert_eq!(api.post(headers, &body).await, (200, Some(expected)), "{what}");
@@ -166,6 +167,21 @@ async fn a_flooding_connection_is_closed_or_slowed_and_others_are_served() {
         assert!(grown < GROWTH_KIB_MAX, "{what}: {grown} KiB");
     }
     assert_served(&cluster, &mut client, &id, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn thousands_of_expired_calls_do_not_end_their_connection() {
+    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let (block, body) = (block_of(&[]), prefixed(0, &encoded("AAAAAAAAAAAAAAAAAAAAAA", "x")));
+    // Some libraries end a request with its message, and others with another frame.
+    let expired = |index: u32| {
+        let stream = 2 * index + 1;
+        let request = frame(DATA, if index < 2500 { END_STREAM } else { 0 }, stream, &body);
+        let cancel = frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]);
+        [frame(HEADERS, END_HEADERS, stream, &block), request, cancel].concat()
+    };
+    let calls = (0..5000).flat_map(expired).collect();
+    assert_eq!(flood_with(cluster.node(0).at("api"), calls).await, Ok(()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -78,6 +78,30 @@ async fn a_node_is_closed_to_strangers_and_grows_to_three_with_the_same_secrets(
 }
 
 #[tokio::test]
+async fn the_token_for_prometheus_reads_metrics_and_nothing_else() {
+    let folder = tempfile::tempdir().unwrap();
+    let (folder, host) = (folder.path(), own_ip());
+    posthorn(folder, &["init", "--host", &host.to_string()]).await.unwrap();
+    let read = |file: &str| std::fs::read_to_string(folder.join(file)).unwrap();
+    // On loopback, the metrics need no token.
+    let config = read("posthorn.yaml").replace(&format!("{host}:9090"), "0.0.0.0:0");
+    std::fs::write(folder.join("posthorn.yaml"), config).unwrap();
+    let node = Process::start(&folder.join("posthorn.yaml")).await;
+    let admin = Management::new((host, node.at("admin").port()).into());
+    let token = |name: &str| read(&format!("secrets/{name}.token"));
+    assert_eq!(admin.get("/metrics").await.status, 401);
+    for (name, status) in [("metrics", 200), ("operator", 200), ("backend", 403)] {
+        let reply = admin.clone().with_token(&token(name)).get("/metrics").await;
+        assert_eq!(reply.status, status, "{name}");
+    }
+    let api = Management::new(node.at("api")).with_token(&token("metrics"));
+    assert_eq!(api.post("/hub/@groups/room-1", b"x").await.status, 403);
+    let drain = format!("node drain 0 --api {} --token-file secrets/metrics.token", node.at("api"));
+    let error = posthorn(folder, &drain.split(' ').collect::<Vec<_>>()).await.unwrap_err();
+    assert!(error.contains("PERMISSION_DENIED"), "{error}");
+}
+
+#[tokio::test]
 async fn existing_keys_and_certificates_are_never_replaced() {
     for name in ["ca.pem", "node-0.pem", "node-0.key", "authority/ca.pem"] {
         let folder = tempfile::tempdir().unwrap();

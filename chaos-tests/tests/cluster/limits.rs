@@ -190,8 +190,17 @@ async fn requests_above_the_size_limits_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_above_the_size_limits_are_rejected() {
+async fn a_frame_may_be_as_large_as_a_message_by_default() {
     let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let mut client = cluster.client(0).await;
+    client.send(&"x".repeat(128 * 1024)).await;
+    assert_eq!(client.text().await.len(), 128 * 1024);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_above_the_size_limits_are_rejected() {
+    let settings = "edge: { listen: \"{ip}:0\", frame_bytes_max: 32768 }".to_owned();
+    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
     let edge = cluster.node(0).at("edge");
     let fragment = |first: u8, bytes: usize| frame(first, &vec![b'x'; bytes]);
     let begun = [fragment(0x01, 32 * 1024), fragment(0, 32 * 1024).repeat(2)].concat();

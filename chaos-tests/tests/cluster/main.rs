@@ -19,6 +19,7 @@ mod first_light;
 mod frames;
 mod gateway;
 mod groups;
+mod grpc_calls;
 mod handshakes;
 mod http2;
 mod hub_promises;

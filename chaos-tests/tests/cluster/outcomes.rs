@@ -35,6 +35,27 @@ async fn repeat(api: &Management, id: &str, invocation: &str, body: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_header_idempotency_key_wins_over_the_invocation_id() {
+    let cluster = Cluster::start(Options::default()).await;
+    let mut client = cluster.client(0).await;
+    let path = format!("/dev/@connections/{}", client.id().await);
+    let long = "k".repeat(129);
+    for (node, key, invocation, body, status) in [
+        (0, "a", "", "once", 200),
+        (1, "a", "1", "once", 200),
+        (1, "a", "2", "other", 409),
+        (0, &*long, "", "other", 400),
+        (0, "b", "1", "end", 200),
+    ] {
+        let headers = [("idempotency-key", key), ("amz-sdk-invocation-id", invocation)];
+        let api = Management::new(cluster.node(node).at("api"));
+        let reply = api.call("POST", &path, &headers, body.as_bytes()).await;
+        assert_eq!(reply.status, status, "{reply:?}");
+    }
+    assert_eq!([client.text().await, client.text().await], ["once", "end"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_full_outbound_queue_rejects_posts_with_a_retry_delay() {
     let settings = "edge: { listen: \"{ip}:0\", outbox_bytes_max: 262144 }".to_owned();
     let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;

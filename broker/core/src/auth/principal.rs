@@ -39,6 +39,8 @@ pub enum Verb {
     Connect,
     /// Operations on the node or the cluster, rather than on connections.
     Admin,
+    /// Reads the metrics of nodes.
+    Metrics,
 }
 
 impl fmt::Display for Verb {
@@ -52,6 +54,7 @@ impl fmt::Display for Verb {
             Verb::Group => "group",
             Verb::Connect => "connect",
             Verb::Admin => "admin",
+            Verb::Metrics => "metrics",
         })
     }
 }
@@ -59,8 +62,8 @@ impl fmt::Display for Verb {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verbs {
     One(Verb),
-    /// `*`. It does not include `admin`, which must be granted explicitly.
-    AllButAdmin,
+    /// `*`. It does not include `admin` and `metrics`, which concern all APIs, and must be granted explicitly.
+    AllOfStage,
 }
 
 /// An access key, whose secret is shared with the principal for signing requests.
@@ -91,7 +94,7 @@ pub struct Principals {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not a permission; use {{api}}/{{stage}}/{{verb}}, where `*` and `?` are wildcards and \
-     the verb is post, get, delete, list, group, connect, admin or `*` (all except admin)"
+     the verb is post, get, delete, list, group, connect, metrics, admin or `*` (all except metrics and admin)"
 )]
 pub struct NotAPermission(pub Box<str>);
 
@@ -129,13 +132,17 @@ impl Principal {
     pub fn may_administer(&self) -> bool {
         self.permissions.iter().any(|permission| permission.verbs == Verbs::One(Verb::Admin))
     }
+
+    pub fn may_read_metrics(&self) -> bool {
+        self.may_somewhere(Verb::Metrics) || self.may_administer()
+    }
 }
 
 impl Permission {
     fn is_for(&self, verb: Verb) -> bool {
         match self.verbs {
             Verbs::One(own) => own == verb,
-            Verbs::AllButAdmin => verb != Verb::Admin,
+            Verbs::AllOfStage => !matches!(verb, Verb::Admin | Verb::Metrics),
         }
     }
 
@@ -244,7 +251,8 @@ impl FromStr for Permission {
             "group" => Verbs::One(Verb::Group),
             "connect" => Verbs::One(Verb::Connect),
             "admin" => Verbs::One(Verb::Admin),
-            "*" => Verbs::AllButAdmin,
+            "metrics" => Verbs::One(Verb::Metrics),
+            "*" => Verbs::AllOfStage,
             _ => return Err(error()),
         };
         if api.is_empty() || stage.is_empty() {

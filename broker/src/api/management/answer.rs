@@ -35,6 +35,8 @@ pub(super) enum Refusal {
     /// The path leads to no stage, or is not one of this API.
     NoSuchPlace,
     Method,
+    /// The same at the path of a member of a group.
+    MemberMethod,
     Unauthenticated(VerifyError),
     /// The response does not contain the reason.
     UnknownToken(TokenFault),
@@ -48,7 +50,8 @@ pub(super) enum Refusal {
     Slow,
     /// The connection ended within the body.
     Broken,
-    InvocationId,
+    /// The header with this name is not a valid idempotency key.
+    Key(&'static str),
     Busy,
     Throttled(Throttled),
     Undelivered(DeliverError),
@@ -94,12 +97,13 @@ impl Refusal {
             Refusal::NoKeys => Some(NO_KEYS.to_owned()),
             Refusal::NoSuchPlace
             | Refusal::Method
+            | Refusal::MemberMethod
             | Refusal::Denied(_)
             | Refusal::ConnectionId(_)
             | Refusal::TooLarge
             | Refusal::Slow
             | Refusal::Broken
-            | Refusal::InvocationId
+            | Refusal::Key(_)
             | Refusal::Busy
             | Refusal::Throttled(_)
             | Refusal::Topic(_)
@@ -108,6 +112,8 @@ impl Refusal {
     }
 
     pub(super) fn into_response(self, request: RequestId) -> Response {
+        let is_member = matches!(self, Refusal::MemberMethod);
+        let allowed = if is_member { "DELETE, PUT" } else { "DELETE, GET, POST" };
         let Parts { status, exception, body, retry_after } = self.into_parts();
         let mut response = response(status, body, request);
         let headers = response.headers_mut();
@@ -116,7 +122,7 @@ impl Refusal {
             headers.insert(header::RETRY_AFTER, seconds.into());
         }
         if status == StatusCode::METHOD_NOT_ALLOWED {
-            headers.insert(header::ALLOW, HeaderValue::from_static("DELETE, GET, POST"));
+            headers.insert(header::ALLOW, HeaderValue::from_static(allowed));
         }
         response
     }
@@ -128,7 +134,7 @@ impl Refusal {
         };
         match self {
             Refusal::NoSuchPlace => parts(StatusCode::FORBIDDEN, "ForbiddenException", "Forbidden"),
-            Refusal::Method => parts(
+            Refusal::Method | Refusal::MemberMethod => parts(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "MethodNotAllowedException",
                 "Method Not Allowed",
@@ -159,9 +165,9 @@ impl Refusal {
             Refusal::Broken => {
                 parts(StatusCode::BAD_REQUEST, "BadRequestException", "The body is incomplete")
             }
-            Refusal::InvocationId => {
-                let message = "amz-sdk-invocation-id must have at most 128 characters";
-                parts(StatusCode::BAD_REQUEST, "BadRequestException", message)
+            Refusal::Key(header) => {
+                let message = format!("{header} must have at most 128 characters");
+                parts(StatusCode::BAD_REQUEST, "BadRequestException", &message)
             }
             Refusal::NoKeys => unavailable(NO_KEYS),
             Refusal::Busy => unavailable("too many requests are in progress"),

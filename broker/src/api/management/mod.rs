@@ -11,13 +11,14 @@ mod identity;
 mod target;
 mod topics;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::extract::{Request, State};
-use axum::http::Method;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use posthorn_core::auth::principal::Verb;
 use posthorn_core::connection::CloseFrame;
@@ -38,6 +39,7 @@ use crate::api::management::call::Call;
 use crate::api::management::identity::Identity;
 pub(crate) use crate::api::management::target::is_for_connections;
 use crate::api::management::target::{Resource, Target};
+use crate::api::publish::IDEMPOTENCY_KEY;
 use crate::api::slot::on_authenticated;
 use crate::api::status::is_grpc;
 use crate::auth::StageIdentity;
@@ -90,7 +92,7 @@ impl Management {
     ) -> Result<Done, Refusal> {
         let (head, body) = request.into_parts();
         let target = Target::parse(head.uri.path()).ok_or(Refusal::NoSuchPlace)?;
-        let verb = verb_of(&head.method).ok_or(Refusal::Method)?;
+        let verb = verb_of(&head.method, &target)?;
         let id: Result<ConnectionId, _> = target.id.parse();
         let stages = self.gateway.stages();
         let stage = stages.resolve(host_of(&head), &target.prefix);
@@ -169,7 +171,9 @@ impl Management {
                 let frame = CloseFrame { code: 1000, reason: "Connection Closed Normally".into() };
                 self.gateway.close(id, scope, frame, deadline).await.map(|()| Done::Deleted)
             }
-            Verb::List | Verb::Group | Verb::Connect | Verb::Admin => return Err(Refusal::Method),
+            Verb::List | Verb::Group | Verb::Connect | Verb::Admin | Verb::Metrics => {
+                return Err(Refusal::Method);
+            }
         };
         done.map_err(Refusal::Undelivered)
     }
@@ -182,12 +186,12 @@ impl Management {
             }
             (Err(_), NonUtf8Payload::Binary) => Message::new(MessageKind::Binary, body),
         };
-        let idempotency_key = match head.headers.get(INVOCATION_ID).map(|id| id.to_str()) {
-            None | Some(Ok("")) => None,
-            Some(Ok(id)) if id.len() <= IDEMPOTENCY_KEY_BYTES_MAX => {
-                Some(IdempotencyKey::new(caller.name(), id))
+        let idempotency_key = match key_of(&head.headers) {
+            None => None,
+            Some((_, key)) if key.len() <= IDEMPOTENCY_KEY_BYTES_MAX => {
+                Some(IdempotencyKey::new(caller.name(), &key))
             }
-            Some(_) => return Err(Refusal::InvocationId),
+            Some((header, _)) => return Err(Refusal::Key(header)),
         };
         Ok(Post { idempotency_key, ..Post::new(message) })
     }
@@ -221,13 +225,23 @@ pub(super) async fn handle(
     response
 }
 
-fn verb_of(method: &Method) -> Option<Verb> {
-    match *method {
-        Method::POST => Some(Verb::Post),
-        Method::GET => Some(Verb::Get),
-        Method::DELETE => Some(Verb::Delete),
-        _ => None,
+fn verb_of(method: &Method, target: &Target) -> Result<Verb, Refusal> {
+    match (method, &target.member) {
+        (&Method::POST, None) => Ok(Verb::Post),
+        (&Method::GET, None) => Ok(Verb::Get),
+        (&Method::DELETE, None) => Ok(Verb::Delete),
+        (_, None) => Err(Refusal::Method),
+        (&Method::PUT | &Method::DELETE, Some(_)) => Ok(Verb::Group),
+        (_, Some(_)) => Err(Refusal::MemberMethod),
     }
+}
+
+/// A request's idempotency key, and the name of its header. The caller's own key wins over that of its SDK.
+fn key_of(headers: &HeaderMap) -> Option<(&'static str, Cow<'_, str>)> {
+    [IDEMPOTENCY_KEY, INVOCATION_ID].into_iter().find_map(|name| {
+        let key = headers.get(name).filter(|key| !key.is_empty())?;
+        Some((name, String::from_utf8_lossy(key.as_bytes())))
+    })
 }
 
 /// The message in API Gateway's words. The account is masked, and the resource ends before the

@@ -1,5 +1,6 @@
 //! Parses paths of the `@connections` API: `{prefix}/@connections/{id}`. Groups and users have
-//! `{prefix}/@groups/{name}` and `{prefix}/@users/{id}`, and `/history` below these.
+//! `{prefix}/@groups/{name}` and `{prefix}/@users/{id}`, and `/history` below these. A member of a group is
+//! `{prefix}/@groups/{name}/connections/{id}` or `{prefix}/@groups/{name}/users/{id}`.
 //!
 //! AWS's SDKs write the same path as `/prod/@connections/AbC%3D` or `/prod/%40connections/AbC%3D`.
 //! The path is split first, and then each segment is decoded once, so an encoded slash does not
@@ -7,6 +8,7 @@
 //! `/prod//@connections/AbC%3D`.
 
 use percent_encoding::percent_decode_str;
+use posthorn_proto::v1::audience::Members;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Resource {
@@ -15,7 +17,7 @@ pub(super) enum Resource {
     User,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq)]
 pub(super) struct Target {
     /// The path at which clients connect: `/{stage}`, `/{api}/{stage}`, or one that is mapped to a
     /// stage.
@@ -24,6 +26,8 @@ pub(super) struct Target {
     pub(super) id: String,
     pub(super) resource: Resource,
     pub(super) is_history: bool,
+    /// The connection or the user, if the path names a member of a group.
+    pub(super) member: Option<Members>,
 }
 
 impl Resource {
@@ -61,9 +65,14 @@ impl Target {
             path.split('/').map(|step| percent_decode_str(step).decode_utf8_lossy()).collect();
         let at = steps.iter().position(|step| Resource::named(step).is_some())?;
         let (prefix, resource) = (&steps[..at], Resource::named(&steps[at])?);
-        let (id, is_history) = match &steps[at + 1..] {
-            [id] => (id, false),
-            [id, last] if last == "history" && resource != Resource::Connection => (id, true),
+        let (id, is_history, member) = match &steps[at + 1..] {
+            [id] => (id, false, None),
+            [id, last] if last == "history" && resource != Resource::Connection => (id, true, None),
+            [id, kind, member] if resource == Resource::Group => match &**kind {
+                "connections" => (id, false, Some(Members::ConnectionId(member.to_string()))),
+                "users" => (id, false, Some(Members::UserId(member.to_string()))),
+                _ => return None,
+            },
             _ => return None,
         };
         let prefix = match prefix {
@@ -79,6 +88,7 @@ impl Target {
             id: id.to_string(),
             resource,
             is_history,
+            member,
         })
     }
 }
@@ -139,6 +149,9 @@ mod tests {
             "/prod/@connections/A//",
             "/prod/@connection/A",
             "/prod/@connections/A/B",
+            "/prod/@groups/A/users",
+            "/prod/@groups/A/others/B",
+            "/prod/@users/A/connections/B",
             "*",
         ] {
             assert_eq!(Target::parse(path), None, "{path}");
@@ -147,6 +160,12 @@ mod tests {
 
     fn target(prefix: &str, id: &str) -> Option<Target> {
         let (resource, is_history) = (Resource::Connection, false);
-        Some(Target { prefix: prefix.to_owned(), id: id.to_owned(), resource, is_history })
+        Some(Target {
+            prefix: prefix.to_owned(),
+            id: id.to_owned(),
+            resource,
+            is_history,
+            member: None,
+        })
     }
 }

@@ -1,4 +1,5 @@
-//! Publishes to groups and users over HTTP, and reads and deletes their histories. The rules are those of the gRPC calls.
+//! Publishes to groups and users over HTTP, reads and deletes their histories, and changes the members of groups. The
+//! rules are those of the gRPC calls.
 
 use std::str::FromStr;
 use std::time::Instant;
@@ -6,7 +7,9 @@ use std::time::Instant;
 use axum::body::Bytes;
 use axum::http::request::Parts;
 use axum::http::{Method, header};
+use posthorn_core::auth::principal::Verb;
 use posthorn_core::gateway::event::fields::Fields;
+use posthorn_core::message::command::{Change, Command};
 use posthorn_core::message::outcome::Reached;
 use posthorn_core::message::post::Source;
 use posthorn_core::protocol::envelope::Envelope;
@@ -19,11 +22,12 @@ use posthorn_proto::v1::read_history_request::Start;
 use posthorn_proto::v1::{Audience, PublishRequest, ReadHistoryRequest};
 use serde_json::json;
 
+use crate::api::groups::groups_of;
 use crate::api::management::answer::{Done, Refusal};
 use crate::api::management::target::{Resource, Target};
-use crate::api::management::{INVOCATION_ID, Management};
-use crate::api::publish::IDEMPOTENCY_KEY;
+use crate::api::management::{Management, key_of};
 use crate::api::status::{ApiError, BadRequest};
+use crate::api::target::Target as Recipients;
 use crate::api::{history, publish};
 use crate::auth::callers::Caller;
 use crate::stages::Stage;
@@ -43,13 +47,20 @@ impl Management {
             return Err(ApiError::unknown_stage().into());
         };
         let group = (target.resource == Resource::Group).then(|| target.id.clone());
-        let audience = Some(Audience {
-            api_id: stage.identity.api_id.to_string(),
-            stage: stage.identity.name.to_string(),
-            members: Some(group.clone().map_or(Members::UserId(target.id), Members::Group)),
-            ..Audience::default()
-        });
         let query = Fields::of_query(head.uri.query().unwrap_or_default());
+        if let Some(member) = target.member {
+            let audience = audience_of(stage, member);
+            let change = change_of(&head.method, &query, &audience, target.id)?;
+            let member = Recipients::new(caller, Verb::Group, Some(audience))?;
+            let reached = member.call(gateway, Command::Change(change), deadline).await;
+            let Reached { accepted, rejected, .. } =
+                reached.and_then(Reached::whole).map_err(ApiError::from)?;
+            return Ok(Done::Json(
+                json!({ "accepted": accepted, "rejected": rejected }).to_string(),
+            ));
+        }
+        let members = group.clone().map_or(Members::UserId(target.id), Members::Group);
+        let audience = Some(audience_of(stage, members));
         match (&head.method, target.is_history) {
             (&Method::POST, false) => {
                 let request = PublishRequest { audience, ..publish_of(head, &query, body)? };
@@ -87,6 +98,31 @@ impl Management {
     }
 }
 
+fn audience_of(stage: &Stage, members: Members) -> Audience {
+    Audience {
+        api_id: stage.identity.api_id.to_string(),
+        stage: stage.identity.name.to_string(),
+        members: Some(members),
+        ..Audience::default()
+    }
+}
+
+fn change_of(
+    method: &Method,
+    query: &Fields<'_>,
+    audience: &Audience,
+    group: String,
+) -> Result<Change, ApiError> {
+    let groups = groups_of(vec![group])?;
+    if method == Method::DELETE {
+        return Ok(Change::RemoveFromGroups(groups));
+    }
+    let after = Vec::from_iter(query.last("history_after").map(str::to_owned));
+    let last = parameter(query, "history_last", "history_last: must be a number")?;
+    let replay = history::replay_of(Some(audience), &groups, (&after, last))?;
+    Ok(Change::AddToGroups(groups, replay))
+}
+
 fn publish_of(head: &Parts, query: &Fields<'_>, body: Bytes) -> Result<PublishRequest, ApiError> {
     let text = |name| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
     let kind = text(header::CONTENT_TYPE.as_str()).unwrap_or_default().to_ascii_lowercase();
@@ -100,10 +136,7 @@ fn publish_of(head: &Parts, query: &Fields<'_>, body: Bytes) -> Result<PublishRe
     };
     Ok(PublishRequest {
         payload: Some(payload),
-        idempotency_key: text(IDEMPOTENCY_KEY)
-            .or_else(|| text(INVOCATION_ID))
-            .unwrap_or_default()
-            .into_owned(),
+        idempotency_key: key_of(&head.headers).map(|(_, key)| key.into_owned()).unwrap_or_default(),
         ttl_s: parameter(query, "ttl_s", "ttl_s: must be a number")?.unwrap_or(0),
         wait_max_ms: parameter(query, "wait_max_ms", "wait_max_ms: must be a number")?.unwrap_or(0),
         ends: parameter(query, "ends", "ends: must be true or false")?.unwrap_or(false),

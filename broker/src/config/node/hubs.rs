@@ -7,6 +7,7 @@ use crate::config::node::{ApiSettings, EdgeSettings};
 use crate::config::values::{Limit, Seconds};
 
 const MESSAGE_BYTES_MAX: u32 = 1024 * 1024;
+const API_GATEWAY_FRAME_BYTES_MAX: Limit<u64> = Limit(Some(32 * 1024));
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 
 impl EdgeSettings {
@@ -15,7 +16,7 @@ impl EdgeSettings {
         if own.message_bytes_max == default.message_bytes_max {
             own.message_bytes_max = Limit(Some(MESSAGE_BYTES_MAX.into()));
         }
-        if own.frame_bytes_max == default.frame_bytes_max {
+        if [default.frame_bytes_max, API_GATEWAY_FRAME_BYTES_MAX].contains(&own.frame_bytes_max) {
             own.frame_bytes_max = own.message_bytes_max;
         }
         if own.idle_timeout_s == default.idle_timeout_s && own.ping_interval_s.0.is_some() {

@@ -4,6 +4,7 @@ mod events;
 mod failures;
 mod histories;
 mod joins;
+mod members;
 mod presence;
 mod streams;
 

@@ -172,6 +172,10 @@ impl Observer {
                 self.http(listener, "POST", path).await;
             }
         }
+        for path in ["/dev/@groups/lobby/connections/{id}", "/dev/@groups/lobby/users/nobody"] {
+            self.http("api", "PUT", path).await;
+            self.http("api", "DELETE", path).await;
+        }
         self.http("api", "GET", "/dev/@connections/invalid").await;
         self.http("api", "DELETE", "/dev/@connections/{id}").await;
         while !client.next().await.unwrap().is_close() {}
