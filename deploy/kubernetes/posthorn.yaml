@@ -51,11 +51,14 @@ principals:
   chat-backend:
     permissions: ["chat/*/post", "chat/*/get", "chat/*/delete"]
     token_sha256: [SHA256_OF_CHAT_BACKEND_TOKEN]
-  prometheus:
+  operator:
     permissions: ["*/*/admin"]
+    token_sha256: [SHA256_OF_OPERATOR_TOKEN]
+  prometheus:
+    permissions: ["*/*/metrics"]
     token_sha256: [SHA256_OF_PROMETHEUS_TOKEN]
 
-# Metrics and health. Except on loopback, /metrics requires the token of a principal with the permission */*/admin.
+# Metrics and health. Except on loopback, /metrics requires the token of a principal with the permission */*/metrics.
 admin:
   listen: "0.0.0.0:9090"
 

@@ -4,8 +4,11 @@ config:
     chat-backend:
       permissions: ["chat/*/post", "chat/*/get", "chat/*/delete"]
       token_sha256: [SHA256_OF_CHAT_BACKEND_TOKEN]
-    prometheus:
+    operator:
       permissions: ["*/*/admin"]
+      token_sha256: [SHA256_OF_OPERATOR_TOKEN]
+    prometheus:
+      permissions: ["*/*/metrics"]
       token_sha256: [SHA256_OF_PROMETHEUS_TOKEN]
   apis:
     chat:

@@ -112,6 +112,93 @@ tests:
         eval_time: 15m
         exp_samples: [{ labels: '{alertname="PosthornPostsFail",severity="page"}', value: 1 }]
 
+  - name: PosthornPublishesFail, but not for empty groups or slow members
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="a",instance="0",outcome="ok"}', values: '0+200x60' }
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="a",instance="0",outcome="busy"}', values: '0+1x60' }
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="a",instance="0",outcome="unavailable"}', values: '0+1x60' }
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="a",instance="0",outcome="unknown"}', values: '0+1x60' }
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="b",instance="0",outcome="no_members"}', values: '0+100x60' }
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="b",instance="0",outcome="partial"}', values: '0+100x60' }
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="b",instance="0",outcome="refused"}', values: '0+100x60' }
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="b",instance="0",outcome="unknown"}', values: '0+1x60' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="PosthornPublishesFail",severity="page",installation="a"}', value: 1 }
+
+  - name: PosthornPublishesSlow
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_publish_seconds_bucket{job="posthorn",installation="a",instance="0",le="1"}', values: '0+90x80' }
+      - { series: 'posthorn_publish_seconds_bucket{job="posthorn",installation="a",instance="0",le="2.5"}', values: '0+100x80' }
+      - { series: 'posthorn_publish_seconds_bucket{job="posthorn",installation="a",instance="0",le="+Inf"}', values: '0+100x80' }
+      - { series: 'posthorn_publish_seconds_bucket{job="posthorn",installation="b",instance="0",le="1"}', values: '0+100x80' }
+      - { series: 'posthorn_publish_seconds_bucket{job="posthorn",installation="b",instance="0",le="2.5"}', values: '0+100x80' }
+      - { series: 'posthorn_publish_seconds_bucket{job="posthorn",installation="b",instance="0",le="+Inf"}', values: '0+100x80' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PosthornPublishesSlow",severity="ticket",installation="a"}', value: 1 }
+
+  - name: PosthornPublishesMisdirected, but not for one mistake
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="a",instance="0",outcome="unknown_stage"}', values: '0+1x80' }
+      - { series: 'posthorn_publishes_total{job="posthorn",installation="b",instance="0",outcome="unknown_stage"}', values: '0x70 1x10' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, installation) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PosthornPublishesMisdirected",severity="ticket",installation="a"}', value: 1 }
+
+  - name: PosthornHistoriesUnprotected, but not after a failover, or with a single node
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'up{job="posthorn",installation="a",instance="0"}', values: '1x40' }
+      - { series: 'up{job="posthorn",installation="a",instance="1"}', values: '1x40' }
+      - { series: 'up{job="posthorn",installation="b",instance="2"}', values: '1x40' }
+      - { series: 'posthorn_histories_unprotected{job="posthorn",installation="a",instance="0"}', values: '7x40' }
+      - { series: 'posthorn_histories_unprotected{job="posthorn",installation="a",instance="1"}', values: '0x38 7x2' }
+      - { series: 'posthorn_histories_unprotected{job="posthorn",installation="b",instance="2"}', values: '7x40' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PosthornHistoriesUnprotected",severity="ticket",instance="0"}', value: 1 }
+
+  - name: PosthornHistoriesTrimmed
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_history_trims_total{job="posthorn",instance="0"}', values: '0x30 1x10' }
+      - { series: 'posthorn_history_trims_total{job="posthorn",instance="1"}', values: '3x40' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PosthornHistoriesTrimmed",severity="ticket",instance="0"}', value: 1 }
+
+  - name: PosthornHistoryGaps, but not for a few clients that were away for long
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_connections{job="posthorn",instance="0"}', values: '1000x60' }
+      - { series: 'posthorn_history_gaps_total{job="posthorn",instance="0",cause="lost"}', values: '0x50 300x10' }
+      - { series: 'posthorn_history_gaps_total{job="posthorn",instance="0",cause="expired"}', values: '0x50 30x10' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, cause) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="PosthornHistoryGaps",severity="ticket",cause="lost"}', value: 1 }
+
   - name: PosthornHandshakesFail
     interval: 15s
     input_series:

@@ -27,6 +27,6 @@ principals:
     permissions: ["*/*/admin", "*/*/*"]
     token_sha256: [SHA256_OF_OPERATOR_TOKEN]
   prometheus:
-    permissions: ["*/*/admin"]
+    permissions: ["*/*/metrics"]
     token_sha256: [SHA256_OF_PROMETHEUS_TOKEN]
 api_files: []     # your APIs: files with `apis`, and `domain_names` if you like

@@ -43,7 +43,8 @@ config:
     disconnect_timeout_s: 10
   log:
     format: json
-  # Callers of the API. At least one is required. /metrics needs the token of one with the permission */*/admin.
+  # Callers of the API. At least one is required. /metrics needs the token of one with the permission */*/metrics,
+  # and `posthorn cluster status` that of one with */*/admin.
   # This creates a token, and prints its hash:
   #   openssl rand -hex 32 | tee token | tr -d '\n' | sha256sum
   principals: {}
@@ -51,7 +52,7 @@ config:
   #     permissions: ["chat/*/post", "chat/*/get", "chat/*/delete"]
   #     token_sha256: [SHA256_OF_CHAT_BACKEND_TOKEN]
   #   prometheus:
-  #     permissions: ["*/*/admin"]
+  #     permissions: ["*/*/metrics"]
   #     token_sha256: [SHA256_OF_PROMETHEUS_TOKEN]
   # Clients connect to ws://HOST/STAGE.
   apis: {}
@@ -171,7 +172,7 @@ prometheus:
     enabled: false
   # Labels by which your Prometheus selects monitors and rules.
   labels: {}
-  # The Secret, as {name, key}, with the token of a principal with the permission */*/admin. Not needed if
+  # The Secret, as {name, key}, with the token of a principal with the permission */*/metrics. Not needed if
   # `config.admin.allow_anonymous` is true.
   tokenSecret: {}
 

@@ -17,7 +17,7 @@ spec:
   endpoints:
     - port: admin
       interval: 15s
-      # The token of a principal with the permission */*/admin.
+      # The token of a principal with the permission */*/metrics.
       authorization:
         credentials:
           key: token
@@ -86,6 +86,12 @@ spec:
         record: installation:posthorn_directory_commit_seconds:p99_5m
       - expr: histogram_quantile(0.99, sum by (job, installation, le) (rate(posthorn_posts_forward_seconds_bucket{outcome="ok"}[5m])))
         record: installation:posthorn_posts_forward_seconds:p99_5m
+      - expr: sum by (job, installation, outcome) (rate(posthorn_publishes_total[5m]))
+        record: installation_outcome:posthorn_publishes:rate5m
+      - expr: sum by (job, installation) (installation_outcome:posthorn_publishes:rate5m)
+        record: installation:posthorn_publishes:rate5m
+      - expr: histogram_quantile(0.99, sum by (job, installation, le) (rate(posthorn_publish_seconds_bucket[5m])))
+        record: installation:posthorn_publish_seconds:p99_5m
     - name: posthorn.alerts
       rules:
       - alert: PosthornAllNodesDown
@@ -135,6 +141,17 @@ spec:
             $labels.job }} fail, or their outcome is unknown'
         expr: sum by (job, installation) (installation_outcome:posthorn_posts:rate5m{outcome=~"unavailable|unknown|busy"})
           / installation:posthorn_posts:rate5m > 0.01
+        for: 5m
+        labels:
+          severity: page
+      - alert: PosthornPublishesFail
+        annotations:
+          description: Backends get UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED.
+          runbook: docs/runbook.md#posthornpublishesfail
+          summary: '{{ $value | humanizePercentage }} of publishes in {{ or $labels.installation
+            $labels.job }} fail, or their outcome is unknown'
+        expr: sum by (job, installation) (installation_outcome:posthorn_publishes:rate5m{outcome=~"unavailable|unknown|busy"})
+          / installation:posthorn_publishes:rate5m > 0.01
         for: 5m
         labels:
           severity: page
@@ -290,6 +307,57 @@ spec:
             }} take more than {{ $value | humanizeDuration }}
         expr: installation:posthorn_posts_forward_seconds:p99_5m > 0.25
         for: 10m
+        labels:
+          severity: ticket
+      - alert: PosthornPublishesSlow
+        annotations:
+          description: Nodes are overloaded or do not answer, or publishes wait for slow
+            clients.
+          runbook: docs/runbook.md#posthornpublishesslow
+          summary: 1 % of publishes in {{ or $labels.installation $labels.job }} take
+            more than {{ $value | humanizeDuration }}
+        expr: installation:posthorn_publish_seconds:p99_5m > 1
+        for: 10m
+        labels:
+          severity: ticket
+      - alert: PosthornPublishesMisdirected
+        annotations:
+          description: These messages reach no client.
+          runbook: docs/runbook.md#posthornpublishesmisdirected
+          summary: Backends of {{ or $labels.installation $labels.job }} publish to a
+            stage that does not exist
+        expr: installation_outcome:posthorn_publishes:rate5m{outcome="unknown_stage"}
+          > 0
+        for: 15m
+        labels:
+          severity: ticket
+      - alert: PosthornHistoriesUnprotected
+        annotations:
+          description: They are lost if this node fails.
+          runbook: docs/runbook.md#posthornhistoriesunprotected
+          summary: '{{ $value }} histories of {{ $labels.instance }} have no second copy'
+        expr: posthorn_histories_unprotected > 0 and on (job, installation) count by (job,
+          installation) (up{job="posthorn"}) > 1
+        for: 5m
+        labels:
+          severity: ticket
+      - alert: PosthornHistoriesTrimmed
+        annotations:
+          description: Clients that return may miss messages that their stage should still
+            keep.
+          runbook: docs/runbook.md#posthornhistoriestrimmed
+          summary: '{{ $labels.instance }} shortens histories for lack of memory'
+        expr: increase(posthorn_history_trims_total[15m]) > 0
+        labels:
+          severity: ticket
+      - alert: PosthornHistoryGaps
+        annotations:
+          description: They got the notice reset, and must load their state again.
+          runbook: docs/runbook.md#posthornhistorygaps
+          summary: 'Clients of {{ or $labels.installation $labels.job }} missed messages
+            {{ $value | humanize }} times within 15 minutes: {{ $labels.cause }}'
+        expr: sum by (job, installation, cause) (increase(posthorn_history_gaps_total[15m]))
+          > on (job, installation) group_left 10 + 0.05 * sum by (job, installation) (posthorn_connections)
         labels:
           severity: ticket
       - alert: PosthornPeersRefused

@@ -51,6 +51,15 @@ groups:
           summary: '{{ $value | humanizePercentage }} of posts in {{ or $labels.installation $labels.job }} fail, or their outcome is unknown'
           description: 'Backends get UNAVAILABLE or DEADLINE_EXCEEDED.'
           runbook: docs/runbook.md#posthornpostsfail
+      - alert: PosthornPublishesFail
+        expr: >-
+          sum by (job, installation) (installation_outcome:posthorn_publishes:rate5m{outcome=~"unavailable|unknown|busy"}) / installation:posthorn_publishes:rate5m > 0.01
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: '{{ $value | humanizePercentage }} of publishes in {{ or $labels.installation $labels.job }} fail, or their outcome is unknown'
+          description: 'Backends get UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED.'
+          runbook: docs/runbook.md#posthornpublishesfail
       - alert: PosthornHandshakesFail
         expr: >-
           sum by (job, installation) (installation_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|backend_failed|timed_out"}) / installation:posthorn_handshakes:rate5m > 0.05
@@ -182,6 +191,51 @@ groups:
           summary: '1 % of posts between nodes of {{ or $labels.installation $labels.job }} take more than {{ $value | humanizeDuration }}'
           description: 'Posts to connections of the called node are not affected.'
           runbook: docs/runbook.md#posthornpostsslow
+      - alert: PosthornPublishesSlow
+        expr: >-
+          installation:posthorn_publish_seconds:p99_5m > 1
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: '1 % of publishes in {{ or $labels.installation $labels.job }} take more than {{ $value | humanizeDuration }}'
+          description: 'Nodes are overloaded or do not answer, or publishes wait for slow clients.'
+          runbook: docs/runbook.md#posthornpublishesslow
+      - alert: PosthornPublishesMisdirected
+        expr: >-
+          installation_outcome:posthorn_publishes:rate5m{outcome="unknown_stage"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: 'Backends of {{ or $labels.installation $labels.job }} publish to a stage that does not exist'
+          description: 'These messages reach no client.'
+          runbook: docs/runbook.md#posthornpublishesmisdirected
+      - alert: PosthornHistoriesUnprotected
+        expr: >-
+          posthorn_histories_unprotected > 0
+          and on (job, installation) count by (job, installation) (up{job="posthorn"}) > 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $value }} histories of {{ $labels.instance }} have no second copy'
+          description: 'They are lost if this node fails.'
+          runbook: docs/runbook.md#posthornhistoriesunprotected
+      - alert: PosthornHistoriesTrimmed
+        expr: >-
+          increase(posthorn_history_trims_total[15m]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} shortens histories for lack of memory'
+          description: 'Clients that return may miss messages that their stage should still keep.'
+          runbook: docs/runbook.md#posthornhistoriestrimmed
+      - alert: PosthornHistoryGaps
+        expr: >-
+          sum by (job, installation, cause) (increase(posthorn_history_gaps_total[15m]))
+          > on (job, installation) group_left 10 + 0.05 * sum by (job, installation) (posthorn_connections)
+        labels: { severity: ticket }
+        annotations:
+          summary: 'Clients of {{ or $labels.installation $labels.job }} missed messages {{ $value | humanize }} times within 15 minutes: {{ $labels.cause }}'
+          description: 'They got the notice reset, and must load their state again.'
+          runbook: docs/runbook.md#posthornhistorygaps
       - alert: PosthornPeersRefused
         expr: >-
           sum by (job, installation, instance, cause) (increase(posthorn_peers_refused_total[15m])) > 0

@@ -50,3 +50,9 @@ groups:
       - record: installation:posthorn_posts_forward_seconds:p99_5m
         expr: >-
           histogram_quantile(0.99, sum by (job, installation, le) (rate(posthorn_posts_forward_seconds_bucket{outcome="ok"}[5m])))
+      - record: installation_outcome:posthorn_publishes:rate5m
+        expr: sum by (job, installation, outcome) (rate(posthorn_publishes_total[5m]))
+      - record: installation:posthorn_publishes:rate5m
+        expr: sum by (job, installation) (installation_outcome:posthorn_publishes:rate5m)
+      - record: installation:posthorn_publish_seconds:p99_5m
+        expr: histogram_quantile(0.99, sum by (job, installation, le) (rate(posthorn_publish_seconds_bucket[5m])))

@@ -16,7 +16,7 @@ spec:
     - port: admin
       interval: {{ .Values.prometheus.serviceMonitor.interval }}
       {{- with .Values.prometheus.tokenSecret }}
-      # The token of a principal with the permission */*/admin.
+      # The token of a principal with the permission */*/metrics.
       authorization:
         credentials:
           {{- toYaml . | nindent 10 }}
