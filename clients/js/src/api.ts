@@ -100,7 +100,7 @@ export interface Client {
 
 /**
  * - `not sent`: the request has not left the client. It is safe to repeat it.
- * - `rejected`: the node has not performed the request.
+ * - `rejected`: the node has not performed the request, or the backend has answered with a status of 4xx.
  * - `outcome unknown`: the request may have been performed.
  * - `disconnected`: the client has lost its socket, or could not open one.
  */
@@ -112,8 +112,10 @@ export class PosthornError extends Error {
   constructor(
     readonly code: ErrorCode,
     message: string,
-    /** The node's name for the error, such as `Forbidden`, or the code of its Close frame. */
+    /** The node's name for the error, such as `Forbidden`, the backend's status, or the code of a Close frame. */
     readonly reason?: string | number,
+    /** The reply of a backend that has rejected a request. */
+    readonly data?: unknown,
   ) {
     super(`${code}: ${message}`);
   }

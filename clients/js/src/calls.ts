@@ -94,14 +94,11 @@ export class Calls {
 
   onAnswer(frame: Frame): void {
     const id = frame.ackId ?? Number(frame.invocationId);
-    const error = frame.error?.name === 'Duplicate' ? undefined : frame.error;
     const change = this.#changes.get(id);
     this.#inFlight.delete(id);
     this.#changes.delete(id);
-    change?.onAnswer(error);
-    // A backend that fails or answers too late may have done its work.
-    const code = error?.name === 'InternalServerError' ? 'outcome unknown' : 'rejected';
-    this.#requests.get(id)?.settle(error && new PosthornError(code, error.message, error.name), decode(frame));
+    change?.onAnswer(frame.error?.name === 'Duplicate' ? undefined : frame.error);
+    this.#requests.get(id)?.settle(failureOf(frame), decode(frame));
     this.#flush();
   }
 
@@ -133,6 +130,13 @@ export class Calls {
       request.isSent = this.hasSentData = true;
     }
   }
+}
+
+function failureOf(frame: Frame): PosthornError | undefined {
+  const { error, status } = frame;
+  if (status) return new PosthornError('rejected', `the backend has answered with ${status}`, status, decode(frame));
+  // A backend that fails or answers too late may have done its work.
+  return error && new PosthornError(error.name === 'InternalServerError' ? 'outcome unknown' : 'rejected', error.message, error.name);
 }
 
 function fail(request: Request, cause: string): void {

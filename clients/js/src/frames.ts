@@ -15,6 +15,8 @@ export interface Frame extends Message {
   sequenceId?: number;
   ackId?: number;
   invocationId?: string;
+  /** Only if a backend has answered a request with 4xx. */
+  status?: number;
   error?: { name: string; message: string };
   notice?: 'joined' | 'reset' | 'online' | 'online_unknown';
   data?: unknown;

@@ -36,9 +36,13 @@ export class Socket {
     // A node also rejects a return with 101, and accepts one without a frame. So only the answer proves success.
     socket.onopen = () => this.send('{"type":"ping"}');
     socket.onmessage = ({ data }) => this.#onMessage(data);
-    socket.onclose = ({ code, reason }) => events.onLost(code, reason);
+    let failure = '';
+    socket.onclose = ({ code, reason }) => events.onLost(code, reason || failure);
     // Node.js has the cause of a failed handshake here, and not always a `close` afterwards.
-    socket.onerror = (event) => events.onLost(1006, (event as ErrorEvent).message ?? '');
+    socket.onerror = (event) => {
+      failure = (event as ErrorEvent).message ?? '';
+      this.#silence.set(0, () => events.onLost(1006, failure));
+    };
     this.#awaitAnswer();
   }
 

@@ -58,9 +58,11 @@ describe('a request', { concurrency: true }, () => {
     assert.deepEqual(user.events('$default').map(({ body }) => body), ['in time']);
   });
 
-  it('is rejected by a throttle, and has an unknown outcome if the backend fails', async (t) => {
-    const { client } = await startUser(t, cluster, { reply: ({ name }) => name && { status: 500 } });
+  it('is rejected by a throttle or the backend, and has an unknown outcome if the backend fails', async (t) => {
+    const replies = { fails: { status: 500 }, refuses: { status: 409, body: '{"left":0}' } };
+    const { client } = await startUser(t, cluster, { reply: ({ name }) => replies[name] });
     await assert.rejects(client.request('throttled'), { name: 'PosthornError', code: 'rejected', reason: 'TooManyRequests' });
+    await assert.rejects(client.request('refuses'), { code: 'rejected', reason: 409, data: { left: 0 } });
     await assert.rejects(client.request('fails'), { code: 'outcome unknown', reason: 'InternalServerError' });
   });
 
