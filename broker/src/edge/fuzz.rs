@@ -24,7 +24,7 @@ pub(crate) fn request(input: &[u8]) {
                 assert!(input.starts_with(&call.read));
                 None
             }
-            Ok(Request::Probe) | Err(_) => None,
+            Ok(Request::Probe | Request::Library { .. }) | Err(_) => None,
         }
     };
     let head = read_split(0);

@@ -22,7 +22,7 @@ use crate::api::Remote;
 use crate::edge::places::Places;
 use crate::edge::reply::{Reply, refuse};
 use crate::edge::request::{self, BadHead, CallHead, Head, Headers, Request};
-use crate::edge::{Edge, Peer, lingering_close};
+use crate::edge::{Edge, Peer, library, lingering_close};
 use crate::telemetry::Refused;
 
 /// Maximum time from the end of a call to the end of the next request's headers.
@@ -71,6 +71,10 @@ where
                     false => Reply::message(503, "not ready"),
                 };
                 reply.send(stream).await;
+                return None;
+            }
+            Ok(Ok(Request::Library { accepts_gzip })) => {
+                library::reply(accepts_gzip).send(stream).await;
                 return None;
             }
             // An API caller closed its idle connection or let it time out. This needs no response.

@@ -9,6 +9,7 @@ mod guard;
 mod handshake;
 mod handshake_span;
 mod http;
+mod library;
 mod limits;
 mod lingering_close;
 mod places;

@@ -30,7 +30,7 @@ impl Reply {
         Reply { status, headers: Vec::new(), body: Bytes::new() }
     }
 
-    pub(super) fn with_body(self, body: String) -> Reply {
+    pub(super) fn with_body(self, body: impl Into<Bytes>) -> Reply {
         Reply { body: body.into(), ..self }
     }
 

@@ -18,6 +18,7 @@ use tungstenite::handshake::server::{Request as Handshake, create_response};
 use tungstenite::http::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
 
 use crate::api::is_for_api;
+use crate::edge::library;
 
 /// API Gateway's limit, and more than any client sends.
 const HEADERS_MAX: usize = 100;
@@ -31,6 +32,10 @@ pub(super) enum Request {
     Call(CallHead),
     /// A load balancer asks whether this node is ready.
     Probe,
+    /// A page loads the JavaScript client library.
+    Library {
+        accepts_gzip: bool,
+    },
 }
 
 /// A call of the `@connections` API.
@@ -205,6 +210,10 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
     let (kind, key) = match key_of(&request) {
         Ok(key) => (Kind::WebSocket, key),
         Err(_) if url.split('?').next() == Some("/readyz") => return Ok(Request::Probe),
+        Err(_) if request.method == Some("GET") && url.split('?').next() == Some(library::PATH) => {
+            let accepts_gzip = fields.list("accept-encoding").any(|coding| coding == "gzip");
+            return Ok(Request::Library { accepts_gzip });
+        }
         Err(fault) if is_for_api(url.split('?').next().unwrap_or_default()) => {
             return Ok(Request::Call(CallHead { headers: fields.owned(), read, fault }));
         }

@@ -34,6 +34,7 @@ async fn the_workflows_pass_actionlint() {
 fn every_file_states_the_same_version() {
     let version = env!("CARGO_PKG_VERSION");
     for (file, before) in [
+        ("clients/js/package.json", "\"version\": \""),
         ("deploy/helm/posthorn/Chart.yaml", "\nversion: "),
         ("deploy/helm/posthorn/Chart.yaml", "appVersion: \""),
         ("deploy/kubernetes/manifests.yaml", "image: \"posthorn:"),

@@ -42,6 +42,7 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("failures", include_str!("page/failures.js")),
     ("groups", include_str!("page/groups.js")),
     ("messages", include_str!("page/messages.js")),
+    ("posthorn", include_str!("../../../../clients/js/dist/posthorn.js")),
     ("rates", include_str!("page/rates.js")),
     ("sign-in", include_str!("page/sign-in.js")),
 ];

@@ -63,14 +63,19 @@ await fitsOnPhone(operator, "console-phone");
 await operator.getByRole("link", { name: hubId }).click();
 await operator.reload();
 await operator.getByText("watching").waitFor();
-for (const [ackId, data] of ["Is anybody there?", "I have a question."].entries()) {
-  await write(client, "Message", JSON.stringify({ type: "sendToGroup", group: "history-1", dataType: "text", data, ackId }));
-  await operator.getByText(`sent · ack ${ackId}`).waitFor();
+await client.getByLabel("Name").fill("history-1");
+for (const [place, text] of ["Is anybody there?", "I have a question."].entries()) {
+  await write(client, "Message", text);
+  await operator.getByText("sent · ack").nth(place).waitFor();
 }
 await operator.getByText("sent · group history-1 · from ann · text").first().waitFor();
 await operator.getByText("received · group history-1 · text").first().waitFor();
 assert.equal(await logged(operator, "question").textContent(), "I have a question.");
 await picture(operator, "console-connection");
+await client.getByRole("combobox", { name: "Send" }).selectOption("request");
+await write(client, "Message", "[98765432109876543210]");
+await logged(client, /invokeResponse.*98765432109876543210/s).waitFor();
+await fitsOnPhone(client);
 
 await operator.getByRole("link", { name: "history-1" }).click();
 await operator.getByRole("row", { name: /^<b>plain 1 –$/ }).waitFor();

@@ -1,69 +1,119 @@
-// A client that connects to an API as a browser does.
+// A client that connects to an API as a browser does. For a hub, it uses the client library.
 
 import { call, endpoints, onSubmit, shown } from './api.js';
 import { field, h, log, select } from './dom.js';
-import { readable } from './messages.js';
+import { readable, valueOf } from './messages.js';
+import { connect as connectToHub } from './posthorn.js';
 
-const HUB_PROTOCOL = 'json.webpubsub.azure.v1';
 const HUB_ROLES = ['webpubsub.joinLeaveGroup', 'webpubsub.sendToGroup'];
-const HUB_EXAMPLE = '{"type":"sendToGroup","group":"room-1","dataType":"text","data":"Hello!"}';
+/** The library's functions that send. */
+const HUB_SENDS = [['sendToGroup', 'to a group'], ['send', 'as an event'], ['request', 'as a request']];
 
 const words = (text) => text.split(/[\s,]+/).filter(Boolean);
 
 /** The ways to connect that the stages accept. */
 const waysOf = (stages) => stages.flatMap(({ api, stage, path, isPlain, isHub, hasWhoami }) => [
-  isPlain && { name: `${api} / ${stage}`, path, protocol: '', example: hasWhoami ? '{"action":"whoami"}' : '' },
-  isHub && { name: `hub ${api}`, path: `/client/hubs/${api}`, hub: api, protocol: HUB_PROTOCOL, example: HUB_EXAMPLE },
+  isPlain && { name: `${api} / ${stage}`, path, example: hasWhoami ? '{"action":"whoami"}' : '' },
+  isHub && { name: `hub ${api}`, path: `/client/hubs/${api}`, hub: api, example: 'Hello!' },
 ]).filter(Boolean);
+
+/** Like `openHub`, returns functions that send and close. */
+function openPlain({ url, subprotocol }, add, onClosed) {
+  const socket = new WebSocket(url, words(subprotocol));
+  socket.onopen = () => add(Date.now(), 'connected', { text: [url, socket.protocol].filter(Boolean).join(', ') });
+  socket.onmessage = async ({ data }) => add(Date.now(), 'received', readable(typeof data === 'string' ? data : await data.text()));
+  socket.onclose = ({ code, reason }) => {
+    add(Date.now(), 'closed', { text: `code ${code} ${reason}` }, code === 1006 ? 'failed' : '');
+    onClosed();
+  };
+  const send = ({ text }) => {
+    if (socket.readyState !== WebSocket.OPEN) throw new Error('connect first');
+    socket.send(text);
+    add(Date.now(), 'sent', readable(text), 'sent');
+  };
+  return { send, close: () => socket.close() };
+}
+
+function openHub({ url, groups, token }, add, onClosed) {
+  /** Shows the frames as they arrive, so that large numbers keep their digits. */
+  class Shown extends WebSocket {
+    constructor(...values) {
+      super(...values);
+      this.addEventListener('message', ({ data }) => data === '{"type":"pong"}' || add(Date.now(), 'received', readable(data)));
+    }
+  }
+  const onError = (error) => add(Date.now(), 'failed', { text: error.message }, 'failed');
+  const client = connectToHub(url, { token, onError, WebSocket: Shown });
+  client.onState((state, cause) => {
+    add(Date.now(), state === 'open' ? 'connected' : state, { text: cause?.message ?? url }, state === 'waiting' ? 'failed' : '');
+    if (state === 'closed') onClosed();
+  });
+  for (const group of words(groups)) {
+    try {
+      client.join(group);
+    } catch (error) {
+      onError(error);
+    }
+  }
+  const send = ({ how, name, text }) => {
+    add(Date.now(), 'sent', { ...readable(text), about: `${how === 'sendToGroup' ? 'group' : 'event'} ${name}` }, 'sent');
+    const sent = client[how](name, valueOf(text));
+    // The library reports the failures of the others itself.
+    if (how === 'request') sent.catch(onError);
+  };
+  return { send, close: client.close };
+}
 
 export function showClient(view) {
   const { list, add } = log();
   const ways = waysOf(endpoints.stages);
-  const { signal } = shown;
   const origin = `${endpoints.isSecure ? 'wss' : 'ws'}://${location.hostname}:${endpoints.port}`;
-  let [socket, way] = [];
-  const toggle = onSubmit(async ({ url, subprotocol, user, groups }) => {
-    if (socket) return socket.close();
-    const address = new URL(url);
-    const mayHaveToken = () => address.host === new URL(origin).host || confirm(`Send a token of the hub to ${address.host}?`);
-    if (way?.hub && !address.searchParams.has('access_token') && mayHaveToken()) {
-      const asked = { apiId: way.hub, userId: user, groups: words(groups), roles: HUB_ROLES, minutes: 1 };
-      address.searchParams.set('access_token', (await call('AdminService/CreateClientToken', asked)).token);
-    }
-    // Another click may have connected meanwhile.
-    if (socket) return;
-    const connected = new WebSocket(address, words(subprotocol));
-    socket = connected;
-    signal.addEventListener('abort', () => connected.close());
-    submit.textContent = 'Disconnect';
-    connected.onopen = () => add(Date.now(), 'connected', { text: [url, connected.protocol].filter(Boolean).join(', ') });
-    connected.onmessage = async ({ data }) => add(Date.now(), 'received', readable(typeof data === 'string' ? data : await data.text()));
-    connected.onclose = ({ code, reason }) => {
-      add(Date.now(), 'closed', { text: `code ${code} ${reason}` }, code === 1006 ? 'failed' : '');
-      submit.textContent = 'Connect';
-      socket = undefined;
+  let [opened, way] = [];
+  shown.signal.addEventListener('abort', () => opened?.close());
+  /** Undefined if the client connects without a token. */
+  const tokensFor = ({ url, user, token }) => {
+    if (token) return () => token;
+    const { host, searchParams } = new URL(url);
+    if (searchParams.has('access_token') || (host !== new URL(origin).host && !confirm(`Send a token of the hub to ${host}?`))) return undefined;
+    const asked = { apiId: way.hub, userId: user, roles: HUB_ROLES, minutes: 1 };
+    // Another attempt would fail in the same way.
+    const giveUp = (error) => {
+      add(Date.now(), 'failed', { about: 'no token', text: error.message }, 'failed');
+      return null;
     };
+    return () => call('AdminService/CreateClientToken', asked).then((created) => created.token, giveUp);
+  };
+  const onClosed = () => {
+    submit.textContent = 'Connect';
+    opened = undefined;
+  };
+  const toggle = onSubmit((values) => {
+    if (opened) return opened.close();
+    opened = way?.hub ? openHub({ ...values, token: tokensFor(values) }, add, onClosed) : openPlain(values, add, onClosed);
+    submit.textContent = 'Disconnect';
   });
-  const send = onSubmit(({ text }) => {
-    if (socket?.readyState !== WebSocket.OPEN) throw new Error('connect first');
-    socket.send(text);
-    add(Date.now(), 'sent', readable(text), 'sent');
+  const send = onSubmit((values) => {
+    if (!opened) throw new Error('connect first');
+    opened.send(values);
   });
   const submit = h('button', { class: 'main' }, 'Connect');
-  const ofHub = [field('User', 'user', { size: 8, value: 'operator' }), field('Groups', 'groups', { size: 10, value: 'room-1' })];
+  const subprotocols = field('Subprotocols', 'subprotocol', { size: 20 });
+  const ofHub = [field('User', 'user', { size: 8, value: 'operator' }), field('Groups', 'groups', { size: 10, value: 'room-1' }),
+    field('Token', 'token', { size: 10, type: 'password', placeholder: 'optional', autocomplete: 'off' })];
+  const ofHubMessage = [select('Send', 'how', HUB_SENDS), field('Name', 'name', { size: 10, value: 'room-1' })];
   const choose = (place) => {
     way = ways[place];
     connect.elements.url.value = origin + (way?.path ?? '/');
-    connect.elements.subprotocol.value = way?.protocol ?? '';
     message.elements.text.value = way?.example ?? '';
-    for (const label of ofHub) label.hidden = !way?.hub;
+    subprotocols.hidden = !!way?.hub;
+    for (const label of [...ofHub, ...ofHubMessage]) label.hidden = !way?.hub;
   };
   const connect = h('form', { class: 'row', onsubmit: toggle },
     select('Connect to', 'way', ways.map(({ name }, place) => [place, name]), { onchange: ({ target }) => choose(target.value) }),
-    field('URL', 'url', { class: 'wide', required: true }), field('Subprotocols', 'subprotocol', { size: 20 }), ofHub, submit);
-  const message = h('form', { class: 'row', onsubmit: send }, field('Message', 'text', { class: 'wide' }), h('button', {}, 'Send'));
+    field('URL', 'url', { class: 'wide', required: true }), subprotocols, ofHub, submit);
+  const message = h('form', { class: 'row', onsubmit: send }, ofHubMessage, field('Message', 'text', { class: 'wide' }), h('button', {}, 'Send'));
   choose(0);
   view.replaceChildren(h('h1', {}, 'Client'),
-    h('p', { class: 'faint' }, 'Connects to your API as a browser does. For a hub, it gets a token first.'),
+    h('p', { class: 'faint' }, 'Connects to your API as a browser does. For a hub, it gets a token first, unless you enter one.'),
     connect, h('section', { class: 'panel' }, list, message));
 }

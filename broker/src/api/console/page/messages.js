@@ -29,6 +29,12 @@ function parse(text, reviver) {
 const exactly = (_key, value, context) => (typeof value === 'number' && context ? Reflect.get(JSON, 'rawJSON')(context.source) : value);
 
 /**
+ * The value of JSON, or else the text itself.
+ * @param {string} text
+ */
+export const valueOf = (text) => parse(text, exactly) ?? text;
+
+/**
  * Only changes white space, so that large numbers keep their digits.
  * @param {string} json
  */
