@@ -13,6 +13,7 @@ mod go;
 mod grpcio;
 mod hubs;
 mod large_messages;
+mod library;
 mod long_use;
 mod openid;
 mod positions;
