@@ -392,7 +392,7 @@ impl Default for EdgeSettings {
             slow_clients: SlowClients::Refuse,
             outboxes_bytes_max: Limit(Some(512 * 1024 * 1024)),
             recovery_timeout_s: Seconds::new(30),
-            unacknowledged_messages_max: 1000,
+            unacknowledged_messages_max: 20_000,
             unacknowledged_bytes_max: 16 * 1024 * 1024,
         }
     }

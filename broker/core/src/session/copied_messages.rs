@@ -71,8 +71,9 @@ impl CopiedMessages {
         (frame, expires_at): (SharedFrame, Option<Instant>),
     ) {
         // The frame from the publisher is shared with the other copies at this node.
-        let published = self.unnumbered.iter().find(|other| Some(other.id) == id);
-        let frame = published.map_or(frame, |published| published.frame.clone());
+        let place = id.and_then(|id| self.unnumbered.iter().position(|other| other.id == id));
+        let published = place.and_then(|place| self.take_unnumbered(place));
+        let frame = published.map_or(frame, |published| published.frame);
         // The owner has done the same, without a record.
         self.numbered.make_room(now, limits, &frame);
         self.numbered.push_numbered(number, frame, expires_at);
@@ -80,11 +81,16 @@ impl CopiedMessages {
         self.received.on_received(now, id);
         self.dropped.retain(|(dropped, _)| !self.received.has_received(now, *dropped));
         // The owner handles these in order. So it has rejected earlier ones that it did not number.
-        self.unnumbered.retain(|other| {
-            let is_numbered = self.received.has_received(now, other.id);
-            self.unnumbered_bytes -= if is_numbered { other.frame.bytes() } else { 0 };
-            !is_numbered
-        });
+        // A scan of all would be too slow while the owner is far behind. The others come to the front later.
+        while self.unnumbered.front().is_some_and(|own| self.received.has_received(now, own.id)) {
+            self.take_unnumbered(0);
+        }
+    }
+
+    fn take_unnumbered(&mut self, place: usize) -> Option<Unnumbered> {
+        let taken = self.unnumbered.remove(place)?;
+        self.unnumbered_bytes -= taken.frame.bytes();
+        Some(taken)
     }
 
     /// The client has told the owner that it has all messages up to this one.
@@ -103,11 +109,8 @@ impl CopiedMessages {
         if self.received.has_received(now, id) {
             return;
         }
-        while let Some(first) = self.unnumbered.front()
-            && !is_recent(now, first.since)
-        {
-            self.unnumbered_bytes -= first.frame.bytes();
-            self.unnumbered.pop_front();
+        while self.unnumbered.front().is_some_and(|first| !is_recent(now, first.since)) {
+            self.take_unnumbered(0);
         }
         let fits = self.unnumbered_bytes + frame.bytes() <= limits.bytes_max;
         if self.unnumbered.len() >= limits.messages_max || !fits {

@@ -45,7 +45,7 @@ struct Unacknowledged {
 
 impl Default for ResendLimits {
     fn default() -> ResendLimits {
-        ResendLimits { messages_max: 1000, bytes_max: 16 * 1024 * 1024 }
+        ResendLimits { messages_max: 20_000, bytes_max: 16 * 1024 * 1024 }
     }
 }
 

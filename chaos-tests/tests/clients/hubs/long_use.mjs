@@ -42,7 +42,7 @@ async function repeat(what, request, atOnce = 16) {
   console.log(`${count} × ${what}: ${(Date.now() - began) / 1000} s`);
 }
 
-/** The SDK acknowledges once a second, and a client with 1,000 unacknowledged messages is closed. So this makes at most 500 messages a second. */
+/** The SDK acknowledges only once a second. So this makes at most 500 messages a second. */
 function repeatPaced(what, request, atOnce = 16, messages = 1) {
   const pause = () => new Promise((resolve) => setTimeout(resolve, 2 * atOnce * messages));
   return repeat(what, (number) => Promise.all([request(number), pause()]), atOnce);
