@@ -329,10 +329,10 @@ pub(super) fn take_offered_token(parts: &mut HandshakeParts) -> Option<String> {
     jwt::take(&[TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into())], parts).as_deref().map(decode)
 }
 
-/// Adds the header `Authorization`, unless there is one.
+/// Replaces the header `Authorization`, which may be meant for a proxy.
 pub(super) fn set_token_header(parts: &mut HandshakeParts, token: Option<&str>) {
-    let token = token.filter(|token| !token.contains(char::is_control));
-    if let Some(token) = token.filter(|_| parts.header("authorization").is_none()) {
+    if let Some(token) = token.filter(|token| !token.contains(char::is_control)) {
+        parts.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
         parts.headers.push(("Authorization".to_owned(), format!("Bearer {token}")));
     }
 }

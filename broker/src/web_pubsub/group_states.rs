@@ -1,6 +1,7 @@
 //! Sends the states of a group's members to the clients of this node that subscribe to them.
 //!
-//! All clients that subscribe to one group share a watch of its members. It ends with the last of them.
+//! All clients that subscribe to one group share a watch of its members. It ends with the last of them. A client gets nothing
+//! while it could not subscribe, for example after it was removed from the group.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -13,14 +14,15 @@ use posthorn_core::delivery::watches::MemberNews;
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::member_view::MemberEvent;
 use posthorn_core::message::outcome::DeliverError;
+use posthorn_core::message::permissions::Permission::JoinLeaveGroup;
 use posthorn_core::message::topic::{Audience, Topic};
 use posthorn_core::protocol::web_pubsub::downstream::group_state;
 use posthorn_core::session::profile::Client;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::delivery::ConnectionHandle;
 use crate::delivery::presence::{MemberWatch, Presence, Share};
+use crate::delivery::{ConnectionHandle, Delivery};
 use crate::stages::count_limit::CountPermit;
 
 /// Maximum number of groups to whose states one client subscribes.
@@ -28,6 +30,7 @@ const SUBSCRIPTIONS_MAX: usize = 100;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct GroupStates {
+    delivery: Arc<Delivery>,
     presence: Arc<Presence>,
     by_topic: Mutex<HashMap<Topic, Subscribers>>,
 }
@@ -45,8 +48,19 @@ struct Subscriber {
 }
 
 impl GroupStates {
-    pub(super) fn new(presence: Arc<Presence>) -> GroupStates {
-        GroupStates { presence, by_topic: Mutex::default() }
+    pub(super) fn new(delivery: Arc<Delivery>, presence: Arc<Presence>) -> GroupStates {
+        GroupStates { delivery, presence, by_topic: Mutex::default() }
+    }
+
+    /// States name their users, so they are not for members that get no list of who is online.
+    pub(super) fn may_see(&self, handle: &ConnectionHandle, group: &str) -> bool {
+        let stages = self.delivery.host.stages.load();
+        let default = stages.of(&handle.info).and_then(|stage| stage.topics.presence(group));
+        handle.read(|session| {
+            let profile = &session.profile;
+            (profile.groups().contains(group) || profile.may(JoinLeaveGroup, group))
+                && profile.presence_role(group).or(default).is_none_or(|role| role.gets_list())
+        })
     }
 
     /// The client gets the states of all members, and then every change. Before that, `acknowledge` is called.
@@ -161,6 +175,10 @@ impl GroupStates {
         let mut all = None;
         let snapshot = || watch.members().map(|members| group_state::snapshot(group, &members));
         self.for_each(topic, |client| {
+            if !self.may_see(&client.handle, group) {
+                client.needs_all = true;
+                return;
+            }
             let message = match client.needs_all {
                 true => all.get_or_insert_with(snapshot),
                 false => &update,

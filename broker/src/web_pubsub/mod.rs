@@ -44,7 +44,7 @@ impl WebPubSub {
             publishers: publishers.clone(),
             inbound: inbound.clone(),
             joins: Joins { delivery: delivery.clone(), online: online.clone() },
-            states: Arc::new(GroupStates::new(presence.clone())),
+            states: Arc::new(GroupStates::new(delivery.clone(), presence.clone())),
             streams: GroupStreams { publishers: publishers.clone() },
         })
     }

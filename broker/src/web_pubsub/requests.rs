@@ -10,7 +10,7 @@ use posthorn_core::gateway::failures::FailureReason;
 use posthorn_core::gateway::route::error_frame::ErrorFrame;
 use posthorn_core::message::content::Content;
 use posthorn_core::message::outcome::DeliverError;
-use posthorn_core::message::permissions::Permission::{JoinLeaveGroup, SendToGroup};
+use posthorn_core::message::permissions::Permission::SendToGroup;
 use posthorn_core::message::post::Body;
 use posthorn_core::protocol::web_pubsub::downstream::{AckError, ServerFrame};
 use posthorn_core::protocol::web_pubsub::upstream::{
@@ -141,7 +141,6 @@ impl Requests {
         request: StateRequest,
     ) {
         let handle = in_flight.handle.clone();
-        let is_member = || handle.read(|session| session.profile.groups().contains(group));
         let changed = match request {
             StateRequest::Set(texts) => {
                 let set = self.delivery.members.set_state(&handle, (epoch_ms(), group), texts);
@@ -150,7 +149,7 @@ impl Requests {
                     StateError::TooLong => AckError::InternalServerError,
                 })
             }
-            StateRequest::Subscribe if !is_member() && !may(&handle, JoinLeaveGroup, group) => {
+            StateRequest::Subscribe if !self.states.may_see(&handle, group) => {
                 Err(AckError::Forbidden)
             }
             // The acknowledgement must precede the states, so it cannot wait for the standby.

@@ -29,7 +29,11 @@ let away;
 async function urlWithToken() {
   if (away) {
     expected.push(...(await publish(away)), `${away} quiet`);
-    // At first, the client has no position in this one.
+    // At first, the client has had no message of this one. It misses more than `history_last` would return.
+    for (let number = 0; number < 50; number++) {
+      expected.push(`${away} ${number}`);
+      await service.group("room-quiet").sendToAll(expected.at(-1), asText);
+    }
     await service.group("room-quiet").sendToAll(`${away} quiet`, asText);
     away = undefined;
   }
@@ -42,7 +46,9 @@ const page = readFileSync(new URL("../../../../docs/history.md", import.meta.url
 const [, example] = page.match(/```js\n((?:(?!```).)*new WebPubSubClient.*?)```/s);
 const client = new Function("WebPubSubClient", "urlWithToken", `${example}; return client;`)(WebPubSubClient, urlWithToken);
 const received = [];
-for (const event of ["group-message", "server-message"]) client.on(event, ({ message }) => received.push(message.data));
+for (const event of ["group-message", "server-message"]) {
+  client.on(event, ({ message }) => message.data?.notice === "joined" || received.push(message.data));
+}
 async function until(condition) {
   while (!condition()) await sleep(10);
 }

@@ -133,6 +133,28 @@ async fn only_observers_see_who_is_online_also_after_their_node_has_failed() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn group_states_reach_neither_a_removed_client_nor_an_observed_one() {
+    let stage = "observed_presence: [shop]";
+    let hubs = Hubs::start(1, Setup { routes: &[MAY_JOIN], stage, ..Setup::default() }).await;
+    let (mut ann, mut ben) = (connect(&hubs, 0, "ann").await, connect(&hubs, 0, "ben").await);
+    assert_eq!(ann.ask(about("joinGroup", "shop")).await, "ok");
+    assert_eq!(ann.ask(about("subscribeGroupState", "shop")).await, "Forbidden");
+    for peer in [&mut ann, &mut ben] {
+        assert_eq!(peer.ask(about("joinGroup", "room")).await, "ok");
+        assert_eq!(peer.ask(about("subscribeGroupState", "room")).await, "ok");
+        peer.next("groupStateSnapshot").await;
+    }
+    assert_eq!(hubs.rest(0, "DELETE", "users/ann/groups/room", "").await.status, 204);
+    let state = json!({ "type": "setGroupState", "group": "room", "state": { "mood": "fine" } });
+    assert_eq!(ben.ask(state).await, "ok");
+    ben.next("groupStateUpdate").await;
+    // Both are told under one lock, which a subscription takes too.
+    assert_eq!(ben.ask(about("subscribeGroupState", "room")).await, "ok");
+    ann.send(&json!({ "type": "ping" })).await;
+    assert_eq!(ann.client.text().await, r#"{"type":"pong"}"#);
+}
+
 /// The client has no roles, and is in the group `muted`.
 fn path_of(user: &str) -> String {
     let token =

@@ -83,7 +83,9 @@ async fn an_http_authorizer_finds_an_offered_token_in_its_header() {
     let hubs = Hubs::start(1, Setup { routes, stage, authorizer, ..Setup::default() }).await;
     let wrong = format!("{RELIABLE}, bearer.x");
     assert_eq!(hubs.open(0, PATH, &[(PROTOCOL, &wrong)]).await.err().unwrap().status, 401);
-    let mut ada = hubs.connect_with(0, PATH, &format!("{RELIABLE}, bearer.a%2Fb%3D")).await;
+    let offered = format!("{RELIABLE}, bearer.a%2Fb%3D");
+    hubs.open(0, PATH, &[(PROTOCOL, &offered), ("authorization", "Basic YTpi")]).await.unwrap();
+    let mut ada = hubs.connect_with(0, PATH, &offered).await;
     assert_eq!((&ada.first["userId"], &ada.first["expiresIn"]), (&json!("ada"), &Value::Null));
     assert_eq!(ada.ask(about("joinGroup", "b")).await, "ok");
     assert_eq!(ada.ask(about("joinGroup", "c")).await, "Forbidden");
