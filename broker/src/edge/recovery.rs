@@ -142,7 +142,10 @@ async fn release(
         info!(%api, %connection, reason, "rejected a returning client");
         return Err(Unreleased::Over);
     }
-    if edge.gateway.is_cut_off(handle) {
+    // A drain moves the connection after its calls. Without an answer, the standby would take over at once, and drop them.
+    let awaits_calls = edge.gateway.is_leaving()
+        && handle.read(|session| session.calls.in_flight() > 0 && !session.has_moved());
+    if awaits_calls || edge.gateway.is_cut_off(handle) {
         return Err(Unreleased::Busy);
     }
     if !handle.is_over()

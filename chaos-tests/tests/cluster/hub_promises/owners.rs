@@ -2,10 +2,10 @@
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::eventually;
-use posthorn_chaos::reliable::await_copies;
+use posthorn_chaos::reliable::{RELIABLE, await_copies};
 use serde_json::{Value, json};
 
-use super::harness::{Hubs, Peer, Setup, about, event};
+use super::harness::{Hubs, Peer, Setup, about, event, return_path};
 
 const IN_FLIGHT: &str = "posthorn_integration_calls_in_flight";
 
@@ -76,6 +76,27 @@ async fn events_in_flight_get_their_replies_after_a_planned_move() {
     assert_eq!((&ack["ackId"], &ack["success"]), (&json!(101), &json!(true)));
     let response = ann.next("invokeResponse").await;
     assert_eq!((&response["invocationId"], &response["data"]), (&json!("call"), &json!(2)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_returns_at_once_does_not_cut_a_planned_move_short() {
+    let mut hubs =
+        Hubs::start(3, Setup { stage: "connection_copies: 2", ..Setup::default() }).await;
+    let mut ann = hubs.connect(2, "ann", &[]).await;
+    await_copies(&hubs.cluster, 1).await;
+    hubs.webhook.answers.send_replace(false);
+    send_event(&mut ann, 101).await;
+    await_calls(&hubs, "echo", 1).await;
+    let node = hubs.cluster.take(2);
+    node.signal(Signal::SIGTERM);
+    assert_eq!(ann.client.closed().await.0, 1012);
+    let (path, protocol) =
+        (return_path("chat", &ann.id, &ann.token), [("sec-websocket-protocol", RELIABLE)]);
+    assert_eq!(hubs.open(0, &path, &protocol).await.err().map(|own| own.status), Some(503));
+    hubs.webhook.answers.send_replace(true);
+    hubs.reconnect(0, &mut ann).await;
+    assert_eq!(ann.outcome(101).await, "ok");
+    node.wait().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
