@@ -9,6 +9,7 @@ use posthorn_core::message::command::Change;
 use posthorn_core::message::outcome::{Answered, DeliverError};
 use posthorn_core::message::permissions::Permission::JoinLeaveGroup;
 use posthorn_core::protocol::web_pubsub::downstream::AckError;
+use posthorn_core::session::profile::Client;
 
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::is_granted;
@@ -60,7 +61,7 @@ impl Joins {
                 Ok(consent) => {
                     return joins.perform(Some(&stage), (ack, in_flight), join, Some(consent));
                 }
-                Err(NoConsent::Refused) => AckError::JoinRefused,
+                Err(NoConsent::Refused) => return joins.refuse((ack, in_flight), join.group),
                 Err(NoConsent::Cancelled) => AckError::JoinCancelled,
                 Err(NoConsent::Throttled) => AckError::TooManyRequests,
                 Err(NoConsent::Failed) => AckError::InternalServerError,
@@ -94,6 +95,20 @@ impl Joins {
             self.online.on_joined(&handle, &group);
         }
         wait_for_notifications(stage, in_flight);
+    }
+
+    /// The backend's answer also replaces an earlier consent, of which the client may never have heard.
+    fn refuse(&self, (ack, in_flight): (Ack, InFlight), group: Arc<str>) {
+        let handle = in_flight.handle.clone();
+        let is_given = |client: &Client| client.consents.is_given(&group);
+        if !handle.read(|session| session.profile.client().is_some_and(is_given)) {
+            return ack.send(Err(AckError::JoinRefused));
+        }
+        let answer = Box::new(move |left: Answered| {
+            ack.send(Err(left.map_or(AckError::InternalServerError, |_| AckError::JoinRefused)));
+            drop((ack, in_flight));
+        });
+        self.delivery.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
     }
 
     /// Without a role, a client cannot leave a group that its credentials or a backend have put it into.

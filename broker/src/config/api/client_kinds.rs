@@ -1,10 +1,13 @@
 //! The kinds of client that a stage accepts.
 
 use posthorn_core::auth::principal::Verb;
+use posthorn_core::gateway::route::table::RouteKey;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::config::api::{Api, Authorization, RawStage, StageSettings};
+use crate::config::api::{
+    Api, Authorization, NO_INTEGRATION, RawStage, RouteSettings, StageSettings,
+};
 use crate::config::error::Fault;
 use crate::config::principals::PrincipalSettings;
 
@@ -61,20 +64,26 @@ impl StageSettings {
 }
 
 impl Api {
-    /// A warning if clients need a token at the hub's URL, but nothing at the URL of its stage, and nobody has chosen that.
+    /// A warning if clients need a token at the hub's URL, but nothing at the URL of its stage, and nobody has chosen that. Or if
+    /// nothing checks the clients that the stage is to authorize.
     pub(in crate::config) fn open_hub(&self, principals: &PrincipalSettings) -> Option<Fault> {
         let is_hub = |name: &str| self.stages.len() == 1 || name == HUB_STAGE;
         let (name, stage) = self.stages.iter().find(|(name, _)| is_hub(name))?;
         let is_open = matches!(stage.authorization, Authorization::None) && stage.api_key.is_none();
+        if stage.hub_authorization == HubAuthorization::Stage {
+            let asks = |route: &RouteSettings| *route.integration != *NO_INTEGRATION;
+            let rule = "lets every client in, with any token or none: give the route $connect an authorizer or a target";
+            let place = format!("apis.{}.stages.{name}.hub_authorization", self.id);
+            let is_unguarded = is_open && !self.routes.get(RouteKey::CONNECT).is_some_and(asks);
+            return is_unguarded.then(|| Fault::new(place, rule));
+        }
         let has_key = principals.known.iter().any(|one| {
             one.may(Verb::Connect, &self.id, name)
                 && principals.hub_keys.iter().any(|key| key.principal == one.name)
         });
         let rule = "clients can connect to this hub without a token, at the stage's URL: \
                     set `clients: [hub]`, or `clients: [plain, hub]` to keep this";
-        let is_chosen =
-            stage.clients.is_some() || stage.hub_authorization == HubAuthorization::Stage;
-        let is_unnoticed = is_open && has_key && !is_chosen;
+        let is_unnoticed = is_open && has_key && stage.clients.is_none();
         is_unnoticed.then(|| Fault::new(format!("apis.{}.stages.{name}", self.id), rule))
     }
 }

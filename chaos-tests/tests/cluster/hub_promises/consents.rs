@@ -34,9 +34,13 @@ async fn the_backends_status_decides_a_join() {
 
     assert_eq!(ann.ask(about("leaveGroup", "room")).await, "ok");
     assert!(!is_member(&hubs, &mut ann, "room").await);
+    assert_eq!(ann.ask(about("joinGroup", "room")).await, "ok");
+    hubs.webhook.failures.lock().push(403);
+    assert_eq!(ann.ask(about("joinGroup", "room")).await, "Forbidden");
+    assert!(!is_member(&hubs, &mut ann, "room").await, "a refusal replaces a consent");
     assert_eq!(ann.ask(about("leaveGroup", "muted")).await, "Forbidden", "its token names it");
     assert_eq!(hubs.connect(0, "ben", &[]).await.ask(about("joinGroup", "room")).await, "ok");
-    assert_eq!(hubs.webhook.headers(MAY_JOIN, "ce-userid").len(), 6, "a role needs no call");
+    assert_eq!(hubs.webhook.headers(MAY_JOIN, "ce-userid").len(), 8, "a role needs no call");
 }
 
 #[tokio::test(flavor = "multi_thread")]
