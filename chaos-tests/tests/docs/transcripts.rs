@@ -38,8 +38,13 @@ async fn the_chat_room_works_as_documented() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_readme_example_connects_two_browser_tabs() {
-    let stage = perform("README.md", 3).await;
+async fn the_readme_works_as_documented() {
+    play("README.md", 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_chat_without_libraries_connects_two_browser_tabs() {
+    let stage = perform("docs/chat.md", 10).await;
     let node = tools::node(&["jsdom@26.1.0"]).await;
     let script = "
         const { JSDOM } = require('jsdom');
@@ -363,6 +368,10 @@ fn copy(from: &Path, to: &Path, address: &str) {
     std::fs::create_dir_all(to).expect("a folder can be created");
     for entry in std::fs::read_dir(from).expect("a folder can be listed") {
         let entry = entry.expect("an entry can be read");
+        if entry.path().is_dir() {
+            copy(&entry.path(), &to.join(entry.file_name()), address);
+            continue;
+        }
         let text = std::fs::read_to_string(entry.path()).expect("examples are text");
         let text = text.replace("127.0.0.1", address);
         std::fs::write(to.join(entry.file_name()), text).expect("a file can be written");
