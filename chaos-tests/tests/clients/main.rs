@@ -16,6 +16,7 @@ mod large_messages;
 mod library;
 mod long_use;
 mod openid;
+mod order_tracking;
 mod positions;
 mod proxies;
 mod real_clients;
