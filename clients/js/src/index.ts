@@ -40,7 +40,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
 
   const owner: Owner = {
     url: async () => parseUrl(typeof url === 'function' ? await url() : url),
-    token: () => tokenOf(options),
+    token: tokensOf(options),
     positions: () => topics.positions(),
     hasSentData: () => calls.hasSentData,
     onConnected({ userId = null, expiresIn }) {
@@ -148,6 +148,19 @@ function parseUrl(text: string): URL {
   url.hash = '';
   check(/^wss?:$/.test(url.protocol), 'the URL must begin with ws: or wss:', url.protocol);
   return url;
+}
+
+/**
+ * A token that comes too late for its own call answers the newest one. Otherwise, a slow function could never succeed: while
+ * one request hangs on a dead socket, Chromium delays all others for that URL by 20 seconds.
+ */
+function tokensOf(options: Options): Owner['token'] {
+  let answerNewest: (token: string) => void;
+  return () =>
+    new Promise((resolve, reject) => {
+      answerNewest = resolve;
+      tokenOf(options).then((token) => (token ? answerNewest(token) : resolve(token)), reject);
+    });
 }
 
 async function tokenOf(options: Options): Promise<string | null | undefined> {

@@ -95,6 +95,17 @@ describe('a token', { concurrency: true }, () => {
     assert.deepEqual([user.urls.length, user.client.userId], [1, user.name]);
   });
 
+  it('that always comes after the next call has begun is used, to connect and to refresh', async (t) => {
+    let answerLast;
+    const token = (name) => new Promise((resolve) => {
+      answerLast?.(tokenOf(name, { seconds: 8 }));
+      answerLast = answerLast ? undefined : resolve;
+    });
+    const user = await startUser(t, cluster, { patienceMs: 1000, token });
+    await user.open();
+    await until(() => refreshes(user) > 0);
+  });
+
   it('that hangs in a refresh is asked for again', async (t) => {
     let asked = 0;
     const token = (name) => (user.client.state === 'open' && ++asked === 1 ? never : tokenOf(name, { seconds: asked ? 600 : 8 }));
