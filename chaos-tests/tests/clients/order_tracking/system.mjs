@@ -75,13 +75,12 @@ export async function stop(program, signal) {
 
 /** Waits until all nodes are ready, and every connection and history has two copies. */
 export const recovered = () => eventually(async () => {
-  const sum = { connections: 0, connection_copies: 0, histories_unprotected: 0 };
-  for (const node of NODES) {
-    await get(`http://${hostOf(node)}:8080/readyz`);
-    const metrics = await get(`http://${hostOf(node)}:9090/metrics`);
-    for (const name in sum) sum[name] += Number(metrics.match(new RegExp(`^posthorn_${name} (.*)`, "m"))[1]);
-  }
-  assert(sum.connection_copies >= sum.connections && sum.histories_unprotected === 0, JSON.stringify(sum));
+  await Promise.all(NODES.map((node) => get(`http://${hostOf(node)}:8080/readyz`)));
+  const pages = await Promise.all(NODES.map((node) => get(`http://${hostOf(node)}:9090/metrics`)));
+  const sum = (name) => pages.reduce((sum, page) => sum + Number(page.match(new RegExp(`^posthorn_${name} (.*)`, "m"))[1]), 0);
+  // The views of owners, standbys and the directory must agree, because each of them lags behind a failure.
+  const counts = [sum("connections_protected"), sum("connection_copies"), sum("directory_entries") / NODES.length];
+  assert.deepEqual([...counts, sum("histories_unprotected")], [...counts.map(() => sum("connections")), 0]);
 });
 
 export function nodeOf(connectionId) {
