@@ -69,8 +69,10 @@ export class Connection {
 
   /** Something suggests that the socket is dead, or that the network is back. */
   check(): void {
-    if (this.state === 'open') this.#socket?.ping();
-    else if (this.state === 'waiting') this.#dial();
+    if (this.state === 'open') return this.#socket?.ping();
+    // If the connection has ended meanwhile, the return fails. No long pause may follow that.
+    this.#failures = Math.min(this.#failures, 1);
+    if (this.state === 'waiting') this.#dial();
   }
 
   /** Ends the connection, and opens a new one. */

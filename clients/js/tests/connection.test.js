@@ -151,6 +151,19 @@ describe('a connection', { concurrency: true }, () => {
   });
 });
 
+it('the pauses are short again once the network is back', async (t) => {
+  // The longest pauses. The sixth would take eight seconds.
+  t.mock.method(Math, 'random', () => 1);
+  const page = new EventTarget();
+  globalThis.addEventListener = page.addEventListener.bind(page);
+  t.after(() => delete globalThis.addEventListener);
+  const { proxy, client } = await startUser(t, cluster, { mode: 'refuse' });
+  await until(() => proxy.attempts.length === 5 && client.state, 'waiting');
+  page.dispatchEvent(new Event('online'));
+  await until(() => proxy.attempts.length >= 7);
+  assert(proxy.attempts[6] - proxy.attempts[5] < 4000, `${proxy.attempts}`);
+});
+
 it('a connection continues at the next URL after its node is killed', async (t) => {
   let attempts = 0;
   const url = async () => `http://${cluster.hosts[attempts++ % 3]}/client/hubs/app`;
