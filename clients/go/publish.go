@@ -23,7 +23,7 @@ type Binary []byte
 type Option func(*pb.PublishRequest)
 
 // Key replaces the random idempotency key. With a key from your own data, such as the ID of an event, another process
-// can repeat the message within two minutes.
+// can repeat the message within two minutes. An empty key keeps the random one.
 func Key(key string) Option {
 	return func(request *pb.PublishRequest) { request.IdempotencyKey = key }
 }

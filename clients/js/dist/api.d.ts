@@ -42,7 +42,7 @@ export interface Options<Data = unknown> extends Handlers<Data> {
     onError?(error: unknown): void;
     /** Default: the global one. Node.js 20 has none, so pass that of the package `ws`. */
     WebSocket?: new (url: string, protocols: string[]) => object;
-    /** The silence after which the client sends a ping. Default: 25,000. */
+    /** The silence after which the client sends a ping. Default: 15,000. */
     pingAfterMs?: number;
     /** The time limit for the answer to a ping, for a handshake, and for your functions `token` and `url`. Default: 10,000. */
     patienceMs?: number;

@@ -134,7 +134,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
   };
 }
 
-function settingsOf({ WebSocket = globalThis.WebSocket, pingAfterMs = 25_000, patienceMs = 10_000, token }: Options): Settings {
+function settingsOf({ WebSocket = globalThis.WebSocket, pingAfterMs = 15_000, patienceMs = 10_000, token }: Options): Settings {
   if (!WebSocket) throw new TypeError('there is no global WebSocket: pass the option WebSocket, such as that of the package ws');
   check(!token || typeof token === 'function', 'token must be a function', typeof token);
   check(pingAfterMs > 0 && patienceMs > 0, 'pingAfterMs and patienceMs must be positive', [pingAfterMs, patienceMs]);
