@@ -254,6 +254,7 @@ impl Observer {
 
     async fn operations(&mut self) {
         self.http("api", "HEAD", "/api/health").await;
+        self.http("edge", "GET", "/client/posthorn.js").await;
         for path in ["/metrics", "/livez", "/readyz", "/console", "/console/"] {
             self.http("admin", "GET", path).await;
         }
