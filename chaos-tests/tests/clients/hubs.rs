@@ -189,8 +189,8 @@ async fn example(name: &str, packages: &[&str]) -> (Command, TempDir) {
     let packages = node.as_std().get_envs().find(|(name, _)| *name == "NODE_PATH").unwrap().1;
     std::os::unix::fs::symlink(packages.unwrap(), folder.path().join("node_modules")).unwrap();
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/examples");
-    for file in std::fs::read_dir(examples).unwrap() {
-        let file = file.unwrap();
+    let entries = std::fs::read_dir(examples).unwrap().map(Result::unwrap);
+    for file in entries.filter(|entry| entry.path().is_file()) {
         std::fs::copy(file.path(), folder.path().join(file.file_name())).unwrap();
     }
     node.arg(folder.path().join(name));
