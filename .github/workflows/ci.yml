@@ -27,6 +27,7 @@ jobs:
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       # Some tests create network namespaces or mount disks.
       - run: sudo env "HOME=$HOME" "PATH=$PATH" .ci/run
+      - run: sudo env "HOME=$HOME" "PATH=$PATH" CARGO_INCREMENTAL=0 .ci/test upgrade
       - name: Give the files of root to the user that saves the cache
         if: always()
         run: sudo chown -R "$USER" ~/.cargo target

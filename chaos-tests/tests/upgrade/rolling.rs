@@ -15,7 +15,6 @@ async fn event_streams_get_whole_histories_while_nodes_change_their_release() {
     roll::with_histories(V0_3).await;
 }
 
-/// `.ci/run` runs this test early, to build the binary while other tests wait.
 #[test]
 fn the_last_release_states_its_version() {
     let binary = V0_3.launch().release.expect("a release has a binary");
