@@ -454,11 +454,16 @@ pub async fn http_get(url: &str) -> Option<(u16, String)> {
 /// No other process uses the address, so the ports that the system picks stay free.
 fn pick_addresses(nodes: u32) -> Vec<SocketAddr> {
     let ip = own_ip();
-    let pick = |_| {
-        let socket = UdpSocket::bind((ip, 0)).expect("a loopback address can be bound");
-        socket.local_addr().expect("a socket has an address")
-    };
-    (0..nodes).map(pick).collect()
+    (0..nodes).map(|_| fabric_address(ip)).collect()
+}
+
+/// An address for a node that starts later. The system could give a port that it has chosen to another socket meanwhile, or
+/// choose it twice. So the ports are counted, below its range.
+pub fn fabric_address(ip: IpAddr) -> SocketAddr {
+    static PORTS: AtomicU32 = AtomicU32::new(0);
+    let next =
+        |_| SocketAddr::new(ip, 20_000 + (PORTS.fetch_add(1, Ordering::Relaxed) % 10_000) as u16);
+    (0..100).map(next).find(|address| UdpSocket::bind(address).is_ok()).expect("a port is free")
 }
 
 /// A loopback address that no other cluster uses, in this test or another one.

@@ -1,12 +1,12 @@
 //! Nodes join, leave, change their address and lose their disks, while clients connect and receive posts.
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Founding, Options, http_get};
+use posthorn_chaos::cluster::{Cluster, Founding, Options, fabric_address, http_get};
 use posthorn_chaos::process::{Process, binary};
 use posthorn_chaos::{eventually, post, within};
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
@@ -103,8 +103,8 @@ async fn a_node_joins_through_peers_if_all_initial_voters_have_moved() {
     let mut config = cluster.config(3);
     for node in 0..3 {
         let founder = cluster.node(node).at("fabric").to_string();
-        let socket = UdpSocket::bind((cluster.node(node).at("fabric").ip(), 0)).unwrap();
-        config = config.replace(&founder, &socket.local_addr().unwrap().to_string());
+        let unused = fabric_address(cluster.node(node).at("fabric").ip());
+        config = config.replace(&founder, &unused.to_string());
     }
     // Only one of the two peers exists, and it is not the leader.
     let leader = leader(&cluster, 0).await as usize;
@@ -230,9 +230,8 @@ async fn a_leader_dies_while_it_changes_the_voters(cluster: &mut Cluster) {
 /// A node's configuration with another fabric address.
 fn elsewhere(cluster: &Cluster, node: usize) -> String {
     let own = cluster.node(node).at("fabric");
-    let socket = UdpSocket::bind((own.ip(), 0)).unwrap();
     let place = |address: SocketAddr| format!("listen: \"{address}\"\n  advertise: \"{address}\"");
-    cluster.config(node).replace(&place(own), &place(socket.local_addr().unwrap()))
+    cluster.config(node).replace(&place(own), &place(fabric_address(own.ip())))
 }
 
 async fn remove(cluster: &Cluster, through: usize, node: u32) -> (i32, String) {
