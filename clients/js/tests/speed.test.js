@@ -2,19 +2,18 @@
 // A debug build or a busy machine passes on fewer messages than it is offered, so each test prints its actual rate.
 import assert from 'node:assert/strict';
 import { execFile } from 'node:child_process';
-import { readFileSync } from 'node:fs';
+import { once } from 'node:events';
 import { after, it } from 'node:test';
 import { promisify } from 'node:util';
 import { WebSocket } from 'ws';
 
-import { startBrowser } from './support/browser.js';
+import { runInPage } from './support/bare-page.js';
 import { startCluster, tokenOf } from './support/cluster.js';
 
 const PER_SECOND = 10_000;
 const COUNT = PER_SECOND * (process.env.SPEED_S ?? 2);
-const [cluster, browser] = await Promise.all([startCluster(), startBrowser()]);
-after(() => Promise.all([cluster.stop(), browser.stop()]));
-browser.files.set('/posthorn.js', readFileSync(new URL('../dist/posthorn.js', import.meta.url)));
+const cluster = await startCluster();
+after(() => cluster.stop());
 
 /** Runs in Node.js and in the page. Ends at the last message, or at the first that is missing. */
 async function follow({ module, url, token, group, count, WebSocket }) {
@@ -36,10 +35,12 @@ for (const place of ['Node.js', 'Chromium']) {
   for (const group of [`kept-${place}`.replace('.', ''), `plain-${place}`]) {
     it(`${place} follows ${group}, whose node is offered ${PER_SECOND} messages a second`, { timeout: 60_000 + COUNT / 2 }, async (t) => {
       const settings = { url: `ws://${cluster.hosts[0]}/client/hubs/app`, token: tokenOf('fast'), group, count: COUNT };
-      const page = place === 'Chromium' && (await browser.open(t));
-      await (page ? page.evaluate(follow, { ...settings, module: '/posthorn.js' }) : follow({ ...settings, module: 'posthorn-client', WebSocket }));
+      const script = `await (${follow})(${JSON.stringify({ ...settings, module: '/posthorn.js' })}); report('joined'); report('end', await followed);`;
+      const page = place === 'Chromium' && (await runInPage(t, script));
+      const ended = page && once(page, 'end');
+      await (page ? once(page, 'joined') : follow({ ...settings, module: 'posthorn-client', WebSocket }));
       await promisify(execFile)(process.execPath, [`${import.meta.dirname}/support/stream.js`, cluster.apiHost, group, PER_SECOND, COUNT]);
-      const { ms, ...result } = await (page ? page.evaluate(() => globalThis.followed) : globalThis.followed);
+      const { ms, ...result } = page ? (await ended)[0] : await globalThis.followed;
       t.diagnostic(`${Math.round((result.received / ms) * 1000)} messages a second`);
       assert.deepEqual(result, { received: COUNT, problem: 'none' });
     });
