@@ -451,7 +451,6 @@ pub async fn http_get(url: &str) -> Option<(u16, String)> {
     Some((status, String::from_utf8_lossy(&body).into_owned()))
 }
 
-/// No other process uses the address, so the ports that the system picks stay free.
 fn pick_addresses(nodes: u32) -> Vec<SocketAddr> {
     let ip = own_ip();
     (0..nodes).map(|_| fabric_address(ip)).collect()
