@@ -25,6 +25,23 @@ pub fn read_lossy(file: &Path, bytes_max: u64) -> io::Result<String> {
     Ok(decode(&bytes_of(file, bytes_max)?).0)
 }
 
+/// A hint for an error in a YAML text, if it has a character that looks like a space where YAML expects a real one.
+pub fn false_space(text: &str) -> Option<String> {
+    let is_false =
+        |letter: char| !letter.is_ascii() && letter.is_whitespace() || letter == '\u{200b}';
+    text.lines().zip(1..).find_map(|(line, number)| {
+        let mut found = line.split('#').next()?.char_indices().filter(|(_, one)| is_false(*one));
+        let (at, letter) = found.find(|(at, letter)| {
+            let (before, behind) = (line[..*at].trim(), line[at + letter.len_utf8()..].trim());
+            let is_at_end = before.is_empty() || behind.is_empty();
+            is_at_end || before.ends_with([':', '-', ',', '{', '[']) || behind.starts_with([':', '}', ']'])
+        })?;
+        let name = if matches!(letter, '\u{a0}' | '\u{202f}') { "a no-break space" } else { "an unusual space" };
+        let (column, code) = (line[..at].chars().count() + 1, u32::from(letter));
+        Some(format!("line {number} has {name} (U+{code:04X}) in column {column}: replace it with a normal space"))
+    })
+}
+
 fn bytes_of(file: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(file)?.take(bytes_max + 1).read_to_end(&mut bytes)?;

@@ -1,49 +1,67 @@
 //! `posthorn import`: converts an API of API Gateway to an API definition file.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
 use crate::cli::{Exit, ImportArguments, print};
 use crate::config::check_definitions;
-use crate::import::{Converted, ImportError, Note, Parameters, convert, parameters_of_stack};
+use crate::import::{Converted, File, ImportError, Note, Parameters, convert, parameters_of_stack};
 use crate::text_file;
 
 /// CloudFormation accepts templates of up to 1 MB. Terraform states can be larger.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-pub(super) fn import(arguments: ImportArguments) -> Exit {
-    let ImportArguments { file, parameters, resources, json } = arguments;
-    let fail = |file: &Path, error: String| {
-        print::failure(&format!("{}: {error}", file.display()), None);
-        Exit::Usage
-    };
-    let mut given = Parameters::new();
-    if let Some(resources) = resources {
-        match read(&resources).and_then(|text| parameters_of_stack(&text)) {
-            Ok(found) => given = found,
-            Err(error) => return fail(&resources, error),
-        }
-    }
-    given.extend(parameters);
-    let text = match read(&file) {
-        Ok(text) => text,
-        Err(error) => return fail(&file, error),
-    };
-    match convert(&text, &given) {
-        Ok(converted) => print_converted(&converted, json),
+pub(super) fn import(arguments: &ImportArguments) -> Exit {
+    let files = match read_all(arguments) {
+        Ok(files) => files,
         Err(error) => {
-            let exit = fail(&file, error.to_string());
-            match &error {
-                ImportError::NoApi(notes) => print_notes(notes),
-                ImportError::Unresolved(errors) => {
-                    errors.iter().for_each(|error| print::failure(&error.to_string(), None));
-                }
-                ImportError::Syntax(_) | ImportError::Format => (),
-            }
-            exit
+            print::failure(&error, None);
+            return Exit::Usage;
         }
+    };
+    let error = match convert(&files) {
+        Ok(converted) => return print_converted(&converted, arguments.json),
+        Err(error) => error,
+    };
+    let names: Vec<_> = files.iter().map(|file| &*file.name).collect();
+    let place = match error {
+        ImportError::Unreadable { index, .. } => names[index].to_owned(),
+        ImportError::NoApi(_) | ImportError::Unresolved(_) => names.join(", "),
+    };
+    print::failure(&format!("{place}: {error}"), None);
+    match &error {
+        ImportError::NoApi(notes) => print_notes(notes),
+        ImportError::Unresolved(errors) => {
+            errors.iter().for_each(|error| print::failure(&error.to_string(), None));
+        }
+        ImportError::Unreadable { .. } => (),
     }
+    Exit::Usage
+}
+
+/// Reads the files, each with the parameters that apply to it.
+fn read_all(arguments: &ImportArguments) -> Result<Vec<File>, String> {
+    let ImportArguments { files, parameters, resources, json: _ } = arguments;
+    if !resources.is_empty() && resources.len() != files.len() {
+        return Err("give --resources once for each file, in the same order".to_owned());
+    }
+    let read_one = |(index, file): (usize, &PathBuf)| {
+        let name = file.display().to_string();
+        let mut given = match resources.get(index) {
+            Some(stack) => read(stack)
+                .and_then(|text| parameters_of_stack(&text))
+                .map_err(|error| format!("{}: {error}", stack.display()))?,
+            None => Parameters::new(),
+        };
+        given.extend(parameters.iter().cloned());
+        given.extend(parameters.iter().filter_map(|(key, value)| {
+            Some((key.strip_prefix(&name)?.strip_prefix(':')?.to_owned(), value.clone()))
+        }));
+        let text = read(file).map_err(|error| format!("{name}: {error}"))?;
+        Ok(File { name, text, given })
+    };
+    files.iter().enumerate().map(read_one).collect()
 }
 
 /// Prints the definition, after the same validation as `posthorn check`.
@@ -62,7 +80,12 @@ fn print_converted(converted: &Converted, is_json: bool) -> Exit {
         return exit;
     }
     match check_definitions(Path::new("standard output"), &text) {
-        Ok(_) => Exit::Success,
+        Ok(warnings) => {
+            for warning in warnings {
+                print::warning(&format!("{}: {}", warning.key, warning.rule));
+            }
+            Exit::Success
+        }
         Err(errors) => {
             print::config_errors(&errors);
             let next = "it was printed anyway: correct it before you use it";

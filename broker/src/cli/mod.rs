@@ -180,17 +180,19 @@ struct ConnectArguments {
 #[derive(clap::Args)]
 struct ImportArguments {
     /// A CloudFormation template in YAML or JSON, also from SAM, the CDK or the Serverless
-    /// Framework; or the output of `terraform show -json`.
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
+    /// Framework; or the output of `terraform show -json` or `pulumi stack export`. If an API is
+    /// spread over several stacks, name all their files.
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
     /// The value of a reference in the file: a parameter, such as Stage=prod, or a value that only
-    /// the deployed stack has, such as AWS::Region=eu-west-1. Can be repeated.
+    /// the deployed stack has, such as AWS::Region=eu-west-1. FILE:NAME=VALUE applies to one
+    /// of several files. Can be repeated.
     #[arg(long = "parameter", value_name = "NAME=VALUE", value_parser = import::parameter)]
     parameters: Vec<(String, String)>,
     /// The output of `aws cloudformation describe-stack-resources`, with the names of deployed
-    /// functions, the region and the account.
+    /// functions, the region and the account. Repeat it for each template, in their order.
     #[arg(long, value_name = "FILE")]
-    resources: Option<PathBuf>,
+    resources: Vec<PathBuf>,
     /// Print the definition as JSON: `apis`, `domain_names`.
     #[arg(long)]
     json: bool,
@@ -340,7 +342,7 @@ pub fn run() -> ExitCode {
             Command::Init(arguments) => init::init(&arguments),
             Command::Token(arguments) => token::token(&arguments),
             Command::Check { config, json } => serve::check(&config, json),
-            Command::Import(arguments) => import::import(arguments),
+            Command::Import(arguments) => import::import(&arguments),
             Command::Config(command) => config::run(&command),
             Command::Dev(arguments) => dev::dev(arguments).await,
             Command::Connect(arguments) => connect::connect(&arguments).await,

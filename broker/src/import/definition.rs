@@ -48,9 +48,9 @@ pub(super) fn convert(resources: &[Resource], notes: Notes) -> Result<Converted,
             domain_names.entry(name).or_default().push(mapping);
         }
     }
-    let DefinitionBuilder { notes, errors, .. } = builder;
+    let DefinitionBuilder { notes: warnings, errors, .. } = builder;
     if !errors.is_empty() {
-        return Err(ImportError::Unresolved(errors));
+        return Err(ImportError::Unresolved([errors, notes.causes].concat()));
     }
     let mut definition = json!({ "apis": apis });
     if !domain_names.is_empty() {
@@ -58,7 +58,7 @@ pub(super) fn convert(resources: &[Resource], notes: Notes) -> Result<Converted,
         let names = names.map(|(name, mappings)| (name, json!({ "api_mappings": mappings })));
         definition["domain_names"] = Value::Object(names.collect());
     }
-    Ok(Converted { definition, notes })
+    Ok(Converted { definition, notes: warnings })
 }
 
 impl<'a> DefinitionBuilder<'a> {
@@ -182,10 +182,12 @@ impl<'a> DefinitionBuilder<'a> {
             };
             let responses = self.below(Kind::RouteResponse, "route_id", route).count();
             let expression = "route_response_selection_expression";
-            let is_two_way =
-                is_message && (responses > 0 || !self.carry(route, &[expression]).is_empty());
+            let is_two_way = is_message && responses > 0;
             if is_two_way {
                 definition.insert(expression.to_owned(), DEFAULT.into());
+            } else if is_message && route.properties.contains_key(expression) {
+                let text = "is omitted: the route has no route response, so its clients get no replies. Add it if they should";
+                self.note(route, expression, text);
             }
             if let Some(integration) = integration {
                 definition

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use crate::import::gaps::{gap, reason, unknown};
-use crate::import::{Kind, Parameters, snake_case};
+use crate::import::{Kind, Parameters, snake_case, unique_key};
 
 /// Maximum number of values to evaluate, including nested ones. A template of 1 MB has fewer.
 const STEPS_MAX: usize = 1_000_000;
@@ -27,9 +27,20 @@ const NAMES: &[(&str, &str)] = &[
     ("AWS::Serverless::SimpleTable", "TableName"),
 ];
 
+/// Evaluates functions of one stack.
+#[derive(Clone, Copy)]
 pub(super) struct Functions<'a> {
-    template: &'a Value,
-    given: &'a Parameters,
+    pub(super) own: &'a Stack<'a>,
+    /// The stacks whose exports it can import.
+    pub(super) all: &'a [Stack<'a>],
+}
+
+/// A template, and the state of its evaluation.
+pub(super) struct Stack<'a> {
+    pub(super) template: &'a Value,
+    pub(super) given: &'a Parameters,
+    /// The keys of its resources of API Gateway, by logical ID.
+    pub(super) keys: BTreeMap<&'a str, String>,
     steps: Cell<usize>,
     /// The references that are being resolved, to detect cycles.
     under_way: RefCell<Vec<String>>,
@@ -45,24 +56,66 @@ pub(super) fn kind_of(resource: &Value) -> Option<Kind> {
     Kind::named(&snake_case(name))
 }
 
-impl<'a> Functions<'a> {
-    pub(super) fn new(template: &'a Value, given: &'a Parameters) -> Functions<'a> {
-        Functions {
+impl<'a> Stack<'a> {
+    /// `taken` has the keys of earlier stacks, which may use the same logical IDs.
+    pub(super) fn new(
+        template: &'a Value,
+        given: &'a Parameters,
+        taken: &mut BTreeSet<String>,
+    ) -> Stack<'a> {
+        let written = template["Resources"].as_object().into_iter().flatten();
+        let keys = written.filter(|(_, written)| kind_of(written).is_some());
+        Stack {
             template,
             given,
+            keys: keys.map(|(id, _)| (id.as_str(), unique_key(id, taken))).collect(),
             steps: Cell::new(STEPS_MAX),
             under_way: RefCell::default(),
             conditions: RefCell::default(),
             nameless: RefCell::default(),
         }
     }
+}
+
+impl<'a> Functions<'a> {
+    /// The outputs that the stack exports: their logical IDs, the names of their exports, and their definitions.
+    pub(super) fn exports(&self) -> Vec<(&'a str, Value, &'a Value)> {
+        let outputs = self.own.template["Outputs"].as_object().into_iter().flatten();
+        let export = |(id, output): (&'a String, &'a Value)| {
+            let name = output["Export"].get("Name")?;
+            let holds = output["Condition"].as_str().map_or(Ok(true), |name| self.condition(name));
+            let name = match holds {
+                Ok(true) => self.compute(name),
+                Ok(false) => return None,
+                Err(why) => gap(&why),
+            };
+            Some((id.as_str(), name, output))
+        };
+        // The name of an export cannot depend on another export.
+        self.follow("Outputs", |_| Vec::new(), || outputs.filter_map(export).collect())
+    }
+
+    fn import(&self, name: &str) -> Value {
+        if let Some(value) = self.own.given.get(name) {
+            return value.as_str().into();
+        }
+        let exported = self.all.iter().find_map(|own| {
+            let other = Functions { own, all: self.all };
+            let (id, _, output) = other.exports().into_iter().find(|(_, own, _)| *own == *name)?;
+            let place = format!("Outputs.{id}");
+            Some(other.follow(&place, |why| gap(&why), || other.compute(&output["Value"])))
+        });
+        exported.unwrap_or_else(|| {
+            gap(&format!("`{name}` is not known: add the template that exports it, or --parameter '{name}=VALUE'"))
+        })
+    }
 
     /// Evaluates all functions in a value. Null means `AWS::NoValue`: such members and items are removed.
     pub(super) fn compute(&self, written: &Value) -> Value {
-        let Some(steps) = self.steps.get().checked_sub(1) else {
+        let Some(steps) = self.own.steps.get().checked_sub(1) else {
             return gap("the template has too many values");
         };
-        self.steps.set(steps);
+        self.own.steps.set(steps);
         match written {
             Value::Object(members) if members.contains_key("Fn::Transform") => {
                 gap("`Fn::Transform` is not supported: import the processed template")
@@ -89,14 +142,14 @@ impl<'a> Functions<'a> {
 
     /// Whether a condition holds, or the reason why this is unknown.
     pub(super) fn condition(&self, name: &str) -> Result<bool, String> {
-        let Some(written) = self.template["Conditions"].get(name) else {
+        let Some(written) = self.own.template["Conditions"].get(name) else {
             return Err(format!("unknown condition `{name}`"));
         };
-        if let Some(known) = self.conditions.borrow().get(name) {
+        if let Some(known) = self.own.conditions.borrow().get(name) {
             return known.clone();
         }
         let holds = self.follow(&format!("Condition {name}"), Err, || self.holds(written));
-        self.conditions.borrow_mut().insert(name.to_owned(), holds.clone());
+        self.own.conditions.borrow_mut().insert(name.to_owned(), holds.clone());
         holds
     }
 
@@ -165,12 +218,9 @@ impl<'a> Functions<'a> {
                 let items: Vec<_> = items.iter().map(text_of).collect();
                 bounded(items.join(&text_of(separator)))
             }
-            ("Fn::ImportValue", _) => {
-                let name = text_of(&argument);
-                self.given.get(&name).map_or_else(|| unknown(&name), |value| value.as_str().into())
-            }
             // The functions below use the content of their arguments, so these must be known.
             _ if reason(&argument).is_some() => gap(reason(&argument).unwrap_or_default()),
+            ("Fn::ImportValue", _) => self.import(&text_of(&argument)),
             ("Fn::Select", [index, Value::Array(items)]) => {
                 let index = text_of(index).parse::<usize>().ok();
                 let item = index.and_then(|index| items.get(index));
@@ -180,7 +230,7 @@ impl<'a> Functions<'a> {
                 text_of(text).split(&text_of(separator)).collect()
             }
             ("Fn::FindInMap", [map, first, second, ..]) => {
-                let found = &self.template["Mappings"][text_of(map)][text_of(first)];
+                let found = &self.own.template["Mappings"][text_of(map)][text_of(first)];
                 let default = arguments.get(3).and_then(|options| options.get("DefaultValue"));
                 let found = found.get(text_of(second)).or(default);
                 found.cloned().unwrap_or_else(|| gap("`Fn::FindInMap` has no value for these keys"))
@@ -225,16 +275,16 @@ impl<'a> Functions<'a> {
     }
 
     fn reference(&self, name: &str) -> Value {
-        let resource = &self.template["Resources"][name];
+        let resource = &self.own.template["Resources"][name];
         if let Some(kind) = kind_of(resource) {
             return match kind {
                 Kind::Stage => self.property(name, "StageName"),
                 Kind::DomainName => self.property(name, "DomainName"),
-                _ => Some(name.into()),
+                _ => self.own.keys.get(name).map(|key| key.as_str().into()),
             }
             .unwrap_or_else(|| unknown(name));
         }
-        if let Some(value) = self.given.get(name) {
+        if let Some(value) = self.own.given.get(name) {
             return self.as_parameter(name, value);
         }
         match name {
@@ -243,7 +293,7 @@ impl<'a> Functions<'a> {
             "AWS::URLSuffix" => return "amazonaws.com".into(),
             _ => (),
         }
-        let parameter = &self.template["Parameters"][name];
+        let parameter = &self.own.template["Parameters"][name];
         let is_stored = parameter["Type"].as_str().is_some_and(|kind| kind.contains("AWS::SSM::"));
         if let Some(default) = parameter.get("Default").filter(|_| !is_stored) {
             return self.as_parameter(name, &text_of(default));
@@ -268,7 +318,7 @@ impl<'a> Functions<'a> {
 
     /// Converts the value of a parameter, which may be a list.
     fn as_parameter(&self, name: &str, value: &str) -> Value {
-        let kind = self.template["Parameters"][name]["Type"].as_str().unwrap_or_default();
+        let kind = self.own.template["Parameters"][name]["Type"].as_str().unwrap_or_default();
         match kind.contains("List") {
             true => value.split(',').map(str::trim).collect(),
             false => value.into(),
@@ -277,25 +327,30 @@ impl<'a> Functions<'a> {
 
     fn attribute(&self, resource: &str, attribute: &str) -> Value {
         let whole = format!("{resource}.{attribute}");
-        if let Some(value) = self.given.get(&whole) {
+        if let Some(value) = self.own.given.get(&whole) {
             return value.as_str().into();
         }
-        let written = &self.template["Resources"][resource];
+        let written = &self.own.template["Resources"][resource];
         match (written["Type"].as_str().unwrap_or_default(), attribute) {
             ("AWS::Lambda::Function" | "AWS::Serverless::Function", "Arn") => {
                 self.function_arn(&text_of(&self.function_name(resource)))
             }
-            ("AWS::ApiGatewayV2::Api", "ApiId") => resource.into(),
+            ("AWS::ApiGatewayV2::Api", "ApiId")
+            | ("AWS::ApiGatewayV2::Authorizer", "AuthorizerId")
+            | ("AWS::ApiGatewayV2::Integration", "IntegrationId")
+            | ("AWS::ApiGatewayV2::Route", "RouteId") => self.reference(resource),
             // `Ref` gives the URL of a queue, and the ARN of the others. Their names are at the end.
             ("AWS::SQS::Queue", "QueueUrl")
             | ("AWS::SNS::Topic", "TopicArn")
-            | ("AWS::StepFunctions::StateMachine" | "AWS::Serverless::StateMachine", "Arn") => {
-                self.given.get(resource).map_or_else(|| unknown(&whole), |own| own.as_str().into())
-            }
+            | ("AWS::StepFunctions::StateMachine" | "AWS::Serverless::StateMachine", "Arn") => self
+                .own
+                .given
+                .get(resource)
+                .map_or_else(|| unknown(&whole), |own| own.as_str().into()),
             ("AWS::SQS::Queue", "QueueName")
             | ("AWS::SNS::Topic", "TopicName")
             | ("AWS::StepFunctions::StateMachine" | "AWS::Serverless::StateMachine", "Name")
-                if let Some(own) = self.given.get(resource) =>
+                if let Some(own) = self.own.given.get(resource) =>
             {
                 own.rsplit(['/', ':']).next().into()
             }
@@ -305,9 +360,9 @@ impl<'a> Functions<'a> {
     }
 
     fn function_name(&self, id: &str) -> Value {
-        let given = self.given.get(id).map(|name| name.as_str().into());
+        let given = self.own.given.get(id).map(|name| name.as_str().into());
         given.or_else(|| self.property(id, "FunctionName")).unwrap_or_else(|| {
-            self.nameless.borrow_mut().insert(id.to_owned());
+            self.own.nameless.borrow_mut().insert(id.to_owned());
             id.into()
         })
     }
@@ -315,7 +370,7 @@ impl<'a> Functions<'a> {
     /// `function` is the function's logical ID, name or ARN.
     fn alias(&self, function: &str, alias: Option<Value>) -> Value {
         let Some(alias) = alias else { return unknown(&format!("{function}.Alias")) };
-        let is_resource = self.template["Resources"].get(function).is_some();
+        let is_resource = self.own.template["Resources"].get(function).is_some();
         let name =
             if is_resource { text_of(&self.function_name(function)) } else { function.to_owned() };
         self.function_arn(&format!("{name}:{}", text_of(&alias)))
@@ -332,7 +387,7 @@ impl<'a> Functions<'a> {
 
     /// A property of a resource in the template, or None.
     fn property(&self, resource: &str, property: &str) -> Option<Value> {
-        let written = self.template["Resources"][resource]["Properties"].get(property)?;
+        let written = self.own.template["Resources"][resource]["Properties"].get(property)?;
         let place = format!("{resource}.{property}");
         let value = self.follow(&place, |why| gap(&why), || self.compute(written));
         Some(value).filter(|value| !value.is_null())
@@ -345,7 +400,7 @@ impl<'a> Functions<'a> {
         refuse: impl FnOnce(String) -> T,
         compute: impl FnOnce() -> T,
     ) -> T {
-        let under_way = self.under_way.borrow();
+        let under_way = self.own.under_way.borrow();
         if under_way.iter().any(|other| other == place) {
             return refuse(format!("`{place}` refers to itself"));
         }
@@ -353,9 +408,9 @@ impl<'a> Functions<'a> {
             return refuse(format!("too many nested references lead to `{place}`"));
         }
         drop(under_way);
-        self.under_way.borrow_mut().push(place.to_owned());
+        self.own.under_way.borrow_mut().push(place.to_owned());
         let computed = compute();
-        self.under_way.borrow_mut().pop();
+        self.own.under_way.borrow_mut().pop();
         computed
     }
 }

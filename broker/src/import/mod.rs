@@ -1,7 +1,7 @@
-//! Converts APIs of API Gateway to API definitions. The input is a CloudFormation template or the output of
-//! `terraform show -json`.
+//! Converts APIs of API Gateway to API definitions. The input is CloudFormation templates, or the output of
+//! `terraform show -json` or `pulumi stack export`.
 //!
-//! Both describe the same resources with the same names. [`cloudformation`] and [`terraform`] convert them
+//! All describe the same resources with the same names. [`cloudformation`], [`terraform`] and [`pulumi`] convert them
 //! to a common form, [`Resource`]. [`definition`] creates API definitions from these. This module does no
 //! I/O.
 
@@ -10,6 +10,7 @@ mod definition;
 mod functions;
 mod gaps;
 mod integration;
+mod pulumi;
 mod references;
 mod serverless;
 mod source;
@@ -18,14 +19,31 @@ mod terraform;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde_json::{Map, Value};
 
+use crate::text_file;
+
 /// Values of references, by the text of the reference: parameters, and values that only the deployed stack
 /// knows.
 pub type Parameters = BTreeMap<String, String>;
+
+/// A file to convert.
+pub struct File {
+    pub name: String,
+    pub text: String,
+    pub given: Parameters,
+}
+
+/// A parsed file.
+struct Document {
+    /// None if it is the only one.
+    name: Option<String>,
+    content: Value,
+    given: Parameters,
+}
 
 #[derive(Debug)]
 pub struct Converted {
@@ -50,17 +68,15 @@ pub struct Note {
 struct Notes {
     warnings: Vec<Note>,
     errors: Vec<Note>,
+    /// Possible causes of errors. Without an error, they do not matter.
+    causes: Vec<Note>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    #[error("is neither JSON nor YAML: {0}")]
-    Syntax(String),
-    #[error(
-        "is neither a CloudFormation template nor the output of `terraform show -json`: it has no \
-         `Resources`, `values` or `planned_values`"
-    )]
-    Format,
+    /// The file with this index has no known format.
+    #[error("{why}")]
+    Unreadable { index: usize, why: String },
     #[error("has no WebSocket API (AWS::ApiGatewayV2::Api with the protocol type WEBSOCKET)")]
     NoApi(Vec<Note>),
     /// The definition needs values that the file does not contain.
@@ -136,19 +152,86 @@ impl Resource {
     }
 }
 
-/// `text` is the content of the file.
-pub fn convert(text: &str, given: &Parameters) -> Result<Converted, ImportError> {
+impl Document {
+    /// The name of one of its resources in notes.
+    fn address(&self, name: &str) -> String {
+        self.name.as_ref().map_or_else(|| name.to_owned(), |file| format!("{file}: {name}"))
+    }
+}
+
+/// Converts files that describe APIs together.
+pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
+    let documents = files.iter().enumerate().map(|(index, File { name, text, given })| {
+        let mut content = read(text).map_err(|why| ImportError::Unreadable { index, why })?;
+        serverless::expand(&mut content);
+        Ok(Document {
+            name: (files.len() > 1).then(|| name.clone()),
+            content,
+            given: given.clone(),
+        })
+    });
+    let documents = documents.collect::<Result<Vec<_>, ImportError>>()?;
+    let (templates, others): (Vec<_>, Vec<_>) =
+        documents.iter().partition(|one| is_template(&one.content));
     let mut notes = Notes::default();
-    let mut document = source::read(text).map_err(ImportError::Syntax)?;
-    let resources = if document.get("Resources").is_some_and(Value::is_object) {
-        serverless::expand(&mut document);
-        cloudformation::resources(&document, given, &mut notes)
-    } else if let Some(values) = document.get("planned_values").or(document.get("values")) {
-        terraform::resources(&document, values, given, &mut notes)
-    } else {
-        return Err(ImportError::Format);
-    };
+    let mut resources = cloudformation::resources(&templates, &mut notes);
+    for document in others {
+        let Document { content, given, .. } = document;
+        let found = match values_of_terraform(content) {
+            Some(values) => terraform::resources(content, values, given, &mut notes),
+            None => pulumi::resources(resources_of_pulumi(content).unwrap_or_default()),
+        };
+        resources.extend(
+            found
+                .into_iter()
+                .map(|one| Resource { address: document.address(&one.address), ..one }),
+        );
+    }
+    let (mut taken, mut apis) = (BTreeMap::<Kind, BTreeSet<String>>::new(), BTreeSet::new());
+    for resource in &mut resources {
+        resource.key = unique_key(&resource.key, taken.entry(resource.kind).or_default());
+        if resource.kind == Kind::Api && !apis.insert(resource.id.clone()) {
+            let text = "another file has an API with the same ID: import them separately";
+            notes.errors.push(Note::new(&resource.address, "", text));
+        }
+    }
     definition::convert(&resources, notes)
+}
+
+fn read(text: &str) -> Result<Value, String> {
+    let why = match source::read(text) {
+        Ok(Value::Null) => "is empty, or has only comments".to_owned(),
+        Ok(own) if is_template(&own) || values_of_terraform(&own).is_some() || resources_of_pulumi(&own).is_some() => return Ok(own),
+        Ok(_) => "is neither a CloudFormation template nor the output of `terraform show -json` or `pulumi stack export`: \
+                  it has no `Resources`, `values`, `planned_values` or `deployment`"
+            .to_owned(),
+        Err(error) => format!("is neither JSON nor YAML: {error}"),
+    };
+    Err(text_file::false_space(text).map_or(why.clone(), |hint| format!("{why}; {hint}")))
+}
+
+fn is_template(content: &Value) -> bool {
+    content["Resources"].is_object()
+}
+
+fn values_of_terraform(content: &Value) -> Option<&Value> {
+    content.get("planned_values").or(content.get("values"))
+}
+
+/// Also finds them in the file in which Pulumi keeps a stack.
+fn resources_of_pulumi(content: &Value) -> Option<&[Value]> {
+    let places = [&content["deployment"], &content["checkpoint"]["latest"], &content["latest"]];
+    let stack = places.into_iter().find(|place| place.is_object())?;
+    Some(stack["resources"].as_array().map_or(&[], Vec::as_slice))
+}
+
+/// Adds a suffix if the key is taken, and takes the result.
+fn unique_key(key: &str, taken: &mut BTreeSet<String>) -> String {
+    let mut key = key.to_owned();
+    while !taken.insert(key.clone()) {
+        key.push_str("-2");
+    }
+    key
 }
 
 /// Reads the output of `aws cloudformation describe-stack-resources` for a deployed stack: the names of its

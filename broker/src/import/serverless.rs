@@ -9,7 +9,7 @@ const STAGE_PROPERTIES: &[&str] =
 
 pub(super) fn expand(template: &mut Value) {
     let globals = template["Globals"]["WebSocketApi"].as_object().cloned().unwrap_or_default();
-    let Some(resources) = template["Resources"].as_object_mut() else { return };
+    let Some(Value::Object(resources)) = template.get_mut("Resources") else { return };
     for (id, written) in resources.clone() {
         if written["Type"] != "AWS::Serverless::WebSocketApi" {
             continue;
@@ -87,12 +87,12 @@ fn resources_of(id: &str, written: &Value) -> Vec<(String, &'static str, Value)>
             let function = written.get("FunctionArn").cloned().unwrap_or_else(computed);
             let integration = json!({ "IntegrationType": "AWS_PROXY", "IntegrationUri": function, "TimeoutInMillis": written["IntegrationTimeout"] });
             resources.push((format!("{name}Integration"), "Integration", integration));
-            route["Target"] = format!("integrations/{id}{name}Integration").into();
+            route["Target"] = json!({ "Fn::Join": ["/", ["integrations", { "Ref": format!("{id}{name}Integration") }]] });
         }
         if key == "$connect" && !auth.is_null() {
             let kind = auth["AuthType"].as_str().map(str::to_uppercase);
             route["AuthorizationType"] = kind.map_or_else(computed, Value::from);
-            route["AuthorizerId"] = format!("{id}ConnectAuthorizer").into();
+            route["AuthorizerId"] = json!({ "Ref": format!("{id}ConnectAuthorizer") });
         }
         route["RouteKey"] = key.into();
         resources.push((format!("{name}Route"), "Route", route));

@@ -3,7 +3,7 @@
 //! A state contains every value. A plan lacks those that are known only after `apply`. Such a value is found by following
 //! its [references](super::references), or it becomes a gap.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
@@ -25,6 +25,9 @@ const REFERENCES: &[&str] = &[
 ];
 /// Properties that are also unknown if they are not set, because AWS has a default for them.
 const DEFAULTED: &[&str] = &["logging_level", "timeout_milliseconds"];
+/// Blocks that occur at most once.
+pub(super) const BLOCKS: &[&str] =
+    &["access_log_settings", "default_route_settings", "jwt_configuration"];
 
 struct Reader<'a> {
     plan: &'a Plan<'a>,
@@ -46,15 +49,7 @@ pub(super) fn resources(
         Some((change["address"].as_str()?, &change["change"]["after_unknown"]))
     });
     let reader = Reader { plan: &plan, unknowns: unknowns.collect(), given };
-    let resources = plan.resources.iter().filter_map(|shown| reader.resource(shown, notes));
-    let mut resources: Vec<_> = resources.collect();
-    let mut taken = BTreeSet::new();
-    for resource in &mut resources {
-        while !taken.insert((resource.kind, resource.key.clone())) {
-            resource.key.push_str("-2");
-        }
-    }
-    resources
+    plan.resources.iter().filter_map(|shown| reader.resource(shown, notes)).collect()
 }
 
 impl Reader<'_> {
@@ -126,7 +121,7 @@ fn is_unknown(name: &str, unknown: &Value, expression: &Value) -> bool {
 }
 
 /// `module.chat.aws_apigatewayv2_api.this[0]` becomes `chat-this-0`.
-fn key_of(address: &str) -> String {
+pub(super) fn key_of(address: &str) -> String {
     let steps = address.split('.').filter(|step| *step != "module" && !step.starts_with("aws_"));
     let steps: Vec<_> = steps.collect();
     let is_letter = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
@@ -136,7 +131,7 @@ fn key_of(address: &str) -> String {
 }
 
 /// Converts blocks, which Terraform stores as lists, and removes empty and zero values, which were not set.
-fn normalized(kind: Kind, mut properties: Map<String, Value>) -> Map<String, Value> {
+pub(super) fn normalized(kind: Kind, mut properties: Map<String, Value>) -> Map<String, Value> {
     properties.retain(|_, value| match value {
         Value::Null => false,
         Value::String(text) => !text.is_empty(),
@@ -153,7 +148,7 @@ fn normalized(kind: Kind, mut properties: Map<String, Value>) -> Map<String, Val
             properties.insert(to.to_owned(), value);
         }
     }
-    for block in ["access_log_settings", "default_route_settings", "jwt_configuration"] {
+    for block in BLOCKS.iter().copied() {
         if let Some(Value::Array(items)) = properties.get_mut(block)
             && let Some(first) = items.first_mut()
         {

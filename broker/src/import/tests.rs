@@ -5,6 +5,10 @@ use serde_json::json;
 
 use super::*;
 
+fn convert(text: &str, given: &Parameters) -> Result<Converted, ImportError> {
+    super::convert(&[File { name: String::new(), text: text.to_owned(), given: given.clone() }])
+}
+
 /// Converts a template with one stage and these sections, and returns the stage's name. `name` may be a
 /// function.
 fn stage_name(name: &str, sections: &str, given: &[(&str, &str)]) -> Result<String, String> {
@@ -242,8 +246,8 @@ Resources:
     assert_eq!(api["stages"], json!({ "default": {} }));
     assert_eq!(api["routes"]["$connect"]["authorizer_id"], "AConnectAuthorizer");
     assert_eq!(api["authorizers"]["AConnectAuthorizer"]["authorizer_uri"], "door");
-    let route = json!({ "target": "integrations/AGoIntegration", "route_response_selection_expression": "$default" });
-    assert_eq!(api["routes"]["go"], route);
+    let route = json!({ "target": "integrations/AGoIntegration" });
+    assert_eq!(api["routes"]["go"], route, "SAM creates no route response");
     assert_eq!(api["integrations"]["AGoIntegration"]["integration_uri"], "work");
     let error = api_of(&template.replace("AuthType: CUSTOM, ", ""), &[]).unwrap_err();
     assert!(error.contains("authorization_type"), "{error}");
@@ -324,4 +328,102 @@ fn a_template_that_is_unknown_until_apply_must_be_given() {
         let api = api_of(&plan, &given).unwrap();
         assert_eq!(api["integrations"]["m-p-x-b-c"]["request_templates"]["$default"], "p");
     }
+}
+
+#[test]
+fn stacks_may_import_from_each_other_and_repeat_logical_ids() {
+    let first = format!(
+        "{RESOURCES}Outputs:\n  \
+         Id: {{ Value: !Ref A, Export: {{ Name: !Sub '${{AWS::StackName}}-id' }} }}\n  \
+         Loop: {{ Value: !ImportValue loop, Export: {{ Name: loop }} }}\n"
+    );
+    let api_with = |id: &str, given: &[(&str, &str)]| {
+        let second = RESOURCES
+            .lines()
+            .filter(|line| !line.starts_with("  A:"))
+            .collect::<Vec<_>>()
+            .join("\n");
+        let second = second
+            .replace("!Ref A", id)
+            .replace("go", "stop")
+            .replace("integrations/I", "!Sub 'integrations/${I}'");
+        let given = given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let files = [
+            File { name: "one".to_owned(), text: first.clone(), given: given.collect() },
+            File { name: "two".to_owned(), text: second, given: Parameters::new() },
+        ];
+        match super::convert(&files) {
+            Ok(converted) => Ok(converted.definition["apis"]["A"]["routes"].clone()),
+            Err(ImportError::Unresolved(errors)) => {
+                Err(errors.iter().map(ToString::to_string).collect::<Vec<_>>())
+            }
+            Err(error) => panic!("{error}"),
+        }
+    };
+    let routes =
+        json!({ "go": { "target": "integrations/I" }, "stop": { "target": "integrations/I-2" } });
+    assert_eq!(api_with("!ImportValue shop-id", &[("AWS::StackName", "shop")]), Ok(routes.clone()));
+    assert_eq!(api_with("x7k2p9", &[("A", "x7k2p9")]), Ok(routes));
+    let errors = api_with("!ImportValue shop-id", &[]).unwrap_err();
+    assert!(errors[0].starts_with("two: I: api_id: `shop-id` is not known"), "{errors:?}");
+    assert!(errors.last().unwrap().starts_with("one: Id: export: `AWS::StackName`"), "{errors:?}");
+    assert!(api_with("!ImportValue loop", &[]).unwrap_err()[0].ends_with("refers to itself"));
+}
+
+#[test]
+fn an_export_of_pulumi_is_converted_with_its_blocks_and_secrets() {
+    let resource = |kind: &str, name: &str, mut outputs: Value| {
+        outputs["apiId"] = "x7".into();
+        let (kind, id) = (format!("aws:apigatewayv2/any:{kind}"), name.replace("live", "x7"));
+        json!({ "urn": format!("urn:pulumi:test::shop::{kind}::{name}"), "type": kind, "id": id, "outputs": outputs })
+    };
+    let export = |secret: &str| {
+        let secret = json!({ "4dabf18193072939515e22adb298388d": "", secret: "\"s\"" });
+        let limits =
+            json!({ "routeKey": "$connect", "throttlingRateLimit": 5, "throttlingBurstLimit": 9 });
+        let required =
+            json!({ "requestParameterKey": "route.request.header.Key", "required": true });
+        let mut replaced = resource("Stage", "old", json!({ "name": "old" }));
+        replaced["delete"] = true.into();
+        let resources = [
+            resource("Api", "live", json!({ "protocolType": "WEBSOCKET" })),
+            resource(
+                "Integration",
+                "greet",
+                json!({ "integrationType": "MOCK", "timeoutMilliseconds": 900 }),
+            ),
+            resource(
+                "Route",
+                "in",
+                json!({ "routeKey": "$connect", "requestParameters": [required] }),
+            ),
+            resource("Route", "hi", json!({ "routeKey": "hi", "target": "integrations/greet" })),
+            resource("RouteResponse", "back", json!({ "routeId": "hi" })),
+            resource(
+                "Stage",
+                "main",
+                json!({
+                    "name": "$default",
+                    "defaultRouteSettings": { "throttlingRateLimit": 0, "throttlingBurstLimit": 0 },
+                    "routeSettings": [limits],
+                    "stageVariables": { "myKey": secret, "__defaults": [] },
+                }),
+            ),
+            replaced,
+        ];
+        json!({ "deployment": { "resources": resources } }).to_string()
+    };
+    let expected = json!({
+        "integrations": { "greet": { "integration_type": "MOCK", "timeout_in_millis": 900 } },
+        "routes": {
+            "$connect": { "request_parameters": { "route.request.header.Key": { "required": true } } },
+            "hi": { "target": "integrations/greet", "route_response_selection_expression": "$default" },
+        },
+        "stages": { "$default": {
+            "stage_variables": { "myKey": "s" },
+            "route_settings": { "$connect": { "throttling_rate_limit": 5, "throttling_burst_limit": 9 } },
+        } },
+    });
+    assert_eq!(api_of(&export("plaintext"), &[]), Ok(expected));
+    assert!(api_of(&export("ciphertext"), &[]).unwrap_err().ends_with("--show-secrets"));
 }

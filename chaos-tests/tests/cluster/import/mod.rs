@@ -41,13 +41,14 @@ fn a_template_of_the_cdk_is_converted() {
         "stages": { "live": {} },
     } } });
     assert_eq!(definition, expected);
-    assert_eq!(notes.len(), 2, "{notes:#?}");
+    assert_eq!(notes.len(), 3, "{notes:#?}");
     assert!(
         notes[0].starts_with(
             "warning: RelayconnectRoute8D7E2A90: authorization_type: add `principals`"
         )
     );
     assert!(notes[1].starts_with(&format!("warning: {mock}: integration_responses: ")));
+    assert!(notes[2].contains("request_templates.application/json: is never selected"));
 }
 
 #[test]
@@ -181,8 +182,8 @@ async fn an_imported_sam_application_calls_its_functions() {
 fn errors_name_the_missing_value_and_the_option_to_add() {
     let output = posthorn(&["import", &fixture("support.yaml"), "--parameter", "Zone="]);
     assert_eq!((output.status.code(), text(&output.stdout)), (Some(2), String::new()));
-    let expected = "posthorn: Search: integration_uri: `search-host` is not known: add --parameter \
-                    'search-host=VALUE'";
+    let expected = "posthorn: Search: integration_uri: `search-host` is not known: add the template that \
+                    exports it, or --parameter 'search-host=VALUE'";
     assert_eq!(text(&output.stderr).lines().last(), Some(expected));
     let folder = TempDir::with_prefix("posthorn-").unwrap();
     for (content, expected) in [
@@ -190,7 +191,7 @@ fn errors_name_the_missing_value_and_the_option_to_add() {
         ("services: {}", "is neither a CloudFormation template nor"),
         ("a: [", "is neither JSON nor YAML"),
         ("{\"values\": {}}", "has no WebSocket API"),
-        ("", "is neither"),
+        ("", "is empty"),
     ] {
         let file = folder.path().join("template");
         std::fs::write(&file, content).unwrap();
@@ -199,6 +200,21 @@ fn errors_name_the_missing_value_and_the_option_to_add() {
         assert_eq!(output.status.code(), Some(2), "{content}: {error}");
         assert!(error.starts_with(&format!("posthorn: {}: {expected}", file.display())), "{error}");
     }
+}
+
+#[test]
+fn an_api_in_two_stacks_keeps_its_one_way_route() {
+    let (first, second) = (fixture("gate.yaml"), fixture("gate-routes.yaml"));
+    let name = format!("{first}:AWS::StackName=gate");
+    let output = posthorn(&["import", "--json", &second, &first, "--parameter", &name]);
+    let notes = text(&output.stderr);
+    assert!(output.status.success(), "{notes}");
+    let api = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["apis"]["Gate"];
+    assert_eq!(api["routes"], json!({ "vote": { "target": "integrations/Count" } }));
+    assert_eq!(api["stages"], json!({ "$default": {} }));
+    let expected =
+        format!("warning: {second}: Vote: route_response_selection_expression: is omitted");
+    assert!(notes.starts_with(&expected) && notes.lines().count() == 1, "{notes}");
 }
 
 /// Converts a file, and checks the result with `posthorn check`. Returns the result and the notes.
@@ -213,7 +229,10 @@ fn import(file: &str, parameters: &[&str]) -> (Value, Vec<String>) {
     let result: PathBuf = folder.path().join("apis.yaml");
     std::fs::write(&result, &output.stdout).unwrap();
     let checked = posthorn(&["check", result.to_str().unwrap()]);
-    assert_eq!(text(&checked.stderr), "", "{}", text(&output.stdout));
+    for warning in text(&checked.stderr).lines() {
+        let (_, warning) = warning.split_once(": apis.").unwrap();
+        assert!(notes.contains(warning), "import has not warned of {warning}");
+    }
     assert!(checked.status.success());
     let definition = serde_saphyr::from_slice(&output.stdout).unwrap();
     let as_json = posthorn(&[&arguments[..], &["--json"]].concat()).stdout;
