@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hyper_util::client::proxy::matcher::Matcher;
 use posthorn_core::connection::CloseCause;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -29,6 +28,7 @@ use crate::edge::{self, Edge};
 use crate::fabric::{Fabric, FabricError, FabricSettings, ProtocolVersions};
 use crate::gateway::{Gateway, Limits};
 use crate::integration::egress::EgressPolicy;
+use crate::integration::forward_proxy::ForwardProxy;
 use crate::load::Load;
 use crate::node::control_plane::ControlPlane;
 use crate::node::files::{backend_tls, collector_roots, fabric_files, listener_tls};
@@ -429,7 +429,7 @@ fn egress(
     let Listening { edge, api, admin, fabric: _ } = listening;
     let denied = config.integrations.denied_addresses.clone();
     EgressPolicy::new(denied, vec![edge, api, admin], connections_max)
-        .with(tls, Matcher::from_env())
+        .with(tls, ForwardProxy::from_env())
 }
 
 fn fabric_settings(config: &Config, versions: ProtocolVersions) -> FabricSettings {

@@ -480,8 +480,8 @@ fn log_refusal(info: &ConnectionInfo, route: Option<&str>, request: Request, err
 fn frame_of(error: &CallError, request: RequestId) -> ErrorFrame {
     match error {
         CallError::TimedOut(_) => ErrorFrame::TimedOut(request),
-        CallError::NoTemplate => ErrorFrame::UnsupportedMediaType(request),
-        CallError::Overloaded
+        CallError::NoTemplate
+        | CallError::Overloaded
         | CallError::QueuedTooLong(_)
         | CallError::NotCalled(_)
         | CallError::Withdrawn

@@ -171,6 +171,8 @@ impl Plan {
         let names =
             config.apis.iter().flat_map(|api| api.stages.keys().map(|stage| [&*api.id, &**stage]));
         let paths = stage_paths(&names.collect::<Vec<_>>());
+        // In the printed commands, a shell would expand `$default`.
+        let paths = paths.iter().map(|path| path.replace('$', "%24")).collect();
         let (stages, hub): (Vec<String>, _) =
             (paths, config.apis.first().map(|api| api.id.clone()));
         if stages.is_empty() {

@@ -11,11 +11,13 @@ use posthorn_core::gateway::mapping::service::SERVICES;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::config::api::{Api, Authorization, AuthorizerTarget, FunctionName, IntegrationKind};
+use crate::config::error::Fault;
 use crate::config::schema::Secret;
 use crate::config::{api, source};
 
 /// Settings for AWS. Missing ones are read from the environment variables that AWS's own tools use:
-/// `AWS_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`. `AWS_ENDPOINT_URL` sets
+/// `AWS_REGION` or `AWS_DEFAULT_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`. `AWS_ENDPOINT_URL` sets
 /// another endpoint for all services. These variables set it for one service: `AWS_ENDPOINT_URL_SQS`,
 /// `_SNS`, `_DYNAMODB`, `_SFN` (Step Functions), `_EVENTBRIDGE`, `_KINESIS`, `_FIREHOSE`, `_LAMBDA`. Without an access
 /// key, the node uses [its role](installations.md#aws).
@@ -46,6 +48,8 @@ pub(super) struct RawAws {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AwsSettings {
     pub region: Arc<str>,
+    /// False if `region` is the default.
+    is_region_set: bool,
     pub account_id: Arc<str>,
     /// None for AWS's own, in the region of each function.
     pub lambda_endpoint: Option<Uri>,
@@ -101,6 +105,8 @@ impl RawAws {
     ) -> Result<AwsSettings, (&'static str, String)> {
         let variable = |name: &str| variable(environment, name);
         let region = self.region.or_else(|| variable("AWS_REGION"));
+        let region = region.or_else(|| variable("AWS_DEFAULT_REGION"));
+        let is_region_set = region.is_some();
         let region = region.unwrap_or_else(|| "us-east-1".to_owned());
         if region.is_empty()
             || !region.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
@@ -157,6 +163,7 @@ impl RawAws {
         };
         Ok(AwsSettings {
             region: region.into(),
+            is_region_set,
             account_id: account_id.into(),
             lambda_endpoint,
             lambda_names_only: self.lambda_names_only,
@@ -165,6 +172,48 @@ impl RawAws {
             names_role: ROLE_VARIABLES.iter().any(|name| variable(name).is_some()),
         })
     }
+}
+
+impl AwsSettings {
+    /// A warning if functions are called in a region that nobody has chosen. Emulators do not care.
+    pub(super) fn unchosen_region(&self, apis: &[Arc<Api>]) -> Option<Fault> {
+        let is_emulated = self.lambda_endpoint.is_some() && !self.names_role;
+        if self.is_region_set || is_emulated {
+            return None;
+        }
+        let function =
+            apis.iter().flat_map(|api| functions_of(api)).find(|one| one.region().is_none())?;
+        let rule = format!(
+            "is not set, so the function `{}` is called in us-east-1: set it, or AWS_REGION. Nodes do not use the region of a \
+             profile or of their machine",
+            function.as_str()
+        );
+        Some(Fault::new("aws.region", rule))
+    }
+}
+
+fn functions_of(api: &Api) -> Vec<&FunctionName> {
+    let mut functions = Vec::new();
+    for stage in api.stages.values() {
+        functions.extend(stage.integrations.values().filter_map(|one| match &one.kind {
+            IntegrationKind::Aws { function, .. } | IntegrationKind::AwsProxy { function, .. } => {
+                Some(function)
+            }
+            _ => None,
+        }));
+        let ways = match &stage.authorization {
+            Authorization::Any(ways) => ways.as_slice(),
+            way => std::slice::from_ref(way),
+        };
+        for way in ways {
+            if let Authorization::Custom(authorizer) = way
+                && let AuthorizerTarget::Lambda(function) = &authorizer.target
+            {
+                functions.push(function);
+            }
+        }
+    }
+    functions
 }
 
 /// The endpoint of a service, if the environment sets one.

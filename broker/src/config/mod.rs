@@ -305,6 +305,7 @@ impl Config {
         let principals = findings.at(path, "principals");
         let principals = principals::validate(&written.principals, &secrets, &principals);
         let tracing = whole.accept(written.tracing.validate(written.node.id, &secrets));
+        written.tracing.warn(environment, &findings.at(Path::new("environment"), ""));
         let account_throttle = whole.accept(written.account.validate("account"));
         let RawConfig {
             mut node,

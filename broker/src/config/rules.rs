@@ -68,6 +68,7 @@ impl Config {
 
     pub(super) fn check(&self, whole: &Scope<'_>) {
         self.check_cluster(whole);
+        self.aws.unchosen_region(&self.apis).into_iter().for_each(|fault| whole.warn(fault));
         let rules = [
             (
                 "edge.lifetime_jitter_percent",

@@ -62,7 +62,12 @@ pub(super) fn read_text<T: DeserializeOwned>(
     environment: &[(String, String)],
     report: &dyn Fn(ConfigError),
 ) -> Option<T> {
-    let mut tree = parse(file, text).map_err(report).ok()?;
+    let hint = LazyCell::new(|| text_file::false_space(text).map(|hint| format!("; {hint}")));
+    let report = |mut error: ConfigError| {
+        error.rule.push_str(hint.as_deref().unwrap_or_default());
+        report(error);
+    };
+    let mut tree = parse(file, text).map_err(&report).ok()?;
     let renamed = old_names::rename_settings(&mut tree);
     let overrides = overrides(environment);
     for (name, path, value) in &overrides {
@@ -80,7 +85,9 @@ pub(super) fn read_text<T: DeserializeOwned>(
         overridden.map(|(.., value)| value.as_str()).or_else(in_file).map(str::to_owned)
     };
     let origin = if overrides.is_empty() { "" } else { " (with environment variables applied)" };
+    let is_empty = tree.is_null();
     deserialize(tree, written, |key, rule| {
+        let rule = if is_empty { "the file is empty, or has only comments" } else { rule };
         let key = renamed.iter().find(|(_, new)| *new == key).map_or(key, |(old, _)| old);
         report(ConfigError::rule(file, key, format!("{rule}{origin}")));
     })

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::api::http_uri;
 use crate::config::error::Fault;
+use crate::config::findings::Scope;
 use crate::config::secret::Secrets;
 
 const SAMPLE_RATIO_DEFAULT: f64 = 0.01;
@@ -101,9 +102,7 @@ impl RawTracing {
             Some(endpoint) => Some((collector_at(endpoint, self.protocol, false)?, self.protocol)),
             None => variables.collector(),
         };
-        let is_disabled =
-            variables.is("SDK_DISABLED", "true") || variables.is("TRACES_EXPORTER", "none");
-        let Some((endpoint, protocol)) = collector.filter(|_| !is_disabled) else {
+        let Some((endpoint, protocol)) = collector.filter(|_| !variables.is_disabled()) else {
             return Ok(None);
         };
         let mut attributes = variables.attributes();
@@ -122,6 +121,52 @@ impl RawTracing {
             service_name: service_name.replace("{id}", &node.to_string()),
             attributes,
         }))
+    }
+
+    /// Warns of the variables that would have an effect if the node could use their values.
+    pub(super) fn warn(&self, environment: &[(String, String)], findings: &Scope<'_>) {
+        let variables = Variables(environment);
+        let is_by_variables = self.endpoint.is_none();
+        if variables.is_disabled() || is_by_variables && variables.of_exporter("ENDPOINT").is_none()
+        {
+            return;
+        }
+        let is_none_of =
+            |name: &str, known: &[&str]| !known.iter().any(|one| variables.is(name, one));
+        let [endpoint, protocol, compression] =
+            ["ENDPOINT", "PROTOCOL", "COMPRESSION"].map(|name| variables.name_of_exporter(name));
+        for (name, is_unusable, rule) in [
+            (
+                &*endpoint,
+                is_by_variables && variables.collector().is_none(),
+                "the node records no traces: use an http or https URL without user name, password and query",
+            ),
+            (
+                &*protocol,
+                is_by_variables && is_none_of(&protocol, &["grpc", "http/protobuf"]),
+                "the node uses http/protobuf: set that, or grpc",
+            ),
+            (
+                &*compression,
+                is_none_of(&compression, &["none"]),
+                "the node does not compress traces",
+            ),
+            (
+                "TRACES_EXPORTER",
+                is_none_of("TRACES_EXPORTER", &["otlp"]),
+                "the node exports only with otlp",
+            ),
+            (
+                "TRACES_SAMPLER",
+                self.sample_ratio.or_else(|| variables.sample_ratio()).is_none(),
+                "use always_on, always_off, or traceidratio with an OTEL_TRACES_SAMPLER_ARG from 0 to 1",
+            ),
+        ] {
+            if is_unusable && variables.get(name).is_some() {
+                findings
+                    .warn(Fault::new(format!("OTEL_{name}"), format!("cannot be used: {rule}")));
+            }
+        }
     }
 }
 
@@ -152,20 +197,35 @@ impl<'e> Variables<'e> {
         self.get(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted))
     }
 
+    fn is_disabled(&self) -> bool {
+        self.is("SDK_DISABLED", "true") || self.is("TRACES_EXPORTER", "none")
+    }
+
     fn of_exporter(&self, name: &str) -> Option<&'e str> {
-        let of_traces = self.get(&format!("EXPORTER_OTLP_TRACES_{name}"));
-        of_traces.or_else(|| self.get(&format!("EXPORTER_OTLP_{name}")))
+        self.get(&self.name_of_exporter(name))
+    }
+
+    /// The variable for traces wins over that for all signals.
+    fn name_of_exporter(&self, name: &str) -> String {
+        let of_traces = format!("EXPORTER_OTLP_TRACES_{name}");
+        if self.get(&of_traces).is_some() { of_traces } else { format!("EXPORTER_OTLP_{name}") }
     }
 
     fn collector(&self) -> Option<(Uri, TraceProtocol)> {
         let url = self.of_exporter("ENDPOINT")?;
         let is_grpc = self.of_exporter("PROTOCOL").map_or_else(
-            || http_uri(url).is_ok_and(|uri| uri.port_u16() == Some(GRPC_PORT)),
-            |protocol| protocol == "grpc",
+            || url.parse().is_ok_and(|uri: Uri| uri.port_u16() == Some(GRPC_PORT)),
+            |protocol| protocol.eq_ignore_ascii_case("grpc"),
         );
+        // For gRPC, the endpoint may be only a host and a port.
+        let scheme = match self.is(&self.name_of_exporter("INSECURE"), "true") {
+            _ if !is_grpc || url.contains('/') => "",
+            true => "http://",
+            false => "https://",
+        };
         let protocol = if is_grpc { TraceProtocol::Grpc } else { TraceProtocol::Http };
         let has_path = self.get("EXPORTER_OTLP_TRACES_ENDPOINT").is_some();
-        Some((collector_at(url, protocol, has_path).ok()?, protocol))
+        Some((collector_at(&format!("{scheme}{url}"), protocol, has_path).ok()?, protocol))
     }
 
     fn sample_ratio(&self) -> Option<f64> {
@@ -246,6 +306,19 @@ mod tests {
         assert_eq!((found.protocol, found.sample_ratio), (TraceProtocol::Grpc, 1.0));
         assert_eq!(found.endpoint, "http://own:1");
         assert_eq!(validate(&written, &[("SDK_DISABLED", "TRUE")]), None);
+    }
+
+    #[test]
+    fn an_endpoint_for_grpc_needs_no_scheme() {
+        for (other, expected) in [
+            (("EXPORTER_OTLP_PROTOCOL", "grpc"), "https://collector:4317"),
+            (("EXPORTER_OTLP_INSECURE", "true"), "http://collector:4317"),
+        ] {
+            let variables = [("EXPORTER_OTLP_ENDPOINT", "collector:4317"), other];
+            let found = validate(&RawTracing::default(), &variables).unwrap();
+            assert_eq!(found.endpoint, expected);
+            assert_eq!(found.protocol, TraceProtocol::Grpc);
+        }
     }
 
     #[test]

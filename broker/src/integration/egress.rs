@@ -15,13 +15,14 @@ use hyper_rustls::builderstates::WantsProtocols1;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tower_service::Service;
 
 use crate::config::egress::DeniedAddresses;
+use crate::integration::forward_proxy::ForwardProxy;
 use crate::integration::sockets::{Socket, Sockets};
 use crate::tls::BackendTls;
 
@@ -34,7 +35,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 pub struct EgressPolicy {
     rules: Arc<Rules>,
     tls: Arc<ClientConfig>,
-    proxies: Arc<Matcher>,
+    proxies: Arc<ForwardProxy>,
 }
 
 struct Rules {
@@ -71,12 +72,12 @@ impl EgressPolicy {
         EgressPolicy {
             rules: Arc::new(rules),
             tls: Arc::new(Arc::<BackendTls>::default().client_config()),
-            proxies: Arc::new(Matcher::builder().build()),
+            proxies: Arc::default(),
         }
     }
 
     /// Adds TLS, and the proxies for it.
-    pub fn with(self, tls: &Arc<BackendTls>, proxies: Matcher) -> EgressPolicy {
+    pub fn with(self, tls: &Arc<BackendTls>, proxies: ForwardProxy) -> EgressPolicy {
         EgressPolicy { tls: Arc::new(tls.client_config()), proxies: Arc::new(proxies), ..self }
     }
 

@@ -223,10 +223,9 @@ mod tests {
     use tonic::transport::server::TcpIncoming;
     use tonic::transport::{Identity, Server, ServerTlsConfig};
 
-    use hyper_util::client::proxy::matcher::Matcher;
-
     use super::*;
     use crate::config::egress::IntegrationsSettings;
+    use crate::integration::forward_proxy::ForwardProxy;
     use crate::integration::gate::tests::Switch;
     use crate::tls::BackendTls;
 
@@ -277,7 +276,7 @@ mod tests {
         let code = async |ca_file| {
             let settings = IntegrationsSettings { ca_file, ..IntegrationsSettings::default() };
             let tls = BackendTls::load(&settings).unwrap();
-            let egress = EgressPolicy::default().with(&tls, Matcher::builder().build());
+            let egress = EgressPolicy::default().with(&tls, ForwardProxy::default());
             let (grpc, gate) = (Grpc::new(&uri, &egress), Arc::new(Switch(Step::Write.into())));
             let request = tonic::Request::new(HandleEventRequest::default());
             grpc.send(request, gate).await.unwrap().unwrap_err().code()

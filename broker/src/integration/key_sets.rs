@@ -173,6 +173,9 @@ impl IssuerKeys {
         }
         let document = serde_json::from_slice(&self.get(uri).await?.0);
         let Document { issuer, jwks_uri } = document.map_err(|error| error.to_string())?;
+        if issuer.contains("{tenantid}") {
+            return Err("this URL is for all tenants, but a token names its own: configure each tenant's issuer".to_owned());
+        }
         if issuer != expected {
             return Err(format!("the issuer calls itself {issuer:?}: configure exactly that"));
         }

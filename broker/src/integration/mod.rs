@@ -12,6 +12,7 @@ mod caller;
 pub mod cloud_event;
 mod custom;
 pub mod egress;
+pub mod forward_proxy;
 mod gate;
 mod grpc;
 mod http;

@@ -254,7 +254,7 @@ async fn what_cannot_be_made_reaches_nobody(stand: &Stand) {
         (r#"{"action":"headers","value":"a\r\nX-Made-Up: b"}"#, INTERNAL),
         (r#"{"action":"headers","value":"a\u0000b"}"#, INTERNAL),
         (r#"{"action":"headers","value":"ä"}"#, ""),
-        (r#"{"action":"never"}"#, "Unsupported Media Type"),
+        (r#"{"action":"never"}"#, INTERNAL),
         (r#"{"action":"endless"}"#, INTERNAL),
         (r#"{"action":"deep"}"#, INTERNAL),
         (r#"{"action":"wide"}"#, INTERNAL),

@@ -30,6 +30,22 @@ pub enum IdentitySourceError {
     NeverPresent(Box<str>),
 }
 
+/// The names behind `context.` that have a value before the client is authorized.
+pub const CONTEXT_NAMES: &[&str] = &[
+    "apiId",
+    "connectedAt",
+    "connectionId",
+    "domainName",
+    "extendedRequestId",
+    "identity.sourceIp",
+    "identity.userAgent",
+    "requestId",
+    "requestTime",
+    "requestTimeEpoch",
+    "routeKey",
+    "stage",
+];
+
 /// The values that a client sent with its handshake.
 pub trait IdentityFields {
     /// Names are case-insensitive.

@@ -10,7 +10,7 @@
 //! reachable by any of its names and addresses. An API whose `execute-api` endpoint is disabled is
 //! reachable only through domain names.
 //!
-//! Paths are compared as written: escapes are not decoded, and `..` is not resolved.
+//! Paths are compared as written: `..` is not resolved, and the only escape is `%24` for a dollar sign.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,6 +18,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
+/// The only name of a stage that has a dollar sign.
+pub const DEFAULT_STAGE: &str = "$default";
 const DOMAIN_NAME_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
 /// API Gateway's limit.
@@ -124,12 +126,13 @@ impl Addresses {
 
     fn target(&self, api: &str, stage: &str) -> Option<Target> {
         let (id, addresses) = self.apis.get_key_value(api)?;
-        let stage = addresses.stages.get(stage)?;
+        let stage = addresses.stages.get(stage_name(stage))?;
         let is_open = !addresses.is_execute_api_endpoint_disabled;
         is_open.then(|| Target { api: id.clone(), stage: stage.clone() })
     }
 
     fn only_stage(&self, name: &str) -> Option<Target> {
+        let name = stage_name(name);
         let mut found = self.open_apis().filter_map(|(id, stages)| Some((id, stages.get(name)?)));
         let (api, stage) = found.next()?;
         found.next().is_none().then(|| Target { api: api.clone(), stage: stage.clone() })
@@ -141,7 +144,9 @@ impl MappingKey {
         if self.0.is_empty() {
             return Some(path);
         }
-        let rest = path.strip_prefix('/')?.strip_prefix(&*self.0)?;
+        let inside = path.strip_prefix('/')?;
+        let escaped = || inside.strip_prefix(&self.0.replace('$', "%24"));
+        let rest = inside.strip_prefix(&*self.0).or_else(escaped)?;
         (rest.is_empty() || rest.starts_with('/')).then_some(rest)
     }
 }
@@ -241,6 +246,11 @@ pub fn without_port(host: &str) -> &str {
 pub fn without_default_port(host: &str, is_secure: bool) -> &str {
     let default = if is_secure { ":443" } else { ":80" };
     host.strip_suffix(default).unwrap_or(host).trim_end_matches(':')
+}
+
+/// The stage that a segment of a path names.
+fn stage_name(segment: &str) -> &str {
+    if segment == "%24default" { DEFAULT_STAGE } else { segment }
 }
 
 /// Splits a path before its first slash.

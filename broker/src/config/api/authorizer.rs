@@ -70,9 +70,9 @@ pub(super) struct RawAuthorizer {
     /// Has no effect, as at API Gateway.
     identity_validation_expression: Option<Ignored>,
     /// For REQUEST authorizers, values that a request must have. For JWT authorizers, where to find the
-    /// token.
+    /// token: `route.request.header|querystring|subprotocol|cookie.NAME`.
     #[serde(default)]
-    identity_source: Vec<String>,
+    pub(super) identity_source: Vec<String>,
     /// REQUEST only: timeout of a call, at least 50, or `none`.
     #[schemars(extend("default" = TIMEOUT_DEFAULT.as_millis()))]
     timeout_in_millis: Option<Limit<Millis>>,

@@ -176,13 +176,13 @@ pub(super) struct RawIntegration {
     /// Sources of request parameters, by `integration.request.header|querystring|path.NAME`.
     #[serde(default)]
     #[schemars(extend("x-secret" = Secret::Literals))]
-    request_parameters: Texts,
+    pub(super) request_parameters: Texts,
     /// Request templates by the value of `template_selection_expression`. `$default` is used for other
     /// values.
     #[serde(default)]
-    request_templates: Texts,
+    pub(super) request_templates: Texts,
     /// Selects the template for a message. The syntax is that of `route_selection_expression`.
-    template_selection_expression: Option<String>,
+    pub(super) template_selection_expression: Option<String>,
     /// How to treat messages without a matching template.
     passthrough_behavior: Option<PassthroughBehavior>,
     /// How to convert a message before it is sent to the integration. Default: no conversion.
@@ -190,7 +190,7 @@ pub(super) struct RawIntegration {
     /// Responses to the client. A key is a `/regular expression/`, a text or `$default`. It is compared
     /// with the status of the backend's reply, or with a Lambda function's `errorMessage`.
     #[serde(default)]
-    integration_responses: BTreeMap<String, RawResponse>,
+    pub(super) integration_responses: BTreeMap<String, RawResponse>,
     /// The reply of a MOCK integration without templates.
     mock_response: Option<RawMock>,
 }
@@ -305,8 +305,7 @@ impl RawIntegration {
             passthrough: self.passthrough_behavior.as_ref().map(|written| *written),
             content_handling: self.content_handling_strategy.as_ref().map(|written| *written),
         };
-        let is_function = self.integration_type == IntegrationType::Aws && !self.is_service();
-        let by = if is_function { BY_ERROR_MESSAGE } else { BY_STATUS };
+        let by = if self.is_function() { BY_ERROR_MESSAGE } else { BY_STATUS };
         let mapping = mapping::validate(place, &request, &self.integration_responses, by);
         findings.accept(mapping).map(Arc::new)
     }
@@ -380,6 +379,11 @@ impl RawIntegration {
             | IntegrationType::HttpProxy => false,
         };
         is_custom && self.integration_responses.is_empty()
+    }
+
+    /// Whether it sends the output of a template to a Lambda function.
+    pub(super) fn is_function(&self) -> bool {
+        self.integration_type == IntegrationType::Aws && !self.is_service()
     }
 
     /// Whether a mock has templates, instead of Posthorn's short form.

@@ -54,12 +54,12 @@ pub(super) struct RawResponse {
     /// Response templates by the value of `template_selection_expression`. `$default` is used for other
     /// values.
     #[serde(default)]
-    response_templates: Texts,
+    pub response_templates: Texts,
     /// Headers of the response to a handshake: `route.response.header.NAME`.
     #[serde(default)]
-    response_parameters: Texts,
+    pub response_parameters: Texts,
     /// Selects the template for the reply. The syntax is that of `route_selection_expression`.
-    template_selection_expression: Option<String>,
+    pub template_selection_expression: Option<String>,
     /// How to convert the reply before it is sent to the client. Default: no conversion.
     content_handling_strategy: Option<ContentHandlingStrategy>,
 }

@@ -12,6 +12,7 @@ mod model;
 #[cfg(test)]
 mod tests;
 mod topics;
+mod unreachable;
 mod variables;
 
 use std::collections::BTreeMap;
@@ -20,8 +21,10 @@ use std::sync::Arc;
 
 use posthorn_core::auth::origin::OriginRules;
 use posthorn_core::auth::throttle::Throttle;
+use posthorn_core::gateway::address::DEFAULT_STAGE;
 use posthorn_core::gateway::mapping::custom::CustomMapping;
 use posthorn_core::gateway::mapping::declared::RequiredParameters;
+use posthorn_core::gateway::mapping::templates::unescaped;
 use posthorn_core::gateway::model::{Model, RequestModels};
 use posthorn_core::gateway::route::expression::{Expression, Purpose};
 use posthorn_core::gateway::route::table::RouteKey;
@@ -239,7 +242,7 @@ struct RawParameter {
     required: bool,
 }
 
-/// A stage by its name: 1 to 128 characters of A-Z, a-z, 0-9, `-` and `_`.
+/// A stage by its name: `$default`, or 1 to 128 characters of A-Z, a-z, 0-9, `-` and `_`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct RawStage {
@@ -267,8 +270,8 @@ struct RawStage {
     hub_authorization: HubAuthorization,
     /// Origins of web pages that may connect. Each is an origin (`https://chat.example.com`), optionally
     /// with `*` for all subdomains (`https://*.example.com`) or all ports (`http://localhost:*`), or
-    /// `null`, or `*`. Default: all. Clients that send no `Origin` header are not browsers, and are
-    /// accepted.
+    /// `null`, or `*`. Default: all. Other clients than browsers are accepted if they send no `Origin`
+    /// header. `*` does not allow cookies.
     allowed_origins: Option<Vec<String>>,
     /// Maximum number of connections to this stage at one node, including handshakes. Further ones are
     /// rejected with 429. API Gateway has no such limit.
@@ -345,7 +348,7 @@ impl Api {
             .stages
             .iter()
             .map(|(name, stage)| (name.clone(), stage.validate(name, written, &mappings, context)));
-        Api {
+        let api = Api {
             id,
             disable_execute_api_endpoint: written.disable_execute_api_endpoint,
             route_selection_expression: findings
@@ -353,7 +356,9 @@ impl Api {
                 .unwrap_or_default(),
             routes,
             stages: stages.collect(),
-        }
+        };
+        unreachable::warnings(written, &api).into_iter().for_each(|fault| findings.warn(fault));
+        api
     }
 }
 
@@ -367,8 +372,8 @@ impl RawStage {
     ) -> StageSettings {
         let findings = &context.findings;
         let place = format!("stages.{name}");
-        if !is_name(name) {
-            let rule = "invalid stage name: use 1 to 128 characters of A-Z, a-z, 0-9, - and _";
+        if !is_name(name) && name != DEFAULT_STAGE {
+            let rule = "invalid stage name: use $default, or 1 to 128 characters of A-Z, a-z, 0-9, - and _";
             findings.error(Fault::new(&*place, rule));
         }
         let variables = &self.stage_variables;
@@ -515,11 +520,11 @@ impl RawRoute {
 
     fn is_two_way(&self, place: &str) -> Result<bool, Fault> {
         let expression = self.route_response_selection_expression.as_ref();
-        if expression.is_some_and(|written| written != RouteKey::DEFAULT) {
+        if expression.is_some_and(|written| unescaped(written) != RouteKey::DEFAULT) {
             let key = format!("{place}.route_response_selection_expression");
             return Err(Fault::new(key, "must be $default, the only valid value"));
         }
-        let other = self.route_responses.keys().find(|key| *key != RouteKey::DEFAULT);
+        let other = self.route_responses.keys().find(|key| unescaped(key) != RouteKey::DEFAULT);
         if let Some(key) = other {
             let place = format!("{place}.route_responses.{key}");
             return Err(Fault::new(

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use posthorn_core::gateway::mapping::templates::TemplateTable;
+use posthorn_core::gateway::mapping::templates::{TemplateTable, unescaped};
 use posthorn_core::gateway::model::{Model, ModelError, RequestModels};
 use posthorn_core::gateway::route::expression::{Expression, Purpose};
 use posthorn_core::gateway::route::table::RouteKey;
@@ -129,7 +129,7 @@ pub(super) fn of_route(
         let rule = "is only valid on routes for messages: remove it";
         return Err(Fault::new(format!("{names_key}.{first}"), rule));
     }
-    if expression.is_none() && !names.contains_key(RouteKey::DEFAULT) {
+    if expression.is_none() && !names.keys().any(|key| unescaped(key) == RouteKey::DEFAULT) {
         let rule = "is never selected: add a model_selection_expression, or use the key $default";
         return Err(Fault::new(format!("{names_key}.{first}"), rule));
     }

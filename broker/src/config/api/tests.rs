@@ -435,6 +435,83 @@ fn schema_files_are_relative_to_the_definition() {
     load(definition).unwrap();
 }
 
+#[test]
+fn parts_that_nothing_selects_get_a_warning() {
+    let templates = |expression: &str, keys: &str| {
+        format!("template_selection_expression: '{expression}', request_templates: {{ {keys} }}")
+    };
+    for (more, expected) in [
+        (templates("\\$default", "\\$default: x"), ""),
+        (templates("\\$default", "$default: x, \\$default: x"), "request_templates.\\$default"),
+        (templates("\\$default", "application/json: x"), "request_templates.application/json"),
+        (templates("a", "a: x, $default: x"), "request_templates.$default"),
+        (templates("v${request.body.a}-${request.body.b}!", "v1-2!: x, v-!: x, $default: x"), ""),
+        (templates("v${request.body.a}-${request.body.b}!", "v12!: x"), "request_templates.v12!"),
+        ("request_templates: { application/json: x }".to_owned(), ""),
+        ("request_templates: { a: x }".to_owned(), "request_templates.a"),
+        ("integration_responses: { '200': {}, /2../: {}, \\$default: {} }".to_owned(), ""),
+        ("integration_responses: { 2xx: {} }".to_owned(), "integration_responses.2xx"),
+        (
+            "integration_responses: { /.*/: {}, /4../: {} }".to_owned(),
+            "integration_responses./4../",
+        ),
+        (
+            "integration_responses: { $default: { response_templates: { $default: x } } }"
+                .to_owned(),
+            "integration_responses.$default.response_templates",
+        ),
+        (
+            "request_parameters: { integration.request.header.A: route.request.header.A }"
+                .to_owned(),
+            "request_parameters.integration.request.header.A",
+        ),
+    ] {
+        let definition = format!(
+            "    routes: {{ go: {{ target: integrations/x }} }}\n    \
+             integrations: {{ x: {{ {SERVER}, {more} }} }}\n    stages: {{ dev: {{}} }}\n"
+        );
+        let warnings = load(&definition).unwrap();
+        let keys = warnings.iter().filter_map(|warning| warning.split(": ").nth(1));
+        let keys: Vec<_> =
+            keys.map(|key| key.trim_start_matches("apis.chat.integrations.x.")).collect();
+        assert_eq!(keys.join(" "), expected, "{more}: {warnings:?}");
+    }
+}
+
+#[test]
+fn routes_and_identity_sources_that_never_match_get_a_warning() {
+    let definition = format!(
+        "{}    routes: {{ v1: {{ target: integrations/x }}, go: {{ target: integrations/x }} }}\n    \
+         authorizers: {{ a: {{ authorizer_type: REQUEST, authorizer_uri: 'http://h/', identity_source: [context.user] }} }}\n    \
+         integrations: {{ x: {{ {SERVER} }} }}\n    stages: {{ dev: {{}} }}\n",
+        NODE.replace("$request", "v$request")
+    );
+    let warnings = load_as(&definition).unwrap();
+    let [route, source] = &warnings[..] else { panic!("{warnings:?}") };
+    assert!(route.contains("routes.go: is never selected"), "{route}");
+    assert!(source.contains("identity_source[0]: never has a value"), "{source}");
+    assert_eq!(
+        load_as(&definition.replace("dev: {}", "dev: { clients: [hub] }")).unwrap().len(),
+        1
+    );
+}
+
+#[test]
+fn an_empty_file_and_a_no_break_space_are_named() {
+    for empty in ["", "# later\n"] {
+        assert!(load_as(empty).unwrap_err().ends_with("the file is empty, or has only comments"));
+    }
+    let valid = format!("{NODE}    stages: {{ dev: {{}} }}\n");
+    for (from, to, place) in [
+        ("edge: ", "edge:\u{a0}", "line 4 has a no-break space (U+00A0) in column 6"),
+        ("  chat", "\u{a0}\u{a0}chat", "line 7 has a no-break space (U+00A0) in column 1"),
+    ] {
+        let error = load_as(&valid.replace(from, to)).unwrap_err();
+        assert!(error.contains(place), "{error}");
+    }
+    load_as(&format!("{valid}    description: prix\u{a0}fixe\u{a0}\n")).unwrap();
+}
+
 fn assert_fault(definition: &str, key: &str, rule: &str) {
     let error = load(definition).expect_err(definition);
     let place = error.split_once(": ").map_or("", |(place, _)| place);

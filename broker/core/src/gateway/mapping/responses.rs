@@ -102,7 +102,7 @@ impl FromStr for ResponseKey {
         if text.is_empty() {
             return Err(ResponseKeyError::Empty);
         }
-        if text == DEFAULT {
+        if text.strip_prefix('\\').unwrap_or(text) == DEFAULT {
             return Ok(ResponseKey::Default);
         }
         if text.starts_with('$') {

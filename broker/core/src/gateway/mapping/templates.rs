@@ -2,6 +2,8 @@
 //!
 //! Where API Gateway's documentation leaves a choice: `$default` applies if there is no selection expression or, as with
 //! routes, if it cannot be evaluated. If there is no `$default`, `application/json` applies, the key of REST APIs.
+//!
+//! A key may escape its dollar signs as an expression does: `\$default` is `$default`.
 
 use std::collections::BTreeMap;
 
@@ -44,9 +46,24 @@ impl<T> TemplateTable<T> {
     /// [`ResponseTemplate`]: crate::gateway::route::expression::Purpose::ResponseTemplate
     pub fn new(
         expression: Option<Expression>,
-        templates: BTreeMap<Box<str>, T>,
+        mut templates: BTreeMap<Box<str>, T>,
     ) -> TemplateTable<T> {
+        let escaped: Vec<_> = templates.extract_if(.., |key, _| key.contains("\\$")).collect();
+        for (key, template) in escaped {
+            templates.entry(unescaped(&key).into()).or_insert(template);
+        }
         TemplateTable { expression, templates }
+    }
+
+    /// Whether any message can select the template with this key.
+    pub fn can_select(&self, key: &str) -> bool {
+        match &self.expression {
+            Some(expression) => match expression.as_static() {
+                Some(only) if self.templates.contains_key(only) => key == only,
+                _ => key == DEFAULT || expression.can_give(key),
+            },
+            None => key == DEFAULT || key == JSON && !self.templates.contains_key(DEFAULT),
+        }
     }
 
     /// The template that the expression selects, or else that of `$default`.
@@ -66,6 +83,11 @@ impl<T> TemplateTable<T> {
             (None, Passthrough::WhenNoTemplates | Passthrough::Never) => Selected::Refused,
         }
     }
+}
+
+/// The key that a written one stands for.
+pub fn unescaped(key: &str) -> String {
+    key.replace("\\$", "$")
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ pub enum ErrorFrame {
     TimedOut(RequestId),
     /// The message exceeds a limit of its route.
     TooManyRequests(RequestId),
-    /// No template matches the message, and passthrough is not allowed.
+    /// No template matches the handshake, and passthrough is not allowed.
     UnsupportedMediaType(RequestId),
     /// The message does not match the route's model.
     BadRequestBody(MessageId),

@@ -105,6 +105,23 @@ impl Expression {
         }
     }
 
+    /// Whether some values of its variables give this text.
+    pub fn can_give(&self, text: &str) -> bool {
+        let mut rest = text;
+        for (index, part) in self.parts.iter().enumerate() {
+            let Part::Literal(literal) = part else { continue };
+            let behind = match (index == 0, index + 1 == self.parts.len()) {
+                (true, true) => return rest == &**literal,
+                (false, true) => return rest.ends_with(&**literal),
+                (true, false) => rest.strip_prefix(&**literal),
+                (false, false) => rest.split_once(&**literal).map(|(_, behind)| behind),
+            };
+            let Some(behind) = behind else { return false };
+            rest = behind;
+        }
+        *self.parts != [Part::Variable(Variable::ResponseStatus)] || text.parse::<u16>().is_ok()
+    }
+
     /// Borrows if the expression is static, or if it is a single variable whose text needs no
     /// conversion.
     pub fn evaluate<'a>(
