@@ -55,6 +55,8 @@ pub struct Events {
     pub head: String,
     pub last_id: String,
     stream: BufReader<TcpStream>,
+    /// The part of the body that has arrived, without the framing of chunks.
+    unread: Vec<u8>,
 }
 
 impl Events {
@@ -69,15 +71,14 @@ impl Events {
         while !head.ends_with("\r\n\r\n") {
             stream.read_line(&mut head).await.ok().filter(|read| *read > 0)?;
         }
-        Some(Events { head, last_id: String::new(), stream })
+        Some(Events { head, last_id: String::new(), stream, unread: Vec::new() })
     }
 
     /// The name and the data of the next event. `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<(String, String)> {
         let (mut name, mut data, mut id) = ("message".to_owned(), Vec::new(), None);
         loop {
-            let mut line = String::new();
-            within("an event", self.stream.read_line(&mut line)).await.ok()?;
+            let line = within("an event", self.line()).await?;
             match line.strip_suffix('\n')?.split_once(": ") {
                 Some(("event", value)) => value.clone_into(&mut name),
                 Some(("data", value)) => data.push(value.to_owned()),
@@ -92,9 +93,37 @@ impl Events {
 
     /// All that is left of the response.
     pub async fn rest(mut self) -> String {
-        let mut rest = String::new();
-        let _ = within("the end of the stream", self.stream.read_to_string(&mut rest)).await;
-        rest
+        while within("the end of the stream", self.read_more()).await.is_some() {}
+        String::from_utf8_lossy(&self.unread).into_owned()
+    }
+
+    /// The next line of the body, with its line feed.
+    pub async fn line(&mut self) -> Option<String> {
+        loop {
+            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
+                return String::from_utf8(self.unread.drain(..=end).collect()).ok();
+            }
+            self.read_more().await?;
+        }
+    }
+
+    pub fn socket(&self) -> &TcpStream {
+        self.stream.get_ref()
+    }
+
+    async fn read_more(&mut self) -> Option<()> {
+        // Release 0.3 sends no chunks.
+        if !self.head.contains("Transfer-Encoding: chunked") {
+            let read = self.stream.read_until(b'\n', &mut self.unread).await.ok()?;
+            return (read > 0).then_some(());
+        }
+        let mut size = String::new();
+        self.stream.read_line(&mut size).await.ok()?;
+        let size = usize::from_str_radix(size.trim_end(), 16).ok().filter(|size| *size > 0)?;
+        let mut chunk = vec![0; size + 2];
+        self.stream.read_exact(&mut chunk).await.ok()?;
+        self.unread.extend_from_slice(&chunk[..size]);
+        Some(())
     }
 }
 

@@ -17,6 +17,8 @@ type Message struct {
 	FromUserID string
 	Data       []byte
 	IsBinary   bool
+	// Set if the message was published with [EventName].
+	EventName string
 }
 
 // Decode parses the message as JSON.
@@ -47,7 +49,7 @@ func (c *Client) History(ctx context.Context, of Audience, after string) iter.Se
 }
 
 func messageOf(kept *pb.HistoryMessage) Message {
-	m := Message{Position: kept.GetPosition(), FromUserID: kept.GetFromUserId(), Data: kept.GetBinary()}
+	m := Message{Position: kept.GetPosition(), FromUserID: kept.GetFromUserId(), Data: kept.GetBinary(), EventName: kept.GetEvent()}
 	if _, m.IsBinary = kept.GetPayload().(*pb.HistoryMessage_Binary); !m.IsBinary {
 		m.Data = []byte(kept.GetText() + kept.GetJson())
 	}

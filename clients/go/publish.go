@@ -49,6 +49,11 @@ func Ends() Option {
 	return func(request *pb.PublishRequest) { request.Ends = true }
 }
 
+// EventName names the server-sent event, instead of "message". Clients that get JSON see the name as "event".
+func EventName(name string) Option {
+	return func(request *pb.PublishRequest) { request.Event = name }
+}
+
 func count(duration, unit time.Duration) uint32 {
 	return uint32(min(max(math.Ceil(float64(duration)/float64(unit)), 0), math.MaxUint32))
 }
@@ -77,7 +82,7 @@ func (c *Client) Post(ctx context.Context, connectionID string, message any, opt
 	if err != nil {
 		return err
 	}
-	if request.TtlS != 0 || request.WaitMaxMs != 0 || request.Ends {
+	if request.TtlS != 0 || request.WaitMaxMs != 0 || request.Ends || request.Event != "" {
 		return invalid(errors.New("a post takes only the options Key and WaitFor"))
 	}
 	post := &pb.PostToConnectionRequest{

@@ -96,6 +96,7 @@ pub(super) fn response_of(page: &Page) -> ReadHistoryResponse {
             position,
             payload: Some(payload),
             from_user_id: from_user.as_deref().map(str::to_owned),
+            event: content.event.as_deref().unwrap_or_default().to_owned(),
         }
     };
     ReadHistoryResponse {

@@ -9,6 +9,7 @@ use posthorn_core::message::command::Command;
 use posthorn_core::message::content::{Content, DataType};
 use posthorn_core::message::outcome::Reached;
 use posthorn_core::message::post::{Body, Post};
+use posthorn_core::protocol::envelope::fault_of_event_name;
 use posthorn_core::protocol::web_pubsub::upstream::TTL_MAX_S;
 use posthorn_core::trace::TraceContext;
 use posthorn_proto::v1::publish_request::Payload;
@@ -153,7 +154,8 @@ pub(super) fn accept(
 
 fn post_of(caller: &Caller, request: PublishRequest, bytes_max: usize) -> Result<Post, BadRequest> {
     let progress = progress_of(request.wait_for());
-    let PublishRequest { payload, ttl_s, idempotency_key: key, wait_max_ms, ends, .. } = request;
+    let PublishRequest { payload, ttl_s, idempotency_key: key, wait_max_ms, ends, event, .. } =
+        request;
     let content = match payload {
         Some(Payload::Text(text)) => Content::new(DataType::Text, text),
         Some(Payload::Binary(payload)) => Content::new(DataType::Binary, payload),
@@ -172,6 +174,10 @@ fn post_of(caller: &Caller, request: PublishRequest, bytes_max: usize) -> Result
             return Err(BadRequest::Invalid(rule));
         }
     }
+    if let Some(rule) = fault_of_event_name(&event) {
+        return Err(BadRequest::Invalid(rule));
+    }
+    let content = content.with_event(Some(event).filter(|name| !name.is_empty()));
     let bytes = content.payload.len();
     if bytes > bytes_max {
         return Err(BadRequest::PayloadTooLarge { bytes, bytes_max });

@@ -10,6 +10,7 @@ use posthorn_core::auth::arn::INVOKE;
 use posthorn_core::auth::authorizer::AuthorizerAnswer;
 use posthorn_core::auth::identity_source::{IdentityFields, first_absent};
 use posthorn_core::auth::origin::OriginRules;
+use posthorn_core::auth::page::Page;
 use posthorn_core::auth::policy::PolicyContext;
 use posthorn_core::gateway::event::connection_info::{ApiKey, Authorized, ConnectionInfo, Signer};
 use posthorn_core::gateway::event::context::Request;
@@ -132,12 +133,9 @@ impl ClientPolicy {
 
     /// Also applies to clients that return to their connections.
     pub fn check_origin(&self, parts: &HandshakeParts) -> Result<(), Refusal> {
-        if let Some(rules) = &self.allowed_origins {
-            let origin = parts.header("origin");
-            if origin.is_some_and(|origin| rules.check(origin).is_err()) {
-                let reason = Some("the page's origin is not in allowed_origins".to_owned());
-                return Err(Refusal { label: Refused::Origin, reason, ..FORBIDDEN });
-            }
+        if self.allowed_origins.as_ref().is_some_and(|rules| !Page::of(parts).may_connect(rules)) {
+            let reason = Some("the page's origin is not in allowed_origins".to_owned());
+            return Err(Refusal { label: Refused::Origin, reason, ..FORBIDDEN });
         }
         Ok(())
     }
@@ -158,7 +156,7 @@ impl ClientPolicy {
             Some(_) | None => None,
         };
         // Check this before the token is removed: it may be a required parameter.
-        let missing = self.missing_parameters(parts);
+        let missing = self.missing_parameters(parts, request);
         let accepted = match hub {
             Some(hub)
                 if self.hub_authorization == HubAuthorization::Stage
@@ -192,10 +190,11 @@ impl ClientPolicy {
         Ok(Accepted { api_key, ..accepted })
     }
 
-    fn missing_parameters(&self, parts: &HandshakeParts) -> Option<String> {
+    fn missing_parameters(&self, parts: &HandshakeParts, request: Request) -> Option<String> {
         let required = self.required_parameters.as_ref()?;
-        let headers = parts.headers();
-        required.missing(&Fields::of_headers(headers), &Fields::of_query(&parts.query))
+        let (headers, trace_id) = (parts.headers(), x_ray_id(request.trace));
+        let handshake = parts.handshake(&headers, &trace_id);
+        required.missing(&handshake.authorizer_headers(), &handshake.query_fields())
     }
 
     /// Lets the stage's authorizers decide about a client of its hub. They find its token in the header `Authorization`.
@@ -297,7 +296,8 @@ impl ClientPolicy {
                 Ok(Accepted { signer: Some(Box::new(signer)), ..Accepted::default() })
             }
             ConnectAuthorizer::Tokens(authorizer) => {
-                let claims = authorizer.authorize(parts, hub_token, request.at_ms / 1000).await;
+                let (origins, now_s) = (self.allowed_origins.as_ref(), request.at_ms / 1000);
+                let claims = authorizer.authorize(parts, hub_token, origins, now_s).await;
                 let claims = claims.inspect_err(|reason| {
                     log_rejected_token(info, request, &reason);
                 })?;
@@ -347,7 +347,8 @@ async fn call(
     authorizer: &Authorizer,
     event: &AuthorizerEvent<'_>,
 ) -> Result<AuthorizerAnswer, Refusal> {
-    let fields = Sent { event, query: event.handshake.query_fields() };
+    let (headers, query) = (event.handshake.authorizer_headers(), event.handshake.query_fields());
+    let fields = Sent { event, headers, query };
     if let Some(source) = first_absent(&authorizer.identity_sources, &fields) {
         let reason = Some(format!("the client did not send {source}"));
         return Err(Refusal { reason, ..UNAUTHORIZED });
@@ -389,14 +390,14 @@ fn policy_context<'a>(
 /// The handshake's fields, for identity sources.
 struct Sent<'a> {
     event: &'a AuthorizerEvent<'a>,
+    /// Including those that the node adds.
+    headers: Fields<'a>,
     query: Fields<'a>,
 }
 
 impl IdentityFields for Sent<'_> {
     fn header(&self, name: &str) -> Option<Cow<'_, str>> {
-        let mut headers = self.event.handshake.headers.iter().rev();
-        let found = headers.find(|(other, _)| other.eq_ignore_ascii_case(name));
-        found.map(|(_, value)| Cow::Borrowed(*value))
+        self.headers.last_ignoring_case(name).map(Cow::Borrowed)
     }
 
     fn query(&self, name: &str) -> Option<Cow<'_, str>> {
@@ -414,7 +415,8 @@ impl IdentityFields for Sent<'_> {
             "extendedRequestId" | "requestId" => request.id.to_string(),
             "identity.sourceIp" => info.source_ip.to_string(),
             "identity.userAgent" => info.user_agent.as_deref()?.to_owned(),
-            "requestTimeEpoch" => request.at_ms.to_string(),
+            // Only the presence of a value matters.
+            "requestTime" | "requestTimeEpoch" => request.at_ms.to_string(),
             "routeKey" => "$connect".to_owned(),
             "stage" => info.endpoint.stage.to_string(),
             _ => return None,

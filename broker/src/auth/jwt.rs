@@ -6,6 +6,8 @@
 use std::sync::Arc;
 
 use posthorn_core::auth::jwt::{Claims, Rules};
+use posthorn_core::auth::origin::OriginRules;
+use posthorn_core::auth::page::Page;
 use posthorn_core::auth::token_source::TokenSource;
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
@@ -31,6 +33,8 @@ pub struct JwtAuthorizer {
 pub(super) enum TokenRefused {
     #[error("the client sent no token")]
     Missing,
+    #[error("the token is in a cookie, but allowed_origins does not name the page's origin")]
+    ForeignCookie,
     /// The handshake must fail: browsers reject a response without a subprotocol, and a subprotocol that contains the
     /// token is never sent back.
     #[error("the client offered no subprotocol besides the one that contains its token")]
@@ -52,11 +56,19 @@ impl JwtAuthorizer {
         &self,
         parts: &mut HandshakeParts,
         hub_token: Option<&str>,
+        origins: Option<&OriginRules>,
         now_s: u64,
     ) -> Result<Claims, TokenRefused> {
         let offers_any = !parts.subprotocols.is_empty();
+        let cookies = self.token_sources.iter().filter(|one| matches!(one, TokenSource::Cookie(_)));
+        let is_foreign =
+            !Page::of(parts).may_use_cookies(origins) && take(cookies, parts).is_some();
         let token = take(&self.token_sources, parts).or_else(|| hub_token.map(str::to_owned));
-        let token = token.ok_or(TokenRefused::Missing)?;
+        let token = token.ok_or(if is_foreign {
+            TokenRefused::ForeignCookie
+        } else {
+            TokenRefused::Missing
+        })?;
         if offers_any && parts.subprotocols.is_empty() {
             return Err(TokenRefused::NoSubprotocol);
         }
@@ -83,13 +95,17 @@ impl JwtAuthorizer {
 }
 
 /// Returns the first token found, and removes all tokens from the handshake.
-pub(super) fn take(sources: &[TokenSource], parts: &mut HandshakeParts) -> Option<String> {
+pub(super) fn take<'s>(
+    sources: impl IntoIterator<Item = &'s TokenSource>,
+    parts: &mut HandshakeParts,
+) -> Option<String> {
     let mut token = None;
     for source in sources {
         let taken = match source {
             TokenSource::Header(name) => take_header(name, parts),
             TokenSource::Query(name) => take_parameter(name, parts),
             TokenSource::Subprotocol(name) => take_subprotocol(source, name, parts),
+            TokenSource::Cookie(name) => take_cookie(name, parts),
         };
         token = token.or(taken);
     }
@@ -108,6 +124,29 @@ fn take_parameter(name: &str, parts: &mut HandshakeParts) -> Option<String> {
     let is_other = |pair: &&str| Fields::of_query(pair).all(name).is_empty();
     let others: Vec<_> = parts.query.split('&').filter(is_other).collect();
     parts.query = others.join("&");
+    token
+}
+
+/// A proxy for HTTP/2 may pass the cookies on in several headers.
+fn take_cookie(name: &str, parts: &mut HandshakeParts) -> Option<String> {
+    let mut token = None;
+    parts.headers.retain_mut(|(header, cookies)| {
+        if !header.eq_ignore_ascii_case("cookie") {
+            return true;
+        }
+        let mut others = Vec::new();
+        for cookie in cookies.split(';').map(str::trim) {
+            match cookie.split_once('=').filter(|(other, _)| *other == name) {
+                Some((_, value)) if token.is_none() => {
+                    token = TokenSource::token_in(value.trim_matches('"')).map(str::to_owned);
+                }
+                Some(_) => (),
+                None => others.push(cookie),
+            }
+        }
+        *cookies = others.join("; ");
+        !cookies.is_empty()
+    });
     token
 }
 
@@ -172,6 +211,16 @@ mod tests {
         assert_eq!(take(&sources, &mut thrice).as_deref(), Some("t"));
         assert_eq!((thrice.headers.len(), &*thrice.query), (0, ""));
         assert_eq!(take(&sources, &mut parts("a=1", &[("Host", "h")])), None);
+    }
+
+    #[test]
+    fn only_the_named_cookie_is_taken() {
+        let source = [TokenSource::Cookie("id".into())];
+        let cookies = [("Cookie", "a=id=1; my-id=2;id=; id=\"t\"; b"), ("cookie", "id=later")];
+        let mut parts = parts("", &cookies);
+        assert_eq!(take(&source, &mut parts).as_deref(), Some("t"));
+        assert_eq!(parts.headers, [("Cookie".to_owned(), "a=id=1; my-id=2; b".to_owned())]);
+        assert_eq!(take(&source, &mut parts), None);
     }
 
     fn parts(query: &str, headers: &[(&str, &str)]) -> HandshakeParts {

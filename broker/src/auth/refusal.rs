@@ -109,9 +109,9 @@ impl From<NoUse> for Refusal {
 impl From<TokenRefused> for Refusal {
     fn from(refused: TokenRefused) -> Refusal {
         let refusal = match &refused {
-            TokenRefused::Missing | TokenRefused::NotVerified(NotVerified::Token(_)) => {
-                UNAUTHORIZED
-            }
+            TokenRefused::Missing
+            | TokenRefused::ForeignCookie
+            | TokenRefused::NotVerified(NotVerified::Token(_)) => UNAUTHORIZED,
             TokenRefused::NotVerified(NotVerified::Claims(error)) => match error {
                 ClaimsError::Scope => FORBIDDEN,
                 ClaimsError::Issuer

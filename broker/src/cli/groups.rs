@@ -54,6 +54,9 @@ pub(super) struct PublishArguments {
     /// End the history of the group or the user with this message.
     #[arg(long)]
     ends: bool,
+    /// The name of the server-sent event, instead of `message`.
+    #[arg(long, value_name = "NAME")]
+    event: Option<String>,
     /// How far the message must get at each connection before it counts as accepted.
     #[arg(long, value_enum, default_value_t = WaitFor::Accepted)]
     wait_for: WaitFor,
@@ -154,6 +157,7 @@ pub(super) async fn publish(arguments: PublishArguments) -> Exit {
         idempotency_key: arguments.idempotency_key.unwrap_or_default(),
         wait_max_ms: arguments.wait_max_ms.unwrap_or(0),
         ends,
+        event: arguments.event.unwrap_or_default(),
     };
     let done = async {
         let access = api.connect().await?;

@@ -82,7 +82,7 @@ async fn read(ReadArguments { history, after, last, json }: ReadArguments) -> Re
             ReadHistoryRequest { audience: Some(history.audience()), start, page_size: PAGE_SIZE };
         let page = client.read_history(access.request(asked)).await;
         let page = page.map_err(|status| history.api.tell(&status))?.into_inner();
-        for HistoryMessage { position, payload, from_user_id } in page.messages {
+        for HistoryMessage { position, payload, from_user_id, event } in page.messages {
             let (data_type, data) = match payload.unwrap_or(Payload::Text(String::new())) {
                 Payload::Text(text) => ("text", text),
                 Payload::Json(text) => ("json", text),
@@ -91,6 +91,7 @@ async fn read(ReadArguments { history, after, last, json }: ReadArguments) -> Re
             match json {
                 true => print::json(&json!({
                     "position": position, "data_type": data_type, "data": data, "from_user_id": from_user_id,
+                    "event": Some(event).filter(|name| !name.is_empty()),
                 }))?,
                 false => print::line(&format!("{position}  {}", print::plain(&data)))?,
             }

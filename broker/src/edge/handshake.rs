@@ -32,7 +32,7 @@ use crate::edge::request::{Head, Kind};
 use crate::edge::returning::{Rejected, Returning};
 use crate::edge::task::Task;
 use crate::edge::transport::compression::Compression;
-use crate::edge::transport::events::Events;
+use crate::edge::transport::events::{Events, OverTcp};
 use crate::edge::transport::websocket::WebSocket;
 use crate::edge::transport::{Output, Transport as _};
 use crate::edge::wishes::wishes_of;
@@ -90,7 +90,7 @@ pub(super) async fn open<S>(
     places: Places,
 ) -> Option<Recovered<S>>
 where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
 {
     // Boxed, so that each step takes memory only while it runs.
     let accepted = Box::pin(accept(edge, stream, peer, deadline, places)).await?;
@@ -326,7 +326,7 @@ fn parts(head: Head, client: Client) -> HandshakeParts {
 
 impl<S> Opening<S>
 where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
 {
     async fn run(mut self: Box<Self>, edge: &Edge) -> Option<Recovered<S>> {
         loop {
@@ -437,21 +437,22 @@ where
         let subprotocol = self.answer.take().and_then(|answer| answer.subprotocol);
         let (status, response) = match &self.events {
             Some(events) => (200, events.opening()),
-            None => (101, switching_protocols(&self.key, subprotocol.as_deref(), self.agreement)),
+            None => (
+                101,
+                switching_protocols(&self.key, subprotocol.as_deref(), self.agreement).into_bytes(),
+            ),
         };
         let greeting = self.guard.on_opened();
         handshake_span::end(&mut self.span, status);
         drop(self.span);
         // If this fails, the session notices it when it reads.
-        let _ = stream.write_all(response.as_bytes()).await;
+        let _ = stream.write_all(&response).await;
         let _ = stream.flush().await;
         places.handshake = None;
         edge.gateway.metrics().edge.handshake_seconds.record(self.started_at.elapsed());
-        if self.events.is_some() {
-            return Some(Recovered::Events(Box::new((
-                Task::new(self.guard, Events::new(stream)),
-                places,
-            ))));
+        if let Some(events) = &self.events {
+            let socket = Events::new(stream, events.framing, edge.events.connection.pong_max);
+            return Some(Recovered::Events(Box::new((Task::new(self.guard, socket), places))));
         }
         let compression = self.agreement.map(Compression::new).unwrap_or_default();
         let mut socket = WebSocket::new(

@@ -54,6 +54,16 @@ where
         let read = tokio::time::timeout_at(deadline, request::read(stream, edge.head_limits)).await;
         match read {
             Ok(Ok(Request::Handshake(head, early))) => {
+                if let Some(fault) = head.fault_without_events
+                    && edge
+                        .gateway
+                        .stages()
+                        .for_plain_client(&head.host, &head.path, true)
+                        .is_none()
+                {
+                    refuse_head(edge, stream, fault).await;
+                    return None;
+                }
                 if has_called && let Err(label) = readmit(edge, peer, places) {
                     refuse(edge, stream, label, edge.admission.too_many(label)).await;
                     return None;

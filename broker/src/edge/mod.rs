@@ -49,6 +49,7 @@ use crate::edge::recovery::{Recovered, accept_relayed};
 use crate::edge::request::HeadLimits;
 use crate::edge::task::Task;
 use crate::edge::transport::Transport;
+use crate::edge::transport::events::OverTcp;
 use crate::fabric::PeerStream;
 use crate::gateway::Gateway;
 use crate::telemetry::Refused;
@@ -243,7 +244,7 @@ impl Edge {
         tasks: TaskTracker,
         places: Places,
     ) where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
     {
         match handshake::open(&self, stream, peer, deadline, places).await {
             Some(Recovered::Here(opened)) => {

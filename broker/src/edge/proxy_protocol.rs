@@ -18,6 +18,8 @@ const LINE_BYTES_MAX: usize = 107;
 const FIELDS_BYTES_MAX: usize = 4096;
 /// The bit of the field `SSL` that says that the client uses TLS.
 const CLIENT_SSL: u8 = 1;
+/// Version 2 and the command `LOCAL`: the connection is the proxy's own.
+const LOCAL: u8 = 0x20;
 
 /// Returns the client. Without one, as in a health check, it returns the proxy. Reads nothing behind the header.
 pub(super) async fn read(stream: &mut TcpStream, proxy: Peer) -> Result<Peer, Refused> {
@@ -70,6 +72,11 @@ fn parse(header: &[u8], proxy: Peer) -> Option<Peer> {
     let is_line = header.is_ascii() && header.ends_with(b"\r\n");
     if !is_line && !header.starts_with(v2::PROTOCOL_PREFIX) {
         return None;
+    }
+    // The family of such a header means nothing, but the library expects its addresses.
+    let command = header.strip_prefix(v2::PROTOCOL_PREFIX).and_then(<[u8]>::first);
+    if command == Some(&LOCAL) && v2::Header::try_from(header).is_err() {
+        return Some(unnamed(false));
     }
     Some(match HeaderResult::parse(header) {
         HeaderResult::V1(header) => match header.ok()?.addresses {

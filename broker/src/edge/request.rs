@@ -64,6 +64,10 @@ pub(super) enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) kind: Kind,
+    /// Set if the client takes any type of response. It gets this error unless its stage has server-sent events.
+    pub(super) fault_without_events: Option<BadHead>,
+    /// False for HTTP/1.0.
+    pub(super) reads_chunks: bool,
     pub(super) path: String,
     /// The part after the `?`, if there is one.
     pub(super) query: Option<String>,
@@ -207,6 +211,7 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
         return Err(BadHead::UrlTooLong);
     }
     let fields = Fields(request.headers);
+    let mut fault_without_events = None;
     let (kind, key) = match key_of(&request) {
         Ok(key) => (Kind::WebSocket, key),
         Err(_) if url.split('?').next() == Some("/readyz") => return Ok(Request::Probe),
@@ -217,7 +222,14 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
         Err(fault) if is_for_api(url.split('?').next().unwrap_or_default()) => {
             return Ok(Request::Call(CallHead { headers: fields.owned(), read, fault }));
         }
-        Err(fault) => (kind_without_upgrade(&request).ok_or(fault)?, String::new()),
+        Err(fault) => match kind_without_upgrade(&request) {
+            Some(kind) => (kind, String::new()),
+            None if takes_any_type(&request) => {
+                fault_without_events = Some(fault);
+                (Kind::Events, String::new())
+            }
+            None => return Err(fault),
+        },
     };
     let (path, query) = match url.split_once('?') {
         Some((path, query)) => (path, Some(query.to_owned())),
@@ -225,9 +237,11 @@ fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHe
     };
     let head = Head {
         kind,
+        fault_without_events,
+        reads_chunks: request.version == Some(1),
         path: path.to_owned(),
         query,
-        host: fields.host()?,
+        host: fields.host().map_err(|fault| fault_without_events.unwrap_or(fault))?,
         key,
         subprotocols: fields
             .list("sec-websocket-protocol")
@@ -254,6 +268,17 @@ fn kind_without_upgrade(request: &httparse::Request<'_, '_>) -> Option<Kind> {
         }
         _ => None,
     }
+}
+
+/// Whether a request is like that of `curl URL`. A browser that loads a page or an image gives the wildcard a lower quality.
+/// A handshake that has lost its `Upgrade` at a proxy still has its key.
+fn takes_any_type(request: &httparse::Request<'_, '_>) -> bool {
+    let fields = Fields(request.headers);
+    let is_handshake = fields.all("sec-websocket-key").next().is_some()
+        || fields.list("upgrade").any(|one| one.eq_ignore_ascii_case("websocket"));
+    let mut types = fields.list("accept").peekable();
+    let takes_any = types.peek().is_none() || types.any(|one| matches!(one, "*/*" | "text/*"));
+    request.method == Some("GET") && takes_any && !is_handshake
 }
 
 /// Returns the `Sec-WebSocket-Key` if the request is a valid WebSocket handshake (RFC 6455 section 4.2.1).

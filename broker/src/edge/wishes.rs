@@ -29,9 +29,10 @@ pub(super) fn wishes_of(
             (Some("json"), _) => Some(&Envelope::JsonEvent),
             (Some(_), _) => return Err("envelope: must be json"),
         };
-    // A browser returns with the same URL, so its header comes first.
-    let after = Replay::parse_positions(last_event_id(head).unwrap_or_default());
-    let mut after = after.map_err(|_| "Last-Event-ID: not an ID of this server")?;
+    // The ID may be from a server that had this URL before. An error would stop the browser for good.
+    let after = last_event_id(head).and_then(|id| Replay::parse_positions(&id).ok());
+    // A browser returns with the same URL, so its event ID comes first.
+    let mut after = after.unwrap_or_default();
     let asked = Replay::parse_positions(&query.all("history_after").join(","));
     after.extend(asked.map_err(|_| "history_after: must be at most 100 positions between commas")?);
     let last = query.last("history_last").map(str::parse).transpose();

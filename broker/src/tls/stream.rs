@@ -56,6 +56,11 @@ enum Output<'a> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
+    /// The stream below TLS.
+    pub fn get_ref(&self) -> &S {
+        &self.io
+    }
+
     /// Performs the handshake. If it fails, the client has received an alert, unless its socket is full.
     pub(super) async fn accept(
         io: S,

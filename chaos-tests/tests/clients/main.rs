@@ -9,6 +9,7 @@ mod aws_services;
 mod conformance;
 mod console;
 mod costs;
+mod event_streams;
 mod go;
 mod grpcio;
 mod hubs;

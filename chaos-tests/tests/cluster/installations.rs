@@ -64,7 +64,8 @@ async fn a_client_that_its_tcp_proxy_does_not_name_cannot_name_itself() {
     let request = raw::HANDSHAKE.replacen("\r\n", claims, 1);
     let unix = [&V2[..12], b"\x21\x31\0\xd8", &[0; 216]].concat();
     let local = [&V2[..12], b"\x20\0\0\0"].concat();
-    for header in [&b"PROXY UNKNOWN\r\n"[..], &unix, &local] {
+    let local_with_family = [&V2[..12], b"\x20\x11\0\0"].concat();
+    for header in [&b"PROXY UNKNOWN\r\n"[..], &unix, &local, &local_with_family] {
         let mut stream = raw::connect_from([127, 0, 0, 9].into(), edge).await.unwrap();
         assert_eq!(raw::ask(&mut stream, &[header, request.as_bytes()].concat()).await.0, 101);
         let event = backend.event_of("CONNECT").await;

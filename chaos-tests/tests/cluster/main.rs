@@ -9,6 +9,7 @@ mod bad_input;
 mod callers;
 mod clocks;
 mod connections_api;
+mod definitions;
 mod dev;
 mod disconnects;
 mod disks;

@@ -245,7 +245,10 @@ type PublishRequest struct {
 	// that have not answered are counted as unknown, and still get the message if they can. It has no effect with a history.
 	WaitMaxMs uint32 `protobuf:"varint,8,opt,name=wait_max_ms,json=waitMaxMs,proto3" json:"wait_max_ms,omitempty"`
 	// This is the last message of the audience's history, such as the end of an answer.
-	Ends          bool `protobuf:"varint,9,opt,name=ends,proto3" json:"ends,omitempty"`
+	Ends bool `protobuf:"varint,9,opt,name=ends,proto3" json:"ends,omitempty"`
+	// The name of the server-sent event, instead of `message`. Clients that get JSON see it as `event`. At most 128 bytes
+	// without control characters, and not the name of one of Posthorn's own events.
+	Event         string `protobuf:"bytes,10,opt,name=event,proto3" json:"event,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -354,6 +357,13 @@ func (x *PublishRequest) GetEnds() bool {
 		return x.Ends
 	}
 	return false
+}
+
+func (x *PublishRequest) GetEvent() string {
+	if x != nil {
+		return x.Event
+	}
+	return ""
 }
 
 type isPublishRequest_Payload interface {
@@ -1648,7 +1658,9 @@ type HistoryMessage struct {
 	//	*HistoryMessage_Json
 	Payload isHistoryMessage_Payload `protobuf_oneof:"payload"`
 	// Set if a client with a user has sent it.
-	FromUserId    *string `protobuf:"bytes,5,opt,name=from_user_id,json=fromUserId,proto3,oneof" json:"from_user_id,omitempty"`
+	FromUserId *string `protobuf:"bytes,5,opt,name=from_user_id,json=fromUserId,proto3,oneof" json:"from_user_id,omitempty"`
+	// As in `PublishRequest`.
+	Event         string `protobuf:"bytes,6,opt,name=event,proto3" json:"event,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1727,6 +1739,13 @@ func (x *HistoryMessage) GetJson() string {
 func (x *HistoryMessage) GetFromUserId() string {
 	if x != nil && x.FromUserId != nil {
 		return *x.FromUserId
+	}
+	return ""
+}
+
+func (x *HistoryMessage) GetEvent() string {
+	if x != nil {
+		return x.Event
 	}
 	return ""
 }
@@ -1851,7 +1870,7 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\aReached\x12\x1a\n" +
 	"\baccepted\x18\x01 \x01(\x04R\baccepted\x12\x1a\n" +
 	"\brejected\x18\x02 \x01(\x04R\brejected\x12#\n" +
-	"\runknown_nodes\x18\x03 \x01(\rR\funknownNodes\"\xb7\x02\n" +
+	"\runknown_nodes\x18\x03 \x01(\rR\funknownNodes\"\xcd\x02\n" +
 	"\x0ePublishRequest\x121\n" +
 	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\x12\x14\n" +
 	"\x04text\x18\x02 \x01(\tH\x00R\x04text\x12\x18\n" +
@@ -1861,7 +1880,9 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\x05ttl_s\x18\x05 \x01(\rR\x04ttlS\x12'\n" +
 	"\x0fidempotency_key\x18\a \x01(\tR\x0eidempotencyKey\x12\x1e\n" +
 	"\vwait_max_ms\x18\b \x01(\rR\twaitMaxMs\x12\x12\n" +
-	"\x04ends\x18\t \x01(\bR\x04endsB\t\n" +
+	"\x04ends\x18\t \x01(\bR\x04ends\x12\x14\n" +
+	"\x05event\x18\n" +
+	" \x01(\tR\x05eventB\t\n" +
 	"\apayload\"]\n" +
 	"\x0fPublishResponse\x12.\n" +
 	"\areached\x18\x01 \x01(\v2\x14.posthorn.v1.ReachedR\areached\x12\x1a\n" +
@@ -1944,14 +1965,15 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\bmessages\x18\x01 \x03(\v2\x1b.posthorn.v1.HistoryMessageR\bmessages\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\tR\bposition\x12\x19\n" +
 	"\bhas_more\x18\x03 \x01(\bR\ahasMore\x12\x1b\n" +
-	"\thas_ended\x18\x04 \x01(\bR\bhasEnded\"\xb5\x01\n" +
+	"\thas_ended\x18\x04 \x01(\bR\bhasEnded\"\xcb\x01\n" +
 	"\x0eHistoryMessage\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\tR\bposition\x12\x14\n" +
 	"\x04text\x18\x02 \x01(\tH\x00R\x04text\x12\x18\n" +
 	"\x06binary\x18\x03 \x01(\fH\x00R\x06binary\x12\x14\n" +
 	"\x04json\x18\x04 \x01(\tH\x00R\x04json\x12%\n" +
 	"\ffrom_user_id\x18\x05 \x01(\tH\x01R\n" +
-	"fromUserId\x88\x01\x01B\t\n" +
+	"fromUserId\x88\x01\x01\x12\x14\n" +
+	"\x05event\x18\x06 \x01(\tR\x05eventB\t\n" +
 	"\apayloadB\x0f\n" +
 	"\r_from_user_id\"I\n" +
 	"\x14DeleteHistoryRequest\x121\n" +

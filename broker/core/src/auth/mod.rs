@@ -7,6 +7,7 @@ pub mod hash;
 pub mod identity_source;
 pub mod jwt;
 pub mod origin;
+pub mod page;
 pub mod pattern;
 pub mod policy;
 pub mod principal;

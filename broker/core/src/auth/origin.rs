@@ -54,21 +54,29 @@ pub enum OriginError {
 }
 
 impl OriginRules {
-    /// Checks an `Origin` header. Clients without one are up to the caller: browsers always send
-    /// it.
+    /// Checks an `Origin` header.
     pub fn check(&self, header: &str) -> Result<(), OriginError> {
+        if self.allows_all() { Ok(()) } else { self.find(header) }
+    }
+
+    pub fn allows_all(&self) -> bool {
+        self.0.contains(&OriginRule::Any)
+    }
+
+    /// Whether another rule than `*` allows the origin. Only such pages may use cookies.
+    pub fn names(&self, header: &str) -> bool {
+        self.find(header).is_ok()
+    }
+
+    fn find(&self, header: &str) -> Result<(), OriginError> {
         let OriginRules(rules) = self;
-        if rules.contains(&OriginRule::Any) {
-            return Ok(());
-        }
         if header == "null" {
             let is_allowed = rules.contains(&OriginRule::Null);
             return if is_allowed { Ok(()) } else { Err(OriginError::NotAllowed) };
         }
         let origin = Origin::parse(header).ok_or(OriginError::Malformed)?;
         let is_allowed = rules.iter().any(|rule| match rule {
-            OriginRule::Any => true,
-            OriginRule::Null => false,
+            OriginRule::Any | OriginRule::Null => false,
             OriginRule::Matching(pattern) => pattern.matches(&origin),
         });
         if is_allowed { Ok(()) } else { Err(OriginError::NotAllowed) }

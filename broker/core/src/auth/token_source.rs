@@ -14,12 +14,14 @@ pub enum TokenSource {
     /// `X.{token}`. Browser code can set it, unlike headers. It is not usually logged, unlike the
     /// URL.
     Subprotocol(Box<str>),
+    /// `route.request.cookie.X`, also an extension.
+    Cookie(Box<str>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is not a token source; use route.request.header.X, route.request.querystring.X \
-     or route.request.subprotocol.X, where X consists of letters, digits, `.`, `_` and `-`"
+    "`{0}` is not a token source; use route.request.header.X, route.request.querystring.X, \
+     route.request.subprotocol.X or route.request.cookie.X, where X consists of letters, digits, `.`, `_` and `-`"
 )]
 pub struct NotATokenSource(Box<str>);
 
@@ -48,10 +50,11 @@ impl FromStr for TokenSource {
 
     fn from_str(text: &str) -> Result<TokenSource, NotATokenSource> {
         type Make = fn(Box<str>) -> TokenSource;
-        let makers: [(&str, Make); 3] = [
+        let makers: [(&str, Make); 4] = [
             ("route.request.header.", TokenSource::Header),
             ("route.request.querystring.", TokenSource::Query),
             ("route.request.subprotocol.", TokenSource::Subprotocol),
+            ("route.request.cookie.", TokenSource::Cookie),
         ];
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         let is_name = |name: &&str| !name.is_empty() && name.bytes().all(is_part);
@@ -68,6 +71,7 @@ impl fmt::Display for TokenSource {
             TokenSource::Header(name) => write!(f, "route.request.header.{name}"),
             TokenSource::Query(name) => write!(f, "route.request.querystring.{name}"),
             TokenSource::Subprotocol(name) => write!(f, "route.request.subprotocol.{name}"),
+            TokenSource::Cookie(name) => write!(f, "route.request.cookie.{name}"),
         }
     }
 }
@@ -82,6 +86,7 @@ mod tests {
             "route.request.header.Authorization",
             "route.request.querystring.access_token",
             "route.request.subprotocol.bearer",
+            "route.request.cookie.__Host-session",
         ] {
             assert_eq!(text.parse::<TokenSource>().unwrap().to_string(), text);
         }

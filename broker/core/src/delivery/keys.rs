@@ -101,9 +101,19 @@ impl Keys {
 pub(super) fn fingerprint(request: &AudienceRequest, post: &Post) -> u64 {
     let AudienceRequest { except, filter, topic: _, command: _, taken_over_after: _ } = request;
     let (content, mut hasher) = (post.body.content(), DefaultHasher::new());
-    let Content { data_type, payload, metadata, stream, time_to_live: _, mark: _, notice: _ } =
-        &*content;
+    let Content {
+        data_type,
+        payload,
+        metadata,
+        stream,
+        event,
+        time_to_live: _,
+        mark: _,
+        notice: _,
+    } = &*content;
     (data_type, payload, metadata, stream, &post.from_user).hash(&mut hasher);
+    // Without a name, the result equals that of earlier releases.
+    event.iter().for_each(|name| name.hash(&mut hasher));
     filter.as_ref().map(ToString::to_string).hash(&mut hasher);
     except.iter().for_each(|id| hasher.write(id.as_bytes()));
     hasher.finish()

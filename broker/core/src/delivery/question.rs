@@ -120,6 +120,8 @@ pub(super) struct Stored {
     pub(super) except: Vec<Vec<u8>>,
     #[prost(bool, tag = "7")]
     pub(super) is_last: bool,
+    #[prost(string, optional, tag = "8")]
+    pub(super) event: Option<String>,
 }
 
 /// Changes of a partition. Without any, the reply only shows that the sender is still the home.

@@ -27,6 +27,8 @@ pub struct Content {
     pub mark: Option<Mark>,
     /// The kind of notice, if the broker itself is the sender.
     pub notice: Option<&'static str>,
+    /// The name that the publisher has given the message, for server-sent events and JSON.
+    pub event: Option<Arc<str>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -78,7 +80,7 @@ impl Content {
     pub fn new(data_type: DataType, payload: impl Into<Bytes>) -> Content {
         let (payload, metadata) = (payload.into(), Metadata::default());
         let (time_to_live, stream, mark, notice) = (None, None, None, None);
-        Content { data_type, payload, metadata, time_to_live, stream, mark, notice }
+        Content { data_type, payload, metadata, time_to_live, stream, mark, notice, event: None }
     }
 
     /// Checks that the payload is valid for its type: clients must be able to rely on it.
@@ -122,6 +124,10 @@ impl Content {
 
     pub fn with_stream(self, stream: impl Into<Arc<str>>) -> Content {
         Content { stream: Some(stream.into()), ..self }
+    }
+
+    pub fn with_event(self, name: Option<String>) -> Content {
+        Content { event: name.map(Arc::from), ..self }
     }
 
     /// The WebSocket message for clients without a protocol of their own: only the payload.

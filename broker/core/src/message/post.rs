@@ -88,7 +88,13 @@ impl Body {
             Body::Typed(content) => (Some(content.data_type), &content.metadata),
             Body::Encoded(_) => (None, &[]),
         };
-        Fingerprint::of(&self.plain(), details)
+        match self {
+            Body::Typed(Content { event: Some(name), .. }) => {
+                Fingerprint::of(&self.plain(), (details, name))
+            }
+            // Without a name, the result equals that of earlier releases.
+            _ => Fingerprint::of(&self.plain(), details),
+        }
     }
 
     pub fn mark(&self) -> Option<Mark> {

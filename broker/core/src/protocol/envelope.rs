@@ -17,6 +17,10 @@ use crate::session::protocol::Protocol;
 
 /// The last event ID of a stream that a backend has closed. A client that returns with it is told to stop.
 pub const CLOSED_ID: &str = "closed";
+/// Clients could not tell a publish with one of these names from the broker's own event.
+const OWN_EVENTS: &[&str] =
+    &["binary", "close", "end", "joined", "online", "online_unknown", "reset"];
+const EVENT_BYTES_MAX: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Envelope {
@@ -43,17 +47,19 @@ impl Protocol for Envelope {
 
     fn encode(&self, source: Source<'_>, content: &Content) -> SharedFrame {
         let is_binary = matches!(content.data_type, DataType::Binary | DataType::Protobuf);
+        // Do not rely on the node that has accepted the publish.
+        let given = content.event.as_deref().filter(|name| fault_of_event_name(name).is_none());
         let (name, data) = match self {
             _ if content.notice.is_some() => {
                 (content.notice, String::from_utf8_lossy(&content.payload))
             }
             Envelope::Json | Envelope::JsonEvent => {
-                (None, downstream::json(source, content).into())
+                (given, downstream::json(source, content).into())
             }
             Envelope::Event if is_binary => {
-                (Some("binary"), STANDARD.encode(&content.payload).into())
+                (given.or(Some("binary")), STANDARD.encode(&content.payload).into())
             }
-            Envelope::Event => (None, String::from_utf8_lossy(&content.payload)),
+            Envelope::Event => (given, String::from_utf8_lossy(&content.payload)),
         };
         let text = match (self, content.mark) {
             (Envelope::Json, _) => Cow::into_owned(data),
@@ -103,6 +109,18 @@ impl Protocol for Envelope {
     }
 }
 
+/// The rule that a publisher's name for an event breaks, if any.
+pub fn fault_of_event_name(name: &str) -> Option<&'static str> {
+    let may_end_line =
+        |letter: char| letter.is_control() || letter.is_whitespace() && letter != ' ';
+    if name.len() > EVENT_BYTES_MAX || name.contains(may_end_line) {
+        return Some("event: must have at most 128 bytes, and no line break or control character");
+    }
+    OWN_EVENTS.contains(&name).then_some(
+        "event: binary, close, end, joined, online, online_unknown and reset are reserved: choose another name",
+    )
+}
+
 /// The lines of an event, without the empty one that ends it. Clients end a line at CR, too, so no payload can forge a field.
 fn event(name: Option<&str>, data: &str) -> String {
     let mut text = name.map_or(String::new(), |name| format!("event: {name}\n"));
@@ -128,6 +146,20 @@ mod tests {
         let content = Content::new(DataType::Text, " a\rid: 1\r\n\nevent: b");
         let frame = Envelope::Event.encode(Source::Server, &content);
         assert_eq!(text(frame.message()), "data:  a\ndata: id: 1\ndata: \ndata: event: b\n\n");
+    }
+
+    #[test]
+    fn a_name_cannot_forge_fields_of_an_event() {
+        for (name, expected) in [
+            ("new price", "event: new price\ndata: a\n\n"),
+            ("b\nid: 1", "data: a\n\n"),
+            ("b\rid: 1", "data: a\n\n"),
+            ("b\u{2028}id: 1", "data: a\n\n"),
+            ("reset", "data: a\n\n"),
+        ] {
+            let content = Content::new(DataType::Text, "a").with_event(Some(name.to_owned()));
+            assert_eq!(text(Envelope::Event.encode(Source::Server, &content).message()), expected);
+        }
     }
 
     #[test]

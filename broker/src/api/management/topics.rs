@@ -140,6 +140,7 @@ fn publish_of(head: &Parts, query: &Fields<'_>, body: Bytes) -> Result<PublishRe
         ttl_s: parameter(query, "ttl_s", "ttl_s: must be a number")?.unwrap_or(0),
         wait_max_ms: parameter(query, "wait_max_ms", "wait_max_ms: must be a number")?.unwrap_or(0),
         ends: parameter(query, "ends", "ends: must be true or false")?.unwrap_or(false),
+        event: query.last("event").unwrap_or_default().to_owned(),
         ..PublishRequest::default()
     })
 }

@@ -106,6 +106,7 @@ fn encode_audience_request(request: &AudienceRequest) -> Bytes {
                 progress: encode_progress(*progress),
                 ttl_s: encode_ttl(*time_to_live),
                 stream: content.stream.as_ref().map(ToString::to_string),
+                event: content.event.as_ref().map(ToString::to_string),
                 position: content.mark.map(|mark| encode_position(mark.position)),
                 is_last: content.mark.is_some_and(|mark| mark.is_last),
             }))
@@ -306,6 +307,7 @@ fn decode_audience_request(
             let data_type = decode_data_type(publish.data_type()).ok_or(Malformed)?;
             let content = Content::new(data_type, publish.payload)
                 .with_metadata(decode_metadata(publish.metadata))
+                .with_event(publish.event)
                 .with_time_to_live(publish.ttl_s);
             let mark = publish
                 .position
@@ -346,10 +348,12 @@ fn decode_audience_request(
 fn encode_post(post: &Post) -> wire::PostCommand {
     let Post { body, progress, idempotency_key, time_to_live, .. } = post;
     let Message { kind, payload, .. } = body.plain();
-    let (data_type, metadata) = match body {
-        Body::Typed(content) => (Some(content.data_type), encode_metadata(&content.metadata)),
-        Body::Unchecked(_, data_type) => (*data_type, BTreeMap::new()),
-        Body::Encoded(_) => (None, BTreeMap::new()),
+    let (data_type, metadata, event) = match body {
+        Body::Typed(content) => {
+            (Some(content.data_type), encode_metadata(&content.metadata), content.event.as_deref())
+        }
+        Body::Unchecked(_, data_type) => (*data_type, BTreeMap::new(), None),
+        Body::Encoded(_) => (None, BTreeMap::new(), None),
     };
     wire::PostCommand {
         payload: Some(match kind {
@@ -358,6 +362,7 @@ fn encode_post(post: &Post) -> wire::PostCommand {
         }),
         data_type: encode_data_type(data_type).into(),
         metadata,
+        event: event.map(str::to_owned),
         progress: encode_progress(*progress),
         idempotency_key: idempotency_key
             .map(|key| Bytes::copy_from_slice(key.as_bytes()))
@@ -421,9 +426,9 @@ fn decode_post(post: wire::PostCommand) -> Result<Post, Malformed> {
     };
     let time_to_live = (post.ttl_s > 0).then(|| Duration::from_secs(post.ttl_s.into()));
     let mut body = Body::Unchecked(message, data_type);
-    if !post.metadata.is_empty() {
-        body =
-            Body::Typed(body.content().into_owned().with_metadata(decode_metadata(post.metadata)));
+    if !post.metadata.is_empty() || post.event.is_some() {
+        let content = body.content().into_owned().with_event(post.event);
+        body = Body::Typed(content.with_metadata(decode_metadata(post.metadata)));
     }
     Ok(Post { progress, idempotency_key, time_to_live, ..Post::from(body) })
 }

@@ -1,19 +1,23 @@
 //! Writes server-sent events to any byte stream. Their client sends nothing, so the kernel stands in for its answers.
 
 use std::future::poll_fn;
+use std::io::Write as _;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use posthorn_core::connection::frames::Incoming;
 use posthorn_core::connection::outbox::Position;
 use posthorn_core::connection::{CloseCause, CloseFrame};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::net::TcpStream;
 
 use crate::edge::transport::{Input, Output, Transport};
+use crate::tls::TlsStream;
 
 pub(in crate::edge) struct Events<S> {
     stream: S,
+    framing: Framing,
     unwritten: Vec<u8>,
     is_flushed: bool,
     /// A Ping that counts as answered once it is written, and the last position that one had.
@@ -22,10 +26,59 @@ pub(in crate::edge) struct Events<S> {
     is_closed: bool,
 }
 
-impl<S> Events<S> {
-    pub(in crate::edge) fn new(stream: S) -> Events<S> {
+/// How the body of the response is delimited.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::edge) enum Framing {
+    /// Without chunks, some HTTP libraries hold events back until their buffer is full.
+    Chunks,
+    /// For HTTP/1.0.
+    UntilClosed,
+}
+
+/// A byte stream over TCP.
+pub(in crate::edge) trait OverTcp {
+    fn tcp(&self) -> &TcpStream;
+}
+
+impl OverTcp for TcpStream {
+    fn tcp(&self) -> &TcpStream {
+        self
+    }
+}
+
+impl OverTcp for TlsStream<TcpStream> {
+    fn tcp(&self) -> &TcpStream {
+        self.get_ref()
+    }
+}
+
+impl Framing {
+    pub(in crate::edge) fn header(self) -> Option<(&'static str, &'static str)> {
+        (self == Framing::Chunks).then_some(("Transfer-Encoding", "chunked"))
+    }
+
+    /// An empty part ends the body.
+    pub(in crate::edge) fn append(self, part: &[u8], body: &mut Vec<u8>) {
+        if self == Framing::UntilClosed {
+            return body.extend_from_slice(part);
+        }
+        // A vector has room.
+        let _ = write!(body, "{:x}\r\n", part.len());
+        body.extend_from_slice(part);
+        body.extend_from_slice(b"\r\n");
+    }
+}
+
+impl<S: OverTcp> Events<S> {
+    /// The socket fails if the client's kernel acknowledges nothing for `silence_max`. By default, that takes a quarter of an hour.
+    pub(in crate::edge) fn new(stream: S, framing: Framing, silence_max: Duration) -> Events<S> {
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(stream.tcp()).set_tcp_user_timeout(Some(silence_max));
+        #[cfg(not(target_os = "linux"))]
+        let _ = (stream.tcp(), silence_max);
         Events {
             stream,
+            framing,
             unwritten: Vec::new(),
             is_flushed: true,
             is_pinged: false,
@@ -38,13 +91,18 @@ impl<S> Events<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for Events<S> {
     fn queue(&mut self, output: Output<'_>) {
         match output {
-            Output::Message(message) => self.unwritten.extend_from_slice(&message.payload),
+            _ if self.is_closed => (),
+            Output::Message(message) if message.payload.is_empty() => (),
+            Output::Message(message) => self.framing.append(&message.payload, &mut self.unwritten),
             Output::Ping(position) => {
                 // A comment, so that proxies see traffic.
-                self.unwritten.extend_from_slice(b":\n\n");
+                self.framing.append(b":\n", &mut self.unwritten);
                 (self.is_pinged, self.position) = (true, position.unwrap_or(self.position));
             }
-            Output::Close(_) => self.is_closed = true,
+            Output::Close(_) => {
+                self.framing.append(b"", &mut self.unwritten);
+                self.is_closed = true;
+            }
         }
         self.is_flushed = false;
     }

@@ -1,10 +1,13 @@
 //! A stream of server-sent events is a connection like any other.
 
 use posthorn_chaos::backend::id_in;
-use posthorn_chaos::raw;
+use posthorn_chaos::{raw, within};
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::{Audience, PublishRequest, ReadHistoryRequest};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-use super::{Stage, json};
+use super::{Stage, group, json};
 
 fn event(name: &str, data: &str) -> Option<(String, String)> {
     Some((name.to_owned(), data.to_owned()))
@@ -98,6 +101,18 @@ async fn only_a_lasting_refusal_stops_a_browser() {
     assert!(stage.events(0, "status=401", origin).await.head.starts_with("HTTP/1.1 401"));
     let foreign = stage.events(0, "", "Origin: https://other.example\r\n").await.head;
     assert!(foreign.starts_with("HTTP/1.1 403") && !foreign.contains("Allow-Origin"), "{foreign}");
+    for (header, status) in [
+        ("Sec-Fetch-Mode: no-cors", "403"),
+        ("Sec-Fetch-Mode: navigate\r\nSec-Fetch-Site: same-site", "403"),
+        ("Sec-Fetch-Mode: cors\r\nSec-Fetch-Site: same-origin", "200"),
+        ("Sec-Fetch-Mode: cors", "200"),
+    ] {
+        assert_eq!(
+            &stage.events(0, "", &format!("{header}\r\n")).await.head[9..12],
+            status,
+            "{header}"
+        );
+    }
 
     let ask = async |request: String| {
         raw::ask(
@@ -113,4 +128,103 @@ async fn only_a_lasting_refusal_stops_a_browser() {
     assert!(status == 204 && preflight.contains("Allow-Headers: authorization"), "{preflight}");
     // This stage has not opted in.
     assert_eq!(ask("GET /live HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n".to_owned()).await.0, 403);
+}
+
+#[tokio::test]
+async fn any_client_of_http_gets_a_stream_in_its_own_framing() {
+    let stage = Stage::start_with(1, "allowed_origins: ['*', 'https://app.example']", "").await;
+    let ask = async |line: &str, header: &str| {
+        let mut stream = TcpStream::connect(stage.cluster.node(0).at("edge")).await.unwrap();
+        let request = format!("GET {line}\r\nHost: localhost\r\n{header}\r\n\r\n");
+        (raw::ask(&mut stream, request.as_bytes()).await, stream)
+    };
+    for (line, header, expected) in [
+        ("/dev HTTP/1.1", "Accept: */*", 200),
+        ("/dev HTTP/1.1", "Upgrade: h2c", 200),
+        ("/dev HTTP/1.1", "Last-Event-ID: 4711", 200),
+        ("/dev?lastEventId=urn:a HTTP/1.1", "Sec-Fetch-Mode: no-cors", 200),
+        ("/dev?lastEventId=closed HTTP/1.1", "Last-Event-ID:", 204),
+        ("/dev HTTP/1.1", "Accept: text/html,*/*;q=0.8", 426),
+        ("/dev HTTP/1.1", "Sec-WebSocket-Key: a", 426),
+        ("/live HTTP/1.1", "Accept: */*", 426),
+    ] {
+        assert_eq!(ask(line, header).await.0.0, expected, "{line} {header}");
+    }
+    for (origin, allowed, has_cookies) in [
+        ("https://app.example", "https://app.example", true),
+        ("https://other.example", "*", false),
+    ] {
+        let ((_, head), _) = ask("/dev HTTP/1.1", &format!("Origin: {origin}")).await;
+        assert!(head.contains(&format!("Allow-Origin: {allowed}\r\n")), "{head}");
+        assert_eq!(head.contains("Allow-Credentials"), has_cookies, "{head}");
+    }
+    for (version, end) in [("1.0", "\nid: closed\n\n"), ("1.1", "\nid: closed\n\n\r\n0\r\n\r\n")] {
+        let ((_, head), mut stream) =
+            ask(&format!("/dev?groups={version} HTTP/{version}"), "A: b").await;
+        assert_eq!(head.contains("Transfer-Encoding: chunked"), version == "1.1", "{head}");
+        let request = posthorn_proto::v1::CloseConnectionsRequest {
+            audience: group(version),
+            ..Default::default()
+        };
+        stage.grpc(0).await.close_connections(request).await.unwrap();
+        let mut body = String::new();
+        within("the end", stream.read_to_string(&mut body)).await.unwrap();
+        assert!(body.ends_with(end) && body.matches("\n\n").count() == 1, "{body:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_name_of_an_event_reaches_other_nodes_and_later_readers() {
+    let stage = Stage::start(3).await;
+    let mut live = stage.events(0, "groups=plain", "").await;
+    let id = id_in(&json(stage.backend.request().await.text()));
+    stage.publish(1, "plain?event=price", "1").await;
+    assert_eq!(live.next().await, event("price", "1"));
+    let audience =
+        group("").map(|own| Audience { members: Some(Members::ConnectionId(id)), ..own });
+    let request = PublishRequest { audience, event: "only you".to_owned(), ..Default::default() };
+    stage.grpc(2).await.publish(request).await.unwrap();
+    assert_eq!(live.next().await, event("only you", ""));
+
+    let first = stage.count("room-1", 0..1).await.remove(0);
+    stage.publish_once(1, "room-1?event=price", "2", "key").await;
+    // The position in the query wins over `history_last`.
+    let query = format!("groups=room-1&history_last=9&lastEventId={first}");
+    let mut late = stage.events(2, &query, "").await;
+    assert_eq!(late.next().await.unwrap().0, "joined");
+    assert_eq!(late.next().await, event("price", "2"));
+    let mut socket =
+        stage.client(0, &format!("groups=room-1&envelope=json&history_after={first}")).await;
+    socket.text().await;
+    assert_eq!(json(&socket.text().await)["event"], "price");
+    let request = ReadHistoryRequest { audience: group("room-1"), ..Default::default() };
+    let page = stage.grpc(0).await.read_history(request).await.unwrap().into_inner();
+    assert_eq!(page.messages.iter().map(|one| &*one.event).collect::<Vec<_>>(), ["", "price"]);
+
+    for (name, status) in [("a%0Aid:%201", 400), ("a%0D", 400), ("reset", 400), ("other", 409)] {
+        let (path, key) =
+            (format!("/dev/@groups/room-1?event={name}"), [("idempotency-key", "key")]);
+        assert_eq!(stage.api(1).call("POST", &path, &key, b"2").await.status, status, "{name}");
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_client_whose_packets_vanish_is_disconnected() {
+    let edge = "edge: { listen: '{ip}:0', ping_interval_s: 1, pong_timeout_s: 1 }";
+    let stage = Stage::start_with(1, "", edge).await;
+    let (lost, mut other) =
+        (stage.events(0, "", "").await, stage.events(0, "groups=plain", "").await);
+    let id = id_in(&json(stage.backend.request().await.text()));
+    stage.backend.request().await;
+    // The instruction `ret #0` drops every packet before TCP sees it.
+    let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
+    socket2::SockRef::from(lost.socket()).attach_filter(&drop_all).unwrap();
+    let end = json(stage.backend.request().await.text());
+    assert_eq!((id_in(&end), &end["requestContext"]["disconnectStatusCode"]), (id, &1006.into()));
+
+    stage.publish(0, "plain", "still here").await;
+    assert!(other.line().await.unwrap().starts_with("retry: "));
+    assert_eq!(other.line().await.unwrap(), ":\n");
+    assert_ne!(other.line().await.unwrap(), "\n");
 }

@@ -30,16 +30,17 @@ pub(super) fn encode(post: &Post, except: &BTreeSet<ConnectionId>) -> Bytes {
         stream: content.stream.as_deref().map(str::to_owned),
         except: except.iter().map(|id| id.as_bytes().to_vec()).collect(),
         is_last: post.is_last,
+        event: content.event.as_deref().map(str::to_owned),
     };
     stored.encode_to_vec().into()
 }
 
 /// The message at a position, and the connections that it leaves out. Bytes that no node writes give an empty message.
 pub(super) fn decode(body: Bytes, position: Position) -> (Post, BTreeSet<ConnectionId>) {
-    let Stored { payload, data_type, metadata, from_user, stream, except, is_last } =
+    let Stored { payload, data_type, metadata, from_user, stream, except, is_last, event } =
         Stored::decode(body).unwrap_or_default();
     let data_type = DATA_TYPES.get(data_type as usize).copied().unwrap_or(DataType::Binary);
-    let mut content = Content::new(data_type, payload);
+    let mut content = Content::new(data_type, payload).with_event(event);
     if !metadata.is_empty() {
         content.metadata =
             metadata.into_iter().map(|(key, value)| (key.into(), value.into())).collect();

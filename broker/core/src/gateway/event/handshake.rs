@@ -108,7 +108,7 @@ impl<'a> Handshake<'a> {
     }
 
     /// Headers for an authorizer: all of them, and a `Content-Length` of 0.
-    pub(super) fn authorizer_headers(&self) -> Fields<'a> {
+    pub fn authorizer_headers(&self) -> Fields<'a> {
         let sent = self.headers().any(|(name, _)| is_any(name, &[CONTENT_LENGTH]));
         let content_length = (!sent).then_some((CONTENT_LENGTH, "0"));
         Fields::of_headers(self.headers().chain(content_length))

@@ -176,6 +176,8 @@ struct JsonHead<'f> {
     #[serde(skip_serializing_if = "Option::is_none")]
     notice: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    event: Option<&'f str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     group: Option<&'f str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     from_user_id: Option<&'f str>,
@@ -279,6 +281,7 @@ pub(in crate::protocol) fn json(source: Source<'_>, content: &Content) -> String
         r#type: "message",
         from: source.name(),
         notice: content.notice,
+        event: content.event.as_deref(),
         group: source.group(),
         from_user_id: source.user(),
         metadata: &content.metadata,
