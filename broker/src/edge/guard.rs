@@ -160,12 +160,19 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::consensus::Consensus;
+    use crate::edge::transport::events::OverTcp;
     use crate::edge::{Edge, Peer};
     use crate::fabric::{DevAuthority, Fabric, FabricSettings};
     use crate::gateway::Limits;
     use crate::integration::egress::EgressPolicy;
     use crate::stages::{ReloadState, Stages};
     use crate::telemetry::{Metrics, Registry};
+
+    impl<F> OverTcp for tokio_util::io::InspectReader<tokio::io::DuplexStream, F> {
+        fn tcp(&self) -> Option<&tokio::net::TcpStream> {
+            None
+        }
+    }
 
     const HANDSHAKE: &[u8] = b"GET /dev HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
         Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\

@@ -37,18 +37,19 @@ pub(in crate::edge) enum Framing {
 
 /// A byte stream over TCP.
 pub(in crate::edge) trait OverTcp {
-    fn tcp(&self) -> &TcpStream;
+    /// None for a stream in memory.
+    fn tcp(&self) -> Option<&TcpStream>;
 }
 
 impl OverTcp for TcpStream {
-    fn tcp(&self) -> &TcpStream {
-        self
+    fn tcp(&self) -> Option<&TcpStream> {
+        Some(self)
     }
 }
 
 impl OverTcp for TlsStream<TcpStream> {
-    fn tcp(&self) -> &TcpStream {
-        self.get_ref()
+    fn tcp(&self) -> Option<&TcpStream> {
+        Some(self.get_ref())
     }
 }
 
@@ -73,7 +74,9 @@ impl<S: OverTcp> Events<S> {
     /// The socket fails if the client's kernel acknowledges nothing for `silence_max`. By default, that takes a quarter of an hour.
     pub(in crate::edge) fn new(stream: S, framing: Framing, silence_max: Duration) -> Events<S> {
         #[cfg(target_os = "linux")]
-        let _ = socket2::SockRef::from(stream.tcp()).set_tcp_user_timeout(Some(silence_max));
+        if let Some(tcp) = stream.tcp() {
+            let _ = socket2::SockRef::from(tcp).set_tcp_user_timeout(Some(silence_max));
+        }
         #[cfg(not(target_os = "linux"))]
         let _ = (stream.tcp(), silence_max);
         Events {
