@@ -369,7 +369,12 @@ impl RawIntegration {
 
     /// Whether the integration never has a reply for the client.
     pub(super) fn is_mute(&self) -> bool {
-        let is_custom = match self.integration_type {
+        self.is_custom() && self.integration_responses.is_empty()
+    }
+
+    /// Whether it uses templates and integration responses.
+    pub(super) fn is_custom(&self) -> bool {
+        match self.integration_type {
             IntegrationType::Aws | IntegrationType::Http => true,
             IntegrationType::Mock => self.is_mapped(),
             IntegrationType::AwsProxy
@@ -377,8 +382,7 @@ impl RawIntegration {
             | IntegrationType::Grpc
             | IntegrationType::HttpEvent
             | IntegrationType::HttpProxy => false,
-        };
-        is_custom && self.integration_responses.is_empty()
+        }
     }
 
     /// Whether it sends the output of a template to a Lambda function.

@@ -537,7 +537,8 @@ fn load_as(text: &str) -> Result<Vec<String>, String> {
     ] {
         std::fs::write(folder.path().join(name), text).expect("cannot write a file");
     }
-    let loaded = Config::load_with(&folder.path().join("node.yaml"), &[]);
+    let environment = [("AWS_REGION".to_owned(), "us-east-1".to_owned())];
+    let loaded = Config::load_with(&folder.path().join("node.yaml"), &environment);
     let folder = format!("{}/", folder.path().display());
     let plain = |text: String| text.replace(&folder, "");
     loaded

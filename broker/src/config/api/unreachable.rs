@@ -29,8 +29,11 @@ pub(super) fn warnings(written: &RawApi, api: &Api) -> Vec<Fault> {
         let place = format!("integrations.{id}");
         let routes = api.routes.iter().filter(|(_, route)| route.integration == *id);
         let routes: Vec<_> = routes.map(|(key, route)| (key.as_str(), route.is_two_way)).collect();
-        found.extend(templates(&place, integration));
-        found.extend(response_keys(&place, integration));
+        // Other types have a warning for all their templates and responses.
+        if integration.is_custom() {
+            found.extend(templates(&place, integration));
+            found.extend(response_keys(&place, integration));
+        }
         if !routes.is_empty() {
             found.extend(for_other_routes(&place, integration, &routes));
         }
@@ -146,7 +149,7 @@ fn for_other_routes(
             found.push(Fault::new(format!("{place}.request_parameters.{name}"), rule));
         }
     }
-    if routes.iter().any(|(key, _)| *key == RouteKey::MAY_JOIN) {
+    if !integration.is_custom() || routes.iter().any(|(key, _)| *key == RouteKey::MAY_JOIN) {
         return found;
     }
     let is_two_way = routes.iter().any(|(_, is_two_way)| *is_two_way);
