@@ -117,7 +117,7 @@ pub(super) enum BadHead {
     HeadersTooLarge,
     #[error("a WebSocket handshake must be a GET request")]
     NotGet,
-    #[error("this is not a WebSocket handshake")]
+    #[error("this is not a WebSocket handshake. For events, send Accept: text/event-stream")]
     NotWebSocket,
     #[error("only version 13 of the WebSocket protocol is supported")]
     WrongVersion,

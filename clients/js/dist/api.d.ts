@@ -6,6 +6,8 @@ export interface Message {
     group?: string;
     /** The sender, if a client has sent the message. */
     fromUserId?: string;
+    /** The name that the publisher has given the message, if any. */
+    event?: string;
     dataType: 'json' | 'text' | 'binary' | 'protobuf';
     /** The message's place in its history, if it has one. */
     position?: string;

@@ -7,7 +7,6 @@ export const SUBPROTOCOL = 'json.reliable.webpubsub.azure.v1';
 /** The members of all frames that a node sends. Each type of frame has only some of them. */
 export interface Frame extends Message {
   type: 'system' | 'message' | 'ack' | 'invokeResponse' | 'pong';
-  event?: 'connected' | 'disconnected' | 'tokenRefreshed' | 'tokenRejected';
   connectionId: string;
   reconnectionToken: string;
   userId?: string | null;

@@ -1,7 +1,8 @@
 //! The web page that has made a request, and what it may do.
 //!
 //! A browser omits `Origin` for a page of the server itself, and for a page that will not read the response: an image, a frame,
-//! or `fetch` with the mode `no-cors`. It still sends cookies. `Sec-Fetch-Site` tells these cases apart.
+//! or `fetch` with the mode `no-cors`. It still sends cookies. `Sec-Fetch-Site` tells these cases apart. Browsers send that
+//! only to secure servers. For others, `Referer` is all there is.
 
 use crate::auth::origin::OriginRules;
 use crate::gateway::address::without_default_port;
@@ -28,7 +29,10 @@ impl<'a> Page<'a> {
         match (parts.header("sec-fetch-site"), parts.header("sec-fetch-mode")) {
             (Some("same-origin" | "none"), _) => Page::Unnamed,
             (Some(_), _) | (None, Some("no-cors")) => Page::Hidden,
-            (None, _) => Page::Unnamed,
+            (None, _) => match referrer(parts) {
+                Some(origin) if !is_own(origin, parts) => Page::Named { origin, is_own: false },
+                _ => Page::Unnamed,
+            },
         }
     }
 
@@ -48,6 +52,13 @@ impl<'a> Page<'a> {
             Page::Named { origin, is_own } => is_own || rules.is_some_and(|own| own.names(origin)),
         }
     }
+}
+
+/// The origin in `Referer`. A browser's WebSocket always has `Origin`, so it does not count there.
+fn referrer(parts: &HandshakeParts) -> Option<&str> {
+    let url = parts.header("referer").filter(|_| parts.header("sec-websocket-key").is_none())?;
+    let host_at = url.find("://")? + "://".len();
+    Some(url[host_at..].find('/').map_or(url, |length| &url[..host_at + length]))
 }
 
 fn is_own(origin: &str, parts: &HandshakeParts) -> bool {

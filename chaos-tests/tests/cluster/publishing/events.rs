@@ -106,6 +106,8 @@ async fn only_a_lasting_refusal_stops_a_browser() {
         ("Sec-Fetch-Mode: navigate\r\nSec-Fetch-Site: same-site", "403"),
         ("Sec-Fetch-Mode: cors\r\nSec-Fetch-Site: same-origin", "200"),
         ("Sec-Fetch-Mode: cors", "200"),
+        ("Referer: http://other.example:7000/", "403"),
+        ("Referer: https://app.example/a/page", "200"),
     ] {
         assert_eq!(
             &stage.events(0, "", &format!("{header}\r\n")).await.head[9..12],
