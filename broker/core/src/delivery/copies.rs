@@ -294,7 +294,10 @@ impl<H: Host> Delivery<H> {
         }
         state.reviewed = Some((epoch, now));
         let ids: Vec<_> = state.by_id.keys().copied().collect();
+        let mut ended: BTreeSet<_> = state.by_id.values().map(|copy| copy.owner).collect();
         drop(state);
+        // First, so that the entries below include all that these runs have named.
+        self.host.directory(|directory| ended.retain(|owner| directory.is_over(*owner)));
         let mut orphans = 0;
         for id in ids {
             let (is_named, is_orphan) = self.host.directory(|directory| {
@@ -302,7 +305,8 @@ impl<H: Host> Delivery<H> {
                 (entry.is_some(), entry.is_some_and(|entry| directory.holder(entry) == Some(run)))
             });
             let is_unneeded = |copy: &Copy<H>| {
-                let is_wanted = is_named || now < copy.since + UNNAMED_MAX;
+                let may_be_named = now < copy.since + UNNAMED_MAX && !ended.contains(&copy.owner);
+                let is_wanted = is_named || may_be_named;
                 copy.takers.is_empty() && !(copy.handle.owner == run && is_wanted)
             };
             let mut state = self.copies.0.lock();
