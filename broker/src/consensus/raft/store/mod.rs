@@ -5,6 +5,7 @@
 //!   owner          the node and cluster that the directory belongs to, in plain text
 //!   lock           locked while a process has the directory open
 //!   log/           sled's files
+//!   journal        the newest entries, until sled has them
 //!   log-snapshot/  a copy of sled's index of its log
 //!   sync-marker    how many batches are known to have reached the log
 //!   snapshots/     the state machine's snapshots
@@ -20,6 +21,7 @@
 
 mod engine;
 mod format;
+mod journal;
 mod open;
 mod sync_marker;
 #[cfg(test)]
@@ -101,11 +103,11 @@ impl LogStore {
     }
 
     fn start(opened: Opened) -> io::Result<LogStore> {
-        let Opened { db, file, sync_marker, head, view, lock } = opened;
+        let Opened { db, file, journal, sync_marker, head, view, lock } = opened;
         let (failure, _) = watch::channel(None);
         let (deletions, view) = (RwLock::new(()), Mutex::new(view));
         let shared = Arc::new(Shared { db, deletions, view, failure, _lock: lock });
-        let writer = Writer::new(shared.clone(), file, sync_marker, head);
+        let writer = Writer::new(shared.clone(), file, journal, sync_marker, head);
         let (requests, queue) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let writer = std::thread::Builder::new()
             .name("log-writer".to_owned())
@@ -127,6 +129,10 @@ impl LogStore {
     /// Frees the memory of entries that were stored before the previous call. Later reads get them from the disk.
     pub fn release_old_entries(&self) {
         self.shared.view.lock().release_old();
+        // A writer whose queue is full soon fills a batch anyway.
+        if let Some(Ok(place)) = self.queue.requests.as_ref().map(mpsc::Sender::try_reserve) {
+            self.send(place, Work::EmptyJournal, Answer::Nobody);
+        }
     }
 
     /// Saves the cluster that the node formed or joined. Returns when this is on the disk.
@@ -160,7 +166,7 @@ impl LogStore {
 
     async fn save(&self, work: Work) -> io::Result<()> {
         let (saved, outcome) = oneshot::channel();
-        self.place().await?.send(Request { work, answer: Answer::Saved(saved) });
+        self.send(self.place().await?, work, Answer::Saved(saved));
         outcome.await.unwrap_or_else(|_| Err(StoreFailure::writer_ended()))?;
         Ok(())
     }
@@ -173,6 +179,11 @@ impl LogStore {
             return Err(StoreFailure::writer_ended());
         };
         requests.reserve().await.map_err(|_| StoreFailure::writer_ended())
+    }
+
+    fn send(&self, place: mpsc::Permit<'_, Request>, work: Work, answer: Answer) {
+        let committed = self.shared.view.lock().committed;
+        place.send(Request { work, committed, answer });
     }
 }
 
@@ -193,11 +204,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.save(Work::SaveVote(*vote)).await
     }
 
+    /// It is written with the next request. After a crash, the leader tells the rest.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let Some(committed) = committed else { return Ok(()) };
-        let place = self.place().await?;
-        self.shared.view.lock().committed = Some(committed);
-        place.send(Request { work: Work::SaveCommitted(committed), answer: Answer::Nobody });
+        self.shared.check()?;
+        let mut view = self.shared.view.lock();
+        view.committed = committed.or(view.committed);
         Ok(())
     }
 
@@ -220,7 +231,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .append_all(&entries)
             .map_err(|hole| io::Error::new(io::ErrorKind::InvalidInput, hole))?;
         let work = Work::Append { entries, ticket };
-        place.send(Request { work, answer: Answer::Flushed(callback) });
+        self.send(place, work, Answer::Flushed(callback));
         Ok(())
     }
 
@@ -228,14 +239,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let place = self.place().await?;
         self.shared.view.lock().truncate(last_log_id);
         let work = Work::Truncate { after: last_log_id };
-        place.send(Request { work, answer: Answer::Nobody });
+        self.send(place, work, Answer::Nobody);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let place = self.place().await?;
         self.shared.view.lock().purge(log_id);
-        place.send(Request { work: Work::Purge { upto: log_id }, answer: Answer::Nobody });
+        self.send(place, Work::Purge { upto: log_id }, Answer::Nobody);
         Ok(())
     }
 }

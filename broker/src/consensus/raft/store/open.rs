@@ -14,6 +14,7 @@ use tracing::warn;
 
 use super::engine::{self, guarded};
 use super::format::{self, Assembler, Damage, Head, Identity};
+use super::journal::{self, Journal, Replay};
 use super::sync_marker::{Record, SyncMarker};
 use super::view::View;
 
@@ -41,6 +42,7 @@ pub(super) struct Opened {
     pub(super) db: sled::Db,
     /// sled's file, for syncing it.
     pub(super) file: File,
+    pub(super) journal: Journal,
     pub(super) sync_marker: SyncMarker,
     pub(super) head: Head,
     pub(super) view: View,
@@ -81,25 +83,37 @@ fn open_dir(data_dir: &Path, spoken: u32) -> Result<Opened, Trouble> {
     let known = known?;
 
     let found = guarded(|| load_head(&db))?;
+    let journal_path = data_dir.join("journal");
+    let replay = found.as_ref().map(|head| load_journal(&journal_path, head)).transpose()?;
+    let (found, missing) = match replay.flatten() {
+        Some(Replay { batch, head }) => (Some(head), Some(batch)),
+        None => (found, None),
+    };
     check_sync_marker(known, found.as_ref())?;
     let (head, view) = match found {
         // Check this before the entries, because they may include commands that this release cannot
         // read.
         Some(head) if head.version > spoken => return Err(Trouble::Unspoken(head.version)),
         Some(head) => {
+            if let Some(batch) = missing {
+                guarded(|| Ok(db.apply_batch(batch).and_then(|()| db.flush())?))?;
+            }
+            // The journal is about to be overwritten, and a killed process may not have synced what sled has.
+            file.sync_all()?;
             let view = guarded(|| load_log(&db, &head))?;
             (head, view)
         }
         None if has_files(&data_dir.join("snapshots"))? => return Err(Damage::LogMissing.into()),
         None => create(&db, &file)?,
     };
+    let journal = Journal::open(&journal_path, head.identity.raft_id)?;
     let sync_marker = SyncMarker::new(marker_file, head.identity.raft_id);
     sync_marker.on_synced(head.sequence)?;
     sync_marker.sync()?;
     for dir in [Some(&*log_dir), Some(data_dir), parent].into_iter().flatten() {
         sync_dir(dir)?;
     }
-    Ok(Opened { db, file, sync_marker, head, view, lock })
+    Ok(Opened { db, file, journal, sync_marker, head, view, lock })
 }
 
 /// Release 0.1 gave the file another name. It keeps that name, so that a node can go back.
@@ -177,6 +191,13 @@ fn load_head(db: &sled::Db) -> Result<Option<Head>, Trouble> {
             Err(Trouble::Newer(version))
         }
         head => Ok(Some(head?)),
+    }
+}
+
+fn load_journal(path: &Path, stored: &Head) -> Result<Option<Replay>, Trouble> {
+    match journal::replay(&journal::read(path)?, stored) {
+        Err(Damage::Version { version, .. }) => Err(Trouble::Newer(version)),
+        replay => Ok(replay?),
     }
 }
 

@@ -9,7 +9,8 @@
 //! * The recorded number is never too high: the file is written after each sync of the log. It may
 //!   be too low, because the file itself is not synced. Then a loss in a power failure stays
 //!   undetected.
-//! * While one of its two slots is written, the other one stays intact.
+//! * While one of two slots is written, the other one stays intact.
+//! * The journal has two slots of its own. Releases without a journal ignore them, and so do not take the log for damaged.
 
 use std::fs::File;
 use std::io;
@@ -35,7 +36,8 @@ impl SyncMarker {
     pub(super) fn open(path: &Path) -> io::Result<(File, Result<Option<Record>, Damage>)> {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).open(path)?;
-        let slots = [read_slot(&file, 0)?, read_slot(&file, 1)?];
+        let slots = (0..2 * SLOTS).map(|slot| read_slot(&file, slot));
+        let slots = slots.collect::<io::Result<Vec<_>>>()?;
         let known = slots.iter().filter_map(|slot| match slot {
             Slot::Record(record) => Some(*record),
             Slot::Empty | Slot::Torn => None,
@@ -54,8 +56,17 @@ impl SyncMarker {
 
     /// Records that the log is on the disk up to the batch `sequence`.
     pub(super) fn on_synced(&self, sequence: u64) -> io::Result<()> {
+        self.write(0, sequence)
+    }
+
+    /// The same for a batch that only the journal has.
+    pub(super) fn on_journaled(&self, sequence: u64) -> io::Result<()> {
+        self.write(SLOTS, sequence)
+    }
+
+    fn write(&self, first_slot: u64, sequence: u64) -> io::Result<()> {
         let record = Record { sequence, raft_id: self.raft_id };
-        self.file.write_all_at(&record.seal(), sequence % SLOTS * SLOT_BYTES)
+        self.file.write_all_at(&record.seal(), (first_slot + sequence % SLOTS) * SLOT_BYTES)
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {

@@ -1,8 +1,11 @@
 //! The thread that performs all writes: votes, entries, and the store's other records.
 //!
 //! ```text
-//! queue -> collect waiting requests -> sled batch -> flush -> fdatasync -> sync marker -> answers
+//! queue -> collect waiting requests -+-> sled batch -> flush -+-> fdatasync -> sync marker -> answers
+//!                                    +-> journal -------------+
 //! ```
+//!
+//! Entries go to the journal, and stay in the next batch for sled until that is full, or another write follows.
 //!
 //! Invariants:
 //!
@@ -15,15 +18,17 @@
 
 use std::any::Any;
 use std::fs::File;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
-use posthorn_core::cluster::directory::Command;
+use posthorn_core::cluster::directory::{Command, VERSION_3};
 use tokio::sync::{mpsc, oneshot};
 
 use super::format::{self, Head};
+use super::journal::{Journal, Pairs};
 use super::sync_marker::SyncMarker;
 use super::{Shared, StoreFailure};
 use crate::consensus::raft::types::{ClusterId, LogId, RaftEntry, RaftVote, TypeConfig};
@@ -40,6 +45,8 @@ const PURGED_KEYS_MAX: usize = 64;
 
 pub(super) struct Request {
     pub(super) work: Work,
+    /// The last entry that was known to be committed when the request was made.
+    pub(super) committed: Option<LogId>,
     pub(super) answer: Answer,
 }
 
@@ -54,8 +61,8 @@ pub(super) enum Work {
     SaveCluster(ClusterId),
     SaveIncarnation(u32),
     SaveVersion(u32),
-    /// Not synced.
-    SaveCommitted(LogId),
+    /// Gives sled the entries of the journal, so that they need not stay in memory.
+    EmptyJournal,
     /// Not synced: later appends cannot reach the disk before it.
     Truncate {
         after: Option<LogId>,
@@ -77,13 +84,17 @@ pub(super) struct Writer {
     shared: Arc<Shared>,
     /// sled's file, for syncing it.
     file: File,
+    journal: Journal,
     sync_marker: SyncMarker,
     head: Head,
+    /// As in the batch or in sled.
+    committed: Option<LogId>,
     batch: Batch,
-    /// True if nothing was written since the last sync.
+    /// True if nothing was written to sled since its last sync.
     is_synced: bool,
-    /// The ticket of the last entry that is in the batch or in sled.
+    /// The ticket of the last entry that is in the batch or in sled, and of the last that is certainly in sled.
     ticket: u64,
+    stored: u64,
     /// Entries up to this index are still to be deleted.
     purging: Option<u64>,
 }
@@ -91,6 +102,8 @@ pub(super) struct Writer {
 /// The next batch for sled, without the head.
 struct Batch {
     changes: sled::Batch,
+    /// The insertions that the journal lacks.
+    pairs: Pairs,
     bytes: usize,
     is_empty: bool,
     has_deletions: bool,
@@ -100,13 +113,27 @@ impl Writer {
     pub(super) fn new(
         shared: Arc<Shared>,
         file: File,
+        journal: Journal,
         sync_marker: SyncMarker,
         head: Head,
     ) -> Writer {
         // A crash may have left some purged entries.
         let purging = head.purged.map(|purged| purged.index);
-        let batch = Batch::new();
-        Writer { shared, file, sync_marker, head, batch, is_synced: false, ticket: 0, purging }
+        let (batch, committed) = (Batch::new(), shared.view.lock().committed);
+        let (is_synced, ticket, stored) = (false, 0, 0);
+        Writer {
+            shared,
+            file,
+            journal,
+            sync_marker,
+            head,
+            committed,
+            batch,
+            is_synced,
+            ticket,
+            stored,
+            purging,
+        }
     }
 
     /// Returns when all senders are dropped.
@@ -119,6 +146,8 @@ impl Writer {
             }
             self.serve(requests);
         }
+        let committed = self.shared.view.lock().committed;
+        self.serve(vec![Request { work: Work::EmptyJournal, committed, answer: Answer::Nobody }]);
     }
 
     /// Waits for a request, unless there are entries to purge meanwhile. None if there will be no
@@ -135,11 +164,12 @@ impl Writer {
     }
 
     fn serve(&mut self, requests: Vec<Request>) {
+        let committed = requests.last().and_then(|request| request.committed);
         // Separate the answers first, so that every request is answered even if the work panics.
         let (work, answers): (Vec<_>, Vec<_>) =
             requests.into_iter().map(|request| (request.work, request.answer)).unzip();
         let outcome = self.shared.check().and_then(|()| {
-            catch_unwind(AssertUnwindSafe(|| self.perform(work)))
+            catch_unwind(AssertUnwindSafe(|| self.perform(work, committed)))
                 .unwrap_or_else(|panic| Err(StoreFailure::new("writing", panic_message(&*panic))))
         });
         match &outcome {
@@ -151,14 +181,37 @@ impl Writer {
         }
     }
 
-    fn perform(&mut self, work: Vec<Work>) -> Result<(), StoreFailure> {
+    fn perform(&mut self, work: Vec<Work>, committed: Option<LogId>) -> Result<(), StoreFailure> {
         let must_sync = work.iter().any(Work::must_sync) || self.purging.is_some();
+        let are_appends = work.iter().all(|work| matches!(work, Work::Append { .. }));
+        let before = (self.head.sequence, self.head.version);
         for work in work {
             self.stage(work)?;
         }
+        if let Some(committed) = committed.filter(|_| committed != self.committed) {
+            self.committed = Some(committed);
+            self.batch.insert(format::COMMITTED_KEY, format::seal_committed(committed));
+        }
+        let is_unchanged = self.is_synced && before == (self.head.sequence, self.head.version);
+        // Earlier releases do not read the journal. They reject a log of this version, so a node can go back until then.
+        let may_journal = are_appends && self.purging.is_none() && self.head.version >= VERSION_3;
+        if may_journal && is_unchanged && self.journal.has_room(&self.batch.pairs) {
+            return self.write_journal();
+        }
         self.stage_purge()?;
         self.write()?;
+        self.stored = self.ticket;
         if must_sync { self.sync() } else { Ok(()) }
+    }
+
+    fn write_journal(&mut self) -> Result<(), StoreFailure> {
+        self.head.sequence += 1;
+        // sled needs this head, even if there were no entries.
+        self.batch.is_empty = false;
+        self.journal
+            .append(std::mem::take(&mut self.batch.pairs), &self.head)
+            .map_err(|error| StoreFailure::new("writing", error))?;
+        self.sync_file(&self.journal.file, SyncMarker::on_journaled)
     }
 
     fn stage(&mut self, work: Work) -> Result<(), StoreFailure> {
@@ -180,9 +233,7 @@ impl Writer {
                 self.batch.is_empty = false;
             }
             Work::SaveVersion(version) => self.stage_version(version),
-            Work::SaveCommitted(committed) => {
-                self.batch.insert(format::COMMITTED_KEY, format::seal_committed(committed));
-            }
+            Work::EmptyJournal => (),
             Work::Truncate { after } => self.stage_truncation(after)?,
             Work::Purge { upto } => {
                 let is_last = self.head.last.is_none_or(|last| last.index <= upto.index);
@@ -271,30 +322,40 @@ impl Writer {
             return Ok(());
         }
         self.shared.db.flush().map_err(|error| StoreFailure::new("writing", error))?;
-        self.file.sync_data().map_err(|error| StoreFailure::new("syncing", error))?;
-        self.sync_marker
-            .on_synced(self.head.sequence)
-            .map_err(|error| StoreFailure::new("writing the sync marker", error))?;
+        self.sync_file(&self.file, SyncMarker::on_synced)?;
+        self.journal.restart();
         self.is_synced = true;
         Ok(())
+    }
+
+    fn sync_file(
+        &self,
+        file: &File,
+        mark: fn(&SyncMarker, u64) -> io::Result<()>,
+    ) -> Result<(), StoreFailure> {
+        file.sync_data().map_err(|error| StoreFailure::new("syncing", error))?;
+        mark(&self.sync_marker, self.head.sequence)
+            .map_err(|error| StoreFailure::new("writing the sync marker", error))
     }
 
     fn publish(&self) {
         let mut view = self.shared.view.lock();
         view.vote = self.head.vote;
         view.identity = self.head.identity;
-        view.on_stored(self.ticket);
+        view.on_stored(self.stored);
     }
 }
 
 impl Batch {
     fn new() -> Batch {
-        Batch { changes: sled::Batch::default(), bytes: 0, is_empty: true, has_deletions: false }
+        let (changes, pairs) = Default::default();
+        Batch { changes, pairs, bytes: 0, is_empty: true, has_deletions: false }
     }
 
     fn insert(&mut self, key: impl AsRef<[u8]>, value: Vec<u8>) {
         self.bytes += value.len();
         self.is_empty = false;
+        self.pairs.push(key.as_ref(), &value);
         self.changes.insert(key.as_ref(), value);
     }
 
@@ -309,11 +370,12 @@ impl Work {
     fn must_sync(&self) -> bool {
         match self {
             Work::Append { .. }
+            | Work::EmptyJournal
             | Work::SaveVote(_)
             | Work::SaveCluster(_)
             | Work::SaveIncarnation(_)
             | Work::SaveVersion(_) => true,
-            Work::SaveCommitted(_) | Work::Truncate { .. } | Work::Purge { .. } => false,
+            Work::Truncate { .. } | Work::Purge { .. } => false,
         }
     }
 }
