@@ -396,6 +396,13 @@ pub const ALL: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
+        name: "forget-the-topics-of-an-early-join",
+        file: "broker/core/src/delivery/early_joins.rs",
+        old: "new.topics.extend(joined.topics);",
+        new: "",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "repeat-a-publish-for-a-member-that-has-moved",
         file: "broker/core/src/message/publication.rs",
         old: "id.key.is_some_and(|key| self.has_key(now, key))",

@@ -221,7 +221,8 @@ impl DisconnectRetrier {
                 is_complete = false;
             } else if !is_standby || ours(id).is_some() {
                 // A standby looks again, because it also has no copy once it has taken the connection over.
-                orphans.push(PendingCall::of_orphan(id, context, run));
+                let user = self.delivery.early_joins.user(id);
+                orphans.push(PendingCall::of_orphan(id, context, user.as_deref(), run));
             }
         }
         if !orphans.is_empty() {
@@ -349,11 +350,17 @@ impl Drop for InProgress {
 }
 
 impl PendingCall {
-    fn of_orphan(connection: ConnectionId, context: Context, run: NodeRun) -> PendingCall {
+    /// `user` is the one from `$connect`, if the context may lack it.
+    fn of_orphan(
+        connection: ConnectionId,
+        context: Context,
+        user: Option<&str>,
+        run: NodeRun,
+    ) -> PendingCall {
         let (cause, origin) = (CloseCause::Lost, Origin { run, sequence: 1 });
         let stored = ConnectionInfo::decode_with_user(connection, &context).ok();
-        let hub =
-            stored.and_then(|(_, user)| user).map(|user| Box::new(ClientFacts::of_user(user)));
+        let user = user.or(stored.and_then(|(_, user)| user));
+        let hub = user.map(|user| Box::new(ClientFacts::of_user(user)));
         let trace = OnceLock::new();
         PendingCall { connection, context, api_key: None, cause, origin, hub, trace, own: None }
     }

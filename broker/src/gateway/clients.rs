@@ -7,7 +7,6 @@ use posthorn_core::cluster::drain::Phase;
 use posthorn_core::cluster::update_batcher::Change;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::{CloseCause, Verdict};
-use posthorn_core::delivery::stored_user::store_user;
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, TAGS};
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::gateway::route::table::RouteKey;
@@ -141,11 +140,7 @@ impl Gateway {
                 if answer.groups.is_empty() {
                     answer.groups = of_token;
                 }
-                // The client's joins do not wait for this commit.
-                let user = answer.user_id.clone();
-                let stored = later(|then| store_user(&handle, user.as_deref(), then));
                 answer.apply(joining).await;
-                stored.await;
             }
             handle.read(|session| {
                 if let Some(client) = session.profile.client().filter(|own| own.protocol.is_some())

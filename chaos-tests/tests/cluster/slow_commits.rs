@@ -4,22 +4,28 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
+use posthorn_chaos::backend::backend_api;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
+use posthorn_chaos::hub_key::HUB_KEY;
+use posthorn_chaos::management::Management;
+use posthorn_chaos::reliable::Member;
+use posthorn_chaos::server::{Reply, Server};
 
 const LEADER: usize = 0;
 
 #[tokio::test]
 async fn clients_connect_although_each_commit_takes_seconds() {
-    let cluster = slow_cluster(2).await;
+    let cluster = slow_cluster(Options { nodes: 2, ..Options::default() }).await;
     join_all([LEADER, 1].map(async |node| cluster.client(node).await.id().await)).await;
 }
 
 #[tokio::test]
 async fn nodes_that_fail_together_share_the_commits_of_their_evictions() {
     const FAILED: usize = 4;
-    let mut cluster = slow_cluster(1 + FAILED as u32).await;
+    let mut cluster =
+        slow_cluster(Options { nodes: 1 + FAILED as u32, ..Options::default() }).await;
     join_all((1..=FAILED).map(|node| cluster.take(node).kill())).await;
     let counts = RefCell::new(BTreeSet::new());
     eventually("all evictions", || async {
@@ -32,13 +38,66 @@ async fn nodes_that_fail_together_share_the_commits_of_their_evictions() {
     assert!(counts.range(1..).count() < FAILED, "evicted one by one: {counts:?}");
 }
 
+/// The commit of a second client holds back that of the first one's user and group, until their node is killed.
+#[tokio::test]
+async fn a_client_has_its_user_and_its_groups_after_one_commit() {
+    const PROPOSED: &str = "posthorn_directory_update_changes_count";
+    let grant = "Posthorn-User-Id: ada\r\nPosthorn-Groups: room\r\n";
+    let backend = Server::start(move |_| Reply::new(200, grant, "")).await;
+    let apis = backend_api(&backend.url());
+    let mut cluster = slow_cluster(Options { apis, ..Options::default() }).await;
+    let before = cluster.metric(1, PROPOSED).await.unwrap_or(0.0);
+    let second = async {
+        eventually("a proposal", || async {
+            cluster.metric(1, PROPOSED).await.filter(|now| *now > before)
+        })
+        .await;
+        cluster.client(1).await
+    };
+    let mut first = tokio::select! {
+        first = cluster.client(1) => first,
+        _ = second => panic!("the second client was accepted first"),
+    };
+    backend.request().await;
+    assert!(!backend.was_called().await, "the first client has waited for a second commit");
+    let other = Management::new(cluster.node(2).at("api"));
+    for path in ["/dev/@groups/room", "/dev/@users/ada"] {
+        assert_eq!(other.post(path, path.as_bytes()).await.status, 200);
+        assert_eq!(first.text().await, path);
+    }
+    cluster.take(1).kill().await;
+    while backend.request().await.header("posthorn-user-id") != Some("ada") {}
+}
+
+#[tokio::test]
+async fn a_copy_that_was_never_named_ends_with_its_owner() {
+    const COPIES: &str = "posthorn_connection_copies";
+    const ENTRIES: &str = "posthorn_directory_entries";
+    let settings =
+        "principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
+    let apis = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
+                stages: { dev: { connection_copies: 2 } }\n";
+    let options = Options { nodes: 2, apis: apis.to_owned(), settings: settings.to_owned() };
+    let mut cluster = slow_cluster(options).await;
+    let _member = Member::connect(&cluster, 1).await;
+    cluster.await_metric(LEADER, COPIES, 1.0).await;
+    cluster.await_metric(LEADER, ENTRIES, 1.0).await;
+    cluster.take(1).kill().await;
+    cluster.await_metric(LEADER, ENTRIES, 0.0).await;
+    assert_eq!(cluster.metric(LEADER, COPIES).await, Some(0.0));
+}
+
 /// The only voter has a slow disk.
-async fn slow_cluster(nodes: u32) -> Cluster {
+async fn slow_cluster(options: Options) -> Cluster {
     let founding = Founding { voters: 1, keys: "  voters_max: 1\n".to_owned() };
-    let mut cluster = Cluster::prepare_founded(Options { nodes, ..Options::default() }, founding);
+    let mut cluster = Cluster::prepare_founded(options, founding);
+    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
     let faults = DiskFaults::build(cluster.folder());
     cluster.equip(LEADER, faults.environment(LEADER));
     cluster.bring_up(0..cluster.len()).await;
+    for node in 0..cluster.len() {
+        cluster.await_latest_version(node).await;
+    }
     faults.begin(LEADER, "slow-sync", "2500");
     cluster
 }

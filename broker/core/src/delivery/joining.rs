@@ -5,14 +5,21 @@
 
 use std::sync::Arc;
 
+use crate::cluster::directory::VERSION_3;
+use crate::cluster::update_batcher::{Change, ChangeNumber};
 use crate::delivery::Delivery;
+use crate::delivery::early_joins::EarlyJoins;
 use crate::delivery::handle::Handle;
 use crate::delivery::host::{Host, Then};
 use crate::delivery::members::Joins;
+use crate::delivery::question::Joined;
 use crate::delivery::tally::Tally;
 use crate::message::history::Replay;
 use crate::message::outcome::{Answered, DeliverError, Outcome};
 use crate::message::topic::Audience;
+
+/// Every node stores the user, so a longer one is left out.
+const STORED_USER_BYTES_MAX: usize = 8 * 1024;
 
 /// A connection during its handshake. It is a member of what its credentials name, but has no position in a history yet.
 #[must_use]
@@ -56,6 +63,7 @@ impl<H: Host> Joining<H> {
     /// The backend has accepted the client.
     pub fn finish(self, grant: Grant, then: impl Then<Result<(), Incomplete>>) {
         let Grant { user, groups, replay } = grant;
+        let (amended, mut joined) = self.store_user(user.as_deref());
         let user = user.and_then(|user| self.set_user(&user));
         let Joining { handle, delivery, refused } = self;
         let groups = refused.into_iter().chain(groups.into_iter().map(Audience::Group));
@@ -65,7 +73,29 @@ impl<H: Host> Joining<H> {
         let is_fatal = has_follows || audiences.iter().any(|own| has_history(own).is_some());
         let then =
             move |joined: Outcome| then(joined.map_err(|error| Incomplete { error, is_fatal }));
-        join(&delivery, &handle, (audiences, &replay), |_| true, then);
+        joined.topics = audiences.iter().map(|own| handle.topic(own.clone()).id().0).collect();
+        let mut joins = delivery.members.join(&handle, audiences, &replay);
+        joins.last = joins.last.max(amended);
+        let Some(last) = joins.last else {
+            return complete(&delivery, &handle, joins, |_| true, then);
+        };
+        EarlyJoins::tell(&delivery.clone(), (handle.owner, last), &joined, move |is_told| {
+            joins.last.take_if(|_| is_told);
+            complete(&delivery, &handle, joins, |_| true, then);
+        });
+    }
+
+    /// Writes the user from `$connect` to the directory, for a `$disconnect` that another node calls.
+    fn store_user(&self, user: Option<&str>) -> (Option<ChangeNumber>, Joined) {
+        let (host, info) = (&self.delivery.host, &self.handle.info);
+        let is_new = |user: &&str| *user != info.user_id().unwrap_or_default();
+        let user = user.filter(is_new).filter(|user| user.len() <= STORED_USER_BYTES_MAX);
+        let Some(user) = user.filter(|_| host.directory(|all| all.version()) >= VERSION_3) else {
+            return (None, Joined::default());
+        };
+        let amended = Change::Amended(info.connection, info.encode_with_user(Some(user)).into());
+        let (connection, user) = (info.connection.as_bytes().to_vec(), user.to_owned());
+        (host.change(self.handle.owner, amended), Joined { topics: Vec::new(), connection, user })
     }
 
     /// Replaces the user of the credentials. Returns the topic that the connection must join instead.

@@ -91,7 +91,8 @@ impl<H: Host> Delivery<H> {
     pub(super) fn runs_with(&self, topic: TopicId) -> BTreeSet<NodeRun> {
         // First, because they are dropped once the replica has them.
         let announced = self.leases.own.lock().announced.get(&topic).map(|(runs, _)| runs.clone());
-        let mut runs = announced.unwrap_or_default();
+        let mut runs = self.early_joins.runs_with(&*self.host, topic);
+        runs.extend(announced.unwrap_or_default());
         runs.extend(self.members.run_of(topic));
         self.host.directory(|directory| {
             runs.retain(|run| directory.is_current(*run));
@@ -225,6 +226,12 @@ impl<H: Host> Delivery<H> {
 }
 
 impl Leases {
+    /// As far as announcements have shown.
+    pub(super) fn is_committed(&self, run: NodeRun, change: ChangeNumber) -> bool {
+        let granted = self.granted.lock();
+        granted.run == Some(run) && change <= granted.committed
+    }
+
     pub(super) fn len(&self) -> usize {
         self.own.lock().announced.len() + usize::from(self.granted.lock().next.is_some())
     }

@@ -51,7 +51,7 @@ struct SameId<H: Host> {
 #[must_use]
 pub(super) struct Joins {
     /// Changes are committed in order, so this is the only one to wait for.
-    last: Option<ChangeNumber>,
+    pub(super) last: Option<ChangeNumber>,
     outcome: Outcome,
 }
 
@@ -282,6 +282,14 @@ impl<H: Host> Members<H> {
         let mut added = self.added.lock();
         let due = added.extract_if(.., |(own, number, _)| (Some(*own), *number) <= (run, change));
         due.map(|(.., topic)| topic.0).collect()
+    }
+
+    /// All runs know of these topics, if a run has added them up to a change.
+    pub(super) fn on_announced(&self, (run, change): (NodeRun, ChangeNumber), topics: &[u64]) {
+        let is_known = |(own, number, topic): &(NodeRun, ChangeNumber, TopicId)| {
+            *own == run && *number <= change && topics.contains(&topic.0)
+        };
+        self.added.lock().retain(|added| !is_known(added));
     }
 
     /// Number of topic IDs with members.

@@ -10,6 +10,7 @@ pub mod census;
 pub mod client_joins;
 mod commands;
 mod copies;
+pub mod early_joins;
 mod fan_out;
 mod flush;
 pub mod handle;
@@ -29,7 +30,6 @@ mod silence;
 mod spread;
 mod standby_audit;
 mod standbys;
-pub mod stored_user;
 mod tally;
 pub mod watches;
 
@@ -39,6 +39,7 @@ use std::time::Duration;
 
 use crate::auth::scope::Scope;
 use crate::delivery::copies::Copies;
+use crate::delivery::early_joins::EarlyJoins;
 use crate::delivery::flush::Flushes;
 use crate::delivery::handle::Handle;
 use crate::delivery::history::Histories;
@@ -71,6 +72,7 @@ pub struct Delivery<H: Host> {
     pub budget: Arc<Budget>,
     pub registry: Registry<H>,
     pub members: Members<H>,
+    pub early_joins: EarlyJoins,
     settings: Settings,
     posts: Posts,
     spreads: Spreads,
@@ -126,6 +128,7 @@ impl<H: Host> Delivery<H> {
             host,
             budget,
             registry: Registry::default(),
+            early_joins: EarlyJoins::default(),
             settings,
             posts: Posts::default(),
             spreads: Spreads::default(),
@@ -219,6 +222,7 @@ impl<H: Host> Delivery<H> {
         self.review_standbys();
         self.review_copies();
         self.review_leases();
+        EarlyJoins::review(self);
         self.review_histories();
         self.keys.review(&*self.host, || self.registry.iter().chain(self.copies.handles()));
     }
@@ -229,7 +233,7 @@ impl<H: Host> Delivery<H> {
     }
 
     /// Everything that this node holds or waits for, by name. All of it is zero at rest, without connections.
-    pub fn counters(&self) -> [(&'static str, usize); 10] {
+    pub fn counters(&self) -> [(&'static str, usize); 11] {
         [
             ("connections", self.connections()),
             ("topics", self.members.topics()),
@@ -240,6 +244,7 @@ impl<H: Host> Delivery<H> {
             ("records", self.records.len()),
             ("standbys", self.standbys.len() + self.flushes.len()),
             ("leases", self.leases.len() + self.silence.len()),
+            ("early joins", self.early_joins.len()),
             ("calls for histories", self.histories.waiting()),
         ]
     }

@@ -1,4 +1,4 @@
-//! The requests between nodes that protocol version 2 has added, and their replies. These types are their encoding.
+//! The requests between nodes that protocol versions 2 and 3 have added, and their replies. These types are their encoding.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
 use crate::delivery::Delivery;
+use crate::delivery::early_joins::EarlyJoins;
 use crate::delivery::host::{BoxThen, Host, Lost, Then};
 use crate::ids::{NodeId, NodeRun};
 use crate::message::history::Retention;
@@ -17,7 +18,7 @@ use crate::message::topic::{Audience, Topic};
 struct Envelope {
     #[prost(uint64, tag = "1")]
     from: u64,
-    #[prost(oneof = "Question", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "Question", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
     question: Option<Question>,
 }
 
@@ -40,6 +41,23 @@ pub(super) enum Question {
     /// The sender is drained, and must be replaced as home and as standby.
     #[prost(message, tag = "7")]
     Leaving(()),
+    /// Since version 3: a handshake of the sender ends before these changes are committed.
+    #[prost(message, tag = "8")]
+    Joined(Joined),
+    /// Since version 3: reply once all such changes are committed.
+    #[prost(message, tag = "9")]
+    Settle(()),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Joined {
+    #[prost(fixed64, repeated, tag = "1")]
+    pub(super) topics: Vec<u64>,
+    /// Both are empty unless the connection gets another user.
+    #[prost(bytes = "vec", tag = "2")]
+    pub(super) connection: Vec<u8>,
+    #[prost(string, tag = "3")]
+    pub(super) user: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -260,6 +278,10 @@ impl<H: Host> Delivery<H> {
             _ if self.host.standing().run != Some(to) => return then(Verdict::Refused.into()),
             Question::Lease(()) => self.grant_lease(from),
             Question::Leaving(()) => self.on_leaving(from),
+            Question::Joined(joined) => {
+                return then(self.early_joins.on_joined(&*self.host, from, joined).into());
+            }
+            Question::Settle(()) => return EarlyJoins::on_settle(self, (from, to), then),
             Question::Rescue(rescue) => return self.on_rescue(&rescue, then),
             Question::Call(call) => return self.on_call(to, call, then),
             Question::Record(record) => return then(self.on_history_record(to, record).into()),

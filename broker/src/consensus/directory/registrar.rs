@@ -10,6 +10,7 @@ use posthorn_core::cluster::directory::{Applied, Command, Update};
 use posthorn_core::cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -20,6 +21,8 @@ use crate::telemetry::Metrics;
 /// lost, another node leads, or the run ends.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// How long a change that nobody waits for may wait for others, so that it does not delay them with a commit of its own.
+const LINGER_MAX: Duration = Duration::from_millis(10);
 
 /// A cheap handle. Changes are proposed in batches, one batch at a time.
 #[derive(Clone, Default)]
@@ -34,8 +37,23 @@ struct PendingUpdates {
     update_batcher: UpdateBatcher,
     /// Callers that wait for a change to be committed, in the order of the changes.
     waiting: VecDeque<(ChangeNumber, oneshot::Sender<()>)>,
+    /// When the changes that are not proposed yet began to wait.
+    queued_at: Option<Instant>,
     /// Cancelled when these changes are dropped.
     ended: CancellationToken,
+}
+
+impl PendingUpdates {
+    /// The update to propose now, or else when there will be one.
+    fn take(&mut self) -> Result<(NodeRun, Update, CancellationToken), Option<Instant>> {
+        let due = self.queued_at.ok_or(None)? + LINGER_MAX;
+        if self.waiting.is_empty() && Instant::now() < due {
+            return Err(Some(due));
+        }
+        let update = self.update_batcher.poll_update().ok_or(None)?.clone();
+        self.queued_at.take_if(|_| self.update_batcher.waiting() == 0);
+        Ok((self.run, update, self.ended.clone()))
+    }
 }
 
 impl Drop for PendingUpdates {
@@ -55,9 +73,11 @@ impl Registrar {
     pub fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
         let mut pending = self.pending_updates.lock();
         let pending = pending.as_mut().filter(|pending| pending.run == run)?;
-        let number = pending.update_batcher.push(change);
-        self.changed.notify_one();
-        Some(number)
+        if pending.queued_at.is_none() {
+            pending.queued_at = Some(Instant::now());
+            self.changed.notify_one();
+        }
+        Some(pending.update_batcher.push(change))
     }
 
     /// True once the change is committed; false if the run ends first.
@@ -77,6 +97,9 @@ impl Registrar {
                 // Nearly always at the end.
                 let behind = pending.waiting.partition_point(|(other, _)| *other <= change);
                 pending.waiting.insert(behind, (change, sender));
+                if pending.update_batcher.in_flight().is_none() {
+                    self.changed.notify_one();
+                }
             }
         }
         async { receiver.await.is_ok() }
@@ -94,7 +117,8 @@ impl Registrar {
     pub(crate) fn begin(&self, run: NodeRun) {
         let (update_batcher, waiting) = (UpdateBatcher::default(), VecDeque::new());
         let ended = CancellationToken::new();
-        *self.pending_updates.lock() = Some(PendingUpdates { run, update_batcher, waiting, ended });
+        let pending = PendingUpdates { run, update_batcher, waiting, queued_at: None, ended };
+        *self.pending_updates.lock() = Some(pending);
     }
 
     /// Ends a run and fails its pending registrations. Does nothing if a later run has begun: a
@@ -114,10 +138,7 @@ impl Registrar {
         fenced: impl Fn(NodeRun),
     ) {
         loop {
-            let Some((run, update, ended)) = self.next_update() else {
-                self.changed.notified().await;
-                continue;
-            };
+            let (run, update, ended) = self.next_update().await;
             let started = Instant::now();
             metrics.directory.update_changes.record(update.len() as f64);
             let applied = ended.run_until_cancelled(self.commit(&proposals, run, &update)).await;
@@ -129,13 +150,15 @@ impl Registrar {
         }
     }
 
-    fn next_update(&self) -> Option<(NodeRun, Update, CancellationToken)> {
-        let mut pending_updates = self.pending_updates.lock();
-        let pending_updates = pending_updates.as_mut()?;
-        pending_updates
-            .update_batcher
-            .poll_update()
-            .map(|update| (pending_updates.run, update.clone(), pending_updates.ended.clone()))
+    async fn next_update(&self) -> (NodeRun, Update, CancellationToken) {
+        loop {
+            let next = self.pending_updates.lock().as_mut().map_or(Err(None), PendingUpdates::take);
+            match next {
+                Ok(next) => return next,
+                Err(Some(due)) => drop(timeout_at(due.into(), self.changed.notified()).await),
+                Err(None) => self.changed.notified().await,
+            }
+        }
     }
 
     /// Proposes one update until its outcome is known.

@@ -152,7 +152,7 @@ impl<H: Host> Delivery<H> {
                 // Also for one that has messages, or at its standby: both can change at any time.
                 if is_due || now >= history.looked_at + LOOK_INTERVAL_S {
                     history.looked_at = now;
-                    if self.host.directory(|all| all.runs_with(topic.id()).next().is_some()) {
+                    if !self.runs_with(topic.id()).is_empty() {
                         history.used_at = now;
                     } else if is_due {
                         return unused.push(topic.clone());
