@@ -2,6 +2,7 @@
 //!
 //! Modules are listed from the lowest layer up. A module uses only modules above it in this list.
 
+pub mod batch;
 pub mod clock;
 pub mod descriptors;
 pub mod draining;

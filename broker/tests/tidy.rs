@@ -7,7 +7,17 @@ use std::path::{Path, PathBuf};
 /// The layers of modules, the lowest first. A module uses only modules of lower layers, and those listed before it in
 /// its own layer.
 const LAYERS: &[&[&str]] = &[
-    &["clock", "descriptors", "draining", "ids", "text_file", "import", "old_names", "striped_sum"],
+    &[
+        "batch",
+        "clock",
+        "descriptors",
+        "draining",
+        "ids",
+        "text_file",
+        "import",
+        "old_names",
+        "striped_sum",
+    ],
     &["config", "telemetry", "tls"],
     &["load", "fabric", "integration"],
     &["consensus"],

@@ -26,6 +26,7 @@ use prost::encoding::decode_varint;
 use tonic::Status;
 
 use crate::api::status::{ApiError, BadRequest};
+use crate::batch::take_turns;
 
 /// The prefix of a message: a flag, and the length in four bytes.
 const PREFIX_BYTES: usize = 5;
@@ -40,7 +41,7 @@ const SEQUENCE_KEY: u8 = 0x08;
 /// The messages of one call.
 struct Messages {
     body: Body,
-    received: BytesMut,
+    received: Bytes,
     bytes_max: usize,
     is_gzip: bool,
     /// None if a message that is too large ends the call.
@@ -73,7 +74,7 @@ pub(super) async fn read(State(bytes_max): State<usize>, request: Request, next:
     if let Some(last) = &last {
         head.extensions.insert(last.clone());
     }
-    let messages = Messages { body, received: BytesMut::new(), bytes_max, is_gzip, last };
+    let messages = Messages { body, received: Bytes::new(), bytes_max, is_gzip, last };
     let messages = stream::try_unfold(messages, |mut messages| async move {
         let message = messages.next().await?;
         Ok::<_, axum::Error>(message.map(|message| (message, messages)))
@@ -98,12 +99,12 @@ impl Messages {
         if !self.receive(PREFIX_BYTES + kept).await? {
             return Ok(self.rest());
         }
-        let mut message = self.received.split_to(PREFIX_BYTES + kept).freeze();
+        let mut message = self.received.split_to(PREFIX_BYTES + kept);
         // Also for a single request: the library counts the unread frames of a call that has ended against the connection.
         self.discard(bytes - kept).await?;
         let is_cut = kept < bytes;
         if is_compressed {
-            tokio::task::coop::consume_budget().await;
+            take_turns().await;
             let mut plain = Vec::new();
             match decompress(&message[PREFIX_BYTES..], self.bytes_max + 1, &mut plain) {
                 Err(error) if !is_cut => return Err(failure(BadRequest::Gzip(error.to_string()))),
@@ -130,7 +131,15 @@ impl Messages {
                 self.body = Body::empty();
                 return Ok(false);
             };
-            self.received.extend_from_slice(&frame?.into_data().unwrap_or_default());
+            let data = frame?.into_data().unwrap_or_default();
+            self.received = match std::mem::take(&mut self.received) {
+                earlier if earlier.is_empty() => data,
+                earlier => {
+                    let mut both = BytesMut::from(earlier);
+                    both.extend_from_slice(&data);
+                    both.freeze()
+                }
+            };
         }
         Ok(true)
     }
@@ -145,7 +154,7 @@ impl Messages {
     }
 
     fn rest(&mut self) -> Option<Bytes> {
-        Some(self.received.split().freeze()).filter(|rest| !rest.is_empty())
+        Some(std::mem::take(&mut self.received)).filter(|rest| !rest.is_empty())
     }
 }
 

@@ -20,7 +20,7 @@ use axum::response::{IntoResponse as _, Response};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
 use posthorn_core::limits::slots::{Opened, Slots};
@@ -38,6 +38,7 @@ use crate::api::slot::{SharedSlots, Slot};
 use crate::api::status::is_grpc;
 use crate::api::turns::{RESETS_MAX, Turns};
 use crate::auth::callers::Certified;
+use crate::batch::{self, OnCurrent};
 use crate::descriptors::Backoff;
 use crate::telemetry::{ConnectionRefused, GaugeGuard, ListenerMetrics};
 use crate::tls::{ServerTls, client_names};
@@ -79,7 +80,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct HttpListener {
     /// Name for the log.
     name: &'static str,
-    builder: Builder<TokioExecutor>,
+    builder: Builder<OnCurrent>,
     router: Router,
     tls: Option<Arc<ServerTls>>,
     /// The age at which gRPC's libraries are asked to replace a connection.
@@ -189,7 +190,7 @@ impl HttpListener {
         }
         let slot = Slot::new(self.slots.clone(), id);
         let tasks = self.tasks.clone();
-        tasks.spawn(async move {
+        batch::spawn(tasks.track_future(async move {
             let _open = GaugeGuard::new(&self.metrics.connections);
             let remote = Remote { ip: remote, is_secure: self.tls.is_some() };
             let served = self.converse(stream, remote, slot);
@@ -197,7 +198,7 @@ impl HttpListener {
                 self.metrics.refused.at(ConnectionRefused::Displaced).increment(1);
             }
             drop(socket);
-        });
+        }));
     }
 
     /// Serves one connection until either side closes it.
@@ -319,8 +320,8 @@ async fn preface_missing(received: &AtomicUsize) {
     }
 }
 
-fn builder() -> Builder<TokioExecutor> {
-    let mut builder = Builder::new(TokioExecutor::new());
+fn builder() -> Builder<OnCurrent> {
+    let mut builder = Builder::new(OnCurrent);
     builder
         .http1()
         .timer(TokioTimer::new())

@@ -31,6 +31,7 @@ use crate::auth::throttles::Limiter;
 use crate::backends::connect_answer::{ConnectAnswer, authorize};
 use crate::backends::facts::{ClientFacts, next_origin, set_connection_state};
 use crate::backends::in_flight::{InFlight, Turn};
+use crate::batch;
 use crate::config::api::BinaryMessages;
 use crate::delivery::ConnectionHandle;
 use crate::ids::{random, request, x_ray_id};
@@ -205,7 +206,7 @@ impl Inbound {
             span,
             in_flight,
         };
-        tokio::spawn(call.run());
+        batch::spawn(call.run());
     }
 
     /// Calls `$disconnect` once. `failures` is the number of earlier calls that failed. An error means that the call

@@ -45,7 +45,7 @@ pub struct NodeSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FabricSettings {
-    /// IP address and port of the node's only UDP socket.
+    /// IP address and UDP port for all traffic between nodes.
     #[serde(default = "defaults::fabric_listen")]
     pub listen: SocketAddr,
     /// Host and port where other nodes reach this one, or an IP address alone to use the port of `listen`.

@@ -27,6 +27,7 @@ use posthorn_core::session::record::{Numbered, Refused};
 use tokio::sync::mpsc;
 use tracing::info;
 
+use crate::batch::Batches;
 use crate::clock::boot_now;
 use crate::consensus::Consensus;
 use crate::delivery::pacer::{Pacer, Recipients};
@@ -55,7 +56,7 @@ pub struct Driver {
     pacer: Arc<Pacer<Driver>>,
     /// Bounded by the number of copies.
     taken_over: mpsc::UnboundedSender<Arc<Handle<Driver>>>,
-    runtime: tokio::runtime::Handle,
+    runtime: Batches,
 }
 
 type OnGroup = dyn Fn(&Arc<Handle<Driver>>, &str, bool) + Send + Sync;
@@ -78,7 +79,7 @@ impl Driver {
             on_group: OnceLock::new(),
             pacer: Arc::default(),
             taken_over,
-            runtime: tokio::runtime::Handle::current(),
+            runtime: Batches::current(),
         };
         (driver, receiver)
     }
@@ -124,7 +125,7 @@ impl Host for Driver {
                 tokio::time::sleep(delay).await;
                 then();
             }),
-        };
+        }
     }
 
     fn standing(&self) -> Standing {

@@ -11,9 +11,11 @@ use super::common::Common;
 use super::control::{self, ControlService};
 use super::endpoint;
 use super::peering::{Established, IntroductionError, Watch, introduce_as_acceptor};
+use super::planes::Plane;
 use super::posts::{PostService, Sessions};
 use super::tls::{TlsIdentity, Verdict, peer_chain};
 use super::traffic::Traffic;
+use crate::batch::take_turns;
 use crate::telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
 
 /// Open streams per posts connection. The old stream of a lane may still be open while the new one
@@ -27,7 +29,6 @@ const ALERT_CERTIFICATE_REQUIRED: u64 = 0x100 + 116;
 
 pub(super) struct Acceptor {
     pub(super) common: Arc<Common>,
-    pub(super) endpoint: Endpoint,
     pub(super) control: Arc<dyn ControlService>,
     pub(super) sessions: Arc<Sessions>,
     pub(super) posts: Arc<dyn PostService>,
@@ -52,7 +53,6 @@ enum AcceptError {
 impl Acceptor {
     pub(super) fn new(
         common: &Arc<Common>,
-        endpoint: Endpoint,
         control: Arc<dyn ControlService>,
         posts: Arc<dyn PostService>,
         sessions: Arc<Sessions>,
@@ -60,7 +60,6 @@ impl Acceptor {
         let limits = &common.settings.limits;
         Acceptor {
             common: common.clone(),
-            endpoint,
             control,
             posts,
             sessions,
@@ -69,20 +68,20 @@ impl Acceptor {
         }
     }
 
-    pub(super) async fn run(self) {
-        let acceptor = Arc::new(self);
-        let closing = acceptor.common.closing.clone();
+    pub(super) async fn run(self: Arc<Self>, plane: Plane, endpoint: Endpoint) {
+        let closing = self.common.closing.clone();
         loop {
             let incoming = tokio::select! {
                 () = closing.cancelled() => return,
-                incoming = acceptor.endpoint.accept() => incoming,
+                incoming = endpoint.accept() => incoming,
             };
             let Some(incoming) = incoming else { return };
-            acceptor.accept(incoming);
+            self.accept(plane, incoming);
+            take_turns().await;
         }
     }
 
-    fn accept(self: &Arc<Self>, incoming: Incoming) {
+    fn accept(self: &Arc<Self>, plane: Plane, incoming: Incoming) {
         let metrics = &self.common.metrics;
         let handshakes_max = self.common.settings.limits.handshakes_max;
         // Packets with a forged source address can occupy at most a quarter of the handshakes.
@@ -102,7 +101,7 @@ impl Acceptor {
             return incoming.refuse();
         };
         let acceptor = self.clone();
-        self.common.spawn_control(acceptor.receive(incoming, handshake, place));
+        self.common.tasks.spawn(plane, acceptor.receive(incoming, handshake, place));
     }
 
     async fn receive(
@@ -188,7 +187,7 @@ impl Acceptor {
                 Purpose::Control => {
                     let (common, service) = (self.common.clone(), self.control.clone());
                     let answer = control::serve(common, service, room.clone(), peer, streams);
-                    self.common.spawn_control(async move {
+                    self.common.tasks.spawn(Plane::Control, async move {
                         closing.run_until_cancelled(answer).await;
                     });
                 }
@@ -198,7 +197,7 @@ impl Acceptor {
                 }
                 Purpose::Posts => {
                     let attach = self.sessions.clone().attach(peer, streams);
-                    self.common.spawn(async move {
+                    self.common.tasks.spawn(Plane::Data, async move {
                         closing.run_until_cancelled(attach).await;
                     });
                 }

@@ -10,11 +10,13 @@ use tokio_util::task::TaskTracker;
 
 use super::contacts::Contacts;
 use super::hello::{ClusterId, Introduction, PeerIdentity, ProtocolVersions};
+use super::planes::Plane;
 use super::refusals::Refusals;
 use super::settings::FabricSettings;
 use super::socket::Routes;
 use super::tls::TlsIdentity;
 use super::usage::OpenLinks;
+use crate::batch::Batches;
 use crate::telemetry::FabricMetrics;
 
 /// Queued requests to drop connections. A connection whose task falls further behind closes, to be
@@ -39,10 +41,26 @@ pub(super) struct Common {
     /// Nodes whose connections must be dropped.
     pub(super) dropped: broadcast::Sender<NodeId>,
     pub(super) closing: CancellationToken,
-    pub(super) tasks: TaskTracker,
+    pub(super) tasks: Tasks,
     /// Holds a token for each lane that a peer has attached to this node.
     pub(super) lanes_served: TaskTracker,
-    runtime: Handle,
+}
+
+/// Spawns the tasks of a fabric.
+#[derive(Clone)]
+pub(super) struct Tasks {
+    pub(super) running: TaskTracker,
+    pub(super) control_plane: Handle,
+    workers: Batches,
+}
+
+impl Tasks {
+    pub(super) fn spawn(&self, plane: Plane, task: impl Future<Output = ()> + Send + 'static) {
+        match plane {
+            Plane::Control => drop(self.running.spawn_on(task, &self.control_plane)),
+            Plane::Data => self.workers.spawn(self.running.track_future(task)),
+        }
+    }
 }
 
 impl Common {
@@ -54,6 +72,7 @@ impl Common {
         tls_identity: TlsIdentity,
     ) -> Common {
         let versions = settings.versions;
+        let control_plane = settings.control_plane.clone().unwrap_or_else(Handle::current);
         Common {
             settings,
             process,
@@ -68,22 +87,13 @@ impl Common {
             metrics,
             dropped: broadcast::Sender::new(DROP_WISHES),
             closing: CancellationToken::new(),
-            tasks: TaskTracker::new(),
+            tasks: Tasks {
+                running: TaskTracker::new(),
+                control_plane,
+                workers: Batches::current(),
+            },
             lanes_served: TaskTracker::new(),
-            runtime: Handle::current(),
         }
-    }
-
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(task, &self.runtime);
-    }
-
-    pub(super) fn spawn_control(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn_on(task, self.control_plane());
-    }
-
-    pub(super) fn control_plane(&self) -> &Handle {
-        self.settings.control_plane.as_ref().unwrap_or(&self.runtime)
     }
 
     pub(super) fn tls_identity(&self) -> Arc<TlsIdentity> {

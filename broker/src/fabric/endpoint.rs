@@ -1,11 +1,11 @@
-//! The UDP socket and the configuration of QUIC on it.
+//! The QUIC endpoints and their configuration.
 
 use std::fmt;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
@@ -13,18 +13,14 @@ use quinn::{
     AsyncTimer, AsyncUdpSocket, ClientConfig, Endpoint, EndpointConfig, IdleTimeout, Runtime,
     ServerConfig, TokioRuntime, TransportConfig, VarInt,
 };
-use quinn_proto::HashedConnectionIdGenerator;
-use socket2::{Domain, Protocol, Socket, Type};
-use tokio_util::task::TaskTracker;
+use tokio::time::{Sleep, sleep_until};
 
-use super::common::Common;
+use super::common::{Common, Tasks};
+use super::planes::{self, Ids, Plane};
 use super::settings::FabricSettings;
 use super::socket::ForwardingSocket;
+use super::udp::Udp;
 use crate::telemetry::Purpose;
-
-/// Requested size of the socket's buffers, large enough for a burst of datagrams. The kernel may
-/// grant less.
-const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// Limits on incoming connections that are not yet handled, and on their buffered bytes. Further
 /// ones are refused.
@@ -52,22 +48,58 @@ const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// Streams that a peer may open before it has introduced itself.
 const STRANGERS_STREAMS: u32 = 1;
 
-/// Tracks the tasks that quinn spawns, so that closing the fabric waits for them too.
-struct TrackedRuntime {
-    inner: TokioRuntime,
-    tasks: TaskTracker,
+/// The node's endpoints (see `planes`).
+#[derive(Clone)]
+pub(super) struct Endpoints {
+    pub(super) control: Endpoint,
+    pub(super) data: Endpoint,
 }
 
-pub(super) fn bind(
-    common: &Common,
-    crypto: QuicServerConfig,
-    reset_seed: &[u8; 32],
-) -> io::Result<Endpoint> {
-    let runtime = Arc::new(TrackedRuntime { inner: TokioRuntime, tasks: common.tasks.clone() });
-    let socket = runtime.wrap_udp_socket(bind_socket(common.settings.listen)?)?;
-    let socket = ForwardingSocket::new(socket, common.routes.clone(), common.metrics.clone())?;
-    let (config, server) = (endpoint_config(reset_seed), server_config(&common.settings, crypto));
-    Endpoint::new_with_abstract_socket(config, Some(server), Arc::new(socket), runtime)
+/// Runs the tasks that quinn spawns in their plane, and tracks them, so that closing the fabric waits for them too.
+struct TrackedRuntime {
+    tasks: Tasks,
+    plane: Plane,
+}
+
+/// Tokio's own timer wakes its thread at the old time after it was postponed, as QUIC's is by every acknowledgement.
+#[derive(Debug)]
+struct QuietTimer(Pin<Box<Sleep>>);
+
+impl Endpoints {
+    /// Must be called inside the runtime of the workers.
+    pub(super) fn bind(
+        common: &Common,
+        crypto: QuicServerConfig,
+        reset_seed: &[u8; 32],
+    ) -> io::Result<Endpoints> {
+        let (control, data) = planes::bind(common.settings.listen)?;
+        let data = match data {
+            Ok(data) => Udp::new(data, true)?,
+            Err(error) => {
+                tracing::info!(%error, "the workers get no UDP socket: Raft's thread receives for them");
+                Udp::new(control.try_clone()?, false)?
+            }
+        };
+        let server = server_config(&common.settings, crypto);
+        let endpoint = |plane, udp| {
+            let (config, id_key) = endpoint_config(plane, reset_seed);
+            let (routes, metrics) = (common.routes.clone(), common.metrics.clone());
+            let control_ids = Ids::new(Plane::Control, id_key);
+            let socket = Arc::new(ForwardingSocket::new(udp, plane, control_ids, routes, metrics)?);
+            let runtime = Arc::new(TrackedRuntime { tasks: common.tasks.clone(), plane });
+            Endpoint::new_with_abstract_socket(config, Some(server.clone()), socket, runtime)
+        };
+        let _entered = common.tasks.control_plane.enter();
+        let control = endpoint(Plane::Control, Udp::new(control, true)?)?;
+        Ok(Endpoints { control, data: endpoint(Plane::Data, data)? })
+    }
+
+    pub(super) fn of(&self, plane: Plane) -> &Endpoint {
+        match plane {
+            Plane::Control => &self.control,
+            Plane::Data => &self.data,
+        }
+    }
 }
 
 pub(super) fn server_config(settings: &FabricSettings, crypto: QuicServerConfig) -> ServerConfig {
@@ -96,6 +128,7 @@ pub(super) fn client_config(
         .keep_alive_interval(Some(settings.keep_alive));
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
+    config.initial_dst_cid_provider(Arc::new(move || Plane::of(purpose).first_id()));
     config
 }
 
@@ -127,44 +160,47 @@ fn transport(settings: &FabricSettings, purpose: Purpose) -> TransportConfig {
 /// A killed process cannot close its connections. The node's next process derives the same key for
 /// stateless resets (RFC 9000, 10.3), so it can reset the old connections at once. Otherwise
 /// peers would have to wait for the idle timeout.
-fn endpoint_config(reset_seed: &[u8; 32]) -> EndpointConfig {
+/// Also returns the key of the connection IDs.
+fn endpoint_config(plane: Plane, reset_seed: &[u8; 32]) -> (EndpointConfig, u64) {
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset_seed);
     let cid_seed = ring::hmac::sign(&reset_key, b"posthorn connection ids");
     let mut cid_key = [0; 8];
     cid_key.copy_from_slice(&cid_seed.as_ref()[..8]);
     let cid_key = u64::from_le_bytes(cid_key);
     let mut config = EndpointConfig::new(Arc::new(reset_key));
-    config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(cid_key)));
-    config
-}
-
-fn bind_socket(listen: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    let socket = Socket::new(Domain::for_address(listen), Type::DGRAM, Some(Protocol::UDP))?;
-    if listen.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    // Ignore errors: smaller buffers only reduce throughput.
-    let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
-    let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
-    socket.bind(&listen.into())?;
-    Ok(socket.into())
+    config.cid_generator(move || Box::new(Ids::new(plane, cid_key)));
+    (config, cid_key)
 }
 
 impl Runtime for TrackedRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        self.inner.new_timer(at)
+        match self.plane {
+            Plane::Control => Box::pin(QuietTimer(Box::pin(sleep_until(at.into())))),
+            // Postponing is cheaper for a connection that is busy.
+            Plane::Data => TokioRuntime.new_timer(at),
+        }
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.tasks.spawn(future);
+        self.tasks.spawn(self.plane, future);
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        self.inner.wrap_udp_socket(socket)
+        TokioRuntime.wrap_udp_socket(socket)
     }
 
     fn now(&self) -> Instant {
-        self.inner.now()
+        TokioRuntime.now()
+    }
+}
+
+impl AsyncTimer for QuietTimer {
+    fn reset(mut self: Pin<&mut Self>, at: Instant) {
+        self.0.set(sleep_until(at.into()));
+    }
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        Future::poll(self.0.as_mut(), cx)
     }
 }
 

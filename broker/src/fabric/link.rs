@@ -24,9 +24,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use super::Peer;
 use super::common::Common;
 use super::contacts::Contact;
-use super::endpoint;
+use super::endpoint::{self, Endpoints};
 use super::hello::Rejection;
 use super::peering::{Established, IntroductionError, Watch, introduce_as_dialer};
+use super::planes::Plane;
 use super::tls::{TlsSetupError, Verdict};
 use super::traffic::Traffic;
 use super::usage::{InUse, OpenLink, Users, UsersHandle, expire_soon};
@@ -111,7 +112,7 @@ struct LinkTask {
 impl Link {
     pub(super) fn start(
         common: &Arc<Common>,
-        endpoint: Endpoint,
+        endpoints: &Endpoints,
         &Peer { node, disk, .. }: &Peer,
         purpose: Purpose,
     ) -> Link {
@@ -119,7 +120,7 @@ impl Link {
         let (publisher, state) = watch::channel(LinkState::Down);
         let task = LinkTask {
             common: common.clone(),
-            endpoint,
+            endpoint: endpoints.of(Plane::of(purpose)).clone(),
             node,
             disk,
             contact: common.contacts.watch(node, disk),
@@ -131,7 +132,7 @@ impl Link {
         };
         let users = task.users.handle();
         let closing = common.closing.clone();
-        common.spawn_control(async move {
+        common.tasks.spawn(Plane::of(purpose), async move {
             closing.run_until_cancelled(task.run()).await;
         });
         Link { wanted, state, users }

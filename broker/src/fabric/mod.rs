@@ -1,4 +1,4 @@
-//! QUIC connections between nodes, all on one UDP socket per node.
+//! QUIC connections between nodes, all on one UDP port per node.
 //!
 //! The fabric transports opaque bytes and knows neither the directory nor raft. It is the only module that
 //! uses quinn.
@@ -14,7 +14,7 @@
 //!
 //! * The certificate identifies the peer. Both sides check it on each connection.
 //! * Each peer has one connection for control calls and one for posts, so that bulk traffic never delays a
-//!   heartbeat.
+//!   heartbeat. They also have separate sockets and threads (see `planes`).
 //! * A call fails with `Unreachable` only if nothing was sent. A post fails with `NotSent` only if it will
 //!   never be delivered.
 //! * A lost connection alone never loses, duplicates or reorders posts (see `lane`).
@@ -38,6 +38,7 @@ mod lane;
 mod link;
 mod names;
 mod peering;
+mod planes;
 mod posts;
 mod refusals;
 mod revocations;
@@ -47,6 +48,7 @@ mod socket;
 mod tests;
 mod tls;
 mod traffic;
+mod udp;
 mod usage;
 mod wire;
 
@@ -60,14 +62,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use posthorn_core::ids::{DiskId, NodeId};
-use quinn::Endpoint;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use accept::Acceptor;
 use common::Common;
+use endpoint::Endpoints;
 use hello::are_apart;
 use link::Link;
+use planes::Plane;
 use posts::{Lanes, Sessions};
 use tls::{TlsIdentity, TlsSetupError, Verdict};
 use wire::CloseCode;
@@ -108,7 +111,7 @@ pub struct Fabric {
     common: Arc<Common>,
     local: SocketAddr,
     /// None once the fabric is closed. Then only its tasks still hold handles.
-    endpoint: Arc<Mutex<Option<Endpoint>>>,
+    endpoints: Arc<Mutex<Option<Endpoints>>>,
     /// Bounded by `peers_max`. When the map is full, peers without a connection and pending posts are
     /// removed.
     peers: Arc<RwLock<BTreeMap<(NodeId, DiskId), Arc<PeerTasks>>>>,
@@ -146,12 +149,10 @@ impl Fabric {
         let common = Arc::new(Common::new(settings, metrics, getrandom::u64()?, tls_identity));
         let listen = common.settings.listen;
         let cannot = |error| FabricError::Listen { listen, error };
-        let control_plane = common.control_plane().clone();
-        let _entered = control_plane.enter();
-        let endpoint = endpoint::bind(&common, crypto, &reset_seed).map_err(cannot)?;
-        let local = endpoint.local_addr().map_err(cannot)?;
-        let endpoint = Arc::new(Mutex::new(Some(endpoint)));
-        Ok(Fabric { common, local, endpoint, peers: Arc::default() })
+        let endpoints = Endpoints::bind(&common, crypto, &reset_seed).map_err(cannot)?;
+        let local = endpoints.control.local_addr().map_err(cannot)?;
+        let endpoints = Arc::new(Mutex::new(Some(endpoints)));
+        Ok(Fabric { common, local, endpoints, peers: Arc::default() })
     }
 
     /// Starts accepting connections. Call it once.
@@ -160,10 +161,13 @@ impl Fabric {
         control: Arc<dyn ControlService>,
         posts: Arc<dyn PostService>,
     ) -> Result<(), FabricError> {
-        let Some(endpoint) = self.endpoint.lock().clone() else { return Ok(()) };
+        let Some(endpoints) = self.endpoints.lock().clone() else { return Ok(()) };
         let sessions = Sessions::new(&self.common, posts.clone(), getrandom::u64()?);
-        let acceptor = Acceptor::new(&self.common, endpoint, control, posts, sessions);
-        self.common.spawn_control(acceptor.run());
+        let acceptor = Arc::new(Acceptor::new(&self.common, control, posts, sessions));
+        for plane in [Plane::Control, Plane::Data] {
+            let endpoint = endpoints.of(plane).clone();
+            self.common.tasks.spawn(plane, acceptor.clone().run(plane, endpoint));
+        }
         Ok(())
     }
 
@@ -267,8 +271,9 @@ impl Fabric {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Vec<PeerAnswer>, DialError> {
-        let Some(endpoint) = self.endpoint.lock().clone() else { return Err(DialError::Closed) };
-        anyone::ask(&self.common, &endpoint, name, (method, request), after(deadline)).await
+        let Some(endpoints) = self.endpoints.lock().clone() else { return Err(DialError::Closed) };
+        anyone::ask(&self.common, &endpoints.control, name, (method, request), after(deadline))
+            .await
     }
 
     /// Begins a call whose body is sent in pieces. `patience` limits each step, including this one.
@@ -355,18 +360,18 @@ impl Fabric {
     /// Closes all connections and the socket, and ends all tasks. Unanswered posts get their result before
     /// this returns.
     pub async fn close(&self) {
-        let endpoint = self.endpoint.lock().take();
+        let endpoints = self.endpoints.lock().take();
         // Cancel before removing the peers, so that no task for a peer starts afterwards.
         self.common.closing.cancel();
         // The tasks of the lanes end once no sender is left.
         self.peers.write().clear();
-        if let Some(endpoint) = endpoint {
+        for endpoint in endpoints.into_iter().flat_map(|both| [both.data, both.control]) {
             endpoint.close(CloseCode::Done.into(), b"closed");
         }
-        self.common.tasks.close();
-        if timeout(CLOSING_MAX, self.common.tasks.wait()).await.is_err() {
+        self.common.tasks.running.close();
+        if timeout(CLOSING_MAX, self.common.tasks.running.wait()).await.is_err() {
             tracing::warn!(
-                tasks = self.common.tasks.len(),
+                tasks = self.common.tasks.running.len(),
                 "some tasks of the fabric did not end in time"
             );
         }
@@ -377,7 +382,7 @@ impl Fabric {
         if let Some(tasks) = self.peers.read().get(&key) {
             return Ok(tasks.clone());
         }
-        let Some(endpoint) = self.endpoint.lock().clone() else { return Err(DialError::Closed) };
+        let Some(endpoints) = self.endpoints.lock().clone() else { return Err(DialError::Closed) };
         let mut peers = self.peers.write();
         if let Some(tasks) = peers.get(&key) {
             return Ok(tasks.clone());
@@ -391,9 +396,9 @@ impl Fabric {
         if peers.len() >= self.common.settings.limits.peers_max {
             return Err(DialError::TooManyPeers);
         }
-        let control = Link::start(&self.common, endpoint.clone(), peer, Purpose::Control);
-        let clients = Link::start(&self.common, endpoint.clone(), peer, Purpose::Clients);
-        let posts = Link::start(&self.common, endpoint, peer, Purpose::Posts);
+        let control = Link::start(&self.common, &endpoints, peer, Purpose::Control);
+        let clients = Link::start(&self.common, &endpoints, peer, Purpose::Clients);
+        let posts = Link::start(&self.common, &endpoints, peer, Purpose::Posts);
         let lanes = Lanes::start(&self.common, &posts, peer.node, &peer.address);
         let tasks = Arc::new(PeerTasks { control, clients, lanes });
         peers.insert(key, tasks.clone());

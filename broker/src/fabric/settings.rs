@@ -36,7 +36,7 @@ pub struct FabricSettings {
     pub limits: FabricLimits,
     /// Peers with another number are rejected.
     pub generation: u32,
-    /// The runtime for QUIC itself and for control calls. Posts stay in the runtime that binds the fabric. None: that one.
+    /// The runtime for control calls and their connections. Posts stay in the runtime that binds the fabric. None: that one.
     pub control_plane: Option<Handle>,
 }
 

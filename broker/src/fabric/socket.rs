@@ -2,6 +2,8 @@
 //! other nodes. `Paths` in the core decides.
 //!
 //! QUIC sees a copy as a datagram from the peer itself. So connections survive the break, and a carrier cannot read them.
+//!
+//! Each endpoint has such a socket (see `planes`). One that receives a datagram of the other hands it over.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -12,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use posthorn_core::cluster::paths::{Copies, Paths};
 use quinn::udp::{RecvMeta, Transmit};
@@ -19,9 +22,15 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::envelope::{Envelope, EnvelopeKey, is_envelope};
 use super::hello::ClusterId;
+use super::planes::{Ids, Plane};
+use super::udp::Udp;
 use crate::telemetry::FabricMetrics;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// Datagrams that wait in an [`Inbox`]. Further ones are lost, and QUIC repeats them.
+const INBOX_MAX: usize = 4096;
+/// The most that an endpoint accepts.
+const DATAGRAM_BYTES_MAX: usize = 1472;
 
 /// The peers and the key, which the fabric shares with its socket.
 #[derive(Default)]
@@ -29,14 +38,23 @@ pub(super) struct Routes {
     paths: Mutex<Paths<SocketAddr>>,
     /// Without a cluster, there are only direct links.
     key: OnceLock<EnvelopeKey>,
+    /// By [`Plane`].
+    inboxes: [Inbox; 2],
+}
+
+/// The datagrams for an endpoint that were unpacked or handed over. Its socket is read only while there are none.
+#[derive(Default)]
+struct Inbox {
+    datagrams: Mutex<VecDeque<(RecvMeta, Vec<u8>)>>,
+    reader: AtomicWaker,
 }
 
 pub(super) struct ForwardingSocket {
-    inner: Arc<dyn AsyncUdpSocket>,
+    inner: Arc<Udp>,
+    plane: Plane,
+    control_ids: Ids,
     is_v6: bool,
     routes: Arc<Routes>,
-    /// Copies that QUIC has not read yet. The socket is read only while there are none.
-    unpacked: Mutex<VecDeque<(RecvMeta, Vec<u8>)>>,
     /// When broken links were last reported, and their peers.
     reported: Mutex<(Instant, BTreeSet<SocketAddr>)>,
     metrics: FabricMetrics,
@@ -55,14 +73,15 @@ impl Routes {
 
 impl ForwardingSocket {
     pub(super) fn new(
-        inner: Arc<dyn AsyncUdpSocket>,
+        inner: Arc<Udp>,
+        plane: Plane,
+        control_ids: Ids,
         routes: Arc<Routes>,
         metrics: FabricMetrics,
     ) -> io::Result<ForwardingSocket> {
-        let is_v6 = inner.local_addr()?.is_ipv6();
-        let (unpacked, reported) =
-            (Mutex::default(), Mutex::new((Instant::now(), BTreeSet::new())));
-        Ok(ForwardingSocket { inner, is_v6, routes, unpacked, reported, metrics })
+        let is_v6 = inner.socket().local_addr()?.is_ipv6();
+        let reported = Mutex::new((Instant::now(), BTreeSet::new()));
+        Ok(ForwardingSocket { inner, plane, control_ids, is_v6, routes, reported, metrics })
     }
 
     fn send_copies(&self, transmit: &Transmit<'_>, copies: &Copies<SocketAddr>) {
@@ -81,16 +100,23 @@ impl ForwardingSocket {
         let destination = self.native(to);
         let transmit = Transmit { destination, ecn: None, contents, segment_size: None, src_ip };
         // If the socket's buffer is full, the datagram is lost, and QUIC repeats it.
-        let _ = self.inner.try_send(&transmit);
+        let _ = self.inner.send(&transmit);
     }
 
-    /// The kernel may have joined several datagrams of one sender. Those that are not envelopes stay in the buffer.
-    fn take_envelopes(&self, now: Instant, buffer: &mut [u8], meta: &mut RecvMeta) {
+    /// The kernel may have joined several datagrams of one sender. Those for this endpoint stay in the buffer.
+    fn take_others(&self, now: Instant, buffer: &mut [u8], meta: &mut RecvMeta) {
         let mut kept = 0;
         for start in (0..meta.len).step_by(meta.stride.max(1)) {
             let range = start..meta.len.min(start + meta.stride);
             if is_envelope(&buffer[range.clone()]) {
                 self.on_envelope(now, &buffer[range], meta);
+                continue;
+            }
+            let planes = Plane::of_datagram(&buffer[range.clone()], &self.control_ids);
+            for other in planes.iter().filter(|plane| **plane != self.plane) {
+                self.pass_to(*other, &buffer[range.clone()], meta);
+            }
+            if !planes.contains(&self.plane) {
                 continue;
             }
             if kept < start {
@@ -112,9 +138,21 @@ impl ForwardingSocket {
             return self.send(address, None, &key.seal(&carried));
         }
         self.routes.paths.lock().on_copy(now, address, sender, asks_for);
-        let (addr, len) = (self.native(address), datagram.len());
-        let meta = RecvMeta { addr, len, stride: len, ecn: None, dst_ip: meta.dst_ip };
-        self.unpacked.lock().push_back((meta, datagram.to_vec()));
+        let meta = RecvMeta { addr: self.native(address), ecn: None, ..*meta };
+        for plane in Plane::of_datagram(datagram, &self.control_ids) {
+            self.pass_to(*plane, datagram, &meta);
+        }
+    }
+
+    fn pass_to(&self, plane: Plane, datagram: &[u8], meta: &RecvMeta) {
+        self.metrics.paths.datagrams_handed_over.increment((plane != self.plane).into());
+        let (inbox, len) = (&self.routes.inboxes[plane as usize], datagram.len());
+        let mut datagrams = inbox.datagrams.lock();
+        if datagrams.len() < INBOX_MAX && len <= DATAGRAM_BYTES_MAX {
+            datagrams.push_back((RecvMeta { len, stride: len, ..*meta }, datagram.to_vec()));
+        }
+        drop(datagrams);
+        inbox.reader.wake();
     }
 
     fn report(&self, now: Instant) {
@@ -144,13 +182,15 @@ impl ForwardingSocket {
 
 impl AsyncUdpSocket for ForwardingSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.inner.try_send(transmit)?;
+        self.inner.send(transmit)?;
         let now = Instant::now();
         let copies = self.routes.paths.lock().on_sent(now, canonical(transmit.destination));
         if let Some(copies) = copies {
             self.send_copies(transmit, &copies);
         }
-        self.report(now);
+        if self.plane == Plane::Control {
+            self.report(now);
+        }
         Ok(())
     }
 
@@ -160,11 +200,11 @@ impl AsyncUdpSocket for ForwardingSocket {
         buffers: &mut [IoSliceMut<'_>],
         metas: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut count = 0;
+        let (inbox, mut count) = (&self.routes.inboxes[self.plane as usize], 0);
+        inbox.reader.register(cx.waker());
         while count < buffers.len().min(metas.len())
-            && let Some((meta, datagram)) = self.unpacked.lock().pop_front()
+            && let Some((meta, datagram)) = inbox.datagrams.lock().pop_front()
         {
-            // Its envelope has fitted into a buffer of the same size.
             buffers[count][..meta.len].copy_from_slice(&datagram);
             metas[count] = meta;
             count += 1;
@@ -175,29 +215,29 @@ impl AsyncUdpSocket for ForwardingSocket {
         let (count, now) = (ready!(self.inner.poll_recv(cx, buffers, metas))?, Instant::now());
         for (buffer, meta) in buffers.iter_mut().zip(&mut metas[..count]) {
             self.routes.paths.lock().on_received(now, canonical(meta.addr));
-            self.take_envelopes(now, buffer, meta);
+            self.take_others(now, buffer, meta);
         }
         Poll::Ready(Ok(count))
     }
 
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.inner.clone().create_io_poller()
+        self.inner.clone().room()
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.inner.local_addr()
+        self.inner.socket().local_addr()
     }
 
     fn max_transmit_segments(&self) -> usize {
-        self.inner.max_transmit_segments()
+        self.inner.state.max_gso_segments()
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.inner.max_receive_segments()
+        self.inner.state.gro_segments()
     }
 
     fn may_fragment(&self) -> bool {
-        self.inner.may_fragment()
+        self.inner.state.may_fragment()
     }
 }
 

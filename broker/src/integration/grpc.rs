@@ -22,6 +22,7 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 use tower_service::Service;
 
+use crate::batch::OnCurrent;
 use crate::integration::call_trace::CallTrace;
 use crate::integration::egress::EgressPolicy;
 use crate::integration::gate::{self, Gate};
@@ -60,7 +61,7 @@ impl Grpc {
         let https = egress.https().enable_http2().wrap_connector(egress.connector());
         // The connector does the TLS, so the channel must take it for plain text.
         let endpoint = Endpoint::from_static("http://backend").origin(uri.clone());
-        let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL);
+        let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL).executor(OnCurrent);
         let channel = endpoint.connect_with_connector_lazy(Dial(https, uri.clone()));
         let client = tonic::client::Grpc::new(channel);
         Grpc { client: client.max_decoding_message_size(ANSWER_BYTES_MAX) }

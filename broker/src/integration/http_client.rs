@@ -9,9 +9,10 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{HeaderMap, Request, Uri};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use posthorn_core::connection::message::{Message, MessageKind};
 
+use crate::batch::OnCurrent;
 use crate::integration::CallError;
 use crate::integration::egress::{Connector, EgressPolicy};
 use crate::integration::gate::{self, Gate, Outgoing};
@@ -41,7 +42,7 @@ pub(super) struct HttpAnswer {
 impl HttpClient {
     pub fn new(egress: &EgressPolicy) -> HttpClient {
         let https = egress.https().enable_http1().wrap_connector(egress.connector());
-        let client = Client::builder(TokioExecutor::new())
+        let client = Client::builder(OnCurrent)
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(egress.idle_connections_max().min(IDLE_CONNECTIONS_MAX))

@@ -24,11 +24,12 @@ pub struct FabricMetrics {
     pub paths: PathMetrics,
 }
 
-/// Datagrams that travel through a third node.
+/// Datagrams that travel through a third node, or through another thread.
 #[derive(Clone)]
 pub struct PathMetrics {
     pub links_broken: Gauge,
     pub datagrams_carried: Counter,
+    pub datagrams_handed_over: Counter,
 }
 
 label! {
@@ -165,6 +166,11 @@ impl PathMetrics {
             datagrams_carried: registry.counter(
                 "posthorn_fabric_datagrams_carried_total",
                 "Datagrams that this node passed on between two other nodes.",
+            ),
+            datagrams_handed_over: registry.counter(
+                "posthorn_fabric_datagrams_handed_over_total",
+                "Datagrams that Raft's thread received for the workers, or the reverse. It grows with the posts only \
+                 while a link is broken, or if the system cannot give the workers a socket of their own.",
             ),
         }
     }

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::common::Common;
 use super::lane::{Held, LANES, PostError, PostRefused};
 use super::link::Link;
+use super::planes::Plane;
 use sender::{Inbox, LaneTask, Posted};
 
 pub use service::{PeerStream, PostService, Reply};
@@ -61,7 +62,7 @@ impl Lanes {
             let (queue, posted) = mpsc::channel(limits.lane_frames_max);
             let inbox = Inbox { budget: budget.clone(), posted, current: current.subscribe() };
             let task = LaneTask::new(common, link, inbox, (node, lane, address.clone()));
-            common.spawn(task.run());
+            common.tasks.spawn(Plane::Data, task.run());
             queue
         });
         Lanes { budget, queues, current }

@@ -23,6 +23,7 @@ use super::super::usage::InUse;
 use super::super::wire::{CloseCode, MessageError, read_message, write_message};
 use super::stream::{LaneStream, StreamEvent, StreamLost};
 use super::{Budget, PostResponder, wire_size};
+use crate::batch::take_turns;
 use crate::telemetry::Direction;
 
 /// Posts taken from the queue at once.
@@ -147,7 +148,7 @@ impl LaneTask {
     pub(super) async fn run(mut self) {
         loop {
             // Let other tasks run, even if the streams are always ready.
-            tokio::task::coop::consume_budget().await;
+            take_turns().await;
             let event = self.next_event().await;
             if matches!(event, Event::Closed) {
                 break;

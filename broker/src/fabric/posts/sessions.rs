@@ -22,10 +22,12 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::super::common::Common;
 use super::super::hello::PeerIdentity;
 use super::super::lane::{Answer, LANES, LaneBroken, ReceiverLane, Record};
+use super::super::planes::Plane;
 use super::super::wire::{CloseCode, read_message, write_message};
 use super::service::{PostService, Reply};
 use super::stream::{LaneStream, StreamEvent};
 use super::wire_size;
+use crate::batch::take_turns;
 use crate::telemetry::Direction;
 
 /// Attachments queued for a lane's task. Further ones are refused, and the sender tries again.
@@ -137,7 +139,7 @@ impl Sessions {
         lanes.insert(key, task.clone());
         let receiver = ReceiverTask::new(self.clone(), from, attaches);
         let closing = self.common.closing.clone();
-        self.common.spawn(async move {
+        self.common.tasks.spawn(Plane::Data, async move {
             closing.run_until_cancelled(receiver.run()).await;
         });
         Some(task)
@@ -176,7 +178,7 @@ impl ReceiverTask {
     async fn run(mut self) {
         loop {
             // Let other tasks run, even if the streams are always ready.
-            tokio::task::coop::consume_budget().await;
+            take_turns().await;
             match self.next_event().await {
                 Event::Attach(Some(attach)) => self.on_attach(attach).await,
                 Event::Answered => self.on_answered(),

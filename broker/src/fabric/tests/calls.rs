@@ -170,7 +170,7 @@ async fn a_closed_fabric_releases_its_tasks_and_its_socket() {
     one.post(&two.peer(), 1, "frame").await.unwrap();
     let address = one.fabric.local_address();
     within(one.fabric.close()).await;
-    assert!(one.fabric.common.tasks.is_empty());
+    assert!(one.fabric.common.tasks.running.is_empty());
     drop(std::net::UdpSocket::bind(address).unwrap());
 
     let error = one.call(&two.peer(), ECHO, "").await.unwrap_err();
