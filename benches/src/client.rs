@@ -6,16 +6,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 use bytes::{Bytes, BytesMut};
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::raw::frame;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 
 use crate::frames::{self, Frame};
+use crate::stream::Stream;
 
 const READ_BYTES: usize = 512;
 const HEAD_BYTES_MAX: usize = 4096;
 
 pub struct Client {
-    stream: TcpStream,
+    stream: Stream,
     received: BytesMut,
     /// Set once the node has sent a Close frame.
     pub close_code: Option<u16>,
@@ -29,7 +29,7 @@ impl Client {
 
     /// Connects to any path. `headers` end with a line break, unless there are none.
     pub async fn open(edge: SocketAddr, path: &str, headers: &str) -> io::Result<Client> {
-        Client::shake_hands(TcpStream::connect(edge).await?, edge, path, headers).await
+        Client::shake_hands(Stream::connect(edge, None).await?, edge, path, headers).await
     }
 
     /// Like [`Client::connect`], from this address of the machine. Linux is fast for some 14,000 connections between two
@@ -37,18 +37,17 @@ impl Client {
     pub async fn connect_from(source: Ipv4Addr, edge: SocketAddr) -> io::Result<Client> {
         let socket = TcpSocket::new_v4()?;
         socket.bind(SocketAddr::from((source, 0)))?;
-        Client::shake_hands(socket.connect(edge).await?, edge, "/dev", "").await
+        let stream = Stream::over(socket.connect(edge).await?, None).await?;
+        Client::shake_hands(stream, edge, "/dev", "").await
     }
 
-    async fn shake_hands(
-        mut stream: TcpStream,
+    /// Like [`Client::open`], on a stream that is already connected.
+    pub async fn shake_hands(
+        mut stream: Stream,
         edge: SocketAddr,
         path: &str,
         headers: &str,
     ) -> io::Result<Client> {
-        stream.set_nodelay(true)?;
-        // Otherwise, thousands of short connections would use up all ports.
-        stream.set_zero_linger()?;
         let request = format!(
             "GET {path} HTTP/1.1\r\nHost: {edge}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
              User-Agent: posthorn-load\r\nSec-WebSocket-Version: 13\r\n{headers}\
@@ -62,7 +61,10 @@ impl Client {
 
     /// The socket, for a client to which the node has sent nothing yet.
     pub fn into_socket(self) -> io::Result<std::net::TcpStream> {
-        self.stream.into_std()
+        match self.stream {
+            Stream::Plain(socket) => socket.into_std(),
+            Stream::Tls(_) => Err(io::Error::other("a socket with TLS cannot be used alone")),
+        }
     }
 
     /// Asks the node for the client's connection ID.
@@ -122,10 +124,7 @@ impl Client {
 
     async fn read(&mut self) -> io::Result<()> {
         self.received.reserve(READ_BYTES);
-        match self.stream.read_buf(&mut self.received).await? {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            _ => Ok(()),
-        }
+        self.stream.read(&mut self.received).await
     }
 }
 

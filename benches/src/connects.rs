@@ -89,7 +89,7 @@ pub async fn open(
 }
 
 /// Waits until no replica has any connections left.
-async fn until_empty(cluster: &Cluster) {
+pub async fn until_empty(cluster: &Cluster) {
     for node in 0..cluster.len() {
         cluster.await_metric(node, "posthorn_directory_entries", 0.0).await;
     }

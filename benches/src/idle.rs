@@ -15,20 +15,18 @@ const CONNECTIONS: usize = 10_000;
 /// The allocator returns the memory of handshakes with a delay.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
+/// The bytes of each node without and with the measured connections.
+pub struct Growth {
+    before: Vec<u64>,
+    after: Vec<u64>,
+}
+
 pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
-    let warm = open(cluster, WARM_UP, Some(OWNER)).await?;
-    settle(cluster, WARM_UP).await;
-    let before = memory(cluster);
-    let opened = open(cluster, CONNECTIONS, Some(OWNER)).await?;
-    settle(cluster, WARM_UP + CONNECTIONS).await;
-    let after = memory(cluster);
-    let grown = |node: usize| {
-        let bytes = after[node].saturating_sub(before[node]);
-        format!("{:.2} KiB", bytes as f64 / 1024.0 / CONNECTIONS as f64)
-    };
+    let growth = measure(cluster).await?;
+    let Growth { before, after } = &growth;
+    let grown = |node| format!("{:.2} KiB", growth.kib_per_connection(node));
     let megabytes =
         |node: usize| format!("{} MiB grew to {}", before[node] >> 20, after[node] >> 20);
-    drop((warm, opened));
     Ok(vec![
         Figure {
             what: format!("an idle connection, of {CONNECTIONS}"),
@@ -41,6 +39,22 @@ pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
             limit: format!("memory of a peer: {}", megabytes(OWNER + 1)),
         },
     ])
+}
+
+/// Opens all connections at the first node.
+pub async fn measure(cluster: &Cluster) -> Result<Growth, LoadError> {
+    let _warm = open(cluster, WARM_UP, Some(OWNER)).await?;
+    settle(cluster, WARM_UP).await;
+    let before = memory(cluster);
+    let _opened = open(cluster, CONNECTIONS, Some(OWNER)).await?;
+    settle(cluster, WARM_UP + CONNECTIONS).await;
+    Ok(Growth { before, after: memory(cluster) })
+}
+
+impl Growth {
+    pub fn kib_per_connection(&self, node: usize) -> f64 {
+        self.after[node].saturating_sub(self.before[node]) as f64 / 1024.0 / CONNECTIONS as f64
+    }
 }
 
 /// Waits until every node knows the connections and has nothing left to do.

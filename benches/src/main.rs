@@ -16,11 +16,11 @@ mod messages;
 mod million;
 mod moves;
 mod overload;
-mod peers;
 mod posts;
 mod recovery;
 mod report;
 mod sockets;
+mod stream;
 mod usage;
 
 use std::process::ExitCode;
@@ -31,6 +31,7 @@ use posthorn_chaos::build;
 use posthorn_chaos::cluster::{Cluster, Options};
 
 use crate::comparison::Comparison;
+use crate::comparison::floor::{self, FloorOptions};
 use crate::report::{Figure, Report};
 
 /// An upper bound, also for slow machines.
@@ -50,6 +51,8 @@ struct Arguments {
     nodes: u64,
     #[command(flatten)]
     comparison: Comparison,
+    #[command(flatten)]
+    floor: FloorOptions,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -73,8 +76,8 @@ enum Scenario {
     Moves,
     /// More broadcasts than the nodes can deliver. Fails if a client is closed, or misses an accepted message.
     Overload,
-    /// Messages to one group, single publishes and idle clients, beside uWebSockets, NATS, Centrifugo and Redis, which must
-    /// be installed.
+    /// Posts, publishes, requests, connects, messages to one group and idle clients, beside uWebSockets, NATS, Centrifugo
+    /// and Redis, which must be installed.
     Peers,
     /// Groups with a history, beside Centrifugo and Redis, which must be installed.
     History,
@@ -83,6 +86,9 @@ enum Scenario {
     /// The process of `million` that holds connections.
     #[value(hide = true)]
     Hold,
+    /// The process of `peers` with servers that do nothing.
+    #[value(hide = true)]
+    Floor,
     /// All scenarios but `overload`, `peers`, `history` and `million`, one after the other.
     All,
 }
@@ -105,6 +111,10 @@ async fn main() -> ExitCode {
     if scenario == Scenario::Hold {
         let held = holder::run(arguments.connections).await;
         return held.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if scenario == Scenario::Floor {
+        let served = Box::pin(floor::serve(&arguments.floor)).await;
+        return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if cfg!(debug_assertions) {
         eprintln!("posthorn-load: use --release, or the results do not show real performance");
@@ -178,7 +188,7 @@ async fn run(
         Scenario::History => return comparison::history::run(comparison, figures).await,
         Scenario::Million => return million::run(connections, nodes, figures).await,
         Scenario::Overload => return overload::run(figures).await,
-        Scenario::Hold | Scenario::All => Vec::new(),
+        Scenario::Hold | Scenario::Floor | Scenario::All => Vec::new(),
     };
     figures.extend(measured);
     Ok(())

@@ -8,8 +8,13 @@ use bytes::Bytes;
 use posthorn_chaos::cluster::own_ip;
 use posthorn_chaos::raw::frame;
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
-use super::deployment::Group;
+use super::backend::Backend;
+use super::credentials::{AUDIENCE, Credentials, ISSUER};
+use super::deployment::{Group, Protocol, Purpose, Setup};
+use super::grpc::Method;
+use super::handshake::Handshake;
 use super::http;
 use super::process::Process;
 use crate::client::Client;
@@ -17,71 +22,103 @@ use crate::frames::TEXT;
 
 const REDIS_PORT: u16 = 9310;
 const FIRST_PORT: u16 = 9311;
+const FIRST_GRPC_PORT: u16 = 9321;
 const API_KEY: &str = "load";
+/// The default of one second is too short for a busy machine.
+const PROXY_TIMEOUT: &str = "29s";
 /// Centrifugo's ping, and the answer to it.
 pub const PING: &[u8] = b"{}";
+pub const PUBLISH: Method = Method {
+    path: "/centrifugal.centrifugo.api.CentrifugoApi/Publish",
+    authorization: "apikey load",
+};
 
 pub struct Centrifugo {
+    /// For clients and for the HTTP API.
     pub addresses: Vec<SocketAddr>,
+    pub grpc_addresses: Vec<SocketAddr>,
     /// Of the nodes and of Redis.
     pub processes: Vec<Process>,
+    _backend: Backend,
+    _folder: TempDir,
+}
+
+/// The request of [`PUBLISH`].
+#[derive(Clone, prost::Message)]
+pub struct PublishRequest {
+    #[prost(string, tag = "1")]
+    channel: String,
+    /// JSON.
+    #[prost(bytes = "bytes", tag = "2")]
+    data: Bytes,
 }
 
 impl Centrifugo {
-    pub async fn start(nodes: u16) -> io::Result<Centrifugo> {
-        let ip = own_ip();
-        let redis = (nodes > 1).then_some(SocketAddr::new(ip, REDIS_PORT));
-        let mut processes = Vec::new();
-        if let Some(redis) = redis {
+    pub async fn start(setup: &Setup) -> io::Result<Centrifugo> {
+        let (ip, _backend) = (own_ip(), Backend::start().await?);
+        let _folder = TempDir::with_prefix("centrifugo-")?;
+        let (mut config, mut processes) = (config(setup, &_backend), Vec::new());
+        if setup.nodes > 1 {
+            let redis = SocketAddr::new(ip, REDIS_PORT);
             let mut command = Command::new("redis-server");
             command.args(["--bind", &ip.to_string(), "--port", &REDIS_PORT.to_string()]);
             processes.push(Process::start(command.args(["--save", ""]), redis).await?);
+            config["engine"] = json!({ "type": "redis", "redis": { "address": redis } });
         }
-        let addresses: Vec<_> =
-            (0..nodes).map(|node| SocketAddr::new(ip, FIRST_PORT + node)).collect();
-        for address in &addresses {
-            let mut command = Command::new("centrifugo");
-            command.args(["-c", "centrifugo-rooms.json"]);
-            command.env("CENTRIFUGO_HTTP_SERVER_ADDRESS", ip.to_string());
-            command.env("CENTRIFUGO_HTTP_SERVER_PORT", address.port().to_string());
-            command.env("CENTRIFUGO_HTTP_API_KEY", API_KEY);
-            if let Some(redis) = redis {
-                command.env("CENTRIFUGO_ENGINE_TYPE", "redis");
-                command.env("CENTRIFUGO_ENGINE_REDIS_ADDRESS", redis.to_string());
+        let from = |first| (0..setup.nodes).map(|node| SocketAddr::new(ip, first + node)).collect();
+        let [addresses, grpc_addresses]: [Vec<_>; 2] = [FIRST_PORT, FIRST_GRPC_PORT].map(from);
+        for (http, grpc) in addresses.iter().zip(&grpc_addresses) {
+            for (listener, address) in [("http_server", http), ("grpc_api", grpc)] {
+                config[listener]["address"] = json!(address.ip());
+                config[listener]["port"] = json!(address.port());
             }
-            processes.push(Process::start(&mut command, *address).await?);
+            let file = _folder.path().join(format!("{}.json", http.port()));
+            std::fs::write(&file, config.to_string())?;
+            processes
+                .push(Process::start(Command::new("centrifugo").arg("-c").arg(file), *http).await?);
         }
-        Ok(Centrifugo { addresses, processes })
+        Ok(Centrifugo { addresses, grpc_addresses, processes, _backend, _folder })
     }
 
-    /// Returns a member of the group, and its first frames. They contain the messages after the position.
-    pub async fn join(
+    /// Centrifugo does not call its connect proxy for a client with a token. Such a client of a new group has its user in the
+    /// token, and the subscribe proxy allows the group. So the backend is called once in both cases.
+    pub fn handshake(
         &self,
         node: usize,
         group: Group,
         after: Option<&Value>,
-    ) -> io::Result<(Client, Bytes)> {
+        credentials: Option<&Credentials>,
+    ) -> Handshake {
         let mut subscribe = after.cloned().unwrap_or_default();
         subscribe["channel"] = channel(group).into();
         subscribe["recover"] = after.is_some().into();
-        let commands = format!(
-            "{}\n{}",
-            json!({ "id": 1, "connect": {} }),
-            json!({ "id": 2, "subscribe": subscribe })
-        );
-        let mut client = Client::open(self.addresses[node], "/connection/websocket", "").await?;
-        client.send(&frame(0x80 | TEXT, commands.as_bytes())).await?;
-        loop {
-            let replies = client.next().await?;
-            let text = String::from_utf8_lossy(&replies);
-            if text.contains(r#""error":"#) {
-                return Err(io::Error::other(text));
+        let (connect, subscribe) = match (credentials, group) {
+            (Some(credentials), _) => {
+                (json!({ "token": credentials.token(&group.user()) }), Some(subscribe))
             }
-            if text.contains(r#""id":2"#) {
-                return Ok((client, replies));
+            (None, Group::New(_)) => {
+                (json!({ "data": { "user": group.user(), "group": channel(group) } }), None)
             }
+            (None, _) => (json!({}), Some(subscribe)),
+        };
+        let mut commands = vec![json!({ "id": 1, "connect": connect }).to_string()];
+        commands.extend(subscribe.map(|to| json!({ "id": 2, "subscribe": to }).to_string()));
+        Handshake {
+            edge: self.addresses[node],
+            tls: credentials.map(|credentials| credentials.connector.clone()),
+            path: "/connection/websocket".to_owned(),
+            headers: String::new(),
+            commands,
         }
     }
+}
+
+/// Answers a ping, which may share a frame with messages.
+pub async fn answer_ping(client: &mut Client, frames: &[u8]) -> io::Result<()> {
+    if frames.split(|byte| *byte == b'\n').any(|line| line == PING) {
+        client.send(&frame(0x80 | TEXT, PING)).await?;
+    }
+    Ok(())
 }
 
 pub fn publish(group: Group, payload: &str) -> Bytes {
@@ -90,9 +127,63 @@ pub fn publish(group: Group, payload: &str) -> Bytes {
     http::post("/api/publish", &headers, &body)
 }
 
+pub fn grpc_publish(group: Group, payload: &str) -> PublishRequest {
+    PublishRequest { channel: channel(group), data: json!(payload).to_string().into() }
+}
+
+/// A client's message that the RPC proxy passes to the backend.
+pub fn request(protocol: Protocol, payload: &str) -> Value {
+    json!({ "id": 3, "rpc": { "method": format!("{}:call", protocol.name()), "data": payload } })
+}
+
+/// The settings that all nodes share.
+fn config(setup: &Setup, backend: &Backend) -> Value {
+    let proxy = |endpoint| json!({ "endpoint": endpoint, "timeout": PROXY_TIMEOUT });
+    let http = |path| proxy(format!("http://{}/centrifugo/{path}", backend.http));
+    let mut config = json!({
+        "client": {
+            "insecure": true,
+            "allowed_origins": ["*"],
+            "recovery_max_publication_limit": 10_000,
+            "proxy": { "connect": http("connect") },
+        },
+        "channel": {
+            "proxy": { "subscribe": http("subscribe") },
+            "namespaces": [
+                { "name": "room", "history_size": 10_000, "history_ttl": "300s", "force_recovery": true },
+                { "name": "new", "subscribe_proxy_enabled": true },
+            ],
+        },
+        "rpc": {
+            "proxy": http("request"),
+            "namespaces": [
+                { "name": "http", "proxy_enabled": true },
+                { "name": "grpc", "proxy_enabled": true, "proxy_name": "grpc" },
+            ],
+        },
+        "proxies": [proxy(format!("grpc://{}", backend.grpc))],
+        "http_api": { "key": API_KEY },
+        // In this mode, a failed call has an error status.
+        "grpc_api": { "enabled": true, "key": API_KEY, "error_mode": "transport" },
+        "usage_stats": { "disabled": true },
+        "log": { "level": "error" },
+    });
+    config["proxies"][0]["name"] = json!("grpc");
+    config["client"]["proxy"]["connect"]["enabled"] = json!(setup.purpose == Purpose::Calls);
+    if let Some(Credentials { certificate_file, key_file, issuer, .. }) = setup.credentials() {
+        let tls = json!({ "enabled": true, "cert_pem": certificate_file, "key_pem": key_file });
+        config["http_server"]["tls"] = tls.clone();
+        config["grpc_api"]["tls"] = tls;
+        config["client"]["token"] =
+            json!({ "jwks_public_endpoint": issuer.url(), "issuer": ISSUER, "audience": AUDIENCE });
+    }
+    config
+}
+
 fn channel(group: Group) -> String {
     match group {
         Group::Plain(number) => format!("user-{number}"),
         Group::WithHistory(number) => format!("room:{number}"),
+        Group::New(number) => format!("new:{number}"),
     }
 }

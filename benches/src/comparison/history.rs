@@ -11,9 +11,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-use super::deployment::{Deployment, Group};
+use super::deployment::{Deployment, Group, Purpose, Setup};
 use super::http::Http;
-use super::posthorn::STAGE_WITH_HISTORY;
 use super::readers::{Readers, payload};
 use super::{Comparison, Rows, Samples};
 use crate::LoadError;
@@ -67,9 +66,8 @@ pub async fn run(comparison: &Comparison, figures: &mut Vec<Figure>) -> Result<(
 }
 
 async fn start(comparison: &Comparison) -> io::Result<Vec<Deployment>> {
-    let mut deployments = Deployment::posthorns(comparison, NODES, STAGE_WITH_HISTORY).await?;
-    deployments.push(Deployment::centrifugo(NODES).await?);
-    Ok(deployments)
+    let setup = Setup { nodes: NODES, purpose: Purpose::Histories, credentials: None };
+    Deployment::all(comparison, &setup).await
 }
 
 /// Each round has groups of its own.
@@ -196,7 +194,7 @@ impl Publishers {
     ) -> io::Result<Publishers> {
         let mut publishers = Vec::new();
         for (place, group) in groups.enumerate() {
-            let http = Http::connect(deployment.api(place % deployment.nodes)).await?;
+            let http = deployment.http(place % deployment.nodes).await?;
             publishers.push(Publisher { http, group, next: 0, response: Bytes::new() });
         }
         Ok(Publishers(publishers))

@@ -1,17 +1,16 @@
 //! A cheap HTTP/1.1 client with one request at a time, so that the servers get most of the machine.
 
 use std::io;
-use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+
+use crate::stream::Stream;
 
 const READ_BYTES: usize = 1024;
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 pub struct Http {
-    stream: TcpStream,
+    stream: Stream,
     received: BytesMut,
 }
 
@@ -23,11 +22,8 @@ pub fn post(path: &str, headers: &str, body: &str) -> Bytes {
 }
 
 impl Http {
-    pub async fn connect(address: SocketAddr) -> io::Result<Http> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-        stream.set_zero_linger()?;
-        Ok(Http { stream, received: BytesMut::new() })
+    pub fn new(stream: Stream) -> Http {
+        Http { stream, received: BytesMut::new() }
     }
 
     /// Returns the body of the response. A status other than 2xx is an error, and so is an error in Centrifugo's body.
@@ -44,9 +40,7 @@ impl Http {
                 return Err(io::Error::other("the response is too long"));
             }
             self.received.reserve(READ_BYTES);
-            if self.stream.read_buf(&mut self.received).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
+            self.stream.read(&mut self.received).await?;
         }
     }
 }

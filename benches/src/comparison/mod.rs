@@ -1,21 +1,32 @@
 //! Measures Posthorn beside Centrifugo, with the same clients. Rounds are interleaved, and results are medians.
 
+mod backend;
+mod caller;
+mod calls;
 mod centrifugo;
+mod counters;
+mod credentials;
 mod deployment;
+mod fan_out;
+pub mod floor;
+mod grpc;
+mod handshake;
 pub mod history;
 mod http;
+mod memory;
 mod posthorn;
 mod process;
-mod publishes;
 mod readers;
+mod row;
+mod subject;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
+use crate::LoadError;
 use crate::report::Figure;
-use crate::{LoadError, peers};
 
 /// The options of the scenarios `peers` and `history`.
 #[derive(Args)]
@@ -23,6 +34,15 @@ pub struct Comparison {
     /// Measures only these rows of `peers` or `history`.
     #[arg(long, value_enum, value_delimiter = ',')]
     only: Vec<Rows>,
+    /// Leaves out these parts of `peers`.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    skip: Vec<Part>,
+    /// The variants of the rows of `peers`. `fan-out` and `memory` are always plain.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "plain,tls")]
+    security: Vec<Security>,
+    /// How many calls `peers` makes at once.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "one,many")]
+    callers: Vec<Callers>,
     /// A binary to measure in `peers` or `history`, instead of the current one. Name two to compare them.
     #[arg(long, value_name = "PATH")]
     posthorn: Vec<PathBuf>,
@@ -39,12 +59,18 @@ pub struct Comparison {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Rows {
-    /// `peers`: messages to one group of 3,000 members. The other options do not apply to these rows.
+    /// `peers`: messages to one group of 3,000 members.
     FanOut,
+    /// `peers`: short for `posts,publishes,requests,connects`.
+    Calls,
     /// `peers`: publishes by HTTP to groups with one member.
     Publishes,
     /// `peers`: unary `PostToConnection` by gRPC and HTTP.
     Posts,
+    /// `peers`: a client's request to an HTTP or a gRPC backend, with its reply.
+    Requests,
+    /// `peers`: connects for which the backend gives a new user and a new group.
+    Connects,
     /// `peers`: processor time of a leader that has no part in the publishes.
     Leader,
     /// `peers`: processor time with idle clients.
@@ -53,8 +79,35 @@ enum Rows {
     Streams,
     /// `history`: 10,000 readers that resume together.
     Resume,
-    /// `history`: memory for stored messages.
+    /// `peers`: memory for an idle connection at Posthorn. `history`: memory for stored messages.
     Memory,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// Centrifugo, NATS and uWebSockets, also in `history`.
+    Peers,
+    /// The bare servers that do nothing.
+    Floor,
+    /// Calls and idle clients at single nodes, HTTP posts, and publishes to a hub.
+    Extras,
+    /// The additional round in which perf counts system calls.
+    SystemCalls,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Security {
+    /// No TLS, and no tokens for clients. Backends send their token or key in both variants.
+    Plain,
+    /// TLS for clients and for the calls of backends. Clients send a JSON Web Token.
+    Tls,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Callers {
+    One,
+    /// 32 for posts and publishes by HTTP, and 64 for all other calls.
+    Many,
 }
 
 /// One value of each round.
@@ -63,14 +116,38 @@ struct Samples(Vec<f64>);
 
 pub async fn run(comparison: &Comparison, figures: &mut Vec<Figure>) -> Result<(), LoadError> {
     if comparison.has(Rows::FanOut) {
-        figures.extend(peers::run().await?);
+        figures.extend(fan_out::run(comparison).await?);
     }
-    publishes::run(comparison, figures).await
+    if comparison.has(Rows::Memory) {
+        figures.extend(memory::run(comparison).await?);
+    }
+    Ok(Box::pin(calls::run(comparison, figures)).await?)
+}
+
+/// The places of rows in the order in which they are measured. Every second round runs backwards, so that no row is always first.
+fn in_turn(rounds: u8, rows: usize) -> impl Iterator<Item = usize> {
+    (0..rounds).flat_map(move |round| {
+        (0..rows).map(move |row| if round.is_multiple_of(2) { row } else { rows - 1 - row })
+    })
+}
+
+impl Rows {
+    const CALLS: [Rows; 4] = [Rows::Posts, Rows::Publishes, Rows::Requests, Rows::Connects];
 }
 
 impl Comparison {
     fn has(&self, rows: Rows) -> bool {
-        self.only.is_empty() || self.only.contains(&rows)
+        self.only.is_empty()
+            || self.only.contains(&rows)
+            || (self.only.contains(&Rows::Calls) && Rows::CALLS.contains(&rows))
+    }
+
+    fn has_any(&self, rows: &[Rows]) -> bool {
+        rows.iter().any(|rows| self.has(*rows))
+    }
+
+    fn skips(&self, part: Part) -> bool {
+        self.skip.contains(&part)
     }
 
     fn measured(&self) -> Duration {
@@ -100,9 +177,22 @@ impl Samples {
     }
 }
 
+impl FromIterator<f64> for Samples {
+    fn from_iter<I: IntoIterator<Item = f64>>(values: I) -> Samples {
+        let mut samples = Samples::default();
+        values.into_iter().for_each(|value| samples.add(value));
+        samples
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rounds_alternate_their_direction() {
+        assert_eq!(in_turn(3, 3).collect::<Vec<_>>(), [0, 1, 2, 2, 1, 0, 0, 1, 2]);
+    }
 
     #[test]
     fn samples_have_a_median_and_a_range() {

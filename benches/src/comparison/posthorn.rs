@@ -1,98 +1,166 @@
-//! Posthorn, with a backend that adds each client to the group in its URL.
+//! Posthorn, with a backend that gives each client the group and the user in its URL.
 
 use std::io;
-use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use axum::{Json, Router};
 use bytes::Bytes;
-use posthorn_chaos::backend::echo_api_with;
 use posthorn_chaos::cluster::{Cluster, Options};
 use posthorn_chaos::hub_key::{hub_key_variable, hub_token};
 use posthorn_chaos::process::Launch;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
-use tokio::task::JoinSet;
 
-use super::deployment::Group;
+use super::backend::Backend;
+use super::credentials::{AUDIENCE, Credentials, ISSUER};
+use super::deployment::{Group, Protocol, Purpose, Setup};
+use super::grpc::Method;
+use super::handshake::Handshake;
 use super::http;
-use crate::client::{Client, edge};
+use crate::client::edge;
 
-pub const TOKEN: &str = "the token of the load generator";
+const AUTHORIZATION: &str = "Bearer the token of the load generator";
 const TOKEN_SHA256: &str = "3624ed66bbd56c4ddf9d0d4463df67ddff1dfddfe47eb71ca48ccd98f0bc0bea";
-
-/// The settings of a stage.
-pub const PLAIN_STAGE: &str = "{}";
-pub const STAGE_WITH_HISTORY: &str =
+const STAGE_WITH_HISTORY: &str =
     "{ history: [{ groups: 'room-*', age_max_s: 300, messages_max: 10000, bytes_max: 1048576 }] }";
+pub const POST: Method = Method {
+    path: "/posthorn.v1.ConnectionService/PostToConnection",
+    authorization: AUTHORIZATION,
+};
 
 pub struct Posthorn {
     pub cluster: Cluster,
-    _backend: JoinSet<io::Result<()>>,
+    _backend: Backend,
+}
+
+/// Starts a cluster of this binary. Without a path, it is the one next to this program.
+pub async fn start_cluster(binary: Option<PathBuf>, options: Options) -> Cluster {
+    let mut cluster = Cluster::prepare(options);
+    let launch = Launch { release: binary, ..vec![hub_key_variable()].into() };
+    (0..cluster.len()).for_each(|node| cluster.equip(node, launch.clone()));
+    cluster.bring_up(0..cluster.len()).await;
+    cluster
 }
 
 impl Posthorn {
-    pub async fn start(binary: Option<PathBuf>, nodes: u16, stage: &str) -> io::Result<Posthorn> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let apis = echo_api_with("$connect", &format!("http://{}", listener.local_addr()?));
-        let apis = apis.replace("dev: {}", &format!("dev: {stage}"));
-        let router = Router::new().fallback(async |Json(event): Json<Value>| {
-            let group = event["queryStringParameters"]["group"].as_str();
-            [("posthorn-groups", group.unwrap_or_default().to_owned())]
-        });
-        let mut _backend = JoinSet::new();
-        _backend.spawn(axum::serve(listener, router).into_future());
-        let settings = format!(
-            "principals:\n  app:\n    permissions: ['dev/*/*']\n    \
-             token_sha256: ['{TOKEN_SHA256}']\n    hub_keys: [{{ key_env: HUB_KEY }}]\n"
-        );
-        let mut cluster = Cluster::prepare(Options { nodes: nodes.into(), apis, settings });
-        let launch = Launch { release: binary, ..vec![hub_key_variable()].into() };
-        (0..cluster.len()).for_each(|node| cluster.equip(node, launch.clone()));
-        cluster.bring_up(0..cluster.len()).await;
-        Ok(Posthorn { cluster, _backend })
+    pub async fn start(binary: Option<PathBuf>, setup: &Setup) -> io::Result<Posthorn> {
+        let _backend = Backend::start().await?;
+        let (apis, settings) = (apis(setup, &_backend), settings(setup.credentials()));
+        let options = Options { nodes: setup.nodes.into(), apis, settings };
+        Ok(Posthorn { cluster: start_cluster(binary, options).await, _backend })
     }
 
-    /// Returns a member of the group. It gets the messages after the position first.
-    pub async fn join(
+    pub fn handshake(
         &self,
         node: usize,
         group: Group,
         after: Option<&Value>,
-    ) -> io::Result<Client> {
+        credentials: Option<&Credentials>,
+    ) -> Handshake {
         let mut path = format!("/dev?group={}", name(group));
-        // A reader needs the positions in the envelope to resume.
-        if let Group::WithHistory(_) = group {
-            path.push_str("&envelope=json");
+        match group {
+            Group::Plain(_) => (),
+            // A reader needs the positions in the envelope to resume.
+            Group::WithHistory(_) => path.push_str("&envelope=json"),
+            Group::New(_) => path.push_str(&format!("&user={}", group.user())),
         }
         if let Some(position) = after.and_then(Value::as_str) {
             path.push_str(&format!("&history_after={position}"));
         }
-        Client::open(edge(&self.cluster, node), &path, "").await
+        let token = credentials.map(|credentials| credentials.token(&group.user()));
+        Handshake {
+            edge: edge(&self.cluster, node),
+            tls: credentials.map(|credentials| credentials.connector.clone()),
+            path,
+            headers: token
+                .map_or(String::new(), |token| format!("Authorization: Bearer {token}\r\n")),
+            commands: Vec::new(),
+        }
+    }
+
+    /// The updates of the directory that all nodes have proposed and seen committed.
+    pub async fn commits(&self) -> io::Result<f64> {
+        let mut commits = 0.0;
+        for node in 0..self.cluster.len() {
+            let count = self.cluster.metric(node, "posthorn_directory_commit_seconds_count").await;
+            commits +=
+                count.ok_or_else(|| io::Error::other("a node does not report its commits"))?;
+        }
+        Ok(commits)
     }
 }
 
 /// A publish by the REST API of hubs.
 pub fn hub_publish(group: Group, payload: &str) -> Bytes {
     let path = format!("/api/hubs/dev/groups/{}/:send", name(group));
-    http::post(&path, &headers(&hub_token(&path, &json!({}))), payload)
+    http::post(&path, &headers(&format!("Bearer {}", hub_token(&path, &json!({})))), payload)
 }
 
 pub fn publish(group: Group, payload: &str) -> Bytes {
-    http::post(&format!("/dev/@groups/{}", name(group)), &headers(TOKEN), payload)
+    http::post(&format!("/dev/@groups/{}", name(group)), &headers(AUTHORIZATION), payload)
 }
 
 pub fn post(id: &str, payload: &str) -> Bytes {
-    http::post(&format!("/dev/@connections/{id}"), &headers(TOKEN), payload)
+    http::post(&format!("/dev/@connections/{id}"), &headers(AUTHORIZATION), payload)
 }
 
-fn headers(token: &str) -> String {
-    format!("Authorization: Bearer {token}\r\nContent-Type: text/plain\r\n")
+/// A client's message that a two-way route passes to the backend.
+pub fn request(protocol: Protocol, payload: &str) -> Value {
+    json!({ "action": protocol.name(), "data": payload })
+}
+
+fn apis(setup: &Setup, Backend { http, grpc, .. }: &Backend) -> String {
+    let stage = if setup.purpose == Purpose::Histories { STAGE_WITH_HISTORY } else { "{}" };
+    let (mut authorizers, mut authorization) = (json!({}), "");
+    if let Some(Credentials { issuer, .. }) = setup.credentials() {
+        authorizers["login"] = json!({
+            "authorizer_type": "JWT",
+            "identity_source": ["route.request.header.Authorization"],
+            "jwt_configuration": { "issuer": ISSUER, "audience": [AUDIENCE], "jwks_uri": issuer.url() },
+        });
+        authorization = ", authorization_type: JWT, authorizer_id: login";
+    }
+    format!(
+        "
+apis:
+  dev:
+    route_selection_expression: $request.body.action
+    authorizers: {authorizers}
+    routes:
+      $connect: {{ target: integrations/connect{authorization} }}
+      http: {{ target: integrations/http, route_response_selection_expression: $default }}
+      grpc: {{ target: integrations/grpc, route_response_selection_expression: $default }}
+      whoami: {{ target: integrations/whoami, route_response_selection_expression: $default }}
+    integrations:
+      connect: {{ integration_type: HTTP_EVENT, integration_uri: 'http://{http}/posthorn/connect' }}
+      http: {{ integration_type: HTTP_EVENT, integration_uri: 'http://{http}/posthorn/request' }}
+      grpc: {{ integration_type: GRPC, integration_uri: 'http://{grpc}' }}
+      whoami: {{ integration_type: MOCK, mock_response: {{ body: '$context.connectionId' }} }}
+    stages:
+      dev: {stage}
+"
+    )
+}
+
+fn settings(credentials: Option<&Credentials>) -> String {
+    let mut settings = format!(
+        "principals:\n  app:\n    permissions: ['dev/*/*']\n    \
+         token_sha256: ['{TOKEN_SHA256}']\n    hub_keys: [{{ key_env: HUB_KEY }}]\n"
+    );
+    if let Some(Credentials { certificate_file, key_file, .. }) = credentials {
+        let tls = json!({ "cert_file": certificate_file, "key_file": key_file });
+        let listener = json!({ "listen": "{ip}:0", "tls": tls });
+        settings.push_str(&format!("edge: {listener}\napi: {listener}\n"));
+    }
+    settings
+}
+
+fn headers(authorization: &str) -> String {
+    format!("Authorization: {authorization}\r\nContent-Type: text/plain\r\n")
 }
 
 fn name(group: Group) -> String {
     match group {
         Group::Plain(number) => format!("user-{number}"),
         Group::WithHistory(number) => format!("room-{number}"),
+        Group::New(number) => format!("new-{number}"),
     }
 }

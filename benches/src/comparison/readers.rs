@@ -6,12 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use posthorn_chaos::raw::frame;
 use tokio::task::JoinSet;
 
 use super::centrifugo;
 use crate::client::Client;
-use crate::frames::TEXT;
 use crate::groups::{PAYLOAD_BYTES, Received};
 
 const MARK: u8 = b'#';
@@ -31,18 +29,23 @@ pub fn payload(number: u64) -> String {
 
 impl Readers {
     /// With `next`, the client must get the message with this number, and then each later one once and in order.
-    pub fn add(&mut self, (mut client, mut frames): (Client, Bytes), mut next: Option<u64>) {
-        let received = self.received.clone();
+    /// Returns the count of this client alone.
+    pub fn add(
+        &mut self,
+        (mut client, mut frames): (Client, Bytes),
+        mut next: Option<u64>,
+    ) -> Arc<Received> {
+        let own = Arc::<Received>::default();
+        let counts = [self.received.clone(), own.clone()];
         self.tasks.spawn(async move {
             loop {
-                // It may share a frame with messages.
-                if frames.split(|byte| *byte == b'\n').any(|line| line == centrifugo::PING) {
-                    client.send(&frame(0x80 | TEXT, centrifugo::PING)).await?;
-                }
-                received.add(count(&frames, &mut next)?);
+                centrifugo::answer_ping(&mut client, &frames).await?;
+                let messages = count(&frames, &mut next)?;
+                counts.iter().for_each(|received| received.add(messages));
                 frames = client.next().await?;
             }
         });
+        own
     }
 
     pub fn received(&self) -> u64 {

@@ -2,8 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -21,25 +20,27 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::posthorn::start_cluster;
+use super::process::Process;
+use super::{Comparison, Part, Samples, in_turn};
 use crate::LoadError;
 use crate::client::{Client, edge};
-use crate::frames::{BINARY, TEXT};
+use crate::frames::{BINARY, PING, PONG, TEXT};
 use crate::groups::{PAYLOAD_BYTES, Received, audience, publish_to};
-use crate::report::{Figure, rate};
+use crate::report::{Figure, count};
 use crate::usage::{cpu_time, process};
 
 const CLIENTS: u64 = 3000;
 const CONCURRENT: usize = 64;
-const ROUNDS: usize = 5;
-const MEASURED: Duration = Duration::from_secs(3);
-const START_MAX: Duration = Duration::from_secs(20);
+const WARM_UP: Duration = Duration::from_millis(250);
+const ARRIVAL_MAX: Duration = Duration::from_secs(60);
 /// Messages that some clients have not received yet.
 const IN_FLIGHT: [u64; 2] = [1, 8];
 const FILLER: u8 = b'x';
 
 /// A server with all its clients in one group.
 struct Server {
-    name: &'static str,
+    name: String,
     pid: u32,
     /// Absent for Posthorn.
     peer: Option<Peer>,
@@ -84,50 +85,55 @@ impl Peer {
     }
 }
 
-/// Ends the process when dropped.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+pub async fn run(comparison: &Comparison) -> Result<Vec<Figure>, LoadError> {
+    let (mut clusters, mut processes, mut servers) = (Vec::new(), Vec::new(), Vec::new());
+    for (name, binary) in comparison.binaries() {
+        let cluster = start_cluster(binary, Options { nodes: 1, ..Options::default() }).await;
+        servers.push(posthorn(name, &cluster).await?);
+        clusters.push(cluster);
     }
-}
-
-pub async fn run() -> Result<Vec<Figure>, LoadError> {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
-    let mut processes = Vec::new();
-    let mut servers = vec![posthorn(&cluster).await?];
-    for peer in peers() {
-        processes.push(start(&peer)?);
-        let pid = processes.last().map_or(0, |Process(child)| child.id());
-        servers.push(connect(peer, pid).await?);
+    for peer in peers().into_iter().filter(|_| !comparison.skips(Part::Peers)) {
+        let process =
+            Process::start(Command::new(peer.program).args(peer.arguments), peer.clients).await?;
+        servers.push(connect(peer, process.id()).await?);
+        processes.push(process);
     }
-    let mut costs = vec![[const { Vec::new() }; IN_FLIGHT.len()]; servers.len()];
-    for _ in 0..ROUNDS {
-        for (server, costs) in servers.iter_mut().zip(&mut costs) {
-            for (in_flight, costs) in IN_FLIGHT.into_iter().zip(costs) {
-                costs.push(server.measure(in_flight).await?);
-            }
-        }
+    for server in &servers {
+        eprintln!("{}: process {}", server.name, server.pid);
     }
     let mut figures = Vec::new();
-    for (in_flight, place) in IN_FLIGHT.into_iter().zip(0..) {
-        for (server, costs) in servers.iter().zip(&mut costs) {
-            costs[place].sort_by(|(one, _), (other, _)| one.total_cmp(other));
-            let (cost, ref rate) = costs[place][ROUNDS / 2];
-            let (least, most) = (costs[place][0].0, costs[place][ROUNDS - 1].0);
-            figures.push(Figure {
-                what: format!("{}: a delivery, {in_flight} in flight", server.name),
-                value: format!("{cost:.1} µs"),
-                limit: format!("{least:.1} to {most:.1}; {rate}"),
-            });
-        }
+    for in_flight in IN_FLIGHT {
+        figures.extend(compare(comparison, &mut servers, in_flight).await?);
     }
     Ok(figures)
 }
 
-async fn posthorn(cluster: &Cluster) -> Result<Server, LoadError> {
+async fn compare(
+    comparison: &Comparison,
+    servers: &mut [Server],
+    in_flight: u64,
+) -> io::Result<Vec<Figure>> {
+    for server in servers.iter_mut() {
+        server.measure(in_flight, WARM_UP).await?;
+    }
+    let mut rows = vec![(Samples::default(), Samples::default()); servers.len()];
+    for place in in_turn(comparison.rounds, servers.len()) {
+        let (cost, rate) = servers[place].measure(in_flight, comparison.measured()).await?;
+        rows[place].0.add(cost);
+        rows[place].1.add(rate);
+    }
+    let figure = |(server, (costs, rates)): (&Server, &(Samples, Samples))| {
+        let (ratio, rate) = (costs.median() / rows[0].0.median(), count(rates.median() as u64));
+        Figure {
+            what: format!("{}: a delivery, {in_flight} in flight", server.name),
+            value: format!("{:.2} µs", costs.median()),
+            limit: format!("{ratio:.3} × the first; {}; {rate} /s", costs.range(2)),
+        }
+    };
+    Ok(servers.iter().zip(&rows).map(figure).collect())
+}
+
+async fn posthorn(name: String, cluster: &Cluster) -> Result<Server, LoadError> {
     let address = format!("http://{}", cluster.node(0).at("api"));
     let mut grpc = GroupServiceClient::connect(address).await.map_err(io::Error::other)?;
     let join = async |_| {
@@ -145,7 +151,7 @@ async fn posthorn(cluster: &Cluster) -> Result<Server, LoadError> {
     tokio::spawn(async move { while let Ok(Some(_)) = responses.message().await {} });
     let publisher = Publisher::Posthorn(publisher);
     Ok(Server {
-        name: "Posthorn",
+        name,
         pid: process(cluster, 0),
         peer: None,
         publisher,
@@ -208,25 +214,8 @@ fn peers() -> [Peer; 3] {
     ]
 }
 
-fn start(peer: &Peer) -> Result<Process, LoadError> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("peers");
-    let mut command = Command::new(peer.program);
-    command.args(peer.arguments).current_dir(folder).stdout(Stdio::null()).stderr(Stdio::null());
-    let started = command.spawn().map_err(|error| {
-        io::Error::new(error.kind(), format!("could not start {}: {error}", peer.program))
-    });
-    Ok(Process(started?))
-}
-
 async fn connect(peer: Peer, pid: u32) -> Result<Server, LoadError> {
     let Peer { name, clients, path, ref join, joined, .. } = peer;
-    let began = Instant::now();
-    while let Err(error) = TcpStream::connect(clients).await {
-        if began.elapsed() > START_MAX {
-            return Err(io::Error::new(error.kind(), format!("{name} does not listen")).into());
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
     let join = async |_| {
         let mut client = Client::open(clients, path, "").await?;
         client.send(join).await?;
@@ -235,7 +224,14 @@ async fn connect(peer: Peer, pid: u32) -> Result<Server, LoadError> {
     };
     let (received, clients) = join_all(join).await?;
     let publisher = peer.publisher().await?;
-    Ok(Server { name, pid, peer: Some(peer), publisher, received, _clients: clients })
+    Ok(Server {
+        name: name.to_owned(),
+        pid,
+        peer: Some(peer),
+        publisher,
+        received,
+        _clients: clients,
+    })
 }
 
 /// Connects all clients, and counts what they receive.
@@ -253,8 +249,13 @@ async fn join_all(
             let mut bytes = 0;
             while let Ok(first) = client.next().await {
                 bytes += filler(&first);
-                while let Ok(Some(frame)) = client.take() {
-                    bytes += filler(&frame.payload);
+                while let Ok(Some(next)) = client.take() {
+                    if next.opcode == PING {
+                        // If this fails, so does the next read.
+                        let _ = client.send(&frame(0x80 | PONG, &next.payload)).await;
+                    } else {
+                        bytes += filler(&next.payload);
+                    }
                 }
                 received.add((bytes / PAYLOAD_BYTES) as u64);
                 bytes %= PAYLOAD_BYTES;
@@ -266,23 +267,28 @@ async fn join_all(
 
 impl Server {
     /// Returns the processor time for each delivery in microseconds, and the rate.
-    async fn measure(&mut self, in_flight: u64) -> Result<(f64, String), LoadError> {
+    async fn measure(&mut self, in_flight: u64, measured: Duration) -> io::Result<(f64, f64)> {
         if let Some(peer) = &self.peer {
             // Some servers close a connection that is idle while others are measured.
             self.publisher = peer.publisher().await?;
         }
         let (before, began, mut sent) = (cpu_time(self.pid), Instant::now(), 0);
         let received_before = self.received.count.load(Ordering::SeqCst);
-        while began.elapsed() < MEASURED {
+        while began.elapsed() < measured {
             self.publisher.publish().await?;
             sent += 1;
             let awaited = (sent + 1u64).saturating_sub(in_flight) * CLIENTS;
-            self.received.reach(received_before + awaited).await;
+            self.reach(received_before + awaited).await?;
         }
-        self.received.reach(received_before + sent * CLIENTS).await;
+        self.reach(received_before + sent * CLIENTS).await?;
         let (used, elapsed) = (cpu_time(self.pid) - before, began.elapsed());
-        let deliveries = sent * CLIENTS;
-        Ok((used.as_secs_f64() * 1e6 / deliveries as f64, rate(deliveries, elapsed)))
+        let deliveries = (sent * CLIENTS) as f64;
+        Ok((used.as_secs_f64() * 1e6 / deliveries, deliveries / elapsed.as_secs_f64()))
+    }
+
+    async fn reach(&self, messages: u64) -> io::Result<()> {
+        let reached = tokio::time::timeout(ARRIVAL_MAX, self.received.reach(messages)).await;
+        reached.map_err(|_| io::Error::other(format!("{}: a message did not arrive", self.name)))
     }
 }
 
