@@ -79,14 +79,12 @@ pub(super) fn read_text<T: DeserializeOwned>(
     }
     let places = LazyCell::new(|| Places::of(text));
     let written = |steps: &[String]| {
-        let path = steps.join("__");
-        let overridden = overrides.iter().find(|(_, overridden, _)| *overridden == path);
         let in_file = || places.as_ref()?.written(text, &key_of(steps));
-        overridden.map(|(.., value)| value.as_str()).or_else(in_file).map(str::to_owned)
+        variable_at(&overrides, steps).or_else(in_file).map(str::to_owned)
     };
     let origin = if overrides.is_empty() { "" } else { " (with environment variables applied)" };
     let is_empty = tree.is_null();
-    deserialize(tree, written, |key, rule| {
+    deserialize(tree, &overrides, written, |key, rule| {
         let rule = if is_empty { "the file is empty, or has only comments" } else { rule };
         let key = renamed.iter().find(|(_, new)| *new == key).map_or(key, |(old, _)| old);
         report(ConfigError::rule(file, key, format!("{rule}{origin}")));
@@ -131,11 +129,24 @@ fn overrides(environment: &[(String, String)]) -> Vec<(&String, String, &String)
     overrides
 }
 
+/// The text of the variable that overrides a setting.
+fn variable_at<'o>(
+    overrides: &'o [(&String, String, &String)],
+    steps: &[String],
+) -> Option<&'o str> {
+    let path = steps.join("__");
+    overrides
+        .iter()
+        .rfind(|(_, overridden, _)| *overridden == path)
+        .map(|(.., value)| value.as_str())
+}
+
 /// Deserializes a tree. It reports each error and removes the invalid value, until there are no more
 /// errors. Returns None if it removed anything but unknown keys, because errors in the rest could be mere
 /// consequences.
 fn deserialize<T: DeserializeOwned>(
     mut tree: Value,
+    overrides: &[(&String, String, &String)],
     written: impl Fn(&[String]) -> Option<String>,
     mut report: impl FnMut(&str, &str),
 ) -> Option<T> {
@@ -147,7 +158,8 @@ fn deserialize<T: DeserializeOwned>(
         };
         let (mut steps, rule) = (steps_of(error.path()), error.inner().to_string());
         if let Some(value) = find(&mut tree, &steps)
-            && let Some(other) = with_other_quotes(value, &rule, || written(&steps))
+            && let Some(other) =
+                with_other_quotes(value, &rule, variable_at(overrides, &steps), || written(&steps))
             && converted.insert(steps.clone())
         {
             *value = other;
@@ -178,16 +190,22 @@ fn deserialize<T: DeserializeOwned>(
 }
 
 /// YAML allows text without quotes that looks like a number or a boolean, and templates often quote these. Returns what
-/// the value is with the other spelling, if the rule demands that.
+/// the value is with the other spelling, if the rule demands that. An environment variable is text whatever it looks like.
 fn with_other_quotes(
     value: &Value,
     rule: &str,
+    variable: Option<&str>,
     written: impl FnOnce() -> Option<String>,
 ) -> Option<Value> {
     let is_plain = |value: &Value| matches!(value, Value::Number(_) | Value::Bool(_));
     match value {
         value if is_plain(value) && rule.ends_with(", expected a string") => {
             Some(Value::String(written().unwrap_or_else(|| value.to_string())))
+        }
+        Value::Object(_) | Value::Array(_) | Value::Null
+            if rule.ends_with(", expected a string") =>
+        {
+            variable.map(Value::from)
         }
         Value::String(text) if rule.starts_with("invalid ") => {
             serde_saphyr::from_str(text).ok().filter(is_plain)
@@ -308,6 +326,10 @@ mod tests {
         let expected = ["1.10", "007", "1.10", "007", "True", "0x1f", "x", "1.10"];
         assert_eq!(read(&[]).collect::<Vec<_>>(), expected);
         assert_eq!(read(&environment).next_back().as_deref(), Some("2.50"));
+        for value in ["fd00:1:2:3:9808::", "[fd00::1]", "a: b", "- a", "~"] {
+            let environment = [("POSTHORN_OTHER__F".to_owned(), value.to_owned())];
+            assert_eq!(read(&environment).next_back().as_deref(), Some(value));
+        }
     }
 
     #[test]
