@@ -6,6 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -22,11 +23,16 @@ use tokio::net::TcpStream;
 use tower_service::Service;
 
 use crate::config::egress::DeniedAddresses;
+use crate::integration::addresses::{Addresses, arrange, chance};
 use crate::integration::forward_proxy::ForwardProxy;
 use crate::integration::sockets::{Socket, Sockets};
 use crate::tls::BackendTls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A pod that has left may refuse a connection, or not answer. The next attempt begins with another address, or a balancer
+/// selects another pod for it.
+const ATTEMPTS_MAX: u32 = 4;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Interval of TCP's probes on a silent connection. After three without an answer, it counts as lost.
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -42,6 +48,7 @@ struct Rules {
     denied: DeniedAddresses,
     own_listeners: Vec<SocketAddr>,
     sockets: Sockets,
+    addresses: Addresses,
 }
 
 /// Connects only to allowed addresses.
@@ -49,6 +56,8 @@ struct Rules {
 pub(super) struct Connector {
     egress: EgressPolicy,
     look_up: LookUp,
+    /// Selects the first address to try, and gets the number of addresses. `None` for a random one.
+    turn: Option<(usize, Arc<AtomicUsize>)>,
 }
 
 /// Resolves a host to its addresses, each with the port.
@@ -68,7 +77,8 @@ impl EgressPolicy {
         own_listeners: Vec<SocketAddr>,
         connections_max: usize,
     ) -> EgressPolicy {
-        let rules = Rules { denied, own_listeners, sockets: Sockets::new(connections_max) };
+        let (sockets, addresses) = (Sockets::new(connections_max), Addresses::default());
+        let rules = Rules { denied, own_listeners, sockets, addresses };
         EgressPolicy {
             rules: Arc::new(rules),
             tls: Arc::new(Arc::<BackendTls>::default().client_config()),
@@ -109,7 +119,7 @@ impl EgressPolicy {
                 async move { Ok(tokio::net::lookup_host((host, port)).await?.collect::<Vec<_>>()) },
             )
         });
-        Connector { egress: self.clone(), look_up }
+        Connector { egress: self.clone(), look_up, turn: None }
     }
 
     fn is_denied(&self, address: SocketAddr) -> bool {
@@ -119,7 +129,7 @@ impl EgressPolicy {
     }
 
     fn is_denied_at(&self, ip: IpAddr, port: u16) -> bool {
-        let Rules { denied, own_listeners, sockets: _ } = &*self.rules;
+        let Rules { denied, own_listeners, .. } = &*self.rules;
         let is_own = |listener: &SocketAddr| {
             listener.port() == port
                 && (listener.ip() == ip || listener.ip().is_unspecified() && is_of_this_host(ip))
@@ -160,6 +170,12 @@ fn is_of_this_host(ip: IpAddr) -> bool {
     ip.is_loopback() || std::net::UdpSocket::bind((ip, 0)).is_ok()
 }
 
+impl Connector {
+    pub(super) fn with_turn(self, turn: usize, addresses: &Arc<AtomicUsize>) -> Connector {
+        Connector { turn: Some((turn, addresses.clone())), ..self }
+    }
+}
+
 impl Service<Uri> for Connector {
     type Response = TokioIo<Socket>;
     type Error = Error;
@@ -170,13 +186,15 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let Connector { egress, look_up } = self.clone();
+        let Connector { egress, look_up, turn } = self.clone();
         Box::pin(async move {
             let host = uri.host().ok_or("the URI has no host")?;
             let host = host.trim_start_matches('[').trim_end_matches(']');
             let is_https = uri.scheme_str() == Some("https");
             let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-            let place = egress.rules.sockets.take(&format!("{host}:{port}")).await?;
+            let (name, Rules { sockets, addresses, .. }) =
+                (format!("{host}:{port}"), &*egress.rules);
+            let place = sockets.take(&name).await?;
             let written = host.parse().ok().map(|ip| vec![SocketAddr::new(ip, port)]);
             let stream = match (egress.proxy_for(&uri, host), written) {
                 (Some(proxy), written) => {
@@ -187,14 +205,38 @@ impl Service<Uri> for Connector {
                 (None, written) => {
                     let addresses = match written {
                         Some(address) => address,
-                        None => look_up(host.to_owned(), port).await?,
+                        None => addresses.find(&name, look_up(host.to_owned(), port)).await?,
                     };
-                    let allowed = Allowed(egress.allowed(addresses)?);
-                    tcp(HttpConnector::new_with_resolver(allowed)).call(uri).await?.into_inner()
+                    let mut allowed = egress.allowed(addresses)?;
+                    let count =
+                        arrange(&mut allowed, turn.as_ref().map_or_else(chance, |own| own.0));
+                    turn.iter().for_each(|(_, found)| found.store(count, Ordering::Relaxed));
+                    connect(allowed, count, &uri).await?
                 }
             };
             Ok(TokioIo::new(Socket::new(stream, place)))
         })
+    }
+}
+
+/// The first `preferred` addresses take turns.
+async fn connect(
+    mut addresses: Vec<SocketAddr>,
+    preferred: usize,
+    uri: &Uri,
+) -> Result<TcpStream, Error> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let mut connector = tcp(HttpConnector::new_with_resolver(Allowed(addresses.clone())));
+        // It would be divided by the number of addresses.
+        connector.set_connect_timeout(None);
+        match tokio::time::timeout(ATTEMPT_TIMEOUT, connector.call(uri.clone())).await {
+            Ok(Ok(stream)) => return Ok(stream.into_inner()),
+            _ if attempts < ATTEMPTS_MAX => addresses[..preferred].rotate_left(1),
+            Ok(Err(error)) => return Err(error.into()),
+            Err(_) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+        }
     }
 }
 

@@ -1,10 +1,10 @@
 //! A backend that implements `posthorn.v1.IntegrationService`.
 
+use std::error::Error as _;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use h2::Reason;
 use hyper::Uri;
 use hyper::http::uri::PathAndQuery;
 use posthorn_core::connection::message::{Message, MessageKind};
@@ -17,54 +17,30 @@ use posthorn_proto::v1::{
     HandleEventResponse, Header, MessageEvent,
 };
 use tokio::sync::oneshot;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tonic::transport::Channel;
+use tonic::{Code, Extensions, Status};
 use tonic_prost::ProstCodec;
-use tower_service::Service;
 
-use crate::batch::OnCurrent;
 use crate::integration::call_trace::CallTrace;
+use crate::integration::channels::Channels;
 use crate::integration::egress::EgressPolicy;
 use crate::integration::gate::{self, Gate};
 use crate::integration::{Answer, CallError};
 
-/// By default, servers end a connection that sends a ping more often than every five minutes.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(6 * 60);
+const ATTEMPTS_MAX: u32 = 3;
 const PATH: &str = "/posthorn.v1.IntegrationService/HandleEvent";
 /// The same as the maximum for other integrations.
 const ANSWER_BYTES_MAX: usize = 6 * 1024 * 1024;
 
 pub(super) struct Grpc {
-    client: tonic::client::Grpc<Channel>,
+    channels: Channels,
 }
 
-/// A connector that always connects to one URL.
-struct Dial<C>(C, Uri);
-
-impl<C: Service<Uri>> Service<Uri> for Dial<C> {
-    type Response = C::Response;
-    type Error = C::Error;
-    type Future = C::Future;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), C::Error>> {
-        self.0.poll_ready(cx)
-    }
-
-    fn call(&mut self, _: Uri) -> C::Future {
-        self.0.call(self.1.clone())
-    }
-}
+type Answered = Result<tonic::Response<HandleEventResponse>, Status>;
 
 impl Grpc {
-    /// The connection is opened at the first call.
     pub(super) fn new(uri: &Uri, egress: &EgressPolicy) -> Grpc {
-        let https = egress.https().enable_http2().wrap_connector(egress.connector());
-        // The connector does the TLS, so the channel must take it for plain text.
-        let endpoint = Endpoint::from_static("http://backend").origin(uri.clone());
-        let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL).executor(OnCurrent);
-        let channel = endpoint.connect_with_connector_lazy(Dial(https, uri.clone()));
-        let client = tonic::client::Grpc::new(channel);
-        Grpc { client: client.max_decoding_message_size(ANSWER_BYTES_MAX) }
+        Grpc { channels: Channels::new(uri, egress) }
     }
 
     pub(super) async fn call(
@@ -87,32 +63,71 @@ impl Grpc {
         answer_of(answered.map_err(|status| fault_of(&status))?.into_inner())
     }
 
-    /// The channel waits for its connection in a task of its own. So the message passes the gate when the connection asks for
-    /// it. Without the message, a server does not call its handler.
+    /// Tries another connection if the message has certainly not reached a handler.
     async fn send(
         &self,
         request: tonic::Request<HandleEventRequest>,
         gate: Arc<dyn Gate>,
-    ) -> Result<Result<tonic::Response<HandleEventResponse>, Status>, CallError> {
-        gate::pass(&*gate).await?;
-        // Dropping the receiver also withdraws the message of a call that has timed out.
-        let (withdraw, mut withdrawn) = oneshot::channel();
-        let request = request.map(|message| {
-            let passed = async move {
-                match gate::pass(&*gate).await {
-                    Ok(()) => Some(message).filter(|_| !withdraw.is_closed()),
-                    Err(error) => withdraw.send(error).ok().and(None),
+    ) -> Result<Answered, CallError> {
+        let ((metadata, _, message), mut attempts) = (request.into_parts(), 0);
+        loop {
+            attempts += 1;
+            gate::pass(&*gate).await?;
+            let call = self.channels.begin_call();
+            let request =
+                tonic::Request::from_parts(metadata.clone(), Extensions::new(), message.clone());
+            let (answered, is_taken) = send_once(call.channel(), request, gate.clone()).await?;
+            match &answered {
+                Err(status) if is_unhandled(status, is_taken) => {
+                    call.on_broken();
+                    if attempts < ATTEMPTS_MAX {
+                        continue;
+                    }
                 }
-            };
-            stream::once(passed).flat_map(stream::iter)
-        });
-        let (mut client, path) = (self.client.clone(), PathAndQuery::from_static(PATH));
-        let answered = match client.ready().await {
-            Ok(()) => client.client_streaming(request, path, ProstCodec::default()).await,
-            Err(error) => Err(Status::unknown(format!("the channel is not ready: {error}"))),
-        };
-        withdrawn.try_recv().map_or(Ok(answered), Err)
+                Err(status) if status.code() == Code::Unavailable || status.source().is_some() => {}
+                _ => call.on_answered(),
+            }
+            return Ok(answered);
+        }
     }
+}
+
+/// The channel waits for its connection in a task of its own. So the message passes the gate when the connection asks for
+/// it. Without the message, a server does not call its handler. Also returns whether the connection has taken the message.
+async fn send_once(
+    channel: Channel,
+    request: tonic::Request<HandleEventRequest>,
+    gate: Arc<dyn Gate>,
+) -> Result<(Answered, bool), CallError> {
+    // Closing the receiver withdraws the message, also that of a call that has timed out.
+    let (tell, mut told) = oneshot::channel();
+    let request = request.map(|message| {
+        let passed = async move {
+            let passed = gate::pass(&*gate).await;
+            let has_passed = passed.is_ok();
+            (tell.send(passed).is_ok() && has_passed).then_some(message)
+        };
+        stream::once(passed).flat_map(stream::iter)
+    });
+    let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let path = PathAndQuery::from_static(PATH);
+    let answered = match client.ready().await {
+        Ok(()) => client.client_streaming(request, path, ProstCodec::default()).await,
+        Err(error) => Err(Status::from_error(error.into())),
+    };
+    told.close();
+    let is_taken = told.try_recv().ok().transpose()?.is_some();
+    Ok((answered, is_taken))
+}
+
+/// A status without a source is the server's answer. A server that shuts down names the streams that it has not begun.
+fn is_unhandled(status: &Status, is_taken: bool) -> bool {
+    let is_refused = |error: &h2::Error| {
+        let reason = if error.is_go_away() { Reason::NO_ERROR } else { Reason::REFUSED_STREAM };
+        error.is_remote() && error.reason() == Some(reason)
+    };
+    let mut causes = std::iter::successors(status.source(), |&error| error.source());
+    causes.any(|error| !is_taken || error.downcast_ref().is_some_and(is_refused))
 }
 
 fn request_of(event: &Event<'_>) -> HandleEventRequest {
@@ -261,6 +276,38 @@ mod tests {
             let is_withdrawn = matches!(sent.await, Err(CallError::Withdrawn));
             assert_eq!((is_withdrawn, calls.load(Ordering::Relaxed)), (expected == 0, expected));
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn servers_that_shut_down_under_load_cost_no_call() {
+        const CALLS: usize = 2000;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let calls = Arc::new(AtomicUsize::new(0));
+        let handled = calls.clone();
+        tokio::spawn(async move {
+            loop {
+                let (sockets, mut accepted) = tokio::sync::mpsc::unbounded_channel();
+                let service = IntegrationServiceServer::new(Counter(handled.clone()));
+                // It shuts down when it gets no more sockets.
+                tokio::spawn(Server::builder().add_service(service).serve_with_incoming_shutdown(
+                    stream::poll_fn(move |cx| accepted.poll_recv(cx)),
+                    std::future::pending(),
+                ));
+                for _ in 0..4 {
+                    sockets.send(listener.accept().await.map(|(socket, _)| socket)).unwrap();
+                }
+                tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            }
+        });
+        let (grpc, gate) =
+            (Grpc::new(&uri, &EgressPolicy::default()), Arc::new(Switch(Step::Write.into())));
+        let call = async || {
+            let request = tonic::Request::new(HandleEventRequest::default());
+            grpc.send(request, gate.clone()).await.unwrap().unwrap();
+        };
+        stream::iter(0..CALLS).for_each_concurrent(8, |_| call()).await;
+        assert_eq!(calls.load(Ordering::Relaxed), CALLS);
     }
 
     #[tokio::test]

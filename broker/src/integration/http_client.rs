@@ -9,6 +9,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{HeaderMap, Request, Uri};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::capture_connection;
 use hyper_util::rt::TokioTimer;
 use posthorn_core::connection::message::{Message, MessageKind};
 
@@ -16,6 +17,7 @@ use crate::batch::OnCurrent;
 use crate::integration::CallError;
 use crate::integration::egress::{Connector, EgressPolicy};
 use crate::integration::gate::{self, Gate, Outgoing};
+use crate::integration::sockets::Wear;
 
 /// The maximum of Lambda. A larger reply could not be sent to the client anyway.
 const BODY_BYTES_MAX: usize = 6 * 1024 * 1024;
@@ -64,11 +66,11 @@ impl HttpClient {
     /// Limits the size of the response's body.
     pub(super) async fn send_for(
         &self,
-        request: Request<Full<Bytes>>,
+        mut request: Request<Full<Bytes>>,
         gate: Option<&dyn Gate>,
         body_bytes_max: usize,
     ) -> Result<HttpAnswer, CallError> {
-        let uri = request.uri().clone();
+        let (uri, connection) = (request.uri().clone(), capture_connection(&mut request));
         let (head, body) = request.into_parts();
         let begin = |body| self.client.request(Request::from_parts(head, body));
         let response = gate::send(gate, body, begin).await?.map_err(|error| {
@@ -76,6 +78,11 @@ impl HttpClient {
             if error.is_connect() { CallError::NotCalled(text) } else { CallError::Failed(text) }
         })?;
         let (head, body) = response.into_parts();
+        if head.extensions.get().is_some_and(Wear::on_called)
+            && let Some(connection) = &*connection.connection_metadata()
+        {
+            connection.poison();
+        }
         let body = Limited::new(body, body_bytes_max).collect().await;
         let body = body
             .map_err(|error| CallError::Failed(format!("{}: {error}", origin(&uri))))?

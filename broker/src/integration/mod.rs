@@ -4,11 +4,13 @@
 //! * Every attempt passes the call's [`Gate`] directly before it is written.
 //! * This module repeats only the calls of webhooks. Callers repeat others, where necessary.
 
+mod addresses;
 mod authorizer;
 mod aws;
 mod aws_role;
 mod call_trace;
 mod caller;
+mod channels;
 pub mod cloud_event;
 mod custom;
 pub mod egress;

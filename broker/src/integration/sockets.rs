@@ -8,9 +8,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use parking_lot::Mutex;
@@ -20,6 +21,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How long a call waits for another connection to close.
 const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// A connection for HTTP/1.1 is replaced once it has had one of these numbers of calls and ages. So calls reach new pods, and
+/// few of them wait for a handshake.
+const WORN: [(u32, Duration); 2] = [(100, Duration::from_secs(2)), (10, Duration::from_secs(15))];
+
+/// When a connection was opened, and its calls. Each response has this extension.
+#[derive(Clone)]
+pub(super) struct Wear(Instant, Arc<AtomicU32>);
 
 /// Issues the permits.
 pub(super) struct Sockets {
@@ -95,9 +104,17 @@ impl Socket {
     }
 }
 
+impl Wear {
+    /// Counts a call. True if it should be the last.
+    pub(super) fn on_called(&self) -> bool {
+        let calls = self.1.fetch_add(1, Ordering::Relaxed) + 1;
+        WORN.iter().any(|(calls_min, age_min)| calls >= *calls_min && self.0.elapsed() >= *age_min)
+    }
+}
+
 impl Connection for Socket {
     fn connected(&self) -> Connected {
-        self.stream.connected()
+        Connected::new().extra(Wear(Instant::now(), Arc::default()))
     }
 }
 
