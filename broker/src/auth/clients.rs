@@ -302,7 +302,7 @@ impl ClientPolicy {
                     log_rejected_token(info, request, &reason);
                 })?;
                 Ok(Accepted {
-                    authorized: Some(claims.authorized()),
+                    authorized: Some(authorizer.context_of(&claims)),
                     login: authorizer.login_of(&claims),
                     ..Accepted::default()
                 })

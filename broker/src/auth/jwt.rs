@@ -9,6 +9,7 @@ use posthorn_core::auth::jwt::{Claims, Rules};
 use posthorn_core::auth::origin::OriginRules;
 use posthorn_core::auth::page::Page;
 use posthorn_core::auth::token_source::TokenSource;
+use posthorn_core::gateway::event::connection_info::Authorized;
 use posthorn_core::gateway::event::fields::Fields;
 use posthorn_core::gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
 use posthorn_core::message::names;
@@ -26,6 +27,7 @@ pub struct JwtAuthorizer {
     keys: Arc<IssuerKeys>,
     closes_on_expiry: bool,
     groups_claim: Option<String>,
+    kept_claims: Option<Vec<String>>,
 }
 
 /// Why a token was rejected. This is logged; most clients only get a status.
@@ -45,10 +47,22 @@ pub(super) enum TokenRefused {
 
 impl JwtAuthorizer {
     pub(super) fn new(settings: &JwtAuthorizerSettings, clients: &Clients) -> JwtAuthorizer {
-        let JwtAuthorizerSettings { token_sources, jwt, closes_on_expiry, groups_claim } =
-            settings.clone();
+        let JwtAuthorizerSettings {
+            token_sources,
+            jwt,
+            closes_on_expiry,
+            groups_claim,
+            kept_claims,
+        } = settings.clone();
         let keys = clients.key_sets().of(&jwt.keys);
-        JwtAuthorizer { token_sources, rules: jwt.rules, keys, closes_on_expiry, groups_claim }
+        JwtAuthorizer {
+            token_sources,
+            rules: jwt.rules,
+            keys,
+            closes_on_expiry,
+            groups_claim,
+            kept_claims,
+        }
     }
 
     /// A hub's client need not send its token where `identity_source` says.
@@ -77,6 +91,16 @@ impl JwtAuthorizer {
         parts.groups = groups.filter(|name| names::is_group(name)).map(Arc::from).collect();
         parts.claims = claims.pairs();
         Ok(claims)
+    }
+
+    pub(super) fn context_of(&self, claims: &Claims) -> Authorized {
+        let mut authorized = claims.authorized();
+        if let Some(kept) = &self.kept_claims {
+            let is_kept =
+                |name: &str| name.starts_with("posthorn") || kept.iter().any(|own| own == name);
+            authorized.context.retain(|(name, _)| is_kept(name));
+        }
+        authorized
     }
 
     /// `None` if a connection may outlive its token.

@@ -159,7 +159,7 @@ async fn a_large_token_gives_its_lists_to_the_backend_and_names_groups() {
     let apis = backend_api(&backend.url())
         .replace("$connect: {", "$connect: { authorization_type: JWT, authorizer_id: a,")
         + &format!(
-            "    authorizers: {{ a: {{ authorizer_type: JWT, groups_claim: realm.roles, \
+            "    authorizers: {{ a: {{ authorizer_type: JWT, groups_claim: realm.roles, kept_claims: [teams, realm], \
              identity_source: [route.request.header.Authorization], \
              jwt_configuration: {{ issuer: i, audience: [chat], jwks_uri: '{}' }} }} }}\n",
             issuer.url()
@@ -173,6 +173,7 @@ async fn a_large_token_gives_its_lists_to_the_backend_and_names_groups() {
     let event = backend.event().await;
     assert_eq!(event["requestContext"]["authorizer"]["teams"], teams.to_string());
     assert_eq!(event["requestContext"]["authorizer"]["realm"], realm.to_string());
+    assert_eq!(event["requestContext"]["authorizer"].get("iss"), None);
     let request = GetConnectionRequest { connection_id: id_in(&event) };
     let found = cluster.grpc(1).await.get_connection(request).await.unwrap().into_inner();
     assert_eq!(found.connection.unwrap().groups, ["a,b", "c"]);

@@ -45,6 +45,8 @@ pub struct JwtAuthorizerSettings {
     pub closes_on_expiry: bool,
     /// The claim with the groups that a connection is in from the start.
     pub groups_claim: Option<String>,
+    /// The claims of the context. `None` for all.
+    pub kept_claims: Option<Vec<String>>,
 }
 
 /// A validated authorizer of either type.
@@ -84,6 +86,9 @@ pub(super) struct RawAuthorizer {
     /// JWT only: a claim with the names of groups that the connection joins, such as `cognito:groups` or
     /// `realm_access.roles`.
     groups_claim: Option<String>,
+    /// JWT only: the claims that become the authorizer's context, which every node stores for every connection. The user and
+    /// claims that begin with `posthorn` are always kept. Default: all.
+    kept_claims: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -135,6 +140,7 @@ impl RawAuthorizer {
         variables: &BTreeMap<String, String>,
     ) -> Result<AuthorizerSettings, Fault> {
         let of_tokens = self.close_when_token_expires.map(|_| "close_when_token_expires");
+        let of_tokens = of_tokens.or(self.kept_claims.as_ref().map(|_| "kept_claims"));
         if let Some(name) = of_tokens.or(self.groups_claim.as_ref().map(|_| "groups_claim")) {
             let key = format!("{place}.{name}");
             return Err(Fault::new(key, "is only valid with authorizer_type JWT"));
@@ -171,8 +177,14 @@ impl RawAuthorizer {
         let place = format!("{place}.jwt_configuration");
         let jwt = jwt.validate(&place, context.folder, scopes)?;
         let closes_on_expiry = self.close_when_token_expires.unwrap_or(false);
-        let groups_claim = self.groups_claim.clone();
-        Ok(JwtAuthorizerSettings { token_sources, jwt, closes_on_expiry, groups_claim })
+        let (groups_claim, kept_claims) = (self.groups_claim.clone(), self.kept_claims.clone());
+        Ok(JwtAuthorizerSettings {
+            token_sources,
+            jwt,
+            closes_on_expiry,
+            groups_claim,
+            kept_claims,
+        })
     }
 
     fn sources<S>(&self, place: &str) -> Result<Vec<S>, Fault>
