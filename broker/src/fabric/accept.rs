@@ -101,18 +101,19 @@ impl Acceptor {
             return incoming.refuse();
         };
         let acceptor = self.clone();
-        self.common.tasks.spawn(plane, acceptor.receive(incoming, handshake, place));
+        self.common.tasks.spawn(plane, acceptor.receive(plane, incoming, handshake, place));
     }
 
     async fn receive(
         self: Arc<Self>,
+        plane: Plane,
         incoming: Incoming,
         handshake: OwnedSemaphorePermit,
         place: OwnedSemaphorePermit,
     ) {
         let remote = incoming.remote_address();
         let patience = self.common.settings.dial_timeout;
-        let welcomed = timeout(patience, self.welcome(incoming)).await;
+        let welcomed = timeout(patience, self.welcome(plane, incoming)).await;
         drop(handshake);
         let metrics = &self.common.metrics;
         let error = match welcomed {
@@ -139,12 +140,16 @@ impl Acceptor {
         tracing::debug!(%remote, %error, "did not accept a connection");
     }
 
-    async fn welcome(&self, incoming: Incoming) -> Result<(Purpose, Established), AcceptError> {
+    async fn welcome(
+        &self,
+        plane: Plane,
+        incoming: Incoming,
+    ) -> Result<(Purpose, Established), AcceptError> {
         let failed = |_| AcceptError::Refused(RefusalCause::FailedHandshake);
         let verdict = Verdict::default();
         let tls_identity = self.common.tls_identity();
         let crypto = tls_identity.server_config(verdict.clone()).map_err(failed)?;
-        let config = endpoint::server_config(&self.common.settings, crypto);
+        let config = endpoint::server_config(&self.common.settings, plane, crypto);
         let from_handshake = |error| from_handshake(error, verdict.get().copied());
         let connecting = incoming.accept_with(Arc::new(config)).map_err(from_handshake)?;
         let connection = connecting.await.map_err(from_handshake)?;

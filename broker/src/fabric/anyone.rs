@@ -65,7 +65,7 @@ async fn ask_one(
     deadline: Instant,
 ) -> Result<PeerAnswer, CallError> {
     let name = common.settings.cluster.to_string();
-    let connection = connect(common, endpoint, Purpose::Control, address, &name).await?;
+    let connection = connect(common, endpoint, Purpose::Control, false, address, &name).await?;
     let node = holder_of(&connection, &common.tls_identity()).map_err(|cause| {
         let reason = cause.name().replace('_', " ");
         DialError::Refused(Rejection { cause, reason })

@@ -20,6 +20,7 @@ use super::planes::{self, Ids, Plane};
 use super::settings::FabricSettings;
 use super::socket::ForwardingSocket;
 use super::udp::Udp;
+use super::usage::QUIET;
 use crate::telemetry::Purpose;
 
 /// Limits on incoming connections that are not yet handled, and on their buffered bytes. Further
@@ -80,7 +81,7 @@ impl Endpoints {
                 Udp::new(control.try_clone()?, false)?
             }
         };
-        let server = server_config(&common.settings, crypto);
+        let server = server_config(&common.settings, Plane::Control, crypto);
         let endpoint = |plane, udp| {
             let (config, id_key) = endpoint_config(plane, reset_seed);
             let (routes, metrics) = (common.routes.clone(), common.metrics.clone());
@@ -102,8 +103,13 @@ impl Endpoints {
     }
 }
 
-pub(super) fn server_config(settings: &FabricSettings, crypto: QuicServerConfig) -> ServerConfig {
-    let mut transport = transport(settings, Purpose::Posts);
+pub(super) fn server_config(
+    settings: &FabricSettings,
+    plane: Plane,
+    crypto: QuicServerConfig,
+) -> ServerConfig {
+    // The shorter timeout of both ends applies, so the dialer decides whether a connection for data is quiet.
+    let mut transport = transport(settings, Purpose::Posts, plane == Plane::Data);
     transport.max_concurrent_bidi_streams(STRANGERS_STREAMS.into());
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
     config
@@ -119,21 +125,23 @@ pub(super) fn server_config(settings: &FabricSettings, crypto: QuicServerConfig)
 pub(super) fn client_config(
     settings: &FabricSettings,
     purpose: Purpose,
+    is_quiet: bool,
     crypto: QuicClientConfig,
 ) -> ClientConfig {
-    let mut transport = transport(settings, purpose);
+    let mut transport = transport(settings, purpose, is_quiet);
     // Only the dialer opens streams.
     transport
         .max_concurrent_bidi_streams(0_u32.into())
-        .keep_alive_interval(Some(settings.keep_alive));
+        .keep_alive_interval(Some(settings.keep_alive * if is_quiet { QUIET } else { 1 }));
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(Arc::new(transport));
     config.initial_dst_cid_provider(Arc::new(move || Plane::of(purpose).first_id()));
     config
 }
 
-fn transport(settings: &FabricSettings, purpose: Purpose) -> TransportConfig {
-    let idle = IdleTimeout::try_from(settings.idle_timeout).unwrap_or(VarInt::MAX.into());
+fn transport(settings: &FabricSettings, purpose: Purpose, is_quiet: bool) -> TransportConfig {
+    let idle = settings.idle_timeout * if is_quiet { QUIET } else { 1 };
+    let idle = IdleTimeout::try_from(idle).unwrap_or(VarInt::MAX.into());
     let send_bytes = match purpose {
         Purpose::Control => CONTROL_SEND_BYTES,
         Purpose::Posts => POSTS_SEND_BYTES,

@@ -30,7 +30,7 @@ use super::peering::{Established, IntroductionError, Watch, introduce_as_dialer}
 use super::planes::Plane;
 use super::tls::{TlsSetupError, Verdict};
 use super::traffic::Traffic;
-use super::usage::{InUse, OpenLink, Users, UsersHandle, expire_soon};
+use super::usage::{InUse, OpenLink, QUIET, Users, UsersHandle, expire_soon, unanswered};
 use super::wire::CloseCode;
 use crate::telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
 
@@ -105,6 +105,8 @@ struct LinkTask {
     wanted: mpsc::Receiver<Arc<str>>,
     state: watch::Sender<LinkState>,
     users: Users,
+    /// Of the connection that is dialed or open.
+    is_quiet: bool,
     /// Consecutive failures.
     failures: u32,
 }
@@ -128,6 +130,7 @@ impl Link {
             wanted: wishes,
             state: publisher,
             users: Users::default(),
+            is_quiet: false,
             failures: 0,
         };
         let users = task.users.handle();
@@ -180,6 +183,7 @@ impl Link {
 impl LinkTask {
     async fn run(mut self) {
         while let Some(address) = self.wanted.recv().await {
+            self.is_quiet = self.common.open_links.is_next_quiet(self.purpose);
             match self.dial(&address).await {
                 Ok(established) => self.hold(established).await,
                 Err(error) => self.fail(error).await,
@@ -199,6 +203,7 @@ impl LinkTask {
         let mut traffic = Traffic::new(&connection, &common.metrics);
         let open = common.open_links.add(self.purpose, (self.node, self.disk));
         self.state.send_replace(LinkState::Up(established));
+        let unused_max = common.settings.unused_max * if self.is_quiet { QUIET } else { 1 };
         let error = tokio::select! {
             error = connection.closed() => error.to_string(),
             code = watch.verdict() => {
@@ -209,7 +214,11 @@ impl LinkTask {
                 connection.close(CloseCode::Done.into(), b"");
                 "the peer restarted".to_owned()
             }
-            () = retire(&open, &connection, &common, &self.users, &self.state) => {
+            () = unanswered(&connection, common.settings.idle_timeout), if self.is_quiet => {
+                connection.close(CloseCode::Done.into(), b"");
+                "timed out".to_owned()
+            }
+            () = retire(&open, &connection, &common, unused_max, &self.users, &self.state) => {
                 connection.close(CloseCode::Done.into(), b"unused");
                 tracing::debug!(node = %self.node, purpose = self.purpose.name(), "closed an unused connection");
                 self.failures = 0;
@@ -321,7 +330,8 @@ impl LinkTask {
     async fn dial_one(&self, address: SocketAddr) -> Result<Established, DialError> {
         let name = self.common.settings.cluster.node_name(self.node);
         let connection =
-            connect(&self.common, &self.endpoint, self.purpose, address, &name).await?;
+            connect(&self.common, &self.endpoint, self.purpose, self.is_quiet, address, &name)
+                .await?;
         let established = introduce(&self.common, connection, self.node).await?;
         if established.peer.disk != self.disk {
             established.connection.close(CloseCode::Done.into(), b"another data directory");
@@ -336,6 +346,7 @@ async fn retire(
     open: &OpenLink<'_>,
     connection: &Connection,
     common: &Common,
+    unused_max: Duration,
     users: &Users,
     state: &watch::Sender<LinkState>,
 ) {
@@ -348,7 +359,7 @@ async fn retire(
         is_unused
     };
     loop {
-        open.spare(connection, common.settings.unused_max).await;
+        open.spare(connection, unused_max).await;
         if !expire_soon(common.tls_identity().expires_at_s) && state.send_if_modified(take_down) {
             return;
         }
@@ -382,12 +393,13 @@ pub(super) async fn connect(
     common: &Common,
     endpoint: &Endpoint,
     purpose: Purpose,
+    is_quiet: bool,
     address: SocketAddr,
     name: &str,
 ) -> Result<Connection, DialError> {
     let verdict = Verdict::default();
     let crypto = common.tls_identity().client_config(purpose, verdict.clone())?;
-    let config = endpoint::client_config(&common.settings, purpose, crypto);
+    let config = endpoint::client_config(&common.settings, purpose, is_quiet, crypto);
     common.routes.add(address);
     let connecting = endpoint.connect_with(config, address, name)?;
     connecting.await.map_err(|error| from_handshake(&error, verdict.get().copied()))

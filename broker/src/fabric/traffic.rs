@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quinn::Connection;
 
+use crate::load::grid;
 use crate::telemetry::{Direction, FabricMetrics};
 
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,7 +26,7 @@ impl<'metrics> Traffic<'metrics> {
     /// Counts now and then. Never returns.
     pub(super) async fn count(&mut self) -> Infallible {
         loop {
-            tokio::time::sleep(COUNT_INTERVAL).await;
+            grid::tick(COUNT_INTERVAL).await;
             self.add();
         }
     }

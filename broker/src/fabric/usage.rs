@@ -2,20 +2,27 @@
 //!
 //! An open connection costs a keep-alive each second, and connections between all nodes grow with the square of their
 //! number. So a node keeps unused ones only to the few peers with the lowest IDs, which are usually the voters.
+//!
+//! But a handshake costs as much as dozens of posts, and every node posts to every other. So further connections for posts are
+//! *quiet*: they send few keep-alives, and stay open for much longer. They are lost if what they send gets no answer.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use posthorn_core::ids::{DiskId, NodeId};
 use quinn::Connection;
 
 use crate::clock::epoch_ms;
+use crate::load::grid;
 use crate::telemetry::Purpose;
 
 /// Unused connections that stay open, for each purpose.
 pub(super) const KEPT: usize = 5;
+
+/// The times of a quiet connection are this many times as long.
+pub(super) const QUIET: u32 = 30;
 
 /// Once a certificate has expired, a connection that was closed cannot be opened again.
 const EXPIRY_MARGIN_S: u64 = 2 * 24 * 60 * 60;
@@ -53,7 +60,27 @@ pub(super) fn expire_soon(expires_at_s: Option<u64>) -> bool {
     expires_at_s.is_some_and(|at_s| at_s <= epoch_ms() / 1000 + EXPIRY_MARGIN_S)
 }
 
+/// Returns once the peer has answered nothing for `silence_max`, although something was sent to it.
+pub(super) async fn unanswered(connection: &Connection, silence_max: Duration) {
+    let counts = || {
+        let stats = connection.stats();
+        let sent = stats.frame_tx.stream + stats.frame_tx.reset_stream + stats.frame_tx.ping;
+        (sent, stats.udp_rx.datagrams)
+    };
+    let (mut before, mut since) = (counts(), None);
+    while since.is_none_or(|since: Instant| since.elapsed() < silence_max) {
+        grid::tick(silence_max / 5).await;
+        let now = counts();
+        since = since.or((now.0 > before.0).then(Instant::now)).filter(|_| now.1 == before.1);
+        before = now;
+    }
+}
+
 impl OpenLinks {
+    pub(super) fn is_next_quiet(&self, purpose: Purpose) -> bool {
+        purpose == Purpose::Posts && self.posts.lock().len() >= KEPT
+    }
+
     pub(super) fn add(&self, purpose: Purpose, peer: PeerId) -> OpenLink<'_> {
         let peers = match purpose {
             Purpose::Control => Some(&self.control),

@@ -129,6 +129,31 @@ async fn an_outage_longer_than_the_idle_timeout_loses_no_posts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiet_connection_outlives_silence_but_not_an_unanswered_post() {
+    const KEPT: u64 = crate::fabric::usage::KEPT as u64;
+    let (town, idle_timeout) = (Town::new(), Duration::from_millis(2500));
+    let one = Node::start(FabricSettings { idle_timeout, ..town.settings(1) });
+    let others: Vec<_> = (2..KEPT as u32 + 2).map(|node| town.start(node)).collect();
+    for other in &others {
+        one.post(&other.peer(), 0, "first").await.unwrap();
+    }
+    let last = town.start(9);
+    let relay = Relay::start(last.fabric.local_address()).await;
+    let to = peer(9, relay.address);
+    one.post(&to, 0, "first").await.unwrap();
+    // Until everything is acknowledged.
+    tokio::time::sleep(idle_timeout / 2).await;
+    relay.cut(true);
+    tokio::time::sleep(idle_timeout * 2).await;
+    assert_eq!((one.open(Purpose::Posts), last.open(Purpose::Posts)), (KEPT + 1, 1));
+    let repair = async {
+        until("it has noticed", || one.open(Purpose::Posts) == KEPT).await;
+        relay.cut(false);
+    };
+    assert_eq!(tokio::join!(one.post(&to, 0, "second"), repair).0.unwrap(), "second");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_duplicated_and_damaged_datagrams_do_not_affect_posts() {
     const COUNT: u64 = 3_000;
     let town = Town::new();
