@@ -7,6 +7,10 @@ use std::time::Duration;
 
 /// Up to this many members, nodes ask at full speed.
 const SMALL: u32 = 5;
+/// With more runs than this, a publisher or a watch does not ask all of them.
+pub const ASKED_RUNS_MAX: usize = 16;
+/// The leader's time for one barrier, so that all nodes together ask for 10,000 a second at most.
+const BARRIER_TIME: Duration = Duration::from_micros(100);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Pacing {
@@ -27,6 +31,11 @@ impl Pacing {
     /// Whether a paused node also sends this beat to another node, which may take a handshake.
     pub fn asks_peer(self, beat: u32) -> bool {
         beat.is_multiple_of(self.members.div_ceil(SMALL).max(1))
+    }
+
+    /// The least time from one barrier of a node to its next. Without leases, a busy publisher always needs one.
+    pub fn between_barriers(self) -> Option<Duration> {
+        (self.members as usize > ASKED_RUNS_MAX).then(|| BARRIER_TIME * self.members)
     }
 
     fn excess(self) -> u32 {

@@ -4,7 +4,8 @@
 //! * A run acknowledges a join only when each holder has been told of the topic, or its lease has ended.
 //! * A new run does not know the holders. So it takes all runs for holders, for as long as a lease lasts.
 //!
-//! Without a lease, each publish waits for a synchronization.
+//! Without a lease, each publish waits for a synchronization. That is so in a large cluster, where the requests for leases would
+//! grow with the square of the nodes, and each join would wait for the slowest of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -15,6 +16,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::homes::VERSION;
 use crate::cluster::liveness::BootTime;
+use crate::cluster::pacing::ASKED_RUNS_MAX;
 use crate::cluster::update_batcher::ChangeNumber;
 use crate::delivery::Delivery;
 use crate::delivery::host::{BoxThen, Host, Known, Then};
@@ -73,7 +75,9 @@ impl<H: Host> Delivery<H> {
         let is_wanted = || {
             self.host.directory(|directory| {
                 let needed = directory.current_runs().count().max(PUBLISHES_MIN);
-                directory.version() >= VERSION && count + publishes >= needed
+                directory.version() >= VERSION
+                    && count + publishes >= needed
+                    && needed <= ASKED_RUNS_MAX
             })
         };
         if own.renewal.is_none()

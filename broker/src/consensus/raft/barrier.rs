@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use posthorn_core::cluster::directory::Directory;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::consensus::proposals::Proposals;
 use crate::consensus::raft::machine::Replica;
@@ -61,11 +61,15 @@ impl Barrier {
             if waiting.is_empty() {
                 continue;
             }
+            let next_at = proposals.pacing().between_barriers().map(|time| Instant::now() + time);
             let passed = timeout(self.wait_max, self.pass(&proposals, &replica)).await;
             let passed = passed.unwrap_or(Err(NoQuorum));
             for waiter in waiting {
                 // The caller may have stopped waiting.
                 let _ = waiter.send(passed);
+            }
+            if let Some(next_at) = next_at {
+                sleep_until(next_at).await;
             }
         }
     }

@@ -7,6 +7,7 @@
 //!
 //! * The first list includes every connection that joined before the watch began: the replica is synchronized first, and then
 //!   names every run that can have such connections.
+//! * In a large cluster, a watch asks only the runs that have its topic. It finds a further one at the next review.
 //! * When a run is evicted, its members have left, except those that a standby continues.
 //! * A feed ends with either of its two runs, or when the watching node says so or no longer knows the watch.
 
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::cluster::pacing::ASKED_RUNS_MAX;
 use crate::delivery::Delivery;
 use crate::delivery::host::{Host, Known, Then};
 use crate::delivery::watches::feeds::{Feed, Feeds};
@@ -82,7 +84,7 @@ impl<H: Host> Watches<H> {
             if known != Known::Everything {
                 return then(Err(DeliverError::NO_QUORUM));
             }
-            let subscription = Mutex::new(Subscription::new(watches.current_runs()));
+            let subscription = Mutex::new(Subscription::new(watches.sources(&topic)));
             let mut state = watches.state.lock();
             state.last_number += 1;
             let (number, wake) = (state.last_number, Box::new(wake));
@@ -143,10 +145,11 @@ impl<H: Host> Watches<H> {
 
     /// Asks each new run for its members, and removes those of evicted runs.
     fn follow_runs(self: &Arc<Self>, shared: &Arc<Shared>) {
+        let sources = self.sources(&shared.topic);
         // The runs are read under the lock, so that a slow thread cannot bring older ones.
         let (own, new, is_in_doubt) = self.change(shared, |subscription, facts| {
             let own = self.delivery.host.standing().run;
-            let new = subscription.on_runs(facts, own, &self.current_runs());
+            let new = subscription.on_runs(facts, own, &self.current_runs(), sources);
             (own, new, subscription.needs_synchronization(facts))
         });
         for (run, to) in new.into_iter().filter_map(|to| Some((own?, to))) {
@@ -201,6 +204,17 @@ impl<H: Host> Watches<H> {
             (shared.wake)();
         }
         result
+    }
+
+    /// The runs that must feed a watch.
+    fn sources(&self, topic: &Topic) -> BTreeSet<NodeRun> {
+        let all = self.current_runs();
+        if all.len() <= ASKED_RUNS_MAX {
+            return all;
+        }
+        let mut runs = self.delivery.runs_with(topic.id());
+        runs.extend(self.delivery.host.standing().run);
+        runs
     }
 
     fn current_runs(&self) -> BTreeSet<NodeRun> {

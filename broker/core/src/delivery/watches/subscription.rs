@@ -43,12 +43,13 @@ impl Subscription {
         Subscription { awaited, ..Subscription::default() }
     }
 
-    /// `own` is the run of this node. Returns the runs that it must ask for feeds.
+    /// `own` is the run of this node, and `sources` may have members. Returns the runs that it must ask for feeds.
     pub(super) fn on_runs(
         &mut self,
         facts: Facts<'_>,
         own: Option<NodeRun>,
         current: &BTreeSet<NodeRun>,
+        mut sources: BTreeSet<NodeRun>,
     ) -> Vec<NodeRun> {
         if mem::replace(&mut self.own, own) != own {
             self.asked.clear();
@@ -62,7 +63,10 @@ impl Subscription {
         }
         let events = self.view.review(facts);
         self.add(events);
-        current.iter().copied().filter(|run| own.is_some() && self.asked.insert(*run)).collect()
+        // These may have no member left, and must say so.
+        sources.extend(self.awaited.iter().copied().chain(self.view.runs()));
+        let sources = sources.intersection(current).copied();
+        sources.filter(|run| own.is_some() && self.asked.insert(*run)).collect()
     }
 
     /// An update of the run `from` for the run `to`.
@@ -124,5 +128,31 @@ impl Subscription {
 
     fn is_full(&self) -> bool {
         self.unread.len() > UNREAD_MAX || self.unread_bytes > UNREAD_BYTES_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::ids::NodeId;
+
+    #[test]
+    fn only_sources_are_asked_and_former_ones_again_after_a_restart() {
+        let [own, first, later, other] =
+            [0, 1, 2, 3].map(|node| NodeRun { node: NodeId(node), incarnation: 1 });
+        let (current, now) = ([own, first, later, other].into(), Instant::now());
+        let facts = Facts { now, synchronized_at: now, holder: &|_| None };
+        let mut watch = Subscription::new([first].into());
+        assert_eq!(watch.on_runs(facts, Some(own), &current, [].into()), [first]);
+        assert!(!watch.has_news());
+        let list =
+            MemberUpdate { number: 1, begins: true, is_complete: true, ..Default::default() };
+        watch.on_update(facts, (first, own), list).unwrap();
+        assert!(watch.has_news());
+        assert_eq!(watch.on_runs(facts, Some(own), &current, [later].into()), [later]);
+        let next = NodeRun { incarnation: 2, ..own };
+        assert_eq!(watch.on_runs(facts, Some(next), &current, [later].into()), [first, later]);
     }
 }
