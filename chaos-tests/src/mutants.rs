@@ -122,7 +122,7 @@ pub const ALL: &[Mutant] = &[
         new: "evicted.topics = Topics::default();\nevicted.connections = 0;\n}\n\
               let own = self.entries().filter(|(_, entry)| entry.owner == run);\n\
               for id in own.map(|(id, _)| id).collect::<Vec<_>>() {\n\
-              Arc::make_mut(&mut self.shards[shard_of(id)]).remove(id);\n}\n",
+              self.entries.remove(id);\n}\n",
         caught_by: Test::Simulation,
     },
     Mutant {

@@ -128,6 +128,34 @@ fn only_the_standby_takes_a_connection_over() {
 }
 
 #[test]
+fn a_run_is_needed_for_a_connection_that_no_other_can_continue() {
+    let ([one, two, three], mut directory) =
+        ([1, 2, 3].map(|node| run(node, 1)), Directory::default());
+    for own in [one, two, three] {
+        join(&mut directory, own);
+    }
+    let mut after = |command: Command| {
+        directory.apply(&command);
+        assert!(!directory.has_unprotected(one, "chat", "test"));
+        [one, two, three].map(|own| directory.has_unprotected(own, "chat", "dev"))
+    };
+    let update = |run, number, update| Command::Update { run, update: Update { number, ..update } };
+    let standby = |own| Update { standbys: vec![(id(7), Some(own))], ..Update::default() };
+    let opened = vec![(id(7), b"\x0d\0\x01\0\x04chat\x03dev"[..].into())];
+    assert_eq!(after(update(one, 1, Update { opened, ..Update::default() })), [true, false, false]);
+    assert_eq!(after(update(one, 2, standby(three))), [false; 3]);
+    assert_eq!(after(Command::Evict { run: three }), [true, false, false]);
+    assert_eq!(after(update(one, 3, standby(two))), [false; 3]);
+    assert_eq!(after(Command::Evict { run: one }), [false, true, false]);
+    let taken = Update { taken_over: vec![id(7)], ..Update::default() };
+    assert_eq!(after(update(two, 1, taken)), [false, true, false]);
+    assert_eq!(
+        after(update(two, 2, Update { closed: vec![id(7)], ..Update::default() })),
+        [false; 3]
+    );
+}
+
+#[test]
 fn an_entry_is_written_once() {
     let mut directory = Directory::default();
     join(&mut directory, run(1, 1));

@@ -20,9 +20,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::entries::{Entries, StageKey};
 use super::homes::{Assignment, HomeChange, Homes, PartitionId};
 use super::orphan_scan::OrphanScan;
-use super::shard::{CommonParts, Shard};
+use super::shard::Shard;
 pub use super::shard::{Context, Entry, StoredEntry};
 use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use crate::message::topic::TopicId;
@@ -34,7 +35,7 @@ pub const VERSION_3: u32 = 3;
 pub(crate) const SHARDS: usize = 2048;
 
 /// Cloning is cheap and gives a consistent snapshot: a shard is shared until the next write to it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Directory {
     /// Number of joins and evictions so far.
     epoch: u64,
@@ -45,8 +46,7 @@ pub struct Directory {
     /// The nodes whose last dismissal was a removal by an operator.
     removed: BTreeSet<NodeId>,
     homes: Homes,
-    shards: Vec<Arc<Shard>>,
-    common_parts: CommonParts,
+    entries: Entries,
 }
 
 /// A run's entry in the directory.
@@ -175,23 +175,10 @@ impl Default for Directory {
             latest: BTreeMap::new(),
             removed: BTreeSet::new(),
             homes: Homes::default(),
-            shards: vec![Arc::default(); SHARDS],
-            common_parts: CommonParts::default(),
+            entries: Entries::default(),
         }
     }
 }
-
-impl PartialEq for Directory {
-    fn eq(&self, other: &Directory) -> bool {
-        let Directory { epoch, version, runs, latest, removed, homes, shards, common_parts: _ } =
-            self;
-        (epoch, version, runs, removed)
-            == (&other.epoch, &other.version, &other.runs, &other.removed)
-            && (latest, homes, shards) == (&other.latest, &other.homes, &other.shards)
-    }
-}
-
-impl Eq for Directory {}
 
 impl Directory {
     pub fn apply(&mut self, command: &Command) -> Applied {
@@ -216,13 +203,25 @@ impl Directory {
     }
 
     pub fn entry(&self, connection: ConnectionId) -> Option<StoredEntry<'_>> {
-        self.shards[shard_of(connection)].get(connection)
+        self.entries.get(connection)
     }
 
     /// The run that has the connection: its owner or, if that was evicted, its standby. `None` if both were evicted.
     pub fn holder(&self, entry: StoredEntry<'_>) -> Option<NodeRun> {
         let mut runs = [Some(entry.owner), entry.standby].into_iter().flatten();
         runs.find(|run| self.is_current(*run))
+    }
+
+    /// Whether a run has a connection of the stage that no other run could continue.
+    pub fn has_unprotected(&self, run: NodeRun, api: &str, stage: &str) -> bool {
+        let stage = StageKey::new(api, stage);
+        let is_missing = |standby: Option<NodeRun>| {
+            standby.is_none_or(|own| own == run || !self.is_current(own))
+        };
+        let is_heir = |(owner, _)| self.entries.standbys(stage, owner).any(|own| own == Some(run));
+        self.is_current(run)
+            && (self.entries.standbys(stage, run).any(is_missing)
+                || self.indebted_runs().any(is_heir))
     }
 
     pub fn run(&self, run: NodeRun) -> Option<&Run> {
@@ -306,13 +305,14 @@ impl Directory {
 
     /// All entries, in the same order on every replica.
     pub fn entries(&self) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
-        self.shards.iter().flat_map(|shard| shard.iter_after(None))
+        self.entries.shards().iter().flat_map(|shard| shard.iter_after(None))
     }
 
     /// The first shard from this index on that has entries, and its index.
     pub(super) fn share_shard_from(&self, first: usize) -> Option<(usize, Arc<Shard>)> {
-        let index = first + self.shards.get(first..)?.iter().position(|shard| !shard.is_empty())?;
-        Some((index, self.shards[index].clone()))
+        let shards = self.entries.shards();
+        let index = first + shards.get(first..)?.iter().position(|shard| !shard.is_empty())?;
+        Some((index, shards[index].clone()))
     }
 
     /// The entries of a shard in order, starting after `behind` if given.
@@ -321,7 +321,7 @@ impl Directory {
         shard: usize,
         behind: Option<ConnectionId>,
     ) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
-        self.shards.get(shard).into_iter().flat_map(move |shard| shard.iter_after(behind))
+        self.entries.shards().get(shard).into_iter().flat_map(move |shard| shard.iter_after(behind))
     }
 
     /// The orphaned connections, in the same order on every replica.
@@ -363,9 +363,7 @@ impl Directory {
             return Err(RestoreError::OwnerUnknown { connection: id, owner });
         };
         run.connections += 1;
-        let shard = Arc::make_mut(&mut self.shards[shard_of(id)]);
-        let is_new = shard.insert(id, entry, &mut self.common_parts);
-        is_new.then_some(()).ok_or(RestoreError::ConnectionTwice(id))
+        self.entries.insert(id, entry).then_some(()).ok_or(RestoreError::ConnectionTwice(id))
     }
 
     /// Adds topics to a run of a directory that is being restored.
@@ -419,10 +417,8 @@ impl Directory {
         known.updates = *number;
         topics.iter().for_each(|change| known.topics.change(*change));
         for (connection, context) in opened {
-            let shard = Arc::make_mut(&mut self.shards[shard_of(*connection)]);
             let entry = Entry { owner: run, standby: None, context: context.clone() };
-            let is_new = shard.insert(*connection, &entry, &mut self.common_parts);
-            known.connections += u64::from(is_new);
+            known.connections += u64::from(self.entries.insert(*connection, &entry));
         }
         for (connection, context) in amended {
             self.amend(run, *connection, context);
@@ -431,9 +427,8 @@ impl Directory {
             self.take_over(run, *connection);
         }
         for (connection, standby) in standbys {
-            let shard = Arc::make_mut(&mut self.shards[shard_of(*connection)]);
-            if let Some(entry) = shard.get_mut(*connection).filter(|entry| entry.owner == run) {
-                entry.set_standby(*standby);
+            if self.entry(*connection).is_some_and(|entry| entry.owner == run) {
+                self.entries.assign(*connection, run, *standby);
             }
         }
         for connection in closed {
@@ -449,18 +444,15 @@ impl Directory {
     fn amend(&mut self, owner: NodeRun, connection: ConnectionId, context: &Context) {
         let Some(own) = self.entry(connection).filter(|own| own.owner == owner) else { return };
         let entry = Entry { owner, standby: own.standby, context: context.clone() };
-        let shard = Arc::make_mut(&mut self.shards[shard_of(connection)]);
-        shard.remove(connection);
-        shard.insert(connection, &entry, &mut self.common_parts);
+        self.entries.remove(connection);
+        self.entries.insert(connection, &entry);
     }
 
     /// Does nothing if the run is not the standby any more.
     fn take_over(&mut self, run: NodeRun, connection: ConnectionId) {
-        let shard = Arc::make_mut(&mut self.shards[shard_of(connection)]);
-        let entry = shard.get_mut(connection).filter(|entry| entry.standby() == Some(run));
-        let Some(entry) = entry else { return };
-        let former = std::mem::replace(&mut entry.owner, run);
-        entry.set_standby(None);
+        let entry = self.entry(connection).filter(|entry| entry.standby == Some(run));
+        let Some(former) = entry.map(|entry| entry.owner) else { return };
+        self.entries.assign(connection, run, None);
         for (run, change) in [(run, 1), (former, -1)] {
             if let Some(run) = self.runs.get_mut(&run) {
                 run.connections = run.connections.saturating_add_signed(change);
@@ -476,7 +468,7 @@ impl Directory {
         if owner != run && self.holder(entry).is_some_and(|holder| holder != run) {
             return;
         }
-        Arc::make_mut(&mut self.shards[shard_of(connection)]).remove(connection);
+        self.entries.remove(connection);
         if let Some(owner) = self.runs.get_mut(&owner) {
             owner.connections -= 1;
         }

@@ -4,6 +4,7 @@ pub mod admission;
 pub mod backlog;
 pub mod directory;
 pub mod drain;
+mod entries;
 pub mod group;
 pub mod homes;
 pub mod listing;

@@ -36,7 +36,6 @@ impl OrphanScan {
 
 impl Part {
     pub fn orphans(self) -> Vec<ConnectionId> {
-        let entries = self.shard.iter_after(None);
-        entries.filter(|(_, entry)| self.evicted.contains(&entry.owner)).map(|(id, _)| id).collect()
+        self.shard.owned_by(&self.evicted)
     }
 }

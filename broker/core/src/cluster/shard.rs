@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use crate::ids::{ConnectionId, NodeId, NodeRun};
 
 /// The data that `$disconnect` needs, encoded by the owner and opaque to the directory.
@@ -45,8 +47,13 @@ pub(super) struct CommonParts(Arc<BTreeSet<CommonPart>>);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct CommonPart(Arc<Box<[u8]>>);
 
+/// Sorted chunks, so that a change shifts or copies little, however large the directory is. Each has the lowest ID that it
+/// may contain, which does not apply to the first. None is empty.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Shard {
+pub(super) struct Shard(SmallVec<[(ConnectionId, Arc<Chunk>); 1]>);
+
+#[derive(Debug, Clone, Default)]
+struct Chunk {
     /// Sorted by ID.
     rows: Vec<Row>,
     /// The contexts without their common parts, in any order.
@@ -56,15 +63,18 @@ pub(super) struct Shard {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Row {
+struct Row {
     id: ConnectionId,
-    pub(super) owner: NodeRun,
+    owner: NodeRun,
     /// [`NO_RUN`] if there is none.
     standby: NodeRun,
     common: CommonPart,
     own_start: u32,
     own_length: u32,
 }
+
+/// A larger chunk is divided.
+const ROWS_MAX: usize = if cfg!(test) { 4 } else { 128 };
 
 /// Takes less space than `None`. The first incarnation of a node is 1.
 const NO_RUN: NodeRun = NodeRun { node: NodeId(0), incarnation: 0 };
@@ -108,12 +118,7 @@ impl StoredEntry<'_> {
 
 impl Shard {
     pub(super) fn get(&self, id: ConnectionId) -> Option<StoredEntry<'_>> {
-        self.find(id).ok().map(|place| self.stored(&self.rows[place]))
-    }
-
-    pub(super) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Row> {
-        let place = self.find(id).ok()?;
-        self.rows.get_mut(place)
+        self.0.get(self.place_of(id))?.1.get(id)
     }
 
     /// Returns false and changes nothing if there is an entry with this ID.
@@ -123,11 +128,72 @@ impl Shard {
         entry: &Entry,
         parts: &mut CommonParts,
     ) -> bool {
+        if self.0.is_empty() {
+            self.0.push((id, Arc::default()));
+        }
+        let place = self.place_of(id);
+        let chunk = Arc::make_mut(&mut self.0[place].1);
+        let is_new = chunk.insert(id, entry, parts);
+        if chunk.rows.len() > ROWS_MAX {
+            let upper = chunk.split();
+            self.0.insert(place + 1, upper);
+        }
+        is_new
+    }
+
+    pub(super) fn assign(&mut self, id: ConnectionId, owner: NodeRun, standby: Option<NodeRun>) {
+        let place = self.place_of(id);
+        let Some((_, chunk)) = self.0.get_mut(place) else { return };
+        let Ok(place) = chunk.find(id) else { return };
+        let row = &mut Arc::make_mut(chunk).rows[place];
+        (row.owner, row.standby) = (owner, standby.unwrap_or(NO_RUN));
+    }
+
+    pub(super) fn remove(&mut self, id: ConnectionId) {
+        let place = self.place_of(id);
+        let Some((_, chunk)) = self.0.get_mut(place) else { return };
+        Arc::make_mut(chunk).remove(id);
+        if chunk.rows.is_empty() {
+            self.0.remove(place);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// All entries, or those after an ID.
+    pub(super) fn iter_after(
+        &self,
+        behind: Option<ConnectionId>,
+    ) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
+        let first = behind.map_or(0, |id| self.place_of(id));
+        self.0[first..].iter().flat_map(move |(_, chunk)| chunk.iter_after(behind))
+    }
+
+    /// The connections of these runs. It reads no context.
+    pub(super) fn owned_by(&self, runs: &[NodeRun]) -> Vec<ConnectionId> {
+        let rows = self.0.iter().flat_map(|(_, chunk)| &chunk.rows);
+        rows.filter(|row| runs.contains(&row.owner)).map(|row| row.id).collect()
+    }
+
+    fn place_of(&self, id: ConnectionId) -> usize {
+        self.0.get(1..).map_or(0, |later| later.partition_point(|(lowest, _)| *lowest <= id))
+    }
+}
+
+impl Chunk {
+    fn get(&self, id: ConnectionId) -> Option<StoredEntry<'_>> {
+        self.find(id).ok().map(|place| self.stored(&self.rows[place]))
+    }
+
+    /// Returns false and changes nothing if there is an entry with this ID.
+    fn insert(&mut self, id: ConnectionId, entry: &Entry, parts: &mut CommonParts) -> bool {
         let Err(place) = self.find(id) else { return false };
         let Entry { owner, standby, context } = entry;
         let (common, own) = context.split_at(common_length(context));
         reserve(&mut self.own_parts, own.len());
-        // A shard of a directory that fits into memory is far smaller than 4 GiB.
+        // A chunk is far smaller than 4 GiB.
         let (own_start, own_length) = (self.own_parts.len() as u32, own.len() as u32);
         self.own_parts.extend_from_slice(own);
         reserve(&mut self.rows, 1);
@@ -136,7 +202,7 @@ impl Shard {
         true
     }
 
-    pub(super) fn remove(&mut self, id: ConnectionId) {
+    fn remove(&mut self, id: ConnectionId) {
         let Ok(place) = self.find(id) else { return };
         let removed = self.rows.remove(place);
         self.unused += removed.own_range().len();
@@ -145,12 +211,17 @@ impl Shard {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+    /// Removes the upper half, and returns it with its first ID.
+    fn split(&mut self) -> (ConnectionId, Arc<Chunk>) {
+        let rows = self.rows.split_off(self.rows.len() / 2);
+        let mut upper = Chunk { rows, own_parts: self.own_parts.clone(), unused: 0 };
+        self.compact();
+        upper.compact();
+        (upper.rows[0].id, Arc::new(upper))
     }
 
     /// The entries from an ID on, or after it.
-    pub(super) fn iter_after(
+    fn iter_after(
         &self,
         behind: Option<ConnectionId>,
     ) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
@@ -168,14 +239,15 @@ impl Shard {
     }
 
     fn compact(&mut self) {
-        let mut own_parts = Vec::with_capacity(self.own_parts.len() - self.unused);
+        let used = self.rows.iter().map(|row| row.own_range().len()).sum();
+        let mut own_parts = Vec::with_capacity(used);
         for row in &mut self.rows {
             let own_start = own_parts.len() as u32;
             own_parts.extend_from_slice(&self.own_parts[row.own_range()]);
             row.own_start = own_start;
         }
         (self.own_parts, self.unused) = (own_parts, 0);
-        self.rows.shrink_to(self.rows.len() + self.rows.len() / 4);
+        self.rows.shrink_to(self.rows.len() + self.rows.len() / 8);
     }
 }
 
@@ -188,12 +260,8 @@ impl PartialEq for Shard {
 impl Eq for Shard {}
 
 impl Row {
-    pub(super) fn standby(&self) -> Option<NodeRun> {
+    fn standby(&self) -> Option<NodeRun> {
         Some(self.standby).filter(|run| *run != NO_RUN)
-    }
-
-    pub(super) fn set_standby(&mut self, standby: Option<NodeRun>) {
-        self.standby = standby.unwrap_or(NO_RUN);
     }
 
     fn own_range(&self) -> Range<usize> {
@@ -239,8 +307,8 @@ mod tests {
                     let is_new = !map.contains_key(&id);
                     prop_assert_eq!(shard.insert(id, &entry, &mut parts), is_new);
                     map.entry(id).or_insert(entry);
-                } else if let Some(row) = shard.get_mut(id).filter(|row| row.owner != run) {
-                    row.set_standby(standby);
+                } else if let Some(owner) = shard.get(id).map(|own| own.owner).filter(|own| *own != run) {
+                    shard.assign(id, owner, standby);
                     map.entry(id).and_modify(|entry| entry.standby = standby);
                 } else {
                     shard.remove(id);

@@ -51,7 +51,6 @@ use crate::delivery::members::Members;
 use crate::delivery::posts::Posts;
 use crate::delivery::records::Records;
 use crate::delivery::registry::Registry;
-use crate::delivery::rescue::Dispensable;
 use crate::delivery::silence::{Hooks, Silence};
 use crate::delivery::spread::Spreads;
 use crate::delivery::standbys::Standbys;
@@ -84,7 +83,6 @@ pub struct Delivery<H: Host> {
     keys: Keys,
     silence: Silence,
     hooks: Hooks,
-    dispensable: Dispensable,
     histories: Histories<H>,
 }
 
@@ -139,7 +137,6 @@ impl<H: Host> Delivery<H> {
             leases: Leases::default(),
             silence: Silence::default(),
             hooks: Hooks::default(),
-            dispensable: Dispensable::default(),
         })
     }
 

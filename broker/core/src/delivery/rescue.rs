@@ -3,13 +3,8 @@
 //! The other nodes of the topic take over the members that it owns, and stop using it as the standby of theirs. Then no member
 //! depends on it, even if it is still alive. A connection without a standby may be a member, so the publish waits for that node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
-use crate::auth::scope::Scope;
-use crate::cluster::directory::Directory;
 use crate::cluster::homes::VERSION;
 use crate::delivery::Delivery;
 use crate::delivery::host::{BoxThen, Host, Known, Then};
@@ -19,13 +14,6 @@ use crate::delivery::tally::Tally;
 use crate::ids::NodeRun;
 use crate::message::topic::Topic;
 use crate::session::{Session, StandbyEvent};
-
-/// Whether a silent run was dispensable, by API and stage, with the epoch and the run's number of updates at that time. Finding
-/// out may read the whole directory.
-#[derive(Default)]
-pub(super) struct Dispensable(Mutex<BTreeMap<OfStage, ((u64, u64), bool)>>);
-
-type OfStage = (NodeRun, Arc<str>, Arc<str>);
 
 impl<H: Host> Delivery<H> {
     /// Continues only if no member of the topic depends on the run any more.
@@ -60,23 +48,8 @@ impl<H: Host> Delivery<H> {
 
     /// As far as this replica knows.
     pub(super) fn is_dispensable(&self, silent: NodeRun, Topic { api, stage, .. }: &Topic) -> bool {
-        let state = |own: &Directory| (own.epoch(), own.run(silent).map_or(0, |run| run.updates));
-        let (key, mut known) = ((silent, api.clone(), stage.clone()), self.dispensable.0.lock());
-        if let Some((_, is)) = known.get(&key).filter(|(at, _)| *at == self.host.directory(state)) {
-            return *is;
-        }
-        let directory = self.host.directory(Directory::clone);
-        let scope = Scope::everyone().within_stage(api.clone(), stage.clone());
-        let mut own =
-            directory.entries().filter(|(_, entry)| directory.holder(*entry) == Some(silent));
-        let is = directory.version() >= VERSION
-            && own.all(|(_, entry)| {
-                entry.standby.is_some_and(|run| run != silent && directory.is_current(run))
-                    || !scope.covers_encoded(entry.common)
-            });
-        known.retain(|(run, ..), _| directory.is_current(*run));
-        known.insert(key, (state(&directory), is));
-        is
+        self.host
+            .directory(|all| all.version() >= VERSION && !all.has_unprotected(silent, api, stage))
     }
 
     pub(super) fn on_rescue(self: &Arc<Self>, rescue: &Rescue, then: BoxThen<Reply>) {
