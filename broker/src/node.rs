@@ -187,6 +187,12 @@ impl Node {
         self.listening
     }
 
+    /// For benchmarks that add entries without sockets.
+    #[doc(hidden)]
+    pub fn consensus(&self) -> Consensus {
+        self.started.consensus.clone()
+    }
+
     /// Use this to shut the node down gracefully.
     pub fn draining(&self) -> &Draining {
         self.gateway.draining()
@@ -228,6 +234,8 @@ impl Node {
         let edge_calls = edge_calls(&config, &gateway, &callers, &calls);
         let edge =
             Edge::new(&config.edge, self.edge_tls, gateway.clone(), shares.clients, edge_calls);
+        let balancing = edge.balancer.clone().map(|own| own.run(config.drain.close_frame()));
+        balancing.into_iter().for_each(|task| spawn(&background, &all, task));
         background.spawn(edge.serve(edge_listener, clients.clone(), serving.clone()));
         let api =
             Api::new(&config.api, self.api_tls, gateway.clone(), callers.clone(), operator.clone());

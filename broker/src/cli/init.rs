@@ -248,7 +248,7 @@ cluster:
   key_file: secrets/node-{node}.key
 
 # Only this machine can connect. Put a proxy with TLS in front, or listen at 0.0.0.0 with `tls: {{ cert_file, key_file }}`.
-edge: {{ listen: \"{local}:8080\" }}
+edge: {{ listen: \"{local}:8080\", balance: {{}} }}
 api: {{ listen: \"{local}:8081\" }}
 admin: {{ listen: \"{local}:9090\", console: true }}
 

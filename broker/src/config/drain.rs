@@ -34,6 +34,12 @@ pub struct DrainSettings {
     pub disconnect_timeout_s: Pause,
 }
 
+impl DrainSettings {
+    pub fn close_frame(&self) -> CloseFrame {
+        CloseFrame { code: self.close_code, reason: self.close_reason.clone() }
+    }
+}
+
 impl Default for DrainSettings {
     fn default() -> DrainSettings {
         DrainSettings {

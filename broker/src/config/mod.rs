@@ -10,6 +10,7 @@
 
 pub mod api;
 pub mod aws;
+pub mod balance;
 mod domain;
 pub mod drain;
 pub mod effective;

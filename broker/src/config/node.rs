@@ -17,6 +17,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Deserializer, Error, Unexpected, Visitor};
 use serde::{Deserialize, Serialize};
 
+use crate::config::balance::BalanceSettings;
 use crate::config::tls::TlsSettings;
 use crate::config::values::{Limit, Millis, Seconds};
 
@@ -119,6 +120,8 @@ pub struct EdgeSettings {
     /// Maximum number of open connections from one IPv4 address, or from one IPv6 /64 network. Further ones
     /// are rejected with 429.
     pub connections_per_address_max: Limit<u64>,
+    /// Even out the clients of the nodes. `{}` selects the defaults. Without this section, clients stay where they have connected.
+    pub balance: Option<BalanceSettings>,
     /// Trusted proxies: IP addresses, or networks such as `10.0.0.0/8`. `X-Forwarded-For`, `-Proto` and
     /// `-Port` are ignored in requests from other addresses.
     #[serde(deserialize_with = "proxies")]
@@ -365,6 +368,7 @@ impl Default for EdgeSettings {
             url_bytes_max: 4096,
             connections_max: Limit(None),
             handshakes_max: Limit(Some(16 * 1024)),
+            balance: None,
             connects_per_s_max: Limit(None),
             connects_burst_max: None,
             memory_bytes_max: Limit(None),

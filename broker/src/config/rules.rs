@@ -71,6 +71,11 @@ impl Config {
         self.aws.unchosen_region(&self.apis).into_iter().for_each(|fault| whole.warn(fault));
         let rules = [
             (
+                "edge.balance.excess_percent_max",
+                self.edge.balance.is_none_or(|balance| balance.excess_percent_max > 0),
+                "must be at least 1",
+            ),
+            (
                 "edge.lifetime_jitter_percent",
                 self.edge.lifetime_jitter_percent <= 90,
                 "must be at most 90",

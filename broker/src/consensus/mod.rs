@@ -248,6 +248,11 @@ impl Consensus {
         self.proposals.zones()
     }
 
+    /// Whether another node is shutting down. It is known after about two beats.
+    pub fn is_leaving(&self, node: NodeId) -> bool {
+        self.proposals.is_leaving(node)
+    }
+
     pub fn registrar(&self) -> &Registrar {
         &self.registrar
     }

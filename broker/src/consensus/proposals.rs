@@ -30,6 +30,7 @@ pub(crate) struct Proposals {
     fabric: Fabric,
     leadership: Leadership,
     zones: Arc<Mutex<Arc<Zones>>>,
+    leaving: Arc<Mutex<Vec<u32>>>,
 }
 
 pub(crate) enum Leader {
@@ -39,7 +40,7 @@ pub(crate) enum Leader {
 
 impl Proposals {
     pub(crate) fn new(raft: Raft, fabric: Fabric, leadership: Leadership) -> Proposals {
-        Proposals { raft, fabric, leadership, zones: Arc::default() }
+        Proposals { raft, fabric, leadership, zones: Arc::default(), leaving: Arc::default() }
     }
 
     /// Proposes a command. Returns when it is committed and applied.
@@ -145,7 +146,12 @@ impl Proposals {
             let zones = answer.zones.into_iter().map(|(node, zone)| (NodeId(node), zone));
             Arc::make_mut(&mut self.zones.lock()).merge(zones);
         }
+        *self.leaving.lock() = answer.leaving;
         Ok(answer.is_current)
+    }
+
+    pub(crate) fn is_leaving(&self, node: NodeId) -> bool {
+        self.leaving.lock().contains(&node.0)
     }
 
     /// As the answers to heartbeats have shown them.

@@ -22,6 +22,7 @@ use crate::backends::connect_answer::ConnectAnswer;
 use crate::clock::epoch_ms;
 use crate::delivery::Joining;
 use crate::edge::event_stream::EventRequest;
+use crate::edge::following::turn_away;
 use crate::edge::guard::{ConnectionGuard, follow_login};
 use crate::edge::http::{self, Client};
 use crate::edge::places::Places;
@@ -268,6 +269,9 @@ async fn admit(
                 return Err((Refused::NotReady, edge.admission.too_many(Refused::NotReady)));
             }
         };
+    if edge.balancer.as_ref().is_some_and(|balancer| balancer.is_crowded()) {
+        return Err((Refused::Balance, turn_away(edge)));
+    }
     places.stage = admitted.stage.connections.enter(admitted.stage.connections_max);
     if places.stage.is_none() {
         return Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage)));

@@ -3,6 +3,7 @@
 
 mod admission;
 mod event_stream;
+mod following;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod guard;
@@ -52,6 +53,7 @@ use crate::edge::transport::Transport;
 use crate::edge::transport::events::OverTcp;
 use crate::fabric::PeerStream;
 use crate::gateway::Gateway;
+use crate::gateway::balancer::Balancer;
 use crate::telemetry::Refused;
 use crate::tls::{ServerTls, TlsStream, begins_with_tls};
 
@@ -73,6 +75,7 @@ pub(crate) struct Edge {
     compression: CompressionSetting,
     handshake_timeout: Duration,
     admission: Admission,
+    pub(crate) balancer: Option<Arc<Balancer>>,
     proxies: Proxies,
     /// Whether the connections of these proxies begin with the PROXY protocol.
     has_proxy_protocol: bool,
@@ -104,6 +107,7 @@ impl Edge {
         let for_hubs = settings.for_hubs();
         Arc::new(Edge {
             admission: Admission::new(settings, files_max, handshakes),
+            balancer: settings.balance.map(|balance| Balancer::new(gateway.clone(), balance)),
             gateway,
             tls,
             accepts_plain_text: settings.insecure,

@@ -21,6 +21,7 @@ use tracing::info;
 
 use crate::delivery::{ConnectionHandle, later};
 use crate::edge::Edge;
+use crate::edge::following::{self, Signal};
 use crate::edge::guard::ConnectionGuard;
 use crate::edge::places::Places;
 use crate::edge::reply::{Reply, refuse};
@@ -81,7 +82,7 @@ pub(super) async fn recover<S>(
     edge: &Edge,
     mut stream: S,
     early: Vec<u8>,
-    (client, scope): (Returning, Scope),
+    (mut client, scope): (Returning, Scope),
     mut places: Places,
 ) -> Option<Recovered<S>>
 where
@@ -92,9 +93,17 @@ where
         refuse(edge, &mut stream, Refused::Draining, reply).await;
         return None;
     }
+    if let Some(balancer) = &edge.balancer {
+        (client.taker, client.is_crowded) = (edge.gateway.lease().held(), balancer.is_crowded());
+    }
     let (began, mut is_first) = (Instant::now(), true);
     while is_first || began.elapsed() < SEARCH_MAX {
         match edge.gateway.find(client.connection, &scope, is_first).await {
+            Whereabouts::Here(handle)
+                if is_first && following::is_deferred(edge, &client, &handle) =>
+            {
+                return following::defer(edge, &mut stream).await;
+            }
             Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
                 Ok(released) => {
                     let attached = attach(edge, stream, early, &client, (handle, released), places);
@@ -108,9 +117,18 @@ where
                 Err(Unreleased::Moved) => (),
             },
             Whereabouts::At { owner, standby } => {
-                if let Some(answered) = reach(edge, &client, &early, (owner, standby)).await {
-                    places.handshake = None;
-                    return Some(Recovered::Relayed(relay(edge, stream, answered, places)));
+                if let Some(mut answered) = reach(edge, &client, &early, (owner, standby)).await {
+                    match following::read_signal(&mut answered.stream, &mut answered.first).await {
+                        Signal::None => {
+                            places.handshake = None;
+                            return Some(Recovered::Relayed(relay(edge, stream, answered, places)));
+                        }
+                        Signal::Deferred => return following::defer(edge, &mut stream).await,
+                        Signal::Moved => {
+                            (client.taker, client.is_crowded, is_first) = (None, false, false);
+                            continue;
+                        }
+                    }
                 }
             }
             Whereabouts::Gone => {
@@ -208,8 +226,13 @@ pub(super) async fn accept_relayed(
     }
     // The other node has checked the hub.
     match edge.gateway.find(client.connection, &Scope::everyone(), true).await {
+        Whereabouts::Here(handle) if following::is_deferred(edge, &client, &handle) => {
+            drop(stream.write_u8(following::DEFERRED).await);
+        }
         Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
             Ok(released) => {
+                let relayed = (&client, &mut stream);
+                let released = following::give_away(edge, relayed, &handle, released).await?;
                 let (early, places) = (Vec::new(), Places::default());
                 let attached = attach(edge, stream, early, &client, (handle, released), places);
                 return Some(attached.await);

@@ -4,7 +4,7 @@
 
 use posthorn_core::auth::scope::Scope;
 use posthorn_core::gateway::event::handshake::HandshakeParts;
-use posthorn_core::ids::ConnectionId;
+use posthorn_core::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_core::protocol::web_pubsub::subprotocol::Subprotocol;
 use posthorn_proto::cluster::v1::ClientHeader;
 use prost::Message as _;
@@ -31,6 +31,10 @@ pub(super) struct Returning {
     pub(super) subprotocol: String,
     /// Extensions that the client offers, separated by commas.
     pub(super) extensions: String,
+    /// The run at which the client has returned, if that wants the connection.
+    pub(super) taker: Option<NodeRun>,
+    /// Whether that run has too many clients.
+    pub(super) is_crowded: bool,
 }
 
 pub(super) enum Rejected {
@@ -57,6 +61,8 @@ impl Returning {
             key: head.key.clone(),
             subprotocol: subprotocol.cloned().unwrap_or_default(),
             extensions: extensions.cloned().unwrap_or_default(),
+            taker: None,
+            is_crowded: false,
         }
     }
 
@@ -96,6 +102,9 @@ impl Returning {
             take_over,
             extensions: self.extensions.clone(),
             reconnection_token: self.token.clone(),
+            taker_node: self.taker.map_or(0, |run| run.node.0),
+            taker_incarnation: self.taker.map_or(0, |run| run.incarnation),
+            is_crowded: self.is_crowded,
             ..ClientHeader::default()
         };
         let id = self.connection.as_bytes().to_vec().into();
@@ -121,7 +130,20 @@ impl Returning {
             false => (header.connection_id, Signature::Verified),
         };
         let connection = ConnectionId::try_from(&*id).ok()?;
-        let client = Returning { connection, token, signature, key, subprotocol, extensions };
+        let taker =
+            NodeRun { node: NodeId(header.taker_node), incarnation: header.taker_incarnation };
+        let (taker, is_crowded) =
+            (Some(taker).filter(|run| run.incarnation > 0), header.is_crowded);
+        let client = Returning {
+            connection,
+            token,
+            signature,
+            key,
+            subprotocol,
+            extensions,
+            taker,
+            is_crowded,
+        };
         Some((client, header.take_over))
     }
 }

@@ -291,6 +291,7 @@ impl<T: Transport> Task<T> {
             | CloseCause::Expired
             | CloseCause::Unacknowledged
             | CloseCause::Drained(_)
+            | CloseCause::Shed(_)
             | CloseCause::CutOff
             | CloseCause::Fenced
             | CloseCause::Moved => self.guard.machine.on_ended(now, cause),

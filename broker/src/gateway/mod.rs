@@ -1,5 +1,6 @@
 //! Puts delivery, backends and protocols together. The client listener, the APIs and other nodes enter here.
 
+pub mod balancer;
 mod calls;
 pub mod clients;
 mod cut_off;

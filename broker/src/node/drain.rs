@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_core::cluster::drain::{Action, Drain, Left, Pace, Phase};
-use posthorn_core::connection::{CloseCause, CloseFrame};
+use posthorn_core::connection::CloseCause;
 use posthorn_core::ids::ConnectionId;
 use tracing::{info, warn};
 
@@ -32,15 +32,14 @@ impl<'a> Shell<'a> {
         gateway: &'a Gateway,
         consensus: &'a Consensus,
     ) -> Shell<'a> {
-        let DrainSettings { grace_s, window_s, close_code, close_reason, disconnect_timeout_s } =
-            &config.drain;
+        let DrainSettings { grace_s, window_s, disconnect_timeout_s, .. } = &config.drain;
         let pace = Pace {
             grace: grace_s.0,
             window: window_s.0,
             straggling_max: config.edge.close_timeout_ms.0 + CLOSE_GRACE,
             settling_max: disconnect_timeout_s.0,
         };
-        let frame = CloseFrame { code: *close_code, reason: close_reason.clone() };
+        let frame = config.drain.close_frame();
         Shell { gateway, consensus, pace, cause: CloseCause::Drained(Arc::new(frame)) }
     }
 

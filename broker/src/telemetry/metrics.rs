@@ -43,6 +43,7 @@ pub struct EdgeMetrics {
     pub outbox_bytes: Gauge,
     pub handshakes: Gauge,
     pub handshake_seconds: Histogram,
+    pub crowded: Gauge,
     pub suspended: Gauge,
     pub recovered: Counter,
     pub copies: Gauge,
@@ -132,6 +133,7 @@ label! {
         Expired => "expired",
         Unacknowledged => "unacknowledged",
         Drained => "drained",
+        Balance => "balance",
         Fenced => "fenced",
         Moved => "moved",
     }
@@ -159,6 +161,7 @@ impl From<&CloseCause> for Closed {
             CloseCause::Expired => Closed::Expired,
             CloseCause::Unacknowledged => Closed::Unacknowledged,
             CloseCause::Drained(_) => Closed::Drained,
+            CloseCause::Shed(_) => Closed::Balance,
             CloseCause::CutOff | CloseCause::Fenced => Closed::Fenced,
             CloseCause::Moved => Closed::Moved,
         }
@@ -180,6 +183,7 @@ label! {
         BackendFailed => "backend_failed",
         NotReady => "not_ready",
         Draining => "draining",
+        Balance => "balance",
         TooFast => "too_fast",
         TooMany => "too_many",
         TooManyHandshakes => "too_many_handshakes",
@@ -310,6 +314,10 @@ impl EdgeMetrics {
                 "posthorn_handshake_seconds",
                 "Time from a complete handshake request to its 101 response, including the \
                  backend's time.",
+            ),
+            crowded: registry.gauge(
+                "posthorn_crowded",
+                "1 while this node sends clients to the others, because of `edge.balance`.",
             ),
             suspended: registry.gauge(
                 "posthorn_connections_suspended",

@@ -6,6 +6,7 @@ mod addresses;
 mod api_connections;
 mod authorization;
 mod bad_input;
+mod balance;
 mod callers;
 mod clocks;
 mod connections_api;

@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod backlog;
+pub mod balance;
 pub mod directory;
 pub mod drain;
 mod entries;

@@ -67,6 +67,8 @@ pub enum CloseCause {
     Unacknowledged,
     /// The node is being shut down.
     Drained(Arc<CloseFrame>),
+    /// The node has more than its share of the clients.
+    Shed(Arc<CloseFrame>),
     /// The node is paused and cannot reach the connection's standby. The client may return to either.
     CutOff,
     /// The node was evicted, or was paused for too long.
@@ -83,6 +85,7 @@ impl CloseCause {
             CloseCause::ByClient(Some(frame))
             | CloseCause::ByBackend(frame)
             | CloseCause::InvalidFrame(frame)
+            | CloseCause::Shed(frame)
             | CloseCause::Drained(frame) => frame.code.into(),
             CloseCause::Idle | CloseCause::Lifetime => CloseCode::Away,
             CloseCause::Unresponsive | CloseCause::Lost => CloseCode::Abnormal,
@@ -109,6 +112,7 @@ impl CloseCause {
             CloseCause::ByClient(Some(frame))
             | CloseCause::ByBackend(frame)
             | CloseCause::InvalidFrame(frame)
+            | CloseCause::Shed(frame)
             | CloseCause::Drained(frame) => &frame.reason,
             CloseCause::Idle | CloseCause::Lifetime => "Going away",
             CloseCause::Unresponsive | CloseCause::Lost => "Connection closed abnormally",
@@ -137,6 +141,7 @@ impl CloseCause {
             | CloseCause::Lost
             | CloseCause::Unfinished
             | CloseCause::CutOff
+            | CloseCause::Shed(_)
             | CloseCause::Drained(_) => true,
             CloseCause::ByClient(frame) => frame.as_ref().is_some_and(|frame| frame.code != 1000),
             CloseCause::ByBackend(_)
@@ -161,6 +166,7 @@ impl CloseCause {
         matches!(
             self,
             CloseCause::ByBackend(_)
+                | CloseCause::Shed(_)
                 | CloseCause::Drained(_)
                 | CloseCause::Idle
                 | CloseCause::Lifetime

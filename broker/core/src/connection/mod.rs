@@ -328,7 +328,8 @@ impl Connection {
                 self.actions.push(Action::Refuse { status: 503 });
                 self.on_ended(now, cause);
             }
-            State::Suspended { .. } if cause == CloseCause::CutOff => (),
+            State::Suspended { .. }
+                if matches!(cause, CloseCause::CutOff | CloseCause::Shed(_)) => {}
             State::Suspended { .. } => self.retire(Some(cause)),
             // Otherwise the client could return to a connection that was closed for good.
             State::Closing { deadline, .. } if self.may_return() && !cause.is_recoverable() => {

@@ -20,6 +20,7 @@ pub mod joining;
 mod keys;
 mod leases;
 pub mod members;
+pub mod moves;
 pub mod owner_check;
 mod posts;
 mod question;

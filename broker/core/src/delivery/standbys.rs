@@ -118,7 +118,11 @@ impl<H: Host> Delivery<H> {
         self.protect(handle, Box::new(on_protected));
     }
 
-    fn ask_to_take_over(self: Arc<Self>, handle: &Arc<Handle<H>>, on_settled: Responder) {
+    pub(super) fn ask_to_take_over(
+        self: Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        on_settled: Responder,
+    ) {
         let own = handle.clone();
         let on_answer = move |answer: Answered| {
             if answer.is_err() {
@@ -148,7 +152,7 @@ impl<H: Host> Delivery<H> {
     }
 
     /// Begins with the last of the candidates.
-    fn try_standbys(
+    pub(super) fn try_standbys(
         self: Arc<Self>,
         handle: &Arc<Handle<H>>,
         mut candidates: Vec<NodeRun>,

@@ -89,7 +89,10 @@ impl Leadership {
         let is_current = self.on_beat(beat)?;
         let has_zones = is_current && self.beats.lock().values().any(|beat| !beat.zone.is_empty());
         let zones = has_zones.then(|| self.zones()).into_iter().flatten();
-        Some(BeatAnswer { is_current, zones: zones.map(|(node, zone)| (node.0, zone)).collect() })
+        let zones = zones.map(|(node, zone)| (node.0, zone)).collect();
+        let beats = self.beats.lock();
+        let leaving = beats.values().filter(|beat| beat.is_leaving).map(|beat| beat.node).collect();
+        Some(BeatAnswer { is_current, zones, leaving })
     }
 
     fn on_beat(&self, beat: BeatRequest) -> Option<bool> {

@@ -1,0 +1,158 @@
+//! Even load: of nodes by their clients, and of a backend's pods by their calls.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use posthorn_chaos::backend::{Backend, backend_api};
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::eventually;
+use posthorn_chaos::grpc::GrpcBackend;
+use posthorn_chaos::reliable::{Member, await_copies, publish, start_with};
+use tokio::net::{TcpListener, TcpStream};
+
+const CONNECTIONS: &str = "posthorn_connections";
+const CROWDED: &str = "posthorn_crowded";
+const SHED: &str = "posthorn_connections_closed_total{cause=\"balance\"}";
+const REJECTED: &str = "posthorn_handshakes_refused_total{cause=\"balance\"}";
+const RECOVERED: &str = "posthorn_connections_recovered_total";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_gets_old_clients_until_the_load_is_even() {
+    let settings = "edge: { listen: '{ip}:0', balance: { calm_s: 2, age_min_s: 0, closes_percent_per_minute: 600 } }";
+    let mut cluster =
+        Cluster::start(Options { settings: settings.to_owned(), ..Options::default() }).await;
+    // While the others take as many, no node is crowded, however fast the clients arrive.
+    let mut clients = Vec::new();
+    cluster.stop(2).await;
+    // Until both know it.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for _ in 0..30 {
+        clients
+            .extend(join_all([0, 1].repeat(15).into_iter().map(|node| cluster.client(node))).await);
+    }
+    cluster.bring_up([2]).await;
+    let (cluster, attempts) = (&cluster, &AtomicUsize::new(0));
+    let stay = async |mut client: Client| loop {
+        assert_eq!(client.closed().await.0, 1012);
+        client = loop {
+            if let Ok(client) =
+                cluster.try_client(attempts.fetch_add(1, Ordering::Relaxed) % 3).await
+            {
+                break client;
+            }
+        };
+    };
+    let all = async |series| {
+        let values = join_all([0, 1, 2].map(|node| cluster.metric(node, series))).await;
+        values.into_iter().map(Option::unwrap_or_default).collect::<Vec<_>>()
+    };
+    let is_even = async {
+        eventually("even load", || async {
+            let counts = all(CONNECTIONS).await;
+            let is_whole = counts.iter().sum::<f64>() == 900.0;
+            let is_even = counts.iter().all(|count| (150.0..400.0).contains(count));
+            (is_whole && is_even && all(CROWDED).await == [0.0; 3]).then_some(())
+        })
+        .await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let shed = all(SHED).await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert_eq!(all(SHED).await, shed);
+        assert!(shed[2] == 0.0 && all(REJECTED).await.iter().sum::<f64>() > 0.0, "{shed:?}");
+    };
+    tokio::select! {
+        () = is_even => (),
+        _ = join_all(clients.into_iter().map(stay)) => unreachable!(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_connection_of_a_reliable_client_follows_its_socket() {
+    for copies in [1, 2] {
+        let backend = Backend::start(|_| (200, String::new())).await;
+        let stage = format!("connection_copies: {copies}");
+        let cluster = start_with(&backend, ", balance: {}", &stage).await;
+        cluster.await_latest_version(0).await;
+        let (mut member, mut number) = (Member::connect(&cluster, 0).await, 1);
+        for node in [1, 2, 0, 2, 1, 0] {
+            await_copies(&cluster, copies - 1).await;
+            let returned = member.attempt(&cluster, node);
+            let (client, ()) = tokio::join!(returned, publish(&cluster, 1, number..number + 20));
+            member.client = client;
+            member.expect(number..number + 20).await;
+            number += 20;
+            member.acknowledge(number - 1).await;
+            for other in 0..3 {
+                cluster.await_metric(other, CONNECTIONS, f64::from(u8::from(other == node))).await;
+            }
+        }
+        assert_eq!(backend.drain().await.len(), 1, "only $connect");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crowded_node_lets_a_reliable_client_return_only_when_its_time_runs_short() {
+    let backend = Backend::start(|_| (200, String::new())).await;
+    let cluster = start_with(&backend, ", balance: {}", "").await;
+    let mut member = Member::connect(&cluster, 1).await;
+    let mut clients = Vec::new();
+    while let Ok(client) = cluster.try_client(0).await {
+        clients.push(client);
+    }
+    assert_eq!(cluster.metric(0, REJECTED).await, Some(1.0));
+    // Its socket ends without a Close frame.
+    member.client = clients.pop().unwrap();
+    cluster.await_metric(1, "posthorn_connections_suspended", 1.0).await;
+    publish(&cluster, 2, 1..5).await;
+    assert!(member.try_attempt(&cluster, 0).await.is_err());
+    member.client = eventually("a return", || async {
+        // Other clients arrive at the emptier nodes meanwhile, so the node does not rest.
+        std::mem::forget(cluster.client(2).await);
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        member.try_attempt(&cluster, 0).await.ok()
+    })
+    .await;
+    member.expect(1..5).await;
+    assert_eq!(cluster.metric(0, RECOVERED).await, Some(1.0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_reach_new_pods_behind_one_address() {
+    let (http, grpc) =
+        (Backend::start(|_| (200, "ba".to_owned())).await, GrpcBackend::start().await);
+    for (kind, url) in [("HTTP_EVENT", http.url()), ("GRPC", grpc.url())] {
+        let (service, url) = start_service(&url).await;
+        let apis = backend_api(&url).replace("HTTP_EVENT", kind);
+        let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+        let mut client = cluster.client(0).await;
+        let calls = async {
+            while service.load(Ordering::Relaxed) < 4 {
+                client.send("ab").await;
+                assert_eq!(client.text().await, "ba");
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        posthorn_chaos::within("calls at four pods", calls).await;
+    }
+}
+
+/// Stands for a Service that gives each connection to another pod. Returns the number of pods that were called, and the URL.
+async fn start_service(url: &str) -> (Arc<AtomicUsize>, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let backend = url.split('/').nth(2).unwrap().to_owned();
+    let url = url.replace(&backend, &listener.local_addr().unwrap().to_string());
+    let pods = Arc::new(AtomicUsize::new(0));
+    let called = pods.clone();
+    tokio::spawn(async move {
+        while let Ok((mut node, _)) = listener.accept().await {
+            let mut pod = TcpStream::connect(&backend).await.unwrap();
+            node.set_nodelay(true).and(pod.set_nodelay(true)).unwrap();
+            called.fetch_add(1, Ordering::Relaxed);
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut node, &mut pod).await });
+        }
+    });
+    (pods, url)
+}
