@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod alerts;
+mod chart;
 mod manifests;
 mod metrics;
 mod stateful_set;

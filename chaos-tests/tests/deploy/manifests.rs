@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 /// Kubernetes objects by kind and name.
-type Objects = BTreeMap<(String, String), Value>;
+pub type Objects = BTreeMap<(String, String), Value>;
 
 #[tokio::test]
 async fn the_dockerfile_passes_hadolint() {
@@ -287,21 +287,6 @@ async fn rendered_charts_are_valid_and_meet_the_restricted_standard() {
 }
 
 #[tokio::test]
-async fn nodes_restart_for_settings_that_they_do_not_reload() {
-    let kubernetes = tools::kubernetes().await;
-    let checksum = async |setting: &str| {
-        let mut helm = kubernetes.command("helm");
-        helm.arg("template").arg(deploy("helm/posthorn")).args(["--set", setting, "--values"]);
-        let rendered = succeed(helm.arg(deploy("kubernetes/values.yaml"))).await;
-        rendered.lines().find(|line| line.contains("checksum/")).unwrap().to_owned()
-    };
-    let before = checksum("config.aws.region=eu-west-1").await;
-    assert_eq!(checksum("config.aws.region=eu-west-2").await, before);
-    assert_ne!(checksum("config.tracing.sample_ratio=1").await, before);
-    assert_ne!(checksum("config.integrations.ca_file=ca.pem").await, before);
-}
-
-#[tokio::test]
 async fn the_chart_rejects_invalid_values() {
     let kubernetes = tools::kubernetes().await;
     for (settings, complaint) in [
@@ -370,7 +355,7 @@ fn assert_restricted(pod: &Value) {
 }
 
 /// The objects in a stream of YAML documents.
-fn objects(text: &str) -> Objects {
+pub fn objects(text: &str) -> Objects {
     let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap();
     let mut objects = BTreeMap::new();
     for object in documents.into_iter().filter(|object| !object.is_null()) {
@@ -382,12 +367,12 @@ fn objects(text: &str) -> Objects {
     objects
 }
 
-fn deploy(path: &str) -> PathBuf {
+pub fn deploy(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(path)
 }
 
 /// Runs a command that must succeed, and returns its output.
-async fn succeed(command: &mut Command) -> String {
+pub async fn succeed(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = command.output().await.unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
     assert!(status.success(), "{:?}\n{stdout}\n{stderr}", command.as_std());

@@ -18,9 +18,9 @@ cluster:
   # How many nodes form the cluster at its first start: 1, 3 or 5. Their IDs begin with 0.
   initialVoters: 3
 
-# Merged into each node's posthorn.yaml. docs/configuration.md explains the keys. Changes of `apis`,
-# `domain_names`, `principals`, `account`, `api_keys`, `usage_plans` and `aws` take effect when they arrive in the
-# pods, after about a minute. Changes of other sections restart the nodes one by one.
+# Merged into each node's posthorn.yaml. docs/configuration.md explains the keys. Changes of the sections in
+# files/reloaded-sections.yaml, such as `apis` and `principals`, take effect when they arrive in the pods, after about a
+# minute. Changes of other sections restart the nodes one by one.
 config:
   edge:
     listen: "0.0.0.0:8080"

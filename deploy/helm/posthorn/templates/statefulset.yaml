@@ -1,5 +1,8 @@
 {{- $name := include "posthorn.name" . }}
-{{- $restarting := pick (include "posthorn.config" . | fromYaml) "node" "cluster" "fabric" "edge" "api" "admin" "log" "drain" "integrations" "tracing" }}
+{{- $restarting := include "posthorn.config" . | fromYaml }}
+{{- range (.Files.Get "files/reloaded-sections.yaml" | fromYaml).sections }}
+{{- $restarting = omit $restarting . }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,0 +1,93 @@
+//! What the chart derives from its values: restarts, the autoscaler's target, and settings for platforms.
+
+use posthorn::config::{Config, schema};
+use posthorn_chaos::placeholders::fill_token_hashes;
+use posthorn_chaos::tools;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::manifests::{Objects, deploy, objects, succeed};
+
+const PLAIN_NODE: &str = r#"
+node: { id: 0, data_dir: data }
+cluster: { name: chat, initial_voters: [{ id: 0, address: "127.0.0.1:7946" }] }
+fabric:
+  listen: "127.0.0.1:7946"
+  advertise: "127.0.0.1:7946"
+  ca_file: ca.pem
+  cert_file: node.pem
+  key_file: node.key
+edge: { listen: "127.0.0.1:8080" }
+api: { listen: "127.0.0.1:8081" }
+admin: { listen: "127.0.0.1:9090" }
+"#;
+const EVERY_SECTION: &str = include_str!("every_section.yaml");
+
+/// The objects of the release `posthorn`.
+struct Release(Objects);
+
+impl Release {
+    /// `settings` are the argument of Helm's `--set`.
+    async fn with(settings: &str) -> Release {
+        let kubernetes = tools::kubernetes().await;
+        let mut helm = kubernetes.command("helm");
+        helm.args(["template", "posthorn", "--set", settings]).arg(deploy("helm/posthorn"));
+        helm.arg("--values").arg(deploy("kubernetes/values.yaml"));
+        Release(objects(&succeed(&mut helm).await))
+    }
+
+    /// The object of this kind that has the release's name.
+    fn object(&self, kind: &str) -> &Value {
+        &self.0[&(kind.to_owned(), "posthorn".to_owned())]
+    }
+
+    fn checksum(&self) -> &str {
+        let pod = &self.object("StatefulSet")["spec"]["template"]["metadata"];
+        pod["annotations"]["checksum/restarting-sections"].as_str().unwrap()
+    }
+}
+
+#[test]
+fn the_reloaded_sections_of_the_chart_are_those_of_the_node() {
+    let whole = schema::of_node();
+    let mut sections: Vec<_> = whole["properties"].as_object().unwrap().keys().collect();
+    sections.sort();
+    let changed: Value = serde_saphyr::from_str(EVERY_SECTION).unwrap();
+    for section in &sections {
+        assert!(changed.get(section.as_str()).is_some(), "add {section} to every_section.yaml");
+    }
+    let folder = TempDir::with_prefix("posthorn-").unwrap();
+    std::fs::write(folder.path().join("more.yaml"), "apis: {}").unwrap();
+    let load = |text: &str| {
+        let file = folder.path().join("posthorn.yaml");
+        std::fs::write(&file, fill_token_hashes(text)).unwrap();
+        Config::load(&file).unwrap()
+    };
+    let restarting = load(PLAIN_NODE).sections_that_differ(&load(EVERY_SECTION));
+    sections.retain(|section| !restarting.contains(&section.as_str()));
+
+    let command = "UPDATE=1 .ci/test deploy reloaded_sections";
+    let lines: Vec<_> = sections.iter().map(|section| format!("  - {section}\n")).collect();
+    let expected = format!("# Generated from the code: {command}\nsections:\n{}", lines.concat());
+    let file = deploy("helm/posthorn/files/reloaded-sections.yaml");
+    if std::env::var_os("UPDATE").is_some() {
+        std::fs::write(&file, &expected).unwrap();
+    }
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), expected, "run `{command}`");
+}
+
+#[tokio::test]
+async fn nodes_restart_for_settings_that_they_do_not_reload() {
+    let before = Release::with("replicas=3").await;
+    for (setting, is_restarting) in [
+        ("config.aws.region=eu-west-2", false),
+        ("config.apis.chat.stages.prod.stage_variables.table=other", false),
+        ("config.tracing.sample_ratio=1", true),
+        ("config.integrations.ca_file=ca.pem", true),
+        ("config.history.bytes_max=100000000", true),
+        ("config.of_a_later_release.enabled=true", true),
+    ] {
+        let after = Release::with(setting).await;
+        assert_eq!(after.checksum() != before.checksum(), is_restarting, "{setting}");
+    }
+}

@@ -1,0 +1,10 @@
+# Generated from the code: UPDATE=1 .ci/test deploy reloaded_sections
+sections:
+  - account
+  - api_files
+  - api_keys
+  - apis
+  - aws
+  - domain_names
+  - principals
+  - usage_plans
