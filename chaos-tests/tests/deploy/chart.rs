@@ -3,7 +3,7 @@
 use posthorn::config::{Config, schema};
 use posthorn_chaos::placeholders::fill_token_hashes;
 use posthorn_chaos::tools;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::manifests::{Objects, deploy, objects, succeed};
@@ -89,5 +89,21 @@ async fn nodes_restart_for_settings_that_they_do_not_reload() {
     ] {
         let after = Release::with(setting).await;
         assert_eq!(after.checksum() != before.checksum(), is_restarting, "{setting}");
+    }
+}
+
+#[tokio::test]
+async fn the_http_route_does_not_limit_the_life_of_event_streams() {
+    for (setting, timeouts) in [
+        ("replicas=3", json!({ "request": "0s" })),
+        // As after an upgrade with `--reuse-values`.
+        ("httpRoute.requestTimeout=null", json!({ "request": "0s" })),
+        ("httpRoute.requestTimeout=12h", json!({ "request": "12h" })),
+        ("httpRoute.requestTimeout=", Value::Null),
+    ] {
+        let route = "httpRoute.enabled=true,httpRoute.parentRefs[0].name=public";
+        let release = Release::with(&format!("{route},{setting}")).await;
+        let rule = &release.object("HTTPRoute")["spec"]["rules"][0];
+        assert_eq!(rule["timeouts"], timeouts, "{setting}");
     }
 }

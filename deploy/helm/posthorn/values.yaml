@@ -117,6 +117,9 @@ httpRoute:
   # The Gateways, such as [{name: public}].
   parentRefs: []
   hostnames: []
+  # Limits the whole life of an event stream. 0s: no limit. If empty, the route has no `timeouts`, for Gateways that
+  # reject them. Envoy then ends each stream after 15 seconds.
+  requestTimeout: 0s
 
 serviceAccount:
   # Such as eks.amazonaws.com/role-arn, for calls of AWS.

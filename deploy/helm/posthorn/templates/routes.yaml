@@ -52,4 +52,8 @@ spec:
     - backendRefs:
         - name: {{ $name }}
           port: {{ .Values.edgeService.port }}
+      {{- with dig "requestTimeout" "0s" .Values.httpRoute }}
+      timeouts:
+        request: {{ . | quote }}
+      {{- end }}
 {{- end }}
