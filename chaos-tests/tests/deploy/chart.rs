@@ -107,3 +107,26 @@ async fn the_http_route_does_not_limit_the_life_of_event_streams() {
         assert_eq!(rule["timeouts"], timeouts, "{setting}");
     }
 }
+
+#[tokio::test]
+async fn the_load_balancer_of_gke_checks_readiness_and_keeps_connections() {
+    let settings = "ingress.enabled=true,ingress.gke.enabled=true,edgeService.annotations.own=kept";
+    let release = Release::with(settings).await;
+    let annotations = json!({
+        "cloud.google.com/backend-config": r#"{"default":"posthorn"}"#,
+        "cloud.google.com/neg": r#"{"ingress":true}"#,
+        "own": "kept",
+    });
+    assert_eq!(release.object("Service")["metadata"]["annotations"], annotations);
+    let backend = &release.object("BackendConfig")["spec"];
+    let pod = &release.object("StatefulSet")["spec"]["template"]["spec"];
+    assert_eq!(backend["timeoutSec"], 86_400);
+    assert_eq!(backend["healthCheck"]["requestPath"], "/readyz");
+    assert_eq!(backend["healthCheck"]["port"], pod["containers"][0]["ports"][0]["containerPort"]);
+    let draining = &backend["connectionDraining"]["drainingTimeoutSec"];
+    assert_eq!(*draining, pod["terminationGracePeriodSeconds"]);
+
+    let elsewhere = Release::with("ingress.enabled=true").await;
+    assert!(elsewhere.0.keys().all(|(kind, _)| kind != "BackendConfig"));
+    assert_eq!(elsewhere.object("Service")["metadata"]["annotations"], Value::Null);
+}

@@ -112,6 +112,11 @@ ingress:
   # Default: all.
   hosts: []
   tlsSecretName: ""
+  # For GKE's own Ingress controller: adds a BackendConfig with the nodes' health check.
+  gke:
+    enabled: false
+    # The load balancer ends WebSockets and event streams at this age, also busy ones.
+    timeoutSec: 86400
 httpRoute:
   enabled: false
   # The Gateways, such as [{name: public}].

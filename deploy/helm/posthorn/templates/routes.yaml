@@ -32,6 +32,27 @@ spec:
                   name: ws
     {{- end }}
 {{- end }}
+{{- if ((.Values.ingress).gke).enabled }}
+---
+# Without it, GKE checks `GET /`, which no node answers with 200, and ends each connection after 30 seconds.
+apiVersion: cloud.google.com/v1
+kind: BackendConfig
+metadata:
+  name: {{ $name }}
+  {{- include "posthorn.metadata" . | nindent 2 }}
+spec:
+  timeoutSec: {{ .Values.ingress.gke.timeoutSec | default 86400 | int }}
+  connectionDraining:
+    drainingTimeoutSec: {{ min 3600 (include "posthorn.terminationGracePeriodSeconds" . | int) }}
+  healthCheck:
+    type: HTTP
+    port: 8080
+    requestPath: /readyz
+    checkIntervalSec: 2
+    timeoutSec: 2
+    healthyThreshold: 1
+    unhealthyThreshold: 2
+{{- end }}
 {{- if (.Values.httpRoute).enabled }}
 ---
 apiVersion: gateway.networking.k8s.io/v1

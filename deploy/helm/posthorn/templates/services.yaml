@@ -41,7 +41,13 @@ kind: Service
 metadata:
   name: {{ $name }}
   {{- include "posthorn.metadata" . | nindent 2 }}
-  {{- with .Values.edgeService.annotations }}
+  {{- $annotations := dict }}
+  {{- if ((.Values.ingress).gke).enabled }}
+  {{- $_ := set $annotations "cloud.google.com/backend-config" (dict "default" $name | toJson) }}
+  {{- /* The load balancer then reaches pods directly, as the port of its health check requires. */}}
+  {{- $_ := set $annotations "cloud.google.com/neg" (dict "ingress" true | toJson) }}
+  {{- end }}
+  {{- with mergeOverwrite $annotations (.Values.edgeService.annotations | default dict) }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
