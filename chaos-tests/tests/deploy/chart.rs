@@ -130,3 +130,14 @@ async fn the_load_balancer_of_gke_checks_readiness_and_keeps_connections() {
     assert!(elsewhere.0.keys().all(|(kind, _)| kind != "BackendConfig"));
     assert_eq!(elsewhere.object("Service")["metadata"]["annotations"], Value::Null);
 }
+
+#[tokio::test]
+async fn further_ingress_rules_are_added_to_those_of_the_chart() {
+    let rules = async |settings: &str| {
+        let release = Release::with(settings).await;
+        release.object("NetworkPolicy")["spec"]["ingress"].as_array().unwrap().clone()
+    };
+    let mut expected = rules("replicas=3").await;
+    expected.push(json!({ "ports": [{ "port": 15008 }] }));
+    assert_eq!(rules("networkPolicy.ingress[0].ports[0].port=15008").await, expected);
+}

@@ -140,6 +140,12 @@ networkPolicy:
     - namespaceSelector:
         matchLabels:
           kubernetes.io/metadata.name: monitoring
+  # Further rules for incoming traffic, as in `ingress` of a NetworkPolicy. For Istio's ambient mode:
+  ingress: []
+  #   # Its tunnel, which leads to every TCP port of a node.
+  #   - ports: [{ port: 15008 }]
+  #   # The address from which probes then arrive.
+  #   - from: [{ ipBlock: { cidr: 169.254.7.127/32 } }]
   # Allowed destinations besides other nodes and DNS: integrations, authorizers and issuers of tokens.
   # Default: everywhere.
   egress:

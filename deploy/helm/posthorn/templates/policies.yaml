@@ -60,6 +60,9 @@ spec:
       ports:
         - port: admin
     {{- end }}
+    {{- with .Values.networkPolicy.ingress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
   egress:
     # Nodes.
     - to:
