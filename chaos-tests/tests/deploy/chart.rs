@@ -41,6 +41,11 @@ impl Release {
         &self.0[&(kind.to_owned(), "posthorn".to_owned())]
     }
 
+    fn config(&self) -> Value {
+        let text = self.object("ConfigMap")["data"]["posthorn.yaml"].as_str().unwrap();
+        serde_saphyr::from_str(text).unwrap()
+    }
+
     fn checksum(&self) -> &str {
         let pod = &self.object("StatefulSet")["spec"]["template"]["metadata"];
         pod["annotations"]["checksum/restarting-sections"].as_str().unwrap()
@@ -140,4 +145,38 @@ async fn further_ingress_rules_are_added_to_those_of_the_chart() {
     let mut expected = rules("replicas=3").await;
     expected.push(json!({ "ports": [{ "port": 15008 }] }));
     assert_eq!(rules("networkPolicy.ingress[0].ports[0].port=15008").await, expected);
+}
+
+#[tokio::test]
+async fn the_autoscaler_leaves_room_to_lose_a_node() {
+    for (settings, target) in [
+        // Three nodes with 10 % more than this have 27,997 clients, and two take 28,000.
+        ("autoscaling.minReplicas=3", "8484"),
+        ("autoscaling.minReplicas=5", "10181"),
+        ("autoscaling.minReplicas=1,cluster.initialVoters=1", "6363"),
+        ("config.edge.connections_max=2200000", "1333333"),
+        ("config.edge.connections_max=none", "12000"),
+        ("autoscaling.connectionsPerNode=13000", "13000"),
+    ] {
+        let release = Release::with(&format!("autoscaling.enabled=true,{settings}")).await;
+        let metric = &release.object("HorizontalPodAutoscaler")["spec"]["metrics"][0];
+        assert_eq!(metric["pods"]["target"]["averageValue"], target, "{settings}");
+    }
+}
+
+#[tokio::test]
+async fn the_autoscaler_turns_balancing_on_unless_the_values_decide() {
+    for (settings, balance) in [
+        ("autoscaling.enabled=false", Value::Null),
+        ("autoscaling.enabled=true", json!({})),
+        ("autoscaling.enabled=true,autoscaling.balance=false", Value::Null),
+        ("autoscaling.enabled=true,config.edge.balance=null", Value::Null),
+        ("autoscaling.enabled=true,config.edge.balance.calm_s=30", json!({ "calm_s": 30 })),
+    ] {
+        assert_eq!(
+            Release::with(settings).await.config()["edge"]["balance"],
+            balance,
+            "{settings}"
+        );
+    }
 }

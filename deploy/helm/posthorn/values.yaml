@@ -9,7 +9,8 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Number of nodes. Ignored with `autoscaling`.
+# Number of nodes. Ignored with `autoscaling`. Prefer few large nodes, because each one stores and applies every connect
+# of the cluster: raise `resources` and `config.edge.connections_max` first. docs/sizing.md has examples.
 replicas: 3
 
 cluster:
@@ -26,6 +27,7 @@ config:
     listen: "0.0.0.0:8080"
     # Allows plain text: something in front of the nodes terminates TLS.
     insecure: true
+    # Fits a container with only 20,000 open files. Most have far more: raise it to what the memory holds.
     connections_max: 14000
   api:
     listen: "0.0.0.0:8081"
@@ -157,7 +159,11 @@ autoscaling:
   enabled: false
   minReplicas: 3
   maxReplicas: 5
-  connectionsPerNode: 12000
+  # The mean that the autoscaler aims at. 0: low enough that the other nodes can take the clients of a lost one. For
+  # three `minReplicas`, this is 60 % of `config.edge.connections_max`. Without that limit, it is 12000.
+  connectionsPerNode: 0
+  # Turns on `config.edge.balance` with its defaults, unless you set it. Otherwise a new node gets only new clients.
+  balance: true
 
 # true: a node does not start on a host that already has one. false: nodes share a host only if necessary.
 oneNodePerHost: true

@@ -54,6 +54,22 @@ all other nodes.
 {{- end }}
 {{- end }}
 
+{{/*
+The autoscaler's target. Unless it is set: at the smallest size, the other nodes can take the clients of a lost one,
+even at the 10 % above its target that an autoscaler tolerates.
+*/}}
+{{- define "posthorn.connectionsPerNode" -}}
+{{- $limit := dig "edge" "connections_max" 0 .Values.config | int }}
+{{- $nodes := max 2 (int .Values.autoscaling.minReplicas) }}
+{{- if .Values.autoscaling.connectionsPerNode }}
+{{- int .Values.autoscaling.connectionsPerNode }}
+{{- else if $limit }}
+{{- div (mul $limit (sub $nodes 1) 10) (mul $nodes 11) | max 1 }}
+{{- else }}
+{{- 12000 }}
+{{- end }}
+{{- end }}
+
 {{/* Maximum duration of a node's shutdown: the sum of the steps in its configuration. */}}
 {{- define "posthorn.terminationGracePeriodSeconds" -}}
 {{- $config := include "posthorn.config" . | fromYaml }}
@@ -87,6 +103,10 @@ The configuration of every node: the chart's settings, with `config` merged into
     "cert_file" "/etc/posthorn-fabric/node-{id}.pem"
     "key_file" "/etc/posthorn-fabric/node-{id}.key") }}
 {{- $config := mergeOverwrite $own (deepCopy .Values.config) }}
+{{- $balances := and .Values.autoscaling.enabled (dig "balance" true .Values.autoscaling) }}
+{{- if and $balances (not (hasKey $config.edge "balance")) }}
+{{- $_ := set $config.edge "balance" dict }}
+{{- end }}
 {{- if .Values.ipv6 }}
 {{- range $section := pick $config "admin" "api" "edge" "fabric" }}
 {{- $_ := set $section "listen" ($section.listen | replace "0.0.0.0" "[::]") }}

@@ -104,7 +104,7 @@ spec:
           name: posthorn_connections
         target:
           type: AverageValue
-          averageValue: {{ .Values.autoscaling.connectionsPerNode | quote }}
+          averageValue: {{ include "posthorn.connectionsPerNode" . | quote }}
   behavior:
     # Removing a node closes its connections. So remove one at a time, and rarely.
     scaleDown:
