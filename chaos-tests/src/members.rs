@@ -55,6 +55,8 @@ struct Member {
     /// Connections that could not continue.
     ended: usize,
     refused: usize,
+    /// New sockets for a connection that it already had.
+    returns: usize,
     received: Vec<u64>,
 }
 
@@ -82,6 +84,17 @@ impl Members {
     ///
     /// If the key is too short.
     pub fn start(listeners: Listeners, token: &'static str, key: &str, members: usize) -> Members {
+        Members::start_with(listeners, token, key, members, PUBLISH_INTERVAL)
+    }
+
+    /// Like [`Members::start`], with this pause between two messages.
+    pub fn start_with(
+        listeners: Listeners,
+        token: &'static str,
+        key: &str,
+        members: usize,
+        interval: Duration,
+    ) -> Members {
         let key = AccessKey::new(key).expect("the key is long enough");
         let members = (0..members).map(|_| Mutex::default()).collect();
         let shared = Shared { listeners, token, key, accepted: Mutex::default(), members };
@@ -90,7 +103,7 @@ impl Members {
         for number in 0..shared.members.len() {
             tasks.spawn(shared.clone().stay(number));
         }
-        tasks.spawn(shared.clone().publish());
+        tasks.spawn(shared.clone().publish(interval));
         Members { shared, _tasks: tasks }
     }
 
@@ -109,6 +122,11 @@ impl Members {
             };
         }
         true
+    }
+
+    /// How often members have returned to their connections since the last call.
+    pub fn take_returns(&self) -> usize {
+        self.shared.members.iter().map(|member| std::mem::take(&mut member.lock().returns)).sum()
     }
 
     /// Reports on messages that were accepted at least `delivery_max` ago.
@@ -147,6 +165,7 @@ impl Shared {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             };
+            self.count_return(number);
             while let Ok(Some(Ok(message))) = tokio::time::timeout(SILENCE_MAX, socket.next()).await
             {
                 match message {
@@ -166,6 +185,11 @@ impl Shared {
                 }
             }
         }
+    }
+
+    fn count_return(&self, number: usize) {
+        let mut member = self.members[number].lock();
+        member.returns += usize::from(member.connection.is_some());
     }
 
     /// The URL of a new connection, or of the one that the member has.
@@ -204,11 +228,11 @@ impl Shared {
         Some(json!({ "type": "sequenceAck", "sequenceId": sequence }).to_string())
     }
 
-    async fn publish(self: Arc<Shared>) {
+    async fn publish(self: Arc<Shared>, interval: Duration) {
         let mut grpc: GroupServiceClient<Channel> =
             GroupServiceClient::new(channel(self.listeners.api));
         for number in 0_u64.. {
-            tokio::time::sleep(PUBLISH_INTERVAL).await;
+            tokio::time::sleep(interval).await;
             let audience = Audience {
                 api_id: HUB.to_owned(),
                 stage: HUB.to_owned(),

@@ -1,10 +1,4 @@
-//! Clients, a sender and a backend in one process, next to a cluster that is managed and changed by others.
-//! On request, it reports whether they noticed the changes. `deploy/try-kubernetes` runs it as a pod.
-//!
-//! ```console
-//! $ EDGE=posthorn:80 API=posthorn-api:8081 TOKEN=… HUB_KEY=… observer
-//! $ curl http://127.0.0.1:8001/report/planned/3    # after a planned shutdown of three nodes
-//! ```
+//! Clients, a sender and a backend that check every message, while nodes are shut down or killed.
 //!
 //! The cluster's API `dev` must send its events to `http://OBSERVER:8000/events`. Its API `hub` needs no routes.
 
@@ -19,19 +13,18 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use parking_lot::Mutex;
 use posthorn_chaos::history::{Event, History, Kind, Outcome, Record};
-use posthorn_chaos::load::{Listeners, Load, Plan};
+use posthorn_chaos::load::{Load, Plan};
 use posthorn_chaos::members::{self, Members};
 use posthorn_chaos::oracle::{self, End};
 use posthorn_chaos::recorder::Recorder;
 use serde::Deserialize;
-use tokio::net::{TcpListener, lookup_host};
+
+use crate::{DELIVERY_MAX, listeners, variable};
 
 const CLIENTS: usize = 100;
 /// Clients that return to their connections.
 const MEMBERS: usize = 20;
 const POST_INTERVAL: Duration = Duration::from_millis(5);
-/// The maximum time for an accepted message to reach its client.
-const DELIVERY_MAX: Duration = Duration::from_secs(2);
 
 struct Observer {
     history: Arc<History>,
@@ -50,12 +43,9 @@ enum Change {
     Sudden,
 }
 
-#[tokio::main]
-async fn main() {
+pub async fn start() -> Router {
     let token: &'static str = variable("TOKEN").leak();
-    // The address of the Service stands for all nodes.
-    let listeners =
-        Listeners { edge: resolve(&variable("EDGE")).await, api: resolve(&variable("API")).await };
+    let listeners = listeners().await;
     let history = Arc::new(History::default());
     let backend = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8000));
     let recorder = Arc::new(Recorder::start(backend, history.clone()).await);
@@ -68,21 +58,10 @@ async fn main() {
     let load = Load::start(vec![listeners], history.clone(), recorder, &plan);
     let members = Members::start(listeners, token, &variable("HUB_KEY"), MEMBERS);
     let observer = Observer { history, load, members, reported_until: Mutex::new(0) };
-    let router = Router::new()
+    Router::new()
         .route("/connected", get(connected))
         .route("/report/{change}/{ended}", get(report))
-        .with_state(Arc::new(observer));
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8001)).await.expect("port 8001");
-    axum::serve(listener, router).await.expect("the server serves");
-}
-
-fn variable(name: &str) -> String {
-    std::env::var(name).unwrap_or_else(|_| panic!("the environment variable {name} is not set"))
-}
-
-async fn resolve(name: &str) -> SocketAddr {
-    let mut addresses = lookup_host(name).await.unwrap_or_else(|error| panic!("{name}: {error}"));
-    addresses.next().unwrap_or_else(|| panic!("{name} has no address"))
+        .with_state(Arc::new(observer))
 }
 
 /// Returns 200 once every client is connected, and a second node has a copy of each connection that can have one.

@@ -1,0 +1,80 @@
+//! Clients, senders and backends next to a cluster that is managed and changed by others. On request, they
+//! report what they noticed. `deploy/try-kubernetes` runs this program in pods.
+//!
+//! ```console
+//! $ EDGE=posthorn:80 API=posthorn-api:8081 TOKEN=… HUB_KEY=… observer
+//! $ curl http://127.0.0.1:8001/report/planned/3    # after a planned shutdown of three nodes
+//! ```
+//!
+//! The argument selects one of the modules below. Without one, it is `changes`.
+
+mod backend;
+mod callers;
+mod changes;
+mod crowd;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use axum::Router;
+use posthorn_chaos::load::Listeners;
+use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async_with_config};
+use tungstenite::protocol::WebSocketConfig;
+
+/// The maximum time for an accepted message to reach its client.
+const DELIVERY_MAX: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// What a crowded node asks for in `Retry-After`.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
+
+#[tokio::main]
+async fn main() {
+    let reports = match std::env::args().nth(1).as_deref() {
+        None | Some("changes") => changes::start().await,
+        Some("crowd") => crowd::start().await,
+        Some("callers") => callers::start().await,
+        Some("backend") => return backend::serve().await,
+        Some(other) => panic!("unknown mode {other}: use changes, crowd, callers or backend"),
+    };
+    serve(reports).await;
+}
+
+async fn serve(reports: Router) {
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8001)).await.expect("port 8001");
+    axum::serve(listener, reports).await.expect("the server serves");
+}
+
+fn variable(name: &str) -> String {
+    std::env::var(name).unwrap_or_else(|_| panic!("the environment variable {name} is not set"))
+}
+
+fn number(name: &str) -> usize {
+    variable(name).parse().unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// The addresses of the Services, which stand for all nodes.
+async fn listeners() -> Listeners {
+    Listeners { edge: resolve(&variable("EDGE")).await, api: resolve(&variable("API")).await }
+}
+
+async fn resolve(name: &str) -> SocketAddr {
+    let mut addresses = lookup_host(name).await.unwrap_or_else(|error| panic!("{name}: {error}"));
+    addresses.next().unwrap_or_else(|| panic!("{name} has no address"))
+}
+
+/// Connects a plain client. Tries again until a node accepts it.
+async fn connect(edge: SocketAddr, stage: &str) -> Socket {
+    // The default buffer is too large for thousands of clients.
+    let config = WebSocketConfig::default().read_buffer_size(1024);
+    loop {
+        let url = format!("ws://{edge}/{stage}");
+        let opened = Box::pin(connect_async_with_config(url, Some(config), true));
+        if let Ok(Ok((socket, _))) = tokio::time::timeout(HANDSHAKE_TIMEOUT, opened).await {
+            return socket;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
