@@ -19,6 +19,7 @@ use tokio::sync::Semaphore;
 use crate::LoadError;
 use crate::client::Client;
 use crate::sockets::Sockets;
+use crate::users::Users;
 
 /// Handshakes at once.
 const OPENING_MAX: usize = 32;
@@ -47,6 +48,7 @@ struct Shared {
     attempts: AtomicUsize,
     opening: Semaphore,
     sockets: Sockets,
+    users: Users,
     received: AtomicU64,
     ended: AtomicU64,
 }
@@ -109,6 +111,7 @@ pub async fn run(connections: u64) -> Result<(), LoadError> {
         attempts: AtomicUsize::new(std::process::id() as usize),
         opening: Semaphore::new(OPENING_MAX),
         sockets: Sockets::new()?,
+        users: Users::new(),
         received: AtomicU64::new(0),
         ended: AtomicU64::new(0),
     });
@@ -156,7 +159,8 @@ async fn open(shared: Arc<Shared>) {
         };
         let opened = async {
             let _permit = shared.opening.acquire().await;
-            let client = Client::connect_from(source, edge).await;
+            let header = shared.users.header(turn as u64);
+            let client = Client::connect_from(source, edge, &header).await;
             if client.as_ref().is_err_and(|error| error.to_string().contains("Retry-After")) {
                 tokio::time::sleep(REFUSED_PAUSE).await;
             }

@@ -7,6 +7,7 @@
 mod client;
 mod comparison;
 mod connects;
+mod entries;
 mod frames;
 mod groups;
 mod holder;
@@ -22,7 +23,9 @@ mod report;
 mod sockets;
 mod stream;
 mod usage;
+mod users;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -49,6 +52,14 @@ struct Arguments {
     /// How many nodes the scenario `million` starts, if more than the connections need.
     #[arg(long, default_value_t = 3)]
     nodes: u64,
+    /// How many entries the scenario `entries` commits.
+    #[arg(long, default_value_t = 10_000_000)]
+    entries: u64,
+    /// The arguments of a node, for `serve`.
+    #[arg(long, hide = true, required_if_eq("scenario", "serve"))]
+    config: Option<PathBuf>,
+    #[arg(long, hide = true)]
+    end_with_stdin: bool,
     #[command(flatten)]
     comparison: Comparison,
     #[command(flatten)]
@@ -83,13 +94,18 @@ enum Scenario {
     History,
     /// As many connections as `--connections` says, on as many nodes as they need.
     Million,
+    /// As many entries of the directory as `--entries` says, without sockets, beside real clients.
+    Entries,
+    /// The process of `entries` that adds them.
+    #[value(hide = true)]
+    Serve,
     /// The process of `million` that holds connections.
     #[value(hide = true)]
     Hold,
     /// The process of `peers` with servers that do nothing.
     #[value(hide = true)]
     Floor,
-    /// All scenarios but `overload`, `peers`, `history` and `million`, one after the other.
+    /// All scenarios but `overload`, `peers`, `history`, `million` and `entries`, one after the other.
     All,
 }
 
@@ -111,6 +127,18 @@ async fn main() -> ExitCode {
     if scenario == Scenario::Hold {
         let held = holder::run(arguments.connections).await;
         return held.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
+    if let (Scenario::Serve, Some(config)) = (scenario, &arguments.config) {
+        if arguments.end_with_stdin {
+            std::thread::spawn(|| {
+                drop(std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
+                std::process::exit(0)
+            });
+        }
+        let served = Box::pin(entries::filler::serve(config)).await;
+        return served
+            .inspect_err(|error| eprintln!("{error}"))
+            .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if scenario == Scenario::Floor {
         let served = Box::pin(floor::serve(&arguments.floor)).await;
@@ -149,9 +177,11 @@ async fn run_all(scenarios: Vec<Scenario>, arguments: &Arguments) -> ExitCode {
         let name = scenario.to_possible_value().map_or(String::new(), |v| v.get_name().to_owned());
         eprintln!("{name} ...");
         let time_max = match scenario {
-            Scenario::Million | Scenario::Overload | Scenario::Peers | Scenario::History => {
-                LONG_TIME_MAX
-            }
+            Scenario::Million
+            | Scenario::Entries
+            | Scenario::Overload
+            | Scenario::Peers
+            | Scenario::History => LONG_TIME_MAX,
             _ => SCENARIO_TIME_MAX,
         };
         let mut figures = Vec::new();
@@ -187,8 +217,9 @@ async fn run(
         Scenario::Peers => return comparison::run(comparison, figures).await,
         Scenario::History => return comparison::history::run(comparison, figures).await,
         Scenario::Million => return million::run(connections, nodes, figures).await,
+        Scenario::Entries => return entries::run(arguments.entries, figures).await,
         Scenario::Overload => return overload::run(figures).await,
-        Scenario::Hold | Scenario::Floor | Scenario::All => Vec::new(),
+        Scenario::Hold | Scenario::Serve | Scenario::Floor | Scenario::All => Vec::new(),
     };
     figures.extend(measured);
     Ok(())

@@ -90,6 +90,12 @@ impl SigningKey {
         SigningKey { id: id.to_owned(), pair }
     }
 
+    /// The same key in every process. It is no secret.
+    pub fn well_known(id: &str) -> SigningKey {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).expect("any seed is valid");
+        SigningKey { id: id.to_owned(), pair }
+    }
+
     fn public(&self) -> Value {
         let x = URL_SAFE_NO_PAD.encode(self.pair.public_key().as_ref());
         json!({ "kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "use": "sig", "kid": self.id, "x": x })

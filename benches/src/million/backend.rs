@@ -7,9 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use axum::Router;
 use bytes::Bytes;
-use posthorn_chaos::backend::echo_api_with;
+use posthorn_chaos::cluster::ECHO_API;
+use posthorn_chaos::issuer::Issuer;
 use tokio::net::TcpSocket;
 use tokio::task::JoinHandle;
+
+use crate::users::{self, Users};
 
 /// All nodes connect at once when one of them is evicted.
 const BACKLOG: u32 = 4096;
@@ -19,12 +22,13 @@ const LIMITS: &str = "concurrency_max: 32, queue_max: 1024, queue_timeout_in_mil
 /// Dropping it ends the server.
 pub struct Backend {
     address: SocketAddr,
+    issuer: Issuer,
     calls: Arc<AtomicU64>,
     server: JoinHandle<io::Result<()>>,
 }
 
 impl Backend {
-    pub fn start() -> io::Result<Backend> {
+    pub async fn start() -> io::Result<Backend> {
         let socket = TcpSocket::new_v4()?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
         let (address, calls) = (socket.local_addr()?, Arc::<AtomicU64>::default());
@@ -33,13 +37,14 @@ impl Backend {
             counter.fetch_add(1, Ordering::Relaxed);
         });
         let server = tokio::spawn(axum::serve(socket.listen(BACKLOG)?, router).into_future());
-        Ok(Backend { address, calls, server })
+        Ok(Backend { address, issuer: Users::new().start_issuer().await, calls, server })
     }
 
-    /// The definition of an API that calls this backend.
+    /// The definitions of the usual API, and of that of [`users`], which calls this backend.
     pub fn api(&self) -> String {
-        let api = echo_api_with("$disconnect", &format!("http://{}", self.address));
-        api.replace("HTTP_EVENT", &format!("HTTP_EVENT, {LIMITS}"))
+        let uri = format!("integration_uri: 'http://{}'", self.address);
+        let integration = format!("{{ integration_type: HTTP_EVENT, {uri}, {LIMITS} }}");
+        ECHO_API.to_owned() + &users::api(&self.issuer, &integration)
     }
 
     pub fn calls(&self) -> u64 {

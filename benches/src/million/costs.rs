@@ -18,7 +18,10 @@ pub struct Used {
 
 impl Used {
     pub fn now(cluster: &Cluster, leader: usize) -> Used {
-        let nodes = cluster.running();
+        Used::by(cluster, &cluster.running(), leader)
+    }
+
+    pub fn by(cluster: &Cluster, nodes: &[usize], leader: usize) -> Used {
         let of = |node| cpu_time(process(cluster, node));
         let all = nodes.iter().map(|node| of(*node)).sum();
         Used { at: Instant::now(), nodes: nodes.len(), all, leader: of(leader) }

@@ -9,9 +9,9 @@ use crate::report::count;
 mod needs {
     pub const NODE: f64 = 45_000.0;
     /// A connection at its node, in the client and in the kernel.
-    pub const CONNECTION: f64 = 3.9 + 2.0 + 8.3;
+    pub const CONNECTION: f64 = 4.9 + 2.0 + 8.3;
     /// At each other node.
-    pub const ENTRY: f64 = 0.1;
+    pub const ENTRY: f64 = 0.15;
 }
 
 fn needed_kib(connections: u64, nodes: u64) -> u64 {

@@ -1,8 +1,8 @@
 //! Holds as many connections as fit into the machine's memory, on as many nodes as they need, and uses them: posts, messages to
 //! groups and to all, a node that joins, one that is killed and one that restarts.
 
-mod backend;
-mod costs;
+pub mod backend;
+pub mod costs;
 mod failures;
 mod memory;
 
@@ -26,9 +26,10 @@ use self::backend::Backend;
 use self::costs::{Idle, Used};
 use crate::LoadError;
 use crate::client::edge;
-use crate::groups::{audience, publish_to};
+use crate::groups;
 use crate::holder::{Held, Holder};
 use crate::report::{Figure, Times, count, rate};
+use crate::users::audience;
 
 /// With 20,000 open files, a node accepts 16,115. One node more than needed has room for the clients of a lost one.
 const CONNECTIONS_PER_NODE: u64 = 15_900;
@@ -97,6 +98,10 @@ fn nodes_for(connections: u64) -> u64 {
     (connections.div_ceil(CONNECTIONS_PER_NODE) + 1).max(VOTERS as u64)
 }
 
+fn publish_to(members: Option<Members>) -> PublishRequest {
+    PublishRequest { audience: Some(audience(members)), ..groups::publish_to(String::new()) }
+}
+
 async fn connect(address: String) -> io::Result<Channel> {
     let endpoint = Channel::from_shared(address).map_err(io::Error::other)?;
     endpoint.connect().await.map_err(io::Error::other)
@@ -104,7 +109,7 @@ async fn connect(address: String) -> io::Result<Channel> {
 
 impl Fleet {
     async fn start(connections: u64, nodes: usize) -> io::Result<Fleet> {
-        let backend = Backend::start()?;
+        let backend = Backend::start().await?;
         let apis = backend.api();
         let options = Options { apis, nodes: nodes as u32 + 1, settings: EDGE.to_owned() };
         let founding = Founding { voters: VOTERS, keys: String::new() };
@@ -308,24 +313,26 @@ impl Fleet {
                 .await?;
             times.record(sent_at.elapsed());
         }
-        let before = self.used();
-        let posts = stream::iter(0..CONCURRENT_POSTS).map(|number| {
-            let mut caller = callers[number % nodes].clone();
-            let request = post(&ids[number % ids.len()], "hello");
-            async move {
-                self.call(async || caller.post_to_connection(request.clone()).await.map(drop)).await
-            }
-        });
-        posts.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
-        let posts = CONCURRENT_POSTS as u64;
-        Ok(vec![
-            Figure {
-                what: "  a post to any of them, until accepted".to_owned(),
-                value: times.to_string(),
-                limit: "one at a time, each through another node".to_owned(),
-            },
-            self.idle.cost("    of many at once", posts, before, self.used()),
-        ])
+        let mut figures = vec![Figure {
+            what: "  a post to any of them, until accepted".to_owned(),
+            value: times.to_string(),
+            limit: "one at a time, each through another node".to_owned(),
+        }];
+        // The first round also opens the connections between the nodes.
+        for what in ["    of many at once", "    the same again"] {
+            let before = self.used();
+            let posts = stream::iter(0..CONCURRENT_POSTS).map(|number| {
+                let mut caller = callers[number % nodes].clone();
+                let request = post(&ids[number % ids.len()], "hello");
+                async move {
+                    self.call(async || caller.post_to_connection(request.clone()).await.map(drop))
+                        .await
+                }
+            });
+            posts.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
+            figures.push(self.idle.cost(what, CONCURRENT_POSTS as u64, before, self.used()));
+        }
+        Ok(figures)
     }
 
     /// The members are connected to many nodes.
@@ -339,13 +346,11 @@ impl Fleet {
             self.call(async || groups.add_to_groups(request.clone()).await).await?;
         }
         let before = self.used();
-        let messages =
-            stream::iter(0..GROUP_MESSAGES).map(|_| {
-                let mut groups = groups.clone();
-                async move {
-                    self.call(async || groups.publish(publish_to("some".to_owned())).await).await
-                }
-            });
+        let messages = stream::iter(0..GROUP_MESSAGES).map(|_| {
+            let mut groups = groups.clone();
+            let request = publish_to(Some(Members::Group("some".to_owned())));
+            async move { self.call(async || groups.publish(request.clone()).await).await }
+        });
         let answers: Vec<_> = messages.buffer_unordered(CONCURRENT).try_collect().await?;
         let reached = answers.into_iter().filter_map(|answer| answer.into_inner().reached);
         let accepted: u64 = reached.map(|reached| reached.accepted).sum();
@@ -369,9 +374,7 @@ impl Fleet {
         let mut groups = GroupServiceClient::new(connect(self.api(0)).await?);
         let expected = self.held().await?.received + self.connections;
         let sent_at = Instant::now();
-        let request =
-            PublishRequest { audience: Some(audience(None)), ..publish_to(String::new()) };
-        let mut request = tonic::Request::new(request);
+        let mut request = tonic::Request::new(publish_to(None));
         // A million deliveries on two cores take about as long as the default deadline.
         request.set_timeout(STALLED_MAX);
         // A busy node may not answer in time, although its clients get the message.

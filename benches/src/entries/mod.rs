@@ -1,0 +1,222 @@
+//! Commits millions of entries without sockets to three real voters, while real clients connect and get posts. Then the leader
+//! takes a snapshot, a run with 100,000 entries is evicted, and a node joins. It fails if a client is closed.
+
+pub mod filler;
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::post;
+use posthorn_chaos::process::Launch;
+
+use crate::LoadError;
+use crate::client::{Client, edge};
+use crate::holder::Holder;
+use crate::million::backend::Backend;
+use crate::million::costs::{Idle, Used};
+use crate::recovery::Posting;
+use crate::report::{Figure, Times, count, rate};
+use crate::usage::{process, resident_bytes};
+use crate::users::Users;
+
+const VOTERS: [usize; 3] = [0, 1, 2];
+/// The two nodes that add entries, and the one that joins.
+const SMALL: usize = 3;
+const LARGE: usize = 4;
+const NEW: usize = 5;
+const SMALL_ENTRIES: u64 = 100_000;
+/// Clients that stay all the time.
+const CLIENTS: u64 = 3000;
+/// For the costs of a call.
+const CONNECTS: u64 = 4000;
+const POSTS: usize = 30_000;
+const CONCURRENT: usize = 64;
+const INTERVAL: Duration = Duration::from_millis(100);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+
+struct Bench {
+    cluster: Cluster,
+    users: Users,
+    /// The connects of real clients meanwhile, and how many have failed.
+    connects: (Times, u64),
+}
+
+/// If a step fails, `figures` has the results of the earlier ones.
+pub async fn run(entries: u64, figures: &mut Vec<Figure>) -> Result<(), LoadError> {
+    let backend = Backend::start().await?;
+    let mut bench = Bench::start(backend.api()).await?;
+    let edges = VOTERS.map(|node| edge(&bench.cluster, node));
+    let mut holder = Holder::start(CLIENTS, &edges).await?;
+    let all = entries.max(2 * SMALL_ENTRIES);
+    bench.order(SMALL, &SMALL_ENTRIES.to_string())?;
+    bench.until(async |own| own.entries().await >= SMALL_ENTRIES + CLIENTS).await;
+    figures.extend(bench.costs(SMALL_ENTRIES).await?);
+    let (before, posting) = (bench.resident()?, Posting::start(&bench.cluster, 0, 1).await?);
+
+    bench.order(LARGE, &(all - SMALL_ENTRIES).to_string())?;
+    let time = bench.until(async |own| own.entries().await >= all + CLIENTS).await;
+    let bytes = bench.resident()?.saturating_sub(before) / (all - SMALL_ENTRIES);
+    add(figures, "all entries are committed", time, rate(all - SMALL_ENTRIES, time));
+    figures.push(figure(
+        "  memory for each, with its user",
+        format!("{bytes} bytes"),
+        "at a voter".to_owned(),
+    ));
+    figures.extend(bench.costs(all).await?);
+
+    bench.snapshot(figures).await?;
+    bench.cluster.take(SMALL).kill().await;
+    let is_settled = async |own: &Bench| {
+        backend.calls() >= SMALL_ENTRIES && own.entries().await < all - SMALL_ENTRIES + 2 * CLIENTS
+    };
+    let time = bench.until(is_settled).await;
+    add(
+        figures,
+        "a run is killed, until its entries are gone",
+        time,
+        format!("{} $disconnect calls", count(SMALL_ENTRIES)),
+    );
+    bench.cluster.spawn(NEW).await;
+    let is_ready = async |own: &Bench| {
+        own.cluster.get(NEW, "/readyz").await.is_some_and(|(status, _)| status == 200)
+    };
+    add(
+        figures,
+        "a new node, until it is ready",
+        bench.until(is_ready).await,
+        "from its start".to_owned(),
+    );
+
+    let (posts, (connects, failed)) = (posting.stop().await, &bench.connects);
+    figures.push(figure("connects meanwhile", connects.to_string(), format!("{failed} failed")));
+    figures.push(figure(
+        "posts meanwhile",
+        posts.times.to_string(),
+        format!("{} of {} failed", posts.failed, count(posts.sent)),
+    ));
+    let mut pauses = 0.0;
+    for node in bench.cluster.running() {
+        pauses += bench.metric(node, "posthorn_pauses_total").await;
+    }
+    let closed = holder.held(&edges).await?.ended;
+    figures.push(figure(
+        "clients that were closed",
+        count(closed),
+        format!("nodes paused {pauses} times"),
+    ));
+    if closed > 0 { Err(io::Error::other("clients were closed").into()) } else { Ok(()) }
+}
+
+fn figure(what: &str, value: String, limit: String) -> Figure {
+    eprintln!("  {what}: {value}, {limit}");
+    Figure { what: what.to_owned(), value, limit }
+}
+
+fn add(figures: &mut Vec<Figure>, what: &str, time: Duration, limit: String) {
+    figures.push(figure(what, format!("{:.1} s", time.as_secs_f64()), limit));
+}
+
+impl Bench {
+    async fn start(apis: String) -> io::Result<Bench> {
+        let options = Options { apis, nodes: NEW as u32 + 1, ..Options::default() };
+        let founding = Founding { voters: VOTERS.len(), keys: "  voters_max: 3\n".to_owned() };
+        let mut cluster = Cluster::prepare_founded(options, founding);
+        for node in [SMALL, LARGE] {
+            cluster.equip(
+                node,
+                Launch { release: Some(std::env::current_exe()?), ..Launch::default() },
+            );
+        }
+        cluster.bring_up(VOTERS).await;
+        cluster.bring_up([SMALL, LARGE]).await;
+        Ok(Bench { cluster, users: Users::new(), connects: Default::default() })
+    }
+
+    fn order(&self, node: usize, order: &str) -> io::Result<()> {
+        std::fs::write(filler::orders_path(&self.cluster.config_path(node)), order)
+    }
+
+    async fn metric(&self, node: usize, series: &str) -> f64 {
+        self.cluster.metric(node, series).await.unwrap_or_default()
+    }
+
+    async fn entries(&self) -> u64 {
+        self.metric(0, "posthorn_directory_entries").await as u64
+    }
+
+    /// The mean of the voters.
+    fn resident(&self) -> io::Result<u64> {
+        let all = VOTERS.iter().map(|node| resident_bytes(process(&self.cluster, *node)));
+        Ok(all.sum::<io::Result<u64>>()? / VOTERS.len() as u64)
+    }
+
+    async fn connect(&self, number: u64) -> io::Result<Client> {
+        let edge = edge(&self.cluster, VOTERS[number as usize % VOTERS.len()]);
+        Client::connect_from(Ipv4Addr::LOCALHOST, edge, &self.users.header(number)).await
+    }
+
+    /// Connects a client now and then. Returns the time that has passed.
+    async fn until(&mut self, is_done: impl AsyncFn(&Bench) -> bool) -> Duration {
+        let began = Instant::now();
+        for number in 0_u64.. {
+            if number.is_multiple_of(5) && is_done(self).await {
+                break;
+            }
+            let asked_at = Instant::now();
+            let has_failed = self.connect(number).await.is_err();
+            self.connects.0.record(asked_at.elapsed());
+            self.connects.1 += u64::from(has_failed);
+            tokio::time::sleep(INTERVAL).await;
+        }
+        began.elapsed()
+    }
+
+    /// The voters' processor time for a connect and for a post.
+    async fn costs(&self, entries: u64) -> Result<[Figure; 2], LoadError> {
+        let leader = self.cluster.leader().await;
+        let used = || Used::by(&self.cluster, &VOTERS, leader);
+        tokio::time::sleep(SETTLE_TIME).await;
+        let before = used();
+        let connects = stream::iter(0..CONNECTS).map(|number| self.connect(number));
+        let clients: Vec<_> = connects.buffer_unordered(CONCURRENT).try_collect().await?;
+        let what = format!("with {} entries: a connect", count(entries));
+        let connect = Idle::default().cost(&what, CONNECTS, before, used());
+        drop(clients);
+        let mut ids = Vec::new();
+        for number in 0..CONCURRENT {
+            let mut client = Client::connect(edge(&self.cluster, VOTERS[1 + number % 2])).await?;
+            ids.push(client.id().await?);
+            tokio::spawn(async move {
+                let reading = async { while client.next().await.is_ok() {} };
+                tokio::time::timeout(SETTLE_TIME * 10, reading).await
+            });
+        }
+        let api = self.cluster.grpc(0).await;
+        tokio::time::sleep(SETTLE_TIME).await;
+        let before = used();
+        let posts = stream::iter(0..POSTS).map(|number| {
+            let (mut api, request) = (api.clone(), post(&ids[number % ids.len()], "hello"));
+            async move { api.post_to_connection(request).await.map(drop) }
+        });
+        posts.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
+        let post = Idle::default().cost("  a post", POSTS as u64, before, used());
+        Ok([connect, post].map(|own| figure(&own.what, own.value, own.limit)))
+    }
+
+    /// A snapshot is due only when the log is as large as the last one.
+    async fn snapshot(&mut self, figures: &mut Vec<Figure>) -> io::Result<()> {
+        let leader = self.cluster.leader().await;
+        let full_at = self.metric(leader, "posthorn_raft_applied_index").await;
+        self.order(LARGE, filler::LENGTHEN)?;
+        let time = self
+            .until(async |own| own.metric(leader, "posthorn_raft_snapshot_index").await >= full_at)
+            .await;
+        self.order(LARGE, "")?;
+        let mib = self.metric(leader, "posthorn_snapshot_bytes").await as u64 >> 20;
+        add(figures, "until a snapshot of all is due and written", time, format!("{mib} MiB"));
+        Ok(())
+    }
+}
