@@ -11,6 +11,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::post;
 use posthorn_chaos::process::Launch;
+use tokio::task::JoinSet;
 
 use crate::LoadError;
 use crate::client::{Client, edge};
@@ -185,14 +186,11 @@ impl Bench {
         let what = format!("with {} entries: a connect", count(entries));
         let connect = Idle::default().cost(&what, CONNECTS, before, used());
         drop(clients);
-        let mut ids = Vec::new();
+        let (mut ids, mut readers) = (Vec::new(), JoinSet::new());
         for number in 0..CONCURRENT {
             let mut client = Client::connect(edge(&self.cluster, VOTERS[1 + number % 2])).await?;
             ids.push(client.id().await?);
-            tokio::spawn(async move {
-                let reading = async { while client.next().await.is_ok() {} };
-                tokio::time::timeout(SETTLE_TIME * 10, reading).await
-            });
+            readers.spawn(async move { while client.next().await.is_ok() {} });
         }
         let api = self.cluster.grpc(0).await;
         tokio::time::sleep(SETTLE_TIME).await;
