@@ -40,6 +40,9 @@ const GROUP_REQUESTS_MAX: usize = 64;
 /// Half of a sled segment. Between two syncs, sled may reuse a segment whose values it has moved
 /// but not synced. Small batches limit what a power failure can damage.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
+/// Entries that wait in the journal. sled copies a page for each key of a batch, and frees these copies only during later batches.
+/// So thousands of small entries would leave megabytes in a node that becomes idle.
+pub(super) const JOURNALED_ENTRIES_MAX: u64 = 64;
 /// The number of keys whose values fill about one batch. With 10,000, later votes would wait 50 ms.
 const PURGED_KEYS_MAX: usize = 64;
 
@@ -195,7 +198,9 @@ impl Writer {
         let is_unchanged = self.is_synced && before == (self.head.sequence, self.head.version);
         // Earlier releases do not read the journal. They reject a log of this version, so a node can go back until then.
         let may_journal = are_appends && self.purging.is_none() && self.head.version >= VERSION_3;
-        if may_journal && is_unchanged && self.journal.has_room(&self.batch.pairs) {
+        let has_room = self.ticket - self.stored <= JOURNALED_ENTRIES_MAX
+            && self.journal.has_room(&self.batch.pairs);
+        if may_journal && is_unchanged && has_room {
             return self.write_journal();
         }
         self.stage_purge()?;
