@@ -9,7 +9,6 @@
 //!   configuration may be about to arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -38,6 +37,7 @@ use crate::delivery::Delivery;
 use crate::ids::random;
 use crate::integration::Gate;
 use crate::stages::Stages;
+use crate::stages::count_limit::{CountLimit, CountPermit};
 use crate::telemetry::{Metrics, SpanKind, TraceSpan};
 
 /// Maximum number of pending calls. Each takes about 200 bytes here, and as much in every node's directory.
@@ -54,7 +54,7 @@ pub struct DisconnectRetrier {
     /// Notified when there may be calls to make.
     changed: Notify,
     /// Number of this node's own connections that have ended and whose `$disconnect` call is pending.
-    own: Arc<AtomicUsize>,
+    own: CountLimit,
 }
 
 /// An API and a stage.
@@ -75,11 +75,8 @@ struct PendingCall {
     /// The span of the first call, to which later calls belong.
     trace: OnceLock<TraceContext>,
     /// None for a connection of a dead run.
-    own: Option<OwnCount>,
+    own: Option<CountPermit>,
 }
-
-/// Counts one of this node's own connections until it is dropped.
-struct OwnCount(Arc<AtomicUsize>);
 
 /// The result of one call.
 enum Attempt {
@@ -105,18 +102,18 @@ impl DisconnectRetrier {
         let (consensus, metrics) = (delivery.host.consensus.clone(), delivery.host.metrics.clone());
         let limits = Limits { age_max: retry_max, entries_max: ENTRIES_MAX };
         let (delivery, backlog) = (delivery.clone(), Mutex::new(Backlog::new(limits)));
-        let (changed, own) = (Notify::new(), Arc::default());
+        let (changed, own) = (Notify::new(), CountLimit::default());
         DisconnectRetrier { consensus, delivery, inbound, metrics, backlog, changed, own }
     }
 
     /// Number of this node's own connections whose `$disconnect` call is pending.
     pub fn of_own(&self) -> usize {
-        self.own.load(Ordering::Acquire)
+        self.own.count() as usize
     }
 
     /// Queues the `$disconnect` call for a connection that has ended at this node, unless its standby has taken it over.
     pub fn on_ended(self: &Arc<Self>, handle: &Arc<ConnectionHandle>, cause: CloseCause) {
-        let (disconnects, ended, own) = (self.clone(), handle.clone(), OwnCount::new(&self.own));
+        let (disconnects, ended, own) = (self.clone(), handle.clone(), self.own.add());
         let then = move |confirmed: Answered| {
             // If the run is over, the successors of its connections make the calls.
             if confirmed.is_ok() && disconnects.consensus.lease().run() == Some(ended.owner) {
@@ -130,7 +127,7 @@ impl DisconnectRetrier {
         self: Arc<Self>,
         handle: &Arc<ConnectionHandle>,
         cause: CloseCause,
-        own: OwnCount,
+        own: CountPermit,
     ) {
         let stages = self.delivery.host.stages.load();
         if stages.of(&handle.info).is_some_and(|stage| stage.routes.disconnect().is_none()) {
@@ -247,7 +244,7 @@ impl DisconnectRetrier {
         &self,
         handle: &Arc<ConnectionHandle>,
         cause: CloseCause,
-        own: OwnCount,
+        own: CountPermit,
     ) -> PendingCall {
         let info = &handle.info;
         let facts = handle.read(|session| ClientFacts::new(&session.profile, info));
@@ -377,18 +374,5 @@ impl PendingCall {
             key.value.clone_from(&self.api_key);
         }
         Ok(info)
-    }
-}
-
-impl OwnCount {
-    fn new(count: &Arc<AtomicUsize>) -> OwnCount {
-        count.fetch_add(1, Ordering::AcqRel);
-        OwnCount(count.clone())
-    }
-}
-
-impl Drop for OwnCount {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
     }
 }

@@ -17,9 +17,20 @@ impl CountLimit {
     /// Returns `None` if `max` is reached.
     pub fn enter(&self, max: Option<u64>) -> Option<CountPermit> {
         let permit = CountPermit(self.clone());
-        let before = self.0.fetch_add(1, Ordering::Relaxed);
+        let before = self.0.fetch_add(1, Ordering::AcqRel);
         // Above the maximum, dropping `permit` reverts the count.
         max.is_none_or(|max| before < max).then_some(permit)
+    }
+
+    /// Counts an item for which there is no maximum.
+    pub fn add(&self) -> CountPermit {
+        self.0.fetch_add(1, Ordering::AcqRel);
+        CountPermit(self.clone())
+    }
+
+    /// The number of permits that exist.
+    pub fn count(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
     }
 
     pub(super) fn is_shared(&self) -> bool {
@@ -50,7 +61,7 @@ impl<K: Ord> Shares<K> {
 
 impl Drop for CountPermit {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.0.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
