@@ -11,7 +11,7 @@ use posthorn_core::gateway::mapping::service::SERVICES;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::config::api::{Api, Authorization, AuthorizerTarget, FunctionName, IntegrationKind};
+use crate::config::api::{Api, Authorization, AuthorizerTarget, FunctionName};
 use crate::config::error::Fault;
 use crate::config::schema::Secret;
 use crate::config::{api, source};
@@ -195,12 +195,7 @@ impl AwsSettings {
 fn functions_of(api: &Api) -> Vec<&FunctionName> {
     let mut functions = Vec::new();
     for stage in api.stages.values() {
-        functions.extend(stage.integrations.values().filter_map(|one| match &one.kind {
-            IntegrationKind::Aws { function, .. } | IntegrationKind::AwsProxy { function, .. } => {
-                Some(function)
-            }
-            _ => None,
-        }));
+        functions.extend(stage.integrations.values().filter_map(|one| one.kind.function()));
         let ways = match &stage.authorization {
             Authorization::Any(ways) => ways.as_slice(),
             way => std::slice::from_ref(way),

@@ -11,7 +11,7 @@ use posthorn_core::auth::identity_source::IdentitySource;
 use posthorn_core::gateway::event::proxy::AuthorizerEvent;
 use serde::Deserialize;
 
-use crate::config::api::{AuthorizerSettings, AuthorizerTarget, PlacesSettings};
+use crate::config::api::{AuthorizerSettings, AuthorizerTarget, ConcurrencyLimits};
 use crate::integration::call_trace::{CallTrace, end_http};
 use crate::integration::caller::Caller;
 use crate::integration::http_client::USER_AGENT;
@@ -22,7 +22,7 @@ use crate::integration::{CallError, Clients, within};
 pub struct Authorizer {
     target: AuthorizerTarget,
     timeout: Option<Duration>,
-    places: ConcurrencyLimiter,
+    limiter: ConcurrencyLimiter,
     /// Values that a request must have before the authorizer is called.
     pub identity_sources: Vec<IdentitySource>,
     clients: Clients,
@@ -42,8 +42,8 @@ impl Authorizer {
     pub fn new(settings: &AuthorizerSettings, clients: &Clients) -> Authorizer {
         let AuthorizerSettings { target, timeout, identity_sources } = settings.clone();
         // The edge already limits the number of handshakes.
-        let places = ConcurrencyLimiter::new(PlacesSettings::default(), Gauge::noop());
-        Authorizer { target, timeout, places, identity_sources, clients: clients.clone() }
+        let limiter = ConcurrencyLimiter::new(ConcurrencyLimits::default(), Gauge::noop());
+        Authorizer { target, timeout, limiter, identity_sources, clients: clients.clone() }
     }
 
     pub async fn ask(
@@ -51,7 +51,7 @@ impl Authorizer {
         event: &AuthorizerEvent<'_>,
     ) -> Result<AuthorizerAnswer, AuthorizerError> {
         let asked = async {
-            let _place = self.places.take().await.map_err(|error| failed(&error))?;
+            let _permit = self.limiter.take().await.map_err(|error| failed(&error))?;
             match &self.target {
                 AuthorizerTarget::Lambda(function) => {
                     let payload = event.to_json().into();

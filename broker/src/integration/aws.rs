@@ -8,7 +8,7 @@ use http_body_util::Full;
 use hyper::{Method, Request, Uri};
 use posthorn_core::auth::sigv4::{self, Scope};
 use posthorn_core::gateway::mapping::parameters::Mapped;
-use posthorn_core::gateway::mapping::service::{Service, ServiceUri, is_host_of_aws};
+use posthorn_core::gateway::mapping::service::{ServiceUri, is_host_of_aws};
 
 use crate::clock::epoch_ms;
 use crate::config::aws::{AwsSettings, Credentials};
@@ -35,13 +35,6 @@ pub(super) struct AwsRequest<'a> {
     pub headers: Vec<(&'a str, &'a str)>,
     pub body: Bytes,
     pub caller: Caller<'a>,
-}
-
-/// Calls a service other than Lambda, such as SQS or DynamoDB, with the output of a template.
-pub(super) struct ServiceTarget {
-    client: AwsClient,
-    method: Method,
-    address: ServiceUri,
 }
 
 impl AwsClient {
@@ -104,37 +97,27 @@ impl AwsClient {
         }
         request.body(Full::new(body))
     }
-}
 
-impl ServiceTarget {
-    pub(super) fn new(client: AwsClient, method: Method, mut address: ServiceUri) -> ServiceTarget {
-        if let Some(endpoint) = client.settings.endpoints.get(address.service.name) {
-            address.uri = address.uri.below(&endpoint.to_string());
-        }
-        ServiceTarget { client, method, address }
-    }
-
-    pub(super) fn service(&self) -> &'static Service {
-        self.address.service
-    }
-
-    pub(super) async fn send(
+    /// Calls a service other than Lambda, such as SQS or DynamoDB, with the output of a template.
+    pub(super) async fn call_service(
         &self,
+        method: &Method,
+        address: &ServiceUri,
         payload: Bytes,
         mapped: &Mapped,
         caller: Caller<'_>,
     ) -> Result<HttpAnswer, CallError> {
-        let ServiceUri { service, region, uri, headers } = &self.address;
+        let ServiceUri { service, region, uri, headers } = address;
         let uri = uri.fill(&mapped.path, "", &mapped.query).map_err(not_mapped)?;
         let headers = headers.iter().map(|(name, value)| (*name, &**value));
         let request = AwsRequest {
             scope: Scope { region, service: service.name },
-            method: &self.method,
+            method,
             uri: uri.parse::<Uri>().map_err(not_mapped)?,
             headers: with_defaults(headers, &mapped.headers),
             body: payload,
             caller,
         };
-        self.client.send(request).await
+        self.send(request).await
     }
 }

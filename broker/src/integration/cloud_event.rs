@@ -28,12 +28,6 @@ const PLAIN_EVENT: &str = "message";
 /// The ID of a connection's last event, whichever node sends it. It is the largest integer that JavaScript can tell apart.
 const LAST_ID: u64 = (1 << 53) - 1;
 
-pub(super) struct CloudEvent {
-    pub(super) target: HttpTarget,
-    /// Keys whose signatures prove that this cluster sends the events.
-    pub(super) keys: Vec<AccessKey>,
-}
-
 /// The attributes and the data of an event.
 struct Outgoing<'e> {
     /// Without the common prefix.
@@ -53,78 +47,75 @@ struct Accepted {
     subprotocol: Option<String>,
 }
 
-impl CloudEvent {
-    pub(super) async fn call(
-        &self,
-        event: &Event<'_>,
-        caller: Caller<'_>,
-    ) -> Result<Answer, CallError> {
-        let (info, outgoing) = (event.info(), outgoing(event));
-        let (connection, hub) = (info.connection.to_string(), event.client());
-        let sequence = match event {
-            Event::Disconnect(_) => LAST_ID,
-            _ => event.origin().map_or(0, |origin| origin.sequence.saturating_sub(1)),
+/// The signatures of `keys` prove that this cluster sends the event.
+pub(super) async fn call(
+    target: HttpTarget<'_>,
+    keys: &[AccessKey],
+    event: &Event<'_>,
+    caller: Caller<'_>,
+) -> Result<Answer, CallError> {
+    let (info, outgoing) = (event.info(), outgoing(event));
+    let (connection, hub) = (info.connection.to_string(), event.client());
+    let sequence = match event {
+        Event::Disconnect(_) => LAST_ID,
+        _ => event.origin().map_or(0, |origin| origin.sequence.saturating_sub(1)),
+    };
+    let signatures = keys.iter().map(|key| key.sign_connection(&connection));
+    let signatures: Vec<_> = signatures.map(|signature| format!("sha256={signature}")).collect();
+    let mut headers = vec![
+        ("content-type", outgoing.content_type.to_owned()),
+        ("user-agent", USER_AGENT.to_owned()),
+        ("webhook-request-origin", info.endpoint.host.to_string()),
+        ("ce-specversion", "1.0".to_owned()),
+        ("ce-awpsversion", "1.0".to_owned()),
+        ("ce-type", format!("azure.webpubsub.{}", outgoing.kind)),
+        ("ce-source", format!("/hubs/{}/client/{connection}", info.endpoint.api_id)),
+        ("ce-id", sequence.to_string()),
+        ("ce-time", IsoTime(event.request().at_ms).to_string()),
+        ("ce-hub", info.endpoint.api_id.to_string()),
+        ("ce-connectionid", connection),
+        ("ce-eventname", outgoing.name.to_owned()),
+        ("ce-signature", signatures.join(",")),
+        ("x-ms-client-request-id", event.request().id.to_string()),
+    ];
+    headers.extend(hub.user_id.map(|user| ("ce-userid", header_text(user))));
+    // The middleware for Express logs an error if the state is empty.
+    headers.extend(hub.state.map(|state| (STATE_HEADER, state.to_owned())));
+    headers.extend(hub.subprotocol.map(|name| ("ce-subprotocol", name.to_owned())));
+    let metadata = hub.event.iter().flat_map(|(_, content)| content.metadata.iter());
+    let metadata: Vec<_> =
+        metadata.map(|(key, value)| (format!("{METADATA_PREFIX}{key}"), &**value)).collect();
+    let headers = headers.iter().map(|(name, value)| (*name, &**value));
+    let headers: Vec<_> =
+        headers.chain(metadata.iter().map(|(name, value)| (&**name, *value))).collect();
+    let path = [("hub", &*info.endpoint.api_id), ("event", outgoing.name)];
+    let path = path.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let mapped = Mapped { path, ..Mapped::default() };
+    let mut retries = Retries::default();
+    let answer = loop {
+        let body = outgoing.body.payload.clone();
+        let answer = target.send(&headers, "", body, &mapped, caller).await;
+        let wait = match &answer {
+            // It is repeated for much longer, and by any node.
+            _ if matches!(event, Event::Disconnect(_)) => None,
+            Ok(answer) => retries.on_status(answer.status),
+            Err(CallError::NotCalled(_)) => retries.on_unreachable(),
+            Err(_) => None,
         };
-        let signatures = self.keys.iter().map(|key| key.sign_connection(&connection));
-        let signatures: Vec<_> =
-            signatures.map(|signature| format!("sha256={signature}")).collect();
-        let mut headers = vec![
-            ("content-type", outgoing.content_type.to_owned()),
-            ("user-agent", USER_AGENT.to_owned()),
-            ("webhook-request-origin", info.endpoint.host.to_string()),
-            ("ce-specversion", "1.0".to_owned()),
-            ("ce-awpsversion", "1.0".to_owned()),
-            ("ce-type", format!("azure.webpubsub.{}", outgoing.kind)),
-            ("ce-source", format!("/hubs/{}/client/{connection}", info.endpoint.api_id)),
-            ("ce-id", sequence.to_string()),
-            ("ce-time", IsoTime(event.request().at_ms).to_string()),
-            ("ce-hub", info.endpoint.api_id.to_string()),
-            ("ce-connectionid", connection),
-            ("ce-eventname", outgoing.name.to_owned()),
-            ("ce-signature", signatures.join(",")),
-            ("x-ms-client-request-id", event.request().id.to_string()),
-        ];
-        headers.extend(hub.user_id.map(|user| ("ce-userid", header_text(user))));
-        // The middleware for Express logs an error if the state is empty.
-        headers.extend(hub.state.map(|state| (STATE_HEADER, state.to_owned())));
-        headers.extend(hub.subprotocol.map(|name| ("ce-subprotocol", name.to_owned())));
-        let metadata = hub.event.iter().flat_map(|(_, content)| content.metadata.iter());
-        let metadata: Vec<_> =
-            metadata.map(|(key, value)| (format!("{METADATA_PREFIX}{key}"), &**value)).collect();
-        let headers = headers.iter().map(|(name, value)| (*name, &**value));
-        let headers: Vec<_> =
-            headers.chain(metadata.iter().map(|(name, value)| (&**name, *value))).collect();
-        let path = [("hub", &*info.endpoint.api_id), ("event", outgoing.name)];
-        let path = path.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        let mapped = Mapped { path, ..Mapped::default() };
-        let mut retries = Retries::default();
-        let answer = loop {
-            let body = outgoing.body.payload.clone();
-            let answer = self.target.send(&headers, "", body, &mapped, caller).await;
-            let wait = match &answer {
-                // It is repeated for much longer, and by any node.
-                _ if matches!(event, Event::Disconnect(_)) => None,
-                Ok(answer) => retries.on_status(answer.status),
-                Err(CallError::NotCalled(_)) => retries.on_unreachable(),
-                Err(_) => None,
-            };
-            match wait {
-                Some(wait) => tokio::time::sleep(wait).await,
-                None => break answer?,
-            }
-        };
-        match event {
-            Event::Connect(_) => accepted(answer),
-            Event::Message(message) if RouteKey::is_for_messages(message.route_key) => {
-                replied(answer)
-            }
-            Event::Message(_) if event.is_question() => {
-                let (status, headers, _) = answer.into_parts();
-                Ok(Answer::new(status, headers, None))
-            }
-            Event::Message(_) | Event::Disconnect(_) => {
-                Ok(Answer::new(answer.status, Vec::new(), None))
-            }
+        match wait {
+            Some(wait) => tokio::time::sleep(wait).await,
+            None => break answer?,
+        }
+    };
+    match event {
+        Event::Connect(_) => accepted(answer),
+        Event::Message(message) if RouteKey::is_for_messages(message.route_key) => replied(answer),
+        Event::Message(_) if event.is_question() => {
+            let (status, headers, _) = answer.into_parts();
+            Ok(Answer::new(status, headers, None))
+        }
+        Event::Message(_) | Event::Disconnect(_) => {
+            Ok(Answer::new(answer.status, Vec::new(), None))
         }
     }
 }

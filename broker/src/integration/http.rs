@@ -1,7 +1,5 @@
 //! Builds the requests of the integrations that call an HTTP server. Mapped parameters are added to each.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;
@@ -13,7 +11,7 @@ use posthorn_core::gateway::event::proxy::Event;
 use posthorn_core::gateway::mapping::content::ContentHandling;
 use posthorn_core::gateway::mapping::parameters::{Mapped, RequestParameters};
 
-use crate::config::api::HttpAddress;
+use crate::config::api::{HttpAddress, HttpFormat};
 use crate::integration::call_trace::end_http;
 use crate::integration::caller::Caller;
 use crate::integration::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
@@ -37,43 +35,28 @@ const NOT_PASSED_ON: &[&str] = &[
     "upgrade",
 ];
 
-/// An integration without templates: the server's response is the reply to the client.
-pub(super) struct Http {
-    pub target: HttpTarget,
-    pub parameters: Arc<RequestParameters>,
-    pub format: Format,
-}
-
-/// The request's content.
-pub(super) enum Format {
-    /// `HTTP_EVENT`: the Lambda-proxy event as JSON. Headers contain the data that API Gateway's events do
-    /// not have.
-    Event,
-    /// `HTTP_PROXY`: the client's data. For `$connect`, the headers and query of the handshake; for messages,
-    /// their bytes as the body.
-    Proxy(Option<ContentHandling>),
-}
-
 /// An HTTP server's address, with placeholders for parameters.
-pub(super) struct HttpTarget {
-    pub client: HttpClient,
-    pub address: HttpAddress,
+pub(super) struct HttpTarget<'a> {
+    pub client: &'a HttpClient,
+    pub address: &'a HttpAddress,
 }
 
-impl Http {
+impl HttpTarget<'_> {
+    /// Calls an integration without templates.
+    ///
     /// For `$connect`, the response's status decides whether the client is accepted. Otherwise, its body is
     /// the reply to the client, unless it is empty.
     pub(super) async fn call(
         &self,
+        format: HttpFormat,
+        parameters: &RequestParameters,
         event: &Event<'_>,
         caller: Caller<'_>,
     ) -> Result<Answer, CallError> {
-        let mapped = map(&self.parameters, event)?;
-        let answer = match self.format {
-            Format::Event => self.target.send_event(event, &mapped, caller).await?,
-            Format::Proxy(handling) => {
-                self.target.pass_on(event, handling, &mapped, caller).await?
-            }
+        let mapped = map(parameters, event)?;
+        let answer = match format {
+            HttpFormat::Event => self.send_event(event, &mapped, caller).await?,
+            HttpFormat::Proxy(handling) => self.pass_on(event, handling, &mapped, caller).await?,
         };
         if let Event::Connect(_) = event {
             // The client receives the header `content-encoding`, and may have requested that encoding.
@@ -83,9 +66,7 @@ impl Http {
         let (status, headers, body) = answer.into_unencoded_parts()?;
         Ok(Answer::new(status, headers, Some(body).filter(|body| !body.payload.is_empty())))
     }
-}
 
-impl HttpTarget {
     async fn send_event(
         &self,
         event: &Event<'_>,
@@ -154,7 +135,7 @@ impl HttpTarget {
         mapped: &Mapped,
         caller: Caller<'_>,
     ) -> Result<HttpAnswer, CallError> {
-        let HttpAddress { method, uri } = &self.address;
+        let HttpAddress { method, uri } = self.address;
         let uri = uri.fill(&mapped.path, query, &mapped.query).map_err(not_mapped)?;
         let mut request = Request::builder().method(method).uri(uri);
         for (name, value) in with_defaults(headers.iter().copied(), &mapped.headers) {

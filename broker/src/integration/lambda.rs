@@ -2,8 +2,6 @@
 //!
 //! Calls are signed if there are credentials. Local runtimes require none.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use hyper::{Method, Uri};
 use posthorn_core::auth::sigv4::Scope;
@@ -28,14 +26,6 @@ pub(super) enum Invoked {
     Returned(Bytes),
     /// The function ran and failed. The reply is usually an object with `errorMessage`.
     FunctionError(Bytes),
-}
-
-/// Sends the whole event to a function, which replies with a status, headers and a body.
-pub(super) struct AwsProxy {
-    pub client: AwsClient,
-    pub function: FunctionName,
-    /// Headers of the call.
-    pub parameters: Arc<RequestParameters>,
 }
 
 impl AwsClient {
@@ -88,19 +78,20 @@ impl AwsClient {
         );
         uri.parse::<Uri>().map_err(|error| CallError::NotCalled(error.to_string()))
     }
-}
 
-impl AwsProxy {
+    /// Sends the whole event to a function, which replies with a status, headers and a body.
     /// The function's reply to `$disconnect` is ignored and not parsed.
-    pub(super) async fn call(
+    pub(super) async fn call_proxy(
         &self,
+        function: &FunctionName,
+        parameters: &RequestParameters,
         event: &Event<'_>,
         caller: Caller<'_>,
     ) -> Result<Answer, CallError> {
-        let function = self.function.as_str();
-        let mapped = map(&self.parameters, event)?;
+        let mapped = map(parameters, event)?;
         let payload = event.to_json().into();
-        let invoked = self.client.invoke(&self.function, payload, &mapped.headers, caller);
+        let invoked = self.invoke(function, payload, &mapped.headers, caller);
+        let function = function.as_str();
         match invoked.await? {
             Invoked::Returned(body) if matches!(event, Event::Disconnect(_)) || body.is_empty() => {
                 Ok(Answer::new(200, Vec::new(), None))

@@ -25,7 +25,7 @@ mod mock;
 mod places;
 mod sockets;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use posthorn_core::connection::message::Message;
@@ -35,20 +35,17 @@ use posthorn_core::gateway::mapping::facts::Facts;
 use posthorn_core::gateway::mapping::parameters::{Mapped, RequestParameters};
 use posthorn_core::message::content::{DataType, Metadata};
 
-use crate::config::api::{IntegrationKind, IntegrationSettings, MockResponse};
+use crate::config::api::{CustomBackend, HttpAddress, IntegrationKind, IntegrationSettings};
 use crate::config::aws::AwsSettings;
 pub use crate::integration::authorizer::{Authorizer, AuthorizerError};
-use crate::integration::aws::{AwsClient, ServiceTarget};
+use crate::integration::aws::AwsClient;
 use crate::integration::caller::Caller;
-use crate::integration::cloud_event::CloudEvent;
-use crate::integration::custom::{Backend, Custom};
 use crate::integration::egress::EgressPolicy;
 pub use crate::integration::gate::Gate;
 use crate::integration::grpc::Grpc;
-use crate::integration::http::{Format, Http, HttpTarget};
+use crate::integration::http::HttpTarget;
 use crate::integration::http_client::HttpClient;
 use crate::integration::key_sets::KeySets;
-use crate::integration::lambda::AwsProxy;
 use crate::integration::places::ConcurrencyLimiter;
 use crate::telemetry::{Called, GaugeGuard, Metrics};
 
@@ -65,19 +62,13 @@ pub struct Clients {
 pub struct Integration {
     /// Its ID in the API definition.
     pub id: Arc<str>,
-    kind: Kind,
+    kind: IntegrationKind,
+    clients: Clients,
+    /// The connections of a gRPC integration, from its first call on. Other kinds share those of `clients`.
+    grpc: OnceLock<Grpc>,
     timeout: Option<Duration>,
-    places: ConcurrencyLimiter,
+    limiter: ConcurrencyLimiter,
     metrics: Arc<Metrics>,
-}
-
-enum Kind {
-    AwsProxy(Box<AwsProxy>),
-    CloudEvent(Box<CloudEvent>),
-    Custom(Box<Custom>),
-    Grpc(Box<Grpc>),
-    Http(Box<Http>),
-    Mock(MockResponse),
 }
 
 /// The reply of an integration.
@@ -167,6 +158,10 @@ impl Clients {
     pub fn aws(&self) -> &AwsSettings {
         &self.aws.settings
     }
+
+    fn http_target<'a>(&'a self, address: &'a HttpAddress) -> HttpTarget<'a> {
+        HttpTarget { client: &self.http, address }
+    }
 }
 
 impl CallError {
@@ -222,73 +217,47 @@ impl Integration {
         clients: &Clients,
         metrics: Arc<Metrics>,
     ) -> Integration {
-        let Clients { egress, http, aws, .. } = clients;
-        let target = |address| HttpTarget { client: http.clone(), address };
-        let http = |address, parameters, format| {
-            Kind::Http(Box::new(Http { target: target(address), parameters, format }))
-        };
-        let custom = |backend, mapping| Kind::Custom(Box::new(Custom { backend, mapping }));
-        let kind = match settings.kind.clone() {
-            IntegrationKind::Aws { function, mapping } => {
-                custom(Backend::Lambda { client: aws.clone(), function }, mapping)
-            }
-            IntegrationKind::AwsProxy { function, parameters } => {
-                Kind::AwsProxy(Box::new(AwsProxy { client: aws.clone(), function, parameters }))
-            }
-            IntegrationKind::AwsService { method, address, mapping } => {
-                custom(Backend::Service(ServiceTarget::new(aws.clone(), method, address)), mapping)
-            }
-            IntegrationKind::CloudEvent { address, keys } => {
-                Kind::CloudEvent(Box::new(CloudEvent { target: target(address), keys }))
-            }
-            IntegrationKind::Grpc { uri } => Kind::Grpc(Box::new(Grpc::new(&uri, egress))),
-            IntegrationKind::Http { address, mapping } => {
-                custom(Backend::Http(target(address)), mapping)
-            }
-            IntegrationKind::HttpEvent { address, parameters } => {
-                http(address, parameters, Format::Event)
-            }
-            IntegrationKind::HttpProxy { address, parameters, content_handling } => {
-                http(address, parameters, Format::Proxy(content_handling))
-            }
-            IntegrationKind::Mock { response } => Kind::Mock(response),
-            IntegrationKind::MockMapped { mapping } => custom(Backend::Mock, mapping),
-        };
+        let mut kind = settings.kind.clone();
+        // The node's settings may replace the endpoint of an AWS service.
+        if let IntegrationKind::Custom { backend: CustomBackend::Service { address, .. }, .. } =
+            &mut kind
+            && let Some(endpoint) = clients.aws().endpoints.get(address.service.name)
+        {
+            address.uri = address.uri.clone().below(&endpoint.to_string());
+        }
         Integration {
             id,
             kind,
+            clients: clients.clone(),
+            grpc: OnceLock::new(),
             timeout: settings.timeout,
-            places: ConcurrencyLimiter::new(settings.places, metrics.integrations.waiting.clone()),
+            limiter: ConcurrencyLimiter::new(settings.limits, metrics.integrations.waiting.clone()),
             metrics,
         }
     }
 
     /// Whether the integration replies without calling a backend.
     pub fn is_mock(&self) -> bool {
-        match &self.kind {
-            Kind::Mock(_) => true,
-            Kind::Custom(custom) => matches!(custom.backend, Backend::Mock),
-            Kind::AwsProxy(_) | Kind::CloudEvent(_) | Kind::Grpc(_) | Kind::Http(_) => false,
-        }
+        matches!(
+            self.kind,
+            IntegrationKind::Mock { .. }
+                | IntegrationKind::Custom { backend: CustomBackend::Mock, .. }
+        )
     }
 
     /// Whether it calls a handler of Web PubSub's events.
     pub fn is_webhook(&self) -> bool {
-        matches!(self.kind, Kind::CloudEvent(_))
+        matches!(self.kind, IntegrationKind::CloudEvent { .. })
     }
 
     /// Whether it calls a Lambda function.
     pub fn is_function(&self) -> bool {
-        match &self.kind {
-            Kind::AwsProxy(_) => true,
-            Kind::Custom(custom) => matches!(custom.backend, Backend::Lambda { .. }),
-            Kind::CloudEvent(_) | Kind::Grpc(_) | Kind::Http(_) | Kind::Mock(_) => false,
-        }
+        self.kind.function().is_some()
     }
 
     /// The reply, if no backend has to be called.
     pub fn answer_now(&self, info: &ConnectionInfo, message: Option<&Message>) -> Option<Answer> {
-        let Kind::Mock(response) = &self.kind else { return None };
+        let IntegrationKind::Mock { response } = &self.kind else { return None };
         Some(mock::answer(response, info, message))
     }
 
@@ -318,15 +287,29 @@ impl Integration {
         event: &Event<'_>,
         gate: &Arc<dyn Gate>,
     ) -> Result<Answer, CallError> {
-        let _place = self.places.take().await?;
+        let _permit = self.limiter.take().await?;
         let caller = Caller::new(event, &**gate);
+        let clients = &self.clients;
         match &self.kind {
-            Kind::AwsProxy(lambda) => lambda.call(event, caller).await,
-            Kind::CloudEvent(webhook) => webhook.call(event, caller).await,
-            Kind::Custom(custom) => custom.call(event, caller).await,
-            Kind::Grpc(grpc) => grpc.call(event, gate.clone()).await,
-            Kind::Http(http) => http.call(event, caller).await,
-            Kind::Mock(response) => Ok(mock::answer(response, event.info(), event.message())),
+            IntegrationKind::AwsProxy { function, parameters } => {
+                clients.aws.call_proxy(function, parameters, event, caller).await
+            }
+            IntegrationKind::CloudEvent { address, keys } => {
+                cloud_event::call(clients.http_target(address), keys, event, caller).await
+            }
+            IntegrationKind::Custom { backend, mapping } => {
+                custom::call(clients, backend, mapping, event, caller).await
+            }
+            IntegrationKind::Grpc { uri } => {
+                let grpc = self.grpc.get_or_init(|| Grpc::new(uri, &clients.egress));
+                grpc.call(event, gate.clone()).await
+            }
+            IntegrationKind::Http { address, parameters, format } => {
+                clients.http_target(address).call(*format, parameters, event, caller).await
+            }
+            IntegrationKind::Mock { response } => {
+                Ok(mock::answer(response, event.info(), event.message()))
+            }
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use metrics::Gauge;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::config::api::PlacesSettings;
+use crate::config::api::ConcurrencyLimits;
 use crate::integration::CallError;
 use crate::telemetry::GaugeGuard;
 
@@ -21,21 +21,21 @@ pub(super) struct ConcurrencyLimiter {
 }
 
 impl ConcurrencyLimiter {
-    pub(super) fn new(settings: PlacesSettings, waiting: Gauge) -> ConcurrencyLimiter {
-        let PlacesSettings { concurrency_max, queue_max, queue_timeout } = settings;
+    pub(super) fn new(settings: ConcurrencyLimits, waiting: Gauge) -> ConcurrencyLimiter {
+        let ConcurrencyLimits { concurrency_max, queue_max, queue_timeout } = settings;
         let (calls, queue) = (Semaphore::new(concurrency_max), Semaphore::new(queue_max));
         ConcurrencyLimiter { calls, queue, queue_timeout, waiting }
     }
 
     /// Waits for a permit to call the backend, unless the queue is full.
     pub(super) async fn take(&self) -> Result<SemaphorePermit<'_>, CallError> {
-        if let Ok(place) = self.calls.try_acquire() {
-            return Ok(place);
+        if let Ok(permit) = self.calls.try_acquire() {
+            return Ok(permit);
         }
         let _queued = self.queue.try_acquire().map_err(|_| CallError::Overloaded)?;
         let _waiting = GaugeGuard::new(&self.waiting);
         match tokio::time::timeout(self.queue_timeout, self.calls.acquire()).await {
-            Ok(Ok(place)) => Ok(place),
+            Ok(Ok(permit)) => Ok(permit),
             // The semaphore is never closed.
             Ok(Err(_)) => Err(CallError::Overloaded),
             Err(_) => Err(CallError::QueuedTooLong(self.queue_timeout)),
@@ -50,10 +50,10 @@ mod tests {
     #[tokio::test]
     async fn calls_over_the_concurrency_limit_are_queued_then_rejected() {
         let queue_timeout = Duration::from_millis(10);
-        let settings = PlacesSettings { concurrency_max: 1, queue_max: 1, queue_timeout };
-        let places = ConcurrencyLimiter::new(settings, Gauge::noop());
-        let first = places.take().await.expect("a permit");
-        let (second, third) = tokio::join!(places.take(), places.take());
+        let settings = ConcurrencyLimits { concurrency_max: 1, queue_max: 1, queue_timeout };
+        let limiter = ConcurrencyLimiter::new(settings, Gauge::noop());
+        let first = limiter.take().await.expect("a permit");
+        let (second, third) = tokio::join!(limiter.take(), limiter.take());
         let said = |taken: Result<_, CallError>| taken.map(|_| ()).unwrap_err().to_string();
         assert_eq!(
             said(second),
@@ -61,6 +61,6 @@ mod tests {
         );
         assert_eq!(said(third), "the concurrency limit is reached, and the queue is full");
         drop(first);
-        assert!(places.take().await.is_ok(), "the permit was released");
+        assert!(limiter.take().await.is_ok(), "the permit was released");
     }
 }

@@ -48,12 +48,12 @@ pub struct IntegrationSettings {
     pub kind: IntegrationKind,
     /// None means no timeout.
     pub timeout: Option<Duration>,
-    pub places: PlacesSettings,
+    pub limits: ConcurrencyLimits,
 }
 
 /// Concurrency limits of one backend at one node. Further calls are rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PlacesSettings {
+pub struct ConcurrencyLimits {
     /// Maximum number of calls in progress.
     pub concurrency_max: usize,
     /// Maximum number of queued calls.
@@ -62,9 +62,9 @@ pub struct PlacesSettings {
     pub queue_timeout: Duration,
 }
 
-impl Default for PlacesSettings {
-    fn default() -> PlacesSettings {
-        PlacesSettings {
+impl Default for ConcurrencyLimits {
+    fn default() -> ConcurrencyLimits {
+        ConcurrencyLimits {
             concurrency_max: CONCURRENCY_DEFAULT,
             queue_max: CONCURRENCY_DEFAULT,
             queue_timeout: QUEUE_TIMEOUT_DEFAULT,
@@ -72,58 +72,48 @@ impl Default for PlacesSettings {
     }
 }
 
+/// Where an integration sends events, and in which form.
 #[derive(Debug, Clone)]
 pub enum IntegrationKind {
-    /// Sends the output of the request template to a Lambda function.
-    Aws {
-        function: FunctionName,
-        mapping: Arc<CustomMapping>,
-    },
     /// Sends the Lambda-proxy event to a Lambda function. The function replies as it would to API Gateway.
-    AwsProxy {
-        function: FunctionName,
-        /// Headers only.
-        parameters: Arc<RequestParameters>,
-    },
-    /// Sends the output of the request template to another AWS service.
-    AwsService {
+    /// The parameters are headers only.
+    AwsProxy { function: FunctionName, parameters: Arc<RequestParameters> },
+    /// Sends the event as a CloudEvent, as handlers for Azure Web PubSub expect it. The access keys of the
+    /// stage's hub sign it.
+    CloudEvent { address: HttpAddress, keys: Vec<AccessKey> },
+    /// Sends the output of the request template. Response templates convert the reply.
+    Custom { backend: CustomBackend, mapping: Arc<CustomMapping> },
+    /// Sends the event in a call of `posthorn.v1.IntegrationService`.
+    Grpc { uri: Uri },
+    /// Calls an HTTP server without templates. The response is the reply to the client.
+    Http { address: HttpAddress, parameters: Arc<RequestParameters>, format: HttpFormat },
+    /// Replies without a backend or templates.
+    Mock { response: MockResponse },
+}
+
+/// Receives the output of a request template.
+#[derive(Debug, Clone)]
+pub enum CustomBackend {
+    Http(HttpAddress),
+    Lambda(FunctionName),
+    /// No backend: the template selects the status.
+    Mock,
+    /// An AWS service other than Lambda, such as SQS or DynamoDB.
+    Service {
         method: Method,
         address: ServiceUri,
-        mapping: Arc<CustomMapping>,
     },
-    /// Sends the event as a CloudEvent, as handlers for Azure Web PubSub expect it.
-    CloudEvent {
-        address: HttpAddress,
-        /// The access keys of the stage's hub, which sign the events.
-        keys: Vec<AccessKey>,
-    },
-    /// Sends the event in a call of `posthorn.v1.IntegrationService`.
-    Grpc {
-        uri: Uri,
-    },
-    /// Sends the output of the request template to an HTTP server.
-    Http {
-        address: HttpAddress,
-        mapping: Arc<CustomMapping>,
-    },
-    /// Sends the Lambda-proxy event as JSON in a POST. The response is the reply to the client.
-    HttpEvent {
-        address: HttpAddress,
-        parameters: Arc<RequestParameters>,
-    },
-    /// Sends the client's message or handshake as an HTTP request. The response is the reply to the client.
-    HttpProxy {
-        address: HttpAddress,
-        parameters: Arc<RequestParameters>,
-        content_handling: Option<ContentHandling>,
-    },
-    Mock {
-        response: MockResponse,
-    },
-    /// A mock whose request template selects the status.
-    MockMapped {
-        mapping: Arc<CustomMapping>,
-    },
+}
+
+/// The content of a request without templates.
+#[derive(Debug, Clone, Copy)]
+pub enum HttpFormat {
+    /// `HTTP_EVENT`: the Lambda-proxy event as JSON. Headers contain the data that API Gateway's events do
+    /// not have.
+    Event,
+    /// `HTTP_PROXY`: the client's data. For `$connect`, the headers and query of the handshake; for messages,
+    /// their bytes as the body.
+    Proxy(Option<ContentHandling>),
 }
 
 /// Method and URL of a request to an HTTP server.
@@ -233,7 +223,7 @@ impl IntegrationSettings {
         IntegrationSettings {
             kind: IntegrationKind::Mock { response },
             timeout: None,
-            places: PlacesSettings::default(),
+            limits: ConcurrencyLimits::default(),
         }
     }
 
@@ -249,6 +239,17 @@ impl IntegrationSettings {
     /// Whether both are equal. Some of their parts cannot be compared, but all can be printed.
     pub fn is_same(&self, other: &IntegrationSettings) -> bool {
         format!("{self:?}") == format!("{other:?}")
+    }
+}
+
+impl IntegrationKind {
+    /// The Lambda function that the integration calls.
+    pub fn function(&self) -> Option<&FunctionName> {
+        match self {
+            Self::AwsProxy { function, .. }
+            | Self::Custom { backend: CustomBackend::Lambda(function), .. } => Some(function),
+            _ => None,
+        }
     }
 }
 
@@ -316,17 +317,15 @@ impl RawIntegration {
         variables: &BTreeMap<String, String>,
         mapping: &Arc<CustomMapping>,
     ) -> Result<IntegrationSettings, Fault> {
-        let (mapping, parameters) = (mapping.clone(), mapping.request.parameters.clone());
+        let parameters = mapping.request.parameters.clone();
+        let custom = |backend| IntegrationKind::Custom { backend, mapping: mapping.clone() };
         let address = |method| self.address(place, variables, &parameters, method);
         let kind = match self.integration_type {
-            IntegrationType::Aws if self.is_service() => IntegrationKind::AwsService {
+            IntegrationType::Aws if self.is_service() => custom(CustomBackend::Service {
                 method: self.method(place)?,
                 address: self.service(place, variables, &parameters)?,
-                mapping,
-            },
-            IntegrationType::Aws => {
-                IntegrationKind::Aws { function: self.function(place, variables)?, mapping }
-            }
+            }),
+            IntegrationType::Aws => custom(CustomBackend::Lambda(self.function(place, variables)?)),
             IntegrationType::AwsProxy => {
                 IntegrationKind::AwsProxy { function: self.function(place, variables)?, parameters }
             }
@@ -344,18 +343,18 @@ impl RawIntegration {
                 let uri = http_uri(&text).map_err(|rule| fault_of_uri(place, rule))?;
                 IntegrationKind::Grpc { uri }
             }
-            IntegrationType::Http => {
-                IntegrationKind::Http { address: address(self.method(place)?)?, mapping }
-            }
-            IntegrationType::HttpEvent => {
-                IntegrationKind::HttpEvent { address: address(Method::POST)?, parameters }
-            }
-            IntegrationType::HttpProxy => IntegrationKind::HttpProxy {
-                address: address(self.method(place)?)?,
-                content_handling: mapping.request.content_handling,
+            IntegrationType::Http => custom(CustomBackend::Http(address(self.method(place)?)?)),
+            IntegrationType::HttpEvent => IntegrationKind::Http {
+                address: address(Method::POST)?,
+                format: HttpFormat::Event,
                 parameters,
             },
-            IntegrationType::Mock if self.is_mapped() => IntegrationKind::MockMapped { mapping },
+            IntegrationType::HttpProxy => IntegrationKind::Http {
+                address: address(self.method(place)?)?,
+                format: HttpFormat::Proxy(mapping.request.content_handling),
+                parameters,
+            },
+            IntegrationType::Mock if self.is_mapped() => custom(CustomBackend::Mock),
             IntegrationType::Mock => IntegrationKind::Mock {
                 response: self.mock_response.clone().unwrap_or_default().validate(place)?,
             },
@@ -363,7 +362,7 @@ impl RawIntegration {
         Ok(IntegrationSettings {
             kind,
             timeout: timeout(place, self.timeout_in_millis.as_ref())?,
-            places: self.places(place)?,
+            limits: self.limits(place)?,
         })
     }
 
@@ -519,13 +518,13 @@ impl RawIntegration {
         }
     }
 
-    fn places(&self, place: &str) -> Result<PlacesSettings, Fault> {
+    fn limits(&self, place: &str) -> Result<ConcurrencyLimits, Fault> {
         if self.concurrency_max == Some(0) {
             return Err(Fault::new(format!("{place}.concurrency_max"), "must be at least 1"));
         }
         let concurrency_max = self.concurrency_max.unwrap_or(CONCURRENCY_DEFAULT);
         let queue_timeout = self.queue_timeout_in_millis;
-        Ok(PlacesSettings {
+        Ok(ConcurrencyLimits {
             concurrency_max,
             queue_max: self.queue_max.unwrap_or(concurrency_max),
             queue_timeout: queue_timeout.map_or(QUEUE_TIMEOUT_DEFAULT, |timeout| timeout.0),

@@ -43,7 +43,8 @@ pub use crate::config::api::client_kinds::{ClientKind, HUB_STAGE, HubAuthorizati
 use crate::config::api::integration::RawIntegration;
 pub(super) use crate::config::api::integration::http_uri;
 pub use crate::config::api::integration::{
-    FunctionName, HttpAddress, IntegrationKind, IntegrationSettings, MockResponse, PlacesSettings,
+    ConcurrencyLimits, CustomBackend, FunctionName, HttpAddress, HttpFormat, IntegrationKind,
+    IntegrationSettings, MockResponse,
 };
 pub use crate::config::api::limits::ApiKeySource;
 use crate::config::api::limits::RawRouteSettings;
