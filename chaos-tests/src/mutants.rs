@@ -33,7 +33,7 @@ pub enum Test {
 pub const ALL: &[Mutant] = &[
     Mutant {
         name: "ack-before-enqueue",
-        file: "broker/core/src/delivery/handle.rs",
+        file: "broker/core/src/delivery/local/handle.rs",
         old: "(Some(sender), Err(error)) => out.answer(sender, Err(error)),",
         new: "(Some(sender), Err(_)) => out.answer(sender, Ok(())),",
         caught_by: Test::File("cluster", "outcomes::a_full_outbound_queue_rejects"),
@@ -47,9 +47,9 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "send-after-a-queue-or-retry-without-a-lease",
-        file: "broker/core/src/delivery/owner_check.rs",
+        file: "broker/core/src/delivery/local/owner_check.rs",
         old: "Permit::Paused | Permit::Lost => Step::Withdraw,",
-        new: "Permit::Lost if self.host.standing().is_held => Step::Withdraw,\nPermit::Paused | Permit::Lost => Step::Write,",
+        new: "Permit::Lost if self.host.lease_status().is_held => Step::Withdraw,\nPermit::Paused | Permit::Lost => Step::Write,",
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -75,7 +75,7 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "never-replace-a-lost-standby",
-        file: "broker/core/src/delivery/standbys.rs",
+        file: "broker/core/src/delivery/standby/mod.rs",
         old: "session.needs_standby() || moves &&",
         new: "moves &&",
         caught_by: Test::Simulation,
@@ -197,14 +197,14 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "gone-without-barrier",
-        file: "broker/core/src/delivery/posts.rs",
-        old: "Place::Nowhere => return Some((pending, Reason::Unknown)),",
-        new: "Place::Nowhere => pending.fail(DeliverError::Gone),",
+        file: "broker/core/src/delivery/posts/mod.rs",
+        old: "Location::Nowhere => return Some((pending, Reason::Unknown)),",
+        new: "Location::Nowhere => pending.fail(DeliverError::Gone),",
         caught_by: Test::File("cluster", "outcomes::a_post_can_be_retried"),
     },
     Mutant {
         name: "deliver-by-slot",
-        file: "broker/core/src/delivery/registry.rs",
+        file: "broker/core/src/delivery/local/registry.rs",
         old: "self.shard(id).read().find(id.spread(), |handle| handle.info.connection == id)",
         new: "self.shard(id).read().iter().next()",
         caught_by: Test::Row("kill-owner"),
@@ -299,9 +299,9 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "gone-although-a-standby-continues",
-        file: "broker/core/src/delivery/posts.rs",
-        old: "Lost::NotSent if !delivery.is_current(owner) => delivery.absent(connection),",
-        new: "Lost::NotSent if !delivery.is_current(owner) => DeliverError::Gone,",
+        file: "broker/core/src/delivery/posts/mod.rs",
+        old: "Lost::NotSent if !posts.peers.is_current(*owner) => posts.absent(*connection),",
+        new: "Lost::NotSent if !posts.peers.is_current(*owner) => DeliverError::Gone,",
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -327,8 +327,8 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "name-a-standby-without-a-flush",
-        file: "broker/core/src/delivery/standbys.rs",
-        old: "Ok(_) => self.flush(on_flushed),",
+        file: "broker/core/src/delivery/standby/mod.rs",
+        old: "Ok(_) => self.flushes.flush(on_flushed),",
         new: "Ok(_) => on_flushed(true),",
         caught_by: Test::Simulation,
     },
@@ -355,15 +355,15 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "ask-only-owners",
-        file: "broker/core/src/delivery/fan_out.rs",
+        file: "broker/core/src/delivery/publish/receiver.rs",
         old: "reached.standbys.push((run, takeovers));",
         new: "",
         caught_by: Test::Simulation,
     },
     Mutant {
         name: "miss-a-member-that-moves-twice",
-        file: "broker/core/src/delivery/fan_out.rs",
-        old: "self.copies.passed_on() > after",
+        file: "broker/core/src/delivery/publish/receiver.rs",
+        old: "self.local.passed_on() > after",
         new: "false",
         caught_by: Test::Simulation,
     },
@@ -383,21 +383,21 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "publish-without-a-barrier",
-        file: "broker/core/src/delivery/spread.rs",
-        old: "Known::Everything => self.runs_with(topic),",
+        file: "broker/core/src/delivery/publish/mod.rs",
+        old: "Known::Everything => self.interest.runs_with(topic),",
         new: "Known::Everything => BTreeSet::new(),",
         caught_by: Test::Simulation,
     },
     Mutant {
         name: "acknowledge-a-join-that-a-publisher-does-not-know",
-        file: "broker/core/src/delivery/leases.rs",
+        file: "broker/core/src/delivery/interest/publisher_leases.rs",
         old: "holders.is_empty() || ids.is_empty()",
         new: "true || ids.is_empty()",
         caught_by: Test::Simulation,
     },
     Mutant {
         name: "forget-the-topics-of-an-early-join",
-        file: "broker/core/src/delivery/early_joins.rs",
+        file: "broker/core/src/delivery/interest/early_joins.rs",
         old: "new.topics.extend(joined.topics);",
         new: "",
         caught_by: Test::Simulation,
@@ -411,21 +411,21 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "leave-members-at-a-silent-node",
-        file: "broker/core/src/delivery/rescue.rs",
+        file: "broker/core/src/delivery/standby/fail_over.rs",
         old: "handle.read(depends).then(",
         new: "(handle.read(depends) && false).then(",
         caught_by: Test::Simulation,
     },
     Mutant {
         name: "deliver-before-the-standby-has-the-history",
-        file: "broker/core/src/delivery/history/partition.rs",
+        file: "broker/core/src/delivery/partitions/partition.rs",
         old: "|link| link.confirmed).min()",
         new: "|_| u64::MAX).min()",
         caught_by: Test::Simulation,
     },
     Mutant {
         name: "append-a-repeated-message",
-        file: "broker/core/src/delivery/history/home.rs",
+        file: "broker/core/src/delivery/partitions/primary.rs",
         old: "match history.find(*key) {",
         new: "match history.find(!*key) {",
         caught_by: Test::Simulation,
@@ -439,7 +439,7 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "forget-a-position-when-connect-names-the-same-user",
-        file: "broker/core/src/delivery/joining.rs",
+        file: "broker/core/src/delivery/commands/joining.rs",
         old: "if before.as_deref() == Some(user) {\n            return None;",
         new: "if before.as_deref() == Some(user) {\n\
               let replay = Replay { after: Vec::new(), last: Some(0) };\n\

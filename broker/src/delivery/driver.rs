@@ -10,20 +10,16 @@ use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::update_batcher::{Change, ChangeNumber};
 use posthorn_core::cluster::zones::Zones;
 use posthorn_core::delivery::handle::Handle;
-use posthorn_core::delivery::host::{
-    BoxThen, Host, Known, Lost, Report, Responder, Spread, Standing, Then,
-};
-use posthorn_core::delivery::watches::request::WatchRequest;
+use posthorn_core::delivery::host::{Event, Host, Known, LeaseStatus, Responder, Then};
+use posthorn_core::delivery::request::{Broadcast, Lost, PeerReply, PeerRequest, ReplyHandler};
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::NodeRun;
-use posthorn_core::message::command::{AudienceRequest, ConnectionRequest};
+use posthorn_core::message::command::ConnectionRequest;
 use posthorn_core::message::history::Rule;
-use posthorn_core::message::outcome::{DeliverError, Outcome, Reached};
+use posthorn_core::message::outcome::{DeliverError, Reached};
 use posthorn_core::message::topic::Topic;
 use posthorn_core::session::Accepted;
 use posthorn_core::session::outgoing::Outgoing;
-use posthorn_core::session::protocol::Protocol;
-use posthorn_core::session::record::{Numbered, Refused};
 use tokio::sync::mpsc;
 use tracing::info;
 
@@ -84,10 +80,11 @@ impl Driver {
         (driver, receiver)
     }
 
-    /// Frames with the same `order` arrive in order.
-    pub(super) fn send(
+    /// Frames with the same `lane` arrive in lane.
+    fn send_frame(
         &self,
-        (to, order): (NodeRun, u64),
+        to: NodeRun,
+        lane: u64,
         frame: Bytes,
         timeout: Duration,
         then: impl Then<Result<Bytes, Lost>>,
@@ -101,7 +98,68 @@ impl Driver {
                 PostError::Unknown => Lost::Unknown,
             }));
         };
-        self.fabric.post(&peer, (to.incarnation, order), frame, reply, timeout);
+        self.fabric.post(&peer, (to.incarnation, lane), frame, reply, timeout);
+    }
+
+    fn forward(
+        &self,
+        to: NodeRun,
+        lane: u64,
+        request: &ConnectionRequest,
+        timeout: Duration,
+        handler: impl ReplyHandler,
+    ) {
+        let (connection, post) = (request.connection, request.command.post());
+        let mut span = trace::begin_forwarding(post, to.node);
+        // Only messages are counted.
+        let counted = post.map(|_| (self.metrics.clone(), Instant::now()));
+        let frame = wire::encode_request(to, request, &span);
+        self.send_frame(to, lane, frame, timeout, move |answer| {
+            let answered = answer.map_err(|lost| handler.explain(lost));
+            let answered = answered.and_then(|answer| answers::decode_answer(connection, answer));
+            if let Some((metrics, started)) = counted {
+                metrics.posts.forwarded.at(label(&answered)).increment(1);
+                metrics.posts.forward_seconds.at(label(&answered)).record(started.elapsed());
+            }
+            trace::end(&mut span, &answered);
+            handler.on_reply(Ok(PeerReply::Connection(answered)));
+        });
+    }
+
+    fn broadcast(
+        &self,
+        to: NodeRun,
+        lane: u64,
+        broadcast: &Broadcast,
+        timeout: Duration,
+        handler: impl ReplyHandler,
+    ) {
+        let mut span = trace::begin_forwarding(broadcast.request.command.post(), to.node);
+        let frame = wire::encode_broadcast(to, broadcast, &span);
+        self.send_frame(to, lane, frame, timeout, move |answer| {
+            let answer = answer.map(|answer| answers::decode_reached(to, &answer));
+            let reached = answer.as_ref().ok().and_then(|reached| reached.as_ref().ok());
+            trace::end_publishing(&mut span, reached.unwrap_or(&Reached::unknown_node()));
+            drop(span);
+            handler.on_reply(answer.map(PeerReply::Broadcast));
+        });
+    }
+
+    fn on_queued(
+        handle: &Handle<Driver>,
+        outgoing: &Outgoing<'_>,
+        outcome: Result<Accepted, DeliverError>,
+    ) -> Option<Responder> {
+        match outcome {
+            Ok(Accepted { is_repeated: true, .. }) => (),
+            Ok(_) => handle.attachment.metrics.unrouted.messages_sent.increment(1),
+            Err(why) => handle.attachment.tails.show(|with_payload| TailEventKind::Refused {
+                message: MessagePreview::of(&outgoing.post.body.plain(), with_payload),
+                why,
+            }),
+        }
+        let is_traced = outgoing.topic.is_none() && outgoing.post.trace.is_some();
+        is_traced.then(|| trace::on_queued(outgoing.post, &handle.info, outcome))?
     }
 }
 
@@ -128,8 +186,8 @@ impl Host for Driver {
         }
     }
 
-    fn standing(&self) -> Standing {
-        self.consensus.lease().standing()
+    fn lease_status(&self) -> LeaseStatus {
+        self.consensus.lease().status()
     }
 
     fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {
@@ -149,12 +207,12 @@ impl Host for Driver {
         self.runtime.spawn(async { then(committed.await) });
     }
 
-    fn synchronize(&self, patience: Option<Duration>, then: impl Then<Known>) {
+    fn synchronize(&self, timeout: Option<Duration>, then: impl Then<Known>) {
         self.metrics.publishes.synchronizations.increment(1);
         let consensus = self.consensus.clone();
         self.runtime.spawn(async move {
             let knows_runs = async {
-                tokio::time::sleep(patience?).await;
+                tokio::time::sleep(timeout?).await;
                 consensus.runs_barrier().await.ok()
             };
             then(tokio::select! {
@@ -164,118 +222,57 @@ impl Host for Driver {
         });
     }
 
-    fn forward(
+    fn send(
         &self,
         to: NodeRun,
-        request: &ConnectionRequest,
+        lane: u64,
+        request: PeerRequest<'_>,
         timeout: Duration,
-        explain: impl FnOnce(Lost) -> DeliverError + Send + 'static,
-        responder: Responder,
+        handler: impl ReplyHandler,
     ) {
-        let (connection, post) = (request.connection, request.command.post());
-        let mut span = trace::begin_forwarding(post, to.node);
-        // Only messages are counted.
-        let counted = post.map(|_| (self.metrics.clone(), Instant::now()));
-        let frame = wire::encode_request(to, request, &span);
-        self.send((to, connection.spread()), frame, timeout, move |answer| {
-            let answered = answer.map_err(explain);
-            let answered = answered.and_then(|answer| answers::decode_answer(connection, answer));
-            if let Some((metrics, started)) = counted {
-                metrics.posts.forwarded.at(label(&answered)).increment(1);
-                metrics.posts.forward_seconds.at(label(&answered)).record(started.elapsed());
+        let (frame, decode): (_, fn(Bytes) -> Result<PeerReply, Lost>) = match request {
+            PeerRequest::Connection(request) => {
+                return self.forward(to, lane, &request, timeout, handler);
             }
-            trace::end(&mut span, &answered);
-            responder(answered);
+            PeerRequest::Broadcast(broadcast) => {
+                return self.broadcast(to, lane, &broadcast, timeout, handler);
+            }
+            PeerRequest::Watch(request) => (wire::encode_watch_request(to, &request), |answer| {
+                Ok(PeerReply::Watch(answers::decode_outcome(&answer)))
+            }),
+            PeerRequest::Records(from, all) => {
+                (records::encode_records(to, from, &all), |answer| {
+                    records::decode_refused(&answer).map(PeerReply::Records).ok_or(Lost::Unknown)
+                })
+            }
+            PeerRequest::Flush(from) => (wire::encode_flush(to, from), |answer| {
+                Ok(PeerReply::Flush(answers::decode_outcome(&answer).is_ok()))
+            }),
+            PeerRequest::Rpc(rpc) => {
+                (wire::encode_question(to, rpc), |answer| Ok(PeerReply::Rpc(answer)))
+            }
+            PeerRequest::Probe => {
+                let consensus = self.consensus.clone();
+                return self.runtime.spawn(async move {
+                    let reply = consensus.reaches(to, timeout).await.then_some(PeerReply::Probe);
+                    handler.on_reply(reply.ok_or(Lost::Unknown));
+                });
+            }
+        };
+        self.send_frame(to, lane, frame, timeout, move |answer| {
+            handler.on_reply(answer.and_then(decode));
         });
-    }
-
-    fn spread(
-        &self,
-        to: NodeRun,
-        spread: &Spread,
-        timeout: Duration,
-        then: impl Then<Result<Result<Reached, DeliverError>, Lost>>,
-    ) {
-        let mut span = trace::begin_forwarding(spread.request.command.post(), to.node);
-        let frame = wire::encode_spread(to, spread, &span);
-        self.send((to, spread.request.topic.id().0), frame, timeout, move |answer| {
-            let answer = answer.map(|answer| answers::decode_reached(to, &answer));
-            let reached = answer.as_ref().ok().and_then(|reached| reached.as_ref().ok());
-            trace::end_publishing(&mut span, reached.unwrap_or(&Reached::unknown_node()));
-            drop(span);
-            then(answer);
-        });
-    }
-
-    fn send_records(
-        &self,
-        from: NodeRun,
-        to: (NodeRun, u64),
-        records: Vec<Numbered>,
-        timeout: Duration,
-        then: impl Then<Option<Refused>>,
-    ) {
-        self.send(to, records::encode_records(to.0, from, &records), timeout, |answer| {
-            then(answer.ok().and_then(|answer| records::decode_refused(&answer)));
-        });
-    }
-
-    fn ask_flush(
-        &self,
-        from: NodeRun,
-        to: NodeRun,
-        timeout: Duration,
-        then: impl Then<Option<bool>>,
-    ) {
-        self.send((to, 0), wire::encode_flush(to, from), timeout, |answer| {
-            then(answer.ok().map(|answer| answers::decode_outcome(&answer).is_ok()));
-        });
-    }
-
-    fn ask(
-        &self,
-        to: (NodeRun, u64),
-        question: Bytes,
-        timeout: Duration,
-        then: impl Then<Result<Bytes, Lost>>,
-    ) {
-        self.send(to, wire::encode_question(to.0, question), timeout, then);
-    }
-
-    fn send_watch_request(
-        &self,
-        to: NodeRun,
-        request: &WatchRequest,
-        timeout: Duration,
-        then: impl Then<Outcome>,
-    ) {
-        self.send(
-            (to, request.watch()),
-            wire::encode_watch_request(to, request),
-            timeout,
-            |answer| {
-                then(
-                    answer.map_or(Err(DeliverError::Unknown), |own| answers::decode_outcome(&own)),
-                );
-            },
-        );
-    }
-
-    fn probe(&self, run: NodeRun, timeout: Duration, then: impl Then<bool>) {
-        let consensus = self.consensus.clone();
-        self.runtime.spawn(async move { then(consensus.reaches(run, timeout).await) });
     }
 
     fn history(&self, topic: &Topic) -> Option<Rule> {
         self.stages.load().named(&topic.api, &topic.stage)?.topics.history(&topic.audience)
     }
 
-    fn wake(&self, handle: &Handle<Driver>) {
-        handle.attachment.waker.wake();
-    }
-
-    fn add_recipient(&self, recipients: &mut Recipients<Driver>, handle: &Arc<Handle<Driver>>) {
-        recipients.add(handle);
+    fn wake(&self, handle: &Arc<Handle<Driver>>, recipients: Option<&mut Recipients<Driver>>) {
+        match recipients {
+            Some(recipients) => recipients.add(handle),
+            None => handle.attachment.waker.wake(),
+        }
     }
 
     fn wake_recipients(
@@ -289,65 +286,44 @@ impl Host for Driver {
         self.pacer.wake(&topic.api, recipients) + busy
     }
 
-    fn protocol(&self, name: &str) -> Option<&'static dyn Protocol> {
-        posthorn_core::protocol::named(name)
-    }
-
     fn attach_copy(&self, info: &ConnectionInfo) -> Option<Attachment> {
         let stages = self.stages.load();
         let stage = stages.of(info).filter(|_| self.draining.phase().is_none())?;
         Some(Attachment::new(stage.metrics.clone(), true))
     }
 
-    fn on_taken_over(&self, handle: Arc<Handle<Driver>>) {
-        // The receiver lives as long as the node.
-        let _ = self.taken_over.send(handle);
-    }
-
-    fn on_queued(
-        &self,
-        handle: &Handle<Driver>,
-        outgoing: &Outgoing<'_>,
-        outcome: Result<Accepted, DeliverError>,
-    ) -> Option<Responder> {
-        match outcome {
-            Ok(Accepted { is_repeated: true, .. }) => (),
-            Ok(_) => handle.attachment.metrics.unrouted.messages_sent.increment(1),
-            Err(why) => handle.attachment.tails.show(|with_payload| TailEventKind::Refused {
-                message: MessagePreview::of(&outgoing.post.body.plain(), with_payload),
-                why,
-            }),
-        }
-        let is_traced = outgoing.topic.is_none() && outgoing.post.trace.is_some();
-        is_traced.then(|| trace::on_queued(outgoing.post, &handle.info, outcome))?
-    }
-
-    fn on_fan_out(&self, request: &AudienceRequest) -> Option<BoxThen<Reached>> {
-        trace::begin_publishing(request)
-    }
-
-    fn on_group(&self, handle: &Arc<Handle<Driver>>, group: &str, has_joined: bool) {
-        self.on_group.get().into_iter().for_each(|notify| notify(handle, group, has_joined));
-    }
-
-    fn on_report(&self, report: Report) {
-        match report {
-            Report::Protected(true) => self.metrics.edge.protected.increment(1),
-            Report::Protected(false) => self.metrics.edge.protected.decrement(1),
-            Report::Unprotected(count) => self.metrics.edge.unprotected.set(count as f64),
-            Report::Copies(count) => self.metrics.edge.copies.set(count as f64),
-            Report::Histories { count, bytes, unprotected } => {
+    // A fan-out calls this for each member.
+    #[inline]
+    fn on_event(&self, event: Event<'_, Driver>) {
+        match event {
+            // The receiver lives as long as the node.
+            Event::TakenOver(handle) => _ = self.taken_over.send(handle),
+            Event::Group { handle, group, has_joined } => {
+                self.on_group
+                    .get()
+                    .into_iter()
+                    .for_each(|notify| notify(handle, group, has_joined));
+            }
+            Event::Queued { handle, outgoing, outcome, observer } => {
+                *observer = Driver::on_queued(handle, outgoing, outcome);
+            }
+            Event::FanOut { request, observer } => *observer = trace::begin_publishing(request),
+            Event::Protected(true) => self.metrics.edge.protected.increment(1),
+            Event::Protected(false) => self.metrics.edge.protected.decrement(1),
+            Event::Unprotected(count) => self.metrics.edge.unprotected.set(count as f64),
+            Event::Copies(count) => self.metrics.edge.copies.set(count as f64),
+            Event::Histories { count, bytes, unprotected } => {
                 self.metrics.publishes.histories.set(count as f64);
                 self.metrics.publishes.history_bytes.set(bytes as f64);
                 self.metrics.publishes.histories_unprotected.set(unprotected as f64);
             }
-            Report::KeyBytes(bytes) => self.metrics.publishes.key_bytes.set(bytes as f64),
-            Report::KeysDropped(kind, keys) => {
+            Event::KeyBytes(bytes) => self.metrics.publishes.key_bytes.set(bytes as f64),
+            Event::KeysDropped(kind, keys) => {
                 self.metrics.publishes.keys_dropped.at(kind.into()).increment(keys);
             }
-            Report::Trimmed => self.metrics.publishes.history_trims.increment(1),
-            Report::Missed(gap) => self.metrics.publishes.history_gaps.at(gap.into()).increment(1),
-            Report::Orphans(run, connections) => {
+            Event::Trimmed => self.metrics.publishes.history_trims.increment(1),
+            Event::Missed(gap) => self.metrics.publishes.history_gaps.at(gap.into()).increment(1),
+            Event::Orphans(run, connections) => {
                 info!(connections, %run, "taking over connections of dead runs");
             }
         }

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use posthorn_core::delivery::REVIEW_INTERVAL;
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::BoxThen;
-use posthorn_core::delivery::watches::Watches;
 use tokio::sync::oneshot;
 
 use crate::delivery::driver::Driver;
@@ -34,7 +33,7 @@ pub fn later<T: Send + 'static, C: FnOnce(BoxThen<T>)>(
 }
 
 /// Fails requests to runs that were evicted, and lets `delivery` replace them. Never returns.
-pub async fn follow_evictions(delivery: Arc<Delivery>, watches: &Arc<Watches<Driver>>) {
+pub async fn follow_evictions(delivery: Arc<Delivery>) {
     let Driver { consensus, fabric, .. } = &*delivery.host;
     let (mut epoch, mut ready) = (consensus.replica().watch_epoch(), consensus.watch_ready());
     let mut known = BTreeSet::new();
@@ -47,7 +46,6 @@ pub async fn follow_evictions(delivery: Arc<Delivery>, watches: &Arc<Watches<Dri
         }
         known = current;
         delivery.review();
-        watches.review();
         // Both senders live as long as this node.
         tokio::select! {
             _ = epoch.changed() => (),

@@ -126,7 +126,7 @@ impl Online {
             if !new.is_empty() {
                 let is_reader = self.readers_of(topic);
                 let is_due = |id, profile: &Profile| new.contains(&id) && is_reader(profile);
-                self.delivery.notify(topic, Notice::OnlineUnknown, is_due);
+                self.delivery.local.notify(topic, Notice::OnlineUnknown, is_due);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
             place = reserve();
@@ -161,11 +161,15 @@ impl Online {
             let users: Vec<_> = all.into_iter().take(USERS_MAX).take_while(fits).collect();
             let has_changed = shown.replace((users.clone(), count)) != Some((users.clone(), count));
             let is_reader = self.readers_of(topic);
-            self.delivery.notify(topic, Notice::Online { users: &users, count }, |id, profile| {
-                let is_due = (has_changed || new.contains(&id)) && is_reader(profile);
-                pause += PAUSE_PER_BYTE * if is_due { bytes as u32 } else { 0 };
-                is_due
-            });
+            self.delivery.local.notify(
+                topic,
+                Notice::Online { users: &users, count },
+                |id, profile| {
+                    let is_due = (has_changed || new.contains(&id)) && is_reader(profile);
+                    pause += PAUSE_PER_BYTE * if is_due { bytes as u32 } else { 0 };
+                    is_due
+                },
+            );
             tokio::time::sleep(pause).await;
         }
     }

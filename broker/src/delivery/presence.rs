@@ -16,7 +16,7 @@ use crate::stages::count_limit::{CountPermit, Shares};
 pub(super) const WATCHES_MAX: u64 = 4096;
 
 pub struct Presence {
-    pub watches: Arc<Watches<Driver>>,
+    watches: Arc<Watches<Driver>>,
     shares: Shares<Share>,
 }
 
@@ -38,7 +38,7 @@ pub struct MemberWatch {
 
 impl Presence {
     pub fn new(delivery: &Arc<Delivery>) -> Arc<Presence> {
-        Arc::new(Presence { watches: Watches::new(delivery), shares: Shares::default() })
+        Arc::new(Presence { watches: delivery.watches.clone(), shares: Shares::default() })
     }
 
     /// Reserves the place for a watch.

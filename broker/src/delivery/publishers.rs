@@ -165,7 +165,7 @@ impl Publishers {
         respond: AudienceResponder,
     ) {
         let Some(post) = request.command.post() else {
-            return self.delivery.send_to_audience(request, (publisher.deadline(), None), respond);
+            return self.delivery.publisher.send(request, publisher.deadline(), None, respond);
         };
         let (topic, payload_bytes, now) = (request.topic.id(), post.body.bytes(), Instant::now());
         let (sender, allowance) = match &publisher {
@@ -286,14 +286,14 @@ impl Publishers {
                     }
                     _ => {
                         // The wait for the permit may have lasted a whole pause.
-                        let until = (Instant::now() + PUBLISH_TIMEOUT, Some(owner));
-                        delivery.send_to_audience(request, until, Box::new(respond));
+                        let deadline = Instant::now() + PUBLISH_TIMEOUT;
+                        delivery.publisher.send(request, deadline, Some(owner), Box::new(respond));
                     }
                 };
                 OwnerCheck::in_order(&sender, Box::new(publish));
             }
             Publisher::Call { deadline } | Publisher::Stream { deadline, .. } => {
-                self.delivery.send_to_audience(request, (deadline, None), Box::new(respond));
+                self.delivery.publisher.send(request, deadline, None, Box::new(respond));
             }
         }
     }

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use posthorn_core::cluster::balance::{Balance, Counts, Decision, Rules};
 use posthorn_core::connection::{CloseCause, CloseFrame};
-use posthorn_core::delivery::moves;
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use tracing::{info, warn};
 
@@ -147,5 +146,5 @@ impl Balancer {
 
 /// Gives a connection whose client has no socket to a run. False if this node still has it.
 pub async fn move_to(gateway: &Gateway, handle: &Arc<ConnectionHandle>, run: NodeRun) -> bool {
-    later(|then| moves::move_to(&gateway.delivery, handle, run, then)).await == Some(true)
+    later(|then| gateway.delivery.standbys.move_to(handle, run, then)).await == Some(true)
 }

@@ -65,7 +65,7 @@ impl Gateway {
             let asked = self.ask(request, scope, deadline);
             tokio::spawn(async move { responder(asked.await) });
         } else {
-            self.delivery.send(request, (scope, deadline), responder);
+            self.delivery.posts.send(request, scope, deadline, responder);
         }
     }
 
@@ -142,7 +142,7 @@ impl Gateway {
                 }
             });
         });
-        self.delivery.send(request, (scope, deadline), responder);
+        self.delivery.posts.send(request, scope, deadline, responder);
     }
 
     /// Sends a request at once, and returns a future with the outcome, which resolves at the deadline at the latest.
@@ -154,13 +154,13 @@ impl Gateway {
     ) -> impl Future<Output = Answered> + Send + use<> {
         let (connection, delivery) = (request.connection, self.delivery.clone());
         let (sender, mut answered) = oneshot::channel();
-        delivery.send(request, (scope, deadline), Box::new(|answer| drop(sender.send(answer))));
+        delivery.posts.send(request, scope, deadline, Box::new(|answer| drop(sender.send(answer))));
         async move {
             if let Ok(answer) = tokio::time::timeout_at(deadline.into(), &mut answered).await {
                 return answer.unwrap_or(Err(DeliverError::Unknown));
             }
             // A request that is still queued was not sent, and gets that outcome now.
-            delivery.withdraw_late(connection);
+            delivery.posts.withdraw_late(connection);
             answered.try_recv().unwrap_or(Err(DeliverError::Unknown))
         }
     }

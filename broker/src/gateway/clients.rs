@@ -7,6 +7,7 @@ use posthorn_core::cluster::drain::Phase;
 use posthorn_core::cluster::update_batcher::Change;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::{CloseCause, Verdict};
+use posthorn_core::delivery::joining::NewConnection;
 use posthorn_core::gateway::event::connection_info::{ConnectionInfo, TAGS};
 use posthorn_core::gateway::event::handshake::HandshakeParts;
 use posthorn_core::gateway::route::table::RouteKey;
@@ -100,7 +101,8 @@ impl Gateway {
         let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
         let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
         let client = client.and_then(|client| self.protocols.open(&client, &attachment));
-        let joining = self.delivery.open((info, owner), (client, wishes), groups, attachment);
+        let connection = NewConnection { info, owner, client, wishes, attachment };
+        let joining = self.delivery.commands.open(connection, groups);
         add_tags(&joining.handle, joining.handle.info.context(TAGS));
         joining
     }
@@ -118,7 +120,9 @@ impl Gateway {
         let committed = registrar.committed(run, change);
         async move {
             committed.await
-                && later(|then| delivery.announce(run, change.unwrap_or(0), then)).await.is_some()
+                && later(|then| delivery.interest.leases.announce(run, change.unwrap_or(0), then))
+                    .await
+                    .is_some()
         }
     }
 
@@ -201,7 +205,7 @@ impl Gateway {
 
     /// The connection has ended or moved. It may be called again.
     pub fn let_go(&self, handle: &Arc<ConnectionHandle>) {
-        self.delivery.end(handle);
+        self.delivery.local.end(handle);
         self.protocols.of(handle).into_iter().for_each(|own| own.on_ended(handle));
         // A client that waits for the connection looks for it again.
         drop(handle.attachment.take_recovery_request());
@@ -209,7 +213,7 @@ impl Gateway {
 
     /// Gives a connection whose client has no socket to another node. Returns false if no other node can take it.
     pub async fn hand_over(&self, handle: &Arc<ConnectionHandle>) -> bool {
-        let has_moved = later(|then| self.delivery.hand_over(handle, then)).await;
+        let has_moved = later(|then| self.delivery.standbys.hand_over(handle, then)).await;
         if has_moved != Some(true) {
             let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
             info!(%api, %connection, "no other node could continue a connection");
@@ -233,7 +237,7 @@ impl Gateway {
     /// Begins to give the connection a standby if its stage says so.
     fn protect_if_wanted(&self, handle: &Arc<ConnectionHandle>) {
         if self.stages().of(&handle.info).is_some_and(|stage| stage.connection_copies > 1) {
-            self.delivery.keep_protected(handle);
+            self.delivery.standbys.keep_standby(handle);
         }
     }
 }

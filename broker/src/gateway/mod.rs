@@ -117,6 +117,7 @@ impl Gateway {
             standby_timeout,
             history_bytes_max,
             key_bytes_max,
+            find_protocol: posthorn_core::protocol::named,
         };
         let delivery = Delivery::new(Arc::new(driver), budget(edge), settings);
         let (publishers, presence) = (Publishers::new(&delivery), Presence::new(&delivery));
@@ -216,7 +217,10 @@ impl Gateway {
 
     /// Closes a connection of this node, which is drained. Returns false if it has ended or is already closing.
     pub fn drain(&self, id: ConnectionId, cause: CloseCause) -> bool {
-        self.delivery.registry.get(id).is_some_and(|handle| self.delivery.drain(handle, cause))
+        self.delivery
+            .registry
+            .get(id)
+            .is_some_and(|handle| self.delivery.standbys.drain(handle, cause))
     }
 
     /// Closes all connections of this node, and waits until they have ended or `time_max` has passed. Returns how many
@@ -256,13 +260,13 @@ impl Gateway {
     /// Handles evictions of other runs: takes over their `$disconnect` calls, and fails requests that wait for them.
     /// Never returns.
     pub async fn follow_evictions(self: Arc<Gateway>) {
-        let delivery = delivery::follow_evictions(self.delivery.clone(), &self.presence.watches);
+        let delivery = delivery::follow_evictions(self.delivery.clone());
         tokio::join!(self.disconnects.clone().inherit(), delivery);
     }
 
     /// Call this again and again during a drain. Returns how much other nodes still have to take.
     pub fn hand_over_histories(&self) -> usize {
-        self.delivery.hand_over_histories()
+        self.delivery.partitions.hand_over()
     }
 
     /// Number of this node's own connections that have ended and whose `$disconnect` call is not finished.

@@ -1,6 +1,7 @@
-//! Passes the requests of other nodes to the parts that handle them.
+//! Passes the requests of other nodes to delivery, and encodes its replies.
 
 use bytes::Bytes;
+use posthorn_core::delivery::request::PeerReply;
 use posthorn_core::message::outcome::{CommandResult, DeliverError, Outcome};
 
 use crate::delivery::wire::answers::{encode_answer, encode_reached, malformed_answer};
@@ -11,35 +12,19 @@ use crate::gateway::Gateway;
 
 impl PostService for Gateway {
     fn on_frame(&self, _from: &PeerIdentity, frame: Bytes, reply: Reply) {
-        let Ok((run, request)) = decode_request(frame) else {
+        let Ok((run, request)): Result<(_, PeerRequest), _> = decode_request(frame) else {
             return reply.send(malformed_answer());
         };
-        match request {
-            PeerRequest::Connection(request) => {
-                let responder = Box::new(|answered| reply.send(encode_answer(&answered)));
-                self.delivery.on_request(run, &request, responder);
-            }
-            PeerRequest::Audience(spread) => {
-                let then = |reached| match reached {
-                    Ok(reached) => reply.send(encode_reached(&reached)),
-                    Err(error) => send(reply, Err(error)),
-                };
-                self.delivery.on_spread(run, &spread, Box::new(then));
-            }
-            PeerRequest::Presence(request) => {
-                send(reply, self.presence.watches.on_request(run, request));
-            }
-            PeerRequest::Records(owner, records) => {
-                let then = |refused| reply.send(encode_refused(&refused));
-                self.delivery.on_records(owner, records, then);
-            }
-            PeerRequest::Question(question) => {
-                self.delivery.on_question(run, question, |own| reply.send(own));
-            }
-            PeerRequest::Flush(to) => self.delivery.on_flush(to, |is_done: bool| {
-                send(reply, is_done.then_some(()).ok_or(DeliverError::Unknown));
-            }),
-        }
+        self.delivery.on_request(run, request, |answer| match answer {
+            PeerReply::Connection(answered) => reply.send(encode_answer(&answered)),
+            PeerReply::Broadcast(Ok(reached)) => reply.send(encode_reached(&reached)),
+            PeerReply::Broadcast(Err(error)) => send(reply, Err(error)),
+            PeerReply::Watch(outcome) => send(reply, outcome),
+            PeerReply::Records(refused) => reply.send(encode_refused(&refused)),
+            PeerReply::Flush(true) | PeerReply::Probe => send(reply, Ok(())),
+            PeerReply::Flush(false) => send(reply, Err(DeliverError::Unknown)),
+            PeerReply::Rpc(encoded) => reply.send(encoded),
+        });
     }
 
     fn on_client(&self, _from: &PeerIdentity, stream: PeerStream) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn_core::auth::scope::Scope;
-use posthorn_core::delivery::Place;
+use posthorn_core::delivery::Location;
 use posthorn_core::gateway::event::connection_info::Endpoint;
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::protocol::web_pubsub::reconnection_token;
@@ -50,8 +50,8 @@ impl Gateway {
 
     /// Takes a connection over for a client that returns, if this node has a copy and the client may have it.
     pub async fn take_over(&self, id: ConnectionId, token: Option<&str>) {
-        if self.delivery.copy(id).is_some_and(|copy| self.may_return(&copy, token)) {
-            later(|then| self.delivery.take_over(id, then)).await;
+        if self.delivery.copies.get(id).is_some_and(|copy| self.may_return(&copy, token)) {
+            later(|then| self.delivery.copies.take_over(id, then)).await;
         }
     }
 
@@ -71,16 +71,16 @@ impl Gateway {
 
     /// `None` if this replica does not know the connection. It may be behind.
     fn find_now(&self, id: ConnectionId, scope: &Scope) -> Option<Whereabouts> {
-        Some(match self.delivery.find(id, scope) {
-            Place::Here(handle) if !handle.has_moved() => Whereabouts::Here(handle),
-            Place::At { owner, standby } => Whereabouts::At { owner, standby },
+        Some(match self.delivery.posts.find(id, scope) {
+            Location::Here(handle) if !handle.has_moved() => Whereabouts::Here(handle),
+            Location::At { owner, standby } => Whereabouts::At { owner, standby },
             // An earlier run of this node was the owner.
-            Place::Moving { owner, standby: standby @ Some(run) } if !self.is_own(run) => {
+            Location::Moving { owner, standby: standby @ Some(run) } if !self.is_own(run) => {
                 Whereabouts::At { owner, standby }
             }
-            Place::Here(_) | Place::Moving { .. } => Whereabouts::Unknown,
-            Place::Foreign => Whereabouts::Gone,
-            Place::Nowhere => return None,
+            Location::Here(_) | Location::Moving { .. } => Whereabouts::Unknown,
+            Location::Foreign => Whereabouts::Gone,
+            Location::Nowhere => return None,
         })
     }
 

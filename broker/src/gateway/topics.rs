@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use posthorn_core::delivery::census::{Census, GroupSize};
+use posthorn_core::delivery::group_query::{GroupQuery, GroupSize};
 use posthorn_core::delivery::host::Host as _;
 use posthorn_core::message::history::Start;
 use posthorn_core::message::outcome::{DeliverError, Outcome};
@@ -30,7 +30,7 @@ impl Gateway {
     }
 
     pub fn is_history_behind(&self, topic: &Topic) -> bool {
-        self.delivery.is_history_behind(topic)
+        self.delivery.history.is_behind(topic)
     }
 
     /// Shows operators that a backend has published to a stage that does not exist.
@@ -40,21 +40,22 @@ impl Gateway {
     }
 
     /// Blocks while it looks at all topics of this node.
-    pub fn count_groups(&self, census: &Census<'_>) -> BTreeMap<Arc<str>, GroupSize> {
-        self.delivery.count_groups(census)
+    pub fn count_groups(&self, query: &GroupQuery<'_>) -> BTreeMap<Arc<str>, GroupSize> {
+        self.delivery.count_groups(query)
     }
 
     pub async fn read_history(
         &self,
         topic: Topic,
-        page: (Start, u32),
+        (start, messages_max): (Start, u32),
         deadline: Instant,
     ) -> Result<Page, DeliverError> {
-        until(deadline, later(|then| self.delivery.read_history(topic, page, deadline, then))).await
+        let read = |then| self.delivery.history.read(topic, start, messages_max, deadline, then);
+        until(deadline, later(read)).await
     }
 
     pub async fn delete_history(&self, topic: Topic, deadline: Instant) -> Outcome {
-        until(deadline, later(|then| self.delivery.delete_history(topic, deadline, then))).await
+        until(deadline, later(|then| self.delivery.history.delete(topic, deadline, then))).await
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use posthorn_core::delivery::census::Census;
+use posthorn_core::delivery::group_query::GroupQuery;
 use posthorn_proto::cluster::v1::Method;
 use posthorn_proto::v1::{Group, HistorySize, ListGroupsRequest, ListGroupsResponse};
 use prost::Message as _;
@@ -57,7 +57,7 @@ impl Operator {
             ListGroupsRequest::decode(request).unwrap_or_default();
         let gateway = self.gateway.clone();
         let counted = tokio::task::spawn_blocking(move || {
-            gateway.count_groups(&Census {
+            gateway.count_groups(&GroupQuery {
                 api: &api_id,
                 stage: &stage,
                 prefix: &prefix,

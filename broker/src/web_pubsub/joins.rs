@@ -81,7 +81,8 @@ impl Joins {
         let (handle, in_flight) = (in_flight.handle.clone(), Arc::new(in_flight));
         let (group, held) = (join.group.clone(), in_flight.clone());
         let was_member = handle.read(|session| session.profile.groups().contains(&group));
-        join.perform(&self.delivery, &handle, consent, move |joined: Result<(), JoinError>| {
+        let commands = &self.delivery.commands;
+        join.perform(commands, &handle, consent, move |joined: Result<(), JoinError>| {
             ack.send(joined.map_err(|error| match error {
                 JoinError::Cancelled => AckError::JoinCancelled,
                 JoinError::Failed(DeliverError::TooManyGroups) => AckError::TooManyGroups,
@@ -108,7 +109,7 @@ impl Joins {
             ack.send(Err(left.map_or(AckError::InternalServerError, |_| AckError::JoinRefused)));
             drop((ack, in_flight));
         });
-        self.delivery.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
+        self.delivery.commands.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
     }
 
     /// Without a role, a client cannot leave a group that its credentials or a backend have put it into.
@@ -138,7 +139,7 @@ impl Joins {
             ack.send(left.map(drop).map_err(|_| AckError::InternalServerError));
             drop((ack, held));
         });
-        self.delivery.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
+        self.delivery.commands.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
         wait_for_notifications(stage, in_flight);
     }
 }

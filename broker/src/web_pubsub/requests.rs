@@ -143,7 +143,7 @@ impl Requests {
         let handle = in_flight.handle.clone();
         let changed = match request {
             StateRequest::Set(texts) => {
-                let set = self.delivery.members.set_state(&handle, (epoch_ms(), group), texts);
+                let set = self.delivery.members.set_state(&handle, epoch_ms(), group, texts);
                 set.map_err(|error| match error {
                     StateError::NotMember => AckError::Forbidden,
                     StateError::TooLong => AckError::InternalServerError,

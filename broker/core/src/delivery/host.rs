@@ -2,29 +2,24 @@
 //!
 //! A node implements [`Host`] with its threads and sockets, and the simulation with a queue of events.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-use bytes::Bytes;
 
 use crate::cluster::directory::Directory;
 use crate::cluster::liveness::BootTime;
 use crate::cluster::update_batcher::{Change, ChangeNumber};
 use crate::cluster::zones::Zones;
-use crate::delivery::handle::Handle;
-use crate::delivery::watches::request::WatchRequest;
+use crate::delivery::local::handle::Handle;
+use crate::delivery::peers::request::{PeerRequest, ReplyHandler};
 use crate::gateway::event::connection_info::ConnectionInfo;
 use crate::ids::NodeRun;
 use crate::limits::key_budget::KeyKind;
-use crate::message::command::{AudienceRequest, ConnectionRequest};
+use crate::message::command::AudienceRequest;
 use crate::message::history::{Gap, Rule};
-use crate::message::outcome::{Answered, DeliverError, Outcome, Reached};
-use crate::message::publication::PublicationId;
+use crate::message::outcome::{Answered, DeliverError, Reached};
 use crate::message::topic::Topic;
 use crate::session::Accepted;
 use crate::session::outgoing::Outgoing;
-use crate::session::protocol::Protocol;
-use crate::session::record::{Numbered, Refused};
 
 /// Continues with a result: once, on any thread, and without blocking.
 pub trait Then<T>: FnOnce(T) + Send + 'static {}
@@ -37,14 +32,12 @@ pub type BoxThen<T> = Box<dyn FnOnce(T) + Send>;
 pub type Responder = BoxThen<Answered>;
 
 /// A continuation is called after the method has returned. Only a request for another node may be refused at once.
-///
-/// Requests for one run arrive in the order of the calls if they share a lane: by their connection, by their topic, or by its
-/// number.
 pub trait Host: Sized + Send + Sync + 'static {
     /// The host's own part of each connection.
     type Attachment: Send + Sync;
     /// The connections that have got one published message, and must be woken.
     type Recipients: Default;
+    /// The number of lanes to each run. [`Host::send`] takes its `lane` modulo this number.
     const LANES: u64;
 
     fn now(&self) -> Instant;
@@ -56,7 +49,7 @@ pub trait Host: Sized + Send + Sync + 'static {
 
     // ---- the cluster ----
 
-    fn standing(&self) -> Standing;
+    fn lease_status(&self) -> LeaseStatus;
 
     /// Reads this node's replica.
     fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T;
@@ -69,81 +62,29 @@ pub trait Host: Sized + Send + Sync + 'static {
     /// True once a change and all earlier ones are committed. False if the run ends first.
     fn when_committed(&self, run: NodeRun, change: Option<ChangeNumber>, then: impl Then<bool>);
 
-    /// Waits until the replica has all that was committed before the call. After `patience`, the runs are enough.
-    fn synchronize(&self, patience: Option<Duration>, then: impl Then<Known>);
+    /// Waits until the replica has all that was committed before the call. After `timeout`, [`Known::Runs`] is enough.
+    fn synchronize(&self, timeout: Option<Duration>, then: impl Then<Known>);
 
-    // ---- other nodes ----
-
-    /// `explain` names the outcome of a request without an answer.
-    fn forward(
+    /// Carries a request to [`Delivery::on_request`](super::Delivery::on_request) at another node, and its reply back.
+    /// Requests for one run with the same `lane` arrive in the order of the calls.
+    fn send(
         &self,
         to: NodeRun,
-        request: &ConnectionRequest,
+        lane: u64,
+        request: PeerRequest<'_>,
         timeout: Duration,
-        explain: impl FnOnce(Lost) -> DeliverError + Send + 'static,
-        responder: Responder,
+        handler: impl ReplyHandler,
     );
-
-    /// The inner error is the answer of a node that did not apply the request.
-    fn spread(
-        &self,
-        to: NodeRun,
-        spread: &Spread,
-        timeout: Duration,
-        then: impl Then<Result<Result<Reached, DeliverError>, Lost>>,
-    );
-
-    /// Sends records of the run `from`. `None` if the standby did not answer.
-    fn send_records(
-        &self,
-        from: NodeRun,
-        to: (NodeRun, u64),
-        records: Vec<Numbered>,
-        timeout: Duration,
-        then: impl Then<Option<Refused>>,
-    );
-
-    /// Asks a run for everything that it has published to `from`. `None` if it did not answer.
-    fn ask_flush(
-        &self,
-        from: NodeRun,
-        to: NodeRun,
-        timeout: Duration,
-        then: impl Then<Option<bool>>,
-    );
-
-    /// Carries a question of delivery itself to [`Delivery::on_question`](super::Delivery::on_question), and its reply back.
-    fn ask(
-        &self,
-        to: (NodeRun, u64),
-        question: Bytes,
-        timeout: Duration,
-        then: impl Then<Result<Bytes, Lost>>,
-    );
-
-    /// Carries a request to [`Watches::on_request`](super::watches::Watches::on_request). Without an answer, the outcome is unknown.
-    fn send_watch_request(
-        &self,
-        to: NodeRun,
-        request: &WatchRequest,
-        timeout: Duration,
-        then: impl Then<Outcome>,
-    );
-
-    /// Whether the process of a run answers, however busy it is.
-    fn probe(&self, run: NodeRun, timeout: Duration, then: impl Then<bool>);
 
     // ---- connections ----
 
     /// `None` if the topic has no history.
     fn history(&self, topic: &Topic) -> Option<Rule>;
 
-    /// The connection's task has work.
-    fn wake(&self, handle: &Handle<Self>);
+    /// The connection's task has work. During a fan-out, the host may add it to `recipients` and wake it later.
+    fn wake(&self, handle: &Arc<Handle<Self>>, recipients: Option<&mut Self::Recipients>);
 
-    fn add_recipient(&self, recipients: &mut Self::Recipients, handle: &Arc<Handle<Self>>);
-
-    /// `fullness` says how much they have used of their room, from 0 to 1. Returns how far this node is behind.
+    /// Ends a fan-out. `fullness` says how full the queues of its recipients are, from 0 to 1. Returns how far this node is behind.
     fn wake_recipients(
         &self,
         topic: &Topic,
@@ -151,40 +92,16 @@ pub trait Host: Sized + Send + Sync + 'static {
         fullness: f64,
     ) -> Duration;
 
-    fn protocol(&self, name: &str) -> Option<&'static dyn Protocol>;
-
     /// `None` if this node holds no copy of such a connection.
     fn attach_copy(&self, info: &ConnectionInfo) -> Option<Self::Attachment>;
 
-    /// The connection needs a task. Its client has no socket yet.
-    fn on_taken_over(&self, handle: Arc<Handle<Self>>);
-
-    // ---- observers, which are called under locks ----
-
-    /// A backend's message has reached a session. A returned responder learns when it is written.
-    fn on_queued(
-        &self,
-        _handle: &Handle<Self>,
-        _outgoing: &Outgoing<'_>,
-        _outcome: Result<Accepted, DeliverError>,
-    ) -> Option<Responder> {
-        None
-    }
-
-    /// A publish begins at this node's members. The result gets its outcome.
-    fn on_fan_out(&self, _request: &AudienceRequest) -> Option<BoxThen<Reached>> {
-        None
-    }
-
-    /// An open connection has joined or left a group.
-    fn on_group(&self, _handle: &Arc<Handle<Self>>, _group: &str, _has_joined: bool) {}
-
-    fn on_report(&self, _report: Report) {}
+    /// Most events are reported under locks, so this must not block.
+    fn on_event(&self, event: Event<'_, Self>);
 }
 
 /// The run of this node, and its lease.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Standing {
+pub struct LeaseStatus {
     /// The run that has this node's connections, paused or not.
     pub run: Option<NodeRun>,
     /// The run has a lease, so it has certainly not been evicted.
@@ -204,30 +121,21 @@ pub enum Known {
     Nothing,
 }
 
-/// Why a request for another node has no answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lost {
-    /// Not sent: too many others wait.
-    Busy,
-    /// Not sent, whether or not the node is alive.
-    Refused,
-    /// Not sent: the node was not reached in time, or was evicted.
-    NotSent,
-    /// It may have arrived.
-    Unknown,
-}
-
-/// A request on its way to the nodes of a topic.
-pub struct Spread {
-    pub request: AudienceRequest,
-    pub publication: Option<PublicationId>,
-    /// For the host, so that it encodes the request once.
-    pub encoded: OnceLock<Bytes>,
-}
-
-/// Facts for metrics and the log.
-#[derive(Debug, Clone, Copy)]
-pub enum Report {
+/// Something has happened at this node. The host must act on `TakenOver` and `Group`, and only observes the others.
+pub enum Event<'a, H: Host> {
+    /// This node has taken a connection over, which needs a task. Its client has no socket yet.
+    TakenOver(Arc<Handle<H>>),
+    /// An open connection has joined or left a group.
+    Group { handle: &'a Arc<Handle<H>>, group: &'a str, has_joined: bool },
+    /// A backend's message has reached a session. The host sets `observer` to learn when it is written.
+    Queued {
+        handle: &'a Handle<H>,
+        outgoing: &'a Outgoing<'a>,
+        outcome: Result<Accepted, DeliverError>,
+        observer: &'a mut Option<Responder>,
+    },
+    /// A publish begins at this node's members. The host sets `observer` to learn its outcome.
+    FanOut { request: &'a AudienceRequest, observer: &'a mut Option<BoxThen<Reached>> },
     /// A connection now would, or no longer would, continue at another node.
     Protected(bool),
     /// This many connections should have a standby, but have had none since the previous report.
@@ -236,7 +144,7 @@ pub enum Report {
     Copies(usize),
     /// This run begins to take over this many connections of evicted runs.
     Orphans(NodeRun, usize),
-    /// The histories at this node, as home or standby, their memory, and those that no other node has.
+    /// The histories at this node, as primary or standby, their memory, and those that no other node has.
     Histories { count: usize, bytes: u64, unprotected: usize },
     /// Old messages were dropped to stay within the budget for histories.
     Trimmed,
@@ -248,7 +156,7 @@ pub enum Report {
     KeysDropped(KeyKind, u64),
 }
 
-impl Standing {
+impl LeaseStatus {
     pub fn held(self) -> Option<NodeRun> {
         self.run.filter(|_| self.is_held)
     }

@@ -1,228 +1,196 @@
 //! Decides where messages and commands go, and moves connections between nodes.
 //!
 //! A [`Delivery`] is one node's part. It learns of the world and acts on it only through its [`Host`], so the simulation runs
-//! the same code as a node. Each file has one machine, with its own locks: none is for the whole node.
+//! the same code as a node. It creates the components, and routes requests and timers to them.
 //!
-//! Locks are taken in this order: a topic's requests, a partition of histories, the copies, the members, a session,
-//! the queue of records.
+//! A component calls only those below it in this table, which a test checks.
+//!
+//! | component | job |
+//! |---|---|
+//! | `watches` | shows the members of a topic at all nodes |
+//! | `partitions` | stores histories, as their primary or standby |
+//! | `publish` | sends a command to all members of a topic |
+//! | `posts` | sends a command to one connection |
+//! | `commands` | opens and changes this node's connections |
+//! | `standby` | copies connections to other nodes, and takes them over |
+//! | `history` | appends to histories and reads them, at any node |
+//! | `interest` | knows which runs have members of a topic |
+//! | `local` | holds this node's connections, and fans messages out to them |
+//! | `peers` | calls other runs, and notices silent ones |
+//!
+//! No lock is for the whole node. Locks are taken in this order: a topic's requests, a partition of histories, the copies, the
+//! members, a session, the queue of records.
 
-pub mod census;
-pub mod client_joins;
 mod commands;
-mod copies;
-pub mod early_joins;
-mod fan_out;
-mod flush;
-pub mod handle;
+pub mod group_query;
 mod history;
 pub mod host;
-pub mod joining;
-mod keys;
-mod leases;
-pub mod members;
-pub mod moves;
-pub mod owner_check;
+mod interest;
+mod local;
+mod partitions;
+mod peers;
 mod posts;
-mod question;
-mod records;
-pub mod registry;
-mod rescue;
-mod silence;
-mod spread;
-mod standby_audit;
-mod standbys;
+mod publish;
+mod settings;
+mod standby;
 mod tally;
 pub mod watches;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
-use crate::auth::scope::Scope;
-use crate::delivery::copies::Copies;
-use crate::delivery::early_joins::EarlyJoins;
-use crate::delivery::flush::Flushes;
-use crate::delivery::handle::Handle;
-use crate::delivery::history::Histories;
-use crate::delivery::host::{BoxThen, Host, Known};
-use crate::delivery::joining::Joining;
-use crate::delivery::keys::Keys;
-use crate::delivery::leases::Leases;
-use crate::delivery::members::Members;
-use crate::delivery::posts::Posts;
-use crate::delivery::records::Records;
-use crate::delivery::registry::Registry;
-use crate::delivery::silence::{Hooks, Silence};
-use crate::delivery::spread::Spreads;
-use crate::delivery::standbys::Standbys;
-use crate::gateway::event::connection_info::ConnectionInfo;
-use crate::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use crate::message::outcome::Answered;
-use crate::message::topic::Audience;
-use crate::session::Session;
+use prost::Message as _;
+
+use crate::delivery::group_query::{GroupQuery, GroupSize};
+use crate::delivery::history::readers::Readers;
+use crate::delivery::host::{BoxThen, Host, Then};
+use crate::delivery::local::members::Members;
+use crate::delivery::local::registry::Registry;
+use crate::delivery::peers::request::{PeerReply, PeerRequest};
+use crate::delivery::peers::rpc::{Reply, Rpc, Verdict};
+use crate::delivery::peers::{PeerEvent, Peers, decode_rpc};
+use crate::delivery::publish::receiver::Receiver;
+use crate::delivery::standby::fail_over::FailOver;
+use crate::delivery::standby::flush::Flushes;
+use crate::delivery::watches::Watches;
+use crate::ids::NodeRun;
 use crate::session::budget::Budget;
-use crate::session::profile::{Client, Wishes};
 
-/// How often to call [`Delivery::review`].
-pub const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub use crate::delivery::commands::{Commands, client_joins, joining};
+pub use crate::delivery::history::HistoryClient;
+pub use crate::delivery::interest::Interest;
+pub use crate::delivery::interest::early_joins::EarlyJoins;
+pub use crate::delivery::interest::publisher_leases::PublisherLeases;
+pub use crate::delivery::local::{Local, handle, members, owner_check, registry};
+pub use crate::delivery::partitions::Partitions;
+pub use crate::delivery::partitions::store::HistorySize;
+pub use crate::delivery::peers::request;
+pub use crate::delivery::posts::{Location, Posts};
+pub use crate::delivery::publish::Publisher;
+pub use crate::delivery::settings::{FindProtocol, REVIEW_INTERVAL, Settings};
+pub use crate::delivery::standby::Standbys;
+pub use crate::delivery::standby::copies::Copies;
 
+/// The components of one node. Callers use the public ones directly, as in `delivery.posts.send(…)`.
 pub struct Delivery<H: Host> {
     pub host: Arc<H>,
     pub budget: Arc<Budget>,
-    pub registry: Registry<H>,
-    pub members: Members<H>,
-    pub early_joins: EarlyJoins,
-    settings: Settings,
-    posts: Posts,
-    spreads: Spreads,
-    records: Records<H>,
-    standbys: Standbys<H>,
-    flushes: Flushes,
-    copies: Copies<H>,
-    leases: Leases,
-    keys: Keys,
-    silence: Silence,
-    hooks: Hooks,
-    histories: Histories<H>,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub struct Settings {
-    pub node: NodeId,
-    /// A node that was replaced has a new data directory, and does not have its predecessor's connections.
-    pub disk: DiskId,
-    /// Maximum time for a standby to confirm a message.
-    pub standby_timeout: Duration,
-    /// The memory for all histories at this node.
-    pub history_bytes_max: u64,
-    /// The memory for idempotency keys.
-    pub key_bytes_max: u64,
-}
-
-/// Where a connection is, as far as this node knows.
-pub enum Place<H: Host> {
-    Here(Arc<Handle<H>>),
-    At {
-        owner: NodeRun,
-        standby: Option<NodeRun>,
-    },
-    /// This node is taking it over, or had it in an earlier run.
-    Moving {
-        owner: NodeRun,
-        standby: Option<NodeRun>,
-    },
-    /// Outside the scope.
-    Foreign,
-    /// It has ended, unless the replica is behind.
-    Nowhere,
+    pub registry: Arc<Registry<H>>,
+    pub members: Arc<Members<H>>,
+    pub local: Arc<Local<H>>,
+    pub interest: Arc<Interest<H>>,
+    pub history: Arc<HistoryClient<H>>,
+    pub standbys: Arc<Standbys<H>>,
+    pub copies: Arc<Copies<H>>,
+    pub commands: Arc<Commands<H>>,
+    pub posts: Arc<Posts<H>>,
+    pub publisher: Arc<Publisher<H>>,
+    pub partitions: Arc<Partitions<H>>,
+    pub watches: Arc<Watches<H>>,
+    peers: Arc<Peers<H>>,
+    readers: Arc<Readers<H>>,
+    flushes: Arc<Flushes<H>>,
+    fail_over: Arc<FailOver<H>>,
+    receiver: Arc<Receiver<H>>,
 }
 
 impl<H: Host> Delivery<H> {
     pub fn new(host: Arc<H>, budget: Arc<Budget>, settings: Settings) -> Arc<Delivery<H>> {
-        Arc::new(Delivery {
-            members: Members::new(&host),
-            histories: Histories::new(host.now()),
-            keys: Keys::new(host.now(), settings.key_bytes_max),
-            host,
-            budget,
-            registry: Registry::default(),
-            early_joins: EarlyJoins::default(),
-            settings,
-            posts: Posts::default(),
-            spreads: Spreads::default(),
-            records: Records::default(),
-            standbys: Standbys::default(),
-            flushes: Flushes::default(),
-            copies: Copies::default(),
-            leases: Leases::default(),
-            silence: Silence::default(),
-            hooks: Hooks::default(),
+        let Settings { node, disk, history_bytes_max, find_protocol, .. } = settings;
+        Arc::new_cyclic(|router: &Weak<Self>| {
+            let router = router.clone();
+            let listener = move |event| {
+                if let Some(router) = router.upgrade() {
+                    router.on_peer_event(event);
+                }
+            };
+            let peers = Peers::new(&host, node, Arc::new(listener));
+            let local = Local::new(&host, &budget, &peers, settings);
+            let (registry, members) = (local.registry.clone(), local.members.clone());
+            let interest = Interest::new(&host, &members, &peers);
+            let history = HistoryClient::new(&host, &peers, disk);
+            let readers = Readers::new(&host, &registry, &history);
+            let flushes = Flushes::new(&host, &peers);
+            let standbys = Standbys::new(&host, &peers, &local, &flushes);
+            let copies = Copies::new(&host, &peers, &local, &interest, &readers, find_protocol);
+            let fail_over = FailOver::new(&host, &peers, &local, &interest, &copies);
+            let commands = Commands::new(&host, &local, &interest, &readers);
+            let posts = Posts::new(&host, &peers, &registry, &copies, &commands, disk);
+            let receiver = Receiver::new(&host, &local, &readers, &copies, &commands);
+            let publisher =
+                Publisher::new(&host, &peers, &interest, &history, &fail_over, &receiver);
+            let partitions =
+                Partitions::new(&host, &peers, &interest, &history, &publisher, history_bytes_max);
+            let watches = Watches::new(&host, &peers, &members, &interest);
+            Delivery {
+                host,
+                budget,
+                registry,
+                members,
+                local,
+                interest,
+                history,
+                standbys,
+                copies,
+                commands,
+                posts,
+                publisher,
+                partitions,
+                watches,
+                peers,
+                readers,
+                flushes,
+                fail_over,
+                receiver,
+            }
         })
     }
 
-    /// Accepts messages for a new connection. Its topics are committed before any later change of the directory.
-    /// Call [`Delivery::announce`] after that, and [`Joining::finish`] once the client is accepted.
-    pub fn open(
-        self: &Arc<Self>,
-        (info, owner): (ConnectionInfo, NodeRun),
-        (client, wishes): (Option<Client>, Wishes),
-        groups: impl IntoIterator<Item = Arc<str>>,
-        attachment: H::Attachment,
-    ) -> Joining<H> {
-        let mut session = Session::new(&self.budget, client);
-        session.profile.set_wishes(wishes);
-        let handle = Handle::new(self, (info, owner), session, attachment);
-        self.registry.insert(handle.clone());
-        let own = handle.read(|session| session.profile.audiences(&handle.info));
-        let groups = handle.info.groups().map(Arc::from).chain(groups).map(Audience::Group);
-        Joining::begin(self, handle.clone(), own.into_iter().chain(groups))
-    }
-
-    /// The connection has ended at this node, or has moved. It may be called again.
-    pub fn end(self: &Arc<Self>, handle: &Arc<Handle<H>>) {
-        let had_standby = handle.with(|session, out| {
-            session.end(out);
-            session.had_standby()
-        });
-        if !had_standby {
-            self.members.leave_all(handle);
-            return self.registry.remove(handle);
-        }
-        // Until then, requests find it and learn whether it has ended or moved.
-        let (delivery, own) = (self.clone(), handle.clone());
-        let remove = Box::new(move |ended: Answered| {
-            if ended.is_err() {
-                delivery.members.on_moved(&own);
-                delivery.copies.on_passed_on(own.read(Session::takeover));
+    /// Handles a request of another node for the run `to`.
+    pub fn on_request(&self, to: NodeRun, request: PeerRequest<'_>, then: impl Then<PeerReply>) {
+        match request {
+            PeerRequest::Connection(request) => {
+                let then = Box::new(|answered| then(PeerReply::Connection(answered)));
+                self.posts.on_request(to, &request, then);
             }
-            delivery.members.leave_all(&own);
-            delivery.registry.remove(&own);
-        });
-        handle.with(|session, out| session.when_ended(remove, Ok(()), out));
-    }
-
-    pub fn find(&self, id: ConnectionId, scope: &Scope) -> Place<H> {
-        let here = |handle: Arc<Handle<H>>| match scope.covers(&handle.info) {
-            true => Place::Here(handle),
-            false => Place::Foreign,
-        };
-        if let Some(handle) = self.registry.get(id) {
-            return here(handle);
-        }
-        let found = self.host.directory(|directory| {
-            let entry = directory.entry(id).ok_or(Place::Nowhere)?;
-            if !scope.covers_encoded(entry.common) {
-                return Err(Place::Foreign);
+            PeerRequest::Broadcast(broadcast) => {
+                let then = Box::new(|total| then(PeerReply::Broadcast(total)));
+                self.receiver.on_request(to, &broadcast, then);
             }
-            let (holder, standby) = (directory.holder(entry).ok_or(Place::Nowhere)?, entry.standby);
-            match directory.run(holder).is_some_and(|run| run.disk == self.settings.disk) {
-                true => Ok((holder, entry.owner, standby)),
-                false => Err(Place::At { owner: holder, standby }),
+            PeerRequest::Watch(request) => {
+                then(PeerReply::Watch(self.watches.on_request(to, request.into_owned())));
             }
-        });
-        let (holder, owner, standby) = match found {
-            Ok(own) => own,
-            Err(place) => return place,
-        };
-        // A run that has left may not have told the standby of the end.
-        let standing = self.host.standing();
-        let own = if standby.is_some() { standing.run } else { standing.known() };
-        if self.copies.has(id) || own != Some(holder) {
-            return Place::Moving { owner, standby };
+            PeerRequest::Records(owner, records) => {
+                self.copies.on_records(owner, records, |refused| then(PeerReply::Records(refused)));
+            }
+            PeerRequest::Flush(from) => {
+                self.flushes.on_flush(from, |is_done| then(PeerReply::Flush(is_done)));
+            }
+            PeerRequest::Rpc(encoded) => {
+                let then = |reply: Reply| then(PeerReply::Rpc(reply.encode_to_vec().into()));
+                match decode_rpc(encoded) {
+                    Some((from, rpc)) => self.on_rpc(from, to, rpc, Box::new(then)),
+                    None => then(Verdict::Refused.into()),
+                }
+            }
+            PeerRequest::Probe => then(PeerReply::Probe),
         }
-        // A connection that was taken over is registered before its copy is removed.
-        self.registry.get(id).map_or(Place::Nowhere, here)
     }
 
     /// Call this when a run joins or is evicted, when a pause ends, and every [`REVIEW_INTERVAL`].
-    pub fn review(self: &Arc<Self>) {
-        self.review_standbys();
-        self.review_copies();
-        self.review_leases();
-        EarlyJoins::review(self);
-        self.review_histories();
-        self.keys.review(&*self.host, || self.registry.iter().chain(self.copies.handles()));
+    pub fn review(&self) {
+        self.standbys.review();
+        self.copies.review();
+        self.interest.review();
+        self.partitions.review();
+        self.readers.review();
+        self.local.expire_keys(|| self.copies.handles());
+        self.watches.review();
+    }
+
+    /// Looks at all topics of this node.
+    pub fn count_groups(&self, query: &GroupQuery<'_>) -> BTreeMap<Arc<str>, GroupSize> {
+        query.run(&self.members, &self.partitions)
     }
 
     /// Number of connections of this node, including those that are opening, closing or moving here.
@@ -238,38 +206,41 @@ impl<H: Host> Delivery<H> {
             ("copies", self.copies.len()),
             ("bytes", self.budget.bytes() as usize),
             ("posts", self.posts.len()),
-            ("publishes", self.spreads.len()),
-            ("records", self.records.len()),
-            ("standbys", self.standbys.len() + self.flushes.len()),
-            ("leases", self.leases.len() + self.silence.len()),
-            ("early joins", self.early_joins.len()),
-            ("calls for histories", self.histories.waiting()),
+            ("publishes", self.publisher.len()),
+            ("records", self.local.replicator.len()),
+            ("standbys", self.standbys.len()),
+            ("leases", self.interest.leases.len() + self.peers.monitor.len()),
+            ("early joins", self.interest.early_joins.len()),
+            (
+                "calls for histories",
+                self.partitions.waiting() + self.history.len() + self.readers.len(),
+            ),
         ]
     }
 
-    /// Whether the run of a handle owns its connection, once the replica has all that was committed before the call. False if
-    /// the run is over.
-    fn when_owned(self: &Arc<Self>, handle: Arc<Handle<H>>, then: BoxThen<bool>) {
-        let delivery = self.clone();
-        self.host.synchronize(None, move |known| {
-            let (id, run, host) = (handle.info.connection, handle.owner, delivery.host.clone());
-            if known == Known::Everything {
-                then(host.directory(|all| all.entry(id).is_some_and(|entry| entry.owner == run)));
-            } else if host.standing().run == Some(run) {
-                host.after(RETRY_PAUSE, move || delivery.when_owned(handle, then));
-            } else {
-                then(false);
-            }
-        });
+    fn on_peer_event(&self, event: PeerEvent) {
+        match event {
+            PeerEvent::Silent => self.partitions.reconcile_all(0),
+            PeerEvent::Loopback { from, to, rpc, then } => self.on_rpc(from, to, rpc, then),
+        }
     }
 
-    /// The current runs of other nodes.
-    fn other_runs(&self) -> BTreeSet<NodeRun> {
-        let is_other = |run: &NodeRun| run.node != self.settings.node;
-        self.host.directory(|all| all.current_runs().map(|(run, _)| run).filter(is_other).collect())
-    }
-
-    fn is_current(&self, run: NodeRun) -> bool {
-        self.host.directory(|directory| directory.is_current(run))
+    fn on_rpc(&self, from: NodeRun, to: NodeRun, rpc: Rpc, then: BoxThen<Reply>) {
+        let Interest { leases, early_joins, .. } = &*self.interest;
+        match rpc {
+            Rpc::Announce(topics) => leases.on_announced(from, &topics.ids),
+            _ if self.host.lease_status().run != Some(to) => return then(Verdict::Refused.into()),
+            Rpc::Lease(()) => leases.grant(from),
+            Rpc::Leaving(()) => self.partitions.on_leaving(from),
+            Rpc::Joined(joined) => return then(early_joins.on_joined(from, joined).into()),
+            Rpc::Settle(()) => return early_joins.on_settle(from, to, then),
+            Rpc::FailOver(request) => return self.fail_over.on_request(&request, then),
+            Rpc::Call(call) => return self.partitions.on_call(to, call, then),
+            Rpc::Record(record) => return then(self.partitions.on_record(to, record).into()),
+        }
+        then(Verdict::Done.into());
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,4 +1,4 @@
-//! Adds up answers that arrive in any order.
+//! Combines answers that arrive in any order: adds them all up, or takes the first.
 
 use std::sync::Arc;
 
@@ -11,6 +11,9 @@ pub(super) struct Tally<T>(Arc<Mutex<State<T>>>);
 
 /// The number of open answers, and the sum with its receiver.
 type State<T> = (usize, Option<(T, BoxThen<T>)>);
+
+/// A result that the first of several events takes.
+pub(super) struct Once<T>(Arc<Mutex<Option<T>>>);
 
 impl<T> Tally<T> {
     pub(super) fn new(sum: T, then: impl Then<T>) -> Tally<T> {
@@ -38,7 +41,7 @@ impl<T> Tally<T> {
     }
 
     /// Returns a function that passes the sum on early, if it is still there. `adjust` gets the number of open answers.
-    pub(super) fn cutter(&self, adjust: fn(&mut T, usize)) -> impl FnOnce() + use<T> {
+    pub(super) fn finish_early(&self, adjust: fn(&mut T, usize)) -> impl FnOnce() + use<T> {
         let state = Arc::downgrade(&self.0);
         move || {
             let Some(state) = state.upgrade() else { return };
@@ -55,5 +58,19 @@ impl<T> Tally<T> {
     /// This answer adds nothing.
     pub(super) fn finish(self) {
         self.add(|_| ());
+    }
+}
+
+impl<T> Once<T> {
+    pub(super) fn new(value: T) -> Once<T> {
+        Once(Arc::new(Mutex::new(Some(value))))
+    }
+
+    pub(super) fn share(&self) -> Once<T> {
+        Once(self.0.clone())
+    }
+
+    pub(super) fn take(&self) -> Option<T> {
+        self.0.lock().take()
     }
 }

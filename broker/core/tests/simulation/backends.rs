@@ -197,7 +197,7 @@ impl World {
                 let one = |_| Reached { accepted: 1, ..Reached::default() };
                 let responder = Box::new(move |answered: Answered| report(answered.map(one)));
                 let request = ConnectionRequest { connection, command };
-                process.delivery.send(request, (Scope::everyone(), deadline), responder);
+                process.delivery.posts.send(request, Scope::everyone(), deadline, responder);
             }
             Target::Many(audience) => {
                 let topic = Topic { api: "api".into(), stage: "stage".into(), audience };
@@ -205,7 +205,7 @@ impl World {
                 let is_publish = command.post().is_some() && id.is_multiple_of(4);
                 let client_of = process.run().filter(|_| is_publish);
                 let request = AudienceRequest::new(topic, command);
-                process.delivery.send_to_audience(request, (deadline, client_of), Box::new(report));
+                process.delivery.publisher.send(request, deadline, client_of, Box::new(report));
             }
         }
     }

@@ -6,13 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use posthorn_core::delivery::request::PeerRequest;
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::message::command::Command;
 use posthorn_core::message::topic::Audience;
 use posthorn_core::session::Session;
 
 use crate::coverage::Happened;
-use crate::host::{Handle, Question, Request};
+use crate::host::{Handle, Request};
 use crate::world::World;
 
 /// Leaves the call some of its time.
@@ -70,8 +71,8 @@ impl World {
         let (group, _) = groups.find(|(group, is_in)| **is_in && is_alone(*group))?;
         let audience = Audience::Group(group.clone());
         self.count_members(audience.clone());
-        let is_for_owner = |request: &Request| match &request.question {
-            Question::Spread(own) => {
+        let is_for_owner = |request: &Request| match &request.body {
+            PeerRequest::Broadcast(own) => {
                 (request.to, &own.request.topic.audience) == (asked[0], &audience)
                     && matches!(own.request.command, Command::Get)
             }
@@ -96,7 +97,7 @@ impl World {
         let (id, standby) = (handle.info.connection, handle.read(Session::standby));
         let process = standby.and_then(|run| self.machines[run.node.0 as usize].process.as_ref());
         if let Some(process) = process {
-            process.delivery.take_over(id, Box::new(|_| ()));
+            process.delivery.copies.take_over(id, Box::new(|_| ()));
         }
         handle.with(|session, out| session.on_succeeded(0, out));
     }

@@ -8,7 +8,7 @@ use posthorn_core::auth::scope::Scope;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::Position;
 use posthorn_core::connection::{CloseCause, CloseFrame};
-use posthorn_core::delivery::Place;
+use posthorn_core::delivery::Location;
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::message::topic::Audience;
 
@@ -220,12 +220,12 @@ impl World {
     fn find(&mut self, id: ConnectionId) {
         let entry = self.chance.below(self.machines.len() as u64) as usize;
         let Some(process) = &self.machines[entry].process else { return };
-        let (owner, standby) = match process.delivery.find(id, &Scope::everyone()) {
-            Place::Here(_) => (entry, None),
-            Place::At { owner, standby } | Place::Moving { owner, standby } => {
+        let (owner, standby) = match process.delivery.posts.find(id, &Scope::everyone()) {
+            Location::Here(_) => (entry, None),
+            Location::At { owner, standby } | Location::Moving { owner, standby } => {
                 (owner.node.0 as usize, standby.map(|standby| standby.node.0 as usize))
             }
-            Place::Foreign | Place::Nowhere => return,
+            Location::Foreign | Location::Nowhere => return,
         };
         let reaches = |world: &World, other| entry == other || world.is_linked(entry, other);
         let is_in_time = reaches(self, owner) && (self.calm || !self.chance.one_in(4));
@@ -238,7 +238,7 @@ impl World {
         } else if let Some(standby) = standby.filter(|standby| reaches(self, *standby))
             && let Some(process) = &self.machines[standby].process
         {
-            process.delivery.take_over(id, Box::new(|_| ()));
+            process.delivery.copies.take_over(id, Box::new(|_| ()));
         }
         self.grant(owner, effects);
     }

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_core::delivery::host::{BoxThen, Known, Lost};
+use posthorn_core::delivery::host::{BoxThen, Known};
+use posthorn_core::delivery::request::{Lost, PeerReply, PeerRequest};
 use posthorn_core::ids::NodeRun;
 
-use crate::host::{Answer, Delivery, Question, Request};
+use crate::host::Request;
 use crate::links::Links;
 use crate::process::TIMING;
 use crate::world::World;
@@ -25,23 +26,23 @@ pub(crate) struct Fabric {
 
 struct Frame {
     /// Until it has arrived or is lost.
-    question: Option<Question>,
+    body: Option<PeerRequest<'static>>,
     is_sent: bool,
     deadline: Instant,
-    answer: Arc<Mutex<Option<Answer>>>,
+    answer: Arc<Mutex<Option<PeerReply>>>,
     /// Until the sender has a result.
-    then: Option<BoxThen<Result<Answer, Lost>>>,
+    then: Option<BoxThen<Result<PeerReply, Lost>>>,
 }
 
 impl World {
     pub(crate) fn carry_requests(&mut self) {
         for (index, machine) in self.machines.iter().enumerate() {
             let Some(process) = &machine.process else { continue };
-            for Request { to, lane, deadline, question, then } in
+            for Request { to, lane, deadline, body, then } in
                 mem::take(&mut process.state.lock().requests)
             {
-                let (question, answer, then) = (Some(question), Arc::default(), Some(then));
-                let frame = Frame { question, is_sent: false, deadline, answer, then };
+                let (body, answer, then) = (Some(body), Arc::default(), Some(then));
+                let frame = Frame { body, is_sent: false, deadline, answer, then };
                 let key = (index, process.life, to, lane);
                 self.fabric.lanes.entry(key).or_default().push_back(frame);
             }
@@ -68,13 +69,14 @@ impl World {
         let mut arrives = there;
         for frame in frames.iter_mut() {
             frame.is_sent |= there && receiver.is_some() && is_given_up == Some(false);
-            if frame.question.is_some() {
+            if frame.body.is_some() {
                 arrives &= frame.is_sent && !self.chance.one_in(4);
             }
             if let Some(receiver) = receiver.as_ref().filter(|_| arrives)
-                && let Some(question) = frame.question.take()
+                && let Some(body) = frame.body.take()
             {
-                answer(receiver, to, question, frame.answer.clone());
+                let slot = frame.answer.clone();
+                receiver.on_request(to, body, move |reply| *slot.lock() = Some(reply));
             }
             let answer = frame.answer.lock().take_if(|_| back && !self.chance.one_in(4));
             let result = match answer {
@@ -84,14 +86,13 @@ impl World {
             };
             if let Some(then) = frame.then.take() {
                 // A frame that was sent may still arrive.
-                frame.question.take_if(|_| !frame.is_sent || self.chance.one_in(2));
+                frame.body.take_if(|_| !frame.is_sent || self.chance.one_in(2));
                 if is_given_up.is_some() {
                     then(result);
                 }
             }
         }
-        frames
-            .retain(|frame| frame.then.is_some() || frame.question.is_some() && receiver.is_some());
+        frames.retain(|frame| frame.then.is_some() || frame.body.is_some() && receiver.is_some());
     }
 
     /// Whether something that one machine sends gets to another.
@@ -110,7 +111,7 @@ impl World {
         for mut barrier in mem::take(&mut state.barriers) {
             barrier.confirmed = barrier.confirmed.or(committed);
             let waited = state.now - barrier.since;
-            let is_patient = barrier.patience.is_none_or(|patience| waited < patience);
+            let is_patient = barrier.timeout.is_none_or(|timeout| waited < timeout);
             let known = match barrier.confirmed {
                 Some((length, _)) if process.applied >= length => Known::Everything,
                 Some((_, epoch)) if state.replica.epoch() >= epoch && !is_patient => Known::Runs,
@@ -122,26 +123,5 @@ impl World {
             };
             state.after(Duration::ZERO, move || (barrier.then)(known));
         }
-    }
-}
-
-fn answer(node: &Arc<Delivery>, to: NodeRun, question: Question, slot: Arc<Mutex<Option<Answer>>>) {
-    let send = move |answer| *slot.lock() = Some(answer);
-    match question {
-        Question::Connection(request) => {
-            node.on_request(to, &request, Box::new(move |own| send(Answer::Connection(own))));
-        }
-        Question::Spread(spread) => {
-            node.on_spread(to, &spread, Box::new(move |own| send(Answer::Spread(own))));
-        }
-        Question::Records(owner, records) => {
-            node.on_records(owner, records, move |refused| send(Answer::Records(refused)));
-        }
-        Question::Encoded(question) => {
-            node.on_question(to, question, move |own| send(Answer::Encoded(own)));
-        }
-        Question::Probe => send(Answer::Probe),
-        Question::Watch(request) => send(Answer::Watch(node.host.on_watch_request(to, request))),
-        Question::Flush(asker) => node.on_flush(asker, move |is_done| send(Answer::Flush(is_done))),
     }
 }

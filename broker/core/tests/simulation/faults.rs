@@ -78,7 +78,7 @@ impl World {
         let lost: Vec<_> =
             (0..self.calls.len()).filter(is_lost).filter(|id| !answered.contains(id)).collect();
         let outcomes = self.outcomes.lock().len();
-        process.delivery.registry.iter().for_each(|handle| process.delivery.end(&handle));
+        process.delivery.registry.iter().for_each(|handle| process.delivery.local.end(&handle));
         self.outcomes.lock().truncate(outcomes);
         for id in lost {
             self.calls[id].is_open = false;

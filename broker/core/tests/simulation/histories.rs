@@ -250,9 +250,10 @@ impl World {
                     (message.to_string(), IdempotencyKey::new("writer", &message.to_string()));
                 let post = Post { idempotency_key: Some(key), ..Post::new(Message::text(text)) };
                 let request = AudienceRequest::new(topic, Command::Post(post));
-                process.delivery.send_to_audience(
+                process.delivery.publisher.send(
                     request,
-                    (deadline, None),
+                    deadline,
+                    None,
                     Box::new(move |total| *outcome.lock() = Some(total)),
                 );
             }
@@ -260,9 +261,10 @@ impl World {
                 let command =
                     Command::Change(Change::AddToGroups(vec![(*group).into()], replay.clone()));
                 let request = ConnectionRequest { connection: *id, command };
-                process.delivery.send(
+                process.delivery.posts.send(
                     request,
-                    (Scope::everyone(), deadline),
+                    Scope::everyone(),
+                    deadline,
                     Box::new(move |answered| {
                         *outcome.lock() = Some(answered.map(|_| Reached::default()));
                     }),
@@ -318,9 +320,10 @@ impl World {
             let delivery: &Arc<Delivery> =
                 &self.machines.iter().flat_map(|own| &own.process).next().expect("a node").delivery;
             let (own, deadline) = (page.clone(), self.start + self.now + TIMEOUT * 2);
-            delivery.read_history(
+            delivery.history.read(
                 topic.clone(),
-                (Start::Last(u32::MAX), u32::MAX),
+                Start::Last(u32::MAX),
+                u32::MAX,
                 deadline,
                 move |page| *own.lock() = Some(page),
             );

@@ -1,5 +1,6 @@
 //! The world as the delivery of one process sees it. Calls are queued, and the simulation continues them.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
@@ -10,23 +11,17 @@ use posthorn_core::cluster::directory::Directory;
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
 use posthorn_core::cluster::zones::Zones;
-use posthorn_core::delivery::host::{
-    BoxThen, Host, Known, Lost, Report, Responder, Spread, Standing, Then,
-};
-use posthorn_core::delivery::watches::request::WatchRequest;
+use posthorn_core::delivery::host::{BoxThen, Event, Host, Known, LeaseStatus, Then};
+use posthorn_core::delivery::request::{Lost, PeerReply, PeerRequest, ReplyHandler};
 use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::{NodeId, NodeRun};
-use posthorn_core::message::command::ConnectionRequest;
 use posthorn_core::message::history::Rule;
-use posthorn_core::message::outcome::{Answered, DeliverError, Outcome, Reached};
 use posthorn_core::message::topic::Topic;
 use posthorn_core::session::budget::Sum;
-use posthorn_core::session::protocol::Protocol;
-use posthorn_core::session::record::{Numbered, Record, Refused};
+use posthorn_core::session::record::{Numbered, Record};
 
 pub(crate) type Delivery = posthorn_core::delivery::Delivery<SimulatedHost>;
 pub(crate) type Handle = posthorn_core::delivery::handle::Handle<SimulatedHost>;
-pub(crate) type Watches = posthorn_core::delivery::watches::Watches<SimulatedHost>;
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// The state is gone after a crash.
@@ -35,9 +30,8 @@ pub(crate) struct SimulatedHost(pub(crate) Weak<Mutex<State>>);
 pub(crate) struct State {
     pub(crate) now: Instant,
     pub(crate) boot: BootTime,
-    pub(crate) standing: Standing,
+    pub(crate) standing: LeaseStatus,
     pub(crate) replica: Directory,
-    pub(crate) watches: Weak<Watches>,
     pub(crate) batcher: UpdateBatcher,
     pub(crate) accepts_copies: bool,
     /// By when they are due, in the order of the calls.
@@ -53,7 +47,7 @@ pub(crate) struct State {
 
 pub(crate) struct Barrier {
     pub(crate) since: Instant,
-    pub(crate) patience: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
     /// The length of the log and the epoch, once the leader has confirmed them.
     pub(crate) confirmed: Option<(usize, u64)>,
     pub(crate) then: BoxThen<Known>,
@@ -63,28 +57,8 @@ pub(crate) struct Request {
     pub(crate) to: NodeRun,
     pub(crate) lane: u64,
     pub(crate) deadline: Instant,
-    pub(crate) question: Question,
-    pub(crate) then: BoxThen<Result<Answer, Lost>>,
-}
-
-pub(crate) enum Question {
-    Connection(ConnectionRequest),
-    Spread(Spread),
-    Records(NodeRun, Vec<Numbered>),
-    Flush(NodeRun),
-    Watch(WatchRequest),
-    Encoded(bytes::Bytes),
-    Probe,
-}
-
-pub(crate) enum Answer {
-    Connection(Answered),
-    Spread(Result<Reached, DeliverError>),
-    Records(Refused),
-    Flush(bool),
-    Watch(Outcome),
-    Encoded(bytes::Bytes),
-    Probe,
+    pub(crate) body: PeerRequest<'static>,
+    pub(crate) then: BoxThen<Result<PeerReply, Lost>>,
 }
 
 #[derive(Default)]
@@ -95,9 +69,8 @@ impl State {
         State {
             now,
             boot: BootTime(Duration::ZERO),
-            standing: Standing::default(),
+            standing: LeaseStatus::default(),
             replica: Directory::default(),
-            watches: Weak::new(),
             batcher: UpdateBatcher::default(),
             accepts_copies: true,
             timers: BTreeMap::new(),
@@ -127,25 +100,8 @@ impl State {
 }
 
 impl SimulatedHost {
-    pub(crate) fn on_watch_request(&self, to: NodeRun, request: WatchRequest) -> Outcome {
-        self.state(|state| state.watches.upgrade()).expect("it runs").on_request(to, request)
-    }
-
     fn state<T>(&self, call: impl FnOnce(&mut State) -> T) -> T {
         call(&mut self.0.upgrade().expect("a process that has crashed does nothing").lock())
-    }
-
-    fn request(
-        &self,
-        (to, order): (NodeRun, u64),
-        question: Question,
-        timeout: Duration,
-        then: impl Then<Result<Answer, Lost>>,
-    ) {
-        self.state(|state| {
-            let (lane, deadline) = (order % Self::LANES, state.now + timeout);
-            state.requests.push(Request { to, lane, deadline, question, then: Box::new(then) });
-        });
     }
 }
 
@@ -166,7 +122,7 @@ impl Host for SimulatedHost {
         self.state(|state| state.after(delay, then));
     }
 
-    fn standing(&self) -> Standing {
+    fn lease_status(&self) -> LeaseStatus {
         self.state(|state| state.standing)
     }
 
@@ -197,108 +153,26 @@ impl Host for SimulatedHost {
         });
     }
 
-    fn synchronize(&self, patience: Option<Duration>, then: impl Then<Known>) {
+    fn synchronize(&self, timeout: Option<Duration>, then: impl Then<Known>) {
         self.state(|state| {
             let (since, then) = (state.now, Box::new(then));
-            state.barriers.push(Barrier { since, patience, confirmed: None, then });
+            state.barriers.push(Barrier { since, timeout, confirmed: None, then });
         });
     }
 
-    fn forward(
+    fn send(
         &self,
         to: NodeRun,
-        request: &ConnectionRequest,
+        lane: u64,
+        request: PeerRequest<'_>,
         timeout: Duration,
-        explain: impl FnOnce(Lost) -> DeliverError + Send + 'static,
-        responder: Responder,
+        handler: impl ReplyHandler,
     ) {
-        let question = Question::Connection(request.clone());
-        self.request((to, request.connection.spread()), question, timeout, |answer| match answer {
-            Ok(Answer::Connection(answered)) => responder(answered),
-            Ok(_) => unreachable!("the answer has the kind of its question"),
-            Err(lost) => responder(Err(explain(lost))),
+        let (body, then) = (copy(request), Box::new(|reply| handler.on_reply(reply)));
+        self.state(|state| {
+            let (lane, deadline) = (lane % Self::LANES, state.now + timeout);
+            state.requests.push(Request { to, lane, deadline, body, then });
         });
-    }
-
-    fn spread(
-        &self,
-        to: NodeRun,
-        Spread { request, publication, encoded }: &Spread,
-        timeout: Duration,
-        then: impl Then<Result<Result<Reached, DeliverError>, Lost>>,
-    ) {
-        let (order, publication, encoded) = (request.topic.id().0, *publication, encoded.clone());
-        let question = Question::Spread(Spread { request: request.clone(), publication, encoded });
-        self.request((to, order), question, timeout, |answer| match answer {
-            Ok(Answer::Spread(reached)) => then(Ok(reached)),
-            Ok(_) => unreachable!("the answer has the kind of its question"),
-            Err(lost) => then(Err(lost)),
-        });
-    }
-
-    fn send_records(
-        &self,
-        from: NodeRun,
-        to: (NodeRun, u64),
-        mut records: Vec<Numbered>,
-        timeout: Duration,
-        then: impl Then<Option<Refused>>,
-    ) {
-        // Nodes share no memory.
-        for Numbered { record, .. } in &mut records {
-            let Record::Message(message) = record else { continue };
-            message.frame =
-                message.frame.with_payload(message.frame.message().payload.to_vec().into());
-        }
-        self.request(to, Question::Records(from, records), timeout, |answer| match answer {
-            Ok(Answer::Records(refused)) => then(Some(refused)),
-            _ => then(None),
-        });
-    }
-
-    fn ask_flush(
-        &self,
-        from: NodeRun,
-        to: NodeRun,
-        timeout: Duration,
-        then: impl Then<Option<bool>>,
-    ) {
-        self.request((to, 0), Question::Flush(from), timeout, |answer| match answer {
-            Ok(Answer::Flush(is_done)) => then(Some(is_done)),
-            _ => then(None),
-        });
-    }
-
-    fn ask(
-        &self,
-        to: (NodeRun, u64),
-        question: bytes::Bytes,
-        timeout: Duration,
-        then: impl Then<Result<bytes::Bytes, Lost>>,
-    ) {
-        self.request(to, Question::Encoded(question), timeout, |answer| match answer {
-            Ok(Answer::Encoded(reply)) => then(Ok(reply)),
-            Ok(_) => unreachable!("the answer has the kind of its question"),
-            Err(lost) => then(Err(lost)),
-        });
-    }
-
-    fn send_watch_request(
-        &self,
-        to: NodeRun,
-        request: &WatchRequest,
-        timeout: Duration,
-        then: impl Then<Outcome>,
-    ) {
-        let question = Question::Watch(request.clone());
-        self.request((to, request.watch()), question, timeout, |answer| match answer {
-            Ok(Answer::Watch(outcome)) => then(outcome),
-            _ => then(Err(DeliverError::Unknown)),
-        });
-    }
-
-    fn probe(&self, run: NodeRun, timeout: Duration, then: impl Then<bool>) {
-        self.request((run, 0), Question::Probe, timeout, |answer| then(answer.is_ok()));
     }
 
     fn history(&self, topic: &Topic) -> Option<Rule> {
@@ -306,30 +180,21 @@ impl Host for SimulatedHost {
     }
 
     // Tasks look for work in each step.
-    fn wake(&self, _: &Handle) {}
-
-    fn add_recipient(&self, (): &mut (), _: &Arc<Handle>) {}
+    fn wake(&self, _: &Arc<Handle>, _: Option<&mut ()>) {}
 
     fn wake_recipients(&self, _: &Topic, (): (), _: f64) -> Duration {
         Duration::ZERO
-    }
-
-    fn protocol(&self, name: &str) -> Option<&'static dyn Protocol> {
-        posthorn_core::protocol::named(name)
     }
 
     fn attach_copy(&self, _: &ConnectionInfo) -> Option<()> {
         self.state(|state| state.accepts_copies.then_some(()))
     }
 
-    fn on_taken_over(&self, handle: Arc<Handle>) {
-        self.state(|state| state.taken_over.push(handle));
-    }
-
-    fn on_report(&self, report: Report) {
-        match report {
-            Report::Protected(is) => self.state(|state| state.protected += if is { 1 } else { -1 }),
-            Report::Unprotected(count) => self.state(|state| state.unprotected = count),
+    fn on_event(&self, event: Event<'_, Self>) {
+        match event {
+            Event::TakenOver(handle) => self.state(|state| state.taken_over.push(handle)),
+            Event::Protected(is) => self.state(|state| state.protected += if is { 1 } else { -1 }),
+            Event::Unprotected(count) => self.state(|state| state.unprotected = count),
             _ => (),
         }
     }
@@ -342,5 +207,25 @@ impl Sum for Bytes {
 
     fn total(&self) -> i64 {
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Nodes share no memory.
+fn copy(request: PeerRequest<'_>) -> PeerRequest<'static> {
+    match request {
+        PeerRequest::Connection(lent) => PeerRequest::Connection(Cow::Owned(lent.into_owned())),
+        PeerRequest::Broadcast(lent) => PeerRequest::Broadcast(Cow::Owned(lent.into_owned())),
+        PeerRequest::Watch(lent) => PeerRequest::Watch(Cow::Owned(lent.into_owned())),
+        PeerRequest::Records(owner, mut records) => {
+            for Numbered { record, .. } in &mut records {
+                let Record::Message(message) = record else { continue };
+                message.frame =
+                    message.frame.with_payload(message.frame.message().payload.to_vec().into());
+            }
+            PeerRequest::Records(owner, records)
+        }
+        PeerRequest::Flush(from) => PeerRequest::Flush(from),
+        PeerRequest::Rpc(encoded) => PeerRequest::Rpc(encoded),
+        PeerRequest::Probe => PeerRequest::Probe,
     }
 }

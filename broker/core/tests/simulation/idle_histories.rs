@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use posthorn_core::delivery::joining::Grant;
+use posthorn_core::delivery::joining::{Grant, NewConnection};
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::history::Start;
 use posthorn_core::session::profile::Wishes;
@@ -24,7 +24,7 @@ fn an_empty_history_is_dropped_ten_minutes_after_its_last_member_has_left() {
     let member = world.join();
     let epoch = world.epoch();
     world.pass(590);
-    world.delivery().end(&member);
+    world.delivery().local.end(&member);
     world.pass(595);
     assert_eq!(world.epoch(), epoch);
     // That read was its last use.
@@ -46,8 +46,9 @@ impl World {
 
     fn join(&mut self) -> Arc<Handle> {
         let run = self.machines[0].process.as_ref().and_then(|own| own.run()).expect("a run");
-        let connection = (info(ConnectionId::from_random([1; 16])), run);
-        let joining = self.delivery().open(connection, (None, Wishes::default()), [], ());
+        let (info, wishes) = (info(ConnectionId::from_random([1; 16])), Wishes::default());
+        let connection = NewConnection { info, owner: run, client: None, wishes, attachment: () };
+        let joining = self.delivery().commands.open(connection, []);
         let grant = Grant { groups: vec!["long".into()], ..Grant::default() };
         let handle = joining.handle.clone();
         joining.finish(grant, |joined| assert_eq!(joined, Ok(())));
@@ -57,14 +58,9 @@ impl World {
     fn epoch(&mut self) -> u64 {
         let (epoch, deadline) = (Arc::new(Mutex::new(None)), self.start + self.now * 2);
         let own = epoch.clone();
-        self.delivery().read_history(
-            topic_of("long"),
-            (Start::Last(0), 1),
-            deadline,
-            move |page| {
-                *own.lock() = page.ok().map(|page| page.from.epoch);
-            },
-        );
+        self.delivery().history.read(topic_of("long"), Start::Last(0), 1, deadline, move |page| {
+            *own.lock() = page.ok().map(|page| page.from.epoch);
+        });
         self.pass(3);
         epoch.lock().expect("a page")
     }

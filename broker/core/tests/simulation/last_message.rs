@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use posthorn_core::cluster::homes::partition_of;
 use posthorn_core::connection::message::Message;
+use posthorn_core::delivery::request::PeerRequest;
 use posthorn_core::message::command::{AudienceRequest, Command};
 use posthorn_core::message::post::Post;
 use posthorn_core::message::topic::{Audience, Topic};
 
 use crate::coverage::Happened;
-use crate::host::Question;
 use crate::world::World;
 
 /// Larger than the numbers of all other messages.
@@ -31,8 +31,13 @@ impl World {
         };
         let Some(process) = &self.machines[index].process else { return };
         let post = Command::Post(Post::new(Message::text(MESSAGE.to_string())));
-        let until = (self.start + self.now + Duration::from_secs(1), None);
-        process.delivery.send_to_audience(AudienceRequest::new(topic, post), until, Box::new(drop));
+        let deadline = self.start + self.now + Duration::from_secs(1);
+        process.delivery.publisher.send(
+            AudienceRequest::new(topic, post),
+            deadline,
+            None,
+            Box::new(drop),
+        );
         for _ in 0..COPYING_STEPS {
             self.step();
             let Some(process) = &self.machines[index].process else { return };
@@ -41,7 +46,7 @@ impl World {
                 .lock()
                 .requests
                 .iter()
-                .any(|own| matches!(own.question, Question::Spread(_)))
+                .any(|own| matches!(own.body, PeerRequest::Broadcast(_)))
             {
                 self.coverage.count(Happened::LastMessageHeld);
                 self.crash(index);

@@ -16,7 +16,7 @@ use posthorn_core::cluster::update_batcher::UpdateBatcher;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::{OutboxLimits, Position};
 use posthorn_core::connection::{CloseCause, CloseFrame};
-use posthorn_core::delivery::host::Standing;
+use posthorn_core::delivery::host::LeaseStatus;
 use posthorn_core::delivery::{REVIEW_INTERVAL, Settings};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_core::session::budget::{Budget, BudgetLimits};
@@ -24,7 +24,7 @@ use posthorn_core::session::resend::ResendLimits;
 
 use crate::chance::Chance;
 use crate::coverage::Happened;
-use crate::host::{Bytes, Delivery, SimulatedHost, State, Watches};
+use crate::host::{Bytes, Delivery, SimulatedHost, State};
 use crate::tasks::Task;
 use crate::watches::Reader;
 
@@ -69,7 +69,6 @@ pub(crate) struct Process {
     paused_at: Option<BootTime>,
     /// Before `state`, which a watch needs when it is dropped.
     pub(crate) readers: Vec<Reader>,
-    pub(crate) watches: Arc<Watches>,
     pub(crate) state: Arc<Mutex<State>>,
     pub(crate) delivery: Arc<Delivery>,
     /// The epoch and the lease at the last review, and when that was.
@@ -162,10 +161,9 @@ impl Process {
             standby_timeout: Duration::from_millis(500),
             history_bytes_max: 1 << 20,
             key_bytes_max: 1 << 20,
+            find_protocol: posthorn_core::protocol::named,
         };
         let delivery = Delivery::new(host, Budget::new(BUDGET, Bytes::default()), settings);
-        let watches = Watches::new(&delivery);
-        state.lock().watches = Arc::downgrade(&watches);
         Process {
             node,
             disk,
@@ -176,7 +174,6 @@ impl Process {
             registered: Arc::default(),
             paused_at: None,
             readers: Vec::new(),
-            watches,
             state,
             delivery,
             reviewed: ((0, false), now),
@@ -233,7 +230,10 @@ impl Process {
         let (committed, registered) = (state.batcher.committed(), self.registered.clone());
         drop(state);
         let ids = update.opened.into_iter().map(|(id, _)| id);
-        self.delivery.announce(run, committed, move |()| registered.lock().extend(ids));
+        self.delivery
+            .interest
+            .leases
+            .announce(run, committed, move |()| registered.lock().extend(ids));
     }
 
     pub(crate) fn on_admission(&mut self, now: BootTime, admission: Admission) -> Option<Effect> {
@@ -336,7 +336,7 @@ impl Process {
         let left = self.leave.as_ref().and_then(|leave| leave.run.as_ref()).map(|own| own.run);
         let (run, is_held) = (self.run(), self.may_act(boot).is_some());
         let mut state = self.state.lock();
-        state.standing = Standing { run, is_held, left, serves_without_quorum: false };
+        state.standing = LeaseStatus { run, is_held, left, serves_without_quorum: false };
         (state.now, state.boot, state.accepts_copies) = (now, boot, self.leave.is_none());
         if run.is_none() {
             state.release_commits();
@@ -351,7 +351,6 @@ impl Process {
         if self.reviewed.0 != seen || self.reviewed.1 + REVIEW_INTERVAL <= now {
             self.reviewed = (seen, now);
             self.delivery.review();
-            self.watches.review();
         }
         for _ in 0..3 {
             let due = |_: &_, _: &mut _| !chance.one_in(3);
@@ -364,7 +363,7 @@ impl Process {
         self.standing = None;
         self.publish(boot, now);
         for task in mem::take(&mut self.connections).into_values() {
-            self.delivery.end(&task.handle);
+            self.delivery.local.end(&task.handle);
         }
         self.delivery.registry.iter().for_each(|handle| _ = handle.close(CloseCause::Fenced));
         self.held.lock().clear();
@@ -376,7 +375,7 @@ impl Process {
 
     fn take_leave(&mut self, boot: BootTime, now: Instant, chance: u64, out: &mut Vec<Effect>) {
         let mut left = self.left();
-        left.unsettled += self.leave.as_ref().map_or(0, |_| self.delivery.hand_over_histories());
+        left.unsettled += self.leave.as_ref().map_or(0, |_| self.delivery.partitions.hand_over());
         let Some(leave) = &mut self.leave else { return };
         leave.machine.handle_timeout(now, left, chance);
         assert!(
@@ -424,7 +423,9 @@ impl Process {
         let close_frame = Arc::new(CloseFrame { code: 1012, reason: "drained".into() });
         for id in to_close {
             if let Some(task) = self.connections.get(&id) {
-                self.delivery.drain(task.handle.clone(), CloseCause::Drained(close_frame.clone()));
+                self.delivery
+                    .standbys
+                    .drain(task.handle.clone(), CloseCause::Drained(close_frame.clone()));
             }
         }
     }
@@ -466,7 +467,7 @@ impl Process {
         for (id, entry) in replica.orphans() {
             if placement::successor(replica, id, entry.owner) == Some(run)
                 // As the standby, it continues the connection.
-                && !(replica.holder(entry) == Some(run) && self.delivery.copy(id).is_some())
+                && !(replica.holder(entry) == Some(run) && self.delivery.copies.get(id).is_some())
                 && self.settling.insert(id)
             {
                 out.push(Effect::Settle(id));

@@ -10,7 +10,7 @@ use posthorn_core::cluster::update_batcher::Change;
 use posthorn_core::connection::message::Volume;
 use posthorn_core::connection::{Action, CloseCause, CloseFrame, Connection, Limits, Verdict};
 use posthorn_core::delivery::host::Host as _;
-use posthorn_core::delivery::joining::{Grant, Incomplete, Joining};
+use posthorn_core::delivery::joining::{Grant, Incomplete, Joining, NewConnection};
 use posthorn_core::gateway::event::connection_info::{Authorized, ConnectionInfo, Endpoint};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::message::outcome::Answered;
@@ -100,7 +100,8 @@ impl Process {
         let authorize =
             |user: Arc<str>| Authorized { principal_id: (*user).into(), context: Vec::new() };
         let info = ConnectionInfo { authorized: user.map(authorize).map(Box::new), ..info(id) };
-        let joining = self.delivery.open((info, run), (client, wishes), groups, ());
+        let connection = NewConnection { info, owner: run, client, wishes, attachment: () };
+        let joining = self.delivery.commands.open(connection, groups);
         let task = Task::new(machine, joining.handle.clone(), false);
         self.connections.insert(id, Task { joining: Some((joining, grant)), ..task });
         self.perform_actions(id)
@@ -177,6 +178,7 @@ impl Process {
                 let result = Arc::<Mutex<_>>::default();
                 let own = result.clone();
                 self.delivery
+                    .standbys
                     .hand_over(&task.handle, Box::new(move |moved| *own.lock() = Some(moved)));
                 result
             });
@@ -213,7 +215,7 @@ impl Process {
 
     fn protect_if_wanted(&self, handle: &Arc<Handle>) {
         if Kind::of(handle.info.connection) == Kind::TwoCopies {
-            self.delivery.keep_protected(handle);
+            self.delivery.standbys.keep_standby(handle);
         }
     }
 
@@ -267,7 +269,7 @@ impl Process {
                 }
                 Action::Drop => {
                     self.connections.remove(&id);
-                    self.delivery.end(&handle);
+                    self.delivery.local.end(&handle);
                 }
                 Action::Refuse { .. } | Action::Dispatch | Action::Ping | Action::Forget => (),
             }
@@ -279,13 +281,13 @@ impl Process {
     fn retire(&self, handle: &Arc<Handle>) {
         let (id, run, host) = (handle.info.connection, handle.owner, self.delivery.host.clone());
         let (held, ending) = (self.held.clone(), self.ending.clone());
-        self.delivery.end(handle);
+        self.delivery.local.end(handle);
         let own = handle.clone();
         let call = move |ended: Answered| {
-            if ended.is_ok() && host.standing().run == Some(run) {
+            if ended.is_ok() && host.lease_status().run == Some(run) {
                 ending.lock().insert(id);
                 let call = move |_| {
-                    let is_own = host.standing().run == Some(run);
+                    let is_own = host.lease_status().run == Some(run);
                     held.lock().extend(is_own.then_some(Effect::CallDisconnect(id)));
                 };
                 own.with(|session, out| session.calls.when_quiet(Box::new(call), out));

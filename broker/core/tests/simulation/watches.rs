@@ -91,7 +91,7 @@ impl World {
         let topic = Topic { api: "api".into(), stage: "stage".into(), audience: audience.clone() };
         let (process, watch) = (self.machines[index].process.as_ref()?, Arc::<Mutex<_>>::default());
         let own = watch.clone();
-        process.watches.begin(topic, || (), move |begun| *own.lock() = Some(begun));
+        process.delivery.watches.begin(topic, || (), move |begun| *own.lock() = Some(begun));
         let (run, earlier) = (process.run(), self.members_of(&audience));
         Some(Reader { audience, watch, began_at: self.now, run, earlier, members: None })
     }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::run_lifecycle::Phase;
-use posthorn_core::delivery::host::Standing;
+use posthorn_core::delivery::host::LeaseStatus;
 use posthorn_core::ids::{NodeId, NodeRun};
 use tokio::sync::{Notify, watch};
 
@@ -61,9 +61,9 @@ impl LeaseState {
         is_valid.then(|| self.run()).flatten()
     }
 
-    pub fn standing(&self) -> Standing {
+    pub fn status(&self) -> LeaseStatus {
         let held = self.held();
-        Standing {
+        LeaseStatus {
             run: held.or_else(|| self.run()),
             is_held: held.is_some(),
             left: self.left(),

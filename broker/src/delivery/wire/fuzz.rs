@@ -29,8 +29,8 @@ pub(crate) fn message(input: &[u8]) {
         assert_eq!(ConnectionInfo::decode(ID, &info.encode()), Ok(info));
     }
     match decode_request(input) {
-        Ok((_, PeerRequest::Audience(spread))) => {
-            if let Some(post) = spread.request.command.post() {
+        Ok((_, PeerRequest::Broadcast(broadcast))) => {
+            if let Some(post) = broadcast.request.command.post() {
                 for encoding in [Encoding::Json, Encoding::Protobuf] {
                     numbered(&shared(encoding, Source::Server, &post.body.content()), 1);
                 }

@@ -5,6 +5,7 @@ pub mod answers;
 pub(crate) mod fuzz;
 pub mod records;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,8 +15,7 @@ use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::message::{Message, MessageKind};
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::connection::recent::IdempotencyKey;
-use posthorn_core::delivery::host::Spread;
-use posthorn_core::delivery::watches::request::{WatchRequest, Watcher};
+use posthorn_core::delivery::request::{Broadcast, WatchRequest, Watcher};
 use posthorn_core::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_core::message::command::Change::{
     self, AddToGroups, Close, RemoveFromGroups, SetTags,
@@ -32,7 +32,6 @@ use posthorn_core::message::member_view::{Member, MemberEvent, MemberUpdate};
 use posthorn_core::message::permissions::{Permission, PermissionAction};
 use posthorn_core::message::post::{Body, Post};
 use posthorn_core::message::topic::{Audience, Topic};
-use posthorn_core::session::record::Numbered;
 use posthorn_core::trace::TraceContext;
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::audience_request::{
@@ -52,17 +51,7 @@ use records::{
 };
 
 /// A request from another node.
-pub enum PeerRequest {
-    Connection(ConnectionRequest),
-    Audience(Spread),
-    Presence(WatchRequest),
-    /// Changes of connections of a run, for which this node is the standby.
-    Records(NodeRun, Vec<Numbered>),
-    /// A run asks for everything that this node has published to it.
-    Flush(NodeRun),
-    /// The core decodes it.
-    Question(Bytes),
-}
+pub type PeerRequest = posthorn_core::delivery::request::PeerRequest<'static>;
 
 /// A peer sent a request that no version of Posthorn sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -92,7 +81,7 @@ pub(super) fn encode_request(
     request.encode_to_vec().into()
 }
 
-/// The request without the run that it is for: see [`encode_spread`].
+/// The request without the run that it is for: see [`encode_broadcast`].
 fn encode_audience_request(request: &AudienceRequest) -> Bytes {
     let AudienceRequest { topic, except, filter, command, taken_over_after } = request;
     let command = match command {
@@ -238,9 +227,9 @@ pub(super) fn encode_question(run: NodeRun, question: Bytes) -> Bytes {
 }
 
 /// Adds the run, the message's number and the span to an encoded request. Protocol buffers may be concatenated.
-pub(super) fn encode_spread(owner: NodeRun, spread: &Spread, span: &TraceSpan) -> Bytes {
-    let encoded = spread.encoded.get_or_init(|| encode_audience_request(&spread.request));
-    let publication = spread.publication.map(encode_publication);
+pub(super) fn encode_broadcast(owner: NodeRun, broadcast: &Broadcast, span: &TraceSpan) -> Bytes {
+    let encoded = broadcast.encoded.get_or_init(|| encode_audience_request(&broadcast.request));
+    let publication = broadcast.publication.map(encode_publication);
     let (owner, trace) = (Some(encode_run(owner)), trace::encode(span));
     let owner = wire::OwnerRequest { owner, publication, trace, ..Default::default() };
     let mut frame = Vec::with_capacity(owner.encoded_len() + encoded.len());
@@ -270,7 +259,8 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
             let publication = request.publication.map(|id| decode_publication(id).ok_or(Malformed));
             let (publication, encoded) = (publication.transpose()?, OnceLock::new());
             let request = decode_audience_request(audience, trace)?;
-            return Ok((owner, PeerRequest::Audience(Spread { request, publication, encoded })));
+            let broadcast = Broadcast { request, publication, encoded };
+            return Ok((owner, PeerRequest::Broadcast(Cow::Owned(broadcast))));
         }
         WireCommand::Records(records) => {
             let (from, records) = decode_records(records).ok_or(Malformed)?;
@@ -279,16 +269,16 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
         WireCommand::Flush(asker) => {
             return Ok((owner, PeerRequest::Flush(decode_run(Some(asker))?)));
         }
-        WireCommand::Question(question) => return Ok((owner, PeerRequest::Question(question))),
+        WireCommand::Question(question) => return Ok((owner, PeerRequest::Rpc(question))),
         WireCommand::Watch(watch) => {
-            return Ok((owner, PeerRequest::Presence(decode_watch(watch)?)));
+            return Ok((owner, PeerRequest::Watch(Cow::Owned(decode_watch(watch)?))));
         }
         WireCommand::Members(update) => {
-            return Ok((owner, PeerRequest::Presence(decode_members(update)?)));
+            return Ok((owner, PeerRequest::Watch(Cow::Owned(decode_members(update)?))));
         }
     };
     let connection = ConnectionId::try_from(&*request.connection_id).map_err(|_| Malformed)?;
-    Ok((owner, PeerRequest::Connection(ConnectionRequest { connection, command })))
+    Ok((owner, PeerRequest::Connection(Cow::Owned(ConnectionRequest { connection, command }))))
 }
 
 fn decode_audience_request(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::delivery::question::Stored;
+use crate::delivery::peers::rpc::Stored;
 use crate::ids::ConnectionId;
 use crate::message::content::{Content, DataType};
 use crate::message::history::{Mark, Position};
@@ -16,11 +16,12 @@ use crate::message::post::{Body, Post};
 const DATA_TYPES: [DataType; 4] =
     [DataType::Text, DataType::Json, DataType::Binary, DataType::Protobuf];
 
-pub(super) fn encode(post: &Post, except: &BTreeSet<ConnectionId>) -> Bytes {
+pub(crate) fn encode(post: &Post, except: &BTreeSet<ConnectionId>) -> Bytes {
     let content = post.body.content();
     let stored = Stored {
         payload: content.payload.clone(),
-        data_type: DATA_TYPES.iter().position(|own| *own == content.data_type).unwrap_or(0) as u32,
+        data_type: DATA_TYPES.iter().position(|known| *known == content.data_type).unwrap_or(0)
+            as u32,
         metadata: content
             .metadata
             .iter()
@@ -36,7 +37,7 @@ pub(super) fn encode(post: &Post, except: &BTreeSet<ConnectionId>) -> Bytes {
 }
 
 /// The message at a position, and the connections that it leaves out. Bytes that no node writes give an empty message.
-pub(super) fn decode(body: Bytes, position: Position) -> (Post, BTreeSet<ConnectionId>) {
+pub(crate) fn decode(body: Bytes, position: Position) -> (Post, BTreeSet<ConnectionId>) {
     let Stored { payload, data_type, metadata, from_user, stream, except, is_last, event } =
         Stored::decode(body).unwrap_or_default();
     let data_type = DATA_TYPES.get(data_type as usize).copied().unwrap_or(DataType::Binary);
@@ -50,6 +51,6 @@ pub(super) fn decode(body: Bytes, position: Position) -> (Post, BTreeSet<Connect
     (post, except.iter().filter_map(|id| ConnectionId::try_from(&**id).ok()).collect())
 }
 
-pub(super) fn is_last(body: &Bytes) -> bool {
+pub(crate) fn is_last(body: &Bytes) -> bool {
     Stored::decode(body.clone()).is_ok_and(|stored| stored.is_last)
 }

@@ -1,205 +1,361 @@
-//! Keeps the recent messages of topics in memory at two nodes, in one order.
+//! Uses the histories of topics: appends, reads and deletes messages, and lets connections catch up.
 //!
-//! ```text
-//! calls ──> home ── record ──> standby
-//!             │ after the standby's reply
-//!             └──> spread ──> sessions. One that finds a gap gets a reader, which calls the home.
-//! ```
+//! Each call goes to the *primary*, the run that numbers the messages of a history. The call is repeated while the primary
+//! changes. The component `partitions` answers it.
 //!
-//! * Nothing leaves a home before its standby has it, not even the result of a read. So a position holds after a takeover, and a
-//!   former home can mislead nobody. A home whose standby has failed continues alone, and then no other node takes over its data.
-//! * Each message has a key, so a call can be repeated at the next home.
+//! The messages of this node for one topic travel in batches, one at a time. So they keep their order when they are repeated.
 
-mod calls;
-mod entry;
-mod home;
-mod partition;
-mod readers;
-mod steer;
-mod store;
+mod candidates;
+pub(crate) mod entry;
+pub(crate) mod readers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::cluster::homes::{PartitionId, partition_of};
+use crate::cluster::homes::{Assignment, VERSION, partition_of};
 use crate::cluster::placement::mix;
-use crate::delivery::Delivery;
-use crate::delivery::census::HistorySize;
-use crate::delivery::history::calls::Appends;
-use crate::delivery::history::partition::{Partition, Role};
-use crate::delivery::history::readers::Readers;
-use crate::delivery::host::{Host, Report};
-use crate::ids::NodeRun;
+use crate::connection::outbox::Progress;
+use crate::delivery::history::candidates::Candidates;
+use crate::delivery::host::{BoxThen, Host, Then};
+use crate::delivery::peers::Peers;
+use crate::delivery::peers::request::{Lost, Total};
+use crate::delivery::peers::rpc::{Appended, Call, Entry, Reply, Rpc, Verdict};
+use crate::delivery::settings::CHANGE_TIMEOUT;
+use crate::ids::{DiskId, NodeRun};
+use crate::message::command::AudienceRequest;
+use crate::message::history::{Gap, HistoryError, Position, Retention, Start};
+use crate::message::outcome::{DeliverError, Outcome, Reached};
 use crate::message::topic::Topic;
+use crate::session::reading::Page;
 
-/// Partitions that move to their preferred nodes in one review.
-const REBALANCED_MAX: usize = 16;
+/// A page with such a message fits into an answer between nodes.
+const MESSAGE_BYTES_MAX: usize = 960 * 1024;
+const BATCH_MESSAGES_MAX: usize = 256;
+const BATCH_BYTES_MAX: usize = 256 * 1024;
+/// Limits for the messages that wait for one topic, and for the number of such topics. Clients have their own.
+const WAITING_MAX: usize = 16 * 1024;
+const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(64);
 
-pub(super) struct Histories<H: Host> {
-    /// Times in histories are seconds since then.
-    origin: Instant,
-    partitions: Box<[Mutex<Partition>]>,
-    bytes: AtomicU64,
-    /// The memory of the empty histories of each API whose home is here. Each review counts anew.
-    empty_bytes: Mutex<EmptyBytes>,
-    is_trimming: AtomicBool,
-    uniques: AtomicU64,
-    avoided: Mutex<Avoided>,
+/// Calls the primaries of histories, at any node.
+pub struct HistoryClient<H: Host> {
+    host: Arc<H>,
+    peers: Arc<Peers<H>>,
+    pub(crate) candidates: Arc<Candidates<H>>,
     appends: Appends,
-    readers: Readers<H>,
+    disk: DiskId,
+    /// How many unique numbers this process has made.
+    uniques: AtomicU64,
 }
 
-type EmptyBytes = BTreeMap<Arc<str>, u64>;
-
-/// Runs that get no copies.
+/// The messages that wait, by topic. A topic is here while it has a sender.
 #[derive(Default)]
-struct Avoided {
-    leaving: BTreeSet<NodeRun>,
-    /// With the time of the failure.
-    failed: BTreeMap<NodeRun, Instant>,
+struct Appends(Mutex<BTreeMap<Topic, Queue>>);
+
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<Append>,
+    bytes: usize,
 }
 
-impl<H: Host> Histories<H> {
-    pub(super) fn new(origin: Instant) -> Histories<H> {
-        Histories {
-            origin,
-            partitions: (0..=PartitionId::MAX).map(|_| Mutex::default()).collect(),
-            bytes: AtomicU64::new(0),
-            empty_bytes: Mutex::default(),
-            is_trimming: AtomicBool::new(false),
-            uniques: AtomicU64::new(0),
-            avoided: Mutex::default(),
+struct Append {
+    entry: Entry,
+    deadline: Instant,
+    may_have_arrived: bool,
+    then: BoxThen<Total>,
+}
+
+impl<H: Host> HistoryClient<H> {
+    pub(crate) fn new(host: &Arc<H>, peers: &Arc<Peers<H>>, disk: DiskId) -> Arc<Self> {
+        Arc::new(HistoryClient {
+            host: host.clone(),
+            peers: peers.clone(),
+            candidates: Candidates::new(host, peers),
             appends: Appends::default(),
-            readers: Readers::default(),
-        }
+            disk,
+            uniques: AtomicU64::new(0),
+        })
     }
 
-    /// Visits the histories with messages whose home is here.
-    pub(super) fn for_each_size(&self, mut visit: impl FnMut(&Topic, HistorySize)) {
-        for mut partition in
-            self.partitions.iter().map(Mutex::lock).filter(|own| own.role == Role::Home)
-        {
-            partition.store.for_each(|topic, history| {
-                history.size().into_iter().for_each(|size| visit(topic, size));
-            });
-        }
-    }
-
-    /// The number of calls that wait.
-    pub(super) fn waiting(&self) -> usize {
-        let held: usize = self.partitions.iter().map(|own| own.lock().held.len()).sum();
-        held + self.appends.len() + self.readers.len()
-    }
-}
-
-impl<H: Host> Delivery<H> {
-    pub(super) fn review_histories(self: &Arc<Self>) {
-        let mut avoided = self.histories.avoided.lock();
-        avoided.leaving.retain(|run| self.is_current(*run));
-        avoided.failed.retain(|run, _| self.is_current(*run));
-        drop(avoided);
-        self.steer_all(REBALANCED_MAX);
-        let (mut count, mut unprotected, mut empty_bytes) = (0, 0, EmptyBytes::new());
-        for id in self.used_partitions() {
-            self.tend(id, &mut empty_bytes);
-            let partition = self.histories.partitions[usize::from(id)].lock();
-            count += partition.store.len();
-            unprotected += if partition.is_alone() { partition.store.len() } else { 0 };
-        }
-        *self.histories.empty_bytes.lock() = empty_bytes;
-        let bytes = self.histories.bytes.load(Ordering::Relaxed);
-        self.host.on_report(Report::Histories { count, bytes, unprotected });
-        self.review_readers();
-    }
-
-    fn used_partitions(&self) -> Vec<PartitionId> {
-        self.host.directory(|directory| directory.partitions().map(|(id, _)| id).collect())
-    }
-
-    /// Locks a partition. Afterwards, accounts for its memory and continues the calls that may leave it.
-    fn with_partition<T>(
+    /// Publishes to a topic with a history. `client_of` is the run of the client that does.
+    pub(crate) fn append(
         self: &Arc<Self>,
-        id: PartitionId,
-        call: impl FnOnce(&mut Partition) -> T,
-    ) -> T {
-        let mut partition = self.histories.partitions[usize::from(id)].lock();
-        let before = partition.store.bytes();
-        let result = call(&mut partition);
-        let growth = partition.store.bytes().wrapping_sub(before);
-        let bytes = self.histories.bytes.fetch_add(growth, Ordering::Relaxed).wrapping_add(growth);
-        let held = (!partition.held.is_empty()).then(|| self.host.standing().held());
-        let released = partition.release(held.flatten());
-        drop(partition);
-        let is_tight = growth.cast_signed() > 0 && bytes > self.settings.history_bytes_max / 10 * 9;
-        if is_tight && !self.histories.is_trimming.swap(true, Ordering::AcqRel) {
-            self.trim_largest();
+        request: &AudienceRequest,
+        retention: Retention,
+        deadline: Instant,
+        client_of: Option<NodeRun>,
+        then: BoxThen<Total>,
+    ) {
+        let (topic, lease) = (&request.topic, self.host.lease_status());
+        let is_for_all = request.filter.is_none();
+        let post =
+            request.command.post().filter(|post| is_for_all && post.progress == Progress::Accepted);
+        let Some(post) = post else {
+            return then(Err(DeliverError::History(HistoryError::NotForAll)));
+        };
+        let Some(run) = client_of.or(lease.known()) else {
+            return then(Err(DeliverError::NO_QUORUM));
+        };
+        let body = entry::encode(post, &request.except);
+        if body.len() > MESSAGE_BYTES_MAX {
+            return then(Err(DeliverError::History(HistoryError::TooLarge)));
         }
-        released.into_iter().for_each(|(then, is_copied)| then(is_copied));
-        result
+        let mut topics = self.appends.0.lock();
+        let is_busy = match topics.get(topic) {
+            Some(queue) => queue.waiting.len() >= WAITING_MAX || queue.bytes >= WAITING_BYTES_MAX,
+            None => topics.len() >= WAITING_MAX,
+        };
+        if is_busy && client_of.is_none() {
+            drop(topics);
+            return then(Err(DeliverError::BUSY));
+        }
+        let (is_first, queue) =
+            (!topics.contains_key(topic), topics.entry(topic.clone()).or_default());
+        let key = post.idempotency_key.map_or_else(|| self.unique(run), |key| key.within(0));
+        queue.bytes += body.len();
+        let entry = Entry { key, body: Some(body), age_s: 0 };
+        queue.waiting.push_back(Append { entry, deadline, may_have_arrived: false, then });
+        drop(topics);
+        if is_first {
+            self.clone().send_appends(topic.clone(), retention, PAUSE_MIN);
+        }
     }
 
-    /// Shortens the largest histories to one size, so that all take four fifths of the budget. Where that size lies within a
-    /// message, the oldest of these messages go first.
-    fn trim_largest(self: &Arc<Self>) {
-        let partitions = self.histories.partitions.iter();
-        let mut sizes: Vec<_> = partitions.flat_map(|own| own.lock().store.sizes()).collect();
-        sizes.sort_unstable_by(|one, other| other.cmp(one));
-        let bytes = self.histories.bytes.load(Ordering::Relaxed);
-        let target = self.settings.history_bytes_max / 5 * 4;
-        let excess = bytes.saturating_sub(target);
-        let (mut sum, mut level) = (0, 0);
-        for (count, size) in (1..).zip(sizes) {
-            sum += size;
-            level = level.max(sum.saturating_sub(excess) / count);
+    /// Whether several batches of this node wait for the topic's primary. Senders that can wait should do so.
+    pub fn is_behind(&self, topic: &Topic) -> bool {
+        self.appends.0.lock().get(topic).is_some_and(|queue| {
+            queue.waiting.len() >= 4 * BATCH_MESSAGES_MAX || queue.bytes >= 4 * BATCH_BYTES_MAX
+        })
+    }
+
+    /// Only one call for a topic runs at a time.
+    fn send_appends(self: Arc<Self>, topic: Topic, retention: Retention, pause: Duration) {
+        let (batch, late) = self.appends.take(&topic, self.host.now());
+        for Append { may_have_arrived, then, .. } in late {
+            then(Err(if may_have_arrived { DeliverError::Unknown } else { DeliverError::NO_HOME }));
         }
-        let now = self.seconds();
-        let shorten = |id| self.with_partition(id, |own| own.store.shorten(now, level));
-        let mut larger: Vec<_> = (0..=PartitionId::MAX).flat_map(shorten).collect();
-        larger.sort_by_key(|(at, _)| *at);
-        let is_over_target = |_: &_| self.histories.bytes.load(Ordering::Relaxed) > target;
-        for (_, topic) in larger.into_iter().take_while(is_over_target) {
-            self.with_partition(partition_of(topic.id()), |own| {
-                own.store.drop_oldest(&topic, level);
+        if batch.is_empty() {
+            return;
+        }
+        let entries = batch.iter().map(|append| append.entry.clone()).collect();
+        let call = Call { topic: (&topic).into(), retention, entries, ..Call::default() };
+        self.clone().call_primary(&topic.clone(), call, move |reply| {
+            match reply {
+                Ok(reply) if reply.appended.len() == batch.len() => {
+                    let position = Position { topic: topic.id(), epoch: reply.epoch, offset: 0 };
+                    batch
+                        .into_iter()
+                        .zip(&reply.appended)
+                        .for_each(|(append, result)| (append.then)(total(position, result)));
+                }
+                Err(DeliverError::Overloaded)
+                    if !batch.iter().any(|append| append.may_have_arrived) =>
+                {
+                    batch
+                        .into_iter()
+                        .for_each(|append| (append.then)(Err(DeliverError::Overloaded)));
+                }
+                failed => {
+                    self.appends.put_back(
+                        &topic,
+                        batch,
+                        failed.err() != Some(DeliverError::NO_HOME),
+                    );
+                    let (host, next) = (self.host.clone(), PAUSE_MAX.min(pause * 2));
+                    return host.after(pause, move || self.send_appends(topic, retention, next));
+                }
+            }
+            self.send_appends(topic, retention, PAUSE_MIN);
+        });
+    }
+
+    /// Reads at most `messages_max` messages, and fewer if they are large.
+    pub fn read(
+        self: &Arc<Self>,
+        topic: Topic,
+        start: Start,
+        messages_max: u32,
+        deadline: Instant,
+        then: impl Then<Result<Page, DeliverError>>,
+    ) {
+        let (id, (epoch, offset)) = (
+            topic.id(),
+            match start {
+                Start::Last(count) => (None, count.into()),
+                Start::After(position) => (Some(position.epoch), position.offset),
+            },
+        );
+        let call = Call { epoch, offset, messages_max, ..Call::default() };
+        let page = move |Reply { epoch, from, last, bodies, has_ended, .. }| {
+            let gap = match start {
+                Start::After(asked) if asked.epoch != epoch || asked.offset > last => {
+                    Some(Gap::Lost)
+                }
+                Start::After(asked) if asked.offset != from => Some(Gap::Expired),
+                Start::After(_) | Start::Last(_) => None,
+            };
+            let from = Position { topic: id, epoch, offset: from };
+            let messages = bodies
+                .into_iter()
+                .zip(1..)
+                .map(|(body, n)| entry::decode(body, from.at(from.offset + n)));
+            Page { from, last, has_ended, gap, messages: messages.collect() }
+        };
+        self.clone().call_until(
+            topic,
+            call,
+            deadline,
+            PAUSE_MIN,
+            Box::new(move |reply| then(reply.map(page))),
+        );
+    }
+
+    /// Deletes all messages, and lets an ended history continue. Readers that have got them all notice nothing.
+    pub fn delete(self: &Arc<Self>, topic: Topic, deadline: Instant, then: impl Then<Outcome>) {
+        let call = Call { deletes: true, ..Call::default() };
+        self.clone().call_until(
+            topic,
+            call,
+            deadline,
+            PAUSE_MIN,
+            Box::new(|reply| then(reply.map(drop))),
+        );
+    }
+
+    fn call_until(
+        self: Arc<Self>,
+        topic: Topic,
+        call: Call,
+        deadline: Instant,
+        pause: Duration,
+        then: BoxThen<Result<Reply, DeliverError>>,
+    ) {
+        let Some(rule) = self.host.history(&topic) else {
+            return then(Err(DeliverError::History(HistoryError::NotKept)));
+        };
+        let attempt = Call { topic: (&topic).into(), retention: rule.retention, ..call.clone() };
+        self.clone().call_primary(&topic.clone(), attempt, move |reply| match reply {
+            // A repetition could delete later messages.
+            Err(DeliverError::Unknown) if call.deletes => then(reply),
+            Err(DeliverError::NO_HOME | DeliverError::Unknown)
+                if self.host.now() + pause < deadline =>
+            {
+                let (host, next) = (self.host.clone(), PAUSE_MAX.min(pause * 2));
+                host.after(pause, move || self.call_until(topic, call, deadline, next, then));
+            }
+            reply => then(reply),
+        });
+    }
+
+    /// Makes one attempt. If the primary is silent, its standby gets the call and takes over.
+    fn call_primary(
+        self: Arc<Self>,
+        topic: &Topic,
+        mut call: Call,
+        then: impl Then<Result<Reply, DeliverError>>,
+    ) {
+        let (lane, id) = (topic.id().0, partition_of(topic.id()));
+        let (Assignment { term, home: primary, standby }, version) =
+            self.host.directory(|directory| (directory.assignment(id), directory.version()));
+        let to = match (primary, standby) {
+            _ if version < VERSION => None,
+            (Some(primary), Some(standby)) if self.peers.is_silent(primary) => {
+                call.silent_term = Some(term);
+                Some(standby)
+            }
+            _ => primary.or(standby).or_else(|| self.candidates.of(id).first().copied()),
+        };
+        let Some(to) = to else {
+            return self.host.after(Duration::ZERO, || then(Err(DeliverError::NO_HOME)));
+        };
+        self.peers.call_unless_silent(to, lane, Rpc::Call(call), CHANGE_TIMEOUT, |reply| {
+            then(match reply.map(|reply| (reply.verdict(), reply)) {
+                Ok((Verdict::Done, reply)) => Ok(reply),
+                Ok((Verdict::Full, _)) => Err(DeliverError::Overloaded),
+                Ok((Verdict::Refused, _)) | Err(Lost::Busy | Lost::Refused | Lost::NotSent) => {
+                    Err(DeliverError::NO_HOME)
+                }
+                Ok(_) | Err(Lost::Unknown) => Err(DeliverError::Unknown),
             });
-        }
-        self.host.on_report(Report::Trimmed);
-        // Keys and empty histories may fill the budget. Then the next attempt must not follow at once.
-        let (delivery, is_tight) = (self.clone(), level == 0);
-        let allow = move || delivery.histories.is_trimming.store(false, Ordering::Release);
-        if is_tight { self.host.after(crate::delivery::REVIEW_INTERVAL, allow) } else { allow() }
-    }
-
-    fn is_over_budget(&self) -> bool {
-        self.histories.bytes.load(Ordering::Relaxed) > self.settings.history_bytes_max
-    }
-
-    /// With the copies of as many at other homes, the empty histories of one API leave room for messages.
-    fn empty_bytes_max(&self) -> u64 {
-        self.settings.history_bytes_max / 3
-    }
-
-    /// Charges an API for a history that a reader creates. False if it has no room.
-    fn admits_empty(&self, topic: &Topic) -> bool {
-        let mut all = self.histories.empty_bytes.lock();
-        let bytes = all.entry(topic.api.clone()).or_default();
-        let has_room = *bytes < self.empty_bytes_max();
-        *bytes += if has_room { store::overhead(topic) } else { 0 };
-        has_room
-    }
-
-    fn seconds(&self) -> u32 {
-        // Copies may be older than this process.
-        self.host.now().saturating_duration_since(self.histories.origin).as_secs() as u32
-            + (1 << 30)
+        });
     }
 
     /// A number other than 0 that no node has used before, as far as 64 bits allow.
-    fn unique(&self, run: NodeRun) -> u64 {
-        let count = self.histories.uniques.fetch_add(1, Ordering::Relaxed);
-        mix(mix(mix(self.settings.disk.0) ^ u64::from(run.incarnation)).wrapping_add(count)).max(1)
+    pub(crate) fn unique(&self, run: NodeRun) -> u64 {
+        let count = self.uniques.fetch_add(1, Ordering::Relaxed);
+        mix(mix(mix(self.disk.0) ^ u64::from(run.incarnation)).wrapping_add(count)).max(1)
+    }
+
+    /// The number of topics with messages that wait.
+    pub(crate) fn len(&self) -> usize {
+        self.appends.0.lock().len()
     }
 }
+
+impl Appends {
+    /// The next batch, and the messages that are too late. After an empty batch, the next message starts another sender.
+    fn take(&self, topic: &Topic, now: Instant) -> (Vec<Append>, Vec<Append>) {
+        let (mut topics, mut batch, mut late) = (self.0.lock(), Vec::new(), Vec::new());
+        let Some(queue) = topics.get_mut(topic) else { return (batch, late) };
+        let mut bytes = 0;
+        while batch.len() < BATCH_MESSAGES_MAX
+            && bytes < BATCH_BYTES_MAX
+            && let Some(next) = queue.waiting.pop_front()
+        {
+            queue.bytes -= next.bytes();
+            if now < next.deadline {
+                bytes += next.bytes();
+                batch.push(next);
+            } else {
+                late.push(next);
+            }
+        }
+        if batch.is_empty() {
+            topics.remove(topic);
+        }
+        (batch, late)
+    }
+
+    fn put_back(&self, topic: &Topic, batch: Vec<Append>, may_have_arrived: bool) {
+        let mut topics = self.0.lock();
+        let queue = topics.entry(topic.clone()).or_default();
+        for mut append in batch.into_iter().rev() {
+            append.may_have_arrived |= may_have_arrived;
+            queue.bytes += append.bytes();
+            queue.waiting.push_front(append);
+        }
+    }
+}
+
+impl Append {
+    fn bytes(&self) -> usize {
+        self.entry.body.as_ref().map_or(0, bytes::Bytes::len)
+    }
+}
+
+fn total(position: Position, appended: &Appended) -> Total {
+    let Appended { offset, accepted, nodes_unknown, members_seen, busy_ms, .. } = *appended;
+    let (position, busy) = (Some(position.at(offset)), Duration::from_millis(busy_ms.into()));
+    match appended.verdict() {
+        Verdict::Done => Ok(Reached {
+            accepted,
+            nodes_unknown,
+            members_seen,
+            busy,
+            position,
+            ..Reached::default()
+        }),
+        Verdict::Full => Err(DeliverError::Overloaded),
+        Verdict::Ended => Err(DeliverError::History(HistoryError::Ended)),
+        Verdict::KeyReused => Err(DeliverError::KeyReused),
+        Verdict::Unknown | Verdict::Refused => Err(DeliverError::Unknown),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::cluster::homes::{PartitionId, partition_of};
-use crate::delivery::handle::Handle;
-use crate::delivery::host::{Host, Report, Then};
-use crate::delivery::records::CHANGE_TIMEOUT;
+use crate::delivery::history::HistoryClient;
+use crate::delivery::host::{Event, Host, Then};
+use crate::delivery::local::handle::Handle;
+use crate::delivery::local::registry::Registry;
+use crate::delivery::settings::{CHANGE_TIMEOUT, RETRY_PAUSE};
 use crate::delivery::tally::Tally;
-use crate::delivery::{Delivery, RETRY_PAUSE};
 use crate::message::history::Start;
 use crate::message::outcome::{Answered, DeliverError, Outcome};
 use crate::message::topic::{Audience, Topic, TopicId};
@@ -28,14 +29,20 @@ const PAGE_MESSAGES_MAX: u32 = 500;
 const WAIT_MIN: Duration = Duration::from_millis(5);
 const WAIT_MAX: Duration = Duration::from_millis(320);
 
-pub(super) struct Readers<H: Host>(Mutex<State<H>>);
+/// The reads for this node's connections.
+pub(crate) struct Readers<H: Host> {
+    host: Arc<H>,
+    registry: Arc<Registry<H>>,
+    history: Arc<HistoryClient<H>>,
+    state: Mutex<State<H>>,
+}
 
 struct State<H: Host> {
     /// Bounded by the topics of all connections.
     waiting: BTreeMap<(Topic, Start), Vec<Reader<H>>>,
     order: VecDeque<(Topic, Start)>,
     reading: usize,
-    /// The term of each partition at the last review, if it had a home.
+    /// The term of each partition at the last review, if it had a primary.
     terms: BTreeMap<PartitionId, Option<u64>>,
 }
 
@@ -45,24 +52,24 @@ struct Reader<H: Host> {
     join: Option<(Tally<Outcome>, Instant)>,
 }
 
-impl<H: Host> Default for Readers<H> {
-    fn default() -> Readers<H> {
-        let (waiting, order, terms) = Default::default();
-        Readers(Mutex::new(State { waiting, order, reading: 0, terms }))
-    }
-}
-
 impl<H: Host> Readers<H> {
-    pub(super) fn len(&self) -> usize {
-        let state = self.0.lock();
-        state.reading + state.order.len()
+    pub(crate) fn new(
+        host: &Arc<H>,
+        registry: &Arc<Registry<H>>,
+        history: &Arc<HistoryClient<H>>,
+    ) -> Arc<Self> {
+        let (waiting, order, terms) = Default::default();
+        Arc::new(Readers {
+            host: host.clone(),
+            registry: registry.clone(),
+            history: history.clone(),
+            state: Mutex::new(State { waiting, order, reading: 0, terms }),
+        })
     }
-}
 
-impl<H: Host> Delivery<H> {
     /// Finds a connection's first position in the histories that it has joined. Publishers must know of these joins. Continues
     /// when the positions hold at any node that may continue the connection.
-    pub(in crate::delivery) fn begin_reading(
+    pub(crate) fn begin_reading(
         self: &Arc<Self>,
         handle: &Arc<Handle<H>>,
         is_wanted: impl Fn(&Audience) -> bool,
@@ -72,10 +79,10 @@ impl<H: Host> Delivery<H> {
         if joined.is_empty() {
             return then(Ok(()));
         }
-        let own = handle.clone();
+        let joiner = handle.clone();
         let tally = Tally::new(Ok(()), move |outcome: Outcome| {
             let then = Box::new(move |confirmed: Answered| then(outcome.and(confirmed.map(drop))));
-            own.with(|session, out| session.confirm(then, out));
+            joiner.with(|session, out| session.confirm(then, out));
         });
         let deadline = self.host.now() + CHANGE_TIMEOUT;
         for topic in joined {
@@ -85,22 +92,18 @@ impl<H: Host> Delivery<H> {
         tally.finish();
     }
 
-    /// These connections have asked for a reader.
-    pub(in crate::delivery) fn catch_up(
-        self: &Arc<Self>,
-        topic: &Topic,
-        handles: Vec<Arc<Handle<H>>>,
-    ) {
+    /// Reads for connections that have found a gap in a history.
+    pub(crate) fn catch_up(self: &Arc<Self>, topic: &Topic, handles: Vec<Arc<Handle<H>>>) {
         if !handles.is_empty() {
-            // The topic may be locked.
-            let (delivery, topic) = (self.clone(), topic.clone());
+            // In a later turn, because the caller may hold the topic's lock.
+            let (this, topic) = (self.clone(), topic.clone());
             let readers = handles.into_iter().map(|handle| Reader { handle, join: None });
-            self.host.after(Duration::ZERO, move || delivery.read_for(&topic, readers));
+            self.host.after(Duration::ZERO, move || this.read_for(&topic, readers));
         }
     }
 
     /// A connection may have missed the last messages of some topics.
-    pub(in crate::delivery) fn read_again(
+    pub(crate) fn read_again(
         self: &Arc<Self>,
         handle: &Arc<Handle<H>>,
         is_in_doubt: impl Fn(TopicId) -> bool,
@@ -112,12 +115,12 @@ impl<H: Host> Delivery<H> {
         }
     }
 
-    /// A home that has gone may not have delivered its last messages, or its histories may be lost.
-    pub(super) fn review_readers(self: &Arc<Self>) {
+    /// A primary that has gone may not have delivered its last messages, or its histories may be lost.
+    pub(crate) fn review(self: &Arc<Self>) {
         let terms: BTreeMap<_, _> = self.host.directory(|directory| {
-            directory.partitions().map(|(id, own)| (id, own.home.map(|_| own.term))).collect()
+            directory.partitions().map(|(id, runs)| (id, runs.home.map(|_| runs.term))).collect()
         });
-        let before = std::mem::replace(&mut self.histories.readers.0.lock().terms, terms.clone());
+        let before = std::mem::replace(&mut self.state.lock().terms, terms.clone());
         let has_changed = |id: &PartitionId| {
             terms.get(id).is_some_and(|now| now != before.get(id).unwrap_or(&Some(1)))
         };
@@ -135,7 +138,7 @@ impl<H: Host> Delivery<H> {
                 reader.stop();
                 continue;
             };
-            let State { waiting, order, .. } = &mut *self.histories.readers.0.lock();
+            let State { waiting, order, .. } = &mut *self.state.lock();
             let shared = waiting.entry((topic.clone(), start)).or_insert_with_key(|key| {
                 order.push_back(key.clone());
                 Vec::new()
@@ -146,27 +149,28 @@ impl<H: Host> Delivery<H> {
     }
 
     fn send_reads(self: &Arc<Self>) {
-        let mut state = self.histories.readers.0.lock();
+        let mut state = self.state.lock();
         while state.reading < CONCURRENT_MAX
             && let Some(key) = state.order.pop_front()
         {
             let (readers, (topic, start)) = (state.waiting.remove(&key).unwrap_or_default(), key);
             state.reading += 1;
-            let delivery = self.clone();
+            let this = self.clone();
             self.host.after(Duration::ZERO, move || {
-                // A history without a home must not hold up the others for long.
-                let deadline = delivery.host.now() + RETRY_PAUSE;
-                delivery.clone().read_history(
+                // A history without a primary must not hold up the others for long.
+                let deadline = this.host.now() + RETRY_PAUSE;
+                this.history.clone().read(
                     topic.clone(),
-                    (start, PAGE_MESSAGES_MAX),
+                    start,
+                    PAGE_MESSAGES_MAX,
                     deadline,
                     move |page| {
-                        delivery.histories.readers.0.lock().reading -= 1;
+                        this.state.lock().reading -= 1;
                         match page {
-                            Ok(page) => delivery.on_page((&topic, start), &page, readers),
-                            Err(error) => delivery.on_unread(topic, error, readers),
+                            Ok(page) => this.on_page(&topic, start, &page, readers),
+                            Err(error) => this.on_read_failed(topic, error, readers),
                         }
-                        delivery.send_reads();
+                        this.send_reads();
                     },
                 );
             });
@@ -175,7 +179,8 @@ impl<H: Host> Delivery<H> {
 
     fn on_page(
         self: &Arc<Self>,
-        (topic, start): (&Topic, Start),
+        topic: &Topic,
+        start: Start,
         page: &Page,
         readers: Vec<Reader<H>>,
     ) {
@@ -188,17 +193,17 @@ impl<H: Host> Delivery<H> {
                 Due::InPage(index) if page.messages[index].1.contains(&handle.info.connection) => {
                     Ok(())
                 }
-                Due::InPage(index) => handle.queue((session, out), (now, &outgoing[index]), None),
+                Due::InPage(index) => handle.queue(session, out, now, &outgoing[index], None),
                 Due::Early(post) => {
                     let outgoing = Outgoing::for_topic(post, topic, None);
-                    handle.queue((session, out), (now, &outgoing), None)
+                    handle.queue(session, out, now, &outgoing, None)
                 }
             };
             let ((next, told), waiting, has_begun) = handle.with(|session, out| {
                 let step = session.on_page((now, topic, start), page, out, queue);
                 (step, session.waiting(), session.has_begun(page.from.topic))
             });
-            told.into_iter().for_each(|gap| self.host.on_report(Report::Missed(gap)));
+            told.into_iter().for_each(|gap| self.host.on_event(Event::Missed(gap)));
             if has_begun {
                 reader.answer(Ok(()));
             }
@@ -206,17 +211,22 @@ impl<H: Host> Delivery<H> {
                 Next::Stop => reader.stop(),
                 Next::Read => again.push(reader),
                 Next::Wait if waiting == 0 => {
-                    self.clone().wait_for_room(topic.clone(), reader, (0, WAIT_MAX));
+                    self.clone().wait_for_room(topic.clone(), reader, 0, WAIT_MAX);
                 }
                 Next::Wait => {
-                    self.clone().wait_for_room(topic.clone(), reader, (waiting / 2, WAIT_MIN));
+                    self.clone().wait_for_room(topic.clone(), reader, waiting / 2, WAIT_MIN);
                 }
             }
         }
         self.read_for(topic, again);
     }
 
-    fn on_unread(self: &Arc<Self>, topic: Topic, error: DeliverError, mut readers: Vec<Reader<H>>) {
+    fn on_read_failed(
+        self: &Arc<Self>,
+        topic: Topic,
+        error: DeliverError,
+        mut readers: Vec<Reader<H>>,
+    ) {
         if let DeliverError::History(_) = error {
             // The settings have changed.
             for mut reader in readers {
@@ -228,24 +238,32 @@ impl<H: Host> Delivery<H> {
             }
             return;
         }
-        let (delivery, now) = (self.clone(), self.host.now());
+        let (this, now) = (self.clone(), self.host.now());
         readers.iter_mut().for_each(|reader| reader.give_up(now, DeliverError::NO_HOME));
-        self.host.after(RETRY_PAUSE, move || delivery.read_for(&topic, readers));
+        self.host.after(RETRY_PAUSE, move || this.read_for(&topic, readers));
     }
 
     fn wait_for_room(
         self: Arc<Self>,
         topic: Topic,
         reader: Reader<H>,
-        (waiting_max, pause): (usize, Duration),
+        waiting_max: usize,
+        pause: Duration,
     ) {
         self.host.clone().after(pause, move || {
-            let is_due = |own: &Session<_>| own.waiting() <= waiting_max || !own.reads(topic.id());
+            let is_due = |session: &Session<_>| {
+                session.waiting() <= waiting_max || !session.reads(topic.id())
+            };
             match reader.handle.read(is_due) {
                 true => self.read_for(&topic, [reader]),
-                false => self.wait_for_room(topic, reader, (waiting_max, WAIT_MAX.min(pause * 2))),
+                false => self.wait_for_room(topic, reader, waiting_max, WAIT_MAX.min(pause * 2)),
             }
         });
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        let state = self.state.lock();
+        state.reading + state.order.len()
     }
 }
 

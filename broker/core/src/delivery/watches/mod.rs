@@ -11,10 +11,9 @@
 //! * When a run is evicted, its members have left, except those that a standby continues.
 //! * A feed ends with either of its two runs, or when the watching node says so or no longer knows the watch.
 
-pub(super) mod feeds;
-pub mod request;
 mod subscription;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,16 +21,19 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::cluster::pacing::ASKED_RUNS_MAX;
-use crate::delivery::Delivery;
 use crate::delivery::host::{Host, Known, Then};
-use crate::delivery::watches::feeds::{Feed, Feeds};
-use crate::delivery::watches::request::{WatchRequest, Watcher};
+use crate::delivery::interest::Interest;
+use crate::delivery::local::feeds::{Feed, Feeds};
+use crate::delivery::local::members::Members;
+use crate::delivery::peers::Peers;
+use crate::delivery::peers::request::{PeerReply, PeerRequest, WatchRequest, Watcher};
 use crate::delivery::watches::subscription::Subscription;
-pub use crate::delivery::watches::subscription::{MemberNews, Unread};
 use crate::ids::NodeRun;
 use crate::message::member_view::{Facts, Member};
 use crate::message::outcome::{DeliverError, Outcome};
 use crate::message::topic::Topic;
+
+pub use crate::delivery::watches::subscription::{MemberNews, Unread};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -40,7 +42,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// One node's part: its own watches, and its feeds for the watches of all nodes.
 pub struct Watches<H: Host> {
-    delivery: Arc<Delivery<H>>,
+    host: Arc<H>,
+    peers: Arc<Peers<H>>,
+    members: Arc<Members<H>>,
+    interest: Arc<Interest<H>>,
     state: Mutex<State>,
 }
 
@@ -66,10 +71,21 @@ struct Shared {
 }
 
 impl<H: Host> Watches<H> {
-    pub fn new(delivery: &Arc<Delivery<H>>) -> Arc<Watches<H>> {
-        let (by_number, synchronized_at) = (BTreeMap::new(), delivery.host.now());
+    pub(crate) fn new(
+        host: &Arc<H>,
+        peers: &Arc<Peers<H>>,
+        members: &Arc<Members<H>>,
+        interest: &Arc<Interest<H>>,
+    ) -> Arc<Self> {
+        let (by_number, synchronized_at) = (BTreeMap::new(), host.now());
         let state = State { by_number, last_number: 0, synchronized_at, is_synchronizing: false };
-        Arc::new(Watches { delivery: delivery.clone(), state: Mutex::new(state) })
+        Arc::new(Watches {
+            host: host.clone(),
+            peers: peers.clone(),
+            members: members.clone(),
+            interest: interest.clone(),
+            state: Mutex::new(state),
+        })
     }
 
     /// Begins a watch. `wake` is called when it has news.
@@ -80,7 +96,7 @@ impl<H: Host> Watches<H> {
         then: impl Then<Result<Watch<H>, DeliverError>>,
     ) {
         let watches = self.clone();
-        self.delivery.host.synchronize(None, move |known| {
+        self.host.synchronize(None, move |known| {
             if known != Known::Everything {
                 return then(Err(DeliverError::NO_QUORUM));
             }
@@ -97,39 +113,41 @@ impl<H: Host> Watches<H> {
     }
 
     /// Handles a request for the run `to`.
-    pub fn on_request(self: &Arc<Self>, to: NodeRun, request: WatchRequest) -> Outcome {
-        if self.delivery.host.standing().may_act() != Some(to) {
+    pub(crate) fn on_request(self: &Arc<Self>, to: NodeRun, request: WatchRequest) -> Outcome {
+        if self.host.lease_status().may_act() != Some(to) {
             return Err(DeliverError::FENCED);
         }
         match request {
             WatchRequest::Watch { topic, watcher, ends: true } => {
-                self.feeds().detach(&topic, (to, watcher));
+                self.feeds().detach(&topic, to, watcher);
                 Ok(())
             }
             WatchRequest::Watch { topic, watcher, ends: false } => {
                 let watches = Arc::downgrade(self);
                 let wake = move |feed| {
                     let Some(watches) = watches.upgrade() else { return };
-                    let host = watches.delivery.host.clone();
+                    let host = watches.host.clone();
                     host.after(Duration::ZERO, move || watches.send_update(feed));
                 };
-                self.feeds().attach(topic, (to, watcher), Box::new(wake))
+                self.feeds().attach(topic, to, watcher, Box::new(wake))
             }
             WatchRequest::Update { watch, run, update } => {
                 let shared = self.state.lock().by_number.get(&watch).cloned();
                 let shared = shared.ok_or(DeliverError::Gone)?;
-                self.change(&shared, |own, facts| own.on_update(facts, (run, to), update))
+                self.change(&shared, |subscription, facts| {
+                    subscription.on_update(facts, run, to, update)
+                })
             }
         }
     }
 
-    /// Call this whenever [`Delivery::review`] is due.
-    pub fn review(self: &Arc<Self>) {
-        let now = self.delivery.host.now();
+    /// Ends the feeds that are no longer needed, and lets each watch follow the current runs.
+    pub(crate) fn review(self: &Arc<Self>) {
+        let now = self.host.now();
         for feed in self.feeds().all() {
             match self.is_needed(&feed) {
                 true => feed.probe(|since| since + SILENCE_MAX <= now),
-                false => self.feeds().detach(&feed.topic, (feed.run, feed.watcher)),
+                false => self.feeds().detach(&feed.topic, feed.run, feed.watcher),
             }
         }
         let all: Vec<_> = self.state.lock().by_number.values().cloned().collect();
@@ -148,8 +166,8 @@ impl<H: Host> Watches<H> {
         let sources = self.sources(&shared.topic);
         // The runs are read under the lock, so that a slow thread cannot bring older ones.
         let (own, new, is_in_doubt) = self.change(shared, |subscription, facts| {
-            let own = self.delivery.host.standing().run;
-            let new = subscription.on_runs(facts, own, &self.current_runs(), sources);
+            let own = self.host.lease_status().run;
+            let new = subscription.on_runs(facts, own, &self.peers.current_runs(), sources);
             (own, new, subscription.needs_synchronization(facts))
         });
         for (run, to) in new.into_iter().filter_map(|to| Some((own?, to))) {
@@ -169,7 +187,7 @@ impl<H: Host> Watches<H> {
         let (topic, watcher) = (shared.topic.clone(), Watcher { run, watch: shared.number });
         self.clone().send(to, &WatchRequest::Watch { topic, watcher, ends: false }, move |sent| {
             if sent.is_err() {
-                let host = self.delivery.host.clone();
+                let host = self.host.clone();
                 host.after(RETRY_PAUSE, move || self.ask_for_feed(shared, run, to));
             }
         });
@@ -179,8 +197,8 @@ impl<H: Host> Watches<H> {
         if std::mem::replace(&mut self.state.lock().is_synchronizing, true) {
             return;
         }
-        let (watches, began_at) = (self.clone(), self.delivery.host.now());
-        self.delivery.host.synchronize(None, move |known| {
+        let (watches, began_at) = (self.clone(), self.host.now());
+        self.host.synchronize(None, move |known| {
             let mut state = watches.state.lock();
             state.is_synchronizing = false;
             if known == Known::Everything {
@@ -195,7 +213,7 @@ impl<H: Host> Watches<H> {
         shared: &Shared,
         call: impl FnOnce(&mut Subscription, Facts<'_>) -> T,
     ) -> T {
-        let (host, synchronized_at) = (&self.delivery.host, self.state.lock().synchronized_at);
+        let (host, synchronized_at) = (&self.host, self.state.lock().synchronized_at);
         let holder = |id| host.directory(|directory| directory.holder(directory.entry(id)?));
         let mut subscription = shared.subscription.lock();
         let facts = Facts { now: host.now(), synchronized_at, holder: &holder };
@@ -208,25 +226,21 @@ impl<H: Host> Watches<H> {
 
     /// The runs that must feed a watch.
     fn sources(&self, topic: &Topic) -> BTreeSet<NodeRun> {
-        let all = self.current_runs();
+        let all = self.peers.current_runs();
         if all.len() <= ASKED_RUNS_MAX {
             return all;
         }
-        let mut runs = self.delivery.runs_with(topic.id());
-        runs.extend(self.delivery.host.standing().run);
+        let mut runs = self.interest.runs_with(topic.id());
+        runs.extend(self.host.lease_status().run);
         runs
-    }
-
-    fn current_runs(&self) -> BTreeSet<NodeRun> {
-        self.delivery.host.directory(|all| all.current_runs().map(|(run, _)| run).collect())
     }
 
     // ---- at a node with members ----
 
     /// Only one call for a feed runs at a time.
     fn send_update(self: Arc<Self>, feed: Arc<Feed>) {
-        let list = || self.delivery.members.list(&feed.topic);
-        let Some(update) = feed.next(self.delivery.host.now(), list) else { return };
+        let list = || self.members.list(&feed.topic);
+        let Some(update) = feed.next(self.host.now(), list) else { return };
         let request = WatchRequest::Update { watch: feed.watcher.watch, run: feed.run, update };
         self.send_until_answered(feed, Arc::new(request));
     }
@@ -236,32 +250,36 @@ impl<H: Host> Watches<H> {
         if feed.has_ended() || !self.is_needed(&feed) {
             return;
         }
-        let host = self.delivery.host.clone();
+        let host = self.host.clone();
         self.clone().send(feed.watcher.run, &request.clone(), move |sent| match sent {
             Ok(()) => host.after(Duration::ZERO, move || self.send_update(feed)),
-            Err(DeliverError::Gone) => self.feeds().detach(&feed.topic, (feed.run, feed.watcher)),
+            Err(DeliverError::Gone) => self.feeds().detach(&feed.topic, feed.run, feed.watcher),
             Err(_) => host.after(RETRY_PAUSE, move || self.send_until_answered(feed, request)),
         });
     }
 
     /// The watcher's run may be newer than this replica.
     fn is_needed(&self, feed: &Feed) -> bool {
-        let host = &self.delivery.host;
-        host.standing().run == Some(feed.run)
+        let host = &self.host;
+        host.lease_status().run == Some(feed.run)
             && !host.directory(|all| all.is_over(feed.watcher.run))
     }
 
     fn feeds(&self) -> &Feeds {
-        &self.delivery.members.feeds
+        &self.members.feeds
     }
 
     // ---- both ----
 
     fn send(self: &Arc<Self>, to: NodeRun, request: &WatchRequest, then: impl Then<Outcome>) {
-        match to.node == self.delivery.settings.node {
-            true => then(self.on_request(to, request.clone())),
-            false => self.delivery.host.send_watch_request(to, request, REPLY_TIMEOUT, then),
+        if to.node == self.peers.node() {
+            return then(self.on_request(to, request.clone()));
         }
+        let (lane, request) = (request.watch(), PeerRequest::Watch(Cow::Borrowed(request)));
+        self.host.send(to, lane, request, REPLY_TIMEOUT, |reply| match reply {
+            Ok(PeerReply::Watch(outcome)) => then(outcome),
+            _ => then(Err(DeliverError::Unknown)),
+        });
     }
 }
 
@@ -289,3 +307,6 @@ impl<H: Host> Drop for Watch<H> {
         asked.into_iter().for_each(|to| self.watches.send(to, &request, drop));
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -73,7 +73,8 @@ impl Subscription {
     pub(super) fn on_update(
         &mut self,
         facts: Facts<'_>,
-        (from, to): (NodeRun, NodeRun),
+        from: NodeRun,
+        to: NodeRun,
         update: MemberUpdate,
     ) -> Outcome {
         if self.own != Some(to) || !self.asked.contains(&from) {
@@ -149,7 +150,7 @@ mod tests {
         assert!(!watch.has_news());
         let list =
             MemberUpdate { number: 1, begins: true, is_complete: true, ..Default::default() };
-        watch.on_update(facts, (first, own), list).unwrap();
+        watch.on_update(facts, first, own, list).unwrap();
         assert!(watch.has_news());
         assert_eq!(watch.on_runs(facts, Some(own), &current, [later].into()), [later]);
         let next = NodeRun { incarnation: 2, ..own };

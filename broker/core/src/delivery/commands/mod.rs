@@ -1,0 +1,214 @@
+//! Opens connections at this node, and applies commands to them.
+//!
+//! Once a change has succeeded, it also holds at any node that continues the connection.
+
+pub mod client_joins;
+pub mod joining;
+
+use std::sync::Arc;
+
+use crate::connection::CloseCause;
+use crate::delivery::commands::joining::{Joining, NewConnection};
+use crate::delivery::history::readers::Readers;
+use crate::delivery::host::{Host, Responder, Then};
+use crate::delivery::interest::Interest;
+use crate::delivery::local::Local;
+use crate::delivery::local::handle::Handle;
+use crate::delivery::local::members::Joins;
+use crate::delivery::tally::Tally;
+use crate::message::command::{Change, Command, PermissionCommand};
+use crate::message::history::Replay;
+use crate::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
+use crate::message::permissions::{Permission, PermissionAction, TooManyExceptions};
+use crate::message::topic::Audience;
+use crate::session::Session;
+use crate::session::outgoing::Outgoing;
+use crate::session::profile::Profile;
+
+/// A backend adds a connection to no group while this many calls wait for it, such as `$joined`. That also limits `$left`.
+const CALLS_MAX: u32 = 2000;
+
+/// Changes this node's connections. Their state is in their sessions.
+pub struct Commands<H: Host> {
+    host: Arc<H>,
+    local: Arc<Local<H>>,
+    interest: Arc<Interest<H>>,
+    readers: Arc<Readers<H>>,
+}
+
+impl<H: Host> Commands<H> {
+    pub(crate) fn new(
+        host: &Arc<H>,
+        local: &Arc<Local<H>>,
+        interest: &Arc<Interest<H>>,
+        readers: &Arc<Readers<H>>,
+    ) -> Arc<Self> {
+        Arc::new(Commands {
+            host: host.clone(),
+            local: local.clone(),
+            interest: interest.clone(),
+            readers: readers.clone(),
+        })
+    }
+
+    /// Accepts messages for a new connection. Its topics are committed before any later change of the directory.
+    /// Call [`announce`](super::PublisherLeases::announce) after that, and [`Joining::finish`] once the client is accepted.
+    pub fn open(
+        self: &Arc<Self>,
+        connection: NewConnection<H>,
+        groups: impl IntoIterator<Item = Arc<str>>,
+    ) -> Joining<H> {
+        let NewConnection { info, owner, client, wishes, attachment } = connection;
+        let mut session = Session::new(&self.local.budget, client);
+        session.profile.set_wishes(wishes);
+        let handle = Handle::new(&self.local, info, owner, session, attachment);
+        self.local.registry.insert(handle.clone());
+        let audiences = handle.read(|session| session.profile.audiences(&handle.info));
+        let groups = handle.info.groups().map(Arc::from).chain(groups).map(Audience::Group);
+        Joining::begin(self, handle.clone(), audiences.into_iter().chain(groups))
+    }
+
+    /// Applies a backend's command. It takes effect before this returns.
+    pub(crate) fn apply(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        command: &Command,
+        responder: Responder,
+    ) {
+        match command {
+            Command::Post(post) => {
+                let (now, outgoing) = (self.host.now(), &Outgoing::for_one(post));
+                // The responder gets the outcome.
+                let _ = handle.with(|session, out| {
+                    handle.queue(session, out, now, outgoing, Some(responder))
+                });
+            }
+            Command::Get | Command::List { .. } if handle.is_over() => gone(handle, responder),
+            Command::Get | Command::List { .. } => {
+                let (info, details) = (Arc::new(handle.info.clone()), Box::new(handle.details()));
+                responder(Ok(CommandResult::Found { info, details }));
+            }
+            Command::Change(Change::AddToGroups(..))
+                if handle.read(|session| session.calls.in_flight()) >= CALLS_MAX =>
+            {
+                responder(Err(DeliverError::BUSY));
+            }
+            Command::Change(change) => self.change(handle, change, responder),
+        }
+    }
+
+    /// Makes a change at once, and answers when it is certain to last.
+    pub fn change(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        change: &Change,
+        responder: Responder,
+    ) {
+        if handle.is_over() {
+            return gone(handle, responder);
+        }
+        let changed = match change {
+            Change::AddToGroups(groups, replay) => {
+                return self.add_to_groups(handle, groups, replay, responder);
+            }
+            Change::RemoveFromGroups(groups) => {
+                let is_named =
+                    |name: &str| groups.is_empty() || groups.iter().any(|one| **one == *name);
+                handle.with(|session, _| cancel_joins(&mut session.profile, is_named));
+                let all =
+                    || handle.read(|session| session.profile.groups().iter().cloned().collect());
+                for group in if groups.is_empty() { all() } else { groups.clone() } {
+                    self.local.members.leave(handle, Audience::Group(group));
+                }
+                Ok(CommandResult::Done)
+            }
+            Change::SetTags(tags) => {
+                let tags = tags.iter().map(|(name, value)| (&**name, &**value));
+                let set = handle.with(|session, _| session.profile.set_tags(tags));
+                // The names and values are valid, so there are too many.
+                set.map(|()| CommandResult::Done).map_err(|_| DeliverError::TooManyGroups)
+            }
+            Change::Permission(command) => {
+                handle.with(|session, _| apply_permission(&mut session.profile, command))
+            }
+            Change::Close(frame) => {
+                let is_closed = handle.close(CloseCause::ByBackend(Arc::new(frame.clone())));
+                let outcome = is_closed.then_some(()).ok_or(DeliverError::Gone);
+                // The client may take seconds to answer. If this node fails meanwhile, no other may continue.
+                return handle.with(|session, out| session.when_ended(responder, outcome, out));
+            }
+        };
+        let confirmed = Box::new(|confirmed: Answered| responder(confirmed.and(changed)));
+        handle.with(|session, out| session.confirm(confirmed, out));
+    }
+
+    fn add_to_groups(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        groups: &[Arc<str>],
+        replay: &Replay,
+        responder: Responder,
+    ) {
+        let audiences: Vec<_> = groups.iter().cloned().map(Audience::Group).collect();
+        let (ended, named) = (handle.clone(), audiences.clone());
+        let then = move |outcome: Outcome| match outcome {
+            Err(DeliverError::Gone) => gone(&ended, responder),
+            outcome => responder(outcome.map(|()| CommandResult::Done)),
+        };
+        let joins = self.local.members.join(handle, audiences, replay);
+        self.complete_joins(handle, joins, move |audience| named.contains(audience), then);
+    }
+
+    /// Waits until publishers know of the joins, and takes a position in the histories that `is_read` selects. Continues when
+    /// that holds at any node that may continue the connection.
+    fn complete_joins(
+        &self,
+        handle: &Arc<Handle<H>>,
+        joins: Joins,
+        is_read: impl Fn(&Audience) -> bool + Send + 'static,
+        then: impl Then<Outcome>,
+    ) {
+        let joined = Tally::new(Ok(()), then);
+        let copied = joined.split();
+        // The standby needs the new groups even if some joins have failed.
+        let copied = Box::new(|answer: Answered| copied.add(|all| *all = answer.and(*all)));
+        handle.with(|session, out| session.confirm(copied, out));
+        let (readers, member) = (self.readers.clone(), handle.clone());
+        self.interest.when_joined(handle, joins, move |outcome| {
+            let then = move |read: Outcome| joined.add(|all| *all = all.and(outcome).and(read));
+            readers.begin_reading(&member, is_read, then);
+        });
+    }
+}
+
+/// A connection that has ended here is not gone if another node has it.
+fn gone<H: Host>(handle: &Arc<Handle<H>>, responder: Responder) {
+    handle.with(|session, out| session.when_ended(responder, Err(DeliverError::Gone), out));
+}
+
+/// Joins that wait for a backend's consent must not succeed after a removal.
+fn cancel_joins(profile: &mut Profile, is_cancelled: impl Fn(&str) -> bool) {
+    if let Some(consents) = profile.consents_mut() {
+        consents.cancel(is_cancelled);
+    }
+}
+
+fn apply_permission(profile: &mut Profile, command: &PermissionCommand) -> Answered {
+    let PermissionCommand { action, permission, group } = command;
+    if (*action, *permission) == (PermissionAction::Revoke, Permission::JoinLeaveGroup) {
+        cancel_joins(profile, |name| *name == **group);
+    }
+    // Only clients that can use groups by themselves have permissions.
+    let has = match action {
+        PermissionAction::Check => profile.client().map(|_| Ok(profile.may(*permission, group))),
+        PermissionAction::Grant | PermissionAction::Revoke => {
+            profile.client_mut().map(|client| client.permissions.apply(*action, *permission, group))
+        }
+    };
+    let has = has.ok_or(DeliverError::Gone)?;
+    let has = has.map_err(|TooManyExceptions| DeliverError::TooManyGroups)?;
+    Ok(if has { CommandResult::Done } else { CommandResult::LacksPermission })
+}
+
+#[cfg(test)]
+mod tests;

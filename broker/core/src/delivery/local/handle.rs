@@ -1,0 +1,198 @@
+//! A session behind its lock, shared by the connection's task and all others.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use crate::connection::CloseCause;
+use crate::connection::message::Message;
+use crate::connection::outbox::Progress;
+use crate::delivery::host::{BoxThen, Event, Host, Known, Responder};
+use crate::delivery::local::Local;
+use crate::delivery::local::replicator::change_standby;
+use crate::delivery::settings::RETRY_PAUSE;
+use crate::gateway::event::connection_info::{ConnectionInfo, Endpoint};
+use crate::ids::NodeRun;
+use crate::message::outcome::{DeliverError, Details, Outcome};
+use crate::message::post::{Body, Post};
+use crate::message::topic::{Audience, Topic};
+use crate::session::effects::Effects;
+use crate::session::outgoing::Outgoing;
+use crate::session::{Queued, Session};
+
+/// Groups that are shown in the details of a connection.
+const GROUPS_SHOWN_MAX: usize = 100;
+
+pub struct Handle<H: Host> {
+    pub info: ConnectionInfo,
+    /// The run that owns the connection, or holds this copy. Later runs of this process do not.
+    pub owner: NodeRun,
+    pub attachment: H::Attachment,
+    /// Milliseconds since 1970-01-01 UTC.
+    last_active_at_ms: AtomicU64,
+    session: Mutex<Session<Responder>>,
+    local: Arc<Local<H>>,
+}
+
+impl<H: Host> Handle<H> {
+    pub(crate) fn new(
+        local: &Arc<Local<H>>,
+        info: ConnectionInfo,
+        owner: NodeRun,
+        session: Session<Responder>,
+        attachment: H::Attachment,
+    ) -> Arc<Handle<H>> {
+        let last_active_at_ms = AtomicU64::new(info.connected_at_ms);
+        let (session, local) = (Mutex::new(session), local.clone());
+        Arc::new(Handle { info, owner, attachment, last_active_at_ms, session, local })
+    }
+
+    pub(crate) fn host(&self) -> &Arc<H> {
+        &self.local.host
+    }
+
+    pub fn read<T>(&self, read: impl FnOnce(&Session<Responder>) -> T) -> T {
+        read(&self.session.lock())
+    }
+
+    /// Calls the session, and performs the effects. Callers are answered after the lock is released.
+    pub fn with<T>(
+        self: &Arc<Self>,
+        call: impl FnOnce(&mut Session<Responder>, &mut Effects<Responder>) -> T,
+    ) -> T {
+        let (host, mut out) = (&self.local.host, Effects::default());
+        let mut session = self.session.lock();
+        let was_protected = session.is_protected();
+        let result = call(&mut session, &mut out);
+        session.charge();
+        session.charge_keys(&self.local.keys.budget, &self.info.endpoint.api_id);
+        if session.is_protected() != was_protected {
+            host.on_event(Event::Protected(!was_protected));
+        }
+        if !out.records.is_empty() {
+            self.local.replicator.queue(self, out.records);
+        }
+        if let Some(change) = out.change {
+            change_standby(self, change);
+        }
+        drop(session);
+        if out.wakes {
+            host.wake(self, None);
+        }
+        out.answers.into_iter().for_each(|(responder, answered)| responder(answered));
+        result
+    }
+
+    /// Queues a backend's message in a locked session. The sender is answered once the message has come as far as it asks.
+    pub(crate) fn queue(
+        &self,
+        session: &mut Session<Responder>,
+        out: &mut Effects<Responder>,
+        now: Instant,
+        outgoing: &Outgoing<'_>,
+        sender: Option<Responder>,
+    ) -> Outcome {
+        let accepted = session.queue(now, outgoing, out);
+        let mut observer = None;
+        let event =
+            Event::Queued { handle: self, outgoing, outcome: accepted, observer: &mut observer };
+        self.local.host.on_event(event);
+        if let (Some(observer), Ok(queued @ Queued::At(_))) = (observer, accepted.map(|a| a.queued))
+        {
+            session.wait(queued, Progress::Written, observer, out);
+        }
+        match (sender, accepted) {
+            (None, _) => (),
+            (Some(sender), Ok(accepted)) => {
+                session.wait(accepted.queued, outgoing.post.progress, sender, out);
+            }
+            (Some(sender), Err(error @ DeliverError::Gone)) => {
+                session.when_ended(sender, Err(error), out);
+            }
+            (Some(sender), Err(error)) => out.answer(sender, Err(error)),
+        }
+        accepted.map(drop)
+    }
+
+    /// Queues the reply to a message of the client. A client that does not read misses it.
+    pub fn reply(self: &Arc<Self>, body: Body) -> Outcome {
+        let now = self.local.host.now();
+        self.with(|session, out| {
+            let post = Post::from(match (session.profile.encoding(), body) {
+                (None, Body::Unchecked(message, _)) => Body::Encoded(message),
+                (_, body) => body,
+            });
+            session.queue(now, &Outgoing::reply(&post), out).map(drop)
+        })
+    }
+
+    /// Queues a message of the client's protocol. A client that does not read, or is away, misses it.
+    pub fn tell(self: &Arc<Self>, message: Message) -> Outcome {
+        let (now, post) = (self.local.host.now(), Post::from(Body::Encoded(message)));
+        self.with(|session, out| session.queue(now, &Outgoing::for_one(&post), out).map(drop))
+    }
+
+    /// Asks the connection's task to close the connection. False if it is closing already.
+    pub fn close(self: &Arc<Self>, cause: CloseCause) -> bool {
+        let now = self.local.host.now();
+        self.with(|session, out| session.close(now, cause, out))
+    }
+
+    /// Whether the connection has ended at this node, or will for good.
+    pub fn is_over(&self) -> bool {
+        self.read(Session::is_over)
+    }
+
+    /// Whether another node has the connection.
+    pub fn has_moved(&self) -> bool {
+        self.read(Session::has_moved)
+    }
+
+    pub fn user_id(&self) -> Option<Box<str>> {
+        self.read(|session| session.profile.user(&self.info).map(Box::from))
+    }
+
+    /// A set of connections of the same stage.
+    pub fn topic(&self, audience: Audience) -> Topic {
+        let Endpoint { api_id, stage, .. } = &*self.info.endpoint;
+        Topic { api: api_id.clone(), stage: stage.clone(), audience }
+    }
+
+    /// A message was sent or received.
+    pub fn on_active(&self, now_ms: u64) {
+        self.last_active_at_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    pub(crate) fn details(&self) -> Details {
+        // The clock for activity may be a little behind.
+        let last_active_at_ms =
+            self.last_active_at_ms.load(Ordering::Relaxed).max(self.info.connected_at_ms);
+        let now = self.local.host.now();
+        self.read(|session| {
+            let groups = session.profile.groups().iter().take(GROUPS_SHOWN_MAX);
+            Details {
+                last_active_at_ms,
+                user_id: session.profile.user(&self.info).map(str::to_owned),
+                groups: groups.map(ToString::to_string).collect(),
+                session: session.details(now),
+            }
+        })
+    }
+
+    /// Tells whether this handle's run owns the connection, once the replica has all that was committed before the call. False
+    /// if the run is over.
+    pub(crate) fn when_owned(self: Arc<Self>, then: BoxThen<bool>) {
+        self.host().clone().synchronize(None, move |known| {
+            let (id, run, host) = (self.info.connection, self.owner, self.host().clone());
+            if known == Known::Everything {
+                then(host.directory(|all| all.entry(id).is_some_and(|entry| entry.owner == run)));
+            } else if host.lease_status().run == Some(run) {
+                host.after(RETRY_PAUSE, move || self.when_owned(then));
+            } else {
+                then(false);
+            }
+        });
+    }
+}

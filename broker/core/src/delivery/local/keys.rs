@@ -1,0 +1,121 @@
+//! The idempotency keys of a node: the budget for all, and the keys of the messages that it has given to its members.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::delivery::host::{Event, Host};
+use crate::delivery::local::handle::Handle;
+use crate::limits::key_budget::{KeyBudget, KeyKind};
+use crate::limits::key_table::KeyTable;
+use crate::message::command::AudienceRequest;
+use crate::message::content::Content;
+use crate::message::post::Post;
+
+/// How often connections that get no more messages return their part of the budget.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) struct Keys {
+    pub(super) budget: KeyBudget,
+    /// By API.
+    published: Mutex<BTreeMap<Arc<str>, KeyTable<8, FirstAttempt>>>,
+    swept_at: Mutex<Instant>,
+}
+
+/// The first attempt that arrived with a key.
+#[derive(Clone, Copy)]
+pub(super) struct FirstAttempt {
+    pub(super) fingerprint: u64,
+    /// The connections that this node had taken over by then. It has not seen the later ones.
+    pub(super) takeovers: u64,
+    pub(super) rejected: u64,
+}
+
+impl Keys {
+    pub(super) fn new(now: Instant, bytes_max: u64) -> Keys {
+        let (budget, published) = (KeyBudget::new(bytes_max), Mutex::default());
+        Keys { budget, published, swept_at: Mutex::new(now) }
+    }
+
+    /// Remembers the first attempt with a key. For a repetition, returns that attempt.
+    pub(super) fn on_attempt(
+        &self,
+        now: Instant,
+        api: &Arc<str>,
+        key: u64,
+        attempt: FirstAttempt,
+    ) -> Option<FirstAttempt> {
+        let mut apis = self.published.lock();
+        let keys = apis.entry(api.clone()).or_default();
+        if let Some(first) = keys.get(now, &key.to_le_bytes()) {
+            return Some(*first);
+        }
+        keys.insert(now, key.to_le_bytes(), attempt);
+        keys.charge(&self.budget, api, KeyKind::Publish);
+        None
+    }
+
+    pub(super) fn on_rejected(&self, now: Instant, api: &Arc<str>, key: u64, rejected: u64) {
+        let mut apis = self.published.lock();
+        if let Some(first) =
+            apis.get_mut(api).and_then(|keys| keys.get_mut(now, &key.to_le_bytes()))
+        {
+            first.rejected = rejected;
+        }
+    }
+
+    /// Drops old keys, and reports the budget. `sessions` returns this node's connections and copies.
+    pub(super) fn review<H: Host, S>(&self, host: &H, sessions: impl FnOnce() -> S)
+    where
+        S: Iterator<Item = Arc<Handle<H>>>,
+    {
+        let now = host.now();
+        self.published.lock().retain(|api, keys| {
+            keys.expire(now);
+            keys.charge(&self.budget, api, KeyKind::Publish);
+            !keys.is_empty()
+        });
+        if self.budget.bytes() > 0 && self.begins_sweep(now) {
+            sessions().for_each(|handle| handle.with(|session, _| session.expire_keys(now)));
+        }
+        host.on_event(Event::KeyBytes(self.budget.bytes()));
+        for kind in KeyKind::ALL {
+            host.on_event(Event::KeysDropped(kind, self.budget.take_dropped(kind)));
+        }
+    }
+
+    fn begins_sweep(&self, now: Instant) -> bool {
+        let mut swept_at = self.swept_at.lock();
+        let is_due = now >= *swept_at + SWEEP_INTERVAL;
+        if is_due {
+            *swept_at = now;
+        }
+        is_due
+    }
+}
+
+/// Covers who gets a publish, and all that they see of it. The key already depends on the topic. A repetition may wait
+/// differently, and have another time to live.
+pub(super) fn fingerprint(request: &AudienceRequest, post: &Post) -> u64 {
+    let AudienceRequest { except, filter, topic: _, command: _, taken_over_after: _ } = request;
+    let (content, mut hasher) = (post.body.content(), DefaultHasher::new());
+    let Content {
+        data_type,
+        payload,
+        metadata,
+        stream,
+        event,
+        time_to_live: _,
+        mark: _,
+        notice: _,
+    } = &*content;
+    (data_type, payload, metadata, stream, &post.from_user).hash(&mut hasher);
+    // Without a name, the result equals that of earlier releases.
+    event.iter().for_each(|name| name.hash(&mut hasher));
+    filter.as_ref().map(ToString::to_string).hash(&mut hasher);
+    except.iter().for_each(|id| hasher.write(id.as_bytes()));
+    hasher.finish()
+}

@@ -1,0 +1,371 @@
+//! The histories of one partition in memory. Times are whole seconds.
+//!
+//! A history keeps its messages in one ring of bytes. A key stays for as long as its message, and at least for two minutes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{Bound, Range};
+
+use bytes::Bytes;
+use hashbrown::HashTable;
+
+use crate::connection::recent::AGE_MAX;
+use crate::delivery::peers::rpc::{Entry, Part};
+use crate::message::history::Retention;
+use crate::message::topic::{Audience, Topic};
+
+/// The memory of an empty history, without its name.
+const HISTORY_BYTES: usize = 400;
+
+#[derive(Default)]
+pub(super) struct Store {
+    histories: BTreeMap<Topic, History>,
+    bytes: u64,
+}
+
+#[derive(Default)]
+pub(super) struct History {
+    pub(super) epoch: u64,
+    pub(super) retention: Retention,
+    /// The offset of the newest message.
+    pub(super) last: u64,
+    pub(super) has_ended: bool,
+    /// Members may have missed a message without knowing.
+    pub(super) is_in_doubt: bool,
+    /// When it last had a call, or was seen with members.
+    pub(super) used_at: u32,
+    /// When this node last looked for members.
+    pub(super) looked_at: u32,
+    /// Oldest first. The last `kept` have their bytes in `ring`.
+    slots: VecDeque<Slot>,
+    kept: usize,
+    ring: VecDeque<u8>,
+    /// The bytes that have left the ring. It wraps, like the ends of slots.
+    dropped: u32,
+    /// The low bits of offsets. Keys are their own hashes.
+    by_key: HashTable<u32>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct HistorySize {
+    pub messages: u64,
+    pub bytes: u64,
+    pub has_ended: bool,
+}
+
+struct Slot {
+    key: u64,
+    at: u32,
+    end: u32,
+}
+
+impl Store {
+    pub(super) fn len(&self) -> usize {
+        self.histories.len()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(super) fn has(&self, topic: &Topic) -> bool {
+        self.histories.contains_key(topic)
+    }
+
+    /// A new history has the epoch 0.
+    pub(super) fn with<T>(&mut self, topic: &Topic, call: impl FnOnce(&mut History) -> T) -> T {
+        let history = self.histories.entry(topic.clone()).or_insert_with(|| {
+            self.bytes += overhead(topic);
+            History::default()
+        });
+        history.measured(&mut self.bytes, call)
+    }
+
+    pub(super) fn for_each(&mut self, mut call: impl FnMut(&Topic, &mut History)) {
+        for (topic, history) in &mut self.histories {
+            history.measured(&mut self.bytes, |history| call(topic, history));
+        }
+    }
+
+    pub(super) fn remove(&mut self, topic: &Topic) {
+        self.bytes -=
+            self.histories.remove(topic).map_or(0, |history| history.bytes() + overhead(topic));
+    }
+
+    pub(super) fn first_from(&self, from: Bound<&Topic>) -> Option<(&Topic, &History)> {
+        self.histories.range((from, Bound::Unbounded)).next()
+    }
+
+    /// The bytes of the messages of each history.
+    pub(super) fn sizes(&self) -> Vec<u64> {
+        self.histories.values().map(|history| history.ring.len() as u64).collect()
+    }
+
+    /// Shortens the histories towards a size, but none below it. Returns those that one more message would take below, each with
+    /// the time of that message.
+    pub(super) fn shorten(&mut self, now: u32, bytes: u64) -> Vec<(u32, Topic)> {
+        let mut larger = Vec::new();
+        self.for_each(|topic, history| {
+            while history.ring.len() as u64 > bytes {
+                let Slot { at, end, .. } = history.slots[history.slots.len() - history.kept];
+                let rest = history.ring.len() - end.wrapping_sub(history.dropped) as usize;
+                if (rest as u64) < bytes {
+                    larger.push((at, topic.clone()));
+                    break;
+                }
+                history.drop_oldest();
+            }
+            history.expire(now);
+            history.ring.shrink_to_fit();
+        });
+        larger
+    }
+
+    /// Drops the oldest message of a history that is larger than this.
+    pub(super) fn drop_oldest(&mut self, topic: &Topic, bytes: u64) {
+        let larger =
+            self.histories.get_mut(topic).filter(|history| history.ring.len() as u64 > bytes);
+        let Some(history) = larger else { return };
+        history.measured(&mut self.bytes, |history| {
+            history.drop_oldest();
+            history.ring.shrink_to_fit();
+        });
+    }
+
+    /// Makes a change of the primary at its standby.
+    pub(super) fn apply(&mut self, now: u32, part: Part) {
+        let topic = Topic::from(&part.topic);
+        if part.epoch == 0 {
+            return self.remove(&topic);
+        }
+        self.with(&topic, |history| {
+            if (history.epoch, history.last) != (part.epoch, part.from) {
+                *history = History { epoch: part.epoch, last: part.from, ..History::default() };
+            }
+            (history.retention, history.used_at) = (part.retention, now);
+            if part.deletes {
+                history.delete();
+            }
+            for Entry { key, body, age_s } in part.entries {
+                history.push(now.saturating_sub(age_s), key, body.as_deref());
+            }
+            history.has_ended = part.has_ended;
+        });
+    }
+}
+
+impl History {
+    /// The offset before the oldest message.
+    pub(super) fn first(&self) -> u64 {
+        self.last - self.kept as u64
+    }
+
+    /// `None` without messages.
+    pub(super) fn size(&self) -> Option<HistorySize> {
+        let (messages, bytes) = (self.kept as u64, self.ring.len() as u64);
+        (messages > 0).then_some(HistorySize { messages, bytes, has_ended: self.has_ended })
+    }
+
+    /// Whether it has neither messages nor keys.
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    /// The offset of the message with this key.
+    pub(super) fn find(&self, key: u64) -> Option<u64> {
+        let found = self.by_key.find(key, |low| key_of(&self.slots, self.last, *low) == key)?;
+        Some(self.last - u64::from((self.last as u32).wrapping_sub(*found)))
+    }
+
+    /// The newest message is kept even if it is larger than the limit. Without a body, all earlier ones are gone, too.
+    pub(super) fn push(&mut self, at: u32, key: u64, body: Option<&[u8]>) {
+        let Retention { messages_max, bytes_max, .. } = self.retention;
+        let fits = |history: &History, body: &[u8]| {
+            history.kept < messages_max as usize
+                && history.ring.len() + body.len() <= bytes_max as usize
+        };
+        while self.kept > 0 && !body.is_some_and(|body| fits(self, body)) {
+            self.drop_oldest();
+        }
+        if let Some(body) = body {
+            grow(&mut self.ring, body.len());
+            self.ring.extend(body);
+            self.kept += 1;
+        }
+        grow(&mut self.slots, 1);
+        self.slots.push_back(Slot {
+            key,
+            at,
+            end: self.dropped.wrapping_add(self.ring.len() as u32),
+        });
+        self.last += 1;
+        let (slots, last) = (&self.slots, self.last);
+        self.by_key.insert_unique(key, last as u32, |low| key_of(slots, last, *low));
+    }
+
+    pub(super) fn delete(&mut self) {
+        (0..self.kept).for_each(|_| self.drop_oldest());
+        (self.ring, self.has_ended) = (VecDeque::new(), false);
+    }
+
+    /// Drops what is too old, and returns spare memory.
+    pub(super) fn expire(&mut self, now: u32) {
+        let age = |slot: &Slot| now.saturating_sub(slot.at);
+        while self.kept > 0
+            && age(&self.slots[self.slots.len() - self.kept]) > self.retention.age_max_s
+        {
+            self.drop_oldest();
+        }
+        while self.slots.len() > self.kept && u64::from(age(&self.slots[0])) > AGE_MAX.as_secs() {
+            let low = (self.last + 1 - self.slots.len() as u64) as u32;
+            if let Ok(entry) = self.by_key.find_entry(self.slots[0].key, |other| *other == low) {
+                entry.remove();
+            }
+            self.slots.pop_front();
+        }
+        if self.ring.len() < self.ring.capacity() / 2 {
+            self.ring.shrink_to_fit();
+        }
+        if self.slots.len() < self.slots.capacity() / 2 || self.slots.is_empty() {
+            self.slots.shrink_to_fit();
+            let (slots, last) = (&self.slots, self.last);
+            self.by_key.shrink_to_fit(|low| key_of(slots, last, *low));
+        }
+    }
+
+    /// `None` if the message is not kept.
+    pub(super) fn body(&self, offset: u64) -> Option<Bytes> {
+        let (Range { start, end }, (front, back)) = (self.place(offset)?, self.ring.as_slices());
+        let (in_front, in_back) =
+            (|at: usize| at.min(front.len()), |at: usize| at.saturating_sub(front.len()));
+        Some(
+            [&front[in_front(start)..in_front(end)], &back[in_back(start)..in_back(end)]]
+                .concat()
+                .into(),
+        )
+    }
+
+    /// The messages after an offset: at least one, and then as many as fit.
+    pub(super) fn bodies(&self, after: u64, mut bytes_max: usize) -> impl Iterator<Item = Bytes> {
+        (after + 1..=self.last).map_while(move |offset| {
+            let rest = bytes_max.checked_sub(self.place(offset)?.len());
+            let is_due = rest.is_some() || offset == after + 1;
+            bytes_max = rest.unwrap_or(0);
+            is_due.then(|| self.body(offset))?
+        })
+    }
+
+    /// The change that takes a standby from `from` to the end of the entries.
+    pub(super) fn part(&self, topic: &Topic, from: u64, entries: Vec<Entry>) -> Part {
+        let History { epoch, retention, has_ended, .. } = *self;
+        Part { topic: topic.into(), retention, epoch, from, entries, has_ended, deletes: false }
+    }
+
+    /// Copies what follows an offset, until `room` is used up.
+    pub(super) fn copy(&self, now: u32, topic: &Topic, after: u64, room: &mut usize) -> Part {
+        let (from, mut entries) = (after.max(self.last - self.slots.len() as u64), Vec::new());
+        *room = room.saturating_sub(overhead(topic) as usize);
+        let slots = self.slots.range(self.slots.len() - (self.last - from) as usize..);
+        for (offset, Slot { key, at, .. }) in (from + 1..).zip(slots) {
+            let body = self.body(offset);
+            *room = room.saturating_sub(size_of::<Slot>() + body.as_ref().map_or(0, Bytes::len));
+            entries.push(Entry { key: *key, body, age_s: now.saturating_sub(*at) });
+            if *room == 0 {
+                break;
+            }
+        }
+        self.part(topic, from, entries)
+    }
+
+    fn place(&self, offset: u64) -> Option<Range<usize>> {
+        let newer = usize::try_from(self.last.checked_sub(offset)?)
+            .ok()
+            .filter(|newer| *newer < self.kept)?;
+        let (index, end) = (self.slots.len() - 1 - newer, |slot: &Slot| {
+            slot.end.wrapping_sub(self.dropped) as usize
+        });
+        let start = if newer + 1 == self.kept { 0 } else { end(&self.slots[index - 1]) };
+        Some(start..end(&self.slots[index]))
+    }
+
+    fn drop_oldest(&mut self) {
+        let end = self.slots[self.slots.len() - self.kept].end;
+        self.ring.drain(..end.wrapping_sub(self.dropped) as usize);
+        (self.dropped, self.kept) = (end, self.kept - 1);
+    }
+
+    fn bytes(&self) -> u64 {
+        let slots = self.slots.capacity() * size_of::<Slot>();
+        (self.ring.capacity() + slots + self.by_key.allocation_size()) as u64
+    }
+
+    fn measured<T>(&mut self, total: &mut u64, call: impl FnOnce(&mut History) -> T) -> T {
+        *total -= self.bytes();
+        let result = call(self);
+        *total += self.bytes();
+        result
+    }
+}
+
+fn key_of(slots: &VecDeque<Slot>, last: u64, low: u32) -> u64 {
+    slots[slots.len() - 1 - (last as u32).wrapping_sub(low) as usize].key
+}
+
+/// By an eighth, because doubling would waste much of the budget.
+fn grow<T>(queue: &mut VecDeque<T>, needed: usize) {
+    if queue.capacity() - queue.len() < needed {
+        queue.reserve_exact(needed + queue.len() / 8);
+    }
+}
+
+pub(super) fn overhead(Topic { api, stage, audience }: &Topic) -> u64 {
+    let name =
+        if let Audience::Group(name) | Audience::User(name) = audience { name.len() } else { 0 };
+    (HISTORY_BYTES + api.len() + stage.len() + name) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::cluster::placement::mix;
+
+    proptest! {
+        #[test]
+        fn a_history_and_its_copy_keep_the_newest_messages_and_keys(
+            messages in prop::collection::vec((0..40_usize, 0..30_u32), 1..80),
+            messages_max in 1..20_u32,
+        ) {
+            let topic = Topic { api: "a".into(), stage: "s".into(), audience: Audience::Everyone };
+            let retention = Retention { age_max_s: 60, messages_max, bytes_max: 100 };
+            // The counters wrap.
+            let (first, dropped) = (u64::from(u32::MAX) - 5, u32::MAX - 50);
+            let mut history = History { epoch: 1, retention, last: first, dropped, ..History::default() };
+            let (mut now, mut all) = (0, Vec::new());
+            for (bytes, pause) in messages {
+                now += pause;
+                let body = vec![all.len() as u8; bytes];
+                history.push(now, mix(history.last + 1), Some(&body));
+                history.expire(now);
+                all.push((history.last, now, body));
+            }
+            let (mut copy, mut after) = (Store::default(), 0);
+            while after < history.last {
+                let part = history.copy(now, &topic, after, &mut (HISTORY_BYTES + 70));
+                after = part.from + part.entries.len() as u64;
+                copy.apply(now, part);
+            }
+            for history in [&history, copy.first_from(Bound::Unbounded).unwrap().1] {
+                let mut bytes = 0;
+                for (count, (offset, at, body)) in (1..).zip(all.iter().rev()) {
+                    bytes += body.len();
+                    let is_kept = count <= messages_max && bytes <= 100 && now - at <= 60;
+                    prop_assert_eq!(history.body(*offset), is_kept.then(|| Bytes::from(body.clone())));
+                    prop_assert_eq!(history.find(mix(*offset)), (now - at <= 120).then_some(*offset));
+                }
+            }
+            copy.remove(&topic);
+            prop_assert_eq!(copy.bytes(), 0);
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! The settings and times that several components share.
+
+use std::time::Duration;
+
+use crate::ids::{DiskId, NodeId};
+use crate::session::protocol::Protocol;
+
+/// How often to call [`Delivery::review`](super::Delivery::review).
+pub const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum time for a node to answer a request for which it must change the directory.
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy)]
+pub struct Settings {
+    pub node: NodeId,
+    /// A node that was replaced has a new data directory, and does not have its predecessor's connections.
+    pub disk: DiskId,
+    /// Maximum time for a standby to confirm a message.
+    pub standby_timeout: Duration,
+    /// The memory for all histories at this node.
+    pub history_bytes_max: u64,
+    /// The memory for idempotency keys.
+    pub key_bytes_max: u64,
+    /// Finds a client protocol by the name that the copy of a connection contains.
+    pub find_protocol: FindProtocol,
+}
+
+pub type FindProtocol = fn(&str) -> Option<&'static dyn Protocol>;

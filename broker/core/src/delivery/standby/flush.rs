@@ -1,0 +1,100 @@
+//! Finds out when everything that other nodes have published so far has arrived at this node.
+//!
+//! A new standby has none of these messages. So its owner must have numbered them before the standby may take over.
+
+use std::mem;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::delivery::host::{BoxThen, Host, Known, Then};
+use crate::delivery::peers::Peers;
+use crate::delivery::peers::request::{PeerReply, PeerRequest};
+use crate::delivery::settings::CHANGE_TIMEOUT;
+use crate::delivery::tally::Tally;
+use crate::ids::NodeRun;
+
+/// Asks all runs in rounds, one round at a time.
+pub(crate) struct Flushes<H: Host> {
+    host: Arc<H>,
+    peers: Arc<Peers<H>>,
+    /// Set during a round, with the callers that share the next one.
+    next: Mutex<Option<Vec<BoxThen<bool>>>>,
+}
+
+impl<H: Host> Flushes<H> {
+    pub(crate) fn new(host: &Arc<H>, peers: &Arc<Peers<H>>) -> Arc<Self> {
+        Arc::new(Flushes { host: host.clone(), peers: peers.clone(), next: Mutex::default() })
+    }
+
+    pub(super) fn flush(self: &Arc<Self>, then: BoxThen<bool>) {
+        let mut next = self.next.lock();
+        let is_idle = next.is_none();
+        next.get_or_insert_default().push(then);
+        drop(next);
+        if is_idle {
+            self.begin_round();
+        }
+    }
+
+    fn begin_round(self: &Arc<Self>) {
+        let mut next = self.next.lock();
+        next.take_if(|callers| callers.is_empty());
+        let Some(callers) = next.as_mut().map(mem::take) else { return };
+        drop(next);
+        let this = self.clone();
+        let all = Tally::new(true, move |is_done| {
+            callers.into_iter().for_each(|then| then(is_done));
+            this.begin_round();
+        });
+        let this = self.clone();
+        // Then this replica knows every run that may have published.
+        self.host.synchronize(None, move |known| {
+            let host = &this.host;
+            let Some(run) = host.lease_status().may_act().filter(|_| known == Known::Everything)
+            else {
+                return all.add(|is_done| *is_done = false);
+            };
+            let runs: Vec<_> =
+                host.directory(|all| all.current_runs().map(|(run, _)| run).collect());
+            for other in runs.into_iter().filter(|other| *other != run) {
+                let (this, all) = (this.clone(), all.split());
+                host.send(other, 0, PeerRequest::Flush(run), CHANGE_TIMEOUT, move |reply| {
+                    let is_flushed = match reply {
+                        Ok(PeerReply::Flush(is_flushed)) => is_flushed,
+                        // An evicted run publishes nothing.
+                        _ => !this.peers.is_current(other),
+                    };
+                    all.add(|is_done| *is_done &= is_flushed);
+                });
+            }
+            all.finish();
+        });
+    }
+
+    /// Another node asks for what this node has published. True once that has arrived there.
+    pub(crate) fn on_flush(self: &Arc<Self>, to: NodeRun, then: impl Then<bool>) {
+        let host = self.host.clone();
+        // Then later messages also go to the standbys of that node.
+        self.host.synchronize(None, move |known| {
+            let Some(run) = host.lease_status().known().filter(|_| known == Known::Everything)
+            else {
+                return then(false);
+            };
+            let all = Tally::new(true, then);
+            for lane in 0..H::LANES {
+                let all = all.split();
+                // A lane keeps its order, so the reply shows that all earlier requests have arrived.
+                let empty = PeerRequest::Records(run, Vec::new());
+                host.send(to, lane, empty, CHANGE_TIMEOUT, |reply| {
+                    all.add(|is_done| *is_done &= matches!(reply, Ok(PeerReply::Records(_))));
+                });
+            }
+            all.finish();
+        });
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.next.lock().as_ref().map_or(0, |next| next.len() + 1)
+    }
+}

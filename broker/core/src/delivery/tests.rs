@@ -1,0 +1,277 @@
+//! One node for the unit tests of the components. The test plays the other nodes, and lets time pass.
+
+use std::mem;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::handle::Handle;
+use super::host::{Event, Known, LeaseStatus};
+use super::joining::NewConnection;
+use super::request::{Lost, ReplyHandler};
+use super::*;
+use crate::cluster::directory::{self, Directory, VERSION_3};
+use crate::cluster::liveness::BootTime;
+use crate::cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
+use crate::cluster::zones::Zones;
+use crate::connection::message::Message;
+use crate::connection::outbox::OutboxLimits;
+use crate::gateway::event::connection_info::{ConnectionInfo, Endpoint};
+use crate::ids::{ConnectionId, DiskId, NodeId};
+use crate::message::command::{AudienceRequest, Command};
+use crate::message::history::{Retention, Rule};
+use crate::message::post::Post;
+use crate::message::topic::{Audience, Topic};
+use crate::session::budget::{BudgetLimits, Sum};
+use crate::session::profile::{Client, Wishes};
+
+pub(super) const HERE: NodeRun = NodeRun { node: NodeId(0), incarnation: 1 };
+pub(super) const OTHER: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
+/// The only group with a history.
+pub(super) const KEPT: &str = "kept";
+pub(super) const RETENTION: Retention =
+    Retention { age_max_s: 60, messages_max: 9, bytes_max: 999 };
+
+/// Commits and synchronizations succeed in the next turn.
+pub(super) struct TestHost {
+    start: Instant,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    elapsed: Duration,
+    timers: Vec<(Duration, Box<dyn FnOnce() + Send>)>,
+    directory: Directory,
+    batcher: UpdateBatcher,
+    sent: Vec<(&'static str, BoxThen<Result<PeerReply, Lost>>)>,
+}
+
+/// Collects the results of continuations.
+pub(super) struct Results<T>(Arc<Mutex<Vec<T>>>);
+
+struct Counter(AtomicI64);
+
+/// The run [`HERE`] in a cluster of these runs.
+pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
+    let host = Arc::new(TestHost { start: Instant::now(), state: Mutex::default() });
+    host.commit(&directory::Command::Raise { version: VERSION_3 });
+    for &run in runs {
+        let disk = DiskId(run.node.0.into());
+        host.commit(&directory::Command::Join { run, disk, fabric_address: "".into() });
+    }
+    let limits = BudgetLimits {
+        outbox: OutboxLimits { bytes_max: 9999, messages_max: 99 },
+        protocol_outbox_bytes_max: 9999,
+        closes_slow_clients: false,
+        unacknowledged: Default::default(),
+        bytes_max: None,
+    };
+    let settings = Settings {
+        node: HERE.node,
+        disk: DiskId(0),
+        standby_timeout: Duration::from_secs(1),
+        history_bytes_max: 1 << 20,
+        key_bytes_max: 1 << 20,
+        find_protocol: crate::protocol::named,
+    };
+    Delivery::new(host, Budget::new(limits, Counter(AtomicI64::new(0))), settings)
+}
+
+/// Opens the connection of a reliable client, in one group.
+pub(super) fn open(node: &Delivery<TestHost>, id: u8, group: &str) -> Arc<Handle<TestHost>> {
+    let protocol = crate::protocol::named("json.reliable.webpubsub.azure.v1");
+    let (client, wishes) = (Some(Client { protocol, ..Client::default() }), Wishes::default());
+    let connection = NewConnection { info: info(id), owner: HERE, client, wishes, attachment: () };
+    let handle = node.commands.open(connection, [group.into()]).handle;
+    node.members.show(&handle);
+    handle
+}
+
+pub(super) fn info(id: u8) -> ConnectionInfo {
+    let [api_id, stage, domain_name, host] = ["api", "stage", "host", "host"].map(Arc::from);
+    ConnectionInfo {
+        connection: ConnectionId::from_random([id; 16]),
+        endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
+        source_ip: [127, 0, 0, 1].into(),
+        user_agent: None,
+        connected_at_ms: 0,
+        api_key: None,
+        authorized: None,
+        signer: None,
+    }
+}
+
+pub(super) fn group(name: &str) -> Topic {
+    Topic { api: "api".into(), stage: "stage".into(), audience: Audience::Group(name.into()) }
+}
+
+pub(super) fn publish(name: &str, text: &'static str) -> AudienceRequest {
+    AudienceRequest::new(group(name), Command::Post(Post::new(Message::text(text))))
+}
+
+pub(super) fn rpc_reply(reply: impl Into<Reply>) -> Result<PeerReply, Lost> {
+    Ok(PeerReply::Rpc(reply.into().encode_to_vec().into()))
+}
+
+impl TestHost {
+    pub(super) fn commit(&self, command: &directory::Command) {
+        self.state.lock().directory.apply(command);
+    }
+
+    /// Commits the first change of [`OTHER`].
+    pub(super) fn commit_other(&self, change: Change) {
+        let mut batcher = UpdateBatcher::default();
+        batcher.push(change);
+        let update = batcher.poll_update().unwrap().clone();
+        self.commit(&directory::Command::Update { run: OTHER, update });
+    }
+
+    /// One second after the start.
+    pub(super) fn deadline(&self) -> Instant {
+        self.start + Duration::from_secs(1)
+    }
+
+    pub(super) fn pass_ms(&self, ms: u64) {
+        let end = self.state.lock().elapsed + Duration::from_millis(ms);
+        loop {
+            let mut state = self.state.lock();
+            state.batcher.poll_update();
+            if let Some(update) = state.batcher.on_committed() {
+                state.directory.apply(&directory::Command::Update { run: HERE, update });
+            }
+            state.timers.sort_by_key(|(at, _)| *at);
+            if state.timers.first().is_none_or(|(at, _)| *at > end) {
+                return state.elapsed = end;
+            }
+            let (at, job) = state.timers.remove(0);
+            state.elapsed = at;
+            drop(state);
+            job();
+        }
+    }
+
+    /// The kinds of the requests that have no reply yet.
+    pub(super) fn sent(&self) -> Vec<&'static str> {
+        self.pass_ms(0);
+        self.state.lock().sent.iter().map(|(kind, _)| *kind).collect()
+    }
+
+    /// Answers the oldest request of a kind.
+    pub(super) fn reply(&self, kind: &str, reply: Result<PeerReply, Lost>) {
+        let index = self.sent().iter().position(|sent| *sent == kind).expect("no such request");
+        let (_, then) = self.state.lock().sent.remove(index);
+        then(reply);
+        self.pass_ms(0);
+    }
+}
+
+impl Host for TestHost {
+    type Attachment = ();
+    type Recipients = ();
+    const LANES: u64 = 2;
+
+    fn now(&self) -> Instant {
+        self.start + self.boot_time().0
+    }
+
+    fn boot_time(&self) -> BootTime {
+        BootTime(self.state.lock().elapsed)
+    }
+
+    fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static) {
+        let state = &mut *self.state.lock();
+        state.timers.push((state.elapsed + delay, Box::new(then)));
+    }
+
+    fn lease_status(&self) -> LeaseStatus {
+        LeaseStatus { run: Some(HERE), is_held: true, ..LeaseStatus::default() }
+    }
+
+    fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {
+        read(&self.state.lock().directory)
+    }
+
+    fn zones(&self) -> Arc<Zones> {
+        Arc::default()
+    }
+
+    fn change(&self, _: NodeRun, change: Change) -> Option<ChangeNumber> {
+        Some(self.state.lock().batcher.push(change))
+    }
+
+    fn when_committed(&self, _: NodeRun, _: Option<ChangeNumber>, then: impl Then<bool>) {
+        self.after(Duration::ZERO, || then(true));
+    }
+
+    fn synchronize(&self, _: Option<Duration>, then: impl Then<Known>) {
+        self.after(Duration::ZERO, || then(Known::Everything));
+    }
+
+    fn send(
+        &self,
+        _: NodeRun,
+        _: u64,
+        request: PeerRequest<'_>,
+        _: Duration,
+        handler: impl ReplyHandler,
+    ) {
+        let kind = match request {
+            PeerRequest::Connection(..) => "connection",
+            PeerRequest::Broadcast(..) => "broadcast",
+            PeerRequest::Watch(..) => "watch",
+            PeerRequest::Records(..) => "records",
+            PeerRequest::Flush(..) => "flush",
+            PeerRequest::Rpc(..) => "rpc",
+            PeerRequest::Probe => "probe",
+        };
+        self.state.lock().sent.push((kind, Box::new(|reply| handler.on_reply(reply))));
+    }
+
+    fn history(&self, topic: &Topic) -> Option<Rule> {
+        (*topic == group(KEPT)).then_some(Rule { retention: RETENTION, replay: 0 })
+    }
+
+    fn wake(&self, _: &Arc<Handle<Self>>, _: Option<&mut ()>) {}
+
+    fn wake_recipients(&self, _: &Topic, (): (), _: f64) -> Duration {
+        Duration::ZERO
+    }
+
+    fn attach_copy(&self, _: &ConnectionInfo) -> Option<()> {
+        Some(())
+    }
+
+    fn on_event(&self, _: Event<'_, Self>) {}
+}
+
+impl<T: Send + 'static> Results<T> {
+    pub(super) fn new() -> Results<T> {
+        Results(Arc::default())
+    }
+
+    pub(super) fn push(&self) -> BoxThen<T> {
+        self.map(|result| result)
+    }
+
+    /// Keeps only a part of the result.
+    pub(super) fn map<U: 'static>(&self, part: fn(U) -> T) -> BoxThen<U> {
+        let results = self.0.clone();
+        Box::new(move |result| results.lock().push(part(result)))
+    }
+
+    pub(super) fn take(&self) -> Vec<T> {
+        mem::take(&mut self.0.lock())
+    }
+}
+
+impl Sum for Counter {
+    fn add(&self, by: i64) {
+        self.0.fetch_add(by, Ordering::Relaxed);
+    }
+
+    fn total(&self) -> i64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,44 @@
+//! Enforces the structure of delivery: the order of its components, and the size of its host.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/delivery");
+/// The files that every component may use.
+const SHARED: [&str; 3] = ["host", "settings", "tally"];
+
+#[test]
+fn a_component_uses_only_those_below_it_in_the_table() {
+    let rows = include_str!("../src/delivery/mod.rs").lines();
+    let order: Vec<_> =
+        rows.filter_map(|row| row.strip_prefix("//! | `")).map(first_word).collect();
+    for folder in list(Path::new(FOLDER)).filter(|path| path.is_dir()) {
+        let row = order.iter().position(|name| folder.ends_with(name));
+        let allowed = &order[row.unwrap_or_else(|| panic!("add {folder:?} to the table"))..];
+        for path in list(&folder).filter(|path| !path.ends_with("tests.rs")) {
+            let text = fs::read_to_string(&path).expect("cannot read the file");
+            let code = text.lines().take_while(|line| *line != "mod tests {");
+            for line in code.filter(|line| !line.trim_start().starts_with("//")) {
+                assert!(!line.contains("super::"), "{path:?}: begin paths with `crate`");
+                for used in line.split("delivery::").skip(1).map(first_word) {
+                    let is_allowed = allowed.contains(&used) || SHARED.contains(&used);
+                    assert!(is_allowed, "{path:?}: `{used}` is not a component below it");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn the_host_has_at_most_15_methods() {
+    assert!(include_str!("../src/delivery/host.rs").matches("\n    fn ").count() <= 15);
+}
+
+fn list(folder: &Path) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(folder).expect("cannot list the folder");
+    entries.map(|entry| entry.expect("cannot read the folder").path())
+}
+
+fn first_word(text: &str) -> &str {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
+}
