@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use posthorn_chaos::audiences::audience;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{AddToGroupsRequest, Audience, PublishManyRequest, PublishRequest};
+use posthorn_proto::v1::{AddToGroupsRequest, PublishManyRequest, PublishRequest};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -164,11 +165,6 @@ pub fn publish_to(group: String) -> PublishRequest {
         payload: Some(Payload::Text("x".repeat(PAYLOAD_BYTES))),
         ..PublishRequest::default()
     }
-}
-
-pub fn audience(members: Option<Members>) -> Audience {
-    let (api_id, stage) = ("dev".to_owned(), "dev".to_owned());
-    Audience { api_id, stage, members, ..Audience::default() }
 }
 
 impl Received {

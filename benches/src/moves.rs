@@ -12,7 +12,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::backend_api;
 use posthorn_chaos::cluster::{Cluster, Options};
-use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
+use posthorn_chaos::hub_client::{NOT_RECOVERABLE, connect_path, return_path, sequence_ack};
+use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::raw::frame;
 use serde_json::{Value, json};
@@ -31,9 +32,7 @@ const CONCURRENT: usize = 64;
 const ACKNOWLEDGED_EVERY: u64 = 50;
 const MEASURED: Duration = Duration::from_secs(8);
 const PUBLISHERS: usize = 8;
-const POSTS: usize = 2000;
-/// The code with which a node closes a socket whose connection cannot continue.
-const NOT_RECOVERABLE: u16 = 1008;
+const POSTS: u64 = 2000;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Time between two messages while nodes stop.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
@@ -52,8 +51,7 @@ struct Shared {
 
 struct Member {
     client: Client,
-    id: String,
-    token: String,
+    return_path: String,
 }
 
 pub async fn run() -> Result<Vec<Figure>, LoadError> {
@@ -85,21 +83,16 @@ async fn start(copies: u8) -> Cluster {
     let apis = apis.replace("$disconnect: { target: integrations/backend }", "");
     let apis = apis.replace("dev: {}", &format!("dev: {{ connection_copies: {copies} }}"));
     let options = Options { apis, settings: settings.to_owned(), ..Options::default() };
-    let mut cluster = Cluster::prepare(options);
-    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).expect("the folder can be written");
-    cluster.bring_up(0..3).await;
-    cluster
+    Cluster::start(options).await
 }
 
 async fn connect(cluster: &Cluster, node: usize, groups: &[&str]) -> io::Result<Member> {
-    let path = "/client/hubs/dev";
-    let path =
-        format!("{path}?access_token={}", hub_token(path, &json!({ "webpubsub.group": groups })));
+    let path = connect_path("dev", &json!({ "webpubsub.group": groups }));
     let mut client = Client::open(edge(cluster, node), &path, SUBPROTOCOL).await?;
     let first: Value = serde_json::from_slice(&client.next().await?)?;
-    let field = |name: &str| first[name].as_str().unwrap_or_default().to_owned();
-    let (id, token) = (field("connectionId"), field("reconnectionToken"));
-    Ok(Member { client, id, token })
+    let field = |name: &str| first[name].as_str().unwrap_or_default();
+    let return_path = return_path("dev", field("connectionId"), field("reconnectionToken"));
+    Ok(Member { client, return_path })
 }
 
 /// Connects clients to all nodes, which stay until the tasks are dropped.
@@ -137,7 +130,7 @@ async fn stay(mut member: Member, mut turn: usize, shared: Arc<Shared>) {
             unacknowledged += 1;
             if unacknowledged >= ACKNOWLEDGED_EVERY {
                 unacknowledged = 0;
-                let ack = format!(r#"{{"type":"sequenceAck","sequenceId":{last}}}"#);
+                let ack = sequence_ack(last);
                 // The next read notices an error.
                 let _ = member.client.send(&frame(0x80 | frames::TEXT, ack.as_bytes())).await;
             }
@@ -147,14 +140,11 @@ async fn stay(mut member: Member, mut turn: usize, shared: Arc<Shared>) {
             return;
         }
         let lost_at = Instant::now();
-        let Member { id, token, .. } = &member;
-        let path =
-            format!("/client/hubs/dev?awps_connection_id={id}&awps_reconnection_token={token}");
         let returned = loop {
             turn += 1;
             let edge = shared.edges.lock().expect("no thread panics")[turn % 3];
             if let Some(edge) = edge
-                && let Ok(client) = Client::open(edge, &path, SUBPROTOCOL).await
+                && let Ok(client) = Client::open(edge, &member.return_path, SUBPROTOCOL).await
             {
                 break client;
             }
@@ -204,7 +194,7 @@ async fn measure_cost(copies: u8) -> Result<Vec<Figure>, LoadError> {
         }
         times.record(sent_at.elapsed());
         if number % 100 == 0 {
-            let ack = format!(r#"{{"type":"sequenceAck","sequenceId":{number}}}"#);
+            let ack = sequence_ack(number);
             alone.client.send(&frame(0x80 | frames::TEXT, ack.as_bytes())).await?;
         }
     }

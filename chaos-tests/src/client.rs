@@ -129,6 +129,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
+    /// The next message, which must be JSON.
+    pub async fn json(&mut self) -> Value {
+        serde_json::from_str(&self.text().await).expect("the message is JSON")
+    }
+
     /// The code and reason of the Close frame, which must come next.
     pub async fn closed(&mut self) -> (u16, String) {
         match self.next().await {

@@ -17,6 +17,7 @@ use posthorn::fabric::DevAuthority;
 use posthorn_core::ids::{ClusterName, NodeId};
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
+use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::{FailureReason, ListFailuresRequest};
 use tempfile::TempDir;
 use tonic::Status;
@@ -25,6 +26,7 @@ use tungstenite::http::HeaderMap;
 
 use crate::client::{Client, Refused};
 use crate::hosts::{ADMIN_PORT, FABRIC_PORT, Host, Hosts};
+use crate::hub_key::HUB_KEY;
 use crate::process::{Launch, Process};
 use crate::{eventually, post};
 
@@ -140,6 +142,7 @@ impl Cluster {
         for id in 0..options.nodes {
             authority.write(folder.path(), NodeId(id)).expect("the certificate can be written");
         }
+        std::fs::write(folder.path().join("hub.key"), HUB_KEY).expect("the file can be written");
         let nodes = (0..options.nodes).map(|_| None).collect();
         let launches = vec![Launch::default(); options.nodes as usize];
         let cluster = Cluster { nodes, options, founding, place, launches, folder };
@@ -335,17 +338,25 @@ impl Cluster {
 
     /// A gRPC client of a node.
     pub async fn grpc(&self, index: usize) -> ConnectionServiceClient<Channel> {
-        let address = self.node(index).at("api");
-        let client = ConnectionServiceClient::connect(format!("http://{address}")).await;
-        client.expect("the API accepts connections")
+        ConnectionServiceClient::new(self.channel(index).await)
+    }
+
+    pub async fn groups(&self, index: usize) -> GroupServiceClient<Channel> {
+        GroupServiceClient::new(self.channel(index).await)
+    }
+
+    pub async fn admin(&self, index: usize) -> AdminServiceClient<Channel> {
+        AdminServiceClient::new(self.channel(index).await)
+    }
+
+    async fn channel(&self, index: usize) -> Channel {
+        let endpoint = Channel::from_shared(format!("http://{}", self.node(index).at("api")));
+        endpoint.expect("a URL").connect().await.expect("the API accepts connections")
     }
 
     /// The reason and the route of each kind of failure, the latest first.
     pub async fn failures(&self, index: usize) -> Vec<(FailureReason, String)> {
-        let address = self.node(index).at("api");
-        let client = AdminServiceClient::connect(format!("http://{address}")).await;
-        let mut client = client.expect("the API accepts connections");
-        let listed = client.list_failures(ListFailuresRequest::default()).await;
+        let listed = self.admin(index).await.list_failures(ListFailuresRequest::default()).await;
         let failures = listed.expect("an answer").into_inner().failures.into_iter();
         failures.map(|one| (one.reason(), one.route.unwrap_or_default())).collect()
     }

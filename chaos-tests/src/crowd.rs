@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tungstenite::Message;
@@ -19,9 +19,9 @@ use crate::backend::{Backend, backend_api, id_in};
 use crate::client::Client;
 use crate::cluster::{Cluster, Options};
 use crate::eventually;
+use crate::hub_client::{HubClient, RELIABLE, sequence_ack};
 use crate::hub_key::{HUB_PRINCIPAL, hub_send};
 use crate::management::Management;
-use crate::reliable::{Member, RELIABLE};
 
 const INTERVAL: Duration = Duration::from_millis(300);
 
@@ -76,7 +76,7 @@ impl<'a> Crowd<'a> {
         for node in nodes {
             let client = cluster.client(*node).await;
             let id = id_in(&backend.event_of("CONNECT").await);
-            let member = Member::connect(cluster, *node).await;
+            let member = HubClient::connect(cluster, *node).await;
             backend.event_of("CONNECT").await;
             seen.lock().clients.extend([&id, &member.id].map(|id| (id.clone(), Texts::default())));
             clients.spawn(chat(client, id, seen.clone(), quiet.clone()));
@@ -165,11 +165,9 @@ async fn chat(client: Client, id: String, seen: Arc<Mutex<Seen>>, quiet: Cancell
     }
 }
 
-async fn stay(member: Member, edge: SocketAddr, seen: Arc<Mutex<Seen>>) {
-    let Member { client, id, reconnection_token: token } = member;
-    let url = format!(
-        "ws://{edge}/client/hubs/dev?awps_connection_id={id}&awps_reconnection_token={token}"
-    );
+async fn stay(member: HubClient, edge: SocketAddr, seen: Arc<Mutex<Seen>>) {
+    let url = format!("ws://{edge}{}", member.return_path("dev"));
+    let HubClient { client, id, .. } = member;
     let (mut socket, mut last) = (client.into_inner(), 0);
     loop {
         match socket.next().await {
@@ -181,9 +179,8 @@ async fn stay(member: Member, edge: SocketAddr, seen: Arc<Mutex<Seen>>) {
                 };
                 last = number;
                 seen.lock().on_received(&id, frame["data"].as_str().unwrap());
-                let acknowledged = json!({ "type": "sequenceAck", "sequenceId": number });
                 // If sending fails, reading reports the error.
-                let _ = socket.send(Message::text(acknowledged.to_string())).await;
+                let _ = socket.send(Message::text(sequence_ack(number))).await;
             }
             Some(Ok(Message::Ping(_))) => (),
             Some(Ok(Message::Close(Some(close)))) if u16::from(close.code) == 1012 => {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::management::{Management, Reply, now_ms};
 
-/// The setting `hub_keys` needs a file with it.
+/// The folder of every cluster has it in the file `hub.key`, for the setting `hub_keys`.
 pub const HUB_KEY: &str = "a secret of thirty-two bytes or more";
 
 /// Settings of a principal with this key and all permissions. Nodes need [`hub_key_variable`].

@@ -1,7 +1,6 @@
 //! Clusters that serve a hub.
 
 use crate::cluster::{Cluster, Options};
-use crate::hub_key::HUB_KEY;
 
 const APIS: &str = "
 apis:
@@ -30,8 +29,5 @@ pub async fn start_with(hub: &str, nodes: u32, apis: String) -> Cluster {
          hub_keys: [{{ key_file: hub.key }}]\n"
     );
     let options = Options { nodes, apis, settings };
-    let mut cluster = Cluster::prepare(options);
-    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).expect("the file can be written");
-    cluster.bring_up(0..nodes as usize).await;
-    cluster
+    Cluster::start(options).await
 }

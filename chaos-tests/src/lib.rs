@@ -4,6 +4,7 @@
 //! It panics on errors, because it is only used by tests.
 
 pub mod all_metrics;
+pub mod audiences;
 pub mod backend;
 pub mod balancer;
 pub mod build;
@@ -20,6 +21,7 @@ pub mod flood;
 pub mod grpc;
 pub mod history;
 pub mod hosts;
+pub mod hub_client;
 pub mod hub_key;
 pub mod hubs;
 pub mod issuer;

@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{Audience, PostToConnectionRequest, PublishRequest, Reached};
+use posthorn_proto::v1::{PostToConnectionRequest, PublishRequest, Reached};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -24,6 +23,7 @@ use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 use tungstenite::Message;
 
+use crate::audiences::group;
 use crate::authorized;
 use crate::history::{EVERYONE, Event, History, Outcome};
 use crate::recorder::Recorder;
@@ -395,14 +395,8 @@ pub fn post(connection: &str, sender: u64, sequence: u64) -> PostToConnectionReq
 }
 
 fn publish(sender: u64, sequence: u64) -> PublishRequest {
-    let audience = Audience {
-        api_id: "dev".to_owned(),
-        stage: "dev".to_owned(),
-        members: Some(Members::Group(EVERYONE.to_owned())),
-        ..Audience::default()
-    };
     let payload = Some(Payload::Text(text(EVERYONE, sender, sequence)));
-    PublishRequest { audience: Some(audience), payload, ..PublishRequest::default() }
+    PublishRequest { audience: Some(group(EVERYONE)), payload, ..PublishRequest::default() }
 }
 
 fn text(target: &str, sender: u64, sequence: u64) -> String {

@@ -11,7 +11,7 @@ use posthorn_proto::v1::audience::Members as Who;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{Audience, GetConnectionRequest, PublishRequest, Reached, Session};
+use posthorn_proto::v1::{GetConnectionRequest, PublishRequest, Reached, Session};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_tungstenite::connect_async;
@@ -19,20 +19,19 @@ use tonic::transport::Channel;
 use tungstenite::Message;
 use tungstenite::client::IntoClientRequest as _;
 
+use crate::audiences::audience_in;
 use crate::authorized;
+use crate::hub_client::{NOT_RECOVERABLE, RELIABLE, return_path, sequence_ack};
 use crate::hub_key::token_with;
 use crate::load::{Listeners, channel};
 
 /// The API, its stage and the group have the same name.
 const HUB: &str = "hub";
-const SUBPROTOCOL: &str = "json.reliable.webpubsub.azure.v1";
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// A client that receives nothing for this long returns with a new socket.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// The code with which a node closes a socket whose connection cannot continue.
-const NOT_RECOVERABLE: u16 = 1008;
 
 /// Dropping it ends all clients and the sender.
 pub struct Members {
@@ -157,7 +156,7 @@ impl Shared {
         let mut last = 0;
         loop {
             let mut request = self.url(number).into_client_request().expect("a URL");
-            let subprotocol = SUBPROTOCOL.parse().expect("a header's value");
+            let subprotocol = RELIABLE.parse().expect("a header's value");
             request.headers_mut().insert("sec-websocket-protocol", subprotocol);
             let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, connect_async(request)).await;
             let Ok(Ok((mut socket, _))) = opened else {
@@ -194,17 +193,15 @@ impl Shared {
 
     /// The URL of a new connection, or of the one that the member has.
     fn url(&self, number: usize) -> String {
-        let path = format!("/client/hubs/{HUB}");
-        let query = match &self.members[number].lock().connection {
-            Some(Connection { id, reconnection_token }) => {
-                format!("awps_connection_id={id}&awps_reconnection_token={reconnection_token}")
-            }
+        let path = match &self.members[number].lock().connection {
+            Some(Connection { id, reconnection_token }) => return_path(HUB, id, reconnection_token),
             None => {
+                let path = format!("/client/hubs/{HUB}");
                 let groups = json!({ "webpubsub.group": [HUB] });
-                format!("access_token={}", token_with(&self.key, &path, &groups))
+                format!("{path}?access_token={}", token_with(&self.key, &path, &groups))
             }
         };
-        format!("ws://{}{path}?{query}", self.listeners.edge)
+        format!("ws://{}{path}", self.listeners.edge)
     }
 
     /// Returns the acknowledgement of a message.
@@ -225,7 +222,7 @@ impl Shared {
             let number = frame["data"].as_str().and_then(|text| text.parse().ok());
             member.received.push(number.expect("the sender publishes numbers"));
         }
-        Some(json!({ "type": "sequenceAck", "sequenceId": sequence }).to_string())
+        Some(sequence_ack(sequence))
     }
 
     async fn publish(self: Arc<Shared>, interval: Duration) {
@@ -233,12 +230,7 @@ impl Shared {
             GroupServiceClient::new(channel(self.listeners.api));
         for number in 0_u64.. {
             tokio::time::sleep(interval).await;
-            let audience = Audience {
-                api_id: HUB.to_owned(),
-                stage: HUB.to_owned(),
-                members: Some(Who::Group(HUB.to_owned())),
-                ..Audience::default()
-            };
+            let audience = audience_in(HUB, HUB, Some(Who::Group(HUB.to_owned())));
             let payload = Some(Payload::Text(number.to_string()));
             let request =
                 PublishRequest { audience: Some(audience), payload, ..PublishRequest::default() };

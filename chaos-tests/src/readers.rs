@@ -35,10 +35,11 @@ pub fn options(backend: &str, stage: &str) -> Options {
     Options { apis, ..Options::default() }
 }
 
-/// Answers `$connect` as the client's query says: with a `status`, a `user`, `groups`, and the `last` messages.
+/// Answers `$connect` as the client's query says: with a `status`, a `user`, `groups`, `tags`, and the `last` messages.
 pub fn answer(request: &Request) -> Reply {
     let event: serde_json::Value = serde_json::from_str(request.text()).unwrap_or_default();
-    let names = [("user", "User-Id"), ("groups", "Groups"), ("last", "History-Last")];
+    let names =
+        [("user", "User-Id"), ("groups", "Groups"), ("tags", "Tags"), ("last", "History-Last")];
     let header = |(parameter, name): (&str, &str)| {
         Some(format!(
             "Posthorn-{name}: {}\r\n",

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use posthorn_chaos::audiences::audience;
 use posthorn_chaos::cluster::{Cluster, Options};
 use posthorn_chaos::raw::frame;
 use posthorn_proto::v1::audience::Members;
@@ -26,7 +27,7 @@ use super::{Comparison, Part, Samples, in_turn};
 use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::frames::{BINARY, PING, PONG, TEXT};
-use crate::groups::{PAYLOAD_BYTES, Received, audience, publish_to};
+use crate::groups::{PAYLOAD_BYTES, Received, publish_to};
 use crate::report::{Figure, count};
 use crate::usage::{cpu_time, process};
 

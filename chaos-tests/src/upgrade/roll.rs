@@ -100,7 +100,6 @@ impl Roll {
         );
         let old = release.launch();
         let mut cluster = Cluster::prepare(Options { nodes: 3, apis: apis + hub, settings });
-        std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
         for node in 0..3 {
             cluster.fix_ports(node);
             cluster.equip(node, old.clone());

@@ -189,7 +189,7 @@ async fn aws_lambda_graphql_publishes_events_to_subscribers() {
     for (client, field) in [(&mut listener, "said"), (&mut speaker, "say")] {
         let expected =
             json!({ "type": "data", "id": "7", "payload": { "data": { field: "hello" } } });
-        assert_eq!(serde_json::from_str::<Value>(&client.text().await).unwrap(), expected);
+        assert_eq!(client.json().await, expected);
         client.close().await;
     }
     for table in ["Connections", "Subscriptions"] {

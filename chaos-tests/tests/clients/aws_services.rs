@@ -121,7 +121,7 @@ async fn routes_call_aws_services_and_return_their_responses() {
 
     // Without a matching response, an error of the service is an error for the client.
     client.send(r#"{"action":"lose"}"#).await;
-    let frame: Value = serde_json::from_str(&client.text().await).unwrap();
+    let frame = client.json().await;
     assert_eq!(frame["message"], "Internal server error");
     let log = cluster.node(0).log();
     assert!(log.contains("sqs: 400: ") && log.contains("NonExistentQueue"), "{log}");

@@ -1,9 +1,8 @@
 //! The console in a browser.
 
 use posthorn_chaos::backend::{Backend, backend_api};
-use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options, own_ip};
-use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
+use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::management::{Management, now_ms};
 use posthorn_chaos::process::{binary, spawn_dev};
@@ -25,7 +24,7 @@ async fn operators_sign_in_and_find_failed_messages_and_absent_clients() {
 
     let mut client = cluster.client(1).await;
     client.send("a secret of the client").await;
-    let frame: Value = serde_json::from_str(&client.text().await).unwrap();
+    let frame = client.json().await;
     let absent = absent_client(&cluster).await;
 
     let token = |role: &str, expires_s: u64| {
@@ -60,22 +59,12 @@ async fn start(backend: &Backend, issuer: &Issuer) -> Cluster {
         issuer.url()
     );
     let apis = backend_api(&backend.url()).replace("dev: {}", "dev: { connection_copies: 2 }");
-    let mut cluster = Cluster::prepare(Options { apis, settings, ..Options::default() });
-    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
-    cluster.bring_up(0..3).await;
-    cluster
+    Cluster::start(Options { apis, settings, ..Options::default() }).await
 }
 
 /// The ID of a connection whose client has lost its socket and may return.
 async fn absent_client(cluster: &Cluster) -> String {
-    let url = cluster.url(2).replace("/dev", "/client/hubs/dev");
-    let claims = json!({ "sub": "ann", "webpubsub.group": ["room"] });
-    let token = hub_token("/client/hubs/dev", &claims);
-    let protocol = [("sec-websocket-protocol", "json.reliable.webpubsub.azure.v1")];
-    let url = format!("{url}?access_token={token}");
-    let (mut client, _) = Client::handshake(&url, &protocol).await.unwrap();
-    let connected: Value = serde_json::from_str(&client.text().await).unwrap();
-    connected["connectionId"].as_str().unwrap().to_owned()
+    HubClient::connect(cluster, 2).await.id
 }
 
 /// With `UPDATE=1`, also takes the pictures of the documentation.

@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use posthorn_chaos::audiences::group;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::process::Launch;
 use posthorn_chaos::{eventually, tools};
-use posthorn_proto::v1::audience::Members;
-use posthorn_proto::v1::group_service_client::GroupServiceClient;
-use posthorn_proto::v1::{Audience, WatchMembersRequest};
+use posthorn_proto::v1::WatchMembersRequest;
 
 /// Before the measurement, so that what happens once does not count.
 const WARM_UP: u64 = 20;
@@ -68,12 +67,8 @@ async fn a_message_and_a_post_take_few_instructions() {
 async fn a_connect_takes_no_more_instructions_when_the_node_has_many_connections() {
     let (cluster, counter) = counted_node().await;
     // Connects take more steps while any group is watched.
-    let members = Some(Members::Group("lobby".to_owned()));
-    let audience =
-        Audience { api_id: "dev".into(), stage: "dev".into(), members, ..Audience::default() };
-    let groups = GroupServiceClient::connect(format!("http://{}", cluster.node(0).at("api"))).await;
-    let request = WatchMembersRequest { audience: Some(audience) };
-    let watch = groups.expect("the API listens").watch_members(request).await;
+    let request = WatchMembersRequest { audience: Some(group("lobby")) };
+    let watch = cluster.groups(0).await.watch_members(request).await;
     let mut watch = watch.expect("the watch is accepted").into_inner();
     watch.message().await.expect("the watch begins with a list");
 

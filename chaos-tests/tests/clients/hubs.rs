@@ -6,24 +6,25 @@ use std::process::Stdio;
 
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, ECHO_API};
+use posthorn_chaos::hub_client::UNRELIABLE;
 use posthorn_chaos::hub_key::{HUB_KEY, HUB_PRINCIPAL, hub_token};
 use posthorn_chaos::hubs::{start, start_with};
 use posthorn_chaos::reliable::await_copies;
 use posthorn_chaos::tools;
-use serde_json::{Value, json};
+use serde_json::json;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
 use crate::reverse_proxy::{FAILURES, Proxy, recover, start_nodes};
 
-const SDKS_FOR_JAVASCRIPT: [&str; 2] =
+pub const SDKS_FOR_JAVASCRIPT: [&str; 2] =
     ["@azure/web-pubsub@1.2.0", "@azure/web-pubsub-client@1.1.0"];
-const SDKS_FOR_PYTHON: [&str; 2] =
+pub const SDKS_FOR_PYTHON: [&str; 2] =
     ["azure-messaging-webpubsubservice==1.3.0", "azure-messaging-webpubsubclient==1.1.0"];
 
 /// Runs a program with the access key and the address of each node.
-async fn run(mut command: Command, cluster: &Cluster) {
+pub async fn run(mut command: Command, cluster: &Cluster) {
     command
         .arg(HUB_KEY)
         .args((0..3).map(|index| format!("http://{}", cluster.node(index).at("edge"))));
@@ -101,7 +102,7 @@ async fn handlers_of_the_middleware_for_express_get_all_events() {
         let claims = json!({ "sub": user, "plan": "pro" });
         let token = hub_token("/client/hubs/chat", &claims);
         let url = cluster.url(0).replace("/dev", "/client/hubs/chat");
-        let protocol = [("sec-websocket-protocol", "json.webpubsub.azure.v1")];
+        let protocol = [("sec-websocket-protocol", UNRELIABLE)];
         Client::handshake(&format!("{url}?room=1&access_token={token}"), &protocol).await
     };
     assert_eq!(connect("eve").await.err().unwrap().status, 401);
@@ -110,7 +111,7 @@ async fn handlers_of_the_middleware_for_express_get_all_events() {
     let (mut client, _) = connect("ann").await.unwrap();
     assert_eq!(told().await, r#""connect" "ann" ["1"] ["pro"]"#);
     assert_eq!(told().await, r#""connected" "ann!""#);
-    let first: Value = serde_json::from_str(&client.text().await).unwrap();
+    let first = client.json().await;
     assert_eq!(first["userId"], "ann!");
     // The handler has allowed to send to groups, and has added the connection to one.
     client
@@ -145,7 +146,7 @@ async fn handlers_of_the_middleware_for_express_get_all_events() {
     for _ in 0..4 {
         assert_eq!(told().await, r#""broken" "ann!" 3 "text" "x""#);
     }
-    let ack: Value = serde_json::from_str(&client.text().await).unwrap();
+    let ack = client.json().await;
     assert_eq!(ack["error"]["name"], "InternalServerError");
     client.close().await;
     assert_eq!(told().await, r#""disconnected" "ann!" 3"#);

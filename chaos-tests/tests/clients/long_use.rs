@@ -4,13 +4,15 @@
 
 use std::collections::BTreeSet;
 
+use posthorn_chaos::audiences::audience_in;
 use posthorn_chaos::cluster::{Cluster, Options};
 use posthorn_chaos::hub_key::HUB_KEY;
 use posthorn_chaos::{tools, within};
+use posthorn_proto::v1::WatchMembersRequest;
 use posthorn_proto::v1::audience::Members;
-use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::watch_members_response::News;
-use posthorn_proto::v1::{Audience, WatchMembersRequest};
+
+use crate::hubs::SDKS_FOR_JAVASCRIPT;
 
 const API: &str = "
 apis:
@@ -44,10 +46,7 @@ const GAUGES: [&str; 10] = [
 
 async fn start() -> Cluster {
     let (apis, settings) = (API.to_owned(), SETTINGS.to_owned());
-    let mut cluster = Cluster::prepare(Options { nodes: 3, apis, settings });
-    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
-    cluster.bring_up(0..3).await;
-    cluster
+    Cluster::start(Options { nodes: 3, apis, settings }).await
 }
 
 fn setting(name: &str, default: usize) -> usize {
@@ -56,8 +55,7 @@ fn setting(name: &str, default: usize) -> usize {
 
 /// The program ends by itself if it makes no progress.
 async fn run(cluster: &Cluster, part: &str, count: usize) {
-    let sdks = ["@azure/web-pubsub@1.2.0", "@azure/web-pubsub-client@1.1.0"];
-    let mut command = tools::node(&sdks).await.command();
+    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/long_use.mjs"));
     command.args([part, &count.to_string(), HUB_KEY]);
     command.args((0..3).map(|index| format!("http://{}", cluster.node(index).at("edge"))));
@@ -79,11 +77,8 @@ async fn one_connection_makes_many_requests_of_each_kind() {
 async fn a_large_group_is_listed_watched_and_closed() {
     let members = setting("LONG_USE_MEMBERS", 300);
     let cluster = start().await;
-    let (api_id, stage) = ("chat".to_owned(), "live".to_owned());
-    let room = Some(Members::Group("room".to_owned()));
-    let audience = Some(Audience { api_id, stage, members: room, ..Audience::default() });
-    let address = format!("http://{}", cluster.node(2).at("api"));
-    let mut groups = GroupServiceClient::connect(address).await.unwrap();
+    let audience = Some(audience_in("chat", "live", Some(Members::Group("room".to_owned()))));
+    let mut groups = cluster.groups(2).await;
     let mut watch = groups.watch_members(WatchMembersRequest { audience }).await.unwrap();
     let watching = async {
         let (mut present, mut left) = (BTreeSet::new(), 0);

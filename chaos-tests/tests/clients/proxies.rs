@@ -10,9 +10,10 @@ use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::certificates::Authority;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options, http_get, own_ip};
+use posthorn_chaos::hub_client::{RELIABLE, return_path};
 use posthorn_chaos::hub_key::{HUB_PRINCIPAL, hub_key_variable, hub_token};
 use posthorn_chaos::process::binary;
-use posthorn_chaos::reliable::{RELIABLE, await_copies};
+use posthorn_chaos::reliable::await_copies;
 use posthorn_chaos::{eventually, raw};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -167,7 +168,7 @@ async fn a_client_survives(failure: Failure, cluster: &mut Cluster, entrance: &E
     let claims = json!({ "webpubsub.group": "room", "role": "webpubsub.sendToGroup" });
     let token = hub_token("/client/hubs/dev", &claims);
     let mut lost = entrance.connect(&format!("/client/hubs/dev?access_token={token}")).await;
-    let first: Value = serde_json::from_str(&lost.text().await).unwrap();
+    let first = lost.json().await;
     await_copies(cluster, 1).await;
     let publish = |data: u8| {
         json!({ "type": "sendToGroup", "group": "room", "dataType": "json", "data": data, "ackId": data }).to_string()
@@ -179,7 +180,7 @@ async fn a_client_survives(failure: Failure, cluster: &mut Cluster, entrance: &E
 
     let [id, token] =
         ["connectionId", "reconnectionToken"].map(|name| first[name].as_str().unwrap());
-    let back = format!("/client/hubs/dev?awps_connection_id={id}&awps_reconnection_token={token}");
+    let back = return_path("dev", id, token);
     let began = Instant::now();
     // One of these is offered to the failed node.
     let new = join_all([(); 3].map(|()| entrance.connect("/dev?access_token=secret")));
@@ -188,7 +189,7 @@ async fn a_client_survives(failure: Failure, cluster: &mut Cluster, entrance: &E
     assert!(began.elapsed() < DETOUR_MAX);
     for number in [1, 2] {
         let message = loop {
-            let message: Value = serde_json::from_str(&client.text().await).unwrap();
+            let message = client.json().await;
             if message["type"] != "ack" {
                 break message;
             }

@@ -13,18 +13,17 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::ChildStdin;
 
+use crate::hubs::{SDKS_FOR_JAVASCRIPT, SDKS_FOR_PYTHON};
+
 /// Runs SDK clients and publishers while `disturb` stops and starts nodes. Returns what they have seen.
 async fn run_through_failures(
     cluster: &mut Cluster,
     clients: usize,
     disturb: impl AsyncFnOnce(&mut Cluster, &mut ChildStdin),
 ) -> Value {
-    let packages = ["@azure/web-pubsub@1.2.0", "@azure/web-pubsub-client@1.1.0"];
-    let mut command = tools::node(&packages).await.command();
+    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/failures.mjs");
-    let packages =
-        ["azure-messaging-webpubsubservice==1.3.0", "azure-messaging-webpubsubclient==1.1.0"];
-    let python = tools::python(&packages).await.programs().join("python");
+    let python = tools::python(&SDKS_FOR_PYTHON).await.programs().join("python");
     command.args([program, HUB_KEY, &clients.to_string()]).arg(python);
     command.args((0..3).map(|index| format!("http://{}", cluster.node(index).at("edge"))));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
@@ -82,30 +81,22 @@ async fn clients_of_the_sdks_miss_nothing_when_nodes_fail_or_restart() {
 }
 
 /// Runs a program whose proxy cuts the sockets of SDK clients, and connects each to the next node.
-async fn run(mut command: tokio::process::Command) {
+async fn run(command: tokio::process::Command) {
     let backend = Backend::start(|_| (200, String::new())).await;
     let cluster = start(&backend, ", unacknowledged_messages_max: 500").await;
-    command
-        .arg(HUB_KEY)
-        .args((0..3).map(|index| format!("http://{}", cluster.node(index).at("edge"))));
-    let output = posthorn_chaos::within("the program to end", command.output()).await.unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "ok\n", "{error}");
+    crate::hubs::run(command, &cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_the_javascript_sdk_miss_nothing_when_their_sockets_are_cut() {
-    let packages = ["@azure/web-pubsub@1.2.0", "@azure/web-pubsub-client@1.1.0"];
-    let mut command = tools::node(&packages).await.command();
+    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/cuts.mjs"));
     run(command).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_the_python_sdk_miss_nothing_when_their_sockets_are_cut() {
-    let packages =
-        ["azure-messaging-webpubsubservice==1.3.0", "azure-messaging-webpubsubclient==1.1.0"];
-    let mut command = tools::python(&packages).await.command("python");
+    let mut command = tools::python(&SDKS_FOR_PYTHON).await.command("python");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/cuts.py"));
     run(command).await;
 }

@@ -2,16 +2,15 @@
 
 use std::process::Stdio;
 
+use posthorn_chaos::audiences::{audience, group};
 use posthorn_chaos::backend::backend_api;
 use posthorn_chaos::certificates::Authority;
 use posthorn_chaos::cluster::{Cluster, Options};
 use posthorn_chaos::management::Management;
 use posthorn_chaos::server::{Reply, Request, Server};
 use posthorn_chaos::{post, tools, within};
-use posthorn_proto::v1::audience::Members;
-use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{AddToGroupsRequest, Audience, PublishRequest};
+use posthorn_proto::v1::{AddToGroupsRequest, PublishRequest};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
@@ -190,17 +189,13 @@ async fn published_messages_are_followed_to_each_node() {
     let settings = settings(observer.at("grpc"), "sample_ratio: 0");
     let cluster = Cluster::start(Options { settings, ..Options::default() }).await;
     let mut clients = [cluster.client(0).await, cluster.client(2).await];
-    let address = format!("http://{}", cluster.node(0).at("api"));
-    let mut groups = GroupServiceClient::connect(address).await.unwrap();
-    let (api_id, stage) = ("dev".to_owned(), "dev".to_owned());
-    let everyone = Audience { api_id, stage, ..Default::default() };
-    let (audience, news) = (Some(everyone.clone()), vec!["news".to_owned()]);
+    let mut groups = cluster.groups(0).await;
+    let (audience, news) = (Some(audience(None)), vec!["news".to_owned()]);
     groups
         .add_to_groups(AddToGroupsRequest { audience, groups: news, ..Default::default() })
         .await
         .unwrap();
-    let members = Some(Members::Group("news".to_owned()));
-    let audience = Some(Audience { members, ..everyone });
+    let audience = Some(group("news"));
     let payload = Some(Payload::Text("hello".to_owned()));
     let mut request =
         tonic::Request::new(PublishRequest { audience, payload, ..Default::default() });

@@ -10,7 +10,8 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options};
 use posthorn_chaos::eventually;
 use posthorn_chaos::grpc::GrpcBackend;
-use posthorn_chaos::reliable::{Member, await_copies, publish, start_with};
+use posthorn_chaos::hub_client::HubClient;
+use posthorn_chaos::reliable::{await_copies, publish, start_with};
 use tokio::net::{TcpListener, TcpStream};
 
 const CONNECTIONS: &str = "posthorn_connections";
@@ -76,7 +77,7 @@ async fn the_connection_of_a_reliable_client_follows_its_socket() {
         let stage = format!("connection_copies: {copies}");
         let cluster = start_with(&backend, ", balance: {}", &stage).await;
         cluster.await_latest_version(0).await;
-        let (mut member, mut number) = (Member::connect(&cluster, 0).await, 1);
+        let (mut member, mut number) = (HubClient::connect(&cluster, 0).await, 1);
         for node in [1, 2, 0, 2, 1, 0] {
             await_copies(&cluster, copies - 1).await;
             let returned = member.attempt(&cluster, node);
@@ -97,7 +98,7 @@ async fn the_connection_of_a_reliable_client_follows_its_socket() {
 async fn a_crowded_node_lets_a_reliable_client_return_only_when_its_time_runs_short() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let cluster = start_with(&backend, ", balance: {}", "").await;
-    let mut member = Member::connect(&cluster, 1).await;
+    let mut member = HubClient::connect(&cluster, 1).await;
     let mut clients = Vec::new();
     while let Ok(client) = cluster.try_client(0).await {
         clients.push(client);

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use posthorn_chaos::audiences::{audience, group, user};
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options};
-use posthorn_chaos::server::{Reply, Request, Server};
+use posthorn_chaos::readers;
+use posthorn_chaos::server::Server;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
@@ -31,19 +33,7 @@ struct Stage {
 
 impl Stage {
     async fn start() -> Stage {
-        let backend = Server::start(|request: &Request| {
-            let event: Value = serde_json::from_str(request.text()).unwrap();
-            let asked =
-                |name: &str| event["queryStringParameters"][name].as_str().map(str::to_owned);
-            let header = |name: &str, value: Option<String>| {
-                value.map_or(String::new(), |value| format!("{name}: {value}\r\n"))
-            };
-            let user = header("Posthorn-User-Id", asked("user"));
-            let groups = header("Posthorn-Groups", asked("groups"));
-            let tags = header("Posthorn-Tags", asked("tags"));
-            Reply::new(200, &format!("{user}{groups}{tags}"), "")
-        })
-        .await;
+        let backend = Server::start(readers::answer).await;
         let apis = backend_api(&backend.url()).replace(
             "      $default",
             "      whoami: { target: integrations/whoami, route_response_selection_expression: $default }\n      \
@@ -57,8 +47,7 @@ impl Stage {
         let cluster = Cluster::start(Options { apis, ..Options::default() }).await;
         let mut groups = Vec::new();
         for index in 0..NODES {
-            let address = format!("http://{}", cluster.node(index).at("api"));
-            groups.push(GroupServiceClient::connect(address).await.unwrap());
+            groups.push(cluster.groups(index).await);
         }
         Stage { cluster, groups, _backend: backend }
     }
@@ -103,19 +92,6 @@ fn accepted(reached: Option<Reached>) -> u64 {
     let Reached { accepted, rejected, unknown_nodes } = reached.unwrap();
     assert_eq!((rejected, unknown_nodes), (0, 0));
     accepted
-}
-
-fn audience(members: Option<Members>) -> Audience {
-    let (api_id, stage) = ("dev".to_owned(), "dev".to_owned());
-    Audience { api_id, stage, members, ..Default::default() }
-}
-
-fn group(name: &str) -> Audience {
-    audience(Some(Members::Group(name.to_owned())))
-}
-
-fn user(name: &str) -> Audience {
-    audience(Some(Members::UserId(name.to_owned())))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -329,8 +305,7 @@ async fn backends_are_told_of_changes_of_groups() {
         },
     );
     let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
-    let address = format!("http://{}", cluster.node(0).at("api"));
-    let mut groups = GroupServiceClient::connect(address).await.unwrap();
+    let mut groups = cluster.groups(0).await;
     let mut client = cluster.client(0).await;
     let connected = backend.event_of("MESSAGE").await;
     let connection_id = id_in(&connected);

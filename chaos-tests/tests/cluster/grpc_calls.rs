@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use posthorn_chaos::audiences::audience;
 use posthorn_chaos::cluster::{Cluster, Options};
 use posthorn_chaos::{post, within};
-use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{Audience, PostToConnectionsRequest, PublishManyRequest, PublishRequest};
+use posthorn_proto::v1::{PostToConnectionsRequest, PublishManyRequest, PublishRequest};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
@@ -28,14 +28,9 @@ async fn a_request_that_is_too_large_fails_alone() {
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut connections = cluster.grpc(0).await;
-    let api = format!("http://{}", cluster.node(0).at("api"));
-    let mut groups = GroupServiceClient::connect(api).await.unwrap();
+    let mut groups = cluster.groups(0).await;
     let publish = |bytes: usize| PublishRequest {
-        audience: Some(Audience {
-            api_id: "dev".into(),
-            stage: "dev".into(),
-            ..Audience::default()
-        }),
+        audience: Some(audience(None)),
         payload: Some(Payload::Text("x".repeat(bytes))),
         ..PublishRequest::default()
     };

@@ -1,6 +1,7 @@
 //! The protocol and the REST API of hubs.
 
 use posthorn_chaos::client::Client;
+use posthorn_chaos::hub_client::UNRELIABLE;
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::hubs::start;
 use posthorn_chaos::management::{Management, Reply, now_ms};
@@ -16,7 +17,7 @@ async fn invalid_frames_close_the_connection_with_the_code_of_the_protocol() {
     let connect = async || {
         let (mut client, headers) = Client::handshake(&url, &protocol).await.unwrap();
         assert_eq!(headers["sec-websocket-protocol"], "JSON.webpubsub.azure.v1");
-        let first: Value = serde_json::from_str(&client.text().await).unwrap();
+        let first = client.json().await;
         assert_eq!((&first["type"], &first["event"]), (&json!("system"), &json!("connected")));
         client
     };
@@ -42,7 +43,7 @@ async fn invalid_frames_close_the_connection_with_the_code_of_the_protocol() {
     }
     assert_eq!(client.text().await, r#"{"type":"ack","ackId":7,"success":true}"#);
     client.send(r#"{"type":"event","event":"echo","dataType":"text","data":"x","ackId":7}"#).await;
-    let again: Value = serde_json::from_str(&client.text().await).unwrap();
+    let again = client.json().await;
     assert_eq!(again["error"]["name"], "Duplicate", "it is not carried out again");
 }
 
@@ -127,18 +128,16 @@ async fn clients_see_the_states_of_a_groups_members() {
         let claims = json!({ "sub": user, "role": ["webpubsub.joinLeaveGroup"] });
         let url = cluster.url(node).replace("/dev", "/client/hubs/chat");
         let url = format!("{url}?access_token={}", hub_token("/client/hubs/chat", &claims));
-        let protocol = [("sec-websocket-protocol", "json.webpubsub.azure.v1")];
+        let protocol = [("sec-websocket-protocol", UNRELIABLE)];
         let (mut client, _) = Client::handshake(&url, &protocol).await.unwrap();
-        let first: Value = serde_json::from_str(&client.text().await).unwrap();
+        let first = client.json().await;
         (client, first["connectionId"].clone())
     };
-    let next =
-        async |client: &mut Client| serde_json::from_str::<Value>(&client.text().await).unwrap();
     let ask = async |client: &mut Client, kind: &str, rest: Value| {
         let mut request = json!({ "type": kind, "group": "room", "ackId": 0 });
         request.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
         client.send(&request.to_string()).await;
-        next(client).await["success"].clone()
+        client.json().await["success"].clone()
     };
     let (mut ann, ann_id) = connect(0, "ann").await;
     assert_eq!(ask(&mut ann, "setGroupState", json!({ "ackId": 1 })).await, false, "no member");
@@ -150,7 +149,7 @@ async fn clients_see_the_states_of_a_groups_members() {
     assert_eq!(ask(&mut ben, "subscribeGroupState", json!({ "ackId": 1 })).await, true);
     let mut updated_at = 0;
     let mut item = async |ben: &mut Client, kind: &str, id: &Value, user: &str, state: Value| {
-        let mut frame = next(ben).await;
+        let mut frame = ben.json().await;
         assert_eq!((&frame["type"], &frame["group"]), (&kind.into(), &"room".into()));
         let mut item = frame["items"][0].take();
         let at = item.as_object_mut().unwrap().remove("updatedAt").unwrap().as_u64().unwrap();
@@ -177,7 +176,7 @@ async fn clients_see_the_states_of_a_groups_members() {
     assert_eq!(ask(&mut ben, "joinGroup", json!({ "ackId": 3 })).await, true);
     assert_eq!(ask(&mut ben, "setGroupState", json!({ "ackId": 4, "state": {} })).await, true);
     ben.send(r#"{"type":"ping"}"#).await;
-    assert_eq!(next(&mut ben).await, json!({ "type": "pong" }), "no states after unsubscribing");
+    assert_eq!(ben.json().await, json!({ "type": "pong" }), "no states after unsubscribing");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,9 +215,9 @@ async fn the_api_makes_tokens_for_clients() {
     let reply: Value = serde_json::from_str(&reply.body).unwrap();
     let url = cluster.url(0).replace("/dev", "/client/hubs/chat");
     let url = format!("{url}?access_token={}", reply["token"].as_str().unwrap());
-    let protocol = [("sec-websocket-protocol", "json.webpubsub.azure.v1")];
+    let protocol = [("sec-websocket-protocol", UNRELIABLE)];
     let (mut client, _) = Client::handshake(&url, &protocol).await.unwrap();
-    let first: Value = serde_json::from_str(&client.text().await).unwrap();
+    let first = client.json().await;
     assert_eq!(first["userId"], "ann");
     let members = "/api/hubs/chat/groups/b/connections";
     let api =

@@ -173,7 +173,7 @@ async fn an_error_frame_says_which_message_failed() {
 /// The error frame for a message without a matching route.
 async fn error_frame(client: &mut Client, more: &str) -> Value {
     client.send(&format!(r#"{{"action":"nothing"{more}}}"#)).await;
-    let frame: Value = serde_json::from_str(&client.text().await).unwrap();
+    let frame = client.json().await;
     assert_eq!(frame["message"], "Forbidden");
     frame
 }

@@ -23,7 +23,6 @@ use posthorn_proto::cluster::v1::{
     RaftVote, RemoveRequest, TailCall,
 };
 use posthorn_proto::v1::RemoveNodeRequest;
-use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -96,8 +95,7 @@ async fn a_member_can_act_only_for_itself_and_only_until_its_removal() {
     }
     impostor.call(&leading, Method::Status, Vec::new()).await.unwrap();
 
-    let api = format!("http://{}", cluster.node(other).at("api"));
-    let mut operator = AdminServiceClient::connect(api).await.unwrap();
+    let mut operator = cluster.admin(other).await;
     let node_id = u32::try_from(stolen).unwrap();
     operator.remove_node(RemoveNodeRequest { node_id }).await.unwrap();
     for node in [&leading, &following] {

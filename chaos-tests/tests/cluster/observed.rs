@@ -118,7 +118,7 @@ async fn failures_are_listed_with_the_request_ids_of_clients() {
         (r#"{"action":"closed"}"#, Some("closed"), Some("closed"), "unreachable", None),
     ] {
         client.send(message).await;
-        let frame: Value = serde_json::from_str(&client.text().await).unwrap();
+        let frame = client.json().await;
         let facts = json!({
             "api": "chat", "stage": "dev", "route": route, "integration": integration, "reason": reason,
             "status": status, "count": 1, "request_id": frame["requestId"], "connection_id": id,
@@ -348,7 +348,7 @@ async fn the_log_has_the_ids_from_the_clients_error_frame() {
     // An integration that cannot be reached, one that answers 500, and no route.
     for message in [r#"{"action":"closed"}"#, SAY, "no route"] {
         client.send(message).await;
-        let reported: Value = serde_json::from_str(&client.text().await).unwrap();
+        let reported = client.json().await;
         let [connection, request] = ["connectionId", "requestId"].map(|key| reported[key].as_str());
         let ids = format!("connection={} request={}", connection.unwrap(), request.unwrap());
         let log = cluster.node(0).log();

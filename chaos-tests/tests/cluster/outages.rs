@@ -9,9 +9,9 @@ use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::{Cluster, Founding};
 use posthorn_chaos::crowd::{echo, options};
+use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::hub_key::{hub_key_variable, hub_send};
 use posthorn_chaos::management::Management;
-use posthorn_chaos::reliable::Member;
 use posthorn_chaos::within;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -56,7 +56,7 @@ async fn nodes_can_be_set_to_serve_without_a_quorum() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_client_publishes_just_before_a_pause_arrives_once() {
     let (_backend, cluster) = start(3, "").await;
-    let (mut sender, mut member) = (sender(&cluster).await, Member::connect(&cluster, 1).await);
+    let (mut sender, mut member) = (sender(&cluster).await, HubClient::connect(&cluster, 1).await);
     [1, 2].iter().for_each(|node| cluster.node(*node).signal(Signal::SIGSTOP));
     for number in (1..=20).chain([1]) {
         sender.client.send(&send_to_room(number)).await;
@@ -80,7 +80,7 @@ async fn what_a_client_publishes_just_before_a_pause_arrives_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_publishes_without_an_error_while_the_node_of_a_member_restarts() {
     let (_backend, mut cluster) = start(3, "").await;
-    let (mut sender, _member) = (sender(&cluster).await, Member::connect(&cluster, 2).await);
+    let (mut sender, _member) = (sender(&cluster).await, HubClient::connect(&cluster, 2).await);
     for number in [1, 2] {
         sender.client.send(&send_to_room(number)).await;
         if number == 2 {
@@ -107,8 +107,8 @@ async fn a_client_cannot_fill_a_paused_node_with_ends_of_streams() {
     assert!((1.0..=256.0).contains(&waiting), "{waiting}");
 }
 
-async fn sender(cluster: &Cluster) -> Member {
-    Member::with_claims(cluster, 0, &json!({ "role": ["webpubsub.sendToGroup"] })).await
+async fn sender(cluster: &Cluster) -> HubClient {
+    HubClient::with_claims(cluster, 0, &json!({ "role": ["webpubsub.sendToGroup"] })).await
 }
 
 fn send_to_room(number: u64) -> String {

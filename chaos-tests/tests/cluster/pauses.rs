@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::PATIENCE;
+use posthorn_chaos::audiences::audience;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
-use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{Audience, PublishRequest, Reached};
+use posthorn_proto::v1::{PublishRequest, Reached};
 use tonic::Request;
 
 const LEADER: usize = 0;
@@ -20,11 +20,9 @@ async fn a_message_to_all_waits_for_a_paused_leader() {
     let cluster = start().await;
     let mut client = cluster.client(OWNER).await;
     client.id().await;
-    let address = format!("http://{}", cluster.node(OWNER).at("api"));
-    let mut groups = GroupServiceClient::connect(address).await.unwrap();
-    let (api_id, stage) = ("dev".to_owned(), "dev".to_owned());
+    let mut groups = cluster.groups(OWNER).await;
     let mut request = Request::new(PublishRequest {
-        audience: Some(Audience { api_id, stage, ..Audience::default() }),
+        audience: Some(audience(None)),
         payload: Some(Payload::Text("hello".to_owned())),
         ..PublishRequest::default()
     });

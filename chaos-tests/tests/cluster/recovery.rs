@@ -10,9 +10,10 @@ use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
+use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::management::Management;
-use posthorn_chaos::reliable::{Member, await_copies, publish, start, start_with, try_publish};
+use posthorn_chaos::reliable::{await_copies, publish, start, start_with, try_publish};
 use serde_json::json;
 use tungstenite::Message;
 
@@ -20,7 +21,7 @@ use tungstenite::Message;
 async fn a_client_returns_to_its_connection_at_any_node_and_misses_nothing() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let cluster = start(&backend, "").await;
-    let mut member = Member::connect(&cluster, 0).await;
+    let mut member = HubClient::connect(&cluster, 0).await;
     let mut next = 1;
     // The owner is node 0. The client also returns while its last socket is open.
     for (round, index) in [0, 1, 2, 1, 0].into_iter().enumerate() {
@@ -58,7 +59,7 @@ async fn a_connection_that_is_over_cannot_be_recovered() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let edge = ", recovery_timeout_s: 1, unacknowledged_messages_max: 5";
     let cluster = start(&backend, edge).await;
-    let ended = async |member: &Member, cause: &str| {
+    let ended = async |member: &HubClient, cause: &str| {
         let event = backend.event_of("DISCONNECT").await;
         assert_eq!(event["requestContext"]["connectionId"], member.id, "{cause}");
         for index in 0..3 {
@@ -67,28 +68,28 @@ async fn a_connection_that_is_over_cannot_be_recovered() {
         }
     };
 
-    let mut member = Member::connect(&cluster, 1).await;
-    let forged =
-        Member { reconnection_token: "x".to_owned(), ..Member::connect(&cluster, 1).await };
+    let mut member = HubClient::connect(&cluster, 1).await;
+    let mut forged = HubClient::connect(&cluster, 1).await;
+    forged.reconnection_token = "x".to_owned();
     assert_eq!(forged.attempt(&cluster, 1).await.closed().await.0, 1008);
     drop(forged);
     backend.event_of("DISCONNECT").await;
 
-    let other = Member::connect(&cluster, 2).await;
+    let other = HubClient::connect(&cluster, 2).await;
     drop(std::mem::replace(&mut member.client, other.client));
     ended(&member, "away for too long").await;
     // It has the socket of the other connection, which ends now, too.
     drop(member);
     backend.event_of("DISCONNECT").await;
 
-    let mut member = Member::connect(&cluster, 0).await;
+    let mut member = HubClient::connect(&cluster, 0).await;
     publish(&cluster, 0, 1..6).await;
     member.expect(1..6).await;
     publish(&cluster, 0, 6..7).await;
     assert_eq!(member.client.closed().await.0, 1008);
     ended(&member, "too many unacknowledged messages").await;
 
-    let member = Member::connect(&cluster, 0).await;
+    let member = HubClient::connect(&cluster, 0).await;
     let api = Management::new(cluster.node(2).at("edge"));
     let path = format!("/api/hubs/dev/connections/{}", member.id);
     let api = api.with_token(&hub_token(&path, &json!({})));
@@ -103,7 +104,7 @@ async fn connections_move_when_their_node_is_drained() {
     let mut cluster = start(&backend, "").await;
     let mut members = Vec::new();
     for _ in 0..5 {
-        members.push(Member::connect(&cluster, 0).await);
+        members.push(HubClient::connect(&cluster, 0).await);
         backend.event_of("CONNECT").await;
     }
     let mut next = 1;
@@ -136,7 +137,7 @@ async fn connections_with_two_copies_survive_their_node() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let limit = ", unacknowledged_messages_max: 10";
     let mut cluster = start_with(&backend, limit, "connection_copies: 2").await;
-    let mut member = Member::connect(&cluster, 0).await;
+    let mut member = HubClient::connect(&cluster, 0).await;
     backend.event_of("CONNECT").await;
     let mut next = 1;
     for killed in [0, 1, 2, 0] {
@@ -171,7 +172,7 @@ async fn backends_do_not_notice_when_a_node_with_many_connections_fails() {
     const CLIENTS: usize = 2000;
     let backend = Backend::start(|_| (200, String::new())).await;
     let mut cluster = start_with(&backend, "", "connection_copies: 2").await;
-    let connecting = stream::iter(0..CLIENTS).map(|_| Member::connect(&cluster, 0));
+    let connecting = stream::iter(0..CLIENTS).map(|_| HubClient::connect(&cluster, 0));
     let members: Vec<_> = connecting.buffer_unordered(50).collect().await;
     await_copies(&cluster, CLIENTS).await;
     backend.drain().await;
@@ -204,7 +205,7 @@ async fn await_eviction(cluster: &Cluster, others: [usize; 2]) {
 async fn leave_a_paused_node(before_it_resumes: impl AsyncFnOnce(&Cluster)) {
     let backend = Backend::start(|_| (200, String::new())).await;
     let cluster = start_with(&backend, "", "connection_copies: 2").await;
-    let mut member = Member::connect(&cluster, 0).await;
+    let mut member = HubClient::connect(&cluster, 0).await;
     backend.event_of("CONNECT").await;
     await_copies(&cluster, 1).await;
     publish(&cluster, 1, 1..3).await;
@@ -233,7 +234,7 @@ async fn leave_a_paused_node(before_it_resumes: impl AsyncFnOnce(&Cluster)) {
 async fn a_standby_gets_what_a_node_accepts_that_has_lost_its_lease() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let mut cluster = start_with(&backend, "", "connection_copies: 2").await;
-    let mut member = Member::connect(&cluster, 0).await;
+    let mut member = HubClient::connect(&cluster, 0).await;
     cluster.node(2).pause().await;
     await_eviction(&cluster, [0, 1]).await;
     cluster.await_metric(1, "posthorn_connection_copies", 1.0).await;
@@ -254,7 +255,7 @@ async fn no_client_stays_with_a_node_that_loses_its_lease_while_it_takes_connect
     const CLIENTS: usize = 300;
     let backend = Backend::start(|_| (200, String::new())).await;
     let mut cluster = start_with(&backend, "", "connection_copies: 2").await;
-    let connecting = stream::iter(0..CLIENTS).map(|_| Member::connect(&cluster, 0));
+    let connecting = stream::iter(0..CLIENTS).map(|_| HubClient::connect(&cluster, 0));
     let members: Vec<_> = connecting.buffer_unordered(50).collect().await;
     await_copies(&cluster, CLIENTS).await;
     cluster.take(0).kill().await;

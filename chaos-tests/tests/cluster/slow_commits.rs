@@ -8,9 +8,8 @@ use posthorn_chaos::backend::backend_api;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
-use posthorn_chaos::hub_key::HUB_KEY;
+use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::management::Management;
-use posthorn_chaos::reliable::Member;
 use posthorn_chaos::server::{Reply, Server};
 
 const LEADER: usize = 0;
@@ -79,7 +78,7 @@ async fn a_copy_that_was_never_named_ends_with_its_owner() {
                 stages: { dev: { connection_copies: 2 } }\n";
     let options = Options { nodes: 2, apis: apis.to_owned(), settings: settings.to_owned() };
     let mut cluster = slow_cluster(options).await;
-    let _member = Member::connect(&cluster, 1).await;
+    let _member = HubClient::connect(&cluster, 1).await;
     cluster.await_metric(LEADER, COPIES, 1.0).await;
     cluster.await_metric(LEADER, ENTRIES, 1.0).await;
     cluster.take(1).kill().await;
@@ -91,7 +90,6 @@ async fn a_copy_that_was_never_named_ends_with_its_owner() {
 async fn slow_cluster(options: Options) -> Cluster {
     let founding = Founding { voters: 1, keys: "  voters_max: 1\n".to_owned() };
     let mut cluster = Cluster::prepare_founded(options, founding);
-    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
     let faults = DiskFaults::build(cluster.folder());
     cluster.equip(LEADER, faults.environment(LEADER));
     cluster.bring_up(0..cluster.len()).await;

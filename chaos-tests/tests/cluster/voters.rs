@@ -4,7 +4,6 @@ use nix::sys::signal::Signal;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::eventually;
 use posthorn_proto::v1::GetClusterRequest;
-use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn voters_are_spread_so_that_the_cluster_survives_a_zone() {
@@ -99,8 +98,7 @@ async fn start_in(zones: &[&str], voters: [u32; 3]) -> Cluster {
         cluster.equip(node, variable("NODE__ZONE", zone));
     }
     cluster.bring_up(0..zones.len()).await;
-    let address = format!("http://{}", cluster.node(2).at("api"));
-    let admin = AdminServiceClient::connect(address).await.unwrap();
+    let admin = cluster.admin(2).await;
     eventually("a voter in each zone", || async {
         let status =
             admin.clone().get_cluster(GetClusterRequest {}).await.ok()?.into_inner().cluster?;

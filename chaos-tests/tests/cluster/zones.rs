@@ -1,9 +1,9 @@
 //! Second copies are in another zone, and a gauge shows connections without one.
 
 use posthorn_chaos::cluster::{Cluster, Options};
-use posthorn_chaos::hub_key::HUB_KEY;
+use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::management::Management;
-use posthorn_chaos::reliable::{Member, await_copies, publish};
+use posthorn_chaos::reliable::{await_copies, publish};
 
 const COPIES: &str = "posthorn_connection_copies";
 const UNPROTECTED: &str = "posthorn_connections_unprotected";
@@ -13,7 +13,7 @@ async fn copies_are_in_another_zone_and_return_there_after_its_failure() {
     let mut cluster = start(&["a", "a", "b"]).await;
     let mut members = Vec::new();
     for _ in 0..12 {
-        members.push(Member::connect(&cluster, 0).await);
+        members.push(HubClient::connect(&cluster, 0).await);
     }
     let api = Management::new(cluster.node(0).at("api"));
     for room in 0..24 {
@@ -43,7 +43,7 @@ async fn copies_are_in_another_zone_and_return_there_after_its_failure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gauge_counts_connections_without_their_second_copy() {
     let cluster = start(&[""]).await;
-    let mut member = Member::connect(&cluster, 0).await;
+    let mut member = HubClient::connect(&cluster, 0).await;
     cluster.await_metric(0, UNPROTECTED, 1.0).await;
     member.client.close().await;
     cluster.await_metric(0, UNPROTECTED, 0.0).await;
@@ -56,7 +56,6 @@ async fn start(zones: &[&str]) -> Cluster {
                 stages: { dev: { connection_copies: 2, history: [{ groups: 'kept-*' }] } }\n";
     let (nodes, apis, settings) = (zones.len() as u32, apis.to_owned(), settings.to_owned());
     let mut cluster = Cluster::prepare(Options { nodes, apis, settings });
-    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
     for (node, zone) in zones.iter().enumerate() {
         cluster.equip(node, vec![("POSTHORN_NODE__ZONE".to_owned(), (*zone).to_owned())]);
     }

@@ -97,10 +97,10 @@ async fn is_a_chat_room(mut backend: Command, integration: &str) {
     let (mut ann, mut ben) = (enter(0, "ann").await, enter(1, "ben").await);
     let say = async |client: &mut Client, text: &str| -> Value {
         client.send(&json!({ "action": "say", "text": text }).to_string()).await;
-        serde_json::from_str(&client.text().await).expect("the message is JSON")
+        client.json().await
     };
     assert_eq!(say(&mut ann, "hello").await, json!({ "heard_by": 1 }));
-    let heard: Value = serde_json::from_str(&ben.text().await).expect("the message is JSON");
+    let heard = ben.json().await;
     assert_eq!(heard, json!({ "from": "ann", "text": "hello" }));
     ben.close().await;
     let alone = async { while say(&mut ann, "anybody?").await != json!({ "heard_by": 0 }) {} };

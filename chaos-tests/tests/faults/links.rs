@@ -6,8 +6,8 @@ use std::sync::Arc;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::eventually;
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
-use posthorn_chaos::hub_key::HUB_KEY;
-use posthorn_chaos::reliable::{Member, await_copies, publish};
+use posthorn_chaos::hub_client::HubClient;
+use posthorn_chaos::reliable::{await_copies, publish};
 
 const BROKEN: &str = "posthorn_fabric_links_broken";
 
@@ -60,7 +60,7 @@ fn large_posts_pass_a_link_that_is_broken_in_one_direction_also_at_the_leader() 
         let (deaf, text) = ((leader + 1) % 3, "x".repeat(100_000));
         let mut members = Vec::new();
         for node in [leader, deaf] {
-            members.push(Member::connect(&cluster, node).await);
+            members.push(HubClient::connect(&cluster, node).await);
         }
         let mut exchange = async || {
             for (member, through) in members.iter_mut().zip([deaf, leader]) {
@@ -91,12 +91,9 @@ async fn start(hosts: &Arc<Hosts>) -> Cluster {
     let options =
         Options { apis: apis.to_owned(), settings: settings.to_owned(), ..Options::default() };
     let founding = Founding { voters: 3, keys: String::new() };
-    let mut cluster = Cluster::prepare_on(hosts.clone(), options, founding);
-    std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
-    cluster.bring_up(0..3).await;
-    cluster
+    Cluster::start_on(hosts.clone(), options, founding).await
 }
 
-async fn connect(cluster: &Cluster, node: usize) -> Vec<Member> {
-    futures_util::future::join_all((0..6).map(|_| Member::connect(cluster, node))).await
+async fn connect(cluster: &Cluster, node: usize) -> Vec<HubClient> {
+    futures_util::future::join_all((0..6).map(|_| HubClient::connect(cluster, node))).await
 }

@@ -6,31 +6,26 @@ use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::crowd::{self, Crowd};
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
-use posthorn_chaos::hub_key::HUB_KEY;
+use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::hub_key::hub_key_variable;
-use posthorn_chaos::reliable::{Member, await_copies, publish};
+use posthorn_chaos::reliable::{await_copies, publish};
 use std::time::Duration;
 
 #[test]
 fn a_connection_leaves_a_node_that_is_cut_off() {
     let hosts = Arc::new(Hosts::build(3));
     hosts.run_outside(async || {
-        let folder = tempfile::tempdir().unwrap();
-        let key_file = folder.path().join("hub.key");
-        std::fs::write(&key_file, HUB_KEY).unwrap();
-        let settings = format!(
-            "edge: {{ listen: \"{{ip}}:0\", insecure: true }}\n\
-             api: {{ listen: \"{{ip}}:0\", insecure: true }}\n\
-             principals:\n  app:\n    permissions: ['dev/*/*']\n    hub_keys: [{{ key_file: {} }}]\n",
-            key_file.display()
-        );
+        let settings = "edge: { listen: \"{ip}:0\", insecure: true }\n\
+             api: { listen: \"{ip}:0\", insecure: true }\n\
+             principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n"
+            .to_owned();
         // No route calls a backend.
         let apis = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
                     stages: { dev: { connection_copies: 2 } }\n";
         let options = Options { apis: apis.to_owned(), settings, ..Options::default() };
         let founding = Founding { voters: 3, keys: String::new() };
         let cluster = Cluster::start_on(hosts.clone(), options, founding).await;
-        let mut member = Member::connect(&cluster, 0).await;
+        let mut member = HubClient::connect(&cluster, 0).await;
         await_copies(&cluster, 1).await;
         publish(&cluster, 1, 1..3).await;
         member.expect(1..3).await;

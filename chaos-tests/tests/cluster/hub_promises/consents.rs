@@ -1,12 +1,13 @@
 //! Joins that a backend allows with `$mayJoin`, joins that name a position, and lists of who is online for observers.
 
 use posthorn_chaos::eventually;
+use posthorn_chaos::hub_client::{HubClient, RELIABLE};
 use posthorn_chaos::hub_key::hub_token;
-use posthorn_chaos::reliable::{RELIABLE, await_copies};
+use posthorn_chaos::reliable::await_copies;
 use posthorn_proto::v1::FailureReason;
 use serde_json::{Value, json};
 
-use super::harness::{Hubs, Peer, Setup, about};
+use super::harness::{Hubs, Setup, about};
 
 const MAY_JOIN: &str = "$mayJoin";
 
@@ -166,12 +167,12 @@ fn path_of(user: &str) -> String {
     format!("/client/hubs/chat?notices=joined&access_token={token}")
 }
 
-async fn connect(hubs: &Hubs, node: usize, user: &str) -> Peer {
+async fn connect(hubs: &Hubs, node: usize, user: &str) -> HubClient {
     hubs.connect_with(node, &path_of(user), RELIABLE).await
 }
 
 /// Whether a message to the group arrives before one to the connection. No notice of the group may arrive.
-async fn is_member(hubs: &Hubs, peer: &mut Peer, group: &str) -> bool {
+async fn is_member(hubs: &Hubs, peer: &mut HubClient, group: &str) -> bool {
     for path in [format!("groups/{group}/:send"), format!("connections/{}/:send", peer.id)] {
         assert_eq!(hubs.rest(0, "POST", &path, "text").await.status, 202);
     }
@@ -186,7 +187,7 @@ async fn is_member(hubs: &Hubs, peer: &mut Peer, group: &str) -> bool {
     }
 }
 
-async fn await_online(peer: &mut Peer, users: &[&str]) {
+async fn await_online(peer: &mut HubClient, users: &[&str]) {
     loop {
         let notice = peer.next("message").await["data"].take();
         if notice["group"] == "shop" && notice["users"] == json!(users) {

@@ -1,9 +1,10 @@
 //! Hubs behave like Web PubSub without further settings.
 
-use posthorn_chaos::reliable::{RELIABLE, await_copies};
+use posthorn_chaos::hub_client::{RELIABLE, UNRELIABLE};
+use posthorn_chaos::reliable::await_copies;
 use serde_json::json;
 
-use crate::hub_promises::harness::{Hubs, Setup, UNRELIABLE, client_path, event, to_group};
+use crate::hub_promises::harness::{Hubs, Setup, client_path, event, to_group};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_of_a_megabyte_survive_their_node() {

@@ -1,14 +1,16 @@
 //! Every way to a connection makes the same checks.
 
+use posthorn_chaos::audiences::audience_in;
+use posthorn_chaos::hub_client::{RELIABLE, return_path};
 use posthorn_chaos::hub_key::HUB_KEY;
-use posthorn_chaos::reliable::{RELIABLE, await_copies};
+use posthorn_chaos::reliable::await_copies;
 use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use posthorn_core::protocol::web_pubsub::reconnection_token;
+use posthorn_proto::v1::CountConnectionsRequest;
 use posthorn_proto::v1::audience::Members;
-use posthorn_proto::v1::{Audience, CountConnectionsRequest};
 use serde_json::json;
 
-use super::harness::{Hubs, OTHER_KEY, Setup, about, client_path, return_path};
+use super::harness::{Hubs, OTHER_KEY, Setup, about, client_path};
 
 const PROTOCOL: (&str, &str) = ("sec-websocket-protocol", RELIABLE);
 
@@ -31,7 +33,7 @@ async fn a_returning_client_is_checked_like_a_new_one() {
             is_refused(node, &return_path(hub, &ann.id, &token)).await;
         }
     }
-    let own = return_path("chat", &ann.id, &ann.token);
+    let own = ann.return_path("chat");
     let foreign = hubs.open(1, &own, &[PROTOCOL, ("origin", "https://example.org")]).await;
     assert_eq!(foreign.err().unwrap().status, 403);
     assert_eq!(ann.ask(about("joinGroup", "room")).await, "ok", "the first socket is undisturbed");
@@ -93,9 +95,7 @@ async fn a_call_for_one_connection_reaches_only_the_stage_that_it_names() {
     let id = hubs.webhook.headers("connect", "ce-connectionid").remove(0);
     assert_eq!(hubs.rest(0, "HEAD", &format!("connections/{id}"), "").await.status, 404);
     for (stage, expected) in [("hub", 0), ("beta", 1)] {
-        let (api_id, members) = ("chat".to_owned(), Some(Members::ConnectionId(id.clone())));
-        let audience =
-            Some(Audience { api_id, stage: stage.to_owned(), members, ..Audience::default() });
+        let audience = Some(audience_in("chat", stage, Some(Members::ConnectionId(id.clone()))));
         let counted =
             hubs.groups(0).await.count_connections(CountConnectionsRequest { audience }).await;
         assert_eq!(counted.unwrap().into_inner().connections, expected, "{stage}");

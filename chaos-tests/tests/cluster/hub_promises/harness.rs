@@ -1,6 +1,5 @@
-//! Two hubs with their own principals, a webhook, and a client of the JSON subprotocols.
+//! Two hubs with their own principals, and a webhook.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use axum::Router;
@@ -9,12 +8,13 @@ use axum::http::HeaderMap;
 use axum::routing::post;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
+use posthorn_chaos::audiences::audience_in;
 use posthorn_chaos::client::{Client, Refused};
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::eventually;
+use posthorn_chaos::hub_client::{HubClient, RELIABLE, connect_path};
 use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
 use posthorn_chaos::management::{Management, Reply};
-use posthorn_chaos::reliable::RELIABLE;
 use posthorn_proto::v1::Audience;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
@@ -25,7 +25,6 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 
 pub const OTHER_KEY: &str = "the key of the other hub, which is as long";
-pub const UNRELIABLE: &str = "json.webpubsub.azure.v1";
 
 /// Texts are YAML.
 #[derive(Default)]
@@ -57,17 +56,6 @@ pub struct Webhook {
     pub presence: Mutex<Option<&'static str>>,
     /// Calls wait while this is false.
     pub answers: watch::Sender<bool>,
-}
-
-pub struct Peer {
-    pub client: Client,
-    pub id: String,
-    pub token: String,
-    /// The frame `connected`.
-    pub first: Value,
-    ack_id: u64,
-    /// Frames that arrived while the test waited for another type.
-    skipped: VecDeque<Value>,
 }
 
 impl Hubs {
@@ -147,23 +135,18 @@ impl Hubs {
     }
 
     /// A client with the reliable subprotocol.
-    pub async fn connect(&self, node: usize, user: &str, groups: &[&str]) -> Peer {
+    pub async fn connect(&self, node: usize, user: &str, groups: &[&str]) -> HubClient {
         self.connect_with(node, &client_path(user, groups), RELIABLE).await
     }
 
-    pub async fn connect_with(&self, node: usize, path: &str, protocol: &str) -> Peer {
-        let mut client =
-            self.open(node, path, &[("sec-websocket-protocol", protocol)]).await.unwrap();
-        let first: Value = serde_json::from_str(&client.text().await).unwrap();
-        let field = |name: &str| first[name].as_str().unwrap_or_default().to_owned();
-        let (id, token) = (field("connectionId"), field("reconnectionToken"));
-        Peer { client, id, token, first, ack_id: 0, skipped: VecDeque::new() }
+    pub async fn connect_with(&self, node: usize, path: &str, protocol: &str) -> HubClient {
+        let opened = self.open(node, path, &[("sec-websocket-protocol", protocol)]).await;
+        HubClient::new(opened.unwrap()).await
     }
 
     /// Gives the client a new socket. Like the libraries, it tries again after an error.
-    pub async fn reconnect(&self, node: usize, peer: &mut Peer) {
-        let (path, protocol) =
-            (return_path("chat", &peer.id, &peer.token), [("sec-websocket-protocol", RELIABLE)]);
+    pub async fn reconnect(&self, node: usize, peer: &mut HubClient) {
+        let (path, protocol) = (peer.return_path("chat"), [("sec-websocket-protocol", RELIABLE)]);
         peer.client = eventually("the client to return", || async {
             self.open(node, &path, &protocol).await.ok()
         })
@@ -180,9 +163,7 @@ impl Hubs {
     }
 
     pub async fn groups(&self, node: usize) -> GroupServiceClient<Channel> {
-        GroupServiceClient::connect(format!("http://{}", self.cluster.node(node).at("api")))
-            .await
-            .unwrap()
+        self.cluster.groups(node).await
     }
 
     pub async fn metric(&self, node: usize, series: &str) -> f64 {
@@ -220,62 +201,15 @@ async fn answer(
     (status.try_into().unwrap(), headers, body)
 }
 
-impl Peer {
-    pub async fn send(&mut self, frame: &Value) {
-        self.client.send(&frame.to_string()).await;
-    }
-
-    /// Sends a request. Returns the name of its error, or `ok`.
-    pub async fn ask(&mut self, frame: Value) -> String {
-        let ack_id = self.begin(frame).await;
-        self.outcome(ack_id).await
-    }
-
-    /// Sends a request, and returns its ID.
-    pub async fn begin(&mut self, mut frame: Value) -> u64 {
-        self.ack_id += 1;
-        frame["ackId"] = self.ack_id.into();
-        self.send(&frame).await;
-        self.ack_id
-    }
-
-    /// The next acknowledgement must be for this request.
-    pub async fn outcome(&mut self, ack_id: u64) -> String {
-        let ack = self.next("ack").await;
-        assert_eq!(ack["ackId"], ack_id);
-        ack["error"]["name"].as_str().unwrap_or("ok").to_owned()
-    }
-
-    /// The next frame of a type.
-    pub async fn next(&mut self, kind: &str) -> Value {
-        loop {
-            if let Some(place) = self.skipped.iter().position(|frame| frame["type"] == kind) {
-                return self.skipped.remove(place).unwrap();
-            }
-            self.skipped.push_back(serde_json::from_str(&self.client.text().await).unwrap());
-        }
-    }
-
-    pub async fn data(&mut self) -> String {
-        self.next("message").await["data"].as_str().unwrap().to_owned()
-    }
-}
-
 /// The URL of a client that may use all groups of the hub `chat`.
 pub fn client_path(user: &str, groups: &[&str]) -> String {
     let roles = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
     let claims = json!({ "sub": user, "role": roles, "webpubsub.group": groups });
-    format!("/client/hubs/chat?access_token={}", hub_token("/client/hubs/chat", &claims))
-}
-
-pub fn return_path(hub: &str, id: &str, token: &str) -> String {
-    format!("/client/hubs/{hub}?awps_connection_id={id}&awps_reconnection_token={token}")
+    connect_path("chat", &claims)
 }
 
 pub fn group(name: &str) -> Option<Audience> {
-    let (api_id, stage, members) =
-        ("chat".to_owned(), "hub".to_owned(), Some(Members::Group(name.to_owned())));
-    Some(Audience { api_id, stage, members, ..Audience::default() })
+    Some(audience_in("chat", "hub", Some(Members::Group(name.to_owned()))))
 }
 
 /// A request about a group.

@@ -8,8 +8,8 @@ use axum::routing::post;
 use parking_lot::Mutex;
 use posthorn_chaos::cluster::{Cluster, Options};
 use posthorn_chaos::grpc::{GrpcBackend, message_event};
+use posthorn_chaos::hub_client::open;
 use posthorn_chaos::lambda::Lambda;
-use posthorn_chaos::reliable;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
@@ -52,12 +52,12 @@ async fn events_carry_the_user_and_tags_and_a_functions_status_decides_a_join() 
     );
     let settings = format!("aws: {{ lambda_endpoint: '{}' }}\n", lambda.endpoint());
     let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
-    let mut client = reliable::open(&cluster, 0, "").await.unwrap();
+    let mut client = open(&cluster, 0, "").await.unwrap();
     let mut ask = async |mut frame: Value, id: u32| {
         frame["ackId"] = id.into();
         client.send(&frame.to_string()).await;
         loop {
-            let answer: Value = serde_json::from_str(&client.text().await).unwrap();
+            let answer = client.json().await;
             if answer["ackId"] == id {
                 return answer["error"]["name"].as_str().unwrap_or("ok").to_owned();
             }

@@ -4,13 +4,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::eventually;
+use posthorn_chaos::hub_client::{HubClient, RELIABLE};
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::lambda::allowed;
-use posthorn_chaos::reliable::{RELIABLE, await_copies};
+use posthorn_chaos::reliable::await_copies;
 use posthorn_proto::v1::FailureReason;
 use serde_json::{Value, json};
 
-use super::harness::{Hubs, Peer, Setup, about, return_path};
+use super::harness::{Hubs, Setup, about};
 
 const PATH: &str = "/client/hubs/chat";
 const PROTOCOL: &str = "sec-websocket-protocol";
@@ -43,7 +44,11 @@ async fn a_hub_accepts_the_tokens_of_its_stages_authorizer_wherever_they_are() {
     let mut ben = company.connect(0, &company.token("ben", 600, &roles)).await;
     assert_eq!(ben.ask(about("joinGroup", "room-1")).await, "ok");
     assert_eq!(ben.ask(about("joinGroup", "staff")).await, "Forbidden");
-    assert_eq!(hubs.connect(0, "eve", &[]).await.first["userId"], "eve", "a hub key still works");
+    assert_eq!(
+        hubs.connect(0, "eve", &[]).await.connected["userId"],
+        "eve",
+        "a hub key still works"
+    );
 
     let foreign = company.token("ann", 600, &json!({ "aud": "other" }));
     for (query, status) in [
@@ -86,7 +91,10 @@ async fn an_http_authorizer_finds_an_offered_token_in_its_header() {
     let offered = format!("{RELIABLE}, bearer.a%2Fb%3D");
     hubs.open(0, PATH, &[(PROTOCOL, &offered), ("authorization", "Basic YTpi")]).await.unwrap();
     let mut ada = hubs.connect_with(0, PATH, &offered).await;
-    assert_eq!((&ada.first["userId"], &ada.first["expiresIn"]), (&json!("ada"), &Value::Null));
+    assert_eq!(
+        (&ada.connected["userId"], &ada.connected["expiresIn"]),
+        (&json!("ada"), &Value::Null)
+    );
     assert_eq!(ada.ask(about("joinGroup", "b")).await, "ok");
     assert_eq!(ada.ask(about("joinGroup", "c")).await, "Forbidden");
     assert!(!hubs.webhook.bodies.lock()[0].contains("Bearer"));
@@ -97,7 +105,7 @@ async fn only_a_like_token_extends_a_connection_and_its_expiry_moves_with_it() {
     let mut company = Company::start(3, "hub_authorization: stage, connection_copies: 2").await;
     let (none, lifetime_s) = (json!({}), 6);
     let mut ann = company.connect(2, &company.token("ann", lifetime_s, &none)).await;
-    assert!((0.0..=6.0).contains(&ann.first["expiresIn"].as_f64().unwrap()));
+    assert!((0.0..=6.0).contains(&ann.connected["expiresIn"].as_f64().unwrap()));
     let answer = refresh(&mut ann, &company.token("ann", 600, &none)).await;
     assert!(answer["expiresIn"].as_f64().unwrap() > 500.0, "{answer}");
     let mut ben = company.connect(2, &company.token("ben", lifetime_s, &none)).await;
@@ -123,7 +131,7 @@ async fn only_a_like_token_extends_a_connection_and_its_expiry_moves_with_it() {
         (status == 404).then_some(())
     })
     .await;
-    let path = return_path("chat", &eve.id, &eve.token);
+    let path = eve.return_path("chat");
     eve.client = hubs.open(0, &path, &[(PROTOCOL, RELIABLE)]).await.unwrap();
     assert_eq!(eve.client.closed().await.0, 1008);
 
@@ -163,12 +171,12 @@ impl Company {
         self.key.token(&claims)
     }
 
-    async fn connect(&self, node: usize, token: &str) -> Peer {
+    async fn connect(&self, node: usize, token: &str) -> HubClient {
         self.hubs.connect_with(node, PATH, &format!("{RELIABLE}, bearer.{token}")).await
     }
 }
 
-async fn refresh(peer: &mut Peer, token: &str) -> Value {
+async fn refresh(peer: &mut HubClient, token: &str) -> Value {
     peer.send(&json!({ "type": "refreshToken", "token": token })).await;
     peer.next("system").await
 }

@@ -1,8 +1,9 @@
 //! Members and their states are seen through any node, whatever their size and whatever others watch.
 
 use futures_util::future::join_all;
+use posthorn_chaos::audiences::audience_in;
+use posthorn_proto::v1::WatchMembersRequest;
 use posthorn_proto::v1::watch_members_response::News;
-use posthorn_proto::v1::{Audience, WatchMembersRequest};
 use serde_json::{Value, json};
 
 use super::harness::{Hubs, Setup, about, group};
@@ -63,11 +64,7 @@ async fn the_clients_of_one_hub_cannot_use_up_the_watches_of_others() {
     };
     let peers = join_all((0..41).map(subscribe)).await;
     assert_eq!(peers.iter().map(|(_, refused)| refused).sum::<usize>(), 4100 - 4096);
-    let other = Audience {
-        api_id: "other-hub".to_owned(),
-        stage: "live".to_owned(),
-        ..Audience::default()
-    };
+    let other = audience_in("other-hub", "live", None);
     for audience in [Some(other), group("room")] {
         let watched = hubs.groups(0).await.watch_members(WatchMembersRequest { audience }).await;
         let first = watched.unwrap().into_inner().message().await.unwrap().unwrap();

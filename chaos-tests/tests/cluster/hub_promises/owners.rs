@@ -2,14 +2,15 @@
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::eventually;
-use posthorn_chaos::reliable::{RELIABLE, await_copies};
+use posthorn_chaos::hub_client::{HubClient, RELIABLE};
+use posthorn_chaos::reliable::await_copies;
 use serde_json::{Value, json};
 
-use super::harness::{Hubs, Peer, Setup, about, event, return_path};
+use super::harness::{Hubs, Setup, about, event};
 
 const IN_FLIGHT: &str = "posthorn_integration_calls_in_flight";
 
-async fn send_event(peer: &mut Peer, ack_id: u64) {
+async fn send_event(peer: &mut HubClient, ack_id: u64) {
     let mut frame = event("echo", "1");
     frame["ackId"] = ack_id.into();
     peer.send(&frame).await;
@@ -90,8 +91,7 @@ async fn a_client_that_returns_at_once_does_not_cut_a_planned_move_short() {
     let node = hubs.cluster.take(2);
     node.signal(Signal::SIGTERM);
     assert_eq!(ann.client.closed().await.0, 1012);
-    let (path, protocol) =
-        (return_path("chat", &ann.id, &ann.token), [("sec-websocket-protocol", RELIABLE)]);
+    let (path, protocol) = (ann.return_path("chat"), [("sec-websocket-protocol", RELIABLE)]);
     assert_eq!(hubs.open(0, &path, &protocol).await.err().map(|own| own.status), Some(503));
     hubs.webhook.answers.send_replace(true);
     hubs.reconnect(0, &mut ann).await;
@@ -139,6 +139,6 @@ async fn disconnected_has_the_user_of_connect_after_a_crash() {
     await_calls(&hubs, "disconnected", 3).await;
     let [ids, users] =
         ["ce-connectionid", "ce-userid"].map(|name| hubs.webhook.headers("disconnected", name));
-    let user = |peer: &Peer| &*users[ids.iter().position(|id| *id == peer.id).unwrap()];
+    let user = |peer: &HubClient| &*users[ids.iter().position(|id| *id == peer.id).unwrap()];
     assert_eq!(peers.iter().map(user).collect::<Vec<_>>(), ["ada", "ann", ""]);
 }

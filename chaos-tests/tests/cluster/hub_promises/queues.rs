@@ -1,12 +1,13 @@
 //! Queues give back what they took, and no client misses a message without a sign.
 
 use futures_util::SinkExt as _;
+use posthorn_chaos::hub_client::UNRELIABLE;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{PublishRequest, WaitFor};
 use serde_json::json;
 use tungstenite::Message;
 
-use super::harness::{Hubs, Setup, UNRELIABLE, client_path, event, group, to_group};
+use super::harness::{Hubs, Setup, client_path, event, group, to_group};
 
 const QUEUED: &str = "posthorn_outbox_bytes";
 

@@ -3,10 +3,10 @@
 use posthorn_chaos::clock::Clock;
 use posthorn_chaos::cluster::http_get;
 use posthorn_chaos::eventually;
-use posthorn_chaos::reliable::RELIABLE;
+use posthorn_chaos::hub_client::{RELIABLE, return_path};
 use tokio::net::TcpStream;
 
-use super::harness::{Hubs, Setup, about, client_path, return_path};
+use super::harness::{Hubs, Setup, about, client_path};
 
 const PROTOCOL: [(&str, &str); 1] = [("sec-websocket-protocol", RELIABLE)];
 
@@ -37,7 +37,7 @@ async fn limits_for_new_clients_reject_no_returning_client_probe_or_call() {
         .await;
 
         assert_eq!(http_get(&format!("http://{edge}/readyz")).await.unwrap().0, 200, "{cause}");
-        let path = return_path("chat", &ann.id, &ann.token);
+        let path = ann.return_path("chat");
         ann.client = hubs.open(1, &path, &PROTOCOL).await.expect(cause);
         let send = format!("connections/{}/:send", ann.id);
         assert_eq!(hubs.rest(1, "POST", &send, cause).await.status, 202, "{cause}");
@@ -53,9 +53,9 @@ async fn the_throttle_of_connect_rejects_no_returning_client() {
     let hubs = Hubs::start(1, Setup { routes: &["$connect"], stage, ..Setup::default() }).await;
     let mut ann = hubs.connect(0, "ann", &[]).await;
     assert_eq!(hubs.open(0, &client_path("ben", &[]), &[]).await.err().unwrap().status, 429);
-    let forged = return_path("chat", &ann.id, &"A".repeat(ann.token.len()));
+    let forged = return_path("chat", &ann.id, &"A".repeat(ann.reconnection_token.len()));
     assert_eq!(hubs.open(0, &forged, &PROTOCOL).await.err().unwrap().status, 429);
-    ann.client = hubs.open(0, &return_path("chat", &ann.id, &ann.token), &PROTOCOL).await.unwrap();
+    ann.client = hubs.open(0, &ann.return_path("chat"), &PROTOCOL).await.unwrap();
     assert_eq!(ann.ask(about("joinGroup", "room")).await, "ok");
 }
 

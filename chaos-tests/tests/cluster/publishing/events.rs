@@ -1,13 +1,14 @@
 //! A stream of server-sent events is a connection like any other.
 
+use posthorn_chaos::audiences::{audience, group};
 use posthorn_chaos::backend::id_in;
 use posthorn_chaos::{raw, within};
 use posthorn_proto::v1::audience::Members;
-use posthorn_proto::v1::{Audience, PublishRequest, ReadHistoryRequest};
+use posthorn_proto::v1::{PublishRequest, ReadHistoryRequest};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 
-use super::{Stage, group, json};
+use super::{Stage, json};
 
 fn event(name: &str, data: &str) -> Option<(String, String)> {
     Some((name.to_owned(), data.to_owned()))
@@ -165,7 +166,7 @@ async fn any_client_of_http_gets_a_stream_in_its_own_framing() {
             ask(&format!("/dev?groups={version} HTTP/{version}"), "A: b").await;
         assert_eq!(head.contains("Transfer-Encoding: chunked"), version == "1.1", "{head}");
         let request = posthorn_proto::v1::CloseConnectionsRequest {
-            audience: group(version),
+            audience: Some(group(version)),
             ..Default::default()
         };
         stage.grpc(0).await.close_connections(request).await.unwrap();
@@ -182,8 +183,7 @@ async fn the_name_of_an_event_reaches_other_nodes_and_later_readers() {
     let id = id_in(&json(stage.backend.request().await.text()));
     stage.publish(1, "plain?event=price", "1").await;
     assert_eq!(live.next().await, event("price", "1"));
-    let audience =
-        group("").map(|own| Audience { members: Some(Members::ConnectionId(id)), ..own });
+    let audience = Some(audience(Some(Members::ConnectionId(id))));
     let request = PublishRequest { audience, event: "only you".to_owned(), ..Default::default() };
     stage.grpc(2).await.publish(request).await.unwrap();
     assert_eq!(live.next().await, event("only you", ""));
@@ -198,8 +198,8 @@ async fn the_name_of_an_event_reaches_other_nodes_and_later_readers() {
     let mut socket =
         stage.client(0, &format!("groups=room-1&envelope=json&history_after={first}")).await;
     socket.text().await;
-    assert_eq!(json(&socket.text().await)["event"], "price");
-    let request = ReadHistoryRequest { audience: group("room-1"), ..Default::default() };
+    assert_eq!(socket.json().await["event"], "price");
+    let request = ReadHistoryRequest { audience: Some(group("room-1")), ..Default::default() };
     let page = stage.grpc(0).await.read_history(request).await.unwrap().into_inner();
     assert_eq!(page.messages.iter().map(|one| &*one.event).collect::<Vec<_>>(), ["", "price"]);
 

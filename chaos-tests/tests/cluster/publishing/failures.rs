@@ -1,13 +1,15 @@
 //! Publishes without a history: the leader's part, repetitions, dead nodes and wrong addresses.
 
 use nix::sys::signal::Signal;
-use posthorn_chaos::reliable::{Member, await_copies};
+use posthorn_chaos::audiences::group;
+use posthorn_chaos::hub_client::HubClient;
+use posthorn_chaos::reliable::await_copies;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{Audience, FailureReason, PublishRequest};
 use serde_json::json;
 use tonic::Code;
 
-use super::{Stage, expect, group, json, refusal};
+use super::{Stage, expect, json, refusal};
 
 #[tokio::test]
 async fn a_busy_publisher_rarely_asks_the_leader_and_misses_no_new_member() {
@@ -17,7 +19,7 @@ async fn a_busy_publisher_rarely_asks_the_leader_and_misses_no_new_member() {
     let (publisher, owner) = ((leader + 1) % 3, (leader + 2) % 3);
     let mut api = stage.grpc(publisher).await;
     let mut publish = async |name: &str| {
-        let request = PublishRequest { audience: group(name), ..Default::default() };
+        let request = PublishRequest { audience: Some(group(name)), ..Default::default() };
         api.publish(request).await.unwrap().into_inner().reached.unwrap().accepted
     };
     // A slow machine may let leases end, so the best round counts.
@@ -38,7 +40,7 @@ async fn a_busy_publisher_rarely_asks_the_leader_and_misses_no_new_member() {
 async fn a_publish_that_is_repeated_at_any_node_reaches_each_member_once() {
     let mut stage = Stage::start(3).await;
     let mut plain = stage.client(1, "groups=room").await;
-    let mut reliable = Member::connect(&stage.cluster, 0).await;
+    let mut reliable = HubClient::connect(&stage.cluster, 0).await;
     await_copies(&stage.cluster, 1).await;
     for node in [0, 1, 2, 0] {
         assert_eq!(stage.publish_once(node, "room", "1", "first").await["accepted"], 2);
@@ -61,7 +63,7 @@ async fn a_publish_that_is_repeated_at_any_node_reaches_each_member_once() {
 #[tokio::test]
 async fn a_publish_does_not_wait_for_the_eviction_of_a_node() {
     let stage = Stage::start(3).await;
-    let mut reliable = Member::connect(&stage.cluster, 0).await;
+    let mut reliable = HubClient::connect(&stage.cluster, 0).await;
     await_copies(&stage.cluster, 1).await;
     let _plain = stage.client(1, "groups=plain").await;
 
@@ -85,7 +87,7 @@ async fn a_publish_does_not_wait_for_the_eviction_of_a_node() {
 #[tokio::test]
 async fn a_publish_to_a_stage_that_does_not_exist_is_an_error_that_operators_see() {
     let stage = Stage::start(1).await;
-    let audience = Some(Audience { stage: "prod".to_owned(), ..group("room").unwrap() });
+    let audience = Some(Audience { stage: "prod".to_owned(), ..group("room") });
     let status = stage
         .grpc(0)
         .await
@@ -116,7 +118,7 @@ async fn the_caller_says_whether_data_is_text_json_or_binary() {
     let (mut client, mut api) =
         (stage.client(0, "user=ann&groups=room&envelope=json").await, stage.grpc(0).await);
     let request = |payload| PublishRequest {
-        audience: group("room"),
+        audience: Some(group("room")),
         payload: Some(payload),
         ..Default::default()
     };
@@ -134,7 +136,7 @@ async fn the_caller_says_whether_data_is_text_json_or_binary() {
         ("json", json!([1])),
         ("binary", json!("WzFd")),
     ] {
-        let message = json(&client.text().await);
+        let message = client.json().await;
         assert_eq!((&message["dataType"], &message["data"]), (&json!(kind), &data));
     }
 }
@@ -144,7 +146,7 @@ async fn members_see_which_users_are_online() {
     let stage = Stage::start(3).await;
     let mut ann = stage.client(0, "user=ann&groups=online-1&envelope=json").await;
     let mut sees = async |users: &[&str]| {
-        while json(&ann.text().await)["users"] != json!(users) {}
+        while ann.json().await["users"] != json!(users) {}
     };
     sees(&["ann"]).await;
     let mut phone = stage.client(1, "user=ben&groups=online-1").await;
@@ -164,15 +166,15 @@ async fn members_see_which_users_are_online() {
 async fn a_reload_changes_which_groups_see_who_is_online() {
     let stage = Stage::start(1).await;
     let mut ann = stage.client(0, "user=ann&groups=online-1,later-1&envelope=json").await;
-    while json(&ann.text().await)["group"] != "online-1" {}
+    while ann.json().await["group"] != "online-1" {}
     let path = stage.cluster.config_path(0);
     std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace("online-*", "later-*"))
         .unwrap();
-    while json(&ann.text().await)["group"] != "later-1" {}
+    while ann.json().await["group"] != "later-1" {}
     let _ben = stage.client(0, "user=ben&groups=online-1").await;
     let _cat = stage.client(0, "user=cat&groups=later-1").await;
     loop {
-        let notice = json(&ann.text().await);
+        let notice = ann.json().await;
         assert_eq!(notice["group"], "later-1");
         if notice["count"] == 2 {
             break;
@@ -186,9 +188,9 @@ async fn assert_unevicted(stage: &Stage) {
     }
 }
 
-async fn expect_numbered(member: &mut Member, numbers: std::ops::Range<u64>) {
+async fn expect_numbered(member: &mut HubClient, numbers: std::ops::Range<u64>) {
     for number in numbers {
-        let message = json(&member.client.text().await);
+        let message = member.client.json().await;
         assert_eq!(
             (&message["sequenceId"], &message["data"]),
             (&json!(number), &json!(number.to_string()))

@@ -1,15 +1,15 @@
 //! A reader gets every message after its position, once and in order, or is told that it cannot.
 
 use futures_util::future::join_all;
+use posthorn_chaos::audiences::{group, user};
 use posthorn_chaos::client::Client;
 use posthorn_chaos::eventually;
+use posthorn_chaos::hub_client::{HubClient, open};
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::readers::Rooms;
-use posthorn_chaos::reliable::{Member, await_copies, open};
+use posthorn_chaos::reliable::await_copies;
 use posthorn_core::auth::hash::Sha256;
-use posthorn_proto::v1::admin_service_client::AdminServiceClient;
-use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::read_history_request::Start;
 use posthorn_proto::v1::{
@@ -19,7 +19,7 @@ use posthorn_proto::v1::{
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{Stage, expect, group, json, refusal};
+use super::{Stage, expect, json, refusal};
 
 #[tokio::test]
 async fn every_kind_of_client_joins_with_earlier_messages() {
@@ -32,8 +32,7 @@ async fn every_kind_of_client_joins_with_earlier_messages() {
         stage.client(2, &format!("groups=room-1&last=9&history_after={}", positions[5])).await;
     let (mut live, mut added) =
         (stage.client(0, "groups=room-1").await, stage.client(1, "user=ann").await);
-    let audience =
-        Some(Audience { members: Some(Members::UserId("ann".to_owned())), ..group("").unwrap() });
+    let audience = Some(user("ann"));
     let add = AddToGroupsRequest {
         audience,
         groups: vec!["room-1".to_owned()],
@@ -52,7 +51,7 @@ async fn every_kind_of_client_joins_with_earlier_messages() {
     }
     let mut frames = Vec::new();
     for _ in 0..4 {
-        frames.push(json(&hub.text().await));
+        frames.push(hub.json().await);
     }
     assert_eq!(frames[1]["error"]["name"], "Forbidden");
     assert!(
@@ -94,8 +93,11 @@ async fn backends_and_operators_read_end_and_delete_a_history() {
         json(&api.get(&format!("{path}?after={}", positions[2])).await.body),
         json!({ "messages": [message], "position": ended["position"], "hasMore": false, "hasEnded": true })
     );
-    let read =
-        ReadHistoryRequest { audience: group("room-1"), start: Some(Start::Last(3)), page_size: 2 };
+    let read = ReadHistoryRequest {
+        audience: Some(group("room-1")),
+        start: Some(Start::Last(3)),
+        page_size: 2,
+    };
     let page = stage.grpc(2).await.read_history(read).await.unwrap().into_inner();
     assert_eq!((page.messages.len(), &page.position, page.has_more), (2, &positions[2], true));
 
@@ -153,8 +155,7 @@ async fn a_bad_or_expired_position_gets_a_clear_answer() {
         refusal(&api.get("/dev/@groups/plain/history").await),
         (409, "NO_HISTORY".to_owned())
     );
-    let filtered =
-        Some(Audience { filter: "userId eq 'ann'".to_owned(), ..group("short").unwrap() });
+    let filtered = Some(Audience { filter: "userId eq 'ann'".to_owned(), ..group("short") });
     let refused = stage
         .grpc(0)
         .await
@@ -165,8 +166,8 @@ async fn a_bad_or_expired_position_gets_a_clear_answer() {
     let query = format!("groups=short&history_after={}", positions[1]);
     let mut client = stage.client(0, &format!("{query}&envelope=json")).await;
     let reset = json!({ "type": "notice", "notice": "reset", "reason": "expired", "group": "short", "position": positions[2] });
-    assert_eq!(json(&client.text().await), reset);
-    assert_eq!(json(&client.text().await)["data"], "3");
+    assert_eq!(client.json().await, reset);
+    assert_eq!(client.json().await["data"], "3");
     assert_eq!(stage.client(0, &query).await.closed().await.0, 4410);
     assert!(stage.events(0, "history_after=nonsense", "").await.head.starts_with("HTTP/1.1 400"));
 }
@@ -178,7 +179,7 @@ async fn stream_to_a_room(
     texts: impl Iterator<Item = String> + Send + 'static,
 ) {
     let requests = texts.zip(0..).map(|(text, sequence)| {
-        let (audience, payload) = (group("room-1"), Some(Payload::Text(text)));
+        let (audience, payload) = (Some(group("room-1")), Some(Payload::Text(text)));
         let publish = Some(PublishRequest { audience, payload, ..Default::default() });
         PublishManyRequest { sequence, publish }
     });
@@ -214,19 +215,18 @@ async fn a_reader_that_is_slow_or_moves_catches_up_from_the_history() {
     let mut stage =
         Stage::start_with(3, "", "edge: { listen: '{ip}:0', pong_timeout_s: 600 }").await;
     let mut reliable =
-        Member::with_claims(&stage.cluster, 0, &json!({ "webpubsub.group": ["room-1"] })).await;
+        HubClient::with_claims(&stage.cluster, 0, &json!({ "webpubsub.group": ["room-1"] })).await;
     let (mut plain, mut removed) =
         (stage.client(1, "groups=room-1").await, stage.client(1, "user=ben&groups=room-1").await);
     await_copies(&stage.cluster, 1).await;
-    let ben =
-        Some(Audience { members: Some(Members::UserId("ben".to_owned())), ..group("").unwrap() });
+    let ben = Some(user("ben"));
     let remove = RemoveFromGroupsRequest { audience: ben, groups: vec!["room-1".to_owned()] };
     stage.grpc(2).await.remove_from_groups(remove).await.unwrap();
     // Nobody reads meanwhile, and the queues have room for far less.
     stream_to_a_room(&stage, 2, (0..COUNT).map(|number| format!("{number:04000}"))).await;
     let mut next = 1;
     while next <= COUNT {
-        let frame = json(&reliable.client.text().await);
+        let frame = reliable.client.json().await;
         // It gets again what it has not acknowledged.
         let Some(number) = frame["sequenceId"].as_u64().filter(|number| *number >= next) else {
             continue;
@@ -288,7 +288,8 @@ async fn every_reader_is_told_when_both_copies_are_lost() {
         stage.events(third, "groups=room-1", "").await,
     );
     let mut hub =
-        Member::with_claims(&stage.cluster, third, &json!({ "webpubsub.group": ["room-1"] })).await;
+        HubClient::with_claims(&stage.cluster, third, &json!({ "webpubsub.group": ["room-1"] }))
+            .await;
     assert_eq!(events.next().await.unwrap().0, "joined");
     for node in &holders {
         stage.cluster.take(*node).kill().await;
@@ -297,7 +298,7 @@ async fn every_reader_is_told_when_both_copies_are_lost() {
     // Nobody publishes.
     let is_lost = |notice: &Value| notice["notice"] == "reset" && notice["reason"] == "lost";
     assert!(is_lost(&json(&events.next().await.unwrap().1)));
-    assert!(is_lost(&json(&hub.client.text().await)["data"]));
+    assert!(is_lost(&hub.client.json().await["data"]));
     assert_eq!(raw.closed().await.0, 4410);
     let mut late = stage
         .events(holders[0], "groups=room-1", &format!("Last-Event-ID: {}\r\n", before[0]))
@@ -387,14 +388,11 @@ async fn operators_list_groups_with_their_members_and_histories() {
     let _first = stage.client(0, &format!("groups=room-1,{}", many.join(","))).await;
     let _second = stage.client(1, "groups=room-1,g200").await;
     let _moving =
-        Member::with_claims(&stage.cluster, 2, &json!({ "webpubsub.group": ["room-1"] })).await;
+        HubClient::with_claims(&stage.cluster, 2, &json!({ "webpubsub.group": ["room-1"] })).await;
     await_copies(&stage.cluster, 1).await;
     stage.count("room-1", 0..3).await;
     stage.publish(0, "room-2?ends=true", "x").await;
-    let mut admin =
-        AdminServiceClient::connect(format!("http://{}", stage.cluster.node(1).at("api")))
-            .await
-            .unwrap();
+    let mut admin = stage.cluster.admin(1).await;
     let mut request =
         ListGroupsRequest { api_id: "dev".into(), stage: "dev".into(), ..Default::default() };
     let first = admin.list_groups(request.clone()).await.unwrap().into_inner();

@@ -1,11 +1,12 @@
 //! A handshake joins the histories of its credentials and of `$connect` alike, and a close waits for their readers.
 
+use posthorn_chaos::audiences::group;
 use posthorn_chaos::backend::id_in;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::hub_client::{HubClient, open};
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::readers;
-use posthorn_chaos::reliable::{Member, open};
 use posthorn_chaos::server::{Reply, Request, Server};
 use serde_json::json;
 
@@ -102,12 +103,12 @@ async fn a_handshake_does_not_wait_for_room_in_the_queue_of_its_client() {
     let token = hub_token("/client/hubs/dev", &json!({}));
     let query = format!("{groups}&access_token={token}&history_after={}", lost.join(","));
     let mut hub = open(&stage.cluster, 0, &query).await.unwrap();
-    assert_eq!(json(&hub.text().await)["event"], "connected");
+    assert_eq!(hub.json().await["event"], "connected");
     let envelopes = stage.client(0, &format!("{groups}&envelope=json&history_last=5")).await;
     for (mut client, notice) in [(envelopes, "joined"), (hub, "reset")] {
         let mut seen = vec![Vec::new(); ROOMS];
         for _ in 0..ROOMS * 6 {
-            let frame = json(&client.text().await);
+            let frame = client.json().await;
             if let Some(number) = frame["sequenceId"].as_u64() {
                 client
                     .send(&json!({ "type": "sequenceAck", "sequenceId": number }).to_string())
@@ -126,14 +127,14 @@ async fn a_handshake_does_not_wait_for_room_in_the_queue_of_its_client() {
 async fn a_close_follows_the_messages_that_a_reliable_client_had_no_room_for() {
     let stage = Stage::start_with(3, "", SMALL_QUEUES).await;
     let claims = json!({ "webpubsub.group": ["room-1"] });
-    let Member { mut client, id, .. } = Member::with_claims(&stage.cluster, 0, &claims).await;
+    let HubClient { mut client, id, .. } = HubClient::with_claims(&stage.cluster, 0, &claims).await;
     stage.count("room-1", 0..30).await;
     assert_eq!(stage.api(1).delete(&format!("/dev/@connections/{id}")).await.status, 204);
     stage.count("room-1", 30..31).await;
     for number in 0..30 {
-        assert_eq!(json(&client.text().await)["data"], number.to_string());
+        assert_eq!(client.json().await["data"], number.to_string());
     }
-    assert_eq!(json(&client.text().await)["event"], "disconnected");
+    assert_eq!(client.json().await["event"], "disconnected");
     assert_eq!(client.closed().await.0, 1000);
 }
 
@@ -148,7 +149,7 @@ async fn a_close_and_a_drain_wait_for_a_plain_client_that_is_behind() {
     let mut drained = stage.client(0, "groups=room-1").await;
     for number in 0..COUNT {
         let request = posthorn_proto::v1::PublishRequest {
-            audience: super::group("room-1"),
+            audience: Some(group("room-1")),
             payload: Some(posthorn_proto::v1::publish_request::Payload::Text(text(number))),
             ..Default::default()
         };

@@ -14,8 +14,6 @@ use posthorn_chaos::hub_key::{HUB_PRINCIPAL, hub_key_variable};
 use posthorn_chaos::management::{Management, Reply};
 use posthorn_chaos::readers::{self, Events};
 use posthorn_chaos::server::Server;
-use posthorn_proto::v1::Audience;
-use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use serde_json::Value;
 use tonic::transport::Channel;
@@ -54,9 +52,7 @@ impl Stage {
     }
 
     async fn grpc(&self, node: usize) -> GroupServiceClient<Channel> {
-        GroupServiceClient::connect(format!("http://{}", self.cluster.node(node).at("api")))
-            .await
-            .unwrap()
+        self.cluster.groups(node).await
     }
 
     async fn client(&self, node: usize, query: &str) -> Client {
@@ -97,16 +93,6 @@ fn json(text: &str) -> Value {
 
 fn refusal(reply: &Reply) -> (u16, String) {
     (reply.status, json(&reply.body)["reason"].as_str().unwrap().to_owned())
-}
-
-fn group(name: &str) -> Option<Audience> {
-    let (api_id, stage) = ("dev".to_owned(), "dev".to_owned());
-    Some(Audience {
-        api_id,
-        stage,
-        members: Some(Members::Group(name.to_owned())),
-        ..Audience::default()
-    })
 }
 
 async fn expect(client: &mut Client, numbers: std::ops::Range<usize>) {

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use nix::sys::signal::Signal;
+use posthorn_chaos::audiences::group;
 use posthorn_chaos::{eventually, within};
 use posthorn_proto::v1::watch_members_response::News;
 use posthorn_proto::v1::{WatchMembersRequest, WatchMembersResponse};
 use serde_json::json;
 use tonic::Streaming;
 
-use super::{Stage, group, json};
+use super::Stage;
 
 #[tokio::test]
 async fn watches_at_all_nodes_continue_after_an_eviction() {
@@ -42,7 +43,7 @@ async fn watches_at_all_nodes_continue_after_an_eviction() {
     let mut cat = stage.client(evicted, "user=cat&groups=online-1&envelope=json").await;
     there.sees(&["ben", "cat"]).await;
     elsewhere.sees(&["ben", "cat"]).await;
-    while json(&cat.text().await)["users"] != json!(["ben", "cat"]) {}
+    while cat.json().await["users"] != json!(["ben", "cat"]) {}
 }
 
 #[tokio::test]
@@ -56,16 +57,16 @@ async fn a_member_is_told_while_its_node_has_no_watch_for_its_group() {
         let mut client =
             stage.client(0, &format!("envelope=json&groups={}", groups.join(","))).await;
         for _ in 0..GROUPS {
-            assert_eq!(json(&client.text().await)["notice"], "online");
+            assert_eq!(client.json().await["notice"], "online");
         }
         others.push(client);
     }
     let mut ann = stage.client(0, "user=ann&groups=online-late&envelope=json").await;
     let notice = json!({ "type": "notice", "notice": "online_unknown", "group": "online-late" });
-    assert_eq!(json(&ann.text().await), notice);
+    assert_eq!(ann.json().await, notice);
     await_log(&stage, 0, "too many groups").await;
     others.pop().unwrap().close().await;
-    assert_eq!(json(&ann.text().await)["users"], json!(["ann"]));
+    assert_eq!(ann.json().await["users"], json!(["ann"]));
 }
 
 async fn await_log(stage: &Stage, node: usize, text: &str) {
@@ -81,7 +82,7 @@ struct Watcher {
 
 impl Watcher {
     async fn start(stage: &Stage, node: usize) -> Watcher {
-        let request = WatchMembersRequest { audience: group("online-1") };
+        let request = WatchMembersRequest { audience: Some(group("online-1")) };
         let mut news = stage.grpc(node).await.watch_members(request).await.unwrap().into_inner();
         let first = within("the members", news.message()).await.unwrap().unwrap().news;
         assert!(matches!(first, Some(News::Members(list)) if list.members.is_empty()));

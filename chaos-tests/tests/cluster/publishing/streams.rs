@@ -1,6 +1,7 @@
 //! A node that shuts down answers all requests of a stream that it has read.
 
 use nix::sys::signal::Signal;
+use posthorn_chaos::audiences::group;
 use posthorn_chaos::backend::id_in;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::eventually;
@@ -11,7 +12,7 @@ use posthorn_proto::v1::{
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
-use super::{Stage, expect, group, json};
+use super::{Stage, expect, json};
 
 #[tokio::test]
 async fn a_stream_of_posts_ends_after_its_answers() {
@@ -36,8 +37,12 @@ async fn a_stream_of_publishes_ends_after_its_answers() {
     let client = stage.client(1, "groups=plain").await;
     let requests = two_requests().map(|(sequence, wait_for)| {
         let payload = Some(publish_request::Payload::Text(sequence.to_string()));
-        let publish =
-            PublishRequest { audience: group("plain"), payload, wait_for, ..Default::default() };
+        let publish = PublishRequest {
+            audience: Some(group("plain")),
+            payload,
+            wait_for,
+            ..Default::default()
+        };
         PublishManyRequest { sequence, publish: Some(publish) }
     });
     let answers = stage.grpc(2).await.publish_many(requests).await.unwrap();

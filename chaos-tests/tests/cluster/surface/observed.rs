@@ -7,7 +7,8 @@ use std::process::Stdio;
 use posthorn_chaos::backend::{Backend, id_in};
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options, own_ip};
-use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
+use posthorn_chaos::hub_client::RELIABLE;
+use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::management::{Management, now_ms};
 use posthorn_chaos::process::binary;
 use posthorn_chaos::within;
@@ -137,7 +138,6 @@ impl Observer {
         let (apis, settings) =
             (APIS.replace("{url}", &backend.url()), SETTINGS.replace("{hash}", &hash));
         let mut cluster = Cluster::prepare(Options { nodes: 1, apis, settings });
-        std::fs::write(cluster.folder().join("hub.key"), HUB_KEY).unwrap();
         std::fs::write(cluster.folder().join("secret"), SECRET).unwrap();
         cluster.bring_up([0]).await;
         Observer { cluster, backend, id: String::new(), lines: Lines::new() }
@@ -220,7 +220,7 @@ impl Observer {
         let token = hub_token("/client/hubs/chat", &json!({ "sub": "ada", "role": roles }));
         let url =
             self.cluster.url(0).replace("/dev", &format!("/client/hubs/chat?access_token={token}"));
-        let protocol = [("sec-websocket-protocol", "json.reliable.webpubsub.azure.v1")];
+        let protocol = [("sec-websocket-protocol", RELIABLE)];
         let (mut client, _) = Client::handshake(&url, &protocol).await.unwrap();
         self.event("sys.connect").await;
         self.id = self.frame(&mut client).await["connectionId"].as_str().unwrap().to_owned();
