@@ -216,7 +216,7 @@ impl Node {
             started.service.clone(),
         );
         let metrics = gateway.metrics().clone();
-        let authorizer = started.authorize(operator.clone(), gateway.clone(), metrics);
+        let authorizer = started.authorize(operator.clone(), gateway.peers.clone(), metrics);
         fabric.serve(authorizer.clone(), authorizer).map_err(NodeError::Fabric)?;
         let (consensus, mut failure) = (started.consensus.clone(), started.failure.clone());
         let fences = self.control_plane.within(|| started.run(&background, &all));
@@ -351,7 +351,7 @@ fn spawn_gateway_tasks(
     spawn(tasks, stop, gateway.clone().call_disconnects());
     spawn(tasks, stop, gateway.clone().follow_evictions());
     let failover = config.cluster.pause_failover_s.0.min(config.edge.recovery_timeout_s.0 * 2 / 3);
-    spawn(tasks, stop, gateway.clone().fail_over(failover));
+    spawn(tasks, stop, gateway.cut_off.clone().fail_over(failover));
 }
 
 fn spawn(
@@ -382,7 +382,7 @@ async fn answer_fences(
 ) {
     while let Some(Fence { run, done }) = fences.recv().await {
         let closed = gateway.connections();
-        let left = gateway.close_all_within(closing_max, &CloseCause::Fenced).await;
+        let left = gateway.clients.close_all_within(closing_max, &CloseCause::Fenced).await;
         if left > 0 {
             // This is harmless: connections of a fenced run accept no messages and call no backend.
             warn!(%run, left, "connections of a fenced run did not close in time");

@@ -84,7 +84,7 @@ impl AdminService for Administration {
     ) -> Result<Response<ListGroupsResponse>, Status> {
         authorize(&request)?;
         let asked = request.get_ref();
-        if !self.gateway.has_stage(&asked.api_id, &asked.stage) {
+        if !self.gateway.topics.has_stage(&asked.api_id, &asked.stage) {
             return Err(ApiError::unknown_stage().into());
         }
         Ok(Response::new(self.operator.groups(asked).await))

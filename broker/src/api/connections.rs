@@ -67,7 +67,7 @@ impl Connections {
     fn authorize<T>(&self, request: &Request<T>, verb: Verb) -> Result<Scope, Status> {
         let caller = caller_of(request)?;
         let scope = caller.scope(verb).map_err(ApiError::from)?;
-        let charged = caller.take().and_then(|()| self.gateway.charge_call());
+        let charged = caller.take().and_then(|()| self.gateway.calls.charge_call());
         charged.map_err(ApiError::from)?;
         Ok(scope)
     }
@@ -84,7 +84,7 @@ impl Connections {
         let post = post_of(&caller, request.into_inner(), self.payload_bytes_max);
         let (id, post) = post.map_err(ApiError::from)?;
         let post = Post { trace: span.context().map(Box::new), ..post };
-        Ok(self.gateway.post(id, scope, post, deadline).await.map_err(ApiError::from)?)
+        Ok(self.gateway.calls.post(id, scope, post, deadline).await.map_err(ApiError::from)?)
     }
 
     fn deadline<T>(&self, request: &Request<T>) -> Instant {
@@ -135,7 +135,7 @@ impl ConnectionService for Connections {
         let deadline = self.deadline(&request);
         let scope = self.authorize(&request, Verb::Get)?;
         let id = id_of(&request.get_ref().connection_id).map_err(ApiError::from)?;
-        let found = self.gateway.get(id, scope, deadline).await.map_err(ApiError::from)?;
+        let found = self.gateway.calls.get(id, scope, deadline).await.map_err(ApiError::from)?;
         let Found { info, details, owner } = found;
         let Details { last_active_at_ms, user_id, groups, session } = *details;
         let connection = Connection {
@@ -162,7 +162,7 @@ impl ConnectionService for Connections {
         let scope = self.authorize(&request, Verb::List)?;
         let caller = caller_of(&request)?;
         let (wanted, sequel) = listing::parse(request.into_inner(), &self.gateway, &caller, scope)?;
-        let page = self.gateway.list(wanted, deadline).await.map_err(ApiError::from)?;
+        let page = self.gateway.calls.list(wanted, deadline).await.map_err(ApiError::from)?;
         Ok(Response::new(sequel.answer(&page)))
     }
 
@@ -176,7 +176,7 @@ impl ConnectionService for Connections {
             request.into_inner();
         let id = id_of(&connection_id).map_err(ApiError::from)?;
         let frame = close_frame_of(close_code, &close_reason).map_err(ApiError::from)?;
-        self.gateway.close(id, scope, frame, deadline).await.map_err(ApiError::from)?;
+        self.gateway.calls.close(id, scope, frame, deadline).await.map_err(ApiError::from)?;
         Ok(Response::new(DeleteConnectionResponse {}))
     }
 }
@@ -214,7 +214,9 @@ impl Posts {
                 end_in_stream(span, &outcome);
                 drop(place.send(Ok(answer_of(sequence, outcome))));
             };
-            if let Err(throttled) = self.caller.take().and_then(|()| self.gateway.charge_call()) {
+            if let Err(throttled) =
+                self.caller.take().and_then(|()| self.gateway.calls.charge_call())
+            {
                 answer(Err(throttled.into()));
                 continue;
             }
@@ -227,7 +229,7 @@ impl Posts {
                     let deadline = Instant::now() + self.post_timeout;
                     let answer = |outcome: Result<(), _>| answer(outcome.map_err(ApiError::from));
                     let post = Post { trace, ..post };
-                    self.gateway.post_then(id, self.scope.clone(), post, deadline, answer);
+                    self.gateway.calls.post_then(id, self.scope.clone(), post, deadline, answer);
                 }
                 Err(bad) => answer(Err(bad.into())),
             }

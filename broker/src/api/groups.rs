@@ -73,7 +73,7 @@ impl Groups {
     /// Charges a call to the rate limits.
     fn begin<T>(&self, request: &Request<T>) -> Result<(Caller, Instant), Status> {
         let caller = caller_of(request)?;
-        caller.take().and_then(|()| self.gateway.charge_call()).map_err(ApiError::from)?;
+        caller.take().and_then(|()| self.gateway.calls.charge_call()).map_err(ApiError::from)?;
         Ok((caller, deadline_of(request, self.timeout)))
     }
 }
@@ -230,7 +230,7 @@ impl GroupService for Groups {
         let (caller, _) = self.begin(&request)?;
         let target = Target::new(&caller, Verb::List, request.into_inner().audience)?;
         let topic = topic_of(target).map_err(ApiError::from)?;
-        let watch = self.gateway.watch_members(topic).await.map_err(ApiError::from)?;
+        let watch = self.gateway.topics.watch_members(topic).await.map_err(ApiError::from)?;
         let (responses, responded) = mpsc::channel(watch::RESPONSES_MAX);
         tokio::spawn(watch::show(self.gateway.clone(), watch, responses));
         Ok(Response::new(ReceiverStream::new(responded)))

@@ -40,7 +40,7 @@ pub(super) async fn read(
         None => Start::Last(u32::MAX),
     };
     let page_size = if page_size == 0 { PAGE_DEFAULT } else { page_size.min(PAGE_MAX) };
-    let page = gateway.read_history(topic, (start, page_size), deadline).await?;
+    let page = gateway.topics.read_history(topic, (start, page_size), deadline).await?;
     page.gap.map_or(Ok(page), |gap| Err(gap.into()))
 }
 
@@ -51,7 +51,7 @@ pub(super) async fn delete(
     deadline: Instant,
 ) -> Result<(), ApiError> {
     let topic = known_topic(gateway, (caller, Verb::Delete), audience)?;
-    Ok(gateway.delete_history(topic, deadline).await?)
+    Ok(gateway.topics.delete_history(topic, deadline).await?)
 }
 
 fn known_topic(
@@ -60,7 +60,11 @@ fn known_topic(
     audience: Option<Audience>,
 ) -> Result<Topic, ApiError> {
     let topic = topic_of(Target::new(caller, verb, audience)?)?;
-    gateway.has_stage(&topic.api, &topic.stage).then_some(topic).ok_or_else(ApiError::unknown_stage)
+    gateway
+        .topics
+        .has_stage(&topic.api, &topic.stage)
+        .then_some(topic)
+        .ok_or_else(ApiError::unknown_stage)
 }
 
 /// The earlier messages for connections that are added to groups.

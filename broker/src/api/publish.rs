@@ -96,13 +96,13 @@ impl PublishStream {
         command: &Command,
     ) -> Option<OwnedSemaphorePermit> {
         let topic = match target {
-            Target::Audience { topic, .. } if self.gateway.has_history(topic) => topic,
+            Target::Audience { topic, .. } if self.gateway.topics.has_history(topic) => topic,
             _ => return None,
         };
         let bytes = command.post()?.body.bytes().min(HISTORY_BYTES_MAX);
         let room = room.clone().acquire_many_owned(bytes as u32).await.ok();
         let given_up_at = Instant::now() + self.timeout;
-        while self.gateway.is_history_behind(topic) && Instant::now() < given_up_at {
+        while self.gateway.topics.is_history_behind(topic) && Instant::now() < given_up_at {
             tokio::time::sleep(HISTORY_INTERVAL).await;
         }
         room
@@ -113,7 +113,7 @@ impl PublishStream {
         publish: PublishRequest,
         trace: Option<TraceContext>,
     ) -> Result<(Target, Command), ApiError> {
-        self.caller.take().and_then(|()| self.gateway.charge_call())?;
+        self.caller.take().and_then(|()| self.gateway.calls.charge_call())?;
         self.last.check_size()?;
         accept(&self.gateway, (&self.caller, self.payload_bytes_max), publish, trace)
     }

@@ -74,11 +74,12 @@ impl Target {
         caller: &Caller,
         audience: Option<Audience>,
     ) -> Result<Target, ApiError> {
-        let unknown = audience.as_ref().filter(|own| !gateway.has_stage(&own.api_id, &own.stage));
+        let unknown =
+            audience.as_ref().filter(|own| !gateway.topics.has_stage(&own.api_id, &own.stage));
         let unknown = unknown.map(|own| (own.api_id.clone(), own.stage.clone()));
         let target = Target::new(caller, Verb::Post, audience)?;
         let Some((api, stage)) = unknown else { return Ok(target) };
-        gateway.on_misdirected(&api, &stage);
+        gateway.topics.on_misdirected(&api, &stage);
         Err(ApiError::unknown_stage())
     }
 
@@ -119,7 +120,7 @@ impl Target {
                 gateway.publishers.send(request, publisher, Box::new(respond));
             }
             Target::Connection { id, scope } => {
-                gateway.send_to_connection(id, scope, command, publisher.deadline(), respond);
+                gateway.calls.send_to_connection(id, scope, command, publisher.deadline(), respond);
             }
         }
     }

@@ -54,7 +54,7 @@ pub(super) async fn read_signal(owner: &mut PeerStream, first: &mut Vec<u8>) -> 
 pub(super) fn is_deferred(edge: &Edge, client: &Returning, handle: &ConnectionHandle) -> bool {
     let away_max = edge.hubs.connection.absence_max / DEFERRED_SHARE;
     client.is_crowded
-        && edge.gateway.may_return(handle, client.token.as_deref())
+        && edge.gateway.returning.may_return(handle, client.token.as_deref())
         && handle.read(|session| session.details(Instant::now())).is_some_and(|details| {
             details.away.is_some_and(|away| away < away_max)
                 && details.unacknowledged < DEFERRED_MESSAGES_MAX

@@ -64,7 +64,7 @@ impl ConnectionGuard {
     /// Counts the connection as open, when the 101 is sent. Returns the first message for the client.
     pub(super) fn on_opened(&mut self) -> Option<Message> {
         self.is_open = true;
-        self.gateway.on_opened(&self.handle)
+        self.gateway.clients.on_opened(&self.handle)
     }
 
     /// Takes a request to close the connection. Otherwise, the task is woken when there is any work.
@@ -92,15 +92,15 @@ impl ConnectionGuard {
     pub(super) fn retire(&mut self, disconnect: Option<CloseCause>) {
         if let Some(cause) = disconnect.as_ref().filter(|_| self.is_open) {
             self.is_open = false;
-            self.gateway.on_closed(cause);
+            self.gateway.clients.on_closed(cause);
         }
-        self.gateway.retire(&self.handle, disconnect);
+        self.gateway.clients.retire(&self.handle, disconnect);
     }
 
     /// Performs [`Action::Forget`].
     pub(super) fn forget(&mut self) {
         if std::mem::take(&mut self.is_open) {
-            self.gateway.on_closed(&CloseCause::Moved);
+            self.gateway.clients.on_closed(&CloseCause::Moved);
         }
         self.handle.attachment.tails.end(None);
         self.let_go();
@@ -108,7 +108,7 @@ impl ConnectionGuard {
 
     /// Stops accepting posts to the connection.
     pub(super) fn let_go(&self) {
-        self.gateway.let_go(&self.handle);
+        self.gateway.clients.let_go(&self.handle);
     }
 }
 
@@ -267,7 +267,7 @@ mod tests {
             },
             (load, metrics),
         );
-        fabric.serve(started.service.clone(), gateway.clone()).unwrap();
+        fabric.serve(started.service.clone(), gateway.peers.clone()).unwrap();
         // The tasks end with the test's runtime.
         let _fences = started.run(&TaskTracker::new(), &CancellationToken::new());
         tokio::spawn(gateway.clone().call_disconnects());

@@ -38,7 +38,7 @@ use crate::edge::transport::websocket::WebSocket;
 use crate::edge::transport::{Output, Transport as _};
 use crate::edge::wishes::wishes_of;
 use crate::edge::{Edge, Peer, handshake_span};
-use crate::gateway::clients::{Admission, Admitted};
+use crate::gateway::handshakes::{Admission, Admitted};
 use crate::ids::request;
 use crate::stages::{Stage, request_record};
 use crate::telemetry::{Refused, TraceSpan};
@@ -148,7 +148,7 @@ where
         // Check authorization first: for most clients it is ready at once, and the socket need not
         // be polled.
         biased;
-        authorized = edge.gateway.authorize(&stage, &info, &mut parts, hub.as_deref()) => authorized,
+        authorized = edge.gateway.handshakes.authorize(&stage, &info, &mut parts, hub.as_deref()) => authorized,
         () = left(&mut stream, &mut early) => {
             edge.gateway.metrics().edge.refused.at(Refused::ClientLeft).increment(1);
             return None;
@@ -162,7 +162,8 @@ where
             return refuse(edge, &mut stream, rejection.refusal.label, reply).map(|()| None).await;
         }
     };
-    let joining = edge.gateway.begin((info, owner), &stage, (client, wishes), &parts.groups);
+    let joining =
+        edge.gateway.handshakes.begin((info, owner), &stage, (client, wishes), &parts.groups);
     let opening = Opening {
         started_at,
         guard: ConnectionGuard::new(machine, edge.gateway.clone(), joining.handle.clone()),
@@ -255,20 +256,24 @@ async fn admit(
     if load.is_behind() && !Box::pin(load.catches_up()).await {
         return Err((Refused::Overloaded, edge.admission.too_many(Refused::Overloaded)));
     }
-    let admitted =
-        match edge.gateway.admit(&head.host, &head.path, hub, head.kind != Kind::WebSocket) {
-            Admission::Admitted(admitted) => admitted,
-            Admission::UnknownStage => {
-                return Err((Refused::UnknownStage, Reply::message(403, "Forbidden")));
-            }
-            Admission::Draining => {
-                let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
-                return Err((Refused::Draining, reply));
-            }
-            Admission::NotReady => {
-                return Err((Refused::NotReady, edge.admission.too_many(Refused::NotReady)));
-            }
-        };
+    let admitted = match edge.gateway.handshakes.admit(
+        &head.host,
+        &head.path,
+        hub,
+        head.kind != Kind::WebSocket,
+    ) {
+        Admission::Admitted(admitted) => admitted,
+        Admission::UnknownStage => {
+            return Err((Refused::UnknownStage, Reply::message(403, "Forbidden")));
+        }
+        Admission::Draining => {
+            let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
+            return Err((Refused::Draining, reply));
+        }
+        Admission::NotReady => {
+            return Err((Refused::NotReady, edge.admission.too_many(Refused::NotReady)));
+        }
+    };
     if edge.balancer.as_ref().is_some_and(|balancer| balancer.is_crowded()) {
         return Err((Refused::Balance, turn_away(edge)));
     }
@@ -398,13 +403,13 @@ where
     async fn perform(&mut self, action: Action) {
         match action {
             Action::Register => {
-                let registered = self.guard.gateway.register(&self.guard.handle);
+                let registered = self.guard.gateway.handshakes.register(&self.guard.handle);
                 self.asked = Some(Box::pin(async { Event::Registered(registered.await) }));
             }
             Action::CallConnect => {
                 let Some((parts, joining)) = self.parts.take() else { return };
                 let stage = self.stage.clone();
-                let answered = self.guard.gateway.call_connect(stage, joining, parts);
+                let answered = self.guard.gateway.handshakes.call_connect(stage, joining, parts);
                 self.asked = Some(Box::pin(async { Event::Answered(Box::new(answered.await)) }));
             }
             Action::Refuse { status } => self.refuse(status).await,

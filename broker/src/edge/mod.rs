@@ -151,11 +151,11 @@ impl Edge {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                Some(stream) = self.gateway.relayed() => {
+                Some(stream) = self.gateway.returning.relayed() => {
                     self.clone().accept_relayed(stream, &tasks);
                     continue;
                 }
-                Some((handle, place)) = self.gateway.taken_over() => {
+                Some((handle, place)) = self.gateway.clients.taken_over() => {
                     let now = std::time::Instant::now();
                     let (limits, lifetime_max) = (self.hubs.connection.clone(), self.hubs.random_lifetime());
                     let machine = Connection::taken_over(now, limits, lifetime_max);

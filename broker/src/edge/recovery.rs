@@ -98,7 +98,7 @@ where
     }
     let (began, mut is_first) = (Instant::now(), true);
     while is_first || began.elapsed() < SEARCH_MAX {
-        match edge.gateway.find(client.connection, &scope, is_first).await {
+        match edge.gateway.returning.find(client.connection, &scope, is_first).await {
             Whereabouts::Here(handle)
                 if is_first && following::is_deferred(edge, &client, &handle) =>
             {
@@ -154,7 +154,7 @@ async fn release(
     if !own.is_some_and(|own| own.name().eq_ignore_ascii_case(&client.subprotocol)) {
         return Err(Unreleased::Over);
     }
-    if !edge.gateway.may_return(handle, client.token.as_deref()) {
+    if !edge.gateway.returning.may_return(handle, client.token.as_deref()) {
         let (api, connection) = (&handle.info.endpoint.api_id, client.connection);
         let reason = "wrong reconnection token, expired login, or a principal that may not connect";
         info!(%api, %connection, reason, "rejected a returning client");
@@ -163,7 +163,7 @@ async fn release(
     // A drain moves the connection after its calls. Without an answer, the standby would take over at once, and drop them.
     let awaits_calls = edge.gateway.is_leaving()
         && handle.read(|session| session.calls.in_flight() > 0 && !session.has_moved());
-    if awaits_calls || edge.gateway.is_cut_off(handle) {
+    if awaits_calls || edge.gateway.cut_off.is_cut_off(handle) {
         return Err(Unreleased::Busy);
     }
     if !handle.is_over()
@@ -171,7 +171,7 @@ async fn release(
     {
         return Ok(released);
     }
-    if handle.has_moved() || !edge.gateway.may_act_for(handle) {
+    if handle.has_moved() || !edge.gateway.returning.may_act_for(handle) {
         return Err(Unreleased::Moved);
     }
     if !handle.is_over() {
@@ -207,7 +207,7 @@ where
     // If this fails, the session notices it when it reads, and the client may return again.
     let _ = stream.write_all(response.as_bytes()).await;
     let _ = stream.flush().await;
-    edge.gateway.on_recovered(&handle, now);
+    edge.gateway.clients.on_recovered(&handle, now);
     let compression = agreement.map(Compression::new).unwrap_or_default();
     let socket = WebSocket::new(stream, early, edge.hubs.socket.clone(), compression);
     (Task::new(guard, socket), places)
@@ -222,10 +222,10 @@ pub(super) async fn accept_relayed(
     let header = tokio::time::timeout(HEADER_TIMEOUT, Returning::read(&mut stream)).await;
     let (client, takes_over) = header.ok()??;
     if takes_over {
-        edge.gateway.take_over(client.connection, client.token.as_deref()).await;
+        edge.gateway.returning.take_over(client.connection, client.token.as_deref()).await;
     }
     // The other node has checked the hub.
-    match edge.gateway.find(client.connection, &Scope::everyone(), true).await {
+    match edge.gateway.returning.find(client.connection, &Scope::everyone(), true).await {
         Whereabouts::Here(handle) if following::is_deferred(edge, &client, &handle) => {
             drop(stream.write_u8(following::DEFERRED).await);
         }
@@ -261,9 +261,9 @@ async fn reach(
         return Some(answered);
     }
     let standby = standby?;
-    if edge.gateway.is_own(standby) {
+    if edge.gateway.returning.is_own(standby) {
         // If this succeeds, the connection is found here next.
-        edge.gateway.take_over(client.connection, client.token.as_deref()).await;
+        edge.gateway.returning.take_over(client.connection, client.token.as_deref()).await;
         return None;
     }
     let answered = open_relay(edge, client, early, (standby, true));
@@ -276,7 +276,7 @@ async fn open_relay(
     early: &[u8],
     (to, take_over): (NodeRun, bool),
 ) -> Option<Answered> {
-    let mut stream = edge.gateway.relay_to(to).await?;
+    let mut stream = edge.gateway.returning.relay_to(to).await?;
     let header = client.encode(take_over);
     stream.write_u16(u16::try_from(header.len()).ok()?).await.ok()?;
     stream.write_all(&header).await.ok()?;

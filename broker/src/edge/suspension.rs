@@ -37,7 +37,7 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut place: Option<CountPerm
             }
         }
         if guard.gateway.is_leaving() {
-            match guard.gateway.hand_over(&guard.handle).await {
+            match guard.gateway.clients.hand_over(&guard.handle).await {
                 true => guard.machine.close(Instant::now(), CloseCause::Moved),
                 false => guard.machine.end_absence(),
             }

@@ -90,7 +90,7 @@ impl<T: Transport> Task<T> {
                         if let Some(message) = received.take() {
                             self.on_active();
                             self.guard.handle.attachment.waker.set_busy(true);
-                            self.guard.gateway.dispatch(&self.guard.handle, message);
+                            self.guard.gateway.clients.dispatch(&self.guard.handle, message);
                         }
                     }
                     action => self.perform(action),

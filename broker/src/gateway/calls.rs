@@ -1,4 +1,4 @@
-//! The calls of backends and operators, from any node.
+//! The calls of backends and operators for single connections, which may be at any node.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,23 +10,52 @@ use posthorn_core::cluster::placement::{self, Located};
 use posthorn_core::connection::CloseFrame;
 use posthorn_core::connection::outbox::Progress;
 use posthorn_core::delivery::host::Responder;
-use posthorn_core::ids::ConnectionId;
+use posthorn_core::gateway::event::connection_info::ConnectionInfo;
+use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::message::command::{Change, Command, ConnectionRequest, PermissionCommand};
-use posthorn_core::message::outcome::{Answered, CommandResult, DeliverError, Outcome, Reached};
+use posthorn_core::message::outcome::{
+    Answered, CommandResult, DeliverError, Details, Outcome, Reached,
+};
 use posthorn_core::message::post::Post;
-use posthorn_core::message::topic::Topic;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
+use crate::delivery::Delivery;
 use crate::delivery::driver::label;
-use crate::delivery::listing::Wanted;
-use crate::delivery::presence::{MemberWatch, Share};
-use crate::gateway::{Found, Gateway};
-use crate::sessions::tail::{NoTail, Tail};
+use crate::delivery::listing::{Listings, Wanted};
+use crate::sessions::tail::{NoTail, TAILS_MAX, Tail};
 
-impl Gateway {
+#[derive(Debug, Clone)]
+pub struct Found {
+    pub info: Arc<ConnectionInfo>,
+    pub details: Box<Details>,
+    pub owner: NodeRun,
+}
+
+/// Posts to connections, and reads, lists and closes them.
+pub struct Calls {
+    delivery: Arc<Delivery>,
+    listings: Listings,
+    /// For `tail` observers of this node's connections.
+    tail_permits: Arc<Semaphore>,
+}
+
+impl Calls {
+    pub(super) fn new(delivery: &Arc<Delivery>) -> Calls {
+        Calls {
+            delivery: delivery.clone(),
+            listings: Listings::new(delivery.host.consensus.clone()),
+            tail_permits: Arc::new(Semaphore::new(TAILS_MAX)),
+        }
+    }
+
     /// Takes a token from the account's rate limit for a call of the management API.
     pub fn charge_call(&self) -> Result<(), Throttled> {
-        self.stages().account().map_or(Ok(()), |account| account.take(Instant::now()))
+        self.delivery
+            .host
+            .stages
+            .load_full()
+            .account()
+            .map_or(Ok(()), |account| account.take(Instant::now()))
     }
 
     /// Sends a message to a client, and waits for the outcome.
@@ -39,7 +68,7 @@ impl Gateway {
     ) -> Outcome {
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
         let answered = self.ask(request, scope, deadline).await;
-        self.metrics().posts.outcomes.at(label(&answered)).increment(1);
+        self.delivery.host.metrics.posts.outcomes.at(label(&answered)).increment(1);
         answered.map(|_| ())
     }
 
@@ -55,7 +84,7 @@ impl Gateway {
     ) {
         let may_wait = post.progress != Progress::Accepted;
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
-        let metrics = self.metrics().clone();
+        let metrics = self.delivery.host.metrics.clone();
         let responder: Responder = Box::new(move |answered| {
             metrics.posts.outcomes.at(label(&answered)).increment(1);
             respond(answered.map(|_| ()));
@@ -78,7 +107,12 @@ impl Gateway {
         let answered = self
             .ask(ConnectionRequest { connection: id, command: Command::Get }, scope, deadline)
             .await?;
-        let located = self.consensus.replica().read(|directory| placement::locate(directory, id));
+        let located = self
+            .delivery
+            .host
+            .consensus
+            .replica()
+            .read(|directory| placement::locate(directory, id));
         match (answered, located) {
             (CommandResult::Found { info, details }, Located::At(owner)) => {
                 Ok(Found { info, details, owner })
@@ -165,28 +199,16 @@ impl Gateway {
         }
     }
 
-    /// Shows the connections of a topic, and then every change.
-    pub async fn watch_members(&self, topic: Topic) -> Result<MemberWatch, DeliverError> {
-        let api = Some(topic.api.clone()).filter(|api| self.stages().has_api(api));
-        let place = self.presence.reserve(Share::Backends(api))?;
-        self.presence.watch(topic, place).await
-    }
-
     /// Lists connections, including those whose `$connect` call is in progress.
     pub async fn list(&self, wanted: Wanted, deadline: Instant) -> Result<Page, DeliverError> {
         self.listings.page(wanted, deadline).await
     }
 
-    /// `None` before this node belongs to a cluster.
-    pub fn cluster_id(&self) -> Option<[u8; 16]> {
-        self.consensus.cluster_id()
-    }
-
     /// Starts to observe a connection of this node.
     pub fn tail(&self, id: ConnectionId, with_payloads: bool) -> Result<Arc<Tail>, NoTail> {
-        let place = self.tail_places.clone().try_acquire_owned();
-        let place = place.map_err(|_| NoTail::TooMany)?;
+        let permit = self.tail_permits.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| NoTail::TooMany)?;
         let handle = self.delivery.registry.get(id).ok_or(NoTail::Gone)?;
-        handle.attachment.tails.attach(with_payloads, place)
+        handle.attachment.tails.attach(with_payloads, permit)
     }
 }

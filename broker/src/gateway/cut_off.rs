@@ -8,22 +8,33 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use posthorn_core::connection::CloseCause;
 use posthorn_core::ids::NodeRun;
 use posthorn_core::session::Session;
 use tracing::warn;
 
-use crate::delivery::ConnectionHandle;
-use crate::gateway::Gateway;
+use crate::delivery::{ConnectionHandle, Delivery};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Gateway {
+/// Knows the standbys that this node cannot reach.
+pub struct CutOff {
+    delivery: Arc<Delivery>,
+    /// Empty, except in a long pause.
+    unreachable_standbys: ArcSwap<BTreeSet<NodeRun>>,
+}
+
+impl CutOff {
+    pub(super) fn new(delivery: &Arc<Delivery>) -> CutOff {
+        CutOff { delivery: delivery.clone(), unreachable_standbys: ArcSwap::default() }
+    }
+
     /// Acts in each pause that lasts longer than `after`. Never returns.
-    pub async fn fail_over(self: Arc<Gateway>, after: Duration) {
-        let mut ready = self.consensus.watch_ready();
+    pub async fn fail_over(self: Arc<CutOff>, after: Duration) {
+        let mut ready = self.delivery.host.consensus.watch_ready();
         while ready.wait_for(|is_ready| !is_ready).await.is_ok() {
             // Tasks that have stopped reading now read on, to answer Pings.
             for handle in self.delivery.registry.iter() {
@@ -76,16 +87,18 @@ impl Gateway {
 
     /// If so, the silent nodes are the ones that are cut off or down, and clients would find no standby.
     async fn reaches_half(&self) -> bool {
-        let others: BTreeSet<_> = self.consensus.replica().read(|directory| {
+        let others: BTreeSet<_> = self.delivery.host.consensus.replica().read(|directory| {
             let runs = directory.current_runs().map(|(run, _)| run);
-            runs.filter(|run| run.node != self.consensus.node()).collect()
+            runs.filter(|run| run.node != self.delivery.host.consensus.node()).collect()
         });
         let count = others.len();
         2 * self.unreachable(others).await.len() <= count
     }
 
     async fn unreachable(&self, runs: BTreeSet<NodeRun>) -> BTreeSet<NodeRun> {
-        let probe = async |run| (!self.consensus.reaches(run, REACH_TIMEOUT).await).then_some(run);
+        let probe = async |run| {
+            (!self.delivery.host.consensus.reaches(run, REACH_TIMEOUT).await).then_some(run)
+        };
         join_all(runs.into_iter().map(probe)).await.into_iter().flatten().collect()
     }
 
@@ -95,7 +108,8 @@ impl Gateway {
         }
         // The replica may not know a new standby yet, and the connection forgets one that does not answer.
         let id = handle.info.connection;
-        let named = self.consensus.replica().read(|directory| directory.entry(id)?.standby);
+        let named =
+            self.delivery.host.consensus.replica().read(|directory| directory.entry(id)?.standby);
         named.or_else(|| handle.read(Session::standby))
     }
 }

@@ -4,25 +4,21 @@ pub mod balancer;
 mod calls;
 pub mod clients;
 mod cut_off;
+pub mod handshakes;
 mod peers;
 pub mod returning;
 mod topics;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use posthorn_core::connection::CloseCause;
+use posthorn_core::cluster::drain::Phase;
 use posthorn_core::connection::outbox::OutboxLimits;
 use posthorn_core::delivery::Settings;
-use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::gateway::route::table::RouteKey;
-use posthorn_core::ids::{ConnectionId, NodeRun};
-use posthorn_core::message::outcome::Details;
 use posthorn_core::session::budget::{Budget, BudgetLimits};
 use posthorn_core::session::resend::ResendLimits;
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::inbound::Inbound;
@@ -30,45 +26,43 @@ use crate::backends::protocols::Protocols;
 use crate::config::node::{EdgeSettings, SlowClients};
 use crate::consensus::{Consensus, LeaseState};
 use crate::delivery::driver::Driver;
-use crate::delivery::listing::Listings;
 use crate::delivery::online::Online;
 use crate::delivery::presence::Presence;
 use crate::delivery::publishers::Publishers;
-use crate::delivery::{self, ConnectionHandle, Delivery};
+use crate::delivery::{self, Delivery};
 use crate::draining::Draining;
-use crate::fabric::{Fabric, PeerStream};
+use crate::fabric::Fabric;
+pub use crate::gateway::calls::{Calls, Found};
+pub use crate::gateway::clients::Clients;
+pub use crate::gateway::cut_off::CutOff;
+pub use crate::gateway::handshakes::Handshakes;
+pub use crate::gateway::peers::PeerService;
+pub use crate::gateway::returning::ReturningClients;
+pub use crate::gateway::topics::Topics;
 use crate::load::Load;
-use crate::sessions::tail::TAILS_MAX;
 use crate::stages::Stages;
 use crate::striped_sum::StripedSum;
 use crate::telemetry::Metrics;
 use crate::web_pubsub::WebPubSub;
 
-/// Time between two checks whether all connections have ended.
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
-
 /// Relayed clients that wait to be accepted. Further ones are disconnected, and try again.
 const RELAYED_MAX: usize = 1024;
 
-/// The entry point for the client listener and the APIs of a node.
+/// The components that the listeners call, and the state of the node as a whole. No component calls another one, or this type.
 pub struct Gateway {
     pub publishers: Arc<Publishers>,
+    pub calls: Calls,
+    pub topics: Topics,
+    pub handshakes: Handshakes,
+    pub clients: Clients,
+    pub returning: ReturningClients,
+    pub cut_off: Arc<CutOff>,
+    pub peers: Arc<PeerService>,
     delivery: Arc<Delivery>,
-    presence: Arc<Presence>,
     online: Arc<Online>,
     inbound: Arc<Inbound>,
-    protocols: Protocols,
     disconnects: Arc<DisconnectRetrier>,
-    /// Connections that this node has taken over.
-    taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
-    /// Empty, except in a long pause.
-    unreachable_standbys: ArcSwap<BTreeSet<NodeRun>>,
-    listings: Listings,
     consensus: Consensus,
-    /// Clients that other nodes relay to this one.
-    relayed: (mpsc::Sender<PeerStream>, Mutex<mpsc::Receiver<PeerStream>>),
-    /// Permits for `tail` observers of this node's connections.
-    tail_places: Arc<Semaphore>,
 }
 
 /// Limits enforced by the gateway.
@@ -84,13 +78,6 @@ pub struct Limits {
     pub standby_timeout: Duration,
     pub history_bytes_max: u64,
     pub key_bytes_max: u64,
-}
-
-#[derive(Debug, Clone)]
-pub struct Found {
-    pub info: Arc<ConnectionInfo>,
-    pub details: Box<Details>,
-    pub owner: NodeRun,
 }
 
 impl Gateway {
@@ -124,23 +111,32 @@ impl Gateway {
         let inbound = Arc::new(Inbound::new(reply_bytes_max, hub_reply_bytes_max));
         let disconnects =
             DisconnectRetrier::new(&delivery, Inbound::clone(&inbound), disconnect_retry_max);
-        let relayed = mpsc::channel(RELAYED_MAX);
+        let (relay, relayed) = mpsc::channel(RELAYED_MAX);
         let online = Online::new(&delivery, &presence);
         let hubs = WebPubSub::new(&delivery, (&publishers, &presence, &online), &inbound);
+        let protocols = Arc::new(Protocols(vec![Box::new(hubs)]));
+        let disconnects = Arc::new(disconnects);
         let gateway = Arc::new(Gateway {
-            protocols: Protocols(vec![Box::new(hubs)]),
-            online,
-            delivery,
             publishers,
-            presence,
+            calls: Calls::new(&delivery),
+            topics: Topics::new(&delivery, presence),
+            handshakes: Handshakes::new(&delivery, &inbound, &protocols),
+            clients: Clients::new(
+                &delivery,
+                &inbound,
+                &protocols,
+                &online,
+                &disconnects,
+                taken_over,
+            ),
+            returning: ReturningClients::new(&delivery, relayed),
+            cut_off: Arc::new(CutOff::new(&delivery)),
+            peers: Arc::new(PeerService::new(&delivery, relay)),
+            delivery,
+            online,
             inbound,
-            disconnects: Arc::new(disconnects),
-            taken_over: Mutex::new(taken_over),
-            unreachable_standbys: ArcSwap::default(),
-            listings: Listings::new(consensus.clone()),
+            disconnects,
             consensus,
-            relayed: (relayed.0, Mutex::new(relayed.1)),
-            tail_places: Arc::new(Semaphore::new(TAILS_MAX)),
         });
         gateway.notify_of_members();
         gateway
@@ -210,38 +206,6 @@ impl Gateway {
         self.online.on_reloaded();
     }
 
-    /// Starts to close all connections of this node.
-    pub fn close_all(&self, cause: &CloseCause) {
-        self.delivery.registry.iter().for_each(|handle| _ = handle.close(cause.clone()));
-    }
-
-    /// Closes a connection of this node, which is drained. Returns false if it has ended or is already closing.
-    pub fn drain(&self, id: ConnectionId, cause: CloseCause) -> bool {
-        self.delivery
-            .registry
-            .get(id)
-            .is_some_and(|handle| self.delivery.standbys.drain(handle, cause))
-    }
-
-    /// Closes all connections of this node, and waits until they have ended or `time_max` has passed. Returns how many
-    /// are left.
-    pub async fn close_all_within(&self, time_max: Duration, cause: &CloseCause) -> usize {
-        self.close_all(cause);
-        let ended = async {
-            while self.connections() > 0 {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-        };
-        // The remaining connections are counted in either case.
-        let _ = tokio::time::timeout(time_max, ended).await;
-        self.connections()
-    }
-
-    /// The connections of this node, in no particular order.
-    pub fn connection_ids(&self) -> Vec<ConnectionId> {
-        self.delivery.registry.iter().map(|handle| handle.info.connection).collect()
-    }
-
     /// Number of connections of this node, including those that are opening or closing.
     pub fn connections(&self) -> usize {
         self.delivery.connections()
@@ -272,6 +236,21 @@ impl Gateway {
     /// Number of this node's own connections that have ended and whose `$disconnect` call is not finished.
     pub fn disconnects_under_way(&self) -> usize {
         self.disconnects.of_own()
+    }
+
+    /// Whether this node is drained, and its connections must move or end.
+    pub fn is_leaving(&self) -> bool {
+        self.draining().phase() >= Some(Phase::Closing)
+    }
+
+    /// Whether load balancers should send new clients to this node.
+    pub fn is_ready(&self) -> bool {
+        self.draining().phase().is_none() && self.consensus.not_ready().is_none()
+    }
+
+    /// `None` before this node belongs to a cluster.
+    pub fn cluster_id(&self) -> Option<[u8; 16]> {
+        self.consensus.cluster_id()
     }
 }
 

@@ -1,18 +1,33 @@
 //! Passes the requests of other nodes to delivery, and encodes its replies.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use posthorn_core::delivery::request::PeerReply;
 use posthorn_core::message::outcome::{CommandResult, DeliverError, Outcome};
+use tokio::sync::mpsc;
 
+use crate::delivery::Delivery;
 use crate::delivery::wire::answers::{encode_answer, encode_reached, malformed_answer};
 use crate::delivery::wire::records::encode_refused;
-use crate::delivery::wire::{PeerRequest, decode_request};
+use crate::delivery::wire::decode_request;
 use crate::fabric::{PeerIdentity, PeerStream, PostService, Reply};
-use crate::gateway::Gateway;
 
-impl PostService for Gateway {
+/// The entry point for other nodes.
+pub struct PeerService {
+    delivery: Arc<Delivery>,
+    relayed: mpsc::Sender<PeerStream>,
+}
+
+impl PeerService {
+    pub(super) fn new(delivery: &Arc<Delivery>, relayed: mpsc::Sender<PeerStream>) -> PeerService {
+        PeerService { delivery: delivery.clone(), relayed }
+    }
+}
+
+impl PostService for PeerService {
     fn on_frame(&self, _from: &PeerIdentity, frame: Bytes, reply: Reply) {
-        let Ok((run, request)): Result<(_, PeerRequest), _> = decode_request(frame) else {
+        let Ok((run, request)) = decode_request(frame) else {
             return reply.send(malformed_answer());
         };
         self.delivery.on_request(run, request, |answer| match answer {
@@ -29,7 +44,7 @@ impl PostService for Gateway {
 
     fn on_client(&self, _from: &PeerIdentity, stream: PeerStream) {
         // If the queue is full, the client tries again.
-        let _ = self.relayed.0.try_send(stream);
+        let _ = self.relayed.try_send(stream);
     }
 }
 

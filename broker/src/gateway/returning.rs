@@ -11,11 +11,11 @@ use posthorn_core::delivery::Location;
 use posthorn_core::gateway::event::connection_info::Endpoint;
 use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::protocol::web_pubsub::reconnection_token;
+use tokio::sync::{Mutex, mpsc};
 
 use crate::clock::epoch_ms;
-use crate::delivery::{ConnectionHandle, later};
+use crate::delivery::{ConnectionHandle, Delivery, later};
 use crate::fabric::PeerStream;
-use crate::gateway::Gateway;
 
 /// Maximum time to reach another node.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,12 +33,27 @@ pub enum Whereabouts {
     Unknown,
 }
 
-impl Gateway {
+/// Serves clients that return to their connections.
+pub struct ReturningClients {
+    delivery: Arc<Delivery>,
+    /// Clients that other nodes relay to this one.
+    relayed: Mutex<mpsc::Receiver<PeerStream>>,
+}
+
+impl ReturningClients {
+    pub(super) fn new(
+        delivery: &Arc<Delivery>,
+        relayed: mpsc::Receiver<PeerStream>,
+    ) -> ReturningClients {
+        ReturningClients { delivery: delivery.clone(), relayed: Mutex::new(relayed) }
+    }
+
     /// Whether a client may continue a connection. `token` is absent if a node of release 0.2 relays it and has checked it.
     pub fn may_return(&self, handle: &ConnectionHandle, token: Option<&str>) -> bool {
         let Endpoint { api_id, stage, .. } = &*handle.info.endpoint;
-        let may_connect =
-            |principal: &str| self.stages().hub_keys.may_connect(principal, api_id, stage);
+        let may_connect = |principal: &str| {
+            self.delivery.host.stages.load_full().hub_keys.may_connect(principal, api_id, stage)
+        };
         handle.read(|session| {
             let Some(client) = session.profile.client() else { return false };
             let Some(issued) = &client.reconnection_token else { return false };
@@ -63,7 +78,7 @@ impl Gateway {
             // It may have moved since this replica was synchronized.
             Some(_) | None => (),
         }
-        match self.consensus.barrier().await {
+        match self.delivery.host.consensus.barrier().await {
             Ok(()) => self.find_now(id, scope).unwrap_or(Whereabouts::Gone),
             Err(_) => Whereabouts::Unknown,
         }
@@ -86,22 +101,27 @@ impl Gateway {
 
     /// Whether this node may still decide about a connection that it had.
     pub fn may_act_for(&self, handle: &ConnectionHandle) -> bool {
-        self.consensus.lease().held() == Some(handle.owner)
+        self.delivery.host.consensus.lease().held() == Some(handle.owner)
     }
 
     /// Whether a run is that of this node.
     pub fn is_own(&self, run: NodeRun) -> bool {
-        self.consensus.known_run() == Some(run)
+        self.delivery.host.consensus.known_run() == Some(run)
     }
 
     /// Opens a stream to another node for the bytes of a client. `None` if the node cannot be reached.
     pub async fn relay_to(&self, run: NodeRun) -> Option<PeerStream> {
-        let peer = self.consensus.peer(run).filter(|peer| peer.disk != self.consensus.disk())?;
+        let peer = self
+            .delivery
+            .host
+            .consensus
+            .peer(run)
+            .filter(|peer| peer.disk != self.delivery.host.consensus.disk())?;
         self.delivery.host.fabric.open_client(&peer, RELAY_TIMEOUT).await.ok()
     }
 
     /// Takes the next client that another node relays. Only one task may call this.
     pub async fn relayed(&self) -> Option<PeerStream> {
-        self.relayed.1.lock().await.recv().await
+        self.relayed.lock().await.recv().await
     }
 }

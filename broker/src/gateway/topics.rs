@@ -11,15 +11,27 @@ use posthorn_core::message::outcome::{DeliverError, Outcome};
 use posthorn_core::message::topic::{Audience, Topic};
 use posthorn_core::session::reading::Page;
 
-use crate::delivery::later;
-use crate::gateway::Gateway;
+use crate::delivery::presence::{MemberWatch, Presence, Share};
+use crate::delivery::{Delivery, later};
 
-impl Gateway {
+/// Reads the members and histories of groups, users and stages.
+pub struct Topics {
+    delivery: Arc<Delivery>,
+    presence: Arc<Presence>,
+}
+
+impl Topics {
+    pub(super) fn new(delivery: &Arc<Delivery>, presence: Arc<Presence>) -> Topics {
+        Topics { delivery: delivery.clone(), presence }
+    }
+
     /// While definitions change, a stage may have connections although this node does not know it.
     pub fn has_stage(&self, api: &str, stage: &str) -> bool {
         self.delivery.host.stages.load().named(api, stage).is_some() || {
             let all = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
-            self.consensus
+            self.delivery
+                .host
+                .consensus
                 .replica()
                 .read(|directory| directory.runs_with(all.id()).next().is_some())
         }
@@ -35,8 +47,8 @@ impl Gateway {
 
     /// Shows operators that a backend has published to a stage that does not exist.
     pub fn on_misdirected(&self, api: &str, stage: &str) {
-        self.metrics().publishes.on_unknown_stage();
-        self.stages().on_misdirected(api, stage);
+        self.delivery.host.metrics.publishes.on_unknown_stage();
+        self.delivery.host.stages.load_full().on_misdirected(api, stage);
     }
 
     /// Blocks while it looks at all topics of this node.
@@ -56,6 +68,14 @@ impl Gateway {
 
     pub async fn delete_history(&self, topic: Topic, deadline: Instant) -> Outcome {
         until(deadline, later(|then| self.delivery.history.delete(topic, deadline, then))).await
+    }
+
+    /// Shows the connections of a topic, and then every change.
+    pub async fn watch_members(&self, topic: Topic) -> Result<MemberWatch, DeliverError> {
+        let api = Some(topic.api.clone())
+            .filter(|api| self.delivery.host.stages.load_full().has_api(api));
+        let place = self.presence.reserve(Share::Backends(api))?;
+        self.presence.watch(topic, place).await
     }
 }
 

@@ -55,7 +55,7 @@ impl<'a> Shell<'a> {
 
     /// Closes all connections of a node that cannot continue. Those that do not close in time are aborted.
     pub(super) async fn close_all(&self) {
-        let left = self.gateway.close_all_within(CLOSE_GRACE, &self.cause).await;
+        let left = self.gateway.clients.close_all_within(CLOSE_GRACE, &self.cause).await;
         if left > 0 {
             warn!(left, "clients did not close in time");
         }
@@ -72,9 +72,9 @@ impl<'a> Shell<'a> {
             self.report(&machine, left);
             while let Some(action) = machine.poll_action() {
                 match action {
-                    Action::Refuse => clients.extend(self.gateway.connection_ids()),
+                    Action::Refuse => clients.extend(self.gateway.clients.connection_ids()),
                     Action::Close { count } => self.close(&mut clients, count),
-                    Action::CloseRest => self.gateway.close_all(&self.cause),
+                    Action::CloseRest => self.gateway.clients.close_all(&self.cause),
                     Action::Leave => return self.on_leave(left),
                 }
             }
@@ -122,7 +122,7 @@ impl<'a> Shell<'a> {
         while asked < count
             && let Some(id) = clients.pop_front()
         {
-            asked += u64::from(self.gateway.drain(id, self.cause.clone()));
+            asked += u64::from(self.gateway.clients.drain(id, self.cause.clone()));
         }
         self.gateway.metrics().drain.closes.increment(asked);
     }

@@ -57,7 +57,7 @@ impl Operator {
             ListGroupsRequest::decode(request).unwrap_or_default();
         let gateway = self.gateway.clone();
         let counted = tokio::task::spawn_blocking(move || {
-            gateway.count_groups(&GroupQuery {
+            gateway.topics.count_groups(&GroupQuery {
                 api: &api_id,
                 stage: &stage,
                 prefix: &prefix,

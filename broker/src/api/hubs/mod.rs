@@ -111,11 +111,14 @@ impl Hubs {
         let body = self.read(body).await?;
         on_authenticated(&head.extensions);
         let caller = self.callers.known().caller(principal);
-        caller.take().and_then(|()| self.gateway.charge_call()).map_err(Refusal::Throttled)?;
+        caller
+            .take()
+            .and_then(|()| self.gateway.calls.charge_call())
+            .map_err(Refusal::Throttled)?;
         let (hub, operation) = operation::parse(&head.method, path)?;
         let Some(stage) = stages.hub(&hub) else {
             if let Operation::Send(_) = operation {
-                self.gateway.on_misdirected(&hub, HUB_STAGE);
+                self.gateway.topics.on_misdirected(&hub, HUB_STAGE);
             }
             return Err(Refusal::NotFound("Error.Hub.NotExisted"));
         };
@@ -294,7 +297,7 @@ impl Call<'_> {
         };
         let command = PermissionCommand { action, permission, group };
         let deadline = Instant::now() + self.hubs.timeout;
-        match self.hubs.gateway.permission(id, scope, command, deadline).await {
+        match self.hubs.gateway.calls.permission(id, scope, command, deadline).await {
             Ok(true) => Ok(StatusCode::OK),
             Ok(false) | Err(DeliverError::Gone) => missing_connection(action),
             Err(error) => Err(Refusal::Unavailable(error)),

@@ -117,7 +117,7 @@ impl Management {
             set_connection_id(span, &target.id);
         }
         caller.take().map_err(Refusal::Throttled)?;
-        self.gateway.charge_call().map_err(Refusal::Throttled)?;
+        self.gateway.calls.charge_call().map_err(Refusal::Throttled)?;
         if !is_connection {
             return self
                 .act_on_topic(
@@ -161,15 +161,15 @@ impl Management {
             Verb::Post => {
                 let trace = trace.map(Box::new);
                 let post = Post { trace, ..self.post_of(caller, head, body)? };
-                self.gateway.post(id, scope, post, deadline).await.map(|()| Done::Posted)
+                self.gateway.calls.post(id, scope, post, deadline).await.map(|()| Done::Posted)
             }
             Verb::Get => {
-                let found = self.gateway.get(id, scope, deadline).await;
+                let found = self.gateway.calls.get(id, scope, deadline).await;
                 found.map(|found| Done::Found(Box::new(found)))
             }
             Verb::Delete => {
                 let frame = CloseFrame { code: 1000, reason: "Connection Closed Normally".into() };
-                self.gateway.close(id, scope, frame, deadline).await.map(|()| Done::Deleted)
+                self.gateway.calls.close(id, scope, frame, deadline).await.map(|()| Done::Deleted)
             }
             Verb::List | Verb::Group | Verb::Connect | Verb::Admin | Verb::Metrics => {
                 return Err(Refusal::Method);

@@ -42,7 +42,7 @@ impl Management {
         let (gateway, deadline) = (&self.gateway, Instant::now() + self.timeout);
         let Some(stage) = stage else {
             if head.method == Method::POST {
-                gateway.on_misdirected("", &target.prefix);
+                gateway.topics.on_misdirected("", &target.prefix);
             }
             return Err(ApiError::unknown_stage().into());
         };
