@@ -1,47 +1,20 @@
 //! Posthorn: a clustered WebSocket broker.
 //!
-//! Modules are listed from the lowest layer up. A module uses only modules above it in this list.
-
-pub mod batch;
-pub mod clock;
-pub mod descriptors;
-pub mod draining;
-pub mod ids;
-mod import;
-pub mod old_names;
-pub mod striped_sum;
-mod text_file;
-
-pub mod config;
-pub mod telemetry;
-pub mod tls;
-
-pub mod load;
-
-pub mod fabric;
-pub mod integration;
-
-pub mod consensus;
-
-pub mod auth;
-pub mod stages;
-
-pub mod backends;
-pub mod delivery;
-pub mod gateway;
-pub mod sessions;
-mod web_pubsub;
-
-mod operator;
-
-pub mod api;
-pub mod edge;
-
-mod reload;
-
-pub mod node;
+//! This crate puts a node together, has the command line, and re-exports the crates below it.
 
 pub mod cli;
-
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
+pub mod node;
+mod reload;
+
+pub use posthorn_api as api;
+pub use posthorn_base::{batch, clock, descriptors, draining, ids, old_names, striped_sum};
+pub use posthorn_config as config;
+pub use posthorn_consensus as consensus;
+pub use posthorn_edge as edge;
+pub use posthorn_engine::{backends, delivery, gateway, sessions};
+pub use posthorn_fabric as fabric;
+pub use posthorn_integration as integration;
+pub use posthorn_routing::{auth, stages};
+pub use posthorn_runtime::{load, telemetry, tls};

@@ -12,17 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use posthorn_config::Config;
+use posthorn_engine::gateway::Gateway;
+use posthorn_fabric::Fabric;
+use posthorn_routing::auth::callers::Callers;
+use posthorn_routing::stages::{ReloadState, Stages};
+use posthorn_runtime::telemetry::{Metrics, ReloadMetrics, Reloaded};
+use posthorn_runtime::tls::{BackendTls, ServerTls};
 use ring::digest;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
-
-use crate::auth::callers::Callers;
-use crate::config::Config;
-use crate::fabric::Fabric;
-use crate::gateway::Gateway;
-use crate::stages::{ReloadState, Stages};
-use crate::telemetry::{Metrics, ReloadMetrics, Reloaded};
-use crate::tls::{BackendTls, ServerTls};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

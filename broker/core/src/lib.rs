@@ -2,16 +2,13 @@
 //!
 //! No `async`, clock, randomness, I/O or iteration order that depends on a hash. Time and random
 //! bits are arguments, so the same input always has the same result.
+//!
+//! This crate contains the delivery of messages, and re-exports the crates below it.
 
-pub mod auth;
-pub mod cluster;
-pub mod connection;
 pub mod delivery;
-pub mod gateway;
-pub mod ids;
-pub mod limits;
-pub mod message;
-pub mod protocol;
-pub mod session;
-pub mod timestamps;
-pub mod trace;
+
+pub use posthorn_api_gateway as gateway;
+pub use posthorn_auth as auth;
+pub use posthorn_cluster as cluster;
+pub use posthorn_session::{self as session, encodings as protocol};
+pub use posthorn_types::{connection, ids, limits, message, timestamps, trace};

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use posthorn_base::text_file;
+use posthorn_runtime::tls::PEM_BYTES_MAX;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 
 use crate::cli::{Exit, advice, print, tls};
-use crate::text_file;
-use crate::tls::PEM_BYTES_MAX;
 
 const TOKEN_VARIABLE: &str = "POSTHORN_TOKEN";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

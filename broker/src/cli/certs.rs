@@ -1,10 +1,10 @@
 //! `posthorn certs`: certificates for the nodes of a cluster, and the authority that signs them.
 
-use posthorn_core::ids::NodeId;
+use posthorn_fabric::{Authority, DevAuthorityError};
+use posthorn_types::ids::NodeId;
 use serde_json::json;
 
 use crate::cli::{CertsArguments, Exit, print};
-use crate::fabric::{Authority, DevAuthorityError};
 
 pub(super) fn certs(arguments: &CertsArguments) -> Exit {
     match write(arguments) {

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use posthorn_base::old_names;
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::{
     Cluster, Drain, DrainPhase, GetClusterRequest, NodeState, NodeStatus, RaftMember, Run,
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 use crate::cli::Exit;
 use crate::cli::access::ApiArguments;
 use crate::cli::print::{self, Cell, Colour, Table, plain};
-use crate::old_names;
 
 #[derive(clap::Subcommand)]
 pub(super) enum ClusterCommand {

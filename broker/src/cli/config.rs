@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use posthorn_config::{Config, effective, schema};
+
 use crate::cli::{Exit, print};
-use crate::config::{Config, effective, schema};
 
 #[derive(clap::Subcommand)]
 pub(super) enum ConfigCommand {

@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use posthorn_core::timestamps::{IsoTime, parse_extended};
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::{
     Connection, DeleteConnectionRequest, GetConnectionRequest, ListConnectionsRequest,
     ListConnectionsResponse,
 };
+use posthorn_types::timestamps::{IsoTime, parse_extended};
 use serde_json::{Value, json};
 
 use crate::cli::access::ApiArguments;

@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use posthorn_core::ids::{ClusterName, NodeId, NotAClusterName};
-use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
+use posthorn_base::clock::epoch_ms;
+use posthorn_config::api::stage_paths;
+use posthorn_config::{Config, ConfigErrors};
+use posthorn_fabric::{DevAuthority, DevAuthorityError};
+use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
+use posthorn_types::ids::{ClusterName, NodeId, NotAClusterName};
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::cli::{DevArguments, Exit, front, init, print};
-use crate::clock::epoch_ms;
-use crate::config::api::stage_paths;
-use crate::config::{Config, ConfigErrors};
-use crate::fabric::{DevAuthority, DevAuthorityError};
 
 const CLUSTER: &str = "dev";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);

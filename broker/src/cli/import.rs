@@ -2,12 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use posthorn_base::text_file;
+use posthorn_config::check_definitions;
+use posthorn_import::{
+    Converted, File, ImportError, Note, Parameters, convert, parameters_of_stack,
+};
 use serde_json::Value;
 
 use crate::cli::{Exit, ImportArguments, print};
-use crate::config::check_definitions;
-use crate::import::{Converted, File, ImportError, Note, Parameters, convert, parameters_of_stack};
-use crate::text_file;
 
 /// CloudFormation accepts templates of up to 1 MB. Terraform states can be larger.
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;

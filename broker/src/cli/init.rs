@@ -9,14 +9,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 
-use posthorn_core::auth::hash::Sha256;
-use posthorn_core::gateway::address::is_host;
-use posthorn_core::ids::{ClusterName, NodeId, NotAClusterName};
+use posthorn_api_gateway::address::is_host;
+use posthorn_config::{Config, ConfigErrors};
+use posthorn_fabric::{Authority, DevAuthorityError};
+use posthorn_types::hash::Sha256;
+use posthorn_types::ids::{ClusterName, NodeId, NotAClusterName};
 use serde_json::json;
 
 use crate::cli::{Exit, cluster_name, print};
-use crate::config::{Config, ConfigErrors};
-use crate::fabric::{Authority, DevAuthorityError};
 
 pub(super) const CONFIG: &str = "posthorn.yaml";
 const DEFAULT_NAME: &str = "chat";
@@ -163,7 +163,7 @@ fn copy_named_files(folder: &Path, own: &Path) -> Result<Option<ConfigErrors>, I
         }
         for name in missing {
             let source = folder.join(name);
-            let read = || crate::text_file::read(&source, u32::MAX.into());
+            let read = || posthorn_base::text_file::read(&source, u32::MAX.into());
             keep(&own.join(name), mode_of(&source), read)?;
         }
     }
@@ -288,7 +288,7 @@ fn keep(
                 .open(path)?
                 .write_all(text.as_bytes())?;
         }
-        crate::text_file::read_lossy(path, u32::MAX.into())
+        posthorn_base::text_file::read_lossy(path, u32::MAX.into())
     };
     kept().map_err(|error| InitError::File { path: path.to_owned(), error })
 }

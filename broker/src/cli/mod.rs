@@ -31,21 +31,19 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
-use hyper::header::{HeaderName, HeaderValue};
-use posthorn_core::auth::origin::{NotAnOriginRule, OriginRule};
-use posthorn_core::ids::{ClusterName, NotAClusterName};
-
 use access::ApiArguments;
+use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use cluster::ClusterCommand;
 use config::ConfigCommand;
 use connections::ConnectionsCommand;
 pub use exit::Exit;
 use failures::FailuresArguments;
 use groups::{GroupsCommand, PublishArguments};
+use hyper::header::{HeaderName, HeaderValue};
 use node::NodeCommand;
-
-use crate::fabric::{PROTOCOL_VERSIONS, ProtocolVersions};
+use posthorn_auth::origin::{NotAnOriginRule, OriginRule};
+use posthorn_fabric::{PROTOCOL_VERSIONS, ProtocolVersions};
+use posthorn_types::ids::{ClusterName, NotAClusterName};
 
 /// A clustered WebSocket broker: a self-hosted alternative to AWS API Gateway WebSocket APIs.
 ///

@@ -2,10 +2,10 @@
 
 use std::io::{self, Write as _};
 
+use posthorn_config::ConfigErrors;
 use serde_json::Value;
 
 use crate::cli::Exit;
-use crate::config::ConfigErrors;
 
 /// Prints text. If the reader closes the pipe early, the command ends successfully.
 pub(super) fn text(text: &str) -> Result<(), Exit> {

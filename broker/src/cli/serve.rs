@@ -2,6 +2,11 @@
 
 use std::path::Path;
 
+use posthorn_base::draining::Draining;
+use posthorn_base::old_names;
+use posthorn_config::{self as config, Config, ConfigError, ConfigErrors};
+use posthorn_fabric::ProtocolVersions;
+use posthorn_runtime::telemetry::start_log;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -9,12 +14,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::cli::{Exit, print};
-use crate::config::{self, Config, ConfigError, ConfigErrors};
-use crate::draining::Draining;
-use crate::fabric::ProtocolVersions;
 use crate::node::{Node, NodeError};
-use crate::old_names;
-use crate::telemetry::start_log;
 
 pub(super) fn check(path: &Path, is_json: bool) -> Exit {
     let checked = config::check_api_file(path).unwrap_or_else(|| check_node(path));

@@ -2,9 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use posthorn_core::timestamps::IsoTime;
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::{TailEvent, TailRequest, TailResponse};
+use posthorn_types::timestamps::IsoTime;
 use serde_json::{Map, Value};
 
 use crate::cli::{Exit, TailArguments, print};

@@ -7,11 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use posthorn_runtime::tls::{public_roots, read_roots};
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
-
-use crate::tls::{public_roots, read_roots};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use crate::auth::hubs::{Grant, HubKeys};
+use posthorn_base::clock::epoch_ms;
+use posthorn_config::Config;
+use posthorn_config::api::HUB_STAGE;
+use posthorn_routing::auth::hubs::{Grant, HubKeys};
+
 use crate::cli::{Exit, init, print};
-use crate::clock::epoch_ms;
-use crate::config::Config;
-use crate::config::api::HUB_STAGE;
 
 #[derive(clap::Args)]
 pub(super) struct TokenArguments {

@@ -1,9 +1,9 @@
 //! `posthorn version`: the release, and the protocol versions that it supports.
 
+use posthorn_fabric::{PROTOCOL_VERSIONS, ProtocolVersions};
 use serde_json::json;
 
 use crate::cli::{Exit, print};
-use crate::fabric::{PROTOCOL_VERSIONS, ProtocolVersions};
 
 pub(super) fn version(is_json: bool) -> Exit {
     let version = env!("CARGO_PKG_VERSION");

@@ -2,9 +2,9 @@
 
 use std::io::{self, Read, Write};
 
-use posthorn_core::connection::CloseFrame;
-use posthorn_core::connection::frames::{FrameFault, FrameLimits, FrameReader, Incoming};
-use posthorn_core::connection::message::Message;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::frames::{FrameFault, FrameLimits, FrameReader, Incoming};
+use posthorn_types::connection::message::Message;
 use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::{Role, WebSocketConfig};
 use tungstenite::{Error, Message as Theirs, WebSocket};

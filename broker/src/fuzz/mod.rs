@@ -6,7 +6,10 @@
 mod frames;
 mod texts;
 
-use crate::{consensus, delivery, edge, fabric};
+use posthorn_consensus as consensus;
+use posthorn_edge as edge;
+use posthorn_engine::delivery;
+use posthorn_fabric as fabric;
 
 pub struct Target {
     pub name: &'static str,

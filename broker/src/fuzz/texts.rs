@@ -3,26 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-use posthorn_core::auth::jwt::{self, KeySet};
-use posthorn_core::connection::CloseFrame;
-use posthorn_core::connection::message::{Message, MessageKind};
-use posthorn_core::gateway::event::fields::Fields;
-use posthorn_core::gateway::route::expression::{Expression, Purpose, RequestBody};
-use posthorn_core::gateway::template::{Dialect, Limits, Source, Template};
-use posthorn_core::ids::ConnectionId;
-use posthorn_core::message::filter::{self, Filter};
-use posthorn_core::message::permissions::{Permission, Permissions};
-use posthorn_core::message::post;
-use posthorn_core::message::tags::Tags;
-use posthorn_core::protocol::web_pubsub::client_token::{AccessKey, ClientToken};
-use posthorn_core::protocol::web_pubsub::downstream::{numbered, shared};
-use posthorn_core::protocol::web_pubsub::reconnection_token;
-use posthorn_core::protocol::web_pubsub::subprotocol::Encoding;
-use posthorn_core::protocol::web_pubsub::upstream::{ClientFrame, StreamRequest};
+use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::route::expression::{Expression, Purpose, RequestBody};
+use posthorn_api_gateway::template::{Dialect, Limits, Source, Template};
+use posthorn_auth::jwt::{self, KeySet};
+use posthorn_session::encodings::web_pubsub::client_token::{AccessKey, ClientToken};
+use posthorn_session::encodings::web_pubsub::downstream::{numbered, shared};
+use posthorn_session::encodings::web_pubsub::reconnection_token;
+use posthorn_session::encodings::web_pubsub::subprotocol::Encoding;
+use posthorn_session::encodings::web_pubsub::upstream::{ClientFrame, StreamRequest};
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::filter::{self, Filter};
+use posthorn_types::message::permissions::{Permission, Permissions};
+use posthorn_types::message::post;
+use posthorn_types::message::tags::Tags;
 use serde::Deserialize;
 
-const KEYS: &str = include_str!("../../core/src/auth/jwt/testdata/keys.json");
-const TOKENS: &str = include_str!("../../core/src/auth/jwt/testdata/tokens.txt");
+const KEYS: &str = include_str!("../../core/auth/src/jwt/testdata/keys.json");
+const TOKENS: &str = include_str!("../../core/auth/src/jwt/testdata/tokens.txt");
 const NOW_S: u64 = 1_790_000_000;
 
 /// The fields of a delivered message that its sender must not be able to choose. A repeated field is an error.

@@ -4,16 +4,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use posthorn_core::cluster::drain::{Action, Drain, Left, Pace, Phase};
-use posthorn_core::connection::CloseCause;
-use posthorn_core::ids::ConnectionId;
+use posthorn_base::draining::Progress;
+use posthorn_cluster::drain::{Action, Drain, Left, Pace, Phase};
+use posthorn_config::Config;
+use posthorn_config::drain::DrainSettings;
+use posthorn_consensus::Consensus;
+use posthorn_engine::gateway::Gateway;
+use posthorn_types::connection::CloseCause;
+use posthorn_types::ids::ConnectionId;
 use tracing::{info, warn};
-
-use crate::config::Config;
-use crate::config::drain::DrainSettings;
-use crate::consensus::Consensus;
-use crate::draining::Progress;
-use crate::gateway::Gateway;
 
 /// Maximum time to close all connections, in addition to the time that each may take.
 const CLOSE_GRACE: Duration = Duration::from_secs(2);

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use posthorn_api as api;
+use posthorn_config::Config;
+use posthorn_config::tls::TlsSettings;
+use posthorn_edge as edge;
+use posthorn_fabric::{self as fabric, FabricError, TlsFiles};
+use posthorn_runtime::tls::{BackendTls, FileError, ServerTls, public_roots, read_roots};
 use rustls::RootCertStore;
 
-use crate::config::Config;
-use crate::config::tls::TlsSettings;
-use crate::fabric::{self, FabricError, TlsFiles};
 use crate::node::{Node, NodeError};
 use crate::reload::{ListenerTls, Watched};
-use crate::tls::{BackendTls, FileError, ServerTls, public_roots, read_roots};
-use crate::{api, edge};
 
 impl Node {
     /// Validates certificates and keys, without starting the node. Returns a warning if the node's own are not on this machine.

@@ -152,10 +152,7 @@ fn documented_cargo_targets_exist() {
 }
 
 fn is_package(name: &str) -> bool {
-    ["broker", "broker/core", "proto", "chaos-tests", "benches"].iter().any(|folder| {
-        let manifest = std::fs::read_to_string(root().join(folder).join("Cargo.toml"));
-        manifest.is_ok_and(|manifest| manifest.contains(&format!("name = \"{name}\"")))
-    })
+    include_str!("../../../Cargo.lock").contains(&format!("name = \"{name}\""))
 }
 
 /// A file, or a folder with a `main.rs`.

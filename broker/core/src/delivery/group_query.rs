@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use posthorn_types::message::topic::{Audience, Topic};
+
 use crate::delivery::host::Host;
 use crate::delivery::local::members::Members;
 use crate::delivery::partitions::Partitions;
 use crate::delivery::partitions::store::HistorySize;
-use crate::message::topic::{Audience, Topic};
 
 /// The first groups by name that begin with `prefix` and follow `after`.
 pub struct GroupQuery<'a> {

@@ -5,21 +5,23 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::cluster::directory::Directory;
-use crate::cluster::liveness::BootTime;
-use crate::cluster::update_batcher::{Change, ChangeNumber};
-use crate::cluster::zones::Zones;
+use posthorn_cluster::directory::Directory;
+use posthorn_cluster::liveness::BootTime;
+use posthorn_cluster::update_batcher::{Change, ChangeNumber};
+use posthorn_cluster::zones::Zones;
+use posthorn_session::Accepted;
+use posthorn_session::outgoing::Outgoing;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::NodeRun;
+pub use posthorn_types::lease::LeaseStatus;
+use posthorn_types::limits::key_budget::KeyKind;
+use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::history::{Gap, Rule};
+use posthorn_types::message::outcome::{Answered, DeliverError, Reached};
+use posthorn_types::message::topic::Topic;
+
 use crate::delivery::local::handle::Handle;
 use crate::delivery::peers::request::{PeerRequest, ReplyHandler};
-use crate::gateway::event::connection_info::ConnectionInfo;
-use crate::ids::NodeRun;
-use crate::limits::key_budget::KeyKind;
-use crate::message::command::AudienceRequest;
-use crate::message::history::{Gap, Rule};
-use crate::message::outcome::{Answered, DeliverError, Reached};
-use crate::message::topic::Topic;
-use crate::session::Accepted;
-use crate::session::outgoing::Outgoing;
 
 /// Continues with a result: once, on any thread, and without blocking.
 pub trait Then<T>: FnOnce(T) + Send + 'static {}
@@ -99,18 +101,6 @@ pub trait Host: Sized + Send + Sync + 'static {
     fn on_event(&self, event: Event<'_, Self>);
 }
 
-/// The run of this node, and its lease.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct LeaseStatus {
-    /// The run that has this node's connections, paused or not.
-    pub run: Option<NodeRun>,
-    /// The run has a lease, so it has certainly not been evicted.
-    pub is_held: bool,
-    /// The run that has deregistered.
-    pub left: Option<NodeRun>,
-    pub serves_without_quorum: bool,
-}
-
 /// How much a replica knows of what was committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Known {
@@ -154,24 +144,4 @@ pub enum Event<'a, H: Host> {
     KeyBytes(u64),
     /// This many more were dropped before their time.
     KeysDropped(KeyKind, u64),
-}
-
-impl LeaseStatus {
-    pub fn held(self) -> Option<NodeRun> {
-        self.run.filter(|_| self.is_held)
-    }
-
-    /// The run under which this node may accept a message right now.
-    pub fn may_act(self) -> Option<NodeRun> {
-        if self.serves_without_quorum { self.run } else { self.held() }
-    }
-
-    /// The run whose connections this node knows completely.
-    pub fn known(self) -> Option<NodeRun> {
-        self.held().or(self.left)
-    }
-
-    pub fn is_paused(self) -> bool {
-        self.run.is_some() && !self.is_held
-    }
 }

@@ -39,37 +39,36 @@ pub mod watches;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use posthorn_session::budget::Budget;
+use posthorn_types::ids::NodeRun;
 use prost::Message as _;
 
+pub use crate::delivery::commands::{Commands, client_joins, joining};
 use crate::delivery::group_query::{GroupQuery, GroupSize};
+pub use crate::delivery::history::HistoryClient;
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{BoxThen, Host, Then};
-use crate::delivery::local::members::Members;
-use crate::delivery::local::registry::Registry;
-use crate::delivery::peers::request::{PeerReply, PeerRequest};
-use crate::delivery::peers::rpc::{Reply, Rpc, Verdict};
-use crate::delivery::peers::{PeerEvent, Peers, decode_rpc};
-use crate::delivery::publish::receiver::Receiver;
-use crate::delivery::standby::fail_over::FailOver;
-use crate::delivery::standby::flush::Flushes;
-use crate::delivery::watches::Watches;
-use crate::ids::NodeRun;
-use crate::session::budget::Budget;
-
-pub use crate::delivery::commands::{Commands, client_joins, joining};
-pub use crate::delivery::history::HistoryClient;
 pub use crate::delivery::interest::Interest;
 pub use crate::delivery::interest::early_joins::EarlyJoins;
 pub use crate::delivery::interest::publisher_leases::PublisherLeases;
+use crate::delivery::local::members::Members;
+use crate::delivery::local::registry::Registry;
 pub use crate::delivery::local::{Local, handle, members, owner_check, registry};
 pub use crate::delivery::partitions::Partitions;
 pub use crate::delivery::partitions::store::HistorySize;
 pub use crate::delivery::peers::request;
+use crate::delivery::peers::request::{PeerReply, PeerRequest};
+use crate::delivery::peers::rpc::{Reply, Rpc, Verdict};
+use crate::delivery::peers::{PeerEvent, Peers, decode_rpc};
 pub use crate::delivery::posts::{Location, Posts};
 pub use crate::delivery::publish::Publisher;
+use crate::delivery::publish::receiver::Receiver;
 pub use crate::delivery::settings::{FindProtocol, REVIEW_INTERVAL, Settings};
 pub use crate::delivery::standby::Standbys;
 pub use crate::delivery::standby::copies::Copies;
+use crate::delivery::standby::fail_over::FailOver;
+use crate::delivery::standby::flush::Flushes;
+use crate::delivery::watches::Watches;
 
 /// The components of one node. Callers use the public ones directly, as in `delivery.posts.send(…)`.
 pub struct Delivery<H: Host> {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::ids::{DiskId, NodeId};
-use crate::session::protocol::Protocol;
+use posthorn_session::protocol::Protocol;
+use posthorn_types::ids::{DiskId, NodeId};
 
 /// How often to call [`Delivery::review`](super::Delivery::review).
 pub const REVIEW_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,26 +5,26 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_cluster::directory::{self, Directory, VERSION_3};
+use posthorn_cluster::liveness::BootTime;
+use posthorn_cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
+use posthorn_cluster::zones::Zones;
+use posthorn_session::budget::{BudgetLimits, Sum};
+use posthorn_session::profile::{Client, Wishes};
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::outbox::OutboxLimits;
+use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
+use posthorn_types::ids::{ConnectionId, DiskId, NodeId};
+use posthorn_types::message::command::{AudienceRequest, Command};
+use posthorn_types::message::history::{Retention, Rule};
+use posthorn_types::message::post::Post;
+use posthorn_types::message::topic::{Audience, Topic};
 
 use super::handle::Handle;
 use super::host::{Event, Known, LeaseStatus};
 use super::joining::NewConnection;
 use super::request::{Lost, ReplyHandler};
 use super::*;
-use crate::cluster::directory::{self, Directory, VERSION_3};
-use crate::cluster::liveness::BootTime;
-use crate::cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
-use crate::cluster::zones::Zones;
-use crate::connection::message::Message;
-use crate::connection::outbox::OutboxLimits;
-use crate::gateway::event::connection_info::{ConnectionInfo, Endpoint};
-use crate::ids::{ConnectionId, DiskId, NodeId};
-use crate::message::command::{AudienceRequest, Command};
-use crate::message::history::{Retention, Rule};
-use crate::message::post::Post;
-use crate::message::topic::{Audience, Topic};
-use crate::session::budget::{BudgetLimits, Sum};
-use crate::session::profile::{Client, Wishes};
 
 pub(super) const HERE: NodeRun = NodeRun { node: NodeId(0), incarnation: 1 };
 pub(super) const OTHER: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
@@ -74,14 +74,14 @@ pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
         standby_timeout: Duration::from_secs(1),
         history_bytes_max: 1 << 20,
         key_bytes_max: 1 << 20,
-        find_protocol: crate::protocol::named,
+        find_protocol: posthorn_session::encodings::named,
     };
     Delivery::new(host, Budget::new(limits, Counter(AtomicI64::new(0))), settings)
 }
 
 /// Opens the connection of a reliable client, in one group.
 pub(super) fn open(node: &Delivery<TestHost>, id: u8, group: &str) -> Arc<Handle<TestHost>> {
-    let protocol = crate::protocol::named("json.reliable.webpubsub.azure.v1");
+    let protocol = posthorn_session::encodings::named("json.reliable.webpubsub.azure.v1");
     let (client, wishes) = (Some(Client { protocol, ..Client::default() }), Wishes::default());
     let connection = NewConnection { info: info(id), owner: HERE, client, wishes, attachment: () };
     let handle = node.commands.open(connection, [group.into()]).handle;

@@ -32,10 +32,10 @@ pub struct Attempt {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Program {
-    CoreUnitTests,
+    /// Of the crate in the folder with this name.
+    UnitTests(&'static str),
     /// An integration test of the core.
     CoreTest(&'static str),
-    BrokerUnitTests,
     /// The binary that tests of real nodes start. These tests are not built again.
     Broker,
 }
@@ -70,25 +70,30 @@ impl Program {
     /// Each selection of packages has the features of the whole workspace, so no dependency is built again.
     pub fn build(self, tree: &Tree, level: u8) -> Result<PathBuf, String> {
         let selection = match self {
-            Program::CoreUnitTests => "test --no-run -p posthorn-core -p posthorn-benches --lib",
+            Program::UnitTests(name) => {
+                &format!("test --no-run -p posthorn-{name} -p posthorn-benches --lib")
+            }
             Program::CoreTest(name) => &format!("test --no-run --workspace --test {name}"),
-            Program::BrokerUnitTests => "test --no-run -p posthorn -p posthorn-benches --lib",
             Program::Broker => "build -p posthorn",
         };
         let mut command = tree.cargo();
         command.args(selection.split(' ')).env("CARGO_INCREMENTAL", "1");
-        for setting in ["debug=false", &format!("package.posthorn-core.opt-level={level}")] {
-            command.arg("--config").arg(format!("profile.dev.{setting}"));
+        command.args(["--config", "profile.dev.debug=false"]);
+        for name in ["cluster", "core", "session"] {
+            command
+                .arg("--config")
+                .arg(format!("profile.dev.package.posthorn-{name}.opt-level={level}"));
         }
-        Ok(Executables::build(command)?.get(self.target())?.to_owned())
+        Ok(self.find(&Executables::build(command)?)?.to_owned())
     }
 
-    fn target(self) -> (&'static str, bool) {
+    fn find(self, built: &Executables) -> Result<&Path, String> {
         match self {
-            Program::CoreUnitTests => ("posthorn_core", true),
-            Program::CoreTest(name) => (name, true),
-            Program::BrokerUnitTests => ("posthorn", true),
-            Program::Broker => ("posthorn", false),
+            Program::UnitTests(name) => {
+                built.get((&format!("posthorn_{}", name.replace('-', "_")), true))
+            }
+            Program::CoreTest(name) => built.get((name, true)),
+            Program::Broker => built.get(("posthorn", false)),
         }
     }
 }
@@ -109,17 +114,17 @@ impl Originals {
     }
 
     pub fn get(&self, program: Program) -> Result<&Path, String> {
-        self.executables.get(program.target())
+        program.find(&self.executables)
     }
 
     pub fn check_of(&self, mutant: &Mutant) -> Result<Check, String> {
         let is_of_core = |name| self.root.join(format!("{CORE}/tests/{name}.rs")).exists();
         let program = match mutant.caught_by {
             Test::Simulation => Program::CoreTest("simulation"),
-            Test::Unit(filter) if mutant.file.starts_with(CORE) && self.core_has(filter)? => {
-                Program::CoreUnitTests
+            Test::Unit(_) => {
+                let folder = mutant.file.split('/').take_while(|part| *part != "src").last();
+                Program::UnitTests(folder.ok_or("the bug is in no crate")?)
             }
-            Test::Unit(_) => Program::BrokerUnitTests,
             Test::File(name, _) if is_of_core(name) => Program::CoreTest(name),
             Test::File(..) | Test::Row(_) => Program::Broker,
         };
@@ -154,13 +159,6 @@ impl Originals {
         let errors = String::from_utf8_lossy(&output.stderr);
         let seed_in = |line: &str| line.split_once("replay: cargo sim ")?.1.parse().ok();
         Ok(Outcome::Failed { seed: errors.lines().find_map(seed_in) })
-    }
-
-    fn core_has(&self, filter: &str) -> Result<bool, String> {
-        let listed =
-            Command::new(self.get(Program::CoreUnitTests)?).args(["--list", filter]).output();
-        let listed = listed.map_err(|error| format!("cannot list the core's tests: {error}"))?;
-        Ok(String::from_utf8_lossy(&listed.stdout).contains(": test"))
     }
 }
 

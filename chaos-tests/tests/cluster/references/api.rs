@@ -36,9 +36,9 @@ fn the_api_page_is_current() {
 pub(crate) fn error_reasons() -> Vec<String> {
     let mut all = Vec::new();
     for (file, is_reason) in [
-        ("broker/src/api/status.rs", is_reason as fn(&str) -> bool),
-        ("broker/src/api/management/answer.rs", |text| text.ends_with("Exception")),
-        ("broker/core/src/auth/sigv4/error.rs", |text| text.ends_with("Exception")),
+        ("broker/api/src/status.rs", is_reason as fn(&str) -> bool),
+        ("broker/api/src/management/answer.rs", |text| text.ends_with("Exception")),
+        ("broker/core/auth/src/sigv4/error.rs", |text| text.ends_with("Exception")),
     ] {
         let path = format!("{}/../{file}", env!("CARGO_MANIFEST_DIR"));
         let text = std::fs::read_to_string(path).unwrap();

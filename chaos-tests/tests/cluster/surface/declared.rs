@@ -15,7 +15,7 @@ const CHART_SCHEMA: &str = include_str!("../../../../deploy/helm/posthorn/values
 const ALERTS: &str = include_str!("../../../../deploy/prometheus/alerts.yaml");
 const RECORDING: &str = include_str!("../../../../deploy/prometheus/recording.yaml");
 const LOG_VARIABLES: &str =
-    include_str!("../../../../broker/core/src/gateway/access_log/variable.rs");
+    include_str!("../../../../broker/core/api-gateway/src/access_log/variable.rs");
 
 pub(super) fn lines() -> Lines {
     let mut lines = Lines::new();

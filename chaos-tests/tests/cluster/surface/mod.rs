@@ -1,7 +1,7 @@
 //! The public surface may only grow. `surface.txt` has one line for each name that users rely on.
 //!
 //! `UPDATE=1` adds new lines, and never removes one. To rename something, keep its old name working:
-//! see `broker/src/old_names.rs`.
+//! see `broker/base/src/old_names.rs`.
 
 mod declared;
 mod observed;
@@ -25,7 +25,7 @@ async fn the_public_surface_only_grows() {
     let gone = text_of(promised.difference(&provided));
     assert!(
         gone.is_empty(),
-        "removed or renamed, but users rely on it (see broker/src/old_names.rs):\n{gone}"
+        "removed or renamed, but users rely on it (see broker/base/src/old_names.rs):\n{gone}"
     );
     let new = text_of(provided.difference(&promised));
     assert!(

@@ -5,15 +5,16 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use posthorn_session::consents::JoinId;
+use posthorn_session::profile::Profile;
+use posthorn_types::message::history::Replay;
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::presence_role::PresenceRole;
+use posthorn_types::message::topic::Audience;
+
 use crate::delivery::commands::Commands;
 use crate::delivery::host::{Host, Then};
 use crate::delivery::local::handle::Handle;
-use crate::message::history::Replay;
-use crate::message::outcome::{DeliverError, Outcome};
-use crate::message::presence_role::PresenceRole;
-use crate::message::topic::Audience;
-use crate::session::consents::JoinId;
-use crate::session::profile::Profile;
 
 pub struct ClientJoin {
     pub group: Arc<str>,

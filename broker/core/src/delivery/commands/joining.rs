@@ -5,18 +5,19 @@
 
 use std::sync::Arc;
 
-use crate::cluster::directory::VERSION_3;
-use crate::cluster::update_batcher::{Change, ChangeNumber};
+use posthorn_cluster::directory::VERSION_3;
+use posthorn_cluster::update_batcher::{Change, ChangeNumber};
+use posthorn_session::profile::{Client, Wishes};
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::history::Replay;
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::topic::Audience;
+
 use crate::delivery::commands::Commands;
 use crate::delivery::host::{Host, Then};
 use crate::delivery::local::handle::Handle;
 use crate::delivery::peers::rpc::Joined;
-use crate::gateway::event::connection_info::ConnectionInfo;
-use crate::ids::NodeRun;
-use crate::message::history::Replay;
-use crate::message::outcome::{DeliverError, Outcome};
-use crate::message::topic::Audience;
-use crate::session::profile::{Client, Wishes};
 
 /// Every node stores the user, so a longer one is left out.
 const STORED_USER_BYTES_MAX: usize = 8 * 1024;

@@ -7,7 +7,16 @@ pub mod joining;
 
 use std::sync::Arc;
 
-use crate::connection::CloseCause;
+use posthorn_session::Session;
+use posthorn_session::outgoing::Outgoing;
+use posthorn_session::profile::Profile;
+use posthorn_types::connection::CloseCause;
+use posthorn_types::message::command::{Change, Command, PermissionCommand};
+use posthorn_types::message::history::Replay;
+use posthorn_types::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
+use posthorn_types::message::permissions::{Permission, PermissionAction, TooManyExceptions};
+use posthorn_types::message::topic::Audience;
+
 use crate::delivery::commands::joining::{Joining, NewConnection};
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{Host, Responder, Then};
@@ -16,14 +25,6 @@ use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::members::Joins;
 use crate::delivery::tally::Tally;
-use crate::message::command::{Change, Command, PermissionCommand};
-use crate::message::history::Replay;
-use crate::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
-use crate::message::permissions::{Permission, PermissionAction, TooManyExceptions};
-use crate::message::topic::Audience;
-use crate::session::Session;
-use crate::session::outgoing::Outgoing;
-use crate::session::profile::Profile;
 
 /// A backend adds a connection to no group while this many calls wait for it, such as `$joined`. That also limits `$left`.
 const CALLS_MAX: u32 = 2000;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_cluster::homes::PartitionId;
+use posthorn_cluster::placement;
+use posthorn_types::ids::NodeRun;
 
-use crate::cluster::homes::PartitionId;
-use crate::cluster::placement;
 use crate::delivery::host::Host;
 use crate::delivery::peers::Peers;
-use crate::ids::NodeRun;
 
 /// How long a run that has failed to hold a copy gets none.
 const AVOIDED: Duration = Duration::from_millis(500);

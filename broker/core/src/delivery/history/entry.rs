@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::content::{Content, DataType};
+use posthorn_types::message::history::{Mark, Position};
+use posthorn_types::message::post::{Body, Post};
 use prost::Message as _;
 
 use crate::delivery::peers::rpc::Stored;
-use crate::ids::ConnectionId;
-use crate::message::content::{Content, DataType};
-use crate::message::history::{Mark, Position};
-use crate::message::post::{Body, Post};
 
 /// In the order of their numbers.
 const DATA_TYPES: [DataType; 4] =

@@ -15,22 +15,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_cluster::homes::{Assignment, VERSION, partition_of};
+use posthorn_cluster::placement::mix;
+use posthorn_session::reading::Page;
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::ids::{DiskId, NodeRun};
+use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::history::{Gap, HistoryError, Position, Retention, Start};
+use posthorn_types::message::outcome::{DeliverError, Outcome, Reached};
+use posthorn_types::message::topic::Topic;
 
-use crate::cluster::homes::{Assignment, VERSION, partition_of};
-use crate::cluster::placement::mix;
-use crate::connection::outbox::Progress;
 use crate::delivery::history::candidates::Candidates;
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{Lost, Total};
 use crate::delivery::peers::rpc::{Appended, Call, Entry, Reply, Rpc, Verdict};
 use crate::delivery::settings::CHANGE_TIMEOUT;
-use crate::ids::{DiskId, NodeRun};
-use crate::message::command::AudienceRequest;
-use crate::message::history::{Gap, HistoryError, Position, Retention, Start};
-use crate::message::outcome::{DeliverError, Outcome, Reached};
-use crate::message::topic::Topic;
-use crate::session::reading::Page;
 
 /// A page with such a message fits into an answer between nodes.
 const MESSAGE_BYTES_MAX: usize = 960 * 1024;

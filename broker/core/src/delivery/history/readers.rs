@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_cluster::homes::{PartitionId, partition_of};
+use posthorn_session::Session;
+use posthorn_session::outgoing::Outgoing;
+use posthorn_session::reading::{Due, Next, Page};
+use posthorn_types::message::history::Start;
+use posthorn_types::message::outcome::{Answered, DeliverError, Outcome};
+use posthorn_types::message::topic::{Audience, Topic, TopicId};
 
-use crate::cluster::homes::{PartitionId, partition_of};
 use crate::delivery::history::HistoryClient;
 use crate::delivery::host::{Event, Host, Then};
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::settings::{CHANGE_TIMEOUT, RETRY_PAUSE};
 use crate::delivery::tally::Tally;
-use crate::message::history::Start;
-use crate::message::outcome::{Answered, DeliverError, Outcome};
-use crate::message::topic::{Audience, Topic, TopicId};
-use crate::session::Session;
-use crate::session::outgoing::Outgoing;
-use crate::session::reading::{Due, Next, Page};
 
 /// Reads of this node at the same time.
 const CONCURRENT_MAX: usize = 64;

@@ -14,17 +14,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use posthorn_cluster::directory::VERSION_3;
+use posthorn_cluster::update_batcher::ChangeNumber;
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::message::topic::TopicId;
 
-use crate::cluster::directory::VERSION_3;
-use crate::cluster::update_batcher::ChangeNumber;
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::interest::publisher_leases::PublisherLeases;
 use crate::delivery::local::members::Members;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{Joined, Reply, Rpc, Verdict, is_done};
 use crate::delivery::tally::{Once, Tally};
-use crate::ids::{ConnectionId, NodeRun};
-use crate::message::topic::TopicId;
 
 /// In a larger cluster, telling all runs of each handshake would cost more than the second commit.
 const OTHER_RUNS_MAX: usize = 7;

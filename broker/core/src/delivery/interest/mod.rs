@@ -9,15 +9,16 @@ pub(crate) mod publisher_leases;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::topic::TopicId;
+
 use crate::delivery::host::{Host, Then};
 use crate::delivery::interest::early_joins::EarlyJoins;
 use crate::delivery::interest::publisher_leases::PublisherLeases;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::members::{Joins, Members};
 use crate::delivery::peers::Peers;
-use crate::ids::NodeRun;
-use crate::message::outcome::{DeliverError, Outcome};
-use crate::message::topic::TopicId;
 
 /// Combines the replica with newer facts about the runs' topics.
 pub struct Interest<H: Host> {

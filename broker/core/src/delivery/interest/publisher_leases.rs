@@ -13,18 +13,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use posthorn_cluster::homes::VERSION;
+use posthorn_cluster::liveness::BootTime;
+use posthorn_cluster::pacing::ASKED_RUNS_MAX;
+use posthorn_cluster::update_batcher::ChangeNumber;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::topic::TopicId;
 
-use crate::cluster::homes::VERSION;
-use crate::cluster::liveness::BootTime;
-use crate::cluster::pacing::ASKED_RUNS_MAX;
-use crate::cluster::update_batcher::ChangeNumber;
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::local::members::Members;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{Rpc, Topics, is_done};
 use crate::delivery::tally::Tally;
-use crate::ids::NodeRun;
-use crate::message::topic::TopicId;
 
 /// How long a lease lasts by its holder's clock, counted from the request.
 const HELD: Duration = Duration::from_millis(400);

@@ -8,19 +8,20 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::connection::outbox::Progress;
+use posthorn_session::Session;
+use posthorn_session::budget::Backlog;
+use posthorn_session::effects::Effects;
+use posthorn_session::outgoing::Outgoing;
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached};
+
 use crate::delivery::host::{BoxThen, Event, Host, Responder};
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::keys::{FirstAttempt, fingerprint};
 use crate::delivery::peers::request::Total;
 use crate::delivery::tally::Tally;
-use crate::message::command::AudienceRequest;
-use crate::message::outcome::{Answered, DeliverError, Outcome, Reached};
-use crate::session::Session;
-use crate::session::budget::Backlog;
-use crate::session::effects::Effects;
-use crate::session::outgoing::Outgoing;
 
 /// One publish at this node.
 struct FanOut<'f> {

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use parking_lot::{Mutex, RwLock};
+use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use posthorn_types::message::member_view::{Member, MemberEvent, MemberUpdate, batch_size};
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::topic::Topic;
 
 use crate::delivery::peers::request::Watcher;
-use crate::ids::{ConnectionId, NodeId, NodeRun};
-use crate::message::member_view::{Member, MemberEvent, MemberUpdate, batch_size};
-use crate::message::outcome::DeliverError;
-use crate::message::topic::Topic;
 
 /// Changes that wait for one watcher. If there are more, all are dropped, and the watcher gets a new list of members.
 const CHANGES_MAX: usize = 4096;
@@ -253,8 +253,9 @@ impl Change {
 
 #[cfg(test)]
 mod tests {
+    use posthorn_types::message::topic::Audience;
+
     use super::*;
-    use crate::message::topic::Audience;
 
     #[test]
     fn a_watcher_that_is_too_slow_gets_a_new_list() {

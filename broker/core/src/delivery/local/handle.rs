@@ -5,22 +5,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use posthorn_session::effects::Effects;
+use posthorn_session::outgoing::Outgoing;
+use posthorn_session::{Queued, Session};
+use posthorn_types::connection::CloseCause;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::outcome::{DeliverError, Details, Outcome};
+use posthorn_types::message::post::{Body, Post};
+use posthorn_types::message::topic::{Audience, Topic};
 
-use crate::connection::CloseCause;
-use crate::connection::message::Message;
-use crate::connection::outbox::Progress;
 use crate::delivery::host::{BoxThen, Event, Host, Known, Responder};
 use crate::delivery::local::Local;
 use crate::delivery::local::replicator::change_standby;
 use crate::delivery::settings::RETRY_PAUSE;
-use crate::gateway::event::connection_info::{ConnectionInfo, Endpoint};
-use crate::ids::NodeRun;
-use crate::message::outcome::{DeliverError, Details, Outcome};
-use crate::message::post::{Body, Post};
-use crate::message::topic::{Audience, Topic};
-use crate::session::effects::Effects;
-use crate::session::outgoing::Outgoing;
-use crate::session::{Queued, Session};
 
 /// Groups that are shown in the details of a connection.
 const GROUPS_SHOWN_MAX: usize = 100;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_types::limits::key_budget::{KeyBudget, KeyKind};
+use posthorn_types::limits::key_table::KeyTable;
+use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::content::Content;
+use posthorn_types::message::post::Post;
 
 use crate::delivery::host::{Event, Host};
 use crate::delivery::local::handle::Handle;
-use crate::limits::key_budget::{KeyBudget, KeyKind};
-use crate::limits::key_table::KeyTable;
-use crate::message::command::AudienceRequest;
-use crate::message::content::Content;
-use crate::message::post::Post;
 
 /// How often connections that get no more messages return their part of the budget.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);

@@ -11,19 +11,19 @@ use std::sync::Arc;
 
 use indexmap::IndexSet;
 use parking_lot::{Mutex, RwLock};
+use posthorn_cluster::directory::TopicChange;
+use posthorn_cluster::update_batcher::{Change, ChangeNumber};
+use posthorn_session::profile::Profile;
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::message::group_state::{Texts, TooLong};
+use posthorn_types::message::history::Replay;
+use posthorn_types::message::member_view::{Member, MemberEvent};
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::topic::{Audience, Topic, TopicId};
 
-use crate::cluster::directory::TopicChange;
-use crate::cluster::update_batcher::{Change, ChangeNumber};
 use crate::delivery::host::{Event, Host};
 use crate::delivery::local::feeds::Feeds;
 use crate::delivery::local::handle::Handle;
-use crate::ids::{ConnectionId, NodeRun};
-use crate::message::group_state::{Texts, TooLong};
-use crate::message::history::Replay;
-use crate::message::member_view::{Member, MemberEvent};
-use crate::message::outcome::{DeliverError, Outcome};
-use crate::message::topic::{Audience, Topic, TopicId};
-use crate::session::profile::Profile;
 
 const SHARDS: usize = 64;
 

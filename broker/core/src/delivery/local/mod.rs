@@ -12,6 +12,16 @@ mod replicator;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use posthorn_session::Session;
+use posthorn_session::budget::Budget;
+use posthorn_session::outgoing::Outgoing;
+use posthorn_session::profile::Profile;
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::notice::Notice;
+use posthorn_types::message::outcome::Answered;
+use posthorn_types::message::post::{Body, Post};
+use posthorn_types::message::topic::Topic;
+
 use crate::delivery::host::Host;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::keys::Keys;
@@ -20,15 +30,6 @@ use crate::delivery::local::registry::Registry;
 use crate::delivery::local::replicator::Replicator;
 use crate::delivery::peers::Peers;
 use crate::delivery::settings::Settings;
-use crate::ids::ConnectionId;
-use crate::message::notice::Notice;
-use crate::message::outcome::Answered;
-use crate::message::post::{Body, Post};
-use crate::message::topic::Topic;
-use crate::session::Session;
-use crate::session::budget::Budget;
-use crate::session::outgoing::Outgoing;
-use crate::session::profile::Profile;
 
 /// This node's connections, and the state that they share.
 pub struct Local<H: Host> {

@@ -3,18 +3,20 @@
 //! * A call of a backend passes it before it joins the integration's queue, and again directly before each attempt is
 //!   written. A client's publish passes it when its wait for room is over.
 //! * A connection without a standby needs only the lease. One with a standby also needs a
-//!   [permit](crate::session::permit).
+//!   [permit](posthorn_session::permit).
 //! * A node that serves without a quorum goes on during a pause, unless it knows that the connection has moved.
 
 use std::sync::Arc;
 
+use posthorn_session::permit::Permit;
+use posthorn_session::{InOrder, Session};
+use posthorn_types::ids::NodeRun;
+pub use posthorn_types::lease::Step;
+use posthorn_types::message::outcome::{Answered, CommandResult, DeliverError, Unavailable};
+
 use crate::delivery::host::{Host, Responder, Then};
 use crate::delivery::local::handle::Handle;
 use crate::delivery::settings::RETRY_PAUSE;
-use crate::ids::NodeRun;
-use crate::message::outcome::{Answered, CommandResult, DeliverError, Unavailable};
-use crate::session::permit::Permit;
-use crate::session::{InOrder, Session};
 
 pub struct OwnerCheck<H: Host> {
     host: Arc<H>,
@@ -23,16 +25,6 @@ pub struct OwnerCheck<H: Host> {
     handle: Option<Arc<Handle<H>>>,
     /// The last record that the standby must have.
     record: u64,
-}
-
-/// The next step of an attempt that is ready to be written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
-    Write,
-    /// Keep the place and the socket, and check again after [`OwnerCheck::renew`].
-    Renew,
-    /// Write nothing, and leave the queue. The call begins again if [`OwnerCheck::permit`] is granted later.
-    Withdraw,
 }
 
 impl<H: Host> Clone for OwnerCheck<H> {

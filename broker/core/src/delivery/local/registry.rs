@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 use parking_lot::RwLock;
+use posthorn_types::ids::ConnectionId;
 
 use crate::delivery::host::Host;
 use crate::delivery::local::handle::Handle;
-use crate::ids::ConnectionId;
 
 const SHARDS: usize = 64;
 

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use posthorn_cluster::update_batcher;
+use posthorn_session::StandbyEvent;
+use posthorn_session::effects::ToStandby;
+use posthorn_session::protection::Change;
+use posthorn_session::record::{Numbered, Record, Refused};
+use posthorn_session::unanswered::RequestState;
+use posthorn_types::ids::{ConnectionId, NodeRun};
 
-use crate::cluster::update_batcher;
 use crate::delivery::host::Host;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest};
 use crate::delivery::settings::CHANGE_TIMEOUT;
-use crate::ids::{ConnectionId, NodeRun};
-use crate::session::StandbyEvent;
-use crate::session::effects::ToStandby;
-use crate::session::protection::Change;
-use crate::session::record::{Numbered, Record, Refused};
-use crate::session::unanswered::RequestState;
 
 /// How long a standby that did not answer is avoided.
 const AVOIDED: Duration = Duration::from_secs(10);

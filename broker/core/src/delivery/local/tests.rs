@@ -1,10 +1,11 @@
 //! Fan-out, and the end of connections.
 
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::publication::PublicationId;
+
 use super::*;
 use crate::delivery::request::Total;
 use crate::delivery::tests::*;
-use crate::message::outcome::DeliverError;
-use crate::message::publication::PublicationId;
 
 #[test]
 fn a_publish_with_a_key_is_queued_once_and_only_for_members() {

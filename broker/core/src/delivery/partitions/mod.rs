@@ -23,8 +23,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use posthorn_cluster::homes::{PartitionId, partition_of};
+use posthorn_types::message::topic::Topic;
 
-use crate::cluster::homes::{PartitionId, partition_of};
 use crate::delivery::history::HistoryClient;
 use crate::delivery::host::{Event, Host};
 use crate::delivery::interest::Interest;
@@ -33,7 +34,6 @@ use crate::delivery::partitions::store::HistorySize;
 use crate::delivery::peers::Peers;
 use crate::delivery::publish::Publisher;
 use crate::delivery::settings::REVIEW_INTERVAL;
-use crate::message::topic::Topic;
 
 /// Partitions that move to their preferred nodes in one review.
 const REBALANCED_MAX: usize = 16;

@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::mem;
 use std::ops::Bound;
 
-use crate::cluster::homes::Step;
+use posthorn_cluster::homes::Step;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::topic::Topic;
+
 use crate::delivery::host::BoxThen;
 use crate::delivery::partitions::store::Store;
 use crate::delivery::peers::rpc::{Part, Record, Verdict};
-use crate::ids::NodeRun;
-use crate::message::topic::Topic;
 
 /// About this much is sent at once to a new standby.
 const COPIED_BYTES: usize = 64 * 1024;

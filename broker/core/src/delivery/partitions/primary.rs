@@ -5,8 +5,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use posthorn_cluster::homes::{PartitionId, partition_of};
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::command::{AudienceRequest, Command};
+use posthorn_types::message::history::Position;
+use posthorn_types::message::outcome::Reached;
+use posthorn_types::message::topic::Topic;
 
-use crate::cluster::homes::{PartitionId, partition_of};
 use crate::delivery::history::entry;
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::partitions::partition::Role;
@@ -16,11 +21,6 @@ use crate::delivery::partitions::{EmptyBytes, Partitions};
 use crate::delivery::peers::request::Total;
 use crate::delivery::peers::rpc::{Appended, Call, Entry, Part, Reply, Verdict};
 use crate::delivery::tally::Tally;
-use crate::ids::NodeRun;
-use crate::message::command::{AudienceRequest, Command};
-use crate::message::history::Position;
-use crate::message::outcome::Reached;
-use crate::message::topic::Topic;
 
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 /// Calls that wait for the standby of one partition. Further ones are repeated later.

@@ -6,14 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cluster::homes::{Assignment, HomeChange, PartitionId, Step};
-use crate::cluster::update_batcher::Change;
+use posthorn_cluster::homes::{Assignment, HomeChange, PartitionId, Step};
+use posthorn_cluster::update_batcher::Change;
+use posthorn_types::ids::NodeRun;
+
 use crate::delivery::host::{Host, Known};
 use crate::delivery::partitions::Partitions;
 use crate::delivery::partitions::partition::{Link, Partition, Records, Role};
 use crate::delivery::peers::rpc::{Record, Rpc, Verdict, is_done};
 use crate::delivery::settings::{CHANGE_TIMEOUT, RETRY_PAUSE};
-use crate::ids::NodeRun;
 
 /// How long a copy is kept that gets no records and is not named, in seconds.
 const UNNAMED_MAX_S: u32 = 30;

@@ -7,11 +7,11 @@ use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 use hashbrown::HashTable;
+use posthorn_types::connection::recent::AGE_MAX;
+use posthorn_types::message::history::Retention;
+use posthorn_types::message::topic::{Audience, Topic};
 
-use crate::connection::recent::AGE_MAX;
 use crate::delivery::peers::rpc::{Entry, Part};
-use crate::message::history::Retention;
-use crate::message::topic::{Audience, Topic};
 
 /// The memory of an empty history, without its name.
 const HISTORY_BYTES: usize = 400;
@@ -325,10 +325,10 @@ pub(super) fn overhead(Topic { api, stage, audience }: &Topic) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use posthorn_cluster::placement::mix;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::placement::mix;
 
     proptest! {
         #[test]

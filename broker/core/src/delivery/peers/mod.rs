@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use posthorn_types::ids::{NodeId, NodeRun};
 use prost::Message as _;
 
 use crate::delivery::host::{BoxThen, Host, Then};
@@ -16,7 +17,6 @@ use crate::delivery::peers::monitor::PeerMonitor;
 use crate::delivery::peers::request::{Lost, PeerReply, PeerRequest};
 use crate::delivery::peers::rpc::{Envelope, Reply, Rpc, pack, unpack};
 use crate::delivery::tally::Once;
-use crate::ids::{NodeId, NodeRun};
 
 /// An event that begins in a timer, so that there is no caller to return it to. No lock is held.
 #[expect(clippy::large_enum_variant, reason = "nearly all events are of the large kind")]

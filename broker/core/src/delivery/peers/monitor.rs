@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_types::ids::NodeRun;
 
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::peers::request::PeerRequest;
 use crate::delivery::peers::{Listener, PeerEvent};
-use crate::ids::NodeRun;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const UNANSWERED_MAX: Duration = Duration::from_millis(100);

@@ -4,14 +4,13 @@ use std::borrow::Cow;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-
-use crate::ids::NodeRun;
-use crate::message::command::{AudienceRequest, ConnectionRequest};
-use crate::message::member_view::MemberUpdate;
-use crate::message::outcome::{Answered, DeliverError, Outcome, Reached};
-use crate::message::publication::PublicationId;
-use crate::message::topic::Topic;
-use crate::session::record::{Numbered, Refused};
+use posthorn_session::record::{Numbered, Refused};
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::command::{AudienceRequest, ConnectionRequest};
+use posthorn_types::message::member_view::MemberUpdate;
+use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached};
+use posthorn_types::message::publication::PublicationId;
+use posthorn_types::message::topic::Topic;
 
 /// A request for a run of another node. The sender lends the large parts, and the receiver owns them.
 pub enum PeerRequest<'a> {

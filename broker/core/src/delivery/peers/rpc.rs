@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use posthorn_types::ids::{NodeId, NodeRun};
+use posthorn_types::message::history::Retention;
+use posthorn_types::message::topic::{Audience, Topic};
 use prost::{Enumeration, Message, Oneof};
 
 use crate::delivery::peers::request::Lost;
-use crate::ids::{NodeId, NodeRun};
-use crate::message::history::Retention;
-use crate::message::topic::{Audience, Topic};
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Envelope {

@@ -17,8 +17,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_auth::scope::Scope;
+use posthorn_types::ids::{ConnectionId, DiskId, NodeRun};
+use posthorn_types::message::command::{Command, ConnectionRequest};
+use posthorn_types::message::outcome::DeliverError;
 
-use crate::auth::scope::Scope;
 use crate::delivery::commands::Commands;
 use crate::delivery::host::{Host, Known, Responder};
 use crate::delivery::local::handle::Handle;
@@ -26,9 +29,6 @@ use crate::delivery::local::registry::Registry;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{Lost, PeerReply, PeerRequest, ReplyHandler};
 use crate::delivery::standby::copies::Copies;
-use crate::ids::{ConnectionId, DiskId, NodeRun};
-use crate::message::command::{Command, ConnectionRequest};
-use crate::message::outcome::DeliverError;
 
 /// Maximum number of requests waiting in one queue. Further ones are rejected as busy.
 const WAITING_MAX: usize = 16 * 1024;

@@ -1,10 +1,11 @@
 //! When a connection counts as gone.
 
+use posthorn_cluster::directory;
+use posthorn_cluster::update_batcher::Change;
+use posthorn_types::message::outcome::Answered;
+
 use super::*;
-use crate::cluster::directory;
-use crate::cluster::update_batcher::Change;
 use crate::delivery::tests::*;
-use crate::message::outcome::Answered;
 
 #[test]
 fn an_unknown_connection_is_gone_only_after_a_synchronization() {

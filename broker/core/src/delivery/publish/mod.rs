@@ -24,8 +24,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::ids::{NodeId, NodeRun};
+use posthorn_types::message::command::{AudienceRequest, Change, Command};
+use posthorn_types::message::history::HistoryError;
+use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::publication::PublicationId;
+use posthorn_types::message::topic::TopicId;
 
-use crate::connection::outbox::Progress;
 use crate::delivery::history::HistoryClient;
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::interest::Interest;
@@ -36,12 +42,6 @@ use crate::delivery::publish::receiver::{Receiver, run_for};
 use crate::delivery::settings::RETRY_PAUSE;
 use crate::delivery::standby::fail_over::FailOver;
 use crate::delivery::tally::{Once, Tally};
-use crate::ids::{NodeId, NodeRun};
-use crate::message::command::{AudienceRequest, Change, Command};
-use crate::message::history::HistoryError;
-use crate::message::outcome::{DeliverError, Reached};
-use crate::message::publication::PublicationId;
-use crate::message::topic::TopicId;
 
 /// Requests that wait for the synchronization. Further ones are rejected as busy. Clients have their own limits.
 const WAITING_MAX: usize = 16 * 1024;

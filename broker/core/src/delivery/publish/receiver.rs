@@ -5,6 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use posthorn_session::Session;
+use posthorn_session::outgoing::Outgoing;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::command::{AudienceRequest, Command};
+use posthorn_types::message::outcome::{Answered, DeliverError, Reached};
+
 use crate::delivery::commands::Commands;
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{BoxThen, Host, Known, LeaseStatus};
@@ -14,11 +20,6 @@ use crate::delivery::local::handle::Handle;
 use crate::delivery::peers::request::{Broadcast, Total};
 use crate::delivery::standby::copies::Copies;
 use crate::delivery::tally::Tally;
-use crate::ids::NodeRun;
-use crate::message::command::{AudienceRequest, Command};
-use crate::message::outcome::{Answered, DeliverError, Reached};
-use crate::session::Session;
-use crate::session::outgoing::Outgoing;
 
 /// Members that are changed before other work gets a turn.
 const SLICE: usize = 128;

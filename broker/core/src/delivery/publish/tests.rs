@@ -1,8 +1,9 @@
 //! Which runs get a broadcast, and how their replies add up.
 
+use posthorn_cluster::directory::TopicChange;
+use posthorn_cluster::update_batcher;
+
 use super::*;
-use crate::cluster::directory::TopicChange;
-use crate::cluster::update_batcher;
 use crate::delivery::peers::rpc::Verdict;
 use crate::delivery::tests::*;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::{ConnectionId, NodeRun};
 
 /// Lets a new node settle, and copies that are in progress finish.
 const MOVE_DELAY: Duration = Duration::from_secs(2);
@@ -42,8 +42,9 @@ impl StandbyAudit {
 
 #[cfg(test)]
 mod tests {
+    use posthorn_types::ids::NodeId;
+
     use super::*;
-    use crate::ids::NodeId;
 
     #[test]
     fn copies_move_soon_after_a_zone_returns_and_then_rarely() {

@@ -8,9 +8,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_cluster::update_batcher::Change;
+use posthorn_session::record::{CopyRecord, Numbered, Record, Refused};
+use posthorn_session::{Applied, Session};
+use posthorn_types::connection::CloseCause;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::message::history::Replay;
+use posthorn_types::message::topic::Audience;
 
-use crate::cluster::update_batcher::Change;
-use crate::connection::CloseCause;
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{BoxThen, Event, Host, Then};
 use crate::delivery::interest::Interest;
@@ -19,12 +25,6 @@ use crate::delivery::local::handle::Handle;
 use crate::delivery::peers::Peers;
 use crate::delivery::settings::FindProtocol;
 use crate::delivery::tally::Tally;
-use crate::gateway::event::connection_info::ConnectionInfo;
-use crate::ids::{ConnectionId, NodeRun};
-use crate::message::history::Replay;
-use crate::message::topic::Audience;
-use crate::session::record::{CopyRecord, Numbered, Record, Refused};
-use crate::session::{Applied, Session};
 
 /// How long a copy is kept that the directory does not name.
 const UNNAMED_MAX: Duration = Duration::from_secs(30);

@@ -5,7 +5,11 @@
 
 use std::sync::Arc;
 
-use crate::cluster::homes::VERSION;
+use posthorn_cluster::homes::VERSION;
+use posthorn_session::{Session, StandbyEvent};
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::topic::Topic;
+
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::interest::Interest;
 use crate::delivery::local::Local;
@@ -14,9 +18,6 @@ use crate::delivery::peers::rpc::{FailOverRequest, Reply, Rpc, Verdict, is_done,
 use crate::delivery::settings::CHANGE_TIMEOUT;
 use crate::delivery::standby::copies::Copies;
 use crate::delivery::tally::Tally;
-use crate::ids::NodeRun;
-use crate::message::topic::Topic;
-use crate::session::{Session, StandbyEvent};
 
 /// Both sides of a failover: the publisher that asks for it, and the nodes with members.
 pub(crate) struct FailOver<H: Host> {

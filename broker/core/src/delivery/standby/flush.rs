@@ -6,13 +6,13 @@ use std::mem;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use posthorn_types::ids::NodeRun;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest};
 use crate::delivery::settings::CHANGE_TIMEOUT;
 use crate::delivery::tally::Tally;
-use crate::ids::NodeRun;
 
 /// Asks all runs in rounds, one round at a time.
 pub(crate) struct Flushes<H: Host> {

@@ -13,9 +13,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_cluster::placement;
+use posthorn_session::{Session, StandbyEvent};
+use posthorn_types::connection::CloseCause;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::outcome::Answered;
 
-use crate::cluster::placement;
-use crate::connection::CloseCause;
 use crate::delivery::host::{BoxThen, Event, Host, Responder};
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
@@ -23,9 +26,6 @@ use crate::delivery::peers::Peers;
 use crate::delivery::settings::{RETRY_PAUSE, REVIEW_INTERVAL};
 use crate::delivery::standby::audit::StandbyAudit;
 use crate::delivery::standby::flush::Flushes;
-use crate::ids::NodeRun;
-use crate::message::outcome::Answered;
-use crate::session::{Session, StandbyEvent};
 
 /// Lost standbys that are replaced at the same time.
 const CONCURRENT_MAX: usize = 256;

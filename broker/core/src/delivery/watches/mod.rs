@@ -19,8 +19,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use posthorn_cluster::pacing::ASKED_RUNS_MAX;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::member_view::{Facts, Member};
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::topic::Topic;
 
-use crate::cluster::pacing::ASKED_RUNS_MAX;
 use crate::delivery::host::{Host, Known, Then};
 use crate::delivery::interest::Interest;
 use crate::delivery::local::feeds::{Feed, Feeds};
@@ -28,11 +32,6 @@ use crate::delivery::local::members::Members;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest, WatchRequest, Watcher};
 use crate::delivery::watches::subscription::Subscription;
-use crate::ids::NodeRun;
-use crate::message::member_view::{Facts, Member};
-use crate::message::outcome::{DeliverError, Outcome};
-use crate::message::topic::Topic;
-
 pub use crate::delivery::watches::subscription::{MemberNews, Unread};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);

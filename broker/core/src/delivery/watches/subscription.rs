@@ -5,9 +5,9 @@
 use std::collections::BTreeSet;
 use std::mem;
 
-use crate::ids::NodeRun;
-use crate::message::member_view::{Facts, Member, MemberEvent, MemberUpdate, MemberView};
-use crate::message::outcome::{DeliverError, Outcome};
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::member_view::{Facts, Member, MemberEvent, MemberUpdate, MemberView};
+use posthorn_types::message::outcome::{DeliverError, Outcome};
 
 /// Changes that a reader may leave unread.
 const UNREAD_MAX: usize = 100_000;
@@ -136,8 +136,9 @@ impl Subscription {
 mod tests {
     use std::time::Instant;
 
+    use posthorn_types::ids::NodeId;
+
     use super::*;
-    use crate::ids::NodeId;
 
     #[test]
     fn only_sources_are_asked_and_former_ones_again_after_a_restart() {

@@ -1,0 +1,347 @@
+//! `posthorn.v1.ConnectionService`: converts gRPC requests to posts, and their outcomes to replies.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use posthorn_auth::principal::Verb;
+use posthorn_auth::scope::Scope;
+use posthorn_config::node::ApiSettings;
+use posthorn_engine::delivery::wire::answers::encode_session;
+use posthorn_engine::gateway::{Found, Gateway};
+use posthorn_proto::v1::connection_service_server::ConnectionService;
+use posthorn_proto::v1::post_to_connection_request::Payload;
+use posthorn_proto::v1::{
+    Connection, DeleteConnectionRequest, DeleteConnectionResponse, GetConnectionRequest,
+    GetConnectionResponse, ListConnectionsRequest, ListConnectionsResponse,
+    PostToConnectionRequest, PostToConnectionResponse, PostToConnectionsRequest,
+    PostToConnectionsResponse, WaitFor,
+};
+use posthorn_routing::auth::callers::Caller;
+use posthorn_runtime::telemetry::TraceSpan;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::outcome::Details;
+use posthorn_types::message::post::Post;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::call_span::{begin_grpc, begin_in_stream, end_grpc, end_in_stream, set_connection_id};
+use crate::framing::LastRequest;
+use crate::guard::caller_of;
+use crate::listing;
+use crate::status::{ApiError, BadRequest};
+use crate::streams::next_request;
+
+pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
+const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection";
+const POST_TO_CONNECTIONS: &str = "posthorn.v1.ConnectionService/PostToConnections";
+/// Upper bound for deadlines set by callers.
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+pub(super) struct Connections {
+    gateway: Arc<Gateway>,
+    payload_bytes_max: usize,
+    post_timeout: Duration,
+    stream_posts_in_flight_max: usize,
+}
+
+impl Connections {
+    pub(super) fn new(gateway: Arc<Gateway>, settings: &ApiSettings) -> Connections {
+        Connections {
+            gateway,
+            payload_bytes_max: settings.payload_bytes_max as usize,
+            post_timeout: settings.post_timeout_ms.0,
+            stream_posts_in_flight_max: settings.stream_posts_in_flight_max as usize,
+        }
+    }
+
+    /// Counts the call towards rate limits, and returns the connections for which the caller has
+    /// the permission.
+    fn authorize<T>(&self, request: &Request<T>, verb: Verb) -> Result<Scope, Status> {
+        let caller = caller_of(request)?;
+        let scope = caller.scope(verb).map_err(ApiError::from)?;
+        let charged = caller.take().and_then(|()| self.gateway.calls.charge_call());
+        charged.map_err(ApiError::from)?;
+        Ok(scope)
+    }
+
+    async fn post(
+        &self,
+        request: Request<PostToConnectionRequest>,
+        span: &mut TraceSpan,
+    ) -> Result<(), Status> {
+        set_connection_id(span, &request.get_ref().connection_id);
+        let deadline = self.deadline(&request);
+        let scope = self.authorize(&request, Verb::Post)?;
+        let caller = caller_of(&request)?;
+        let post = post_of(&caller, request.into_inner(), self.payload_bytes_max);
+        let (id, post) = post.map_err(ApiError::from)?;
+        let post = Post { trace: span.context().map(Box::new), ..post };
+        Ok(self.gateway.calls.post(id, scope, post, deadline).await.map_err(ApiError::from)?)
+    }
+
+    fn deadline<T>(&self, request: &Request<T>) -> Instant {
+        deadline_of(request, self.post_timeout)
+    }
+}
+
+#[tonic::async_trait]
+impl ConnectionService for Connections {
+    async fn post_to_connection(
+        &self,
+        request: Request<PostToConnectionRequest>,
+    ) -> Result<Response<PostToConnectionResponse>, Status> {
+        let mut span = begin_grpc(POST_TO_CONNECTION, request.metadata());
+        let posted = self.post(request, &mut span).await;
+        end_grpc(span, &posted);
+        posted.map(|()| Response::new(PostToConnectionResponse {}))
+    }
+
+    type PostToConnectionsStream = ReceiverStream<Result<PostToConnectionsResponse, Status>>;
+
+    async fn post_to_connections(
+        &self,
+        request: Request<Streaming<PostToConnectionsRequest>>,
+    ) -> Result<Response<Self::PostToConnectionsStream>, Status> {
+        let caller = caller_of(&request)?;
+        let scope = caller.scope(Verb::Post).map_err(ApiError::from)?;
+        // Each post reserves its place in the channel of replies before it is read. So a caller
+        // that does not read its replies cannot send more posts.
+        let (answers, answered) = mpsc::channel(self.stream_posts_in_flight_max);
+        let posts = Posts {
+            gateway: self.gateway.clone(),
+            caller,
+            scope,
+            payload_bytes_max: self.payload_bytes_max,
+            post_timeout: self.post_timeout,
+            last: LastRequest::of(&request),
+            answers,
+        };
+        tokio::spawn(posts.run(request.into_inner()));
+        Ok(Response::new(ReceiverStream::new(answered)))
+    }
+
+    async fn get_connection(
+        &self,
+        request: Request<GetConnectionRequest>,
+    ) -> Result<Response<GetConnectionResponse>, Status> {
+        let deadline = self.deadline(&request);
+        let scope = self.authorize(&request, Verb::Get)?;
+        let id = id_of(&request.get_ref().connection_id).map_err(ApiError::from)?;
+        let found = self.gateway.calls.get(id, scope, deadline).await.map_err(ApiError::from)?;
+        let Found { info, details, owner } = found;
+        let Details { last_active_at_ms, user_id, groups, session } = *details;
+        let connection = Connection {
+            connection_id: id.to_string(),
+            api_id: info.endpoint.api_id.to_string(),
+            stage: info.endpoint.stage.to_string(),
+            connected_at_ms: info.connected_at_ms.cast_signed(),
+            last_active_at_ms: last_active_at_ms.cast_signed(),
+            source_ip: info.source_ip.to_string(),
+            user_agent: info.user_agent.as_deref().unwrap_or_default().to_owned(),
+            node_id: owner.node.0,
+            user_id,
+            groups,
+            session: session.map(encode_session),
+        };
+        Ok(Response::new(GetConnectionResponse { connection: Some(connection) }))
+    }
+
+    async fn list_connections(
+        &self,
+        request: Request<ListConnectionsRequest>,
+    ) -> Result<Response<ListConnectionsResponse>, Status> {
+        let deadline = self.deadline(&request);
+        let scope = self.authorize(&request, Verb::List)?;
+        let caller = caller_of(&request)?;
+        let (wanted, sequel) = listing::parse(request.into_inner(), &self.gateway, &caller, scope)?;
+        let page = self.gateway.calls.list(wanted, deadline).await.map_err(ApiError::from)?;
+        Ok(Response::new(sequel.answer(&page)))
+    }
+
+    async fn delete_connection(
+        &self,
+        request: Request<DeleteConnectionRequest>,
+    ) -> Result<Response<DeleteConnectionResponse>, Status> {
+        let deadline = self.deadline(&request);
+        let scope = self.authorize(&request, Verb::Delete)?;
+        let DeleteConnectionRequest { connection_id, close_code, close_reason } =
+            request.into_inner();
+        let id = id_of(&connection_id).map_err(ApiError::from)?;
+        let frame = close_frame_of(close_code, &close_reason).map_err(ApiError::from)?;
+        self.gateway.calls.close(id, scope, frame, deadline).await.map_err(ApiError::from)?;
+        Ok(Response::new(DeleteConnectionResponse {}))
+    }
+}
+
+/// The caller's deadline, or `default` from now.
+pub(super) fn deadline_of<T>(request: &Request<T>, default: Duration) -> Instant {
+    let asked = request.metadata().get("grpc-timeout").and_then(|value| value.to_str().ok());
+    let timeout = asked.and_then(parse_timeout).unwrap_or(default);
+    Instant::now() + timeout.min(TIMEOUT_MAX)
+}
+
+/// One stream of posts.
+struct Posts {
+    gateway: Arc<Gateway>,
+    caller: Caller,
+    scope: Scope,
+    payload_bytes_max: usize,
+    post_timeout: Duration,
+    last: LastRequest,
+    answers: mpsc::Sender<Result<PostToConnectionsResponse, Status>>,
+}
+
+impl Posts {
+    /// Handles posts in order until the caller ends the stream or disconnects.
+    async fn run(self, mut requests: Streaming<PostToConnectionsRequest>) {
+        let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
+        while let Some((PostToConnectionsRequest { sequence, post }, place)) =
+            next_request(&mut requests, &self.answers, &mut leaving).await
+        {
+            let mut span = begin_in_stream(POST_TO_CONNECTIONS);
+            let trace = span.context().map(Box::new);
+            let post = post.unwrap_or_default();
+            set_connection_id(&mut span, &post.connection_id);
+            let answer = move |outcome: Result<(), ApiError>| {
+                end_in_stream(span, &outcome);
+                drop(place.send(Ok(answer_of(sequence, outcome))));
+            };
+            if let Err(throttled) =
+                self.caller.take().and_then(|()| self.gateway.calls.charge_call())
+            {
+                answer(Err(throttled.into()));
+                continue;
+            }
+            match self
+                .last
+                .check_size()
+                .and_then(|()| post_of(&self.caller, post, self.payload_bytes_max))
+            {
+                Ok((id, post)) => {
+                    let deadline = Instant::now() + self.post_timeout;
+                    let answer = |outcome: Result<(), _>| answer(outcome.map_err(ApiError::from));
+                    let post = Post { trace, ..post };
+                    self.gateway.calls.post_then(id, self.scope.clone(), post, deadline, answer);
+                }
+                Err(bad) => answer(Err(bad.into())),
+            }
+        }
+    }
+}
+
+fn answer_of(sequence: u64, outcome: Result<(), ApiError>) -> PostToConnectionsResponse {
+    match outcome {
+        Ok(()) => PostToConnectionsResponse { sequence, ..Default::default() },
+        Err(ApiError { code, reason, message, retry_after: _ }) => PostToConnectionsResponse {
+            sequence,
+            code: code.into(),
+            reason: reason.to_owned(),
+            message,
+        },
+    }
+}
+
+fn post_of(
+    caller: &Caller,
+    request: PostToConnectionRequest,
+    payload_bytes_max: usize,
+) -> Result<(ConnectionId, Post), BadRequest> {
+    let progress = progress_of(request.wait_for());
+    let PostToConnectionRequest { connection_id, payload, wait_for: _, idempotency_key } = request;
+    let connection = id_of(&connection_id)?;
+    let message = match payload {
+        Some(Payload::Text(text)) => Message::new(MessageKind::Text, Bytes::from(text)),
+        Some(Payload::Binary(payload)) => Message::new(MessageKind::Binary, payload),
+        None => Message::text(""),
+    };
+    let bytes = message.payload.len();
+    if bytes > payload_bytes_max {
+        return Err(BadRequest::PayloadTooLarge { bytes, bytes_max: payload_bytes_max });
+    }
+    if idempotency_key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
+        return Err(BadRequest::Invalid("idempotency_key: must have at most 128 bytes"));
+    }
+    let idempotency_key =
+        (!idempotency_key.is_empty()).then(|| IdempotencyKey::new(caller.name(), &idempotency_key));
+    Ok((connection, Post { progress, idempotency_key, ..Post::new(message) }))
+}
+
+pub(super) fn progress_of(wait_for: WaitFor) -> Progress {
+    match wait_for {
+        WaitFor::Unspecified | WaitFor::Accepted => Progress::Accepted,
+        WaitFor::Written => Progress::Written,
+        WaitFor::Answered => Progress::Answered,
+    }
+}
+
+pub(super) fn id_of(text: &str) -> Result<ConnectionId, BadRequest> {
+    text.parse().map_err(|_| BadRequest::ConnectionId)
+}
+
+pub(super) fn close_frame_of(code: u32, reason: &str) -> Result<CloseFrame, BadRequest> {
+    let code = match code {
+        0 => 1000,
+        code => match u16::try_from(code) {
+            Ok(code) if CloseFrame::is_code_allowed(code) => code,
+            Ok(_) | Err(_) => {
+                return Err(BadRequest::Invalid(
+                    "close_code: must be 1000 to 1003, 1007 to 1014 or 3000 to 4999",
+                ));
+            }
+        },
+    };
+    if reason.len() > CloseFrame::REASON_BYTES_MAX {
+        return Err(BadRequest::Invalid("close_reason: must have at most 123 bytes"));
+    }
+    Ok(CloseFrame { code, reason: reason.into() })
+}
+
+/// Parses `grpc-timeout`: at most 8 digits and a unit. Malformed values are ignored, as the gRPC
+/// specification says.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let unit = text.chars().last()?;
+    let digits = text.strip_suffix(unit)?;
+    if digits.is_empty() || digits.len() > 8 {
+        return None;
+    }
+    let number: u64 = digits.parse().ok()?;
+    match unit {
+        'H' => Some(Duration::from_secs(number * 3600)),
+        'M' => Some(Duration::from_secs(number * 60)),
+        'S' => Some(Duration::from_secs(number)),
+        'm' => Some(Duration::from_millis(number)),
+        'u' => Some(Duration::from_micros(number)),
+        'n' => Some(Duration::from_nanos(number)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grpc_timeouts_are_parsed() {
+        assert_eq!(parse_timeout("100m"), Some(Duration::from_millis(100)));
+        assert_eq!(parse_timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
+        for malformed in ["", "m", "1", "123456789S", "-1S", "1x", "1\u{fffd}"] {
+            assert_eq!(parse_timeout(malformed), None, "{malformed}");
+        }
+    }
+
+    #[test]
+    fn close_codes_that_servers_may_not_send_are_rejected() {
+        for code in [1, 999, 1004, 1005, 1006, 1015, 2999, 5000, 70_000] {
+            assert!(close_frame_of(code, "").is_err(), "{code}");
+        }
+        let frame = CloseFrame { code: 1000, reason: "bye".into() };
+        assert_eq!(close_frame_of(0, "bye"), Ok(frame));
+        assert!(close_frame_of(4999, &"x".repeat(124)).is_err());
+    }
+}

@@ -1,0 +1,125 @@
+//! The console: a web page for operators at `/console` of the admin listener.
+//!
+//! The page has no data of its own. It calls the methods of the API with the operator's credential, so it can do only what
+//! the operator may do. A page of another site can neither read the answers nor send calls: calls need a content type that
+//! browsers do not send to other sites without permission, and `hosts` rejects foreign host names.
+
+mod calls;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::{Path, State};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::middleware::from_fn_with_state;
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bytes::Bytes;
+use posthorn_config::Config;
+use posthorn_config::api::stage_paths;
+use posthorn_engine::gateway::Gateway;
+use serde_json::{Value, json};
+
+use crate::console::calls::Calls;
+use crate::hosts::{self, Hosts};
+
+/// The page loads nothing from other hosts, and no other page can embed it. It may connect to any WebSocket, so that
+/// operators can try their APIs.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self' ws: wss:; \
+                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+/// The modules of the page, by name.
+const SCRIPTS: &[(&str, &str)] = &[
+    ("api", include_str!("page/api.js")),
+    ("client", include_str!("page/client.js")),
+    ("cluster", include_str!("page/cluster.js")),
+    ("connection", include_str!("page/connection.js")),
+    ("connections", include_str!("page/connections.js")),
+    ("console", include_str!("page/console.js")),
+    ("dom", include_str!("page/dom.js")),
+    ("failures", include_str!("page/failures.js")),
+    ("groups", include_str!("page/groups.js")),
+    ("messages", include_str!("page/messages.js")),
+    ("posthorn", include_str!("../../../../clients/js/dist/posthorn.js")),
+    ("rates", include_str!("page/rates.js")),
+    ("sign-in", include_str!("page/sign-in.js")),
+];
+
+/// The addresses for the page's own client.
+#[derive(Clone)]
+pub(super) struct Endpoints {
+    port: u16,
+    is_secure: bool,
+    gateway: Arc<Gateway>,
+}
+
+impl Endpoints {
+    /// `edge` is the address that clients connect to.
+    pub(super) fn new(edge: SocketAddr, config: &Config, gateway: Arc<Gateway>) -> Endpoints {
+        let is_secure = config.edge.tls.is_some() && !config.edge.insecure;
+        Endpoints { port: edge.port(), is_secure, gateway }
+    }
+
+    fn now(&self) -> Value {
+        let stages = self.gateway.stages();
+        let names: Vec<_> =
+            stages.all().map(|own| [&*own.identity.api_id, &*own.identity.name]).collect();
+        let each = stages.all().zip(&names).zip(stage_paths(&names)).map(
+            |((stage, [api, name]), path)| {
+                json!({
+                    "api": api,
+                    "stage": name,
+                    "path": path,
+                    "isPlain": stage.accepts_plain_clients,
+                    "isHub": stages.for_hub_client(api).is_some_and(|hub| Arc::ptr_eq(hub, stage)),
+                    "hasWhoami": stage.routes.get("whoami").is_some(),
+                })
+            },
+        );
+        json!({ "port": self.port, "isSecure": self.is_secure, "stages": each.collect::<Value>() })
+    }
+}
+
+/// `services` are the gRPC services that the page calls. They authenticate the caller.
+pub(super) fn router(services: Router, hosts: Hosts, endpoints: Endpoints) -> Router {
+    let file = |kind: &'static str, text: &'static str| {
+        get(move || async move {
+            let headers = [
+                (header::CONTENT_TYPE, kind),
+                (header::CONTENT_SECURITY_POLICY, POLICY),
+                (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+                (header::REFERRER_POLICY, "no-referrer"),
+                (header::CACHE_CONTROL, "no-cache"),
+            ];
+            (headers, text)
+        })
+    };
+    let scripts = SCRIPTS.iter().fold(Router::new(), |router, (name, text)| {
+        router.route(&format!("/console/{name}.js"), file("text/javascript", text))
+    });
+    Router::new()
+        .route("/console", get(|| async { Redirect::permanent("/console/") }))
+        .route("/console/", file("text/html; charset=utf-8", include_str!("page/index.html")))
+        .route("/console/console.css", file("text/css", include_str!("page/console.css")))
+        .route("/console/icon.svg", file("image/svg+xml", include_str!("page/icon.svg")))
+        .merge(scripts)
+        .route("/console/endpoints", get(move || async move { Json(endpoints.now()) }))
+        .route("/console/call/{service}/{method}", post(call))
+        .with_state(Arc::new(Calls::new(services)))
+        .layer(from_fn_with_state(hosts, hosts::check))
+}
+
+async fn call(
+    State(calls): State<Arc<Calls>>,
+    Path((service, method)): Path<(String, String)>,
+    head: Parts,
+    body: Bytes,
+) -> Response {
+    let kind = head.headers.get(header::CONTENT_TYPE);
+    if kind.is_none_or(|kind| kind != "application/json") {
+        return (StatusCode::UNSUPPORTED_MEDIA_TYPE, "the request must be JSON\n").into_response();
+    }
+    calls.call(&service, &method, &head, &body).await
+}

@@ -1,0 +1,263 @@
+//! The gRPC service for groups and users.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use posthorn_auth::principal::Verb;
+use posthorn_config::node::ApiSettings;
+use posthorn_engine::gateway::Gateway;
+use posthorn_proto::v1::audience::Members as WireMembers;
+use posthorn_proto::v1::group_service_server::GroupService;
+use posthorn_proto::v1::{
+    AddToGroupsRequest, AddToGroupsResponse, Audience, CloseConnectionsRequest,
+    CloseConnectionsResponse, CountConnectionsRequest, CountConnectionsResponse,
+    DeleteHistoryRequest, DeleteHistoryResponse, ListMembersRequest, ListMembersResponse, Member,
+    PublishManyRequest, PublishManyResponse, PublishRequest, PublishResponse, ReadHistoryRequest,
+    ReadHistoryResponse, RemoveFromGroupsRequest, RemoveFromGroupsResponse, SetTagsRequest,
+    SetTagsResponse, WatchMembersRequest, WatchMembersResponse,
+};
+use posthorn_routing::auth::callers::Caller;
+use posthorn_types::message::command::{Change, Command};
+use posthorn_types::message::member_page::MemberPage;
+use posthorn_types::message::outcome::Reached;
+use posthorn_types::message::tags::Tags;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::call_span::{begin_grpc, end_grpc};
+use crate::connections::{close_frame_of, deadline_of};
+use crate::framing::LastRequest;
+use crate::guard::caller_of;
+use crate::publish::{PublishStream, reached_of};
+use crate::status::{ApiError, BadRequest};
+use crate::target::{Target, group_of, topic_of};
+use crate::{history, publish, watch};
+
+const PUBLISH: &str = "posthorn.v1.GroupService/Publish";
+const GROUPS_MAX: usize = 100;
+/// Members per page if the caller names no number.
+const PAGE_DEFAULT: usize = 100;
+
+pub(super) struct Groups {
+    gateway: Arc<Gateway>,
+    payload_bytes_max: usize,
+    timeout: Duration,
+    stream_posts_in_flight_max: usize,
+}
+
+impl Groups {
+    pub(super) fn new(gateway: Arc<Gateway>, settings: &ApiSettings) -> Groups {
+        Groups {
+            gateway,
+            payload_bytes_max: settings.payload_bytes_max as usize,
+            timeout: settings.post_timeout_ms.0,
+            stream_posts_in_flight_max: settings.stream_posts_in_flight_max as usize,
+        }
+    }
+
+    /// Authorizes a call, sends its command to the audience, and waits for the outcome.
+    async fn call<T>(
+        &self,
+        request: Request<T>,
+        verb: Verb,
+        parse: impl FnOnce(T) -> Result<(Option<Audience>, Command), BadRequest>,
+    ) -> Result<Reached, Status> {
+        let (caller, deadline) = self.begin(&request)?;
+        let (audience, command) = parse(request.into_inner()).map_err(ApiError::from)?;
+        let reached =
+            Target::new(&caller, verb, audience)?.call(&self.gateway, command, deadline).await;
+        Ok(reached.map_err(ApiError::from)?)
+    }
+
+    /// Charges a call to the rate limits.
+    fn begin<T>(&self, request: &Request<T>) -> Result<(Caller, Instant), Status> {
+        let caller = caller_of(request)?;
+        caller.take().and_then(|()| self.gateway.calls.charge_call()).map_err(ApiError::from)?;
+        Ok((caller, deadline_of(request, self.timeout)))
+    }
+}
+
+#[tonic::async_trait]
+impl GroupService for Groups {
+    async fn publish(
+        &self,
+        request: Request<PublishRequest>,
+    ) -> Result<Response<PublishResponse>, Status> {
+        let span = begin_grpc(PUBLISH, request.metadata());
+        let (gateway, trace) = (&self.gateway, span.context());
+        let reached = async {
+            let (caller, deadline) = self.begin(&request)?;
+            let (target, command) = publish::accept(
+                gateway,
+                (&caller, self.payload_bytes_max),
+                request.into_inner(),
+                trace,
+            )?;
+            Ok::<_, Status>(target.call(gateway, command, deadline).await.map_err(ApiError::from)?)
+        };
+        let reached = reached.await;
+        end_grpc(span, &reached);
+        Ok(Response::new(publish::response_of(&reached?)))
+    }
+
+    type PublishManyStream = ReceiverStream<Result<PublishManyResponse, Status>>;
+
+    async fn publish_many(
+        &self,
+        request: Request<Streaming<PublishManyRequest>>,
+    ) -> Result<Response<Self::PublishManyStream>, Status> {
+        // Each request reserves its place in the channel of responses before it is read.
+        let (answers, answered) = mpsc::channel(self.stream_posts_in_flight_max);
+        let stream = PublishStream {
+            gateway: self.gateway.clone(),
+            caller: caller_of(&request)?,
+            payload_bytes_max: self.payload_bytes_max,
+            timeout: self.timeout,
+            last: LastRequest::of(&request),
+            answers,
+        };
+        tokio::spawn(stream.run(request.into_inner()));
+        Ok(Response::new(ReceiverStream::new(answered)))
+    }
+
+    async fn add_to_groups(
+        &self,
+        request: Request<AddToGroupsRequest>,
+    ) -> Result<Response<AddToGroupsResponse>, Status> {
+        let add = |AddToGroupsRequest { audience, groups, history_after, history_last }| {
+            let groups = groups_of(groups)?;
+            let replay =
+                history::replay_of(audience.as_ref(), &groups, (&history_after, history_last))?;
+            Ok((audience, Command::Change(Change::AddToGroups(groups, replay))))
+        };
+        let reached = self.call(request, Verb::Group, add).await?;
+        Ok(Response::new(AddToGroupsResponse { reached: Some(reached_of(&reached)) }))
+    }
+
+    async fn remove_from_groups(
+        &self,
+        request: Request<RemoveFromGroupsRequest>,
+    ) -> Result<Response<RemoveFromGroupsResponse>, Status> {
+        let remove = |RemoveFromGroupsRequest { audience, groups }| {
+            Ok((audience, Command::Change(Change::RemoveFromGroups(groups_of(groups)?))))
+        };
+        let reached = self.call(request, Verb::Group, remove).await?;
+        Ok(Response::new(RemoveFromGroupsResponse { reached: Some(reached_of(&reached)) }))
+    }
+
+    async fn set_tags(
+        &self,
+        request: Request<SetTagsRequest>,
+    ) -> Result<Response<SetTagsResponse>, Status> {
+        let set = |SetTagsRequest { audience, tags }| {
+            let mut checked = Tags::default();
+            for (name, value) in &tags {
+                checked.set(name, value).map_err(BadRequest::Tag)?;
+            }
+            let tags = tags.into_iter().map(|(name, value)| (name.into(), value.into()));
+            Ok((audience, Command::Change(Change::SetTags(tags.collect()))))
+        };
+        let reached = self.call(request, Verb::Group, set).await?;
+        Ok(Response::new(SetTagsResponse { reached: Some(reached_of(&reached)) }))
+    }
+
+    async fn close_connections(
+        &self,
+        request: Request<CloseConnectionsRequest>,
+    ) -> Result<Response<CloseConnectionsResponse>, Status> {
+        let close = |CloseConnectionsRequest { audience, close_code, close_reason }| {
+            let frame = close_frame_of(close_code, &close_reason)?;
+            Ok((audience, Command::Change(Change::Close(frame))))
+        };
+        let reached = self.call(request, Verb::Delete, close).await?;
+        Ok(Response::new(CloseConnectionsResponse { reached: Some(reached_of(&reached)) }))
+    }
+
+    async fn count_connections(
+        &self,
+        request: Request<CountConnectionsRequest>,
+    ) -> Result<Response<CountConnectionsResponse>, Status> {
+        let count = |CountConnectionsRequest { audience }| Ok((audience, Command::Get));
+        let Reached { accepted, nodes_unknown, .. } = self.call(request, Verb::List, count).await?;
+        let (connections, unknown_nodes) = (accepted, nodes_unknown);
+        Ok(Response::new(CountConnectionsResponse { connections, unknown_nodes }))
+    }
+
+    async fn list_members(
+        &self,
+        request: Request<ListMembersRequest>,
+    ) -> Result<Response<ListMembersResponse>, Status> {
+        let members_max = match usize::try_from(request.get_ref().page_size) {
+            Ok(0) => PAGE_DEFAULT,
+            Ok(page_size) => page_size.min(MemberPage::MEMBERS_MAX),
+            Err(_) => {
+                let rule = BadRequest::Invalid("page_size: must not be negative");
+                return Err(ApiError::from(rule).into());
+            }
+        };
+        let list = |ListMembersRequest { audience, page_token, .. }| {
+            let members = audience.as_ref().and_then(|audience| audience.members.as_ref());
+            if let Some(WireMembers::ConnectionId(_)) = members {
+                let rule = "audience.connection_id: use GetConnection for one connection";
+                return Err(BadRequest::Invalid(rule));
+            }
+            let after = Some(&*page_token).filter(|token| !token.is_empty());
+            let after = after.map(str::parse).transpose();
+            let after =
+                after.map_err(|_| BadRequest::Invalid("page_token: not one of this call"))?;
+            Ok((audience, Command::List { after, members_max }))
+        };
+        let reached = self.call(request, Verb::List, list).await?;
+        let (members, next) = reached.members.finish(members_max);
+        let members = members.into_iter().map(|(connection, user)| Member {
+            connection_id: connection.to_string(),
+            user_id: user.map(String::from),
+        });
+        Ok(Response::new(ListMembersResponse {
+            members: members.collect(),
+            next_page_token: next.map(|next| next.to_string()).unwrap_or_default(),
+            unknown_nodes: reached.nodes_unknown,
+        }))
+    }
+
+    type WatchMembersStream = ReceiverStream<Result<WatchMembersResponse, Status>>;
+
+    async fn watch_members(
+        &self,
+        request: Request<WatchMembersRequest>,
+    ) -> Result<Response<Self::WatchMembersStream>, Status> {
+        let (caller, _) = self.begin(&request)?;
+        let target = Target::new(&caller, Verb::List, request.into_inner().audience)?;
+        let topic = topic_of(target).map_err(ApiError::from)?;
+        let watch = self.gateway.topics.watch_members(topic).await.map_err(ApiError::from)?;
+        let (responses, responded) = mpsc::channel(watch::RESPONSES_MAX);
+        tokio::spawn(watch::show(self.gateway.clone(), watch, responses));
+        Ok(Response::new(ReceiverStream::new(responded)))
+    }
+
+    async fn read_history(
+        &self,
+        request: Request<ReadHistoryRequest>,
+    ) -> Result<Response<ReadHistoryResponse>, Status> {
+        let (caller, deadline) = self.begin(&request)?;
+        let page = history::read(&self.gateway, &caller, request.into_inner(), deadline).await?;
+        Ok(Response::new(history::response_of(&page)))
+    }
+
+    async fn delete_history(
+        &self,
+        request: Request<DeleteHistoryRequest>,
+    ) -> Result<Response<DeleteHistoryResponse>, Status> {
+        let (caller, deadline) = self.begin(&request)?;
+        history::delete(&self.gateway, &caller, request.into_inner().audience, deadline).await?;
+        Ok(Response::new(DeleteHistoryResponse {}))
+    }
+}
+
+pub(super) fn groups_of(groups: Vec<String>) -> Result<Vec<Arc<str>>, BadRequest> {
+    if groups.is_empty() || groups.len() > GROUPS_MAX {
+        return Err(BadRequest::Invalid("groups: must have 1 to 100 names"));
+    }
+    groups.into_iter().map(group_of).collect()
+}

@@ -1,0 +1,112 @@
+//! Reads and deletes histories for backends, whichever protocol they use.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_auth::principal::Verb;
+use posthorn_engine::gateway::Gateway;
+use posthorn_proto::v1::history_message::Payload;
+use posthorn_proto::v1::read_history_request::Start as WireStart;
+use posthorn_proto::v1::{Audience, HistoryMessage, ReadHistoryRequest, ReadHistoryResponse};
+use posthorn_routing::auth::callers::Caller;
+use posthorn_session::reading::Page;
+use posthorn_types::message::content::DataType;
+use posthorn_types::message::history::{Position, Replay, Start};
+use posthorn_types::message::post::Post;
+use posthorn_types::message::topic::{Audience as Members, Topic};
+
+use crate::status::{ApiError, BadRequest};
+use crate::target::{Target, topic_of};
+
+const PAGE_DEFAULT: u32 = 100;
+const PAGE_MAX: u32 = 1000;
+
+pub(super) async fn read(
+    gateway: &Gateway,
+    caller: &Caller,
+    request: ReadHistoryRequest,
+    deadline: Instant,
+) -> Result<Page, ApiError> {
+    let ReadHistoryRequest { audience, start, page_size } = request;
+    let topic = known_topic(gateway, (caller, Verb::Group), audience)?;
+    let start = match start {
+        Some(WireStart::After(text)) => {
+            let position = text.parse().ok().filter(|own: &Position| own.topic == topic.id());
+            Start::After(
+                position.ok_or(BadRequest::Invalid("after: not a position of this history"))?,
+            )
+        }
+        Some(WireStart::Last(count)) => Start::Last(count),
+        None => Start::Last(u32::MAX),
+    };
+    let page_size = if page_size == 0 { PAGE_DEFAULT } else { page_size.min(PAGE_MAX) };
+    let page = gateway.topics.read_history(topic, (start, page_size), deadline).await?;
+    page.gap.map_or(Ok(page), |gap| Err(gap.into()))
+}
+
+pub(super) async fn delete(
+    gateway: &Gateway,
+    caller: &Caller,
+    audience: Option<Audience>,
+    deadline: Instant,
+) -> Result<(), ApiError> {
+    let topic = known_topic(gateway, (caller, Verb::Delete), audience)?;
+    Ok(gateway.topics.delete_history(topic, deadline).await?)
+}
+
+fn known_topic(
+    gateway: &Gateway,
+    (caller, verb): (&Caller, Verb),
+    audience: Option<Audience>,
+) -> Result<Topic, ApiError> {
+    let topic = topic_of(Target::new(caller, verb, audience)?)?;
+    gateway
+        .topics
+        .has_stage(&topic.api, &topic.stage)
+        .then_some(topic)
+        .ok_or_else(ApiError::unknown_stage)
+}
+
+/// The earlier messages for connections that are added to groups.
+pub(super) fn replay_of(
+    audience: Option<&Audience>,
+    groups: &[Arc<str>],
+    (after, last): (&[String], Option<u32>),
+) -> Result<Replay, BadRequest> {
+    let (api, stage) = audience.map_or(("", ""), |own| (&own.api_id, &own.stage));
+    let id = |group: &Arc<str>| {
+        Topic { api: api.into(), stage: stage.into(), audience: Members::Group(group.clone()) }.id()
+    };
+    let is_of_group = |position: &Position| groups.iter().any(|group| id(group) == position.topic);
+    let after =
+        Replay::parse_positions(&after.join(",")).ok().filter(|all| all.iter().all(is_of_group));
+    Ok(Replay {
+        after: after.ok_or(BadRequest::Invalid("history_after: not positions of these groups"))?,
+        last,
+    })
+}
+
+pub(super) fn response_of(page: &Page) -> ReadHistoryResponse {
+    let message = |Post { body, from_user, .. }: &Post| {
+        let content = body.content();
+        let text = || String::from_utf8_lossy(&content.payload).into_owned();
+        let payload = match content.data_type {
+            DataType::Text => Payload::Text(text()),
+            DataType::Json => Payload::Json(text()),
+            DataType::Binary | DataType::Protobuf => Payload::Binary(content.payload.clone()),
+        };
+        let position = content.mark.map(|mark| mark.position.to_string()).unwrap_or_default();
+        HistoryMessage {
+            position,
+            payload: Some(payload),
+            from_user_id: from_user.as_deref().map(str::to_owned),
+            event: content.event.as_deref().unwrap_or_default().to_owned(),
+        }
+    };
+    ReadHistoryResponse {
+        messages: page.messages.iter().map(|(post, _)| message(post)).collect(),
+        position: page.end().to_string(),
+        has_more: page.end().offset < page.last,
+        has_ended: page.has_ended,
+    }
+}

@@ -1,0 +1,444 @@
+//! The HTTP API of hubs: `/api/hubs/{hub}/…`.
+//!
+//! SDKs treat every status but the documented one as an error, so each operation has exactly one for success.
+
+mod operation;
+mod reply;
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{any, head};
+use http_body_util::{BodyExt as _, Limited};
+use posthorn_api_gateway::event::fields::Fields;
+use posthorn_auth::principal::{Principal, Verb};
+use posthorn_auth::scope::Scope;
+use posthorn_auth::throttle::Throttled;
+use posthorn_base::clock::epoch_ms;
+use posthorn_config::api::HUB_STAGE;
+use posthorn_config::node::ApiSettings;
+use posthorn_engine::gateway::Gateway;
+use posthorn_routing::auth::callers::{Callers, token_of};
+use posthorn_routing::stages::Stage;
+use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
+use posthorn_session::encodings::web_pubsub::upstream::TTL_MAX_S;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::command::{Change, Command, PermissionCommand};
+use posthorn_types::message::content::{Content, DataType, parse_metadata};
+use posthorn_types::message::member_page::MemberPage;
+use posthorn_types::message::names;
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::outcome::Reached;
+use posthorn_types::message::permissions::{Permission, PermissionAction};
+use posthorn_types::message::post::{self, Post};
+use posthorn_types::message::topic::{Audience, Topic};
+use posthorn_types::trace::TraceContext;
+use serde::Deserialize;
+use serde_json::json;
+use tracing::info;
+
+use crate::call_span::{begin_http, end_http};
+use crate::hubs::operation::{Operation, Who};
+use crate::hubs::reply::Refusal;
+use crate::publish::IDEMPOTENCY_KEY;
+use crate::slot::on_authenticated;
+use crate::target::Target;
+
+const ROUTE: &str = "/api/hubs/{hub}/{*operation}";
+/// Maximum time for a body to arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// As many as a connection can be in.
+const GROUPS_MAX: usize = 1000;
+/// A year.
+const MINUTES_MAX: u64 = 365 * 24 * 60;
+const VERSIONS: [&str; 5] = ["2021-10-01", "2022-11-01", "2023-07-01", "2024-01-01", "2024-12-01"];
+
+struct Hubs {
+    gateway: Arc<Gateway>,
+    callers: Arc<Callers>,
+    payload_bytes_max: usize,
+    timeout: Duration,
+}
+
+/// Names of groups, and the connections to add or remove.
+#[derive(Deserialize)]
+struct GroupChange {
+    groups: Vec<String>,
+    filter: Option<String>,
+}
+
+pub(super) fn router(
+    settings: &ApiSettings,
+    gateway: Arc<Gateway>,
+    callers: Arc<Callers>,
+) -> Router {
+    let payload_bytes_max = settings.hub_payload_bytes_max() as usize;
+    let timeout = settings.post_timeout_ms.0;
+    let hubs = Arc::new(Hubs { gateway, callers, payload_bytes_max, timeout });
+    Router::new()
+        .route("/api/health", head(async || StatusCode::OK))
+        .route(ROUTE, any(handle).with_state(hubs))
+}
+
+async fn handle(State(hubs): State<Arc<Hubs>>, request: Request) -> Response {
+    match hubs.answer(request).await {
+        Ok(response) => response,
+        Err(refusal) => refusal.into_response(),
+    }
+}
+
+impl Hubs {
+    async fn answer(&self, request: Request) -> Result<Response, Refusal> {
+        let (head, body) = request.into_parts();
+        let stages = self.gateway.stages();
+        let path = head.uri.path();
+        let token = token_of(&head.headers).ok_or(Refusal::Unauthorized)?;
+        let accepted = stages.hub_keys.accept_call(token, path, epoch_ms() / 1000);
+        let (principal, key) = accepted.map_err(|reason| {
+            info!(path, %reason, "rejected a caller's token");
+            Refusal::Unauthorized
+        })?;
+        let body = self.read(body).await?;
+        on_authenticated(&head.extensions);
+        let caller = self.callers.known().caller(principal);
+        caller
+            .take()
+            .and_then(|()| self.gateway.calls.charge_call())
+            .map_err(Refusal::Throttled)?;
+        let (hub, operation) = operation::parse(&head.method, path)?;
+        let Some(stage) = stages.hub(&hub) else {
+            if let Operation::Send(_) = operation {
+                self.gateway.topics.on_misdirected(&hub, HUB_STAGE);
+            }
+            return Err(Refusal::NotFound("Error.Hub.NotExisted"));
+        };
+        if let Operation::GenerateToken = operation {
+            return client_token(&head, &hub, (principal, key), stage);
+        }
+        let span = begin_http(&head, ROUTE);
+        let trace = span.context();
+        let done = self.perform(principal, stage, operation, (&head, body), trace).await;
+        let response = done.unwrap_or_else(Refusal::into_response);
+        end_http(span, response.status());
+        Ok(response)
+    }
+
+    async fn read(&self, body: Body) -> Result<Bytes, Refusal> {
+        let body = Limited::new(body, self.payload_bytes_max);
+        match tokio::time::timeout(BODY_TIMEOUT, body.collect()).await {
+            Ok(Ok(body)) => Ok(body.to_bytes()),
+            Ok(Err(_)) => Err(Refusal::bad("the body is too large or incomplete")),
+            Err(_) => Err(Refusal::bad("the body did not arrive in time")),
+        }
+    }
+
+    async fn perform(
+        &self,
+        principal: &Arc<Principal>,
+        stage: &Stage,
+        operation: Operation,
+        (head, body): (&Parts, Bytes),
+        trace: Option<TraceContext>,
+    ) -> Result<Response, Refusal> {
+        let query = head.uri.query().unwrap_or_default();
+        let query = Fields::of_query(query);
+        check_version(&query)?;
+        let call = Call { hubs: self, principal, stage, query };
+        let status = match operation {
+            // It needs the caller's key, and is handled before.
+            Operation::GenerateToken => return Err(Refusal::NoSuchOperation),
+            Operation::List(group) => return call.list(&group, head.uri.path()).await,
+            Operation::Permission(action, permission, id) => {
+                call.permission(action, permission, &id).await?
+            }
+            Operation::Send(who) => {
+                let content = content_of(&head.headers, body)?.with_time_to_live(call.ttl_s()?);
+                let idempotency_key = key_of(&head.headers, principal);
+                let post = Post {
+                    trace: trace.map(Box::new),
+                    idempotency_key,
+                    ..post::Body::Typed(content).into()
+                };
+                call.send(Verb::Post, who, Command::Post(post)).await?;
+                StatusCode::ACCEPTED
+            }
+            Operation::Close(who) => {
+                let reason: Arc<str> = call.query.last("reason").unwrap_or_default().into();
+                let end = reason.floor_char_boundary(CloseFrame::REASON_BYTES_MAX);
+                let frame = CloseFrame { code: 1000, reason: reason[..end].into() };
+                call.send(Verb::Delete, who, Command::Change(Change::Close(frame))).await?;
+                StatusCode::NO_CONTENT
+            }
+            Operation::Exists(who) => {
+                let missing = who.missing();
+                match call.send(Verb::Get, who, Command::Get).await?.accepted {
+                    0 => return Err(Refusal::NotFound(missing)),
+                    _ => StatusCode::OK,
+                }
+            }
+            Operation::Join(who, group) => {
+                let missing = who.missing();
+                let join = Command::Change(Change::join(vec![group_of(&group)?]));
+                match call.send(Verb::Group, who, join).await?.accepted {
+                    0 => return Err(Refusal::NotFound(missing)),
+                    _ => StatusCode::OK,
+                }
+            }
+            Operation::Leave(who, group) => {
+                let groups = group.as_deref().map(group_of).transpose()?.into_iter().collect();
+                call.send(Verb::Group, who, Command::Change(Change::RemoveFromGroups(groups)))
+                    .await?;
+                StatusCode::NO_CONTENT
+            }
+            Operation::JoinMany | Operation::LeaveMany => {
+                let (groups, filter) = group_change_of(&head.headers, &body)?;
+                let command = match operation {
+                    Operation::JoinMany => Command::Change(Change::join(groups)),
+                    _ => Command::Change(Change::RemoveFromGroups(groups)),
+                };
+                call.send_filtered(Verb::Group, Who::Everyone, command, filter.as_deref()).await?;
+                StatusCode::OK
+            }
+        };
+        Ok(status.into_response())
+    }
+}
+
+/// A call whose caller has authenticated.
+struct Call<'c> {
+    hubs: &'c Hubs,
+    principal: &'c Arc<Principal>,
+    stage: &'c Stage,
+    query: Fields<'c>,
+}
+
+impl Call<'_> {
+    async fn send(&self, verb: Verb, who: Who, command: Command) -> Result<Reached, Refusal> {
+        self.send_filtered(verb, who, command, self.query.last("filter")).await
+    }
+
+    async fn send_filtered(
+        &self,
+        verb: Verb,
+        who: Who,
+        command: Command,
+        filter: Option<&str>,
+    ) -> Result<Reached, Refusal> {
+        let target = self.target(verb, who, filter)?;
+        // A connection with an invalid ID does not exist.
+        let Some(target) = target else { return Ok(Reached::default()) };
+        let deadline = Instant::now() + self.hubs.timeout;
+        match target.call(&self.hubs.gateway, command, deadline).await.and_then(Reached::whole) {
+            Ok(Reached { accepted, rejected, closed, .. }) if rejected > closed => {
+                Err(Refusal::Partial { accepted, rejected })
+            }
+            Ok(reached) => Ok(reached),
+            Err(DeliverError::Overloaded) => {
+                Err(Refusal::Throttled(Throttled { retry_after: Some(Duration::from_secs(1)) }))
+            }
+            Err(error) => Err(Refusal::Unavailable(error)),
+        }
+    }
+
+    /// Lists the members of a group in the order of their IDs. `path` is that of the request.
+    async fn list(&self, group: &str, path: &str) -> Result<Response, Refusal> {
+        let number = |name, range: RangeInclusive<usize>| {
+            let value = self.query.last(name).map(str::parse).transpose().ok();
+            let value = value.filter(|value| value.is_none_or(|value| range.contains(&value)));
+            let rule =
+                || format!("`{name}` must be a number from {} to {}", range.start(), range.end());
+            value.ok_or_else(|| Refusal::bad(rule()))
+        };
+        let page_size = number("maxpagesize", 1..=MemberPage::MEMBERS_MAX)?;
+        let top = number("top", 1..=usize::MAX)?;
+        let after = self.query.last("continuationToken").map(str::parse).transpose();
+        let after = after.map_err(|_| Refusal::bad("`continuationToken` is invalid"))?;
+        let page_size = page_size.unwrap_or(MemberPage::MEMBERS_MAX);
+        let members_max = page_size.min(top.unwrap_or(usize::MAX));
+        let list = Command::List { after, members_max };
+        let reached = self.send_filtered(Verb::List, Who::Group(group.to_owned()), list, None);
+        let (members, next) = reached.await?.members.finish(members_max);
+        let top = top.map(|top| top - members.len());
+        // A relative URL also works behind proxies that terminate TLS.
+        let next_link = next.filter(|_| top != Some(0)).map(|next: ConnectionId| {
+            let top = top.map(|top| format!("&top={top}")).unwrap_or_default();
+            format!("{path}?maxpagesize={page_size}{top}&continuationToken={next}")
+        });
+        let members = members.into_iter().map(
+            |(connection, user)| json!({ "connectionId": connection.to_string(), "userId": user }),
+        );
+        let members: Vec<_> = members.collect();
+        let body = json!({ "value": members, "nextLink": next_link });
+        Ok(([(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response())
+    }
+
+    async fn permission(
+        &self,
+        action: PermissionAction,
+        permission: Permission,
+        id: &str,
+    ) -> Result<StatusCode, Refusal> {
+        let group = self.query.last("targetName").ok_or(Refusal::bad("`targetName` is missing"))?;
+        let group = group_of(group)?;
+        let Some(Target::Connection { id, scope }) =
+            self.target(Verb::Group, Who::Connection(id.to_owned()), None)?
+        else {
+            return missing_connection(action);
+        };
+        let command = PermissionCommand { action, permission, group };
+        let deadline = Instant::now() + self.hubs.timeout;
+        match self.hubs.gateway.calls.permission(id, scope, command, deadline).await {
+            Ok(true) => Ok(StatusCode::OK),
+            Ok(false) | Err(DeliverError::Gone) => missing_connection(action),
+            Err(error) => Err(Refusal::Unavailable(error)),
+        }
+    }
+
+    fn target(
+        &self,
+        verb: Verb,
+        who: Who,
+        filter: Option<&str>,
+    ) -> Result<Option<Target>, Refusal> {
+        let identity = &self.stage.identity;
+        let (api, stage) = (identity.api_id.clone(), identity.name.clone());
+        if !self.principal.may(verb, &api, &stage) {
+            return Err(Refusal::Forbidden);
+        }
+        let audience = match who {
+            Who::Everyone => Audience::Everyone,
+            Who::Group(group) => Audience::Group(group_of(&group)?),
+            Who::User(user) => Audience::User(user.into()),
+            Who::Connection(id) => {
+                let scope = Scope::permitted(self.principal.clone(), verb).within_stage(api, stage);
+                return Ok(id.parse().ok().map(|id| Target::Connection { id, scope }));
+            }
+        };
+        let filter = filter.filter(|filter| !filter.is_empty()).map(str::parse).transpose();
+        let filter = filter.map_err(|error| Refusal::bad(format!("{error}")))?;
+        // Connections with an invalid ID do not exist, and are left out anyway.
+        let except = self.query.all("excluded").iter().filter_map(|id| id.parse().ok());
+        let except: BTreeSet<ConnectionId> = except.collect();
+        Ok(Some(Target::Audience { topic: Topic { api, stage, audience }, except, filter }))
+    }
+
+    fn ttl_s(&self) -> Result<u32, Refusal> {
+        match self.query.last("messageTtlSeconds").unwrap_or("0").parse() {
+            Ok(ttl_s @ 0..=TTL_MAX_S) => Ok(ttl_s),
+            _ => Err(Refusal::bad("`messageTtlSeconds` must be 0 to 300")),
+        }
+    }
+}
+
+/// The connection does not exist, or does not have the permission.
+fn missing_connection(action: PermissionAction) -> Result<StatusCode, Refusal> {
+    match action {
+        PermissionAction::Revoke => Ok(StatusCode::NO_CONTENT),
+        PermissionAction::Check | PermissionAction::Grant => {
+            Err(Refusal::NotFound("Info.Connection.NotExisted"))
+        }
+    }
+}
+
+/// Makes a token for a client.
+fn client_token(
+    head: &Parts,
+    hub: &str,
+    (principal, key): (&Arc<Principal>, &AccessKey),
+    stage: &Stage,
+) -> Result<Response, Refusal> {
+    let query = Fields::of_query(head.uri.query().unwrap_or_default());
+    check_version(&query)?;
+    if !principal.may(Verb::Connect, &stage.identity.api_id, &stage.identity.name) {
+        return Err(Refusal::Forbidden);
+    }
+    if query.last("clientType").is_some_and(|kind| !kind.eq_ignore_ascii_case("Default")) {
+        return Err(Refusal::bad("`clientType` must be Default"));
+    }
+    let minutes = query.last("minutesToExpire").unwrap_or("60").parse::<u64>().ok();
+    let minutes = minutes.filter(|minutes| (1..=MINUTES_MAX).contains(minutes));
+    let minutes = minutes.ok_or(Refusal::bad("`minutesToExpire` must be 1 to 525600"))?;
+    let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let mut claims = json!({
+        "aud": format!("https://{}/client/hubs/{hub}", host.unwrap_or_default()),
+        "exp": epoch_ms() / 1000 + minutes * 60,
+    });
+    for (claim, parameter) in [("role", "role"), ("webpubsub.group", "group")] {
+        if !query.all(parameter).is_empty() {
+            claims[claim] = json!(query.all(parameter));
+        }
+    }
+    if let Some(user) = query.last("userId") {
+        claims["sub"] = json!(user);
+    }
+    let body = json!({ "token": key.sign(&claims) }).to_string();
+    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+fn check_version(query: &Fields<'_>) -> Result<(), Refusal> {
+    match query.all("api-version") {
+        [] => Ok(()),
+        [version] if VERSIONS.contains(&&**version) => Ok(()),
+        _ => Err(Refusal::bad(format!("`api-version` must be one of {}", VERSIONS.join(", ")))),
+    }
+}
+
+fn group_of(name: &str) -> Result<Arc<str>, Refusal> {
+    match names::is_group(name) {
+        true => Ok(name.into()),
+        false => Err(Refusal::bad("the name of a group has 1 to 1024 characters, not only spaces")),
+    }
+}
+
+/// The groups of a request, and its filter.
+fn group_change_of(
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<(Vec<Arc<str>>, Option<String>), Refusal> {
+    let is_json = type_of(headers) == Some("application/json");
+    let change = is_json.then(|| serde_json::from_slice(body));
+    let GroupChange { groups, filter } =
+        change.ok_or(Refusal::MediaType)?.map_err(|error| Refusal::bad(error.to_string()))?;
+    if !(1..=GROUPS_MAX).contains(&groups.len()) {
+        return Err(Refusal::bad("`groups` must have 1 to 1000 names"));
+    }
+    let groups = groups.iter().map(|group| group_of(group));
+    Ok((groups.collect::<Result<_, _>>()?, filter))
+}
+
+fn key_of(headers: &HeaderMap, principal: &Principal) -> Option<IdempotencyKey> {
+    let key = headers.get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty())?;
+    Some(IdempotencyKey::new(&principal.name, &String::from_utf8_lossy(key.as_bytes())))
+}
+
+fn type_of(headers: &HeaderMap) -> Option<&str> {
+    let kind = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
+    Some(kind.split(';').next().unwrap_or_default().trim())
+}
+
+fn content_of(headers: &HeaderMap, body: Bytes) -> Result<Content, Refusal> {
+    const METADATA: &str = "x-webpubsub-metadata-";
+    let data_type = match type_of(headers) {
+        Some("text/plain") => DataType::Text,
+        Some("application/json") => DataType::Json,
+        Some("application/octet-stream") | None => DataType::Binary,
+        Some(_) => return Err(Refusal::MediaType),
+    };
+    let metadata = headers.iter().filter_map(|(name, value)| {
+        Some((name.as_str().strip_prefix(METADATA)?.to_owned(), value.to_str().ok()?.to_owned()))
+    });
+    let metadata = parse_metadata(metadata.collect());
+    let metadata = metadata.map_err(|error| Refusal::bad(error.to_string()))?;
+    let content = Content::parse(data_type, body);
+    Ok(content.map_err(|error| Refusal::bad(error.to_string()))?.with_metadata(metadata))
+}

@@ -1,0 +1,209 @@
+//! The API for backends and operators: gRPC and the HTTP `@connections` API on one port, and the
+//! admin listener. The edge serves `@connections`, too.
+
+mod admin;
+mod administration;
+mod call_span;
+mod connections;
+mod console;
+mod edge_calls;
+mod framing;
+mod groups;
+mod guard;
+mod health;
+mod history;
+mod hosts;
+mod hubs;
+mod listener;
+mod listing;
+mod management;
+mod publish;
+mod slot;
+mod status;
+mod streams;
+mod tail;
+mod target;
+mod turns;
+mod watch;
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::middleware::from_fn_with_state;
+use axum::response::IntoResponse;
+use axum::routing::any;
+use posthorn_config::Config;
+use posthorn_config::node::{ApiCallers, ApiSettings};
+use posthorn_engine::gateway::Gateway;
+use posthorn_engine::operator::Operator;
+use posthorn_proto::FILE_DESCRIPTOR_SET;
+use posthorn_proto::v1::admin_service_server::AdminServiceServer;
+use posthorn_proto::v1::connection_service_server::ConnectionServiceServer;
+use posthorn_proto::v1::group_service_server::GroupServiceServer;
+use posthorn_routing::auth::callers::Callers;
+use posthorn_runtime::tls::ServerTls;
+use tokio::net::TcpListener;
+use tonic::codegen::Service;
+use tonic::server::NamedService;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+pub use crate::admin::Admin;
+use crate::administration::Administration;
+use crate::connections::Connections;
+use crate::console::Endpoints;
+pub use crate::edge_calls::EdgeCalls;
+use crate::groups::Groups;
+use crate::hosts::Hosts;
+use crate::listener::HttpListener;
+pub use crate::listener::Remote;
+use crate::management::Management;
+use crate::management::is_for_connections;
+
+/// Maximum size of requests by operators and for reflection, which contain only names and numbers.
+const OTHER_REQUEST_BYTES_MAX: usize = 16 * 1024;
+/// Allowance for the IDs of connections that a message must not reach.
+const EXCEPTIONS_BYTES_MAX: usize = 32 * 1024;
+/// Allowance for IDs, keys and framing, in addition to the payload.
+const REQUEST_BYTES_BESIDE_PAYLOAD: usize = 4 * 1024;
+const SERVICES: [&str; 3] =
+    ["posthorn.v1.ConnectionService", "posthorn.v1.GroupService", "posthorn.v1.AdminService"];
+
+/// Protocols offered over TLS (ALPN).
+pub const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
+
+/// Whether the clients' listener passes a request with this path to the API.
+pub fn is_for_api(path: &str) -> bool {
+    is_for_connections(path) || path.starts_with("/api/")
+}
+
+/// The server of the API.
+pub struct Api {
+    router: Router,
+    /// The gRPC services alone.
+    services: Router,
+    tls: Option<Arc<ServerTls>>,
+    age_max: Option<Duration>,
+    gateway: Arc<Gateway>,
+    reporter: HealthReporter,
+}
+
+impl Api {
+    pub fn new(
+        settings: &ApiSettings,
+        tls: Option<Arc<ServerTls>>,
+        gateway: Arc<Gateway>,
+        callers: Arc<Callers>,
+        operator: Arc<Operator>,
+    ) -> Api {
+        let (reporter, health) = health::service();
+        let management =
+            Management::new(settings, gateway.clone(), callers.clone(), ApiCallers::Anyone);
+        let listen = settings.listen.ip();
+        let hosts = Hosts { callers: callers.clone(), gateway: gateway.clone(), listen };
+        let hubs = hubs::router(settings, gateway.clone(), callers.clone());
+        let services = services(settings, gateway.clone(), operator)
+            .route_layer(from_fn_with_state(callers, guard::authenticate));
+        let router = services
+            .clone()
+            .merge(health)
+            .merge(hubs)
+            .fallback(any(management::handle).with_state(Arc::new(management)))
+            .layer(from_fn_with_state(hosts, hosts::check));
+        let age_max = settings.grpc_connection_age_max_s.0.map(|seconds| seconds.0);
+        Api { router, services, tls, age_max, gateway, reporter }
+    }
+
+    /// The console for the admin listener, if it is enabled. `edge` is the address that clients connect to.
+    pub fn console(
+        &self,
+        config: &Config,
+        edge: SocketAddr,
+        callers: Arc<Callers>,
+    ) -> Option<Router> {
+        let listen = config.admin.listen.ip();
+        let hosts = Hosts { callers, gateway: self.gateway.clone(), listen };
+        let endpoints = Endpoints::new(edge, config, self.gateway.clone());
+        let router = || console::router(self.services.clone(), hosts, endpoints);
+        config.admin.console.then(router)
+    }
+
+    /// Serves until `stop` resolves, then waits for the calls in progress. `sockets_max` is the
+    /// API's share of the process's open files.
+    pub async fn serve(
+        self,
+        listener: TcpListener,
+        sockets_max: usize,
+        stop: impl Future<Output = ()>,
+    ) {
+        let Api { router, services: _, tls, age_max, gateway, reporter } = self;
+        let metrics = gateway.metrics().api.clone();
+        let callers = HttpListener::new("the API", router, tls, sockets_max, age_max, metrics);
+        tokio::select! {
+            () = callers.serve(listener, stop) => (),
+            () = report_health(reporter, gateway) => (),
+        }
+    }
+}
+
+/// The services that require authentication.
+fn services(settings: &ApiSettings, gateway: Arc<Gateway>, operator: Arc<Operator>) -> Router {
+    let request_bytes_max = settings.payload_bytes_max as usize + REQUEST_BYTES_BESIDE_PAYLOAD;
+    let publish_bytes_max = request_bytes_max + EXCEPTIONS_BYTES_MAX;
+    let groups = GroupServiceServer::new(Groups::new(gateway.clone(), settings))
+        .max_decoding_message_size(publish_bytes_max);
+    let connections = Connections::new(gateway.clone(), settings);
+    let connections =
+        ConnectionServiceServer::new(connections).max_decoding_message_size(request_bytes_max);
+    let administration = AdminServiceServer::new(Administration::new(operator, gateway))
+        .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
+    let reflection = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        .with_service_name(SERVICES[0])
+        .with_service_name(SERVICES[1])
+        .with_service_name(SERVICES[2])
+        .with_service_name("grpc.health.v1.Health")
+        .build_v1();
+    let reflection = match reflection {
+        Ok(reflection) => reflection.max_decoding_message_size(OTHER_REQUEST_BYTES_MAX),
+        // The descriptors are compiled in, so this cannot fail at run time.
+        Err(error) => unreachable!("{error}"),
+    };
+    router_of(connections, request_bytes_max)
+        .merge(router_of(groups, publish_bytes_max))
+        .merge(router_of(administration, OTHER_REQUEST_BYTES_MAX))
+        .merge(router_of(reflection, OTHER_REQUEST_BYTES_MAX))
+}
+
+/// The routes of a gRPC service whose requests have at most `bytes_max` bytes.
+fn router_of<S>(service: S, bytes_max: usize) -> Router
+where
+    S: NamedService + Service<Request, Error = Infallible> + Clone + Send + Sync + 'static,
+    S::Response: IntoResponse,
+    S::Future: Send + 'static,
+{
+    let router = Router::new().route_service(&format!("/{}/{{*method}}", S::NAME), service);
+    router.route_layer(from_fn_with_state(bytes_max, framing::read))
+}
+
+/// Reports the node's readiness to the health service. Never returns.
+async fn report_health(reporter: HealthReporter, gateway: Arc<Gateway>) {
+    let reporter = &reporter;
+    let report = |is_ready| async move {
+        let status = match is_ready {
+            true => ServingStatus::Serving,
+            false => ServingStatus::NotServing,
+        };
+        reporter.set_service_status("", status).await;
+        for service in SERVICES {
+            reporter.set_service_status(service, status).await;
+        }
+    };
+    gateway.on_readiness(report).await;
+}

@@ -1,0 +1,258 @@
+//! API Gateway's `@connections` API over HTTP, as AWS's SDKs call it.
+//!
+//! A request is checked in this order: path and method, authentication, rate limit, stage,
+//! permission for the stage, connection. Connections of other APIs, and of stages for which the
+//! caller lacks the permission, look as if they did not exist.
+
+mod answer;
+mod body;
+mod call;
+mod identity;
+mod target;
+mod topics;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::body::Bytes;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
+use axum::response::Response;
+use posthorn_api_gateway::event::context;
+use posthorn_auth::principal::Verb;
+use posthorn_auth::scope::Scope;
+use posthorn_base::ids;
+use posthorn_config::node::{ApiCallers, ApiSettings, NonUtf8Payload};
+use posthorn_engine::gateway::Gateway;
+use posthorn_routing::auth::StageIdentity;
+use posthorn_routing::auth::callers::{Caller, Callers, Denied, Known};
+use posthorn_routing::stages::Stage;
+use posthorn_runtime::telemetry::TraceSpan;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::post::Post;
+use posthorn_types::trace::TraceContext;
+use tonic::Status;
+
+use crate::call_span::{begin_http, end_http, set_connection_id};
+use crate::connections::IDEMPOTENCY_KEY_BYTES_MAX;
+use crate::hosts::host_of;
+use crate::listener::{Remote, log_refusal};
+use crate::management::answer::{Done, Refusal};
+use crate::management::body::Bodies;
+use crate::management::call::Call;
+use crate::management::identity::Identity;
+pub(crate) use crate::management::target::is_for_connections;
+use crate::management::target::{Resource, Target};
+use crate::publish::IDEMPOTENCY_KEY;
+use crate::slot::on_authenticated;
+use crate::status::is_grpc;
+
+/// An ID that AWS's SDKs create for each call and repeat in its retries.
+const INVOCATION_ID: &str = "amz-sdk-invocation-id";
+
+pub(super) struct Management {
+    gateway: Arc<Gateway>,
+    callers: Arc<Callers>,
+    /// Which callers this listener accepts, of those that the API accepts.
+    admitted: ApiCallers,
+    bodies: Bodies,
+    non_utf8_payload: NonUtf8Payload,
+    timeout: Duration,
+}
+
+impl Management {
+    pub(super) fn new(
+        settings: &ApiSettings,
+        gateway: Arc<Gateway>,
+        callers: Arc<Callers>,
+        admitted: ApiCallers,
+    ) -> Management {
+        Management {
+            gateway,
+            callers,
+            admitted,
+            bodies: Bodies::new(settings.payload_bytes_max as usize),
+            non_utf8_payload: settings.non_utf8_payload,
+            timeout: settings.post_timeout_ms.0,
+        }
+    }
+
+    /// Sets `call` as soon as the stage is known, for its access log, and `span` once the caller has authenticated.
+    async fn answer(
+        &self,
+        request: Request,
+        call: &mut Option<Call>,
+        span: &mut TraceSpan,
+    ) -> Result<Done, Refusal> {
+        let (head, body) = request.into_parts();
+        let target = Target::parse(head.uri.path()).ok_or(Refusal::NoSuchPlace)?;
+        let verb = verb_of(&head.method, &target)?;
+        let id: Result<ConnectionId, _> = target.id.parse();
+        let stages = self.gateway.stages();
+        let stage = stages.resolve(host_of(&head), &target.prefix);
+        let stage = stage.filter(|(_, rest)| matches!(*rest, "" | "/")).map(|(stage, _)| stage);
+        // Rejected calls are logged, too. The response does not reveal whether the stage exists.
+        let is_connection = target.resource == Resource::Connection;
+        *call = stage
+            .zip(id.as_ref().ok().filter(|_| is_connection))
+            .and_then(|(stage, id)| Call::of(stage, *id, &head));
+        let known = self.callers.known();
+        let identity = match self.anyone(&known) {
+            Some(anyone) => Identity::Known(anyone),
+            None => identity::precheck(&known, &head).await?,
+        };
+        // A signature of a request without a body covers the empty body.
+        let body = self.bodies.read(body, &identity).await?;
+        let caller = identity.confirm(&known, &head, &body);
+        let caller = caller.map_err(Refusal::Unauthenticated)?;
+        on_authenticated(&head.extensions);
+        *span = begin_http(&head, target.resource.route());
+        if is_connection {
+            set_connection_id(span, &target.id);
+        }
+        caller.take().map_err(Refusal::Throttled)?;
+        self.gateway.calls.charge_call().map_err(Refusal::Throttled)?;
+        if !is_connection {
+            return self
+                .act_on_topic(
+                    (target, stage.map(Arc::as_ref)),
+                    &caller,
+                    (&head, body, span.context()),
+                )
+                .await;
+        }
+        let stage = stage.ok_or(Refusal::NoSuchPlace)?;
+        let denied = || Refusal::Denied(denial(&caller, &head.method, stage));
+        if !caller.may(verb, &stage.identity.api_id, &stage.identity.name) {
+            return Err(denied());
+        }
+        // As with API Gateway, the path of one stage reaches the connections of all stages of its
+        // API. The caller needs the permission for the connection's stage.
+        let scope = caller.scope(verb).map_err(|Denied(_)| denied())?;
+        let scope = scope.within_api(stage.identity.api_id.clone());
+        let id = id.map_err(|_| match ConnectionId::is_of_api_gateway(&target.id) {
+            true => Refusal::Undelivered(DeliverError::Gone),
+            false => Refusal::ConnectionId(target.id),
+        })?;
+        self.act(verb, id, scope, &caller, (&head, body, span.context())).await
+    }
+
+    /// The anonymous caller, if no credential is needed.
+    fn anyone(&self, known: &Known) -> Option<Caller> {
+        known.anyone().filter(|_| self.admitted == ApiCallers::Anyone)
+    }
+
+    async fn act(
+        &self,
+        verb: Verb,
+        id: ConnectionId,
+        scope: Scope,
+        caller: &Caller,
+        (head, body, trace): (&Parts, Bytes, Option<TraceContext>),
+    ) -> Result<Done, Refusal> {
+        let deadline = Instant::now() + self.timeout;
+        let done = match verb {
+            Verb::Post => {
+                let trace = trace.map(Box::new);
+                let post = Post { trace, ..self.post_of(caller, head, body)? };
+                self.gateway.calls.post(id, scope, post, deadline).await.map(|()| Done::Posted)
+            }
+            Verb::Get => {
+                let found = self.gateway.calls.get(id, scope, deadline).await;
+                found.map(|found| Done::Found(Box::new(found)))
+            }
+            Verb::Delete => {
+                let frame = CloseFrame { code: 1000, reason: "Connection Closed Normally".into() };
+                self.gateway.calls.close(id, scope, frame, deadline).await.map(|()| Done::Deleted)
+            }
+            Verb::List | Verb::Group | Verb::Connect | Verb::Admin | Verb::Metrics => {
+                return Err(Refusal::Method);
+            }
+        };
+        done.map_err(Refusal::Undelivered)
+    }
+
+    fn post_of(&self, caller: &Caller, head: &Parts, body: Bytes) -> Result<Post, Refusal> {
+        let message = match (str::from_utf8(&body), self.non_utf8_payload) {
+            (Ok(_), _) => Message::new(MessageKind::Text, body),
+            (Err(_), NonUtf8Payload::Replace) => {
+                Message::text(String::from_utf8_lossy(&body).into_owned())
+            }
+            (Err(_), NonUtf8Payload::Binary) => Message::new(MessageKind::Binary, body),
+        };
+        let idempotency_key = match key_of(&head.headers) {
+            None => None,
+            Some((_, key)) if key.len() <= IDEMPOTENCY_KEY_BYTES_MAX => {
+                Some(IdempotencyKey::new(caller.name(), &key))
+            }
+            Some((header, _)) => return Err(Refusal::Key(header)),
+        };
+        Ok(Post { idempotency_key, ..Post::new(message) })
+    }
+}
+
+/// Handles all requests that are not for a gRPC service.
+pub(super) async fn handle(
+    State(management): State<Arc<Management>>,
+    request: Request,
+) -> Response {
+    if is_grpc(request.headers()) {
+        return Status::unimplemented("there is no such service").into_http();
+    }
+    let begun = ids::request(None);
+    let (mut call, mut span) = (None, TraceSpan::default());
+    let remote = request.extensions().get::<Remote>().copied();
+    let answered = management.answer(request, &mut call, &mut span).await;
+    let fault = answered.as_ref().err().and_then(Refusal::credential_fault);
+    if let Some(fault) = &fault {
+        log_refusal(remote.as_ref(), fault);
+    }
+    let response = match answered {
+        Ok(done) => done.into_response(begun.id),
+        Err(refusal) => refusal.into_response(begun.id),
+    };
+    let begun = context::Request { trace: span.context(), ..begun };
+    end_http(span, response.status());
+    if let Some(call) = call {
+        call.log(begun, &response, fault.as_deref());
+    }
+    response
+}
+
+fn verb_of(method: &Method, target: &Target) -> Result<Verb, Refusal> {
+    match (method, &target.member) {
+        (&Method::POST, None) => Ok(Verb::Post),
+        (&Method::GET, None) => Ok(Verb::Get),
+        (&Method::DELETE, None) => Ok(Verb::Delete),
+        (_, None) => Err(Refusal::Method),
+        (&Method::PUT | &Method::DELETE, Some(_)) => Ok(Verb::Group),
+        (_, Some(_)) => Err(Refusal::MemberMethod),
+    }
+}
+
+/// A request's idempotency key, and the name of its header. The caller's own key wins over that of its SDK.
+fn key_of(headers: &HeaderMap) -> Option<(&'static str, Cow<'_, str>)> {
+    [IDEMPOTENCY_KEY, INVOCATION_ID].into_iter().find_map(|name| {
+        let key = headers.get(name).filter(|key| !key.is_empty())?;
+        Some((name, String::from_utf8_lossy(key.as_bytes())))
+    })
+}
+
+/// The message in API Gateway's words. The account is masked, and the resource ends before the
+/// connection.
+fn denial(caller: &Caller, method: &Method, stage: &Stage) -> String {
+    let StageIdentity { api_id, name, region, account_id, .. } = &*stage.identity;
+    let account = &account_id[account_id.len().saturating_sub(4)..];
+    format!(
+        "User: {} is not authorized to perform: execute-api:ManageConnections on resource: \
+         arn:aws:execute-api:{region}:********{account}:{api_id}/{name}/{method}/@connections/\
+         {{connectionId}} because no permission allows the execute-api:ManageConnections action",
+        caller.name()
+    )
+}

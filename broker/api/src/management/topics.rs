@@ -1,0 +1,172 @@
+//! Publishes to groups and users over HTTP, reads and deletes their histories, and changes the members of groups. The
+//! rules are those of the gRPC calls.
+
+use std::str::FromStr;
+use std::time::Instant;
+
+use axum::body::Bytes;
+use axum::http::request::Parts;
+use axum::http::{Method, header};
+use posthorn_api_gateway::event::fields::Fields;
+use posthorn_auth::principal::Verb;
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::read_history_request::Start;
+use posthorn_proto::v1::{Audience, PublishRequest, ReadHistoryRequest};
+use posthorn_routing::auth::callers::Caller;
+use posthorn_routing::stages::Stage;
+use posthorn_session::encodings::envelope::Envelope;
+use posthorn_session::protocol::Protocol as _;
+use posthorn_session::reading::Page;
+use posthorn_types::message::command::{Change, Command};
+use posthorn_types::message::outcome::Reached;
+use posthorn_types::message::post::Source;
+use posthorn_types::trace::TraceContext;
+use serde_json::json;
+
+use crate::groups::groups_of;
+use crate::management::answer::{Done, Refusal};
+use crate::management::target::{Resource, Target};
+use crate::management::{Management, key_of};
+use crate::status::{ApiError, BadRequest};
+use crate::target::Target as Recipients;
+use crate::{history, publish};
+
+impl Management {
+    pub(super) async fn act_on_topic(
+        &self,
+        (target, stage): (Target, Option<&Stage>),
+        caller: &Caller,
+        (head, body, trace): (&Parts, Bytes, Option<TraceContext>),
+    ) -> Result<Done, Refusal> {
+        let (gateway, deadline) = (&self.gateway, Instant::now() + self.timeout);
+        let Some(stage) = stage else {
+            if head.method == Method::POST {
+                gateway.topics.on_misdirected("", &target.prefix);
+            }
+            return Err(ApiError::unknown_stage().into());
+        };
+        let group = (target.resource == Resource::Group).then(|| target.id.clone());
+        let query = Fields::of_query(head.uri.query().unwrap_or_default());
+        if let Some(member) = target.member {
+            let audience = audience_of(stage, member);
+            let change = change_of(&head.method, &query, &audience, target.id)?;
+            let member = Recipients::new(caller, Verb::Group, Some(audience))?;
+            let reached = member.call(gateway, Command::Change(change), deadline).await;
+            let Reached { accepted, rejected, .. } =
+                reached.and_then(Reached::whole).map_err(ApiError::from)?;
+            return Ok(Done::Json(
+                json!({ "accepted": accepted, "rejected": rejected }).to_string(),
+            ));
+        }
+        let members = group.clone().map_or(Members::UserId(target.id), Members::Group);
+        let audience = Some(audience_of(stage, members));
+        match (&head.method, target.is_history) {
+            (&Method::POST, false) => {
+                let request = PublishRequest { audience, ..publish_of(head, &query, body)? };
+                let is_bounded = request.wait_max_ms > 0;
+                let (target, command) =
+                    publish::accept(gateway, (caller, usize::MAX), request, trace)?;
+                let reached = target.call(gateway, command, deadline).await;
+                let reached = if is_bounded { reached } else { reached.and_then(Reached::whole) };
+                let Reached { accepted, rejected, nodes_unknown, position, .. } =
+                    reached.map_err(ApiError::from)?;
+                let reached = json!({ "accepted": accepted, "rejected": rejected, "unknownNodes": nodes_unknown, "position": position });
+                Ok(Done::Json(reached.to_string()))
+            }
+            (&Method::GET, true) => {
+                let last = parameter(&query, "last", "last: must be a number")?.map(Start::Last);
+                let start =
+                    query.last("after").map(|after| Start::After(after.to_owned())).or(last);
+                let page_size =
+                    parameter(&query, "page_size", "page_size: must be a number")?.unwrap_or(0);
+                let page = history::read(
+                    gateway,
+                    caller,
+                    ReadHistoryRequest { audience, start, page_size },
+                    deadline,
+                )
+                .await?;
+                Ok(Done::Json(json_of(&page, group.as_deref())))
+            }
+            (&Method::DELETE, true) => {
+                history::delete(gateway, caller, audience, deadline).await?;
+                Ok(Done::Deleted)
+            }
+            _ => Err(Refusal::Method),
+        }
+    }
+}
+
+fn audience_of(stage: &Stage, members: Members) -> Audience {
+    Audience {
+        api_id: stage.identity.api_id.to_string(),
+        stage: stage.identity.name.to_string(),
+        members: Some(members),
+        ..Audience::default()
+    }
+}
+
+fn change_of(
+    method: &Method,
+    query: &Fields<'_>,
+    audience: &Audience,
+    group: String,
+) -> Result<Change, ApiError> {
+    let groups = groups_of(vec![group])?;
+    if method == Method::DELETE {
+        return Ok(Change::RemoveFromGroups(groups));
+    }
+    let after = Vec::from_iter(query.last("history_after").map(str::to_owned));
+    let last = parameter(query, "history_last", "history_last: must be a number")?;
+    let replay = history::replay_of(Some(audience), &groups, (&after, last))?;
+    Ok(Change::AddToGroups(groups, replay))
+}
+
+fn publish_of(head: &Parts, query: &Fields<'_>, body: Bytes) -> Result<PublishRequest, ApiError> {
+    let text = |name| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let kind = text(header::CONTENT_TYPE.as_str()).unwrap_or_default().to_ascii_lowercase();
+    let payload = match (kind.split(';').next().unwrap_or_default().trim(), str::from_utf8(&body)) {
+        ("application/json", Ok(json)) => Payload::Json(json.to_owned()),
+        ("application/json" | "text/plain", Err(_)) => {
+            return Err(BadRequest::Invalid("the body is not UTF-8").into());
+        }
+        ("application/octet-stream", _) | (_, Err(_)) => Payload::Binary(body),
+        (_, Ok(text)) => Payload::Text(text.to_owned()),
+    };
+    Ok(PublishRequest {
+        payload: Some(payload),
+        idempotency_key: key_of(&head.headers).map(|(_, key)| key.into_owned()).unwrap_or_default(),
+        ttl_s: parameter(query, "ttl_s", "ttl_s: must be a number")?.unwrap_or(0),
+        wait_max_ms: parameter(query, "wait_max_ms", "wait_max_ms: must be a number")?.unwrap_or(0),
+        ends: parameter(query, "ends", "ends: must be true or false")?.unwrap_or(false),
+        event: query.last("event").unwrap_or_default().to_owned(),
+        ..PublishRequest::default()
+    })
+}
+
+fn parameter<T: FromStr>(
+    query: &Fields<'_>,
+    name: &str,
+    rule: &'static str,
+) -> Result<Option<T>, ApiError> {
+    query.last(name).map(str::parse).transpose().map_err(|_| BadRequest::Invalid(rule).into())
+}
+
+/// Each message has the form that clients get with `envelope=json`.
+fn json_of(page: &Page, group: Option<&str>) -> String {
+    let messages = page.messages.iter().map(|(post, _)| {
+        let source = group.map_or(Source::Server, |group| Source::Group {
+            group,
+            from_user: post.from_user.as_deref(),
+        });
+        let frame = Envelope::Json.encode(source, &post.body.content());
+        String::from_utf8_lossy(&frame.message().payload).into_owned()
+    });
+    let (messages, end, has_ended) =
+        (messages.collect::<Vec<_>>().join(","), page.end(), page.has_ended);
+    let has_more = end.offset < page.last;
+    format!(
+        r#"{{"messages":[{messages}],"position":"{end}","hasMore":{has_more},"hasEnded":{has_ended}}}"#
+    )
+}

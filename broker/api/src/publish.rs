@@ -1,0 +1,203 @@
+//! Checks publishes of backends, and reads streams of them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use posthorn_engine::delivery::publishers::Publisher;
+use posthorn_engine::gateway::Gateway;
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::{
+    PublishManyRequest, PublishManyResponse, PublishRequest, PublishResponse,
+    Reached as WireReached,
+};
+use posthorn_routing::auth::callers::Caller;
+use posthorn_session::encodings::envelope::fault_of_event_name;
+use posthorn_session::encodings::web_pubsub::upstream::TTL_MAX_S;
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::message::command::Command;
+use posthorn_types::message::content::{Content, DataType};
+use posthorn_types::message::outcome::Reached;
+use posthorn_types::message::post::{Body, Post};
+use posthorn_types::trace::TraceContext;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tonic::{Status, Streaming};
+
+use crate::call_span::{begin_in_stream, end_in_stream};
+use crate::connections::{IDEMPOTENCY_KEY_BYTES_MAX, progress_of};
+use crate::framing::LastRequest;
+use crate::status::{ApiError, BadRequest};
+use crate::streams::next_request;
+use crate::target::Target;
+
+/// The header in HTTP.
+pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
+const PUBLISH_MANY: &str = "posthorn.v1.GroupService/PublishMany";
+/// Longer than any call lasts by default. Each bounded publish keeps a timer for its time.
+const WAIT_MAX_MS: u32 = 10_000;
+/// Unanswered bytes of a stream for histories. A history takes one batch at a time, so more would only wait, until they are
+/// too many or too late.
+const HISTORY_BYTES_MAX: usize = 1024 * 1024;
+/// How often a stream looks whether a history has caught up.
+const HISTORY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// One stream of messages.
+pub(super) struct PublishStream {
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) caller: Caller,
+    pub(super) payload_bytes_max: usize,
+    pub(super) timeout: Duration,
+    pub(super) last: LastRequest,
+    pub(super) answers: mpsc::Sender<Result<PublishManyResponse, Status>>,
+}
+
+impl PublishStream {
+    /// Publishes in order until the caller ends the stream or disconnects.
+    pub(super) async fn run(self, mut requests: Streaming<PublishManyRequest>) {
+        let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
+        let history_room = Arc::new(Semaphore::new(HISTORY_BYTES_MAX));
+        while let Some((PublishManyRequest { sequence, publish }, place)) =
+            next_request(&mut requests, &self.answers, &mut leaving).await
+        {
+            let span = begin_in_stream(PUBLISH_MANY);
+            let trace = span.context();
+            let answer = move |reached: Result<Reached, ApiError>| {
+                end_in_stream(span, &reached);
+                drop(place.send(Ok(answer_of(sequence, reached))));
+            };
+            match self.accept(publish.unwrap_or_default(), trace) {
+                Ok((target, command)) => {
+                    let room = self.wait_for_history(&history_room, &target, &command).await;
+                    let deadline = Instant::now() + self.timeout;
+                    let answer = move |reached: Result<_, _>| {
+                        drop(room);
+                        answer(reached.map_err(ApiError::from));
+                    };
+                    let (waiting, begun) = oneshot::channel();
+                    target.send(
+                        &self.gateway,
+                        command,
+                        Publisher::Stream { deadline, waiting },
+                        answer,
+                    );
+                    // Nothing is ever sent: the channel closes.
+                    let _ = begun.await;
+                }
+                Err(error) => answer(Err(error)),
+            }
+        }
+    }
+
+    /// Waits until this stream has room for a message with a history, and other callers leave room, too.
+    async fn wait_for_history(
+        &self,
+        room: &Arc<Semaphore>,
+        target: &Target,
+        command: &Command,
+    ) -> Option<OwnedSemaphorePermit> {
+        let topic = match target {
+            Target::Audience { topic, .. } if self.gateway.topics.has_history(topic) => topic,
+            _ => return None,
+        };
+        let bytes = command.post()?.body.bytes().min(HISTORY_BYTES_MAX);
+        let room = room.clone().acquire_many_owned(bytes as u32).await.ok();
+        let given_up_at = Instant::now() + self.timeout;
+        while self.gateway.topics.is_history_behind(topic) && Instant::now() < given_up_at {
+            tokio::time::sleep(HISTORY_INTERVAL).await;
+        }
+        room
+    }
+
+    fn accept(
+        &self,
+        publish: PublishRequest,
+        trace: Option<TraceContext>,
+    ) -> Result<(Target, Command), ApiError> {
+        self.caller.take().and_then(|()| self.gateway.calls.charge_call())?;
+        self.last.check_size()?;
+        accept(&self.gateway, (&self.caller, self.payload_bytes_max), publish, trace)
+    }
+}
+
+fn answer_of(sequence: u64, reached: Result<Reached, ApiError>) -> PublishManyResponse {
+    match reached {
+        Ok(reached) => {
+            let PublishResponse { reached, position } = response_of(&reached);
+            PublishManyResponse { sequence, reached, position, ..Default::default() }
+        }
+        Err(ApiError { code, reason, message, retry_after: _ }) => PublishManyResponse {
+            sequence,
+            code: code.into(),
+            reason: reason.to_owned(),
+            message,
+            ..Default::default()
+        },
+    }
+}
+
+/// Validates and authorizes a publish.
+pub(super) fn accept(
+    gateway: &Gateway,
+    (caller, payload_bytes_max): (&Caller, usize),
+    mut request: PublishRequest,
+    trace: Option<TraceContext>,
+) -> Result<(Target, Command), ApiError> {
+    let audience = request.audience.take();
+    let post = Post { trace: trace.map(Box::new), ..post_of(caller, request, payload_bytes_max)? };
+    match Target::for_publish(gateway, caller, audience)? {
+        Target::Connection { .. } if post.is_last => {
+            Err(BadRequest::Invalid("ends: a connection has no history").into())
+        }
+        target => Ok((target, Command::Post(post))),
+    }
+}
+
+fn post_of(caller: &Caller, request: PublishRequest, bytes_max: usize) -> Result<Post, BadRequest> {
+    let progress = progress_of(request.wait_for());
+    let PublishRequest { payload, ttl_s, idempotency_key: key, wait_max_ms, ends, event, .. } =
+        request;
+    let content = match payload {
+        Some(Payload::Text(text)) => Content::new(DataType::Text, text),
+        Some(Payload::Binary(payload)) => Content::new(DataType::Binary, payload),
+        Some(Payload::Json(json)) => {
+            Content::parse(DataType::Json, json.into()).map_err(BadRequest::Json)?
+        }
+        None => Content::new(DataType::Text, ""),
+    };
+    for (is_broken, rule) in [
+        (ttl_s > TTL_MAX_S, "ttl_s: must be at most 300"),
+        (ttl_s > 0 && progress != Progress::Accepted, "ttl_s: cannot be combined with wait_for"),
+        (key.len() > IDEMPOTENCY_KEY_BYTES_MAX, "idempotency_key: must have at most 128 bytes"),
+        (wait_max_ms > WAIT_MAX_MS, "wait_max_ms: must be at most 10000"),
+    ] {
+        if is_broken {
+            return Err(BadRequest::Invalid(rule));
+        }
+    }
+    if let Some(rule) = fault_of_event_name(&event) {
+        return Err(BadRequest::Invalid(rule));
+    }
+    let content = content.with_event(Some(event).filter(|name| !name.is_empty()));
+    let bytes = content.payload.len();
+    if bytes > bytes_max {
+        return Err(BadRequest::PayloadTooLarge { bytes, bytes_max });
+    }
+    Ok(Post {
+        progress,
+        idempotency_key: (!key.is_empty()).then(|| IdempotencyKey::new(caller.name(), &key)),
+        wait_max: (wait_max_ms > 0).then(|| Duration::from_millis(wait_max_ms.into())),
+        is_last: ends,
+        ..Post::from(Body::Typed(content.with_time_to_live(ttl_s)))
+    })
+}
+
+pub(super) fn response_of(reached: &Reached) -> PublishResponse {
+    let position = reached.position.map(String::from).unwrap_or_default();
+    PublishResponse { reached: Some(reached_of(reached)), position }
+}
+
+pub(super) fn reached_of(
+    Reached { accepted, rejected, nodes_unknown, .. }: &Reached,
+) -> WireReached {
+    WireReached { accepted: *accepted, rejected: *rejected, unknown_nodes: *nodes_unknown }
+}

@@ -1,0 +1,123 @@
+//! Limits for a connection until a caller has authenticated over it, and for its age.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use axum::http::{Extensions, HeaderMap, header};
+use parking_lot::Mutex;
+use posthorn_base::ids;
+use posthorn_types::limits::slots::{SlotId, Slots};
+use tokio::sync::{Notify, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of health checks in progress on one connection, including `Watch` streams.
+const HEALTH_CALLS_MAX: usize = 8;
+
+pub(super) type SharedSlots = Arc<Mutex<Slots<CancellationToken>>>;
+
+/// The slot of one connection, shared with its requests.
+pub(super) struct Slot {
+    slots: SharedSlots,
+    id: SlotId,
+    is_authenticated: AtomicBool,
+    /// Notified if the caller can move to a new connection without a failed call.
+    replaceable: Notify,
+    pub(super) health_calls: Arc<Semaphore>,
+}
+
+impl Slot {
+    pub(super) fn new(slots: SharedSlots, id: SlotId) -> Arc<Slot> {
+        let health_calls = Arc::new(Semaphore::new(HEALTH_CALLS_MAX));
+        let (is_authenticated, replaceable) = (AtomicBool::new(false), Notify::new());
+        Arc::new(Slot { slots, id, is_authenticated, replaceable, health_calls })
+    }
+
+    fn on_authenticated(&self) {
+        if !self.is_authenticated.swap(true, Ordering::Relaxed) {
+            self.slots.lock().on_authenticated(self.id);
+        }
+    }
+
+    /// Returns when the connection must close because no authenticated call arrived in time.
+    pub(super) async fn expired(&self, unauthenticated_max: Duration) {
+        tokio::time::sleep(unauthenticated_max).await;
+        if self.is_authenticated.load(Ordering::Relaxed) {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns when the caller should replace the connection. That is up to a fifth before `age_max`, so that callers that
+    /// connected together do not return together.
+    pub(super) async fn aged(&self, age_max: Option<Duration>) {
+        let Some(age_max) = age_max else { return std::future::pending().await };
+        let share = f64::from(u16::from_le_bytes(ids::random())) / f64::from(u16::MAX);
+        tokio::time::sleep(age_max.mul_f64(1.0 - share / 5.0)).await;
+        self.replaceable.notified().await;
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.slots.lock().on_closed(self.id);
+    }
+}
+
+/// Resources held for a request at the edge until its caller has authenticated. Authentication is
+/// reported only after the whole request was read.
+pub(super) struct Deposit(Mutex<Option<Box<dyn Send>>>);
+
+impl Deposit {
+    pub(super) fn new(held: impl Send + 'static) -> Deposit {
+        Deposit(Mutex::new(Some(Box::new(held))))
+    }
+
+    /// Whether the caller has authenticated.
+    pub(super) fn is_returned(&self) -> bool {
+        self.0.lock().is_none()
+    }
+}
+
+/// Records that the caller of the request with these extensions is authenticated, so its connection
+/// keeps its slot.
+pub(super) fn on_authenticated(extensions: &Extensions) {
+    if let Some(slot) = extensions.get::<Arc<Slot>>() {
+        slot.on_authenticated();
+    }
+    if let Some(Deposit(held)) = extensions.get::<Arc<Deposit>>().map(|deposit| &**deposit) {
+        drop(held.lock().take());
+    }
+}
+
+/// Records an authenticated gRPC call. The libraries of the gRPC project, whose user agents have `grpc-`, send a call that
+/// meets a GOAWAY again (gRFC A6). Others, such as tonic, report it as failed, so they keep their connection.
+pub(super) fn on_grpc_call(extensions: &Extensions, headers: &HeaderMap) {
+    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
+    if let Some(slot) = extensions.get::<Arc<Slot>>()
+        && agent.is_some_and(|agent| agent.split(' ').any(|word| word.starts_with("grpc-")))
+    {
+        slot.replaceable.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_expires_unless_a_caller_authenticates() {
+        let slots: SharedSlots = Arc::new(Mutex::new(Slots::new(2)));
+        let open = || {
+            let opened = slots.lock().open([192, 0, 2, 1].into(), CancellationToken::new());
+            Slot::new(slots.clone(), opened.expect("a slot").id)
+        };
+        let (stranger, caller) = (open(), open());
+        let mut extensions = Extensions::new();
+        extensions.insert(caller.clone());
+        on_authenticated(&extensions);
+        stranger.expired(Duration::ZERO).await;
+        let expired = caller.expired(Duration::ZERO);
+        let expired = tokio::time::timeout(Duration::from_millis(20), expired).await;
+        assert!(expired.is_err(), "it stays open");
+    }
+}

@@ -1,0 +1,230 @@
+//! Converts errors to gRPC statuses.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, header};
+use posthorn_auth::throttle::Throttled;
+use posthorn_base::ids;
+use posthorn_cluster::listing::token::TokenError;
+use posthorn_engine::operator::{OperatorError, TailError};
+use posthorn_routing::auth::callers::{Denied, Unauthenticated};
+use posthorn_routing::auth::hubs::GrantError;
+use posthorn_types::message::content::ContentError;
+use posthorn_types::message::filter::FilterError;
+use posthorn_types::message::history::{Gap, HistoryError};
+use posthorn_types::message::outcome::{DeliverError, Unavailable};
+use posthorn_types::message::tags::TagError;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+const DOMAIN: &str = "posthorn";
+/// Suggested delay before a retry if an outbound queue is full, or nodes are overloaded.
+const TOO_SLOW_RETRY: Duration = Duration::from_secs(1);
+/// Upper bound of the random time that is added to the delay for retry policies. They wait exactly as long as they are
+/// told, so calls that were rejected together would return together, and use up their attempts.
+const PUSHBACK_SPREAD_MS: u16 = 1000;
+
+/// Whether a request is a gRPC call, and so needs a gRPC status.
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE);
+    content_type.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Errors in the request itself.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum BadRequest {
+    #[error("connection_id: must be 22 characters of base64url")]
+    ConnectionId,
+    #[error("payload: has {bytes} bytes, but the maximum is {bytes_max}")]
+    PayloadTooLarge { bytes: usize, bytes_max: usize },
+    #[error("request: has more than {bytes_max} bytes, the maximum for this call")]
+    TooLarge { bytes_max: usize },
+    #[error("request: is not valid gzip: {0}")]
+    Gzip(String),
+    #[error("page_token: {0}")]
+    PageToken(TokenError),
+    #[error("audience.filter: {0}")]
+    Filter(FilterError),
+    #[error("tags: {0}")]
+    Tag(TagError),
+    #[error("json: {0}")]
+    Json(ContentError),
+    #[error("{0}")]
+    Invalid(&'static str),
+}
+
+/// The parts of a status, as replies within a stream contain them.
+pub(super) struct ApiError {
+    pub(super) code: Code,
+    pub(super) reason: &'static str,
+    pub(super) message: String,
+    pub(super) retry_after: Option<Duration>,
+}
+
+impl ApiError {
+    /// The node is shutting down and accepts no more calls.
+    pub(super) fn draining() -> ApiError {
+        let message = "this node is shutting down".to_owned();
+        ApiError { code: Code::Unavailable, reason: "DRAINING", message, retry_after: None }
+    }
+
+    pub(super) fn unknown_stage() -> ApiError {
+        let message = "there is no such API, or it has no such stage".to_owned();
+        ApiError { code: Code::NotFound, reason: "UNKNOWN_STAGE", message, retry_after: None }
+    }
+
+    /// The caller did not read its replies in time.
+    pub(super) fn unread() -> ApiError {
+        let message = "the caller did not read the events in time".to_owned();
+        ApiError { code: Code::ResourceExhausted, reason: "UNREAD", message, retry_after: None }
+    }
+}
+
+impl From<DeliverError> for ApiError {
+    fn from(error: DeliverError) -> ApiError {
+        let (code, reason) = match error {
+            DeliverError::Gone => (Code::NotFound, "CONNECTION_GONE"),
+            DeliverError::TooSlow => (Code::ResourceExhausted, "CLIENT_TOO_SLOW"),
+            DeliverError::Overloaded => (Code::ResourceExhausted, "OVERLOADED"),
+            DeliverError::KeyReused => (Code::AlreadyExists, "IDEMPOTENCY_KEY_REUSED"),
+            DeliverError::TooManyGroups => (Code::ResourceExhausted, "TOO_MANY_GROUPS"),
+            DeliverError::History(HistoryError::NotKept) => {
+                (Code::FailedPrecondition, "NO_HISTORY")
+            }
+            DeliverError::History(HistoryError::Ended) => {
+                (Code::FailedPrecondition, "HISTORY_ENDED")
+            }
+            DeliverError::History(HistoryError::NotForAll) => {
+                (Code::InvalidArgument, "INVALID_REQUEST")
+            }
+            DeliverError::History(HistoryError::TooLarge) => {
+                (Code::InvalidArgument, "PAYLOAD_TOO_LARGE")
+            }
+            DeliverError::Unknown => (Code::DeadlineExceeded, "OUTCOME_UNKNOWN"),
+            DeliverError::Unavailable(why) => (Code::Unavailable, reason_of(why)),
+        };
+        let retry_after = matches!(error, DeliverError::TooSlow | DeliverError::Overloaded)
+            .then_some(TOO_SLOW_RETRY);
+        ApiError { code, reason, message: error.to_string(), retry_after }
+    }
+}
+
+impl From<GrantError> for ApiError {
+    fn from(error: GrantError) -> ApiError {
+        let (code, reason) = match error {
+            GrantError::NoKey => (Code::FailedPrecondition, "NO_HUB_KEY"),
+            GrantError::Invalid(_) => (Code::InvalidArgument, "INVALID_REQUEST"),
+        };
+        ApiError { code, reason, message: error.to_string(), retry_after: None }
+    }
+}
+
+impl From<Gap> for ApiError {
+    fn from(gap: Gap) -> ApiError {
+        let (reason, message) = match gap {
+            Gap::Expired => ("POSITION_EXPIRED", "messages after this position are no longer kept"),
+            Gap::Lost => ("HISTORY_LOST", "the history of this position no longer exists"),
+        };
+        ApiError { code: Code::OutOfRange, reason, message: message.to_owned(), retry_after: None }
+    }
+}
+
+impl From<Unauthenticated> for ApiError {
+    fn from(unauthenticated: Unauthenticated) -> ApiError {
+        let (code, reason) = match unauthenticated {
+            Unauthenticated::Missing | Unauthenticated::UnknownToken(_) => {
+                (Code::Unauthenticated, "UNAUTHENTICATED")
+            }
+            Unauthenticated::NoKeys => (Code::Unavailable, "ISSUER_UNREACHABLE"),
+        };
+        ApiError { code, reason, message: unauthenticated.to_string(), retry_after: None }
+    }
+}
+
+impl From<Denied> for ApiError {
+    fn from(denied: Denied) -> ApiError {
+        let (code, reason) = (Code::PermissionDenied, "PERMISSION_DENIED");
+        ApiError { code, reason, message: denied.to_string(), retry_after: None }
+    }
+}
+
+impl From<Throttled> for ApiError {
+    fn from(throttled: Throttled) -> ApiError {
+        let (code, reason) = (Code::ResourceExhausted, "THROTTLED");
+        let Throttled { retry_after } = throttled;
+        ApiError { code, reason, message: throttled.to_string(), retry_after }
+    }
+}
+
+impl From<BadRequest> for ApiError {
+    fn from(bad: BadRequest) -> ApiError {
+        let reason = match bad {
+            BadRequest::ConnectionId => "INVALID_CONNECTION_ID",
+            BadRequest::PayloadTooLarge { .. } | BadRequest::TooLarge { .. } => "PAYLOAD_TOO_LARGE",
+            BadRequest::PageToken(_) => "INVALID_PAGE_TOKEN",
+            BadRequest::Filter(_)
+            | BadRequest::Tag(_)
+            | BadRequest::Json(_)
+            | BadRequest::Gzip(_)
+            | BadRequest::Invalid(_) => "INVALID_REQUEST",
+        };
+        let code = Code::InvalidArgument;
+        ApiError { code, reason, message: bad.to_string(), retry_after: None }
+    }
+}
+
+impl From<OperatorError> for ApiError {
+    fn from(error: OperatorError) -> ApiError {
+        let (code, reason) = match error {
+            OperatorError::NotOffered => (Code::Unimplemented, "NOT_OFFERED"),
+            OperatorError::UnknownNode(_) => (Code::NotFound, "UNKNOWN_NODE"),
+            OperatorError::Unreachable(..) => (Code::Unavailable, "NODE_UNREACHABLE"),
+            OperatorError::Unknown(..) => (Code::DeadlineExceeded, "OUTCOME_UNKNOWN"),
+            OperatorError::Indispensable(_) => (Code::FailedPrecondition, "INDISPENSABLE_NODE"),
+            OperatorError::NoLeader(_) => (Code::Unavailable, "NO_LEADER"),
+        };
+        ApiError { code, reason, message: error.to_string(), retry_after: None }
+    }
+}
+
+impl From<TailError> for ApiError {
+    fn from(error: TailError) -> ApiError {
+        match error {
+            TailError::NotFound(error) => ApiError::from(error),
+            TailError::Owner(error) => ApiError::from(error),
+            TailError::TooMany => ApiError {
+                code: Code::ResourceExhausted,
+                reason: "TOO_MANY_TAILS",
+                message: error.to_string(),
+                retry_after: None,
+            },
+        }
+    }
+}
+
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Status {
+        let mut details = ErrorDetails::with_error_info(error.reason, DOMAIN, HashMap::new());
+        let mut metadata = MetadataMap::new();
+        if let Some(retry_after) = error.retry_after {
+            details.set_retry_info(Some(retry_after));
+            // Retry policies read only this header (gRFC A6).
+            let spread_ms = u16::from_le_bytes(ids::random()) % PUSHBACK_SPREAD_MS;
+            let delay_ms = retry_after.as_micros().div_ceil(1000) as u64 + u64::from(spread_ms);
+            metadata.insert("grpc-retry-pushback-ms", delay_ms.into());
+        }
+        Status::with_error_details_and_metadata(error.code, error.message, details, metadata)
+    }
+}
+
+fn reason_of(why: Unavailable) -> &'static str {
+    match why {
+        Unavailable::OwnerUnreachable => "OWNER_UNREACHABLE",
+        Unavailable::NoQuorum => "NO_QUORUM",
+        Unavailable::Fenced => "FENCED",
+        Unavailable::NoHome => "HISTORY_UNREACHABLE",
+        Unavailable::Busy => "BUSY",
+    }
+}

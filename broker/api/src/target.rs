@@ -1,0 +1,150 @@
+//! The connections that a call is for, and how its command reaches them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_auth::principal::Verb;
+use posthorn_auth::scope::Scope;
+use posthorn_engine::delivery::publishers::Publisher;
+use posthorn_engine::gateway::Gateway;
+use posthorn_proto::v1::Audience;
+use posthorn_proto::v1::audience::Members as WireMembers;
+use posthorn_routing::auth::callers::{Caller, Denied};
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::command::{AudienceRequest, Command};
+use posthorn_types::message::filter::Filter;
+use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::topic::{Audience as Members, Topic};
+use tokio::sync::oneshot;
+
+use crate::connections::id_of;
+use crate::status::{ApiError, BadRequest};
+
+const GROUP_BYTES_MAX: usize = 1024;
+const EXCEPT_MAX: usize = 1000;
+
+pub(super) enum Target {
+    Audience { topic: Topic, except: BTreeSet<ConnectionId>, filter: Option<Filter> },
+    Connection { id: ConnectionId, scope: Scope },
+}
+
+impl Target {
+    /// Validates the audience, and checks that the caller has the permission for its stage.
+    pub(super) fn new(
+        caller: &Caller,
+        verb: Verb,
+        audience: Option<Audience>,
+    ) -> Result<Target, ApiError> {
+        let Audience { api_id, stage, members, except_connection_ids, filter } =
+            audience.unwrap_or_default();
+        if api_id.is_empty() || stage.is_empty() {
+            return Err(BadRequest::Invalid("audience: api_id and stage are required").into());
+        }
+        if !caller.may(verb, &api_id, &stage) {
+            return Err(Denied(verb).into());
+        }
+        if except_connection_ids.len() > EXCEPT_MAX {
+            let rule = "audience.except_connection_ids: must have at most 1,000 entries";
+            return Err(BadRequest::Invalid(rule).into());
+        }
+        let except = except_connection_ids.iter().map(|id| id_of(id));
+        let except = except.collect::<Result<_, _>>()?;
+        let filter = Some(&*filter).filter(|filter| !filter.is_empty());
+        let filter = filter.map(str::parse).transpose().map_err(BadRequest::Filter)?;
+        let audience = match members {
+            None => Members::Everyone,
+            Some(WireMembers::UserId(user)) if user.is_empty() => {
+                return Err(BadRequest::Invalid("audience.user_id: must not be empty").into());
+            }
+            Some(WireMembers::UserId(user)) => Members::User(user.into()),
+            Some(WireMembers::Group(group)) => Members::Group(group_of(group)?),
+            Some(WireMembers::ConnectionId(id)) => {
+                let scope = caller.scope(verb)?.within_stage(api_id.into(), stage.into());
+                return Ok(Target::Connection { id: id_of(&id)?, scope });
+            }
+        };
+        let topic = Topic { api: api_id.into(), stage: stage.into(), audience };
+        Ok(Target::Audience { topic, except, filter })
+    }
+
+    /// Like [`Target::new`], for a message. It is an error if the stage does not exist.
+    pub(super) fn for_publish(
+        gateway: &Gateway,
+        caller: &Caller,
+        audience: Option<Audience>,
+    ) -> Result<Target, ApiError> {
+        let unknown =
+            audience.as_ref().filter(|own| !gateway.topics.has_stage(&own.api_id, &own.stage));
+        let unknown = unknown.map(|own| (own.api_id.clone(), own.stage.clone()));
+        let target = Target::new(caller, Verb::Post, audience)?;
+        let Some((api, stage)) = unknown else { return Ok(target) };
+        gateway.topics.on_misdirected(&api, &stage);
+        Err(ApiError::unknown_stage())
+    }
+
+    /// Sends a command, and waits for its outcome.
+    pub(super) async fn call(
+        self,
+        gateway: &Gateway,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Reached, DeliverError> {
+        let (respond, reached) = oneshot::channel();
+        // The caller may have stopped waiting.
+        self.send(gateway, command, Publisher::Call { deadline }, |reached| {
+            drop(respond.send(reached));
+        });
+        let reached = tokio::time::timeout_at(deadline.into(), reached).await;
+        reached.ok().and_then(Result::ok).unwrap_or(Err(DeliverError::Unknown))
+    }
+
+    pub(super) fn send(
+        self,
+        gateway: &Gateway,
+        command: Command,
+        publisher: Publisher,
+        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
+    ) {
+        match self {
+            Target::Audience { topic, except, filter } => {
+                // A caller with a key expects to be told when it must repeat its call.
+                let repeats = command
+                    .post()
+                    .is_some_and(|post| post.idempotency_key.is_some() && post.wait_max.is_none());
+                let respond = move |reached: Result<Reached, _>| {
+                    respond(if repeats { reached.and_then(Reached::whole) } else { reached });
+                };
+                let request =
+                    AudienceRequest { topic, except, filter, command, taken_over_after: None };
+                gateway.publishers.send(request, publisher, Box::new(respond));
+            }
+            Target::Connection { id, scope } => {
+                gateway.calls.send_to_connection(id, scope, command, publisher.deadline(), respond);
+            }
+        }
+    }
+}
+
+/// The topic of an audience. Exceptions and filters are not supported.
+pub(super) fn topic_of(target: Target) -> Result<Topic, BadRequest> {
+    match target {
+        Target::Audience { topic, except, filter: None } if except.is_empty() => Ok(topic),
+        Target::Audience { .. } => {
+            Err(BadRequest::Invalid("audience: exceptions and filters are not supported here"))
+        }
+        Target::Connection { .. } => {
+            let rule = "audience.connection_id: use GetConnection for one connection";
+            Err(BadRequest::Invalid(rule))
+        }
+    }
+}
+
+pub(super) fn group_of(name: String) -> Result<Arc<str>, BadRequest> {
+    if name.trim().is_empty() || name.len() > GROUP_BYTES_MAX {
+        return Err(BadRequest::Invalid(
+            "group: a name has 1 to 1,024 bytes, not only white space",
+        ));
+    }
+    Ok(name.into())
+}

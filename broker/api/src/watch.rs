@@ -1,0 +1,83 @@
+//! `posthorn.v1.GroupService.WatchMembers`: streams the members of a group to the caller, and then every change.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use posthorn_core::delivery::watches::{MemberNews, Unread};
+use posthorn_engine::delivery::presence::MemberWatch;
+use posthorn_engine::gateway::Gateway;
+use posthorn_proto::v1::watch_members_response::News;
+use posthorn_proto::v1::{Member as WireMember, MemberList, WatchMembersResponse};
+use posthorn_types::message::member_view::{Member, MemberEvent, batch_size};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use crate::status::ApiError;
+
+/// Responses on their way to the caller. At this limit, further changes are queued in the watch.
+pub(super) const RESPONSES_MAX: usize = 16;
+/// Members in one response, if they are small.
+const MEMBERS_MAX: usize = 1000;
+/// How long a caller may leave responses unread before the stream is closed.
+const UNREAD_TIME_MAX: Duration = Duration::from_secs(60);
+/// How long to wait for a slow caller, to send it the final status.
+const FINAL_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+type Responses = mpsc::Sender<Result<WatchMembersResponse, Status>>;
+
+/// Ends when the caller disconnects or this node shuts down.
+pub(super) async fn show(gateway: Arc<Gateway>, mut watch: MemberWatch, responses: Responses) {
+    let error = tokio::select! {
+        error = pass_on(&mut watch, &responses) => error,
+        () = responses.closed() => return,
+        () = gateway.draining().leaving() => ApiError::draining(),
+    };
+    let status = responses.send(Err(error.into()));
+    // A caller that does not read must not delay the node's shutdown.
+    let _ = tokio::time::timeout(FINAL_STATUS_TIMEOUT, status).await;
+}
+
+/// Returns the error that ends the stream.
+async fn pass_on(watch: &mut MemberWatch, responses: &Responses) -> ApiError {
+    loop {
+        let news = match watch.next().await {
+            Ok(MemberNews::All(members)) => lists_of(&members),
+            Ok(MemberNews::Changes(events)) => events.iter().filter_map(news_of).collect(),
+            Err(Unread) => return ApiError::unread(),
+        };
+        for news in news {
+            let response = responses.send(Ok(WatchMembersResponse { news: Some(news) }));
+            // The stream also ends if the caller has disconnected.
+            if !matches!(tokio::time::timeout(UNREAD_TIME_MAX, response).await, Ok(Ok(()))) {
+                return ApiError::unread();
+            }
+        }
+    }
+}
+
+/// At least one list, which may be empty.
+fn lists_of(mut members: &[Member]) -> Vec<News> {
+    let mut lists = Vec::new();
+    while lists.is_empty() || !members.is_empty() {
+        let (part, rest) = members.split_at(batch_size(members.iter().take(MEMBERS_MAX)));
+        let has_more = !rest.is_empty();
+        lists
+            .push(News::Members(MemberList { members: part.iter().map(wire).collect(), has_more }));
+        members = rest;
+    }
+    lists
+}
+
+fn news_of(event: &MemberEvent) -> Option<News> {
+    match event {
+        MemberEvent::Joined(member) => Some(News::Joined(wire(member))),
+        // Only clients of hubs see states.
+        MemberEvent::Changed(_) => None,
+        MemberEvent::Left(member) => Some(News::Left(wire(member))),
+    }
+}
+
+fn wire(Member { connection, user, .. }: &Member) -> WireMember {
+    let user_id = user.as_ref().map(ToString::to_string);
+    WireMember { connection_id: connection.to_string(), user_id }
+}

@@ -1,0 +1,246 @@
+//! Runs the short tasks of a call one after the other, on the thread that wakes them.
+//!
+//! A post passes through the tasks of an HTTP connection, a request, a lane and a QUIC connection. Tokio wakes a second
+//! thread as soon as two tasks are ready, or a fourth follows in a row, and that costs more than their work. Here the tasks
+//! that a thread wakes form a *batch*, which is one task to Tokio. They run in the order in which they were woken, so calls
+//! that arrive together also share their packets.
+//!
+//! Invariants:
+//!
+//! * A batch that has run for `TURN` is divided, so that other threads can take a part and other tasks get their turn.
+//! * Tokio's budget does not interrupt these tasks. One that may always have work must call [`take_turns`].
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use async_task::Runnable;
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, Id};
+use tokio::task::coop::{consume_budget, unconstrained};
+
+const TURN: Duration = Duration::from_millis(1);
+
+thread_local! {
+    /// The batch that gets the tasks which this thread wakes.
+    static OPEN: RefCell<Weak<Batch>> = const { RefCell::new(Weak::new()) };
+    /// Set while this thread runs a batch.
+    static TURN_ENDS_AT: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// Spawns tasks that run in batches, on the threads of one runtime.
+#[derive(Clone, Debug)]
+pub struct Batches(Handle);
+
+/// Calls [`spawn`] for the tasks of hyper and tonic.
+#[derive(Clone, Copy, Debug)]
+pub struct OnCurrent;
+
+struct Batch {
+    runtime: Id,
+    /// `None` once the batch has ended. A task is in at most one batch, once.
+    tasks: Mutex<Option<VecDeque<Runnable>>>,
+}
+
+/// Spawns a task on the current runtime.
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    Batches::current().spawn(task);
+}
+
+/// Lets other tasks run if this one has had its turn, whether or not it is in a batch.
+pub async fn take_turns() {
+    let mut is_over = TURN_ENDS_AT.get().is_some_and(|end| end <= Instant::now());
+    let others = poll_fn(move |context| {
+        if !std::mem::take(&mut is_over) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    });
+    others.await;
+    consume_budget().await;
+}
+
+impl Batches {
+    /// Must be called inside a Tokio runtime.
+    pub fn current() -> Batches {
+        Batches(Handle::current())
+    }
+
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let batches = self.clone();
+        // A panic ends only its own task.
+        let builder = async_task::Builder::new().propagate_panic(true);
+        let (runnable, handle) = builder.spawn(|()| task, move |task| batches.schedule(task));
+        handle.detach();
+        self.schedule(runnable);
+    }
+
+    fn schedule(&self, task: Runnable) {
+        let open = OPEN.try_with(|open| open.borrow().upgrade()).ok().flatten();
+        if let Some(open) = open.filter(|open| open.runtime == self.0.id())
+            && let Some(tasks) = &mut *open.tasks.lock()
+        {
+            return tasks.push_back(task);
+        }
+        let mut tasks = VecDeque::with_capacity(8);
+        tasks.push_back(task);
+        self.begin(tasks);
+    }
+
+    fn begin(&self, tasks: VecDeque<Runnable>) {
+        let batch = Arc::new(Batch { runtime: self.0.id(), tasks: Mutex::new(Some(tasks)) });
+        batch.open();
+        self.0.spawn(unconstrained(batch.run()));
+    }
+}
+
+impl Batch {
+    fn open(self: &Arc<Batch>) {
+        // A thread that is ending needs no open batch.
+        let _ = OPEN.try_with(|open| open.replace(Arc::downgrade(self)));
+    }
+
+    async fn run(self: Arc<Batch>) {
+        while self.take_turn() == Some(1) {
+            // The runtime first looks at sockets and timers.
+            tokio::task::yield_now().await;
+        }
+        let Some(mut first) = self.tasks.lock().take() else { return };
+        // This thread continues with the batch that it spawns last, and wakes another for the rest.
+        for half in [first.split_off(first.len() / 2), first] {
+            Batches::current().begin(half);
+        }
+    }
+
+    /// Runs tasks until the turn is over, and returns how many are left. Without any, the batch ends.
+    fn take_turn(self: &Arc<Batch>) -> Option<usize> {
+        let ends_at = Instant::now() + TURN;
+        self.open();
+        TURN_ENDS_AT.set(Some(ends_at));
+        let left = loop {
+            let mut tasks = self.tasks.lock();
+            tasks.take_if(|tasks| tasks.is_empty());
+            let within_turn = tasks.as_mut().filter(|_| Instant::now() < ends_at);
+            let Some(task) = within_turn.and_then(VecDeque::pop_front) else {
+                break tasks.as_ref().map(VecDeque::len);
+            };
+            drop(tasks);
+            task.run();
+        };
+        TURN_ENDS_AT.set(None);
+        left
+    }
+}
+
+impl Drop for Batch {
+    /// Tasks are left only if the runtime has shut down. It then drops a new batch at once, within the call that wakes a
+    /// task. That task's destructors might need a lock which the caller holds, so they are not run.
+    fn drop(&mut self) {
+        std::mem::forget(self.tasks.get_mut().take());
+    }
+}
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for OnCurrent {
+    fn execute(&self, task: F) {
+        spawn(futures_util::FutureExt::map(task, drop));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use tokio::sync::{mpsc, oneshot};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_ends_only_its_own_task() {
+        let (done, mut order) = mpsc::unbounded_channel();
+        for number in 0..4 {
+            let done = done.clone();
+            spawn(async move {
+                assert_ne!(number, 1, "this task fails");
+                done.send(number).unwrap();
+            });
+        }
+        drop(done);
+        let mut all = Vec::new();
+        while order.recv_many(&mut all, 4).await > 0 {}
+        all.sort_unstable();
+        assert_eq!(all, [0, 2, 3]);
+    }
+
+    #[tokio::test]
+    async fn a_task_that_always_has_work_lets_timers_and_other_tasks_run() {
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let (stopped, ended) = oneshot::channel();
+        let seen = is_stopped.clone();
+        spawn(async move {
+            while !seen.load(Ordering::Relaxed) {
+                take_turns().await;
+            }
+            stopped.send(()).unwrap();
+        });
+        spawn(async move {
+            tokio::time::sleep(TURN * 3).await;
+            is_stopped.store(true, Ordering::Relaxed);
+        });
+        ended.await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_long_batch_is_shared_with_another_thread() {
+        let (both, (done, mut ended)) = (Arc::new(Barrier::new(2)), mpsc::unbounded_channel());
+        spawn(async move {
+            for (both, done) in std::iter::repeat_n((both, done), 2) {
+                spawn(async move {
+                    both.wait();
+                    done.send(std::thread::current().id()).unwrap();
+                });
+            }
+            std::thread::sleep(TURN);
+        });
+        assert_ne!(ended.recv().await.unwrap(), ended.recv().await.unwrap());
+    }
+
+    #[test]
+    fn a_task_is_not_dropped_within_the_call_that_wakes_it() {
+        let (runtime, held) = (tokio::runtime::Runtime::new().unwrap(), Arc::new(()));
+        let ((wake, woken), (began, has_begun)) = (oneshot::channel::<()>(), oneshot::channel());
+        let own = held.clone();
+        Batches(runtime.handle().clone()).spawn(async move {
+            began.send(()).unwrap();
+            drop((woken.await, own));
+        });
+        has_begun.blocking_recv().unwrap();
+        drop(runtime);
+        wake.send(()).unwrap();
+        assert_eq!(Arc::strong_count(&held), 2);
+    }
+
+    #[tokio::test]
+    async fn a_task_stays_in_its_runtime_whoever_wakes_it() {
+        let (wake, woken) = oneshot::channel();
+        let (done, ran_on) = oneshot::channel();
+        spawn(async move {
+            woken.await.unwrap();
+            done.send(std::thread::current().id()).unwrap();
+        });
+        tokio::task::yield_now().await;
+        std::thread::spawn(move || {
+            let other = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            other.block_on(async {
+                let (sent, has_sent) = oneshot::channel();
+                spawn(async move { sent.send(wake.send(())).unwrap() });
+                has_sent.await.unwrap().unwrap();
+            });
+        });
+        assert_eq!(ran_on.await.unwrap(), std::thread::current().id());
+    }
+}

@@ -1,0 +1,10 @@
+//! Small tools without settings: clocks, random IDs, tasks and files.
+
+pub mod batch;
+pub mod clock;
+pub mod descriptors;
+pub mod draining;
+pub mod ids;
+pub mod old_names;
+pub mod striped_sum;
+pub mod text_file;

@@ -1,0 +1,52 @@
+//! The access log of a stage: its destination and format.
+
+use std::path::{Path, PathBuf};
+
+use posthorn_api_gateway::access_log::Format;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Fault;
+use crate::values::Ignored;
+
+const STDOUT: &str = "stdout";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AccessLogSettings {
+    /// None means standard output.
+    pub file: Option<PathBuf>,
+    pub format: Format,
+}
+
+/// One line for each handshake, message, end of a connection, and call of the `@connections` API.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawAccessLog {
+    /// `stdout`, or a file, relative to the configuration. If the file is renamed, a new one is created.
+    #[schemars(extend("default" = STDOUT))]
+    destination: Option<PathBuf>,
+    /// Has no effect: the log goes to `destination`.
+    destination_arn: Option<Ignored>,
+    /// Format of a line: text or JSON with `$context` variables.
+    format: String,
+}
+
+impl RawAccessLog {
+    pub(super) fn validate(&self, place: &str, folder: &Path) -> Result<AccessLogSettings, Fault> {
+        let format = Format::parse(&self.format)
+            .map_err(|error| Fault::new(format!("{place}.format"), error.to_string()))?;
+        let destination = self.destination.as_ref();
+        let Some(destination) = destination.filter(|written| *written != Path::new(STDOUT)) else {
+            return Ok(AccessLogSettings { file: None, format });
+        };
+        let file = folder.join(destination);
+        let is_in_folder =
+            file.parent().is_none_or(|parent| parent.as_os_str().is_empty() || parent.is_dir());
+        if !is_in_folder || file.is_dir() {
+            let rule =
+                format!("cannot write `{}`: choose a file in an existing folder", file.display());
+            return Err(Fault::new(format!("{place}.destination"), rule));
+        }
+        Ok(AccessLogSettings { file: Some(file), format })
+    }
+}

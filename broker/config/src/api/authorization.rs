@@ -1,0 +1,152 @@
+//! Authorization of clients on the route `$connect`.
+
+use std::collections::BTreeMap;
+
+use posthorn_api_gateway::route::table::RouteKey;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::api::authorizer::{AuthorizerSettings, JwtAuthorizerSettings, Validated};
+use crate::api::{ParseContext, RawApi, RawRoute};
+use crate::error::Fault;
+
+/// The authorization of `$connect`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Authorization {
+    #[default]
+    None,
+    /// A Lambda function or an HTTP server decides.
+    Custom(AuthorizerSettings),
+    /// The client signs the handshake.
+    Iam,
+    /// The client sends a JSON Web Token.
+    Jwt(JwtAuthorizerSettings),
+    /// One of these accepts the client. They are asked in this order.
+    Any(Vec<Authorization>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub(super) enum AuthorizationType {
+    /// Every client may connect.
+    None,
+    /// Clients sign the handshake with Signature Version 4.
+    AwsIam,
+    /// An authorizer of the type REQUEST decides.
+    Custom,
+    /// Clients send a JSON Web Token, which an authorizer of the type JWT verifies.
+    Jwt,
+    /// One of several authorizers accepts the client. API Gateway does not support this type.
+    Any,
+}
+
+impl RawApi {
+    /// Validates every authorizer, including unused ones. None if there are errors.
+    pub(super) fn authorization(
+        &self,
+        variables: &BTreeMap<String, String>,
+        context: &ParseContext<'_>,
+    ) -> Option<Authorization> {
+        let findings = &context.findings;
+        for (key, route) in &self.routes {
+            findings.accept(route.check_authorization(key));
+        }
+        let connect = self.routes.get(RouteKey::CONNECT);
+        let scopes = connect.map_or(&[][..], |connect| &connect.authorization_scopes);
+        let validated = self.authorizers.iter().map(|(id, written)| {
+            let validated =
+                written.validate(&format!("authorizers.{id}"), variables, scopes, context);
+            (&**id, findings.accept(validated))
+        });
+        let validated: BTreeMap<_, _> = validated.collect();
+        let Some(connect) = connect else { return Some(Authorization::None) };
+        let kind = connect.kind();
+        let find = |key: &str, id: &str| {
+            findings.accept(authorization_by(kind, key, id, &validated)).flatten()
+        };
+        match (kind, &connect.authorizer_id) {
+            (AuthorizationType::AwsIam, _) => Some(Authorization::Iam),
+            (AuthorizationType::Any, _) => {
+                let ids = connect.authorizer_ids.iter().enumerate();
+                let ways = ids.map(|(index, id)| find(&format!("authorizer_ids[{index}]"), id));
+                ways.collect::<Option<_>>().map(Authorization::Any)
+            }
+            (AuthorizationType::None, _) | (_, None) => Some(Authorization::None),
+            (AuthorizationType::Custom | AuthorizationType::Jwt, Some(id)) => {
+                find("authorizer_id", id)
+            }
+        }
+    }
+}
+
+/// Finds an authorizer by its ID. `None` if its definition has errors, which are reported elsewhere.
+fn authorization_by(
+    kind: AuthorizationType,
+    key: &str,
+    id: &str,
+    validated: &BTreeMap<&str, Option<Validated>>,
+) -> Result<Option<Authorization>, Fault> {
+    let is_any = kind == AuthorizationType::Any;
+    let rule = match (kind, validated.get(id)) {
+        (_, Some(None)) => return Ok(None),
+        (_, Some(Some(Validated::Request(settings))))
+            if is_any || kind == AuthorizationType::Custom =>
+        {
+            return Ok(Some(Authorization::Custom(settings.clone())));
+        }
+        (_, Some(Some(Validated::Jwt(settings)))) if is_any || kind == AuthorizationType::Jwt => {
+            return Ok(Some(Authorization::Jwt(settings.clone())));
+        }
+        (_, None) => {
+            format!("unknown authorizer `{id}`: add it to authorizers, or correct the ID")
+        }
+        (_, Some(Some(Validated::Request(_)))) => {
+            format!("authorizer `{id}` has the type REQUEST: it needs authorization_type CUSTOM")
+        }
+        (_, Some(Some(Validated::Jwt(_)))) => {
+            format!("authorizer `{id}` has the type JWT: it needs authorization_type JWT")
+        }
+    };
+    Err(Fault::new(format!("routes.$connect.{key}"), rule))
+}
+
+impl RawRoute {
+    fn kind(&self) -> AuthorizationType {
+        self.authorization_type.unwrap_or(AuthorizationType::None)
+    }
+
+    fn check_authorization(&self, key: &str) -> Result<(), Fault> {
+        let at = |name: &str| format!("routes.{key}.{name}");
+        let kind = self.kind();
+        let needs_authorizer = matches!(kind, AuthorizationType::Custom | AuthorizationType::Jwt);
+        if self.authorization_type.is_some() {
+            if kind != AuthorizationType::None && key != RouteKey::CONNECT {
+                let rule = "is only supported on $connect: remove it from this route";
+                return Err(Fault::new(at("authorization_type"), rule));
+            }
+            if needs_authorizer && self.authorizer_id.is_none() {
+                let rule = "CUSTOM and JWT require an authorizer_id: add it to this route";
+                return Err(Fault::new(at("authorization_type"), rule));
+            }
+        }
+        if self.authorizer_id.is_some() && !needs_authorizer {
+            let rule = "requires authorization_type CUSTOM or JWT: set it, or remove this key";
+            return Err(Fault::new(at("authorizer_id"), rule));
+        }
+        let is_any = kind == AuthorizationType::Any;
+        if !self.authorizer_ids.is_empty() && !is_any {
+            let rule = "requires authorization_type ANY: set it, or remove this key";
+            return Err(Fault::new(at("authorizer_ids"), rule));
+        }
+        if is_any && self.authorizer_ids.is_empty() {
+            let rule = "ANY requires authorizer_ids: add them to this route";
+            return Err(Fault::new(at("authorization_type"), rule));
+        }
+        let has_scopes = !self.authorization_scopes.is_empty();
+        if has_scopes && !is_any && kind != AuthorizationType::Jwt {
+            let rule = "requires authorization_type JWT: set it, or remove this key";
+            return Err(Fault::new(at("authorization_scopes"), rule));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,196 @@
+//! Authorizers, which decide whether a client may connect: as written and as validated.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use hyper::Uri;
+use posthorn_auth::identity_source::IdentitySource;
+use posthorn_auth::token_source::TokenSource;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::api::ParseContext;
+use crate::api::integration::{FunctionName, TIMEOUT_DEFAULT, http_uri, timeout};
+use crate::api::variables::substitute;
+use crate::error::{Fault, parse_all};
+use crate::jwt::{JwtSettings, RawJwt};
+use crate::schema::Secret;
+use crate::values::{Ignored, Limit, Millis};
+
+/// A REQUEST authorizer of one stage, with the stage's variables filled in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AuthorizerSettings {
+    pub target: AuthorizerTarget,
+    /// None means no timeout.
+    pub timeout: Option<Duration>,
+    /// Values that a request must have. Without them, the client gets 401 and the authorizer is not called.
+    pub identity_sources: Vec<IdentitySource>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AuthorizerTarget {
+    Lambda(FunctionName),
+    /// The server receives the same event in a POST, and replies with the same JSON.
+    Http(Uri),
+}
+
+/// A JWT authorizer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JwtAuthorizerSettings {
+    /// Where to look for the token, in this order.
+    pub token_sources: Vec<TokenSource>,
+    pub jwt: JwtSettings,
+    /// Whether a connection is closed when its token expires.
+    pub closes_on_expiry: bool,
+    /// The claim with the groups that a connection is in from the start.
+    pub groups_claim: Option<String>,
+    /// The claims of the context. `None` for all.
+    pub kept_claims: Option<Vec<String>>,
+}
+
+/// A validated authorizer of either type.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Validated {
+    Request(AuthorizerSettings),
+    Jwt(JwtAuthorizerSettings),
+}
+
+/// An authorizer by its ID.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawAuthorizer {
+    /// A name. It has no effect.
+    name: Option<String>,
+    /// The type of the authorizer.
+    authorizer_type: AuthorizerType,
+    /// REQUEST only: an `http` or `https` URL, or a Lambda function's name or ARN.
+    #[schemars(extend("x-secret" = Secret::Address))]
+    authorizer_uri: Option<String>,
+    /// Has no effect: nodes assume no role, but sign calls with the credentials of their environment.
+    authorizer_credentials_arn: Option<Ignored>,
+    /// Has no effect, as at API Gateway.
+    identity_validation_expression: Option<Ignored>,
+    /// For REQUEST authorizers, values that a request must have. For JWT authorizers, where to find the
+    /// token: `route.request.header|querystring|subprotocol|cookie.NAME`.
+    #[serde(default)]
+    pub(super) identity_source: Vec<String>,
+    /// REQUEST only: timeout of a call, at least 50, or `none`.
+    #[schemars(extend("default" = TIMEOUT_DEFAULT.as_millis()))]
+    timeout_in_millis: Option<Limit<Millis>>,
+    /// JWT only: the issuer, and rules for its tokens.
+    jwt_configuration: Option<RawJwt>,
+    /// JWT only: whether to close a connection, with 1008, when its token expires. By default, connections
+    /// outlive their tokens.
+    close_when_token_expires: Option<bool>,
+    /// JWT only: a claim with the names of groups that the connection joins, such as `cognito:groups` or
+    /// `realm_access.roles`.
+    groups_claim: Option<String>,
+    /// JWT only: the claims that become the authorizer's context, which every node stores for every connection. The user and
+    /// claims that begin with `posthorn` are always kept. Default: all.
+    kept_claims: Option<Vec<String>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+enum AuthorizerType {
+    /// A Lambda function or an HTTP server decides.
+    Request,
+    /// The node verifies a JSON Web Token. API Gateway does not support this type for WebSocket APIs.
+    Jwt,
+}
+
+impl RawAuthorizer {
+    /// `scopes` are those that the route requires.
+    pub(super) fn validate(
+        &self,
+        place: &str,
+        variables: &BTreeMap<String, String>,
+        scopes: &[String],
+        context: &ParseContext<'_>,
+    ) -> Result<Validated, Fault> {
+        let RawAuthorizer { authorizer_type, authorizer_uri, .. } = self;
+        let fault = |key: &str, rule: &str| Err(Fault::new(format!("{place}.{key}"), rule));
+        match (*authorizer_type, authorizer_uri, &self.jwt_configuration) {
+            (AuthorizerType::Request, _, Some(_)) => {
+                fault("jwt_configuration", "is only valid with authorizer_type JWT: remove it")
+            }
+            (AuthorizerType::Request, None, None) => {
+                fault("authorizer_uri", "is required for authorizer_type REQUEST")
+            }
+            (AuthorizerType::Request, Some(uri), None) => {
+                self.request(place, uri, variables).map(Validated::Request)
+            }
+            (AuthorizerType::Jwt, Some(_), _) => {
+                fault("authorizer_uri", "is only valid with authorizer_type REQUEST: remove it")
+            }
+            (AuthorizerType::Jwt, None, None) => {
+                fault("jwt_configuration", "is required for authorizer_type JWT")
+            }
+            (AuthorizerType::Jwt, None, Some(jwt)) => {
+                self.jwt(place, jwt, scopes, context).map(Validated::Jwt)
+            }
+        }
+    }
+
+    fn request(
+        &self,
+        place: &str,
+        written: &str,
+        variables: &BTreeMap<String, String>,
+    ) -> Result<AuthorizerSettings, Fault> {
+        let of_tokens = self.close_when_token_expires.map(|_| "close_when_token_expires");
+        let of_tokens = of_tokens.or(self.kept_claims.as_ref().map(|_| "kept_claims"));
+        if let Some(name) = of_tokens.or(self.groups_claim.as_ref().map(|_| "groups_claim")) {
+            let key = format!("{place}.{name}");
+            return Err(Fault::new(key, "is only valid with authorizer_type JWT"));
+        }
+        let key = format!("{place}.authorizer_uri");
+        let fault = |rule: &str| Fault::new(&*key, rule);
+        let uri = substitute(written, variables).map_err(|error| fault(&error.to_string()))?;
+        let target = match FunctionName::parse(&uri) {
+            Some(function) => AuthorizerTarget::Lambda(function),
+            None => AuthorizerTarget::Http(http_uri(&uri).map_err(fault)?),
+        };
+        let timeout = timeout(place, self.timeout_in_millis.as_ref())?;
+        Ok(AuthorizerSettings { target, timeout, identity_sources: self.sources(place)? })
+    }
+
+    fn jwt(
+        &self,
+        place: &str,
+        jwt: &RawJwt,
+        scopes: &[String],
+        context: &ParseContext<'_>,
+    ) -> Result<JwtAuthorizerSettings, Fault> {
+        if self.timeout_in_millis.is_some() {
+            let rule = "is only valid with authorizer_type REQUEST: remove it";
+            return Err(Fault::new(format!("{place}.timeout_in_millis"), rule));
+        }
+        let token_sources: Vec<TokenSource> = self.sources(place)?;
+        if token_sources.is_empty() {
+            let rule = "is required: name the source of the token, such as route.request.header.Authorization";
+            let key = format!("{place}.identity_source");
+            return Err(Fault::new(key, rule));
+        }
+        let scopes = scopes.iter().map(|scope| scope.as_str().into()).collect();
+        let place = format!("{place}.jwt_configuration");
+        let jwt = jwt.validate(&place, context.folder, scopes)?;
+        let closes_on_expiry = self.close_when_token_expires.unwrap_or(false);
+        let (groups_claim, kept_claims) = (self.groups_claim.clone(), self.kept_claims.clone());
+        Ok(JwtAuthorizerSettings {
+            token_sources,
+            jwt,
+            closes_on_expiry,
+            groups_claim,
+            kept_claims,
+        })
+    }
+
+    fn sources<S>(&self, place: &str) -> Result<Vec<S>, Fault>
+    where
+        S: FromStr<Err: std::fmt::Display>,
+    {
+        parse_all(&format!("{place}.identity_source"), &self.identity_source)
+    }
+}

@@ -1,0 +1,591 @@
+//! Integrations, the backends of routes: as written and as validated.
+
+mod aws;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::{Method, Uri};
+use posthorn_api_gateway::mapping::content::ContentHandling;
+use posthorn_api_gateway::mapping::custom::CustomMapping;
+use posthorn_api_gateway::mapping::parameters::RequestParameters;
+use posthorn_api_gateway::mapping::service::ServiceUri;
+use posthorn_api_gateway::mapping::uri::UriTemplate;
+use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::api::mapping::{
+    self, ContentHandlingStrategy, PassthroughBehavior, RawRequest, RawResponse, Texts,
+};
+pub use crate::api::mock::MockResponse;
+use crate::api::mock::RawMock;
+use crate::api::variables::substitute;
+use crate::error::Fault;
+use crate::findings::Scope;
+use crate::schema::Secret;
+use crate::values::{Ignored, Limit, Millis};
+
+/// The default and maximum of API Gateway.
+pub(super) const TIMEOUT_DEFAULT: Duration = Duration::from_millis(29_000);
+const TIMEOUT_MIN: Duration = Duration::from_millis(50);
+const CONCURRENCY_DEFAULT: usize = 1024;
+const QUEUE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
+/// API Gateway's URI of a Lambda function contains the function's ARN between these texts.
+const INVOCATION_BEGIN: &str = ":lambda:path/2015-03-31/functions/";
+const INVOCATION_END: &str = "/invocations";
+/// The end of a `credentials_arn` that stands for the client's own credentials.
+const CLIENTS_CREDENTIALS: &str = ":iam::*:user/*";
+
+/// The part of a reply that selects one of the `integration_responses`, as at API Gateway.
+const BY_STATUS: &str = "$integration.response.statuscode";
+const BY_ERROR_MESSAGE: &str = "$integration.response.body.errorMessage";
+
+/// An integration of one stage, with the stage's variables filled in.
+#[derive(Debug, Clone)]
+pub struct IntegrationSettings {
+    pub kind: IntegrationKind,
+    /// None means no timeout.
+    pub timeout: Option<Duration>,
+    pub limits: ConcurrencyLimits,
+}
+
+/// Concurrency limits of one backend at one node. Further calls are rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConcurrencyLimits {
+    /// Maximum number of calls in progress.
+    pub concurrency_max: usize,
+    /// Maximum number of queued calls.
+    pub queue_max: usize,
+    /// Maximum time in the queue. Then the call is rejected.
+    pub queue_timeout: Duration,
+}
+
+impl Default for ConcurrencyLimits {
+    fn default() -> ConcurrencyLimits {
+        ConcurrencyLimits {
+            concurrency_max: CONCURRENCY_DEFAULT,
+            queue_max: CONCURRENCY_DEFAULT,
+            queue_timeout: QUEUE_TIMEOUT_DEFAULT,
+        }
+    }
+}
+
+/// Where an integration sends events, and in which form.
+#[derive(Debug, Clone)]
+pub enum IntegrationKind {
+    /// Sends the Lambda-proxy event to a Lambda function. The function replies as it would to API Gateway.
+    /// The parameters are headers only.
+    AwsProxy { function: FunctionName, parameters: Arc<RequestParameters> },
+    /// Sends the event as a CloudEvent, as handlers for Azure Web PubSub expect it. The access keys of the
+    /// stage's hub sign it.
+    CloudEvent { address: HttpAddress, keys: Vec<AccessKey> },
+    /// Sends the output of the request template. Response templates convert the reply.
+    Custom { backend: CustomBackend, mapping: Arc<CustomMapping> },
+    /// Sends the event in a call of `posthorn.v1.IntegrationService`.
+    Grpc { uri: Uri },
+    /// Calls an HTTP server without templates. The response is the reply to the client.
+    Http { address: HttpAddress, parameters: Arc<RequestParameters>, format: HttpFormat },
+    /// Replies without a backend or templates.
+    Mock { response: MockResponse },
+}
+
+/// Receives the output of a request template.
+#[derive(Debug, Clone)]
+pub enum CustomBackend {
+    Http(HttpAddress),
+    Lambda(FunctionName),
+    /// No backend: the template selects the status.
+    Mock,
+    /// An AWS service other than Lambda, such as SQS or DynamoDB.
+    Service {
+        method: Method,
+        address: ServiceUri,
+    },
+}
+
+/// The content of a request without templates.
+#[derive(Debug, Clone, Copy)]
+pub enum HttpFormat {
+    /// `HTTP_EVENT`: the Lambda-proxy event as JSON. Headers contain the data that API Gateway's events do
+    /// not have.
+    Event,
+    /// `HTTP_PROXY`: the client's data. For `$connect`, the headers and query of the handshake; for messages,
+    /// their bytes as the body.
+    Proxy(Option<ContentHandling>),
+}
+
+/// Method and URL of a request to an HTTP server.
+#[derive(Debug, Clone)]
+pub struct HttpAddress {
+    pub method: Method,
+    pub uri: UriTemplate,
+}
+
+/// The name, partial ARN or ARN of a Lambda function, optionally with a version or an alias.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FunctionName(Arc<str>);
+
+/// An integration by its ID. Its addresses may contain stage variables.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawIntegration {
+    /// A description. It has no effect.
+    description: Option<String>,
+    /// The type of the backend, and the format of its requests.
+    integration_type: IntegrationType,
+    /// For HTTP types, an `http` or `https` URL. `request_parameters` replace `{placeholders}` in its path.
+    /// For AWS and AWS_PROXY, a Lambda function's name or ARN. For AWS, also
+    /// `arn:aws:apigateway:REGION:SERVICE:action/ACTION` or `…:path/PATH`, for SQS, SNS, DynamoDB, Step
+    /// Functions (`states`), EventBridge (`events`), Kinesis and Firehose.
+    #[schemars(extend("x-secret" = Secret::Address))]
+    integration_uri: Option<String>,
+    /// Method of the request. For HTTP, HTTP_PROXY and AWS services other than Lambda.
+    #[schemars(extend("default" = "POST"))]
+    integration_method: Option<String>,
+    /// Always `1.0`, the only version for WebSocket APIs.
+    payload_format_version: Option<String>,
+    /// How API Gateway reaches the backend.
+    connection_type: Option<ConnectionType>,
+    /// Has no effect: there are no VPC links. Nodes call `integration_uri` from their own network.
+    connection_id: Option<Ignored>,
+    /// Has no effect: nodes assume no role, but sign calls with the credentials of their environment.
+    credentials_arn: Option<Ignored>,
+    /// Timeout of a call: at least 50, or `none`.
+    #[schemars(extend("default" = TIMEOUT_DEFAULT.as_millis()))]
+    timeout_in_millis: Option<Limit<Millis>>,
+    /// Maximum number of calls in progress from one node.
+    #[schemars(extend("default" = CONCURRENCY_DEFAULT))]
+    concurrency_max: Option<usize>,
+    /// Maximum number of queued calls. Further ones are rejected. Default: `concurrency_max`.
+    queue_max: Option<usize>,
+    /// Maximum time that a call waits in the queue. Then it is rejected.
+    #[schemars(extend("default" = QUEUE_TIMEOUT_DEFAULT.as_millis()))]
+    queue_timeout_in_millis: Option<Millis>,
+    /// Sources of request parameters, by `integration.request.header|querystring|path.NAME`.
+    #[serde(default)]
+    #[schemars(extend("x-secret" = Secret::Literals))]
+    pub(super) request_parameters: Texts,
+    /// Request templates by the value of `template_selection_expression`. `$default` is used for other
+    /// values.
+    #[serde(default)]
+    pub(super) request_templates: Texts,
+    /// Selects the template for a message. The syntax is that of `route_selection_expression`.
+    pub(super) template_selection_expression: Option<String>,
+    /// How to treat messages without a matching template.
+    passthrough_behavior: Option<PassthroughBehavior>,
+    /// How to convert a message before it is sent to the integration. Default: no conversion.
+    content_handling_strategy: Option<ContentHandlingStrategy>,
+    /// Responses to the client. A key is a `/regular expression/`, a text or `$default`. It is compared
+    /// with the status of the backend's reply, or with a Lambda function's `errorMessage`.
+    #[serde(default)]
+    pub(super) integration_responses: BTreeMap<String, RawResponse>,
+    /// The reply of a MOCK integration without templates.
+    mock_response: Option<RawMock>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+enum IntegrationType {
+    /// Sends the output of a template to a Lambda function or another AWS service.
+    Aws,
+    /// Sends each event to a Lambda function.
+    AwsProxy,
+    /// Sends each event as a CloudEvent to an HTTP server, such as a handler for Azure Web PubSub. `{hub}` and
+    /// `{event}` in the path are replaced.
+    CloudEvent,
+    /// Sends each event to a `posthorn.v1.IntegrationService`.
+    Grpc,
+    /// Sends the output of a template to an HTTP server.
+    Http,
+    /// Sends each event as JSON in a POST to an HTTP server.
+    HttpEvent,
+    /// Sends the client's message or handshake unchanged to an HTTP server.
+    HttpProxy,
+    /// Replies without calling a backend.
+    Mock,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+enum ConnectionType {
+    /// At `integration_uri`.
+    Internet,
+    /// Through a VPC link. Nodes do the same as for `INTERNET`.
+    VpcLink,
+}
+
+impl IntegrationSettings {
+    /// For a `$connect` route without an integration: accepts every client.
+    pub(super) fn accepting() -> IntegrationSettings {
+        let response = MockResponse::Static { status: 200, body: None };
+        IntegrationSettings {
+            kind: IntegrationKind::Mock { response },
+            timeout: None,
+            limits: ConcurrencyLimits::default(),
+        }
+    }
+
+    /// Signs the events of a webhook with these keys. Other integrations have none.
+    pub fn with_keys(&self, keys: impl FnOnce() -> Vec<AccessKey>) -> IntegrationSettings {
+        let mut settings = self.clone();
+        if let IntegrationKind::CloudEvent { keys: own, .. } = &mut settings.kind {
+            *own = keys();
+        }
+        settings
+    }
+
+    /// Whether both are equal. Some of their parts cannot be compared, but all can be printed.
+    pub fn is_same(&self, other: &IntegrationSettings) -> bool {
+        format!("{self:?}") == format!("{other:?}")
+    }
+}
+
+impl IntegrationKind {
+    /// The Lambda function that the integration calls.
+    pub fn function(&self) -> Option<&FunctionName> {
+        match self {
+            Self::AwsProxy { function, .. }
+            | Self::Custom { backend: CustomBackend::Lambda(function), .. } => Some(function),
+            _ => None,
+        }
+    }
+}
+
+impl FunctionName {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The name without region, account, version and alias.
+    pub fn name(&self) -> &str {
+        let name = self.0.split_once("function:").map_or(&*self.0, |(_, name)| name);
+        name.split(':').next().unwrap_or(name)
+    }
+
+    /// The region, if the name is an ARN.
+    pub fn region(&self) -> Option<&str> {
+        let region = self.0.strip_prefix("arn:")?.split(':').nth(2)?;
+        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+        Some(region).filter(|region| !region.is_empty() && region.bytes().all(is_letter))
+    }
+
+    /// Also accepts API Gateway's URI of a function, which contains its ARN. Most definitions use that
+    /// form.
+    pub(super) fn parse(text: &str) -> Option<FunctionName> {
+        let name = match text.split_once(INVOCATION_BEGIN) {
+            Some((_, name)) => name.strip_suffix(INVOCATION_END)?,
+            None => text,
+        };
+        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"-_:$.".contains(&byte);
+        // Lambda's maximum length.
+        let is_name = (1..=256).contains(&name.len()) && name.bytes().all(is_letter);
+        // Without a qualifier or an ARN, a name with a dot is a host that lacks its scheme.
+        let is_name = is_name && !name.split(':').next().is_some_and(|first| first.contains('.'));
+        is_name.then(|| FunctionName(name.into()))
+    }
+}
+
+impl RawIntegration {
+    /// The part that all stages share. None if there are errors.
+    pub(super) fn mapping(&self, place: &str, findings: &Scope<'_>) -> Option<Arc<CustomMapping>> {
+        self.refuse_unsupported(place, findings);
+        self.refuse_misplaced(place, findings);
+        if self.template_selection_expression.is_some() && self.request_templates.is_empty() {
+            let key = format!("{place}.template_selection_expression");
+            findings.warn(Fault::new(key, "has no effect: there are no request_templates"));
+        }
+        for flaw in mapping::flaws(place, &self.request_templates, &self.integration_responses) {
+            findings.warn(flaw);
+        }
+        let request = RawRequest {
+            templates: &self.request_templates,
+            selection: self.template_selection_expression.as_ref(),
+            parameters: &self.request_parameters,
+            passthrough: self.passthrough_behavior.as_ref().map(|written| *written),
+            content_handling: self.content_handling_strategy.as_ref().map(|written| *written),
+        };
+        let by = if self.is_function() { BY_ERROR_MESSAGE } else { BY_STATUS };
+        let mapping = mapping::validate(place, &request, &self.integration_responses, by);
+        findings.accept(mapping).map(Arc::new)
+    }
+
+    pub(super) fn validate(
+        &self,
+        place: &str,
+        variables: &BTreeMap<String, String>,
+        mapping: &Arc<CustomMapping>,
+    ) -> Result<IntegrationSettings, Fault> {
+        let parameters = mapping.request.parameters.clone();
+        let custom = |backend| IntegrationKind::Custom { backend, mapping: mapping.clone() };
+        let address = |method| self.address(place, variables, &parameters, method);
+        let kind = match self.integration_type {
+            IntegrationType::Aws if self.is_service() => custom(CustomBackend::Service {
+                method: self.method(place)?,
+                address: self.service(place, variables, &parameters)?,
+            }),
+            IntegrationType::Aws => custom(CustomBackend::Lambda(self.function(place, variables)?)),
+            IntegrationType::AwsProxy => {
+                IntegrationKind::AwsProxy { function: self.function(place, variables)?, parameters }
+            }
+            IntegrationType::CloudEvent => {
+                let text = self.uri(place, variables)?;
+                let fault = |rule: &str| fault_of_uri(place, rule);
+                http_uri(&text).map_err(fault)?;
+                let uri = UriTemplate::parse(&text).map_err(|error| fault(&error.to_string()))?;
+                uri.check_names(&["hub", "event"]).map_err(|error| fault(&error.to_string()))?;
+                let address = HttpAddress { method: Method::POST, uri };
+                IntegrationKind::CloudEvent { address, keys: Vec::new() }
+            }
+            IntegrationType::Grpc => {
+                let text = self.uri(place, variables)?;
+                let uri = http_uri(&text).map_err(|rule| fault_of_uri(place, rule))?;
+                IntegrationKind::Grpc { uri }
+            }
+            IntegrationType::Http => custom(CustomBackend::Http(address(self.method(place)?)?)),
+            IntegrationType::HttpEvent => IntegrationKind::Http {
+                address: address(Method::POST)?,
+                format: HttpFormat::Event,
+                parameters,
+            },
+            IntegrationType::HttpProxy => IntegrationKind::Http {
+                address: address(self.method(place)?)?,
+                format: HttpFormat::Proxy(mapping.request.content_handling),
+                parameters,
+            },
+            IntegrationType::Mock if self.is_mapped() => custom(CustomBackend::Mock),
+            IntegrationType::Mock => IntegrationKind::Mock {
+                response: self.mock_response.clone().unwrap_or_default().validate(place)?,
+            },
+        };
+        Ok(IntegrationSettings {
+            kind,
+            timeout: timeout(place, self.timeout_in_millis.as_ref())?,
+            limits: self.limits(place)?,
+        })
+    }
+
+    /// Whether the integration never has a reply for the client.
+    pub(super) fn is_mute(&self) -> bool {
+        self.is_custom() && self.integration_responses.is_empty()
+    }
+
+    /// Whether it uses templates and integration responses.
+    pub(super) fn is_custom(&self) -> bool {
+        match self.integration_type {
+            IntegrationType::Aws | IntegrationType::Http => true,
+            IntegrationType::Mock => self.is_mapped(),
+            IntegrationType::AwsProxy
+            | IntegrationType::CloudEvent
+            | IntegrationType::Grpc
+            | IntegrationType::HttpEvent
+            | IntegrationType::HttpProxy => false,
+        }
+    }
+
+    /// Whether it sends the output of a template to a Lambda function.
+    pub(super) fn is_function(&self) -> bool {
+        self.integration_type == IntegrationType::Aws && !self.is_service()
+    }
+
+    /// Whether a mock has templates, instead of Posthorn's short form.
+    fn is_mapped(&self) -> bool {
+        !self.request_templates.is_empty() || !self.integration_responses.is_empty()
+    }
+
+    /// Rejects values that would change what a backend receives, or whose permissions a call has.
+    fn refuse_unsupported(&self, place: &str, findings: &Scope<'_>) {
+        if self.payload_format_version.as_ref().is_some_and(|version| version != "1.0") {
+            let rule = "must be 1.0, the only version for WebSocket APIs";
+            findings.error(Fault::new(format!("{place}.payload_format_version"), rule));
+        }
+        let role = self.credentials_arn.as_ref().and_then(|written| written.0.as_str());
+        if role.is_some_and(|role| role.ends_with(CLIENTS_CREDENTIALS)) {
+            let rule = "cannot be the client's credentials: a node signs with its own, which may have more \
+                        permissions";
+            findings.error(Fault::new(format!("{place}.credentials_arn"), rule));
+        }
+    }
+
+    /// API Gateway ignores keys that have no meaning for the integration's type. Posthorn does the same,
+    /// with a warning.
+    fn refuse_misplaced(&self, place: &str, findings: &Scope<'_>) {
+        use IntegrationType::{Aws, AwsProxy, CloudEvent, Grpc, Http, HttpEvent, HttpProxy, Mock};
+        let kind = self.integration_type;
+        let places: [(&str, bool, &[IntegrationType]); 8] = [
+            ("mock_response", self.mock_response.is_some(), &[Mock]),
+            (
+                "integration_uri",
+                self.integration_uri.is_some(),
+                &[Aws, AwsProxy, CloudEvent, Grpc, Http, HttpEvent, HttpProxy],
+            ),
+            (
+                "integration_method",
+                self.integration_method.is_some(),
+                &[Aws, AwsProxy, Http, HttpProxy],
+            ),
+            (
+                "request_parameters",
+                !self.request_parameters.is_empty(),
+                &[Aws, AwsProxy, Http, HttpEvent, HttpProxy],
+            ),
+            ("request_templates", !self.request_templates.is_empty(), &[Aws, Http, Mock]),
+            ("passthrough_behavior", self.passthrough_behavior.is_some(), &[Aws, Http, Mock]),
+            (
+                "content_handling_strategy",
+                self.content_handling_strategy.is_some(),
+                &[Aws, Http, HttpProxy],
+            ),
+            ("integration_responses", !self.integration_responses.is_empty(), &[Aws, Http, Mock]),
+        ];
+        for (key, is_there, kinds) in places {
+            if !is_there || kinds.contains(&kind) {
+                continue;
+            }
+            let place = format!("{place}.{key}");
+            if key == "mock_response" || matches!(kind, CloudEvent | Grpc | HttpEvent) {
+                let rule = format!("is not valid for an integration of type {kind:?}: remove it");
+                findings.error(Fault::new(place, rule));
+            } else {
+                let rule = format!("has no effect with an integration of type {kind:?}");
+                findings.warn(Fault::new(place, rule));
+            }
+        }
+        let checked = match kind {
+            Aws if self.is_service() => self.check_signed_headers(place),
+            Aws | AwsProxy => self.check_invoke_headers(place),
+            Mock => self.check_mock(place),
+            CloudEvent | Grpc | Http | HttpEvent | HttpProxy => Ok(()),
+        };
+        findings.accept(checked);
+    }
+
+    fn check_mock(&self, place: &str) -> Result<(), Fault> {
+        if self.is_mapped() && self.mock_response.is_some() {
+            let rule = "set either mock_response or templates, not both";
+            return Err(Fault::new(format!("{place}.mock_response"), rule));
+        }
+        if self.passthrough_behavior.is_some() && !self.is_mapped() {
+            let rule = "is not valid for a mock without templates: remove it";
+            return Err(Fault::new(format!("{place}.passthrough_behavior"), rule));
+        }
+        if self.is_mapped() && self.request_templates.is_empty() {
+            let rule = "is required for a mock with integration_responses: add a template that \
+                        returns a status, such as {\"statusCode\": 200}";
+            return Err(Fault::new(format!("{place}.request_templates"), rule));
+        }
+        Ok(())
+    }
+
+    fn address(
+        &self,
+        place: &str,
+        variables: &BTreeMap<String, String>,
+        parameters: &RequestParameters,
+        method: Method,
+    ) -> Result<HttpAddress, Fault> {
+        let text = self.uri(place, variables)?;
+        let fault = |rule: &str| fault_of_uri(place, rule);
+        http_uri(&text).map_err(fault)?;
+        let uri = UriTemplate::parse(&text).map_err(|error| fault(&error.to_string()))?;
+        uri.check(parameters).map_err(|error| fault(&error.to_string()))?;
+        Ok(HttpAddress { method, uri })
+    }
+
+    fn uri(&self, place: &str, variables: &BTreeMap<String, String>) -> Result<String, Fault> {
+        let key = format!("{place}.integration_uri");
+        let Some(written) = &self.integration_uri else {
+            return Err(Fault::new(key, "is required for this type of integration"));
+        };
+        substitute(written, variables).map_err(|error| Fault::new(key, error.to_string()))
+    }
+
+    /// The default is POST, also for `ANY`.
+    fn method(&self, place: &str) -> Result<Method, Fault> {
+        let Some(written) = &self.integration_method else { return Ok(Method::POST) };
+        match &**written {
+            "ANY" => Ok(Method::POST),
+            "GET" | "POST" | "PUT" | "DELETE" | "PATCH" | "HEAD" | "OPTIONS" => {
+                Ok(Method::from_bytes(written.as_bytes()).unwrap_or(Method::POST))
+            }
+            _ => {
+                let rule = format!(
+                    "invalid method `{written}`: use GET, POST, PUT, DELETE, PATCH, HEAD, OPTIONS or ANY"
+                );
+                Err(Fault::new(format!("{place}.integration_method"), rule))
+            }
+        }
+    }
+
+    fn limits(&self, place: &str) -> Result<ConcurrencyLimits, Fault> {
+        if self.concurrency_max == Some(0) {
+            return Err(Fault::new(format!("{place}.concurrency_max"), "must be at least 1"));
+        }
+        let concurrency_max = self.concurrency_max.unwrap_or(CONCURRENCY_DEFAULT);
+        let queue_timeout = self.queue_timeout_in_millis;
+        Ok(ConcurrencyLimits {
+            concurrency_max,
+            queue_max: self.queue_max.unwrap_or(concurrency_max),
+            queue_timeout: queue_timeout.map_or(QUEUE_TIMEOUT_DEFAULT, |timeout| timeout.0),
+        })
+    }
+}
+
+fn fault_of_uri(place: &str, rule: &str) -> Fault {
+    Fault::new(format!("{place}.integration_uri"), rule)
+}
+
+/// None means no timeout.
+pub(super) fn timeout(
+    place: &str,
+    written: Option<&Limit<Millis>>,
+) -> Result<Option<Duration>, Fault> {
+    let Some(written) = written else { return Ok(Some(TIMEOUT_DEFAULT)) };
+    let timeout = written.0.map(|timeout| timeout.0);
+    match timeout {
+        Some(timeout) if timeout < TIMEOUT_MIN => {
+            let rule = format!("must be at least {}, or none", TIMEOUT_MIN.as_millis());
+            Err(Fault::new(format!("{place}.timeout_in_millis"), rule))
+        }
+        timeout => Ok(timeout),
+    }
+}
+
+/// Parses the URL of a backend. Errors are logged, so they do not repeat the URL: it may contain a password
+/// or a key.
+pub(crate) fn http_uri(text: &str) -> Result<Uri, &'static str> {
+    const NO_URL: &str = "must be an http or https URL";
+    let uri: Uri = text.parse().map_err(|_| NO_URL)?;
+    let (Some("http" | "https"), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
+        return Err(NO_URL);
+    };
+    if authority.as_str().contains('@') {
+        return Err(
+            "contains a user name or a password, which would not be sent: remove it, and set \
+                    the header Authorization in request_parameters",
+        );
+    }
+    Ok(uri)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn functions_can_be_given_by_name_arn_or_api_gateway_uri() {
+        let arn = "arn:aws:lambda:eu-west-1:123456789012:function:chat:prod";
+        let action = format!(
+            "arn:aws:apigateway:eu-west-1:lambda:path/2015-03-31/functions/{arn}/invocations"
+        );
+        for (text, name) in
+            [("chat", "chat"), ("chat:prod", "chat:prod"), (arn, arn), (&action, arn)]
+        {
+            assert_eq!(FunctionName::parse(text).as_ref().map(FunctionName::as_str), Some(name));
+        }
+        for bad in ["", "a/b", "http://a", &action[..action.len() - 1], "a b"] {
+            assert_eq!(FunctionName::parse(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Targets of integrations of the types `AWS` and `AWS_PROXY`: a Lambda function, or another service.
+
+use std::collections::BTreeMap;
+
+use posthorn_api_gateway::mapping::parameters::RequestParameters;
+use posthorn_api_gateway::mapping::service::{ServiceUri, is_service_uri};
+
+use crate::api::integration::{FunctionName, RawIntegration, fault_of_uri};
+use crate::error::Fault;
+
+/// Headers of Lambda's Invoke API that a definition may set.
+const INVOKE_HEADERS: &[&str] = &[
+    "x-amz-client-context",
+    "x-amz-durable-execution-name",
+    "x-amz-invocation-type",
+    "x-amz-log-type",
+    "x-amz-tenant-id",
+];
+/// Headers that the signature adds.
+const SIGNATURE_HEADERS: &[&str] = &["authorization", "x-amz-date", "x-amz-security-token"];
+
+impl RawIntegration {
+    /// Whether the URI, as written, belongs to a service other than Lambda.
+    pub(super) fn is_service(&self) -> bool {
+        self.integration_uri.as_ref().is_some_and(|written| is_service_uri(written))
+    }
+
+    pub(super) fn function(
+        &self,
+        place: &str,
+        variables: &BTreeMap<String, String>,
+    ) -> Result<FunctionName, Fault> {
+        let uri = self.uri(place, variables)?;
+        FunctionName::parse(&uri)
+            .ok_or_else(|| fault_of_uri(place, "must be a Lambda function's name or ARN"))
+    }
+
+    pub(super) fn service(
+        &self,
+        place: &str,
+        variables: &BTreeMap<String, String>,
+        parameters: &RequestParameters,
+    ) -> Result<ServiceUri, Fault> {
+        let text = self.uri(place, variables)?;
+        let fault = |rule: &dyn ToString| fault_of_uri(place, &rule.to_string());
+        let address = ServiceUri::parse(&text).map_err(|error| fault(&error))?;
+        address.uri.check(parameters).map_err(|error| fault(&error))?;
+        Ok(address)
+    }
+
+    /// Calls of a function have no path and no query. The node sets all other headers itself.
+    pub(super) fn check_invoke_headers(&self, place: &str) -> Result<(), Fault> {
+        let is_known = |key: &str| {
+            let name = key.strip_prefix("integration.request.header.");
+            name.is_some_and(|name| INVOKE_HEADERS.contains(&&*name.to_ascii_lowercase()))
+        };
+        match self.request_parameters.keys().find(|key| !is_known(key)) {
+            Some(key) => {
+                let rule = format!(
+                    "is not valid for a Lambda function, where you can set only these headers: {}",
+                    INVOKE_HEADERS.join(", ")
+                );
+                Err(Fault::new(format!("{place}.request_parameters.{key}"), rule))
+            }
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn check_signed_headers(&self, place: &str) -> Result<(), Fault> {
+        let is_signature = |key: &str| {
+            let name = key.strip_prefix("integration.request.header.");
+            name.is_some_and(|name| SIGNATURE_HEADERS.contains(&&*name.to_ascii_lowercase()))
+        };
+        match self.request_parameters.keys().find(|key| is_signature(key)) {
+            Some(key) => {
+                let rule = "remove this header: the node signs the call with the credentials in section aws";
+                Err(Fault::new(format!("{place}.request_parameters.{key}"), rule))
+            }
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Rate limits and API keys of a stage's routes.
+
+use std::collections::BTreeMap;
+
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_auth::throttle::Throttle;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::api::{Authorization, RawApi, RawStage};
+use crate::error::Fault;
+use crate::findings::Scope;
+use crate::throttling::{KEYS, throttle};
+use crate::values::Ignored;
+
+/// Where to find a client's API key, if the API requires one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ApiKeySource {
+    /// `$request.header.x-api-key`
+    Header,
+    /// `$context.authorizer.usageIdentifierKey`
+    Authorizer,
+}
+
+/// A rate limit. Set both values or neither. If one of them is 0, everything is rejected.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawRouteSettings {
+    /// Maximum rate per second.
+    throttling_rate_limit: Option<f64>,
+    /// Maximum burst.
+    throttling_burst_limit: Option<u32>,
+    /// Has no effect: messages are not logged. `posthorn tail` shows those of one connection.
+    data_trace_enabled: Option<Ignored>,
+    /// Has no effect: metrics always tell routes apart.
+    detailed_metrics_enabled: Option<Ignored>,
+    /// Has no effect: the section `log` configures the log.
+    logging_level: Option<Ignored>,
+}
+
+const HEADER: &str = "$request.header.x-api-key";
+const AUTHORIZER: &str = "$context.authorizer.usageIdentifierKey";
+
+impl RawStage {
+    /// Throttles of the routes that have one. The stage's default applies to each route separately.
+    pub(super) fn throttles(
+        &self,
+        place: &str,
+        api: &RawApi,
+        findings: &Scope<'_>,
+    ) -> BTreeMap<RouteKey, Throttle> {
+        let RawStage { default_route_settings: default, route_settings, .. } = self;
+        let default_throttle =
+            findings.accept(default.throttle(&format!("{place}.default_route_settings"), default));
+        for (key, settings) in route_settings {
+            let fault = |rule| Fault::new(format!("{place}.route_settings.{key}"), rule);
+            if key == RouteKey::DISCONNECT && settings.has_limit() {
+                let rule = "remove the limit: $disconnect cannot be limited";
+                findings.error(fault(rule));
+            } else if key != RouteKey::CONNECT && !api.routes.contains_key(key) {
+                findings.error(fault("unknown route: add it to routes, or correct the key"));
+            }
+        }
+        let keys = api.routes.keys().map(String::as_str).filter(|key| *key != RouteKey::CONNECT);
+        // `$connect` has a throttle even if it is not a route, because clients connect anyway.
+        let keys = keys.chain([RouteKey::CONNECT]).filter(|key| *key != RouteKey::DISCONNECT);
+        let throttle = |key: &str| {
+            let throttle = match route_settings.get(key) {
+                Some(settings) => {
+                    let place = format!("{place}.route_settings.{key}");
+                    findings.accept(settings.throttle(&place, default))
+                }
+                None => default_throttle,
+            };
+            // Errors in a key are reported for its route.
+            Some((key.parse().ok()?, throttle.flatten()?))
+        };
+        keys.filter_map(throttle).collect()
+    }
+}
+
+impl RawRouteSettings {
+    /// The throttle of a default. Its errors are reported with the routes.
+    pub(super) fn alone(&self) -> Option<Throttle> {
+        self.throttle("", self).ok().flatten()
+    }
+
+    /// Missing values are taken from `default`.
+    fn throttle(&self, place: &str, default: &RawRouteSettings) -> Result<Option<Throttle>, Fault> {
+        let rate = self.throttling_rate_limit.or(default.throttling_rate_limit);
+        let burst = self.throttling_burst_limit.or(default.throttling_burst_limit);
+        throttle(place, KEYS, rate, burst)
+    }
+
+    fn has_limit(&self) -> bool {
+        self.throttling_rate_limit.is_some() || self.throttling_burst_limit.is_some()
+    }
+}
+
+impl RawApi {
+    /// None if the API requires no key.
+    pub(super) fn api_key_source(
+        &self,
+        authorization: &Authorization,
+    ) -> Result<Option<ApiKeySource>, Fault> {
+        let expression = self.api_key_selection_expression.as_ref();
+        let source = match expression {
+            None => ApiKeySource::Header,
+            Some(written) => match &**written {
+                HEADER => ApiKeySource::Header,
+                AUTHORIZER => ApiKeySource::Authorizer,
+                other => {
+                    let rule = format!("invalid value `{other}`: use {HEADER} or {AUTHORIZER}");
+                    return Err(Fault::new("api_key_selection_expression", rule));
+                }
+            },
+        };
+        let mut is_required = false;
+        for (key, route) in &self.routes {
+            let Some(written) = &route.api_key_required else { continue };
+            let fault = |rule| Fault::new(format!("routes.{key}.api_key_required"), rule);
+            if *written && key != RouteKey::CONNECT {
+                return Err(fault("is only supported on $connect: remove it from this route"));
+            }
+            let can_tell =
+                matches!(authorization, Authorization::Custom(_) | Authorization::Any(_));
+            if *written && source == ApiKeySource::Authorizer && !can_tell {
+                return Err(fault(
+                    "requires authorization_type CUSTOM, because an authorizer provides the key",
+                ));
+            }
+            is_required |= *written;
+        }
+        Ok(is_required.then_some(source))
+    }
+}

@@ -1,0 +1,190 @@
+//! Templates, parameters and responses of integrations, as written.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use posthorn_api_gateway::mapping::content::ContentHandling;
+use posthorn_api_gateway::mapping::custom::{CustomMapping, RequestMapping, ResponseMapping};
+use posthorn_api_gateway::mapping::parameters::{RequestParameters, ResponseParameters};
+use posthorn_api_gateway::mapping::responses::{ResponseKey, ResponseTable};
+use posthorn_api_gateway::mapping::templates::{Passthrough, TemplateTable};
+use posthorn_api_gateway::route::expression::{Expression, Purpose};
+use posthorn_api_gateway::template::Template;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Fault;
+
+pub(super) type Texts = BTreeMap<Box<str>, String>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub(super) enum PassthroughBehavior {
+    /// Pass them on unchanged. This is the default.
+    WhenNoMatch,
+    /// Pass them on unchanged if there are no templates at all. Otherwise, reject them.
+    WhenNoTemplates,
+    /// Reject them.
+    Never,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub(super) enum ContentHandlingStrategy {
+    /// Decode base64.
+    ConvertToBinary,
+    /// Encode as base64.
+    ConvertToText,
+}
+
+/// The request to an integration.
+#[derive(Debug)]
+pub(super) struct RawRequest<'a> {
+    pub templates: &'a Texts,
+    pub selection: Option<&'a String>,
+    pub parameters: &'a Texts,
+    pub passthrough: Option<PassthroughBehavior>,
+    pub content_handling: Option<ContentHandlingStrategy>,
+}
+
+/// The response to a client, for replies that match this response's key.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawResponse {
+    /// Response templates by the value of `template_selection_expression`. `$default` is used for other
+    /// values.
+    #[serde(default)]
+    pub response_templates: Texts,
+    /// Headers of the response to a handshake: `route.response.header.NAME`.
+    #[serde(default)]
+    pub response_parameters: Texts,
+    /// Selects the template for the reply. The syntax is that of `route_selection_expression`.
+    pub template_selection_expression: Option<String>,
+    /// How to convert the reply before it is sent to the client. Default: no conversion.
+    content_handling_strategy: Option<ContentHandlingStrategy>,
+}
+
+/// `by` selects the part of a reply that is compared with the keys of `responses`.
+pub(super) fn validate(
+    place: &str,
+    request: &RawRequest<'_>,
+    responses: &BTreeMap<String, RawResponse>,
+    by: &'static str,
+) -> Result<CustomMapping, Fault> {
+    let request = request.validate(place)?;
+    if responses.is_empty() {
+        return Ok(CustomMapping { request, responses: None });
+    }
+    let responses = responses
+        .iter()
+        .map(|(text, response)| {
+            let place = format!("{place}.integration_responses.{text}");
+            let key: ResponseKey =
+                text.parse().map_err(|error| Fault::new(&*place, format!("{error}")))?;
+            Ok((key, response.validate(&place)?))
+        })
+        .collect::<Result<Vec<_>, Fault>>()?;
+    let by = Expression::parse(by, Purpose::IntegrationResponse);
+    let by = by.map_err(|error| Fault::new(place, error.to_string()))?;
+    Ok(CustomMapping { request, responses: Some(ResponseTable::new(by, responses)) })
+}
+
+impl RawRequest<'_> {
+    fn validate(&self, place: &str) -> Result<RequestMapping, Fault> {
+        let RawRequest { templates, selection, parameters, passthrough, content_handling } = *self;
+        let pairs = parameters.iter().map(|(key, value)| (&**key, &**value));
+        let parameters = RequestParameters::parse(pairs).map_err(|error| {
+            Fault::new(format!("{place}.request_parameters.{}", error.key), error.why.to_string())
+        })?;
+        Ok(RequestMapping {
+            templates: table(place, "request_templates", templates, selection)?,
+            passthrough: passthrough.map_or_else(Passthrough::default, Passthrough::from),
+            parameters: Arc::new(parameters),
+            content_handling: content_handling.map(ContentHandling::from),
+        })
+    }
+}
+
+impl RawResponse {
+    fn validate(&self, place: &str) -> Result<ResponseMapping, Fault> {
+        let RawResponse {
+            response_templates,
+            response_parameters,
+            template_selection_expression,
+            content_handling_strategy,
+        } = self;
+        let selection = template_selection_expression.as_ref();
+        let pairs = response_parameters.iter().map(|(key, value)| (&**key, &**value));
+        let parameters = ResponseParameters::parse(pairs).map_err(|error| {
+            Fault::new(format!("{place}.response_parameters.{}", error.key), error.why.to_string())
+        })?;
+        Ok(ResponseMapping {
+            templates: table(place, "response_templates", response_templates, selection)?,
+            parameters,
+            content_handling: content_handling_strategy.map(ContentHandling::from),
+        })
+    }
+}
+
+/// Templates that fail for some or all messages. Others may work, so these are no errors.
+pub(super) fn flaws(
+    place: &str,
+    requests: &Texts,
+    responses: &BTreeMap<String, RawResponse>,
+) -> Vec<Fault> {
+    let responses = responses.iter().map(|(key, response)| {
+        (format!("integration_responses.{key}.response_templates"), &response.response_templates)
+    });
+    let mut found = Vec::new();
+    for (key, templates) in
+        [("request_templates".to_owned(), requests)].into_iter().chain(responses)
+    {
+        for (name, text) in templates {
+            let flaw = Template::parse(text).ok().and_then(|template| template.flaw());
+            let place = format!("{place}.{key}.{name}");
+            found.extend(flaw.map(|flaw| Fault::new(place, format!("will fail at {flaw}"))));
+        }
+    }
+    found
+}
+
+fn table(
+    place: &str,
+    key: &'static str,
+    templates: &Texts,
+    selection: Option<&String>,
+) -> Result<TemplateTable<Template>, Fault> {
+    let parsed = templates.iter().map(|(name, text)| match Template::parse(text) {
+        Ok(template) => Ok((name.clone(), template)),
+        Err(error) => Err(Fault::new(format!("{place}.{key}.{name}"), error.to_string())),
+    });
+    let parsed = parsed.collect::<Result<BTreeMap<_, _>, Fault>>()?;
+    let purpose = match key {
+        "request_templates" => Purpose::RequestTemplate,
+        _ => Purpose::ResponseTemplate,
+    };
+    let expression = selection.map(|written| {
+        let key = format!("{place}.template_selection_expression");
+        Expression::parse(written, purpose).map_err(|error| Fault::new(key, error.to_string()))
+    });
+    Ok(TemplateTable::new(expression.transpose()?, parsed))
+}
+
+impl From<PassthroughBehavior> for Passthrough {
+    fn from(written: PassthroughBehavior) -> Passthrough {
+        match written {
+            PassthroughBehavior::WhenNoMatch => Passthrough::WhenNoMatch,
+            PassthroughBehavior::WhenNoTemplates => Passthrough::WhenNoTemplates,
+            PassthroughBehavior::Never => Passthrough::Never,
+        }
+    }
+}
+
+impl From<ContentHandlingStrategy> for ContentHandling {
+    fn from(written: ContentHandlingStrategy) -> ContentHandling {
+        match written {
+            ContentHandlingStrategy::ConvertToBinary => ContentHandling::ConvertToBinary,
+            ContentHandlingStrategy::ConvertToText => ContentHandling::ConvertToText,
+        }
+    }
+}

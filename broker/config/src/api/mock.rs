@@ -1,0 +1,51 @@
+//! Replies of mocks without templates.
+
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Fault;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MockResponse {
+    /// Always the same reply. `$context.connectionId` in the body is replaced.
+    Static { status: u16, body: Option<Arc<str>> },
+    /// The client's message.
+    Echo,
+}
+
+/// The default is status 200 without a body.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawMock {
+    /// Reply with the client's message.
+    #[serde(default)]
+    echo: bool,
+    /// Body of the reply, unless `echo` is set. `$context.connectionId` in it is replaced.
+    body: Option<Arc<str>>,
+    /// Status of the reply, from 100 to 599.
+    #[schemars(range(min = 100, max = 599), extend("default" = 200))]
+    status: Option<u16>,
+}
+
+impl RawMock {
+    pub(super) fn validate(self, place: &str) -> Result<MockResponse, Fault> {
+        let RawMock { echo, body, status } = self;
+        match status {
+            Some(status) if !(100..=599).contains(&status) => {
+                let key = format!("{place}.mock_response.status");
+                Err(Fault::new(key, "must be from 100 to 599"))
+            }
+            _ if echo && body.is_some() => {
+                let rule = "set either echo or body, not both";
+                Err(Fault::new(format!("{place}.mock_response"), rule))
+            }
+            _ if echo => Ok(MockResponse::Echo),
+            status => {
+                let status = status.unwrap_or(200);
+                Ok(MockResponse::Static { status, body })
+            }
+        }
+    }
+}

@@ -1,0 +1,545 @@
+//! API definitions. Their keys are those of API Gateway's `apigatewayv2`, in snake case.
+
+mod access_log;
+mod authorization;
+mod authorizer;
+mod client_kinds;
+mod integration;
+mod limits;
+mod mapping;
+mod mock;
+mod model;
+#[cfg(test)]
+mod tests;
+mod topics;
+mod unreachable;
+mod variables;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use posthorn_api_gateway::address::DEFAULT_STAGE;
+use posthorn_api_gateway::mapping::custom::CustomMapping;
+use posthorn_api_gateway::mapping::declared::RequiredParameters;
+use posthorn_api_gateway::mapping::templates::unescaped;
+use posthorn_api_gateway::model::{Model, RequestModels};
+use posthorn_api_gateway::route::expression::{Expression, Purpose};
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_auth::origin::OriginRules;
+use posthorn_auth::throttle::Throttle;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+pub use crate::api::access_log::AccessLogSettings;
+use crate::api::access_log::RawAccessLog;
+pub use crate::api::authorization::Authorization;
+use crate::api::authorization::AuthorizationType;
+use crate::api::authorizer::RawAuthorizer;
+pub use crate::api::authorizer::{AuthorizerSettings, AuthorizerTarget, JwtAuthorizerSettings};
+pub use crate::api::client_kinds::{ClientKind, HUB_STAGE, HubAuthorization, stage_paths};
+use crate::api::integration::RawIntegration;
+pub(super) use crate::api::integration::http_uri;
+pub use crate::api::integration::{
+    ConcurrencyLimits, CustomBackend, FunctionName, HttpAddress, HttpFormat, IntegrationKind,
+    IntegrationSettings, MockResponse,
+};
+pub use crate::api::limits::ApiKeySource;
+use crate::api::limits::RawRouteSettings;
+use crate::api::model::RawModel;
+use crate::api::topics::RawHistory;
+pub use crate::api::topics::TopicRules;
+use crate::error::{Fault, parse_all};
+use crate::findings::Scope;
+use crate::values::{Ignored, Limit};
+
+/// A validated API.
+#[derive(Debug, Clone)]
+pub struct Api {
+    pub id: Arc<str>,
+    /// If true, clients can reach the API only at its custom domain names.
+    pub disable_execute_api_endpoint: bool,
+    pub route_selection_expression: Expression,
+    pub routes: BTreeMap<RouteKey, RouteSettings>,
+    pub stages: BTreeMap<Arc<str>, StageSettings>,
+}
+
+#[derive(Debug, Clone)]
+pub struct RouteSettings {
+    /// The key of one of the API's integrations.
+    pub integration: Arc<str>,
+    /// Whether the client receives the integration's reply.
+    pub is_two_way: bool,
+    /// Models that messages must match.
+    pub request_models: Option<RequestModels>,
+    /// Parameters that a handshake must have. For `$connect` only.
+    pub required_parameters: Option<RequiredParameters>,
+    /// Whether a client's messages on this route are handled concurrently with its other messages.
+    pub is_concurrent: bool,
+}
+
+#[derive(Debug, Clone)]
+pub struct StageSettings {
+    pub variables: BTreeMap<String, String>,
+    pub integrations: BTreeMap<Arc<str>, IntegrationSettings>,
+    /// None accepts all kinds.
+    clients: Option<Vec<ClientKind>>,
+    pub hub_authorization: HubAuthorization,
+    /// How clients are authorized to connect.
+    pub authorization: Authorization,
+    pub allowed_origins: Option<OriginRules>,
+    /// Maximum number of connections at one node. Further ones are rejected with 429. None means no limit.
+    pub connections_max: Option<u64>,
+    /// Number of nodes that have each connection that clients can return to.
+    pub connection_copies: u8,
+    pub topics: TopicRules,
+    /// Whether events have `requestContext.posthorn`, and no port in `domainName`.
+    pub has_legacy_events: bool,
+    /// Where to find the client's API key. None if no key is required.
+    pub api_key: Option<ApiKeySource>,
+    /// Throttles of the routes that have one. `$connect` may have one without being a route.
+    pub throttles: BTreeMap<RouteKey, Throttle>,
+    /// Throttle of the requests of hub clients that have no route.
+    pub group_throttle: Option<Throttle>,
+    pub binary_messages: BinaryMessages,
+    pub access_log: Option<AccessLogSettings>,
+}
+
+/// How to treat a client's binary messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum BinaryMessages {
+    /// Send them to `$default`, or to the route of a static expression. Events contain them in base64.
+    #[default]
+    Accept,
+    /// Close the connection with 1003, like API Gateway.
+    Refuse,
+}
+
+/// The context in which a definition is validated.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ParseContext<'a> {
+    /// The folder of the definition's file. Paths are relative to it.
+    pub(super) folder: &'a Path,
+    /// Collects the errors and warnings of this API.
+    pub(super) findings: Scope<'a>,
+}
+
+/// An API by its ID: 1 to 128 characters of A-Z, a-z, 0-9, `-` and `_`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawApi {
+    /// A name. It has no effect.
+    name: Option<String>,
+    /// A description. It has no effect.
+    description: Option<String>,
+    /// Tags. They have no effect.
+    #[serde(default)]
+    tags: BTreeMap<String, String>,
+    /// A version. It has no effect.
+    version: Option<String>,
+    /// Always `WEBSOCKET`.
+    protocol_type: Option<ProtocolType>,
+    /// Has no effect: nodes listen at `edge.listen`.
+    ip_address_type: Option<Ignored>,
+    /// Serve the API only at its custom domain names: not at its `execute-api` host, and not at the names
+    /// of its stages on other hosts.
+    #[serde(default)]
+    disable_execute_api_endpoint: bool,
+    /// Selects the route of a message: `$request.body.action`, or a text with several values, such as
+    /// `${request.body.a}/${request.body.b}`.
+    route_selection_expression: String,
+    /// Where to find a client's API key: `$request.header.x-api-key` (the default) or
+    /// `$context.authorizer.usageIdentifierKey`.
+    api_key_selection_expression: Option<String>,
+    /// Routes by key: `$connect`, `$disconnect`, `$default`, and values of `route_selection_expression`.
+    #[serde(default)]
+    routes: BTreeMap<String, RawRoute>,
+    /// The backends of the routes, by ID.
+    #[serde(default)]
+    integrations: BTreeMap<Arc<str>, RawIntegration>,
+    /// Authorizers, which decide whether a client may connect, by ID.
+    #[serde(default)]
+    authorizers: BTreeMap<Arc<str>, RawAuthorizer>,
+    /// JSON Schemas for messages, by name.
+    #[serde(default)]
+    models: BTreeMap<String, RawModel>,
+    /// Accept models whose schema is invalid. No message matches such a model.
+    #[serde(default)]
+    disable_schema_validation: bool,
+    /// Stages by name. Each has its own variables and limits.
+    stages: BTreeMap<Arc<str>, RawStage>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+enum ProtocolType {
+    /// An API for WebSockets.
+    Websocket,
+}
+
+/// A route by its key.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawRoute {
+    /// `integrations/{integration_id}`. Without it, `$connect` accepts every authorized client, and
+    /// `$disconnect` calls no backend. It is required for other routes.
+    target: Option<String>,
+    /// A name for the operation. It has no effect.
+    operation_name: Option<String>,
+    /// `$default` makes the route two-way: the client receives the integration's reply. No other value is
+    /// valid.
+    route_response_selection_expression: Option<String>,
+    /// The key `$default` makes the route two-way. No other key is valid.
+    #[serde(default)]
+    route_responses: BTreeMap<String, RawRouteResponse>,
+    /// `$connect` only: parameters of the handshake, `route.request.querystring|header.NAME`, and whether
+    /// each is required. Other parameters can be mapped, too.
+    #[serde(default)]
+    request_parameters: BTreeMap<String, RawParameter>,
+    /// Names of models by the value of `model_selection_expression`. `$default` is used for other values.
+    #[serde(default)]
+    request_models: BTreeMap<Box<str>, String>,
+    /// Selects the model that a message must match. The syntax is that of `route_selection_expression`.
+    model_selection_expression: Option<String>,
+    /// Handle messages of this route concurrently with earlier messages of the same client. They may
+    /// overtake each other. By default, each message waits until the earlier ones are answered. API Gateway
+    /// guarantees no order.
+    concurrent: Option<bool>,
+    /// `$connect` only: how clients are authorized.
+    authorization_type: Option<AuthorizationType>,
+    /// ID of one of the API's authorizers, for the types CUSTOM and JWT.
+    authorizer_id: Option<String>,
+    /// IDs of authorizers, for the type ANY. They are asked in this order, until one accepts the client.
+    #[serde(default)]
+    authorizer_ids: Vec<String>,
+    /// JWT only: a token must have one of these scopes.
+    #[serde(default)]
+    authorization_scopes: Vec<String>,
+    /// `$connect` only: clients need an API key whose usage plan includes the stage.
+    api_key_required: Option<bool>,
+}
+
+/// The client receives the integration's reply unchanged.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawRouteResponse {
+    /// Has no effect: replies are not validated.
+    model_selection_expression: Option<Ignored>,
+    /// Has no effect: replies are not validated.
+    response_models: Option<Ignored>,
+    /// Has no effect: messages have no headers.
+    response_parameters: Option<Ignored>,
+}
+
+/// A parameter of the handshake.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawParameter {
+    /// Whether a handshake without the parameter is rejected with 400.
+    #[serde(default)]
+    required: bool,
+}
+
+/// A stage by its name: `$default`, or 1 to 128 characters of A-Z, a-z, 0-9, `-` and `_`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawStage {
+    /// A description. It has no effect.
+    description: Option<String>,
+    /// Tags. They have no effect.
+    #[serde(default)]
+    tags: BTreeMap<String, String>,
+    /// Has no effect, as at API Gateway.
+    access_policy_id: Option<Ignored>,
+    /// Has no effect: nodes use definitions as soon as their file changes.
+    auto_deploy: Option<Ignored>,
+    /// Has no effect: nodes present no certificate to backends.
+    client_certificate_id: Option<Ignored>,
+    /// Has no effect: nodes use definitions as soon as their file changes.
+    deployment_id: Option<Ignored>,
+    /// Values of `${stageVariables.name}` in addresses, and of `$stageVariables` in templates.
+    #[serde(default)]
+    stage_variables: BTreeMap<String, String>,
+    /// The kinds of client that may connect: `plain` and `sse` at the stage's URL, and `hub` at the hub's URL with a token.
+    /// Others get 403. Default: `plain` and `hub`, with a warning if that leaves a hub open to clients without credentials.
+    clients: Option<Vec<ClientKind>>,
+    /// How clients at the hub's URL are authorized.
+    #[serde(default)]
+    hub_authorization: HubAuthorization,
+    /// Origins of web pages that may connect. Each is an origin (`https://chat.example.com`), optionally
+    /// with `*` for all subdomains (`https://*.example.com`) or all ports (`http://localhost:*`), or
+    /// `null`, or `*`. Default: all. Other clients than browsers are accepted if they send no `Origin`
+    /// header. `*` does not allow cookies.
+    allowed_origins: Option<Vec<String>>,
+    /// Maximum number of connections to this stage at one node, including handshakes. Further ones are
+    /// rejected with 429. API Gateway has no such limit.
+    #[serde(default = "no_limit")]
+    connections_max: Limit<u64>,
+    /// Number of nodes that have each connection of a client with a reliable subprotocol: 1 or 2. With 2, such
+    /// connections continue at another node if theirs fails, and messages for them are accepted once both nodes have
+    /// them. Default: 1.
+    #[schemars(range(min = 1, max = 2))]
+    connection_copies: Option<u8>,
+    /// The groups and users that have a history. The first entry that matches applies.
+    #[serde(default)]
+    history: Vec<RawHistory>,
+    /// Patterns, as in `history`, for groups whose members are told which users are online.
+    #[serde(default)]
+    presence: Vec<String>,
+    /// Patterns for groups whose members are listed as online, but get no list themselves. Only those get it that the reply to
+    /// `$mayJoin` makes observers. This wins over `presence`.
+    #[serde(default)]
+    observed_presence: Vec<String>,
+    /// Send events as release 0.1 did: with `requestContext.posthorn`, and without a port in `domainName`.
+    #[serde(default)]
+    legacy_events: bool,
+    /// How to treat clients' binary messages.
+    #[serde(default)]
+    binary_messages: BinaryMessages,
+    /// Rate limit of every route at each node: of handshakes for `$connect`, and of messages for other
+    /// routes. The requests of hub clients for groups together count as one more route.
+    #[serde(default)]
+    default_route_settings: RawRouteSettings,
+    /// Rate limits of single routes, by route key. Missing values are taken from `default_route_settings`.
+    #[serde(default)]
+    route_settings: BTreeMap<String, RawRouteSettings>,
+    /// The access log, with a line for each handshake, message, end of a connection and `@connections`
+    /// call. Default: none.
+    access_log_settings: Option<RawAccessLog>,
+}
+
+/// Mappings of the integrations, which all stages share.
+type Mappings = BTreeMap<Arc<str>, Arc<CustomMapping>>;
+
+/// The integration of a `$connect` route without a target. No `target` can have this name.
+const NO_INTEGRATION: &str = "$connect without a target";
+
+impl Api {
+    /// An item with errors is omitted or replaced by a default.
+    pub(super) fn validate(id: Arc<str>, written: &RawApi, context: &ParseContext<'_>) -> Api {
+        let findings = &context.findings;
+        if !is_name(&id) {
+            let rule = "invalid API ID: use 1 to 128 characters of A-Z, a-z, 0-9, - and _";
+            findings.error(Fault::new("", rule));
+        }
+        let expression = &written.route_selection_expression;
+        let route_selection_expression = Expression::parse(expression, Purpose::Route)
+            .map_err(|error| Fault::new("route_selection_expression", error.to_string()));
+        let models = model::validate(
+            &written.models,
+            context.folder,
+            written.disable_schema_validation,
+            findings,
+        );
+        let mappings = written.integrations.iter().filter_map(|(id, written)| {
+            Some((id.clone(), written.mapping(&format!("integrations.{id}"), findings)?))
+        });
+        let mappings: Mappings = mappings.collect();
+        let routes = written.routes.iter().filter_map(|(text, route)| {
+            let place = format!("routes.{text}");
+            let key = text.parse().map_err(|error| Fault::new(&*place, format!("{error}")));
+            let settings = route.validate(&place, text, written, &models, findings);
+            Some((findings.accept::<RouteKey>(key)?, settings?))
+        });
+        let routes = routes.collect();
+        let stages = written
+            .stages
+            .iter()
+            .map(|(name, stage)| (name.clone(), stage.validate(name, written, &mappings, context)));
+        let api = Api {
+            id,
+            disable_execute_api_endpoint: written.disable_execute_api_endpoint,
+            route_selection_expression: findings
+                .accept(route_selection_expression)
+                .unwrap_or_default(),
+            routes,
+            stages: stages.collect(),
+        };
+        unreachable::warnings(written, &api).into_iter().for_each(|fault| findings.warn(fault));
+        api
+    }
+}
+
+impl RawStage {
+    fn validate(
+        &self,
+        name: &str,
+        api: &RawApi,
+        mappings: &Mappings,
+        context: &ParseContext<'_>,
+    ) -> StageSettings {
+        let findings = &context.findings;
+        let place = format!("stages.{name}");
+        if !is_name(name) && name != DEFAULT_STAGE {
+            let rule = "invalid stage name: use $default, or 1 to 128 characters of A-Z, a-z, 0-9, - and _";
+            findings.error(Fault::new(&*place, rule));
+        }
+        let variables = &self.stage_variables;
+        for (name, value) in variables {
+            if let Some(rule) = variables::fault_of(name, value) {
+                findings.error(Fault::new(format!("{place}.stage_variables.{name}"), rule));
+            }
+        }
+        let integrations = api.integrations.iter().filter_map(|(id, integration)| {
+            let place = format!("integrations.{id}");
+            let settings = integration.validate(&place, variables, mappings.get(id)?);
+            Some((id.clone(), findings.accept(settings)?))
+        });
+        let accepts = (NO_INTEGRATION.into(), IntegrationSettings::accepting());
+        let integrations = integrations.chain([accepts]).collect();
+        let authorization = api.authorization(variables, context);
+        let api_key = authorization.as_ref().map(|authorization| api.api_key_source(authorization));
+        let access_log = self.access_log_settings.as_ref().map(|written| {
+            written.validate(&format!("{place}.access_log_settings"), context.folder)
+        });
+        StageSettings {
+            variables: variables.clone(),
+            integrations,
+            api_key: api_key.and_then(|source| findings.accept(source)).flatten(),
+            throttles: self.throttles(&place, api, findings),
+            group_throttle: self.default_route_settings.alone(),
+            clients: self.clients.clone(),
+            hub_authorization: findings.accept(self.hub_authorization(&place)).unwrap_or_default(),
+            authorization: authorization.unwrap_or_default(),
+            allowed_origins: findings.accept(self.origin_rules(&place)).flatten(),
+            connections_max: self.connections_max.0,
+            connection_copies: findings.accept(self.connection_copies(&place)).unwrap_or(1),
+            topics: findings.accept(self.topic_rules(&place)).unwrap_or_default(),
+            has_legacy_events: self.legacy_events,
+            binary_messages: self.binary_messages,
+            access_log: access_log.and_then(|settings| findings.accept(settings)),
+        }
+    }
+}
+
+impl RawStage {
+    fn connection_copies(&self, place: &str) -> Result<u8, Fault> {
+        match self.connection_copies.unwrap_or(1) {
+            copies @ 1..=2 => Ok(copies),
+            _ => Err(Fault::new(format!("{place}.connection_copies"), "must be 1 or 2")),
+        }
+    }
+
+    fn origin_rules(&self, place: &str) -> Result<Option<OriginRules>, Fault> {
+        let Some(written) = &self.allowed_origins else { return Ok(None) };
+        Ok(Some(OriginRules(parse_all(&format!("{place}.allowed_origins"), written)?)))
+    }
+}
+
+impl RawRoute {
+    /// None if the route has errors or no effect.
+    fn validate(
+        &self,
+        place: &str,
+        key: &str,
+        api: &RawApi,
+        models: &BTreeMap<String, Model>,
+        findings: &Scope<'_>,
+    ) -> Option<RouteSettings> {
+        let is_two_way = findings.accept(self.is_two_way(place));
+        let integration = self.integration(place, key, is_two_way.unwrap_or_default(), api);
+        let expression = self.model_selection_expression.as_ref();
+        let request_models = model::of_route(place, key, expression, &self.request_models, models);
+        let (integration, request_models) =
+            (findings.accept(integration), findings.accept(request_models));
+        let required_parameters = findings.accept(self.required_parameters(place, key));
+        let is_concurrent = findings.accept(self.is_concurrent(place, key));
+        Some(RouteSettings {
+            integration: integration??,
+            is_two_way: is_two_way?,
+            request_models: request_models?,
+            required_parameters: required_parameters?,
+            is_concurrent: is_concurrent?,
+        })
+    }
+
+    /// The key of the route's integration. None if the route calls no backend.
+    fn integration(
+        &self,
+        place: &str,
+        key: &str,
+        is_two_way: bool,
+        api: &RawApi,
+    ) -> Result<Option<Arc<str>>, Fault> {
+        let Some(target) = &self.target else {
+            return match key {
+                RouteKey::CONNECT => Ok(Some(NO_INTEGRATION.into())),
+                RouteKey::DISCONNECT => Ok(None),
+                _ => {
+                    let rule = "is required: set it to integrations/ and an integration's ID";
+                    Err(Fault::new(format!("{place}.target"), rule))
+                }
+            };
+        };
+        let fault = |rule: String| Fault::new(format!("{place}.target"), rule);
+        let known = target.strip_prefix("integrations/");
+        let known = known.and_then(|id| api.integrations.get_key_value(id));
+        let Some((id, integration)) = known else {
+            return Err(fault(format!(
+                "unknown integration `{target}`: use integrations/ and the ID of one of the API's integrations"
+            )));
+        };
+        if integration.is_mute()
+            && (is_two_way || matches!(key, RouteKey::CONNECT | RouteKey::MAY_JOIN))
+        {
+            return Err(fault(format!(
+                "this route needs a reply, but integrations.{id} has no integration_responses: add $default"
+            )));
+        }
+        Ok(Some(id.clone()))
+    }
+
+    fn is_concurrent(&self, place: &str, route: &str) -> Result<bool, Fault> {
+        let Some(is_concurrent) = self.concurrent else { return Ok(false) };
+        if !RouteKey::is_for_messages(route) && route != RouteKey::MAY_JOIN {
+            let rule = "is only valid on routes for messages: remove it";
+            return Err(Fault::new(format!("{place}.concurrent"), rule));
+        }
+        Ok(is_concurrent)
+    }
+
+    fn required_parameters(
+        &self,
+        place: &str,
+        route: &str,
+    ) -> Result<Option<RequiredParameters>, Fault> {
+        let mut required = RequiredParameters::default();
+        for (name, written) in &self.request_parameters {
+            let key = format!("{place}.request_parameters.{name}");
+            if route != RouteKey::CONNECT {
+                let rule = "is only valid on $connect: remove it";
+                return Err(Fault::new(key, rule));
+            }
+            let declared = required.declare(name, written.required);
+            declared.map_err(|error| Fault::new(key, error.to_string()))?;
+        }
+        Ok(Some(required).filter(|required| *required != RequiredParameters::default()))
+    }
+
+    fn is_two_way(&self, place: &str) -> Result<bool, Fault> {
+        let expression = self.route_response_selection_expression.as_ref();
+        if expression.is_some_and(|written| unescaped(written) != RouteKey::DEFAULT) {
+            let key = format!("{place}.route_response_selection_expression");
+            return Err(Fault::new(key, "must be $default, the only valid value"));
+        }
+        let other = self.route_responses.keys().find(|key| unescaped(key) != RouteKey::DEFAULT);
+        if let Some(key) = other {
+            let place = format!("{place}.route_responses.{key}");
+            return Err(Fault::new(
+                place,
+                "unknown route response: the only valid key is $default",
+            ));
+        }
+        Ok(expression.is_some() || !self.route_responses.is_empty())
+    }
+}
+
+fn no_limit() -> Limit<u64> {
+    Limit(None)
+}
+
+fn is_name(text: &str) -> bool {
+    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    (1..=128).contains(&text.len()) && text.bytes().all(is_letter)
+}

@@ -1,0 +1,168 @@
+//! Warns of parts of a definition that are valid, but that no client can ever reach.
+
+use std::collections::BTreeMap;
+
+use posthorn_api_gateway::mapping::responses::ResponseKey;
+use posthorn_api_gateway::mapping::templates::{TemplateTable, unescaped};
+use posthorn_api_gateway::route::expression::{Expression, Purpose};
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_auth::identity_source::CONTEXT_NAMES;
+
+use crate::api::integration::RawIntegration;
+use crate::api::mapping::Texts;
+use crate::api::{Api, ClientKind, RawApi};
+use crate::error::Fault;
+
+const STATUSES: std::ops::Range<u16> = 100..600;
+
+pub(super) fn warnings(written: &RawApi, api: &Api) -> Vec<Fault> {
+    let mut found = route_keys(written, api);
+    for (key, route) in &written.routes {
+        let selection = (route.model_selection_expression.as_deref(), Purpose::Model);
+        found.extend(keys(
+            &format!("routes.{key}.request_models"),
+            &route.request_models,
+            selection,
+        ));
+    }
+    for (id, integration) in &written.integrations {
+        let place = format!("integrations.{id}");
+        let routes = api.routes.iter().filter(|(_, route)| route.integration == *id);
+        let routes: Vec<_> = routes.map(|(key, route)| (key.as_str(), route.is_two_way)).collect();
+        // Other types have a warning for all their templates and responses.
+        if integration.is_custom() {
+            found.extend(templates(&place, integration));
+            found.extend(response_keys(&place, integration));
+        }
+        if !routes.is_empty() {
+            found.extend(for_other_routes(&place, integration, &routes));
+        }
+    }
+    for (id, authorizer) in &written.authorizers {
+        let is_absent = |source: &str| {
+            source.strip_prefix("context.").is_some_and(|name| !CONTEXT_NAMES.contains(&name))
+        };
+        if let Some(index) = authorizer.identity_source.iter().position(|source| is_absent(source))
+        {
+            let rule = format!(
+                "never has a value, so all clients get 401: use one of {}",
+                CONTEXT_NAMES.join(", ")
+            );
+            found.push(Fault::new(format!("authorizers.{id}.identity_source[{index}]"), rule));
+        }
+    }
+    found
+}
+
+fn route_keys(written: &RawApi, api: &Api) -> Vec<Fault> {
+    // The events of a hub's clients name their route themselves.
+    let mut kinds = written.stages.values().flat_map(|stage| stage.clients.iter().flatten());
+    let is_hub = kinds.any(|kind| matches!(kind, ClientKind::Hub | ClientKind::Anonymous));
+    let fault = |key: &String| {
+        let rule = if key.starts_with("\\$") {
+            "is an ordinary key: remove the backslash"
+        } else if key.starts_with('$') || is_hub || api.route_selection_expression.can_give(key) {
+            return None;
+        } else {
+            "is never selected: route_selection_expression cannot have this value"
+        };
+        Some(Fault::new(format!("routes.{key}"), rule))
+    };
+    written.routes.keys().filter_map(fault).collect()
+}
+
+fn templates(place: &str, integration: &RawIntegration) -> Vec<Fault> {
+    let selection =
+        (integration.template_selection_expression.as_deref(), Purpose::RequestTemplate);
+    let mut found =
+        keys(&format!("{place}.request_templates"), &integration.request_templates, selection);
+    for (key, response) in &integration.integration_responses {
+        let place = format!("{place}.integration_responses.{key}.response_templates");
+        let selection =
+            (response.template_selection_expression.as_deref(), Purpose::ResponseTemplate);
+        found.extend(keys(&place, &response.response_templates, selection));
+    }
+    found
+}
+
+/// The keys of templates or models that their selection expression never leads to.
+fn keys(place: &str, written: &Texts, (selection, purpose): (Option<&str>, Purpose)) -> Vec<Fault> {
+    // An invalid expression is an error already.
+    let Ok(expression) = selection.map(|text| Expression::parse(text, purpose)).transpose() else {
+        return Vec::new();
+    };
+    let table =
+        TemplateTable::new(expression, written.keys().map(|key| (key.clone(), ())).collect());
+    let fault = |key: &str| {
+        let plain = unescaped(key);
+        let why = match selection {
+            _ if plain != key && written.contains_key(&*plain) => {
+                format!("`{plain}` is the same key")
+            }
+            _ if table.can_select(&plain) => return None,
+            Some(text) => format!("the selection expression `{text}` does not lead to this key"),
+            None => "add a selection expression, or use only the key $default".to_owned(),
+        };
+        Some(Fault::new(format!("{place}.{key}"), format!("is never selected: {why}")))
+    };
+    written.keys().filter_map(|key| fault(key)).collect()
+}
+
+/// The responses that no status selects. Those of a function are selected by its error message, which can be any text.
+fn response_keys(place: &str, integration: &RawIntegration) -> Vec<Fault> {
+    let responses = integration.integration_responses.keys().filter(|_| !integration.is_function());
+    let keys: BTreeMap<_, ResponseKey> =
+        responses.filter_map(|text| Some((text, text.parse().ok()?))).collect();
+    let mut left: Vec<_> = STATUSES.map(|status| status.to_string()).collect();
+    let (literals, others): (Vec<_>, Vec<_>) =
+        keys.iter().partition(|(_, key)| matches!(key, ResponseKey::Literal(_)));
+    let mut found = Vec::new();
+    // In the order of their precedence.
+    for (text, key) in literals.into_iter().chain(others) {
+        let before = left.len();
+        match key {
+            ResponseKey::Default => continue,
+            ResponseKey::Literal(literal) => left.retain(|status| **status != **literal),
+            ResponseKey::Pattern(_, pattern) => left.retain(|status| !pattern.is_match(status)),
+        }
+        if left.len() == before {
+            let rule = "is never selected: it matches no status that the other keys leave. Use a status, /PATTERN/ or $default";
+            found.push(Fault::new(format!("{place}.integration_responses.{text}"), rule));
+        }
+    }
+    found
+}
+
+/// Mappings that need another kind of route. `routes` has the key of each route of the integration, and whether it is two-way.
+fn for_other_routes(
+    place: &str,
+    integration: &RawIntegration,
+    routes: &[(&str, bool)],
+) -> Vec<Fault> {
+    let mut found = Vec::new();
+    if routes.iter().any(|(key, _)| *key == RouteKey::CONNECT) {
+        return found;
+    }
+    for (name, source) in &integration.request_parameters {
+        if source.starts_with("route.request.") && !source.starts_with("route.request.body") {
+            let rule = "never has a value: only $connect has headers and a query";
+            found.push(Fault::new(format!("{place}.request_parameters.{name}"), rule));
+        }
+    }
+    if !integration.is_custom() || routes.iter().any(|(key, _)| *key == RouteKey::MAY_JOIN) {
+        return found;
+    }
+    let is_two_way = routes.iter().any(|(_, is_two_way)| *is_two_way);
+    for (key, response) in &integration.integration_responses {
+        let place = format!("{place}.integration_responses.{key}");
+        if !response.response_parameters.is_empty() {
+            let rule = "is never sent: only replies to $connect and $mayJoin have headers";
+            found.push(Fault::new(format!("{place}.response_parameters"), rule));
+        }
+        if !response.response_templates.is_empty() && !is_two_way {
+            let rule = "is never sent: give the route a route_response_selection_expression";
+            found.push(Fault::new(format!("{place}.response_templates"), rule));
+        }
+    }
+    found
+}

@@ -1,0 +1,126 @@
+//! Custom domain names and their API mappings: as written and as validated.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use posthorn_api_gateway::address::{
+    Addresses, ApiAddresses, DomainName, MappingKey, NotADomainName, NotAMappingKey, Target,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::api::Api;
+use crate::error::Fault;
+use crate::findings::{Findings, Scope};
+use crate::values::Ignored;
+
+/// A domain name and its mappings: `ws.example.com`, or `*.example.com` for all names with one more label.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawDomainName {
+    /// Tags. They have no effect.
+    #[serde(default)]
+    tags: BTreeMap<String, String>,
+    /// Has no effect: `edge.tls` has the certificates.
+    domain_name_configurations: Option<Ignored>,
+    /// Not supported, and rejected: `edge.tls.clients` verifies clients' certificates.
+    mutual_tls_authentication: Option<Value>,
+    /// Has no effect: paths are always mapped by `api_mappings`.
+    routing_mode: Option<Ignored>,
+    /// Stages for the paths of this domain name.
+    api_mappings: Vec<RawApiMapping>,
+}
+
+/// Maps paths of the domain name to a stage.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawApiMapping {
+    /// Beginning of the mapped paths, without a leading slash. If it is missing or empty, all paths match.
+    /// If several mappings match, the longest is used.
+    api_mapping_key: Option<String>,
+    /// ID of the API.
+    api_id: String,
+    /// Name of the API's stage.
+    stage: String,
+}
+
+type Mappings = BTreeMap<MappingKey, Target>;
+
+/// All addresses that lead to the APIs. `written` has the domain names of each file.
+pub(super) fn validate<'a>(
+    written: impl IntoIterator<Item = (&'a Path, &'a BTreeMap<String, RawDomainName>)>,
+    apis: &[Arc<Api>],
+    region: &str,
+    findings: &Findings,
+) -> Addresses {
+    let mut domains = BTreeMap::new();
+    for (file, names) in written {
+        let below = findings.at(file, "domain_names");
+        for (text, written) in names {
+            let name: Result<DomainName, NotADomainName> = text.parse();
+            let name = below.accept(name.map_err(|error| Fault::new(text, error.to_string())));
+            let mappings = written.validate(text, apis, &below);
+            let Some(name) = name else { continue };
+            if domains.insert(name, mappings).is_some() {
+                below.error(Fault::new(
+                    text,
+                    "duplicate domain name: put all its api_mappings in one place",
+                ));
+            }
+        }
+    }
+    let addresses = apis.iter().map(|api| {
+        let addresses = ApiAddresses {
+            stages: api.stages.keys().cloned().collect(),
+            is_execute_api_endpoint_disabled: api.disable_execute_api_endpoint,
+        };
+        (api.id.clone(), addresses)
+    });
+    Addresses::new(region, addresses.collect(), domains)
+}
+
+impl RawDomainName {
+    fn validate(&self, name: &str, apis: &[Arc<Api>], findings: &Scope<'_>) -> Mappings {
+        if self.mutual_tls_authentication.is_some() {
+            let rule = "is not supported, and clients without a certificate could connect: use `edge.tls.clients`";
+            findings.error(Fault::new(format!("{name}.mutual_tls_authentication"), rule));
+        }
+        let mut mappings = BTreeMap::new();
+        for (index, mapping) in self.api_mappings.iter().enumerate() {
+            let place = format!("{name}.api_mappings[{index}]");
+            let Some((key, target)) = findings.accept(mapping.validate(&place, apis)) else {
+                continue;
+            };
+            if mappings.insert(key, target).is_some() {
+                let rule = "duplicate mapping key: use each key once per domain name";
+                findings.error(fault_of_key(&place, rule));
+            }
+        }
+        mappings
+    }
+}
+
+impl RawApiMapping {
+    fn validate(&self, place: &str, apis: &[Arc<Api>]) -> Result<(MappingKey, Target), Fault> {
+        let RawApiMapping { api_mapping_key, api_id, stage } = self;
+        let Some(api) = apis.iter().find(|api| *api.id == **api_id) else {
+            let rule = format!("unknown API `{api_id}`: add it to apis, or correct the ID");
+            return Err(Fault::new(format!("{place}.api_id"), rule));
+        };
+        let Some((known, _)) = api.stages.get_key_value(&**stage) else {
+            let rule = format!(
+                "unknown stage `{stage}` of API `{api_id}`: add it to the API's stages, or correct the name"
+            );
+            return Err(Fault::new(format!("{place}.stage"), rule));
+        };
+        let key = api_mapping_key.as_deref().unwrap_or_default().parse();
+        let key = key.map_err(|error: NotAMappingKey| fault_of_key(place, &error.to_string()))?;
+        Ok((key, Target { api: api.id.clone(), stage: known.clone() }))
+    }
+}
+
+fn fault_of_key(place: &str, rule: &str) -> Fault {
+    Fault::new(format!("{place}.api_mapping_key"), rule)
+}

@@ -1,0 +1,71 @@
+//! Graceful shutdown of a node.
+
+use std::sync::Arc;
+
+use posthorn_types::connection::close::CloseFrame;
+use schemars::JsonSchema;
+use serde::de::{Deserializer, Error, Unexpected};
+use serde::{Deserialize, Serialize};
+
+use crate::values::Pause;
+
+/// Graceful shutdown, after SIGTERM or an operator's command. Set the termination timeout of your service
+/// manager to at least the sum of `grace_s`, `window_s`, `edge.close_timeout_ms`, `disconnect_timeout_s`
+/// and ten seconds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct DrainSettings {
+    /// Time between the first failing `/readyz` and the first rejected client, so that load balancers can
+    /// stop sending clients. The node serves everything as before during this time.
+    pub grace_s: Pause,
+    /// Time over which clients are closed, so that they do not all reconnect to other nodes at once. Each
+    /// second, the node closes at most an equal share of them, or ten if that is more.
+    pub window_s: Pause,
+    /// Status code of the Close frames: 1000 to 1003, 1007 to 1014, or 3000 to 4999.
+    #[serde(deserialize_with = "close_code")]
+    #[schemars(range(min = 1000, max = 4999))]
+    pub close_code: u16,
+    /// Reason in the Close frames, at most 123 bytes.
+    #[serde(deserialize_with = "close_reason")]
+    #[schemars(length(max = 123))]
+    pub close_reason: Arc<str>,
+    /// How long to wait for `$disconnect` calls after the last client has disconnected. Other nodes make
+    /// the remaining calls.
+    pub disconnect_timeout_s: Pause,
+}
+
+impl DrainSettings {
+    pub fn close_frame(&self) -> CloseFrame {
+        CloseFrame { code: self.close_code, reason: self.close_reason.clone() }
+    }
+}
+
+impl Default for DrainSettings {
+    fn default() -> DrainSettings {
+        DrainSettings {
+            grace_s: Pause::new(5),
+            window_s: Pause::new(30),
+            close_code: 1012,
+            close_reason: "Service restart".into(),
+            disconnect_timeout_s: Pause::new(10),
+        }
+    }
+}
+
+fn close_code<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
+    let code = u64::deserialize(deserializer)?;
+    let rule = "a code that a server may send: 1000 to 1003, 1007 to 1014, 3000 to 4999";
+    u16::try_from(code)
+        .ok()
+        .filter(|code| CloseFrame::is_code_allowed(*code))
+        .ok_or_else(|| D::Error::invalid_value(Unexpected::Unsigned(code), &rule))
+}
+
+fn close_reason<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<str>, D::Error> {
+    let reason = String::deserialize(deserializer)?;
+    let rule = "at most 123 bytes";
+    match reason.len() {
+        0..=CloseFrame::REASON_BYTES_MAX => Ok(reason.into()),
+        _ => Err(D::Error::invalid_value(Unexpected::Str(&reason), &rule)),
+    }
+}

@@ -1,0 +1,72 @@
+//! The definitions that a node last served, kept in its data directory.
+//!
+//! A running node keeps its API definitions when new ones are invalid. After a restart, it loads them from here. So a
+//! restart does not stop APIs that survived an invalid reload.
+
+use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::source;
+
+const FILE: &str = "definitions.json";
+
+/// The sections that take effect without a restart. Only these are loaded from the saved files.
+const SECTIONS: [&str; 8] = [
+    "account",
+    "api_files",
+    "api_keys",
+    "apis",
+    "aws",
+    "domain_names",
+    "principals",
+    "usage_plans",
+];
+
+#[derive(Deserialize)]
+struct MainFile {
+    #[serde(default)]
+    api_files: Vec<PathBuf>,
+}
+
+/// Replaces the file atomically: a crash leaves either the old one or the new one.
+pub(super) fn keep(texts: &BTreeMap<PathBuf, String>, data_dir: &Path) -> io::Result<()> {
+    let (file, new) = (data_dir.join(FILE), data_dir.join("definitions.new"));
+    let mut options = OpenOptions::new();
+    let mut written = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    written.write_all(&serde_json::to_vec(texts)?)?;
+    written.sync_all()?;
+    fs::rename(new, file)
+}
+
+/// The configuration's files as the node last used them, under the paths that they have if the main file is at `path`. The
+/// last start may have spelled it differently, or the folder may have moved.
+pub(super) fn kept(data_dir: &Path, path: &Path) -> Option<BTreeMap<PathBuf, String>> {
+    let saved: BTreeMap<PathBuf, String> =
+        serde_json::from_slice(&fs::read(data_dir.join(FILE)).ok()?).ok()?;
+    // Only the main file can name others.
+    let (main, names) = saved.iter().find_map(|(file, text)| {
+        let MainFile { api_files } = source::read_text(file, text, &[], &|_| ())?;
+        (saved.len() == 1 || !api_files.is_empty()).then_some((file, api_files))
+    })?;
+    let beside = |main: &Path, name: &Path| main.parent().unwrap_or(Path::new("")).join(name);
+    let moves = names.iter().map(|name| (beside(main, name), beside(path, name)));
+    let moves = moves.chain([(main.clone(), path.to_owned())]);
+    moves.map(|(before, now)| Some((now, saved.get(&before)?.clone()))).collect()
+}
+
+/// Replaces the definitions in a configuration by those of another.
+pub(super) fn replace_definitions(config: &mut Value, other: &Value) {
+    let Some(config) = config.as_object_mut() else { return };
+    for section in SECTIONS {
+        config.remove(section);
+        if let Some(kept) = other.get(section) {
+            config.insert(section.to_owned(), kept.clone());
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Collects errors and warnings in a configuration, so that all of them are reported at once.
+//!
+//! After an error, the reader continues without the value, or with a default in its place. Invariant: a
+//! configuration with errors is never used, so these defaults have no effect.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::path::Path;
+
+use crate::error::{ConfigError, Fault};
+use crate::source::placed;
+
+/// All errors of a configuration, in the order of its lines.
+#[derive(Debug)]
+pub struct ConfigErrors(pub Vec<ConfigError>);
+
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    errors: RefCell<Vec<ConfigError>>,
+    warnings: RefCell<Vec<ConfigError>>,
+}
+
+/// Findings below one key of one file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Scope<'a> {
+    findings: &'a Findings,
+    file: &'a Path,
+    key: &'a str,
+}
+
+impl fmt::Display for ConfigErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, error) in self.0.iter().enumerate() {
+            let separator = if index > 0 { "; " } else { "" };
+            write!(f, "{separator}{error}")?;
+        }
+        Ok(())
+    }
+}
+
+impl std::error::Error for ConfigErrors {}
+
+impl Findings {
+    /// `key` is empty for the whole file.
+    pub(super) fn at<'a>(&'a self, file: &'a Path, key: &'a str) -> Scope<'a> {
+        Scope { findings: self, file, key }
+    }
+
+    /// The stages of an API share most of it, so the same error can occur repeatedly. It is reported once.
+    pub(super) fn error(&self, error: ConfigError) {
+        add(&mut self.errors.borrow_mut(), error);
+    }
+
+    /// The result if there are no errors, and the warnings.
+    pub(super) fn finish<T>(
+        self,
+        result: Option<T>,
+    ) -> Result<(T, Vec<ConfigError>), ConfigErrors> {
+        let (errors, warnings) = (self.errors.into_inner(), self.warnings.into_inner());
+        match result {
+            Some(result) if errors.is_empty() => Ok((result, in_order(warnings))),
+            Some(_) | None => Err(ConfigErrors(in_order(errors))),
+        }
+    }
+}
+
+impl Scope<'_> {
+    /// The value, or None after its error was recorded.
+    pub(super) fn accept<T>(&self, result: Result<T, Fault>) -> Option<T> {
+        result.map_err(|fault| self.error(fault)).ok()
+    }
+
+    pub(super) fn error(&self, fault: Fault) {
+        self.findings.error(ConfigError::below(self.file, self.key, fault));
+    }
+
+    /// Reports a setting that is accepted, but has no effect or an old name.
+    pub(super) fn warn(&self, fault: Fault) {
+        let warning = ConfigError::below(self.file, self.key, fault);
+        add(&mut self.findings.warnings.borrow_mut(), warning);
+    }
+}
+
+fn add(findings: &mut Vec<ConfigError>, finding: ConfigError) {
+    let is_known = |known: &ConfigError| known.file == finding.file && known.key == finding.key;
+    if !findings.iter().any(is_known) {
+        findings.push(finding);
+    }
+}
+
+/// Files stay in the order in which they were read.
+fn in_order(findings: Vec<ConfigError>) -> Vec<ConfigError> {
+    let mut findings: Vec<_> = findings.into_iter().map(placed).collect();
+    let mut files = Vec::new();
+    for finding in &findings {
+        if !files.contains(&finding.file) {
+            files.push(finding.file.clone());
+        }
+    }
+    findings.sort_by_key(|finding| {
+        (files.iter().position(|file| *file == finding.file), finding.place)
+    });
+    findings
+}

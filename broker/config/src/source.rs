@@ -1,0 +1,358 @@
+//! Reads and deserializes configuration files, and reports errors with their location.
+
+use std::cell::{LazyCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use posthorn_base::old_names;
+use posthorn_base::text_file;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use serde_path_to_error::Segment;
+
+use crate::error::{ConfigError, Fault};
+use crate::place::Places;
+
+/// Larger than any sensible configuration. It prevents a wrong path from filling the memory.
+const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+const ENVIRONMENT_PREFIX: &str = "POSTHORN_";
+/// Maximum number of errors that are reported for one file.
+const ERRORS_MAX: usize = 100;
+
+/// The files of a configuration that is being read.
+#[derive(Default)]
+pub(super) struct Notes {
+    /// Every file that was read or looked for.
+    pub(super) files: BTreeSet<PathBuf>,
+    /// The files with settings and definitions, as they were read.
+    pub(super) texts: BTreeMap<PathBuf, String>,
+    /// Texts to use instead of what the files contain.
+    instead: BTreeMap<PathBuf, String>,
+}
+
+thread_local! {
+    static NOTES: RefCell<Notes> = RefCell::default();
+}
+
+/// Looks up the location, if the error has none. Rules that concern several keys do not know it.
+pub(super) fn placed(error: ConfigError) -> ConfigError {
+    let ConfigError { file, place, key, rule } = error;
+    let known = place.filter(|(line, _)| *line > 0);
+    let look_up = || Places::of(&text_of(&file).ok()?)?.line_and_column(&key);
+    let place = known.or_else(look_up);
+    ConfigError { file, place, key, rule }
+}
+
+/// Reads a file and applies the environment variables. None if the values cannot be used.
+pub(super) fn read<T: DeserializeOwned>(
+    file: &Path,
+    environment: &[(String, String)],
+    report: &dyn Fn(ConfigError),
+) -> Option<T> {
+    let text = text_of(file).map_err(|error| ConfigError::rule(file, "", error.to_string()));
+    let text = text.map_err(report).ok()?;
+    NOTES.with_borrow_mut(|notes| notes.texts.insert(file.to_owned(), text.clone()));
+    read_text(file, &text, environment, report)
+}
+
+/// `text` is the content of the file.
+pub(super) fn read_text<T: DeserializeOwned>(
+    file: &Path,
+    text: &str,
+    environment: &[(String, String)],
+    report: &dyn Fn(ConfigError),
+) -> Option<T> {
+    let hint = LazyCell::new(|| text_file::false_space(text).map(|hint| format!("; {hint}")));
+    let report = |mut error: ConfigError| {
+        error.rule.push_str(hint.as_deref().unwrap_or_default());
+        report(error);
+    };
+    let mut tree = parse(file, text).map_err(&report).ok()?;
+    let renamed = old_names::rename_settings(&mut tree);
+    let overrides = overrides(environment);
+    for (name, path, value) in &overrides {
+        let value =
+            serde_saphyr::from_str(value).unwrap_or_else(|_| Value::String(value.to_string()));
+        if let Err(rule) = put(&mut tree, path, value) {
+            report(ConfigError::rule(Path::new("environment"), name, rule));
+        }
+    }
+    let places = LazyCell::new(|| Places::of(text));
+    let written = |steps: &[String]| {
+        let in_file = || places.as_ref()?.written(text, &key_of(steps));
+        variable_at(&overrides, steps).or_else(in_file).map(str::to_owned)
+    };
+    let origin = if overrides.is_empty() { "" } else { " (with environment variables applied)" };
+    let is_empty = tree.is_null();
+    deserialize(tree, &overrides, written, |key, rule| {
+        let rule = if is_empty { "the file is empty, or has only comments" } else { rule };
+        let key = renamed.iter().find(|(_, new)| *new == key).map_or(key, |(old, _)| old);
+        report(ConfigError::rule(file, key, format!("{rule}{origin}")));
+    })
+}
+
+/// Warns of each old name of a setting in a node's file or environment.
+pub(super) fn warn_of_old_names(
+    file: &Path,
+    environment: &[(String, String)],
+    report: impl Fn(&Path, Fault),
+) {
+    let tree = text_of(file).ok().and_then(|text| parse(file, &text).ok()).unwrap_or_default();
+    let warn = |file: &Path, old: &str, new: &str| {
+        report(file, Fault::new(old, format!("is an old name: use {new}")));
+    };
+    let variable =
+        |key: &str| format!("{ENVIRONMENT_PREFIX}{}", key.replace('.', "__").to_uppercase());
+    for (old, new) in old_names::SETTINGS {
+        if old.split('.').try_fold(&tree, |place, step| place.get(step)).is_some() {
+            warn(file, old, new);
+        }
+        let old = variable(old);
+        if environment.iter().any(|(name, _)| name.eq_ignore_ascii_case(&old)) {
+            warn(Path::new("environment"), &old, &variable(new));
+        }
+    }
+}
+
+/// The name, the setting's path and the value of each variable that overrides a setting. Old names
+/// come first, so that today's names win.
+fn overrides(environment: &[(String, String)]) -> Vec<(&String, String, &String)> {
+    let mut overrides = Vec::new();
+    for (name, value) in environment {
+        let path = name.strip_prefix(ENVIRONMENT_PREFIX).filter(|path| path.contains("__"));
+        let Some(path) = path.map(str::to_ascii_lowercase) else { continue };
+        match old_names::new_setting(&path.replace("__", ".")) {
+            Some(new) => overrides.insert(0, (name, new.replace('.', "__"), value)),
+            None => overrides.push((name, path, value)),
+        }
+    }
+    overrides
+}
+
+/// The text of the variable that overrides a setting.
+fn variable_at<'o>(
+    overrides: &'o [(&String, String, &String)],
+    steps: &[String],
+) -> Option<&'o str> {
+    let path = steps.join("__");
+    overrides
+        .iter()
+        .rfind(|(_, overridden, _)| *overridden == path)
+        .map(|(.., value)| value.as_str())
+}
+
+/// Deserializes a tree. It reports each error and removes the invalid value, until there are no more
+/// errors. Returns None if it removed anything but unknown keys, because errors in the rest could be mere
+/// consequences.
+fn deserialize<T: DeserializeOwned>(
+    mut tree: Value,
+    overrides: &[(&String, String, &String)],
+    written: impl Fn(&[String]) -> Option<String>,
+    mut report: impl FnMut(&str, &str),
+) -> Option<T> {
+    let (mut converted, mut removed, mut is_whole) = (BTreeSet::new(), BTreeSet::new(), true);
+    while removed.len() < ERRORS_MAX {
+        let error = match serde_path_to_error::deserialize(&tree) {
+            Ok(parsed) => return is_whole.then_some(parsed),
+            Err(error) => error,
+        };
+        let (mut steps, rule) = (steps_of(error.path()), error.inner().to_string());
+        if let Some(value) = find(&mut tree, &steps)
+            && let Some(other) =
+                with_other_quotes(value, &rule, variable_at(overrides, &steps), || written(&steps))
+            && converted.insert(steps.clone())
+        {
+            *value = other;
+            continue;
+        }
+        // The path may end at the value that contains the unknown key.
+        let unknown = name_behind("unknown field", &rule);
+        if let Some(name) = unknown.filter(|name| steps.last().is_none_or(|last| last != name)) {
+            steps.push(name.to_owned());
+        }
+        let is_consequence = name_behind("missing field", &rule).is_some_and(|name| {
+            let mut missing = steps.clone();
+            missing.push(name.to_owned());
+            removed.contains(&missing)
+        });
+        if !is_consequence {
+            report(&key_of(&steps), &rule);
+        }
+        is_whole &= unknown.is_some();
+        // Remove the whole list. Without one item, the others would get different indices.
+        while steps.last().is_some_and(|step| step.starts_with('[')) {
+            steps.pop();
+        }
+        remove(&mut tree, &steps)?;
+        removed.insert(steps);
+    }
+    None
+}
+
+/// YAML allows text without quotes that looks like a number or a boolean, and templates often quote these. Returns what
+/// the value is with the other spelling, if the rule demands that. An environment variable is text whatever it looks like.
+fn with_other_quotes(
+    value: &Value,
+    rule: &str,
+    variable: Option<&str>,
+    written: impl FnOnce() -> Option<String>,
+) -> Option<Value> {
+    let is_plain = |value: &Value| matches!(value, Value::Number(_) | Value::Bool(_));
+    match value {
+        value if is_plain(value) && rule.ends_with(", expected a string") => {
+            Some(Value::String(written().unwrap_or_else(|| value.to_string())))
+        }
+        Value::Object(_) | Value::Array(_) | Value::Null
+            if rule.ends_with(", expected a string") =>
+        {
+            variable.map(Value::from)
+        }
+        Value::String(text) if rule.starts_with("invalid ") => {
+            serde_saphyr::from_str(text).ok().filter(is_plain)
+        }
+        _ => None,
+    }
+}
+
+/// Reads a configuration, with some texts instead of what the files contain. Notes every file.
+pub(super) fn noting_files<T>(
+    instead: BTreeMap<PathBuf, String>,
+    read: impl FnOnce() -> T,
+) -> (T, Notes) {
+    NOTES.set(Notes { instead, ..Notes::default() });
+    let result = read();
+    (result, NOTES.take())
+}
+
+/// Reads a file that belongs to a configuration. All files must be read here, so that a change of any of
+/// them causes a reload.
+pub(super) fn text_of(file: &Path) -> io::Result<String> {
+    let instead = NOTES.with_borrow_mut(|notes| {
+        notes.files.insert(file.to_owned());
+        notes.instead.get(file).cloned()
+    });
+    if let Some(text) = instead {
+        return Ok(text);
+    }
+    text_file::read(file, FILE_BYTES_MAX)
+}
+
+fn parse(file: &Path, text: &str) -> Result<Value, ConfigError> {
+    let options = serde_saphyr::options! { with_snippet: false };
+    serde_saphyr::from_str_with_options(text, options).map_err(|error: serde_saphyr::Error| {
+        let place = error.location().map(|at| (at.line(), at.column()));
+        ConfigError { place, ..ConfigError::rule(file, "", rule_of(&error)) }
+    })
+}
+
+fn name_behind<'r>(begin: &str, rule: &'r str) -> Option<&'r str> {
+    rule.strip_prefix(begin)?.strip_prefix(" `")?.split('`').next()
+}
+
+/// The names of the path's members, and `[0]` for the first item of a list.
+fn steps_of(path: &serde_path_to_error::Path) -> Vec<String> {
+    let step = |segment: &Segment| match segment {
+        Segment::Map { key } => Some(key.clone()),
+        Segment::Seq { index } => Some(format!("[{index}]")),
+        Segment::Enum { variant } => Some(variant.clone()),
+        Segment::Unknown => None,
+    };
+    path.iter().filter_map(step).collect()
+}
+
+fn key_of(steps: &[String]) -> String {
+    let mut key = String::new();
+    for step in steps {
+        if !key.is_empty() && !step.starts_with('[') {
+            key.push('.');
+        }
+        key.push_str(step);
+    }
+    key
+}
+
+fn find<'t>(tree: &'t mut Value, steps: &[String]) -> Option<&'t mut Value> {
+    steps.iter().try_fold(tree, |place, step| match place {
+        Value::Array(items) => {
+            items.get_mut(step.strip_prefix('[')?.strip_suffix(']')?.parse::<usize>().ok()?)
+        }
+        place => place.get_mut(step),
+    })
+}
+
+fn remove(tree: &mut Value, steps: &[String]) -> Option<Value> {
+    let (last, before) = steps.split_last()?;
+    find(tree, before)?.as_object_mut()?.remove(last)
+}
+
+/// The library's message in one line, without its own description of the location.
+fn rule_of(error: &serde_saphyr::Error) -> String {
+    let text = error.to_string();
+    let text = text.split(", set DuplicateKeyPolicy").next().unwrap_or_default();
+    let text = text.rsplit_once(" at line ").map_or(text, |(rule, _)| rule);
+    text.replace('\n', " ")
+}
+
+fn put(tree: &mut Value, path: &str, value: Value) -> Result<(), String> {
+    let mut place = tree;
+    for step in path.split("__") {
+        if place.is_null() {
+            *place = Value::Object(serde_json::Map::new());
+        }
+        let Value::Object(map) = place else {
+            return Err(format!("cannot set `{step}`: the key above it is not a section"));
+        };
+        place = map.entry(step).or_insert(Value::Null);
+    }
+    *place = value;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::values::Limit;
+
+    #[test]
+    fn text_that_looks_like_a_number_is_kept_as_written() {
+        let text = "base: &base { a: &a 1.10, b: 007 }\nof: { <<: *base, c: True, d: '0x1f', e: x, f: *a }\nother: {}\n";
+        let environment = [("POSTHORN_OTHER__F".to_owned(), "2.50".to_owned())];
+        let read = |environment: &[(String, String)]| {
+            let report = |error: ConfigError| panic!("{error}");
+            let read: Option<BTreeMap<String, BTreeMap<String, String>>> =
+                read_text(Path::new("x.yaml"), text, environment, &report);
+            read.expect("it is valid").into_values().flatten().map(|(_, value)| value)
+        };
+        let expected = ["1.10", "007", "1.10", "007", "True", "0x1f", "x", "1.10"];
+        assert_eq!(read(&[]).collect::<Vec<_>>(), expected);
+        assert_eq!(read(&environment).next_back().as_deref(), Some("2.50"));
+        for value in ["fd00:1:2:3:9808::", "[fd00::1]", "a: b", "- a", "~"] {
+            let environment = [("POSTHORN_OTHER__F".to_owned(), value.to_owned())];
+            assert_eq!(read(&environment).next_back().as_deref(), Some(value));
+        }
+    }
+
+    #[test]
+    fn numbers_and_booleans_can_have_quotes() {
+        #[derive(serde::Deserialize, Debug, PartialEq)]
+        struct Settings {
+            is_on: bool,
+            limits: Vec<Limit<u64>>,
+        }
+        let read = |text: &str| {
+            let errors = RefCell::new(Vec::new());
+            let report = |error: ConfigError| errors.borrow_mut().push(error.to_string());
+            let read: Option<Settings> = read_text(Path::new("x.yaml"), text, &[], &report);
+            read.ok_or(errors.take())
+        };
+        let limits = vec![Limit(Some(7)), Limit(None)];
+        assert_eq!(
+            read("is_on: 'true'\nlimits: ['7', 'none']"),
+            Ok(Settings { is_on: true, limits })
+        );
+        let errors = read("is_on: '7'\nlimits: ['x']").unwrap_err();
+        assert!(errors[0].ends_with("is_on: invalid type: integer `7`, expected a boolean"));
+        assert_eq!(errors.len(), 2, "{errors:?}");
+    }
+}

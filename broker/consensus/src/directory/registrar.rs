@@ -1,0 +1,217 @@
+//! Registers the connections of this run in the directory, and removes them.
+
+use std::collections::VecDeque;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use posthorn_cluster::directory::{Applied, Command, Update};
+use posthorn_cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
+use posthorn_runtime::telemetry::Metrics;
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout_at;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use crate::proposals::Proposals;
+
+/// Long, because a repeated proposal only adds to the load of a slow leader. A proposal ends earlier if the connection is
+/// lost, another node leads, or the run ends.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// How long a change that nobody waits for may wait for others, so that it does not delay them with a commit of its own.
+const LINGER_MAX: Duration = Duration::from_millis(10);
+
+/// A cheap handle. Changes are proposed in batches, one batch at a time.
+#[derive(Clone, Default)]
+pub struct Registrar {
+    pending_updates: Arc<Mutex<Option<PendingUpdates>>>,
+    changed: Arc<Notify>,
+}
+
+/// The pending changes of one run. A new run starts empty.
+struct PendingUpdates {
+    run: NodeRun,
+    update_batcher: UpdateBatcher,
+    /// Callers that wait for a change to be committed, in the order of the changes.
+    waiting: VecDeque<(ChangeNumber, oneshot::Sender<()>)>,
+    /// When the changes that are not proposed yet began to wait.
+    queued_at: Option<Instant>,
+    /// Cancelled when these changes are dropped.
+    ended: CancellationToken,
+}
+
+impl PendingUpdates {
+    /// The update to propose now, or else when there will be one.
+    fn take(&mut self) -> Result<(NodeRun, Update, CancellationToken), Option<Instant>> {
+        let due = self.queued_at.ok_or(None)? + LINGER_MAX;
+        if self.waiting.is_empty() && Instant::now() < due {
+            return Err(Some(due));
+        }
+        let update = self.update_batcher.poll_update().ok_or(None)?.clone();
+        self.queued_at.take_if(|_| self.update_batcher.waiting() == 0);
+        Ok((self.run, update, self.ended.clone()))
+    }
+}
+
+impl Drop for PendingUpdates {
+    fn drop(&mut self) {
+        self.ended.cancel();
+    }
+}
+
+impl Registrar {
+    /// Removes a connection from the directory: one of this run, or one of a dead run whose `$disconnect` was called.
+    /// Does nothing if the run is over: other nodes clean up then.
+    pub fn close(&self, run: NodeRun, connection: ConnectionId) {
+        self.change(run, Change::Closed(connection));
+    }
+
+    /// Queues a change. Returns its number, for [`Registrar::committed`]. `None` if the run is over.
+    pub fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
+        let mut pending = self.pending_updates.lock();
+        let pending = pending.as_mut().filter(|pending| pending.run == run)?;
+        if pending.queued_at.is_none() {
+            pending.queued_at = Some(Instant::now());
+            self.changed.notify_one();
+        }
+        Some(pending.update_batcher.push(change))
+    }
+
+    /// True once the change is committed; false if the run ends first.
+    pub fn committed(
+        &self,
+        run: NodeRun,
+        change: Option<ChangeNumber>,
+    ) -> impl Future<Output = bool> + Send + use<> {
+        let (sender, receiver) = oneshot::channel();
+        let mut pending = self.pending_updates.lock();
+        let pending = pending.as_mut().filter(|pending| pending.run == run);
+        if let (Some(pending), Some(change)) = (pending, change) {
+            if change <= pending.update_batcher.committed() {
+                // The receiver is there.
+                let _ = sender.send(());
+            } else {
+                // Nearly always at the end.
+                let behind = pending.waiting.partition_point(|(other, _)| *other <= change);
+                pending.waiting.insert(behind, (change, sender));
+                if pending.update_batcher.in_flight().is_none() {
+                    self.changed.notify_one();
+                }
+            }
+        }
+        async { receiver.await.is_ok() }
+    }
+
+    /// The number of changes that are not committed yet.
+    pub fn backlog(&self) -> usize {
+        let pending_updates = self.pending_updates.lock();
+        pending_updates.as_ref().map_or(0, |pending_updates| {
+            pending_updates.update_batcher.waiting()
+                + pending_updates.update_batcher.in_flight().map_or(0, Update::len)
+        })
+    }
+
+    pub(crate) fn begin(&self, run: NodeRun) {
+        let (update_batcher, waiting) = (UpdateBatcher::default(), VecDeque::new());
+        let ended = CancellationToken::new();
+        let pending = PendingUpdates { run, update_batcher, waiting, queued_at: None, ended };
+        *self.pending_updates.lock() = Some(pending);
+    }
+
+    /// Ends a run and fails its pending registrations. Does nothing if a later run has begun: a
+    /// fence may be reported long after.
+    pub(crate) fn end(&self, run: NodeRun) {
+        let ended =
+            self.pending_updates.lock().take_if(|pending_updates| pending_updates.run == run);
+        drop(ended);
+        self.changed.notify_one();
+    }
+
+    /// Proposes updates. Never returns. Calls `fenced` for each run that turns out to be evicted.
+    pub(crate) async fn serve(
+        self,
+        proposals: Proposals,
+        metrics: Arc<Metrics>,
+        fenced: impl Fn(NodeRun),
+    ) {
+        loop {
+            let (run, update, ended) = self.next_update().await;
+            let started = Instant::now();
+            metrics.directory.update_changes.record(update.len() as f64);
+            let applied = ended.run_until_cancelled(self.commit(&proposals, run, &update)).await;
+            if applied == Some(Applied::Fenced) {
+                self.end(run);
+                fenced(run);
+            }
+            metrics.directory.commit_seconds.record(started.elapsed());
+        }
+    }
+
+    async fn next_update(&self) -> (NodeRun, Update, CancellationToken) {
+        loop {
+            let next = self.pending_updates.lock().as_mut().map_or(Err(None), PendingUpdates::take);
+            match next {
+                Ok(next) => return next,
+                Err(Some(due)) => drop(timeout_at(due.into(), self.changed.notified()).await),
+                Err(None) => self.changed.notified().await,
+            }
+        }
+    }
+
+    /// Proposes one update until its outcome is known.
+    async fn commit(&self, proposals: &Proposals, run: NodeRun, update: &Update) -> Applied {
+        let mut attempts = 0_u32;
+        loop {
+            let command = Command::Update { run, update: update.clone() };
+            match proposals.propose(command, PROPOSAL_TIMEOUT).await {
+                Ok(Applied::Fenced) => return Applied::Fenced,
+                Ok(applied) => {
+                    self.on_committed(run);
+                    return applied;
+                }
+                Err(error) => {
+                    attempts += 1;
+                    if attempts.is_multiple_of(50) {
+                        warn!(%run, number = update.number, %error, attempts, "cannot register connections");
+                    }
+                }
+            }
+            tokio::time::sleep(proposals.pacing().after_failures(RETRY_PAUSE, attempts)).await;
+        }
+    }
+
+    fn on_committed(&self, run: NodeRun) {
+        let mut pending = self.pending_updates.lock();
+        let Some(pending) = pending.as_mut().filter(|pending| pending.run == run) else { return };
+        pending.update_batcher.on_committed();
+        let committed = pending.update_batcher.committed();
+        while let Some((_, waiting)) =
+            pending.waiting.pop_front_if(|(number, _)| *number <= committed)
+        {
+            // If the receiver is gone, the caller closes the connection.
+            let _ = waiting.send(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_types::ids::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn ending_an_earlier_run_does_not_end_the_current_one() {
+        let registrar = Registrar::default();
+        let run = |incarnation| NodeRun { node: NodeId(0), incarnation };
+        registrar.begin(run(2));
+        registrar.end(run(1));
+        registrar.close(run(2), ConnectionId::from_random([1; 16]));
+        assert_eq!(registrar.backlog(), 1);
+        registrar.end(run(2));
+        assert_eq!(registrar.backlog(), 0);
+    }
+}

@@ -1,0 +1,62 @@
+//! The check of Raft's messages and the directory's commands, for `fuzz`.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use posthorn_cluster::admission::Admission;
+use posthorn_cluster::directory::{Applied, Command, Directory, Entry, Header, Update};
+use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+
+use super::membership::members::AdmitRequest;
+use super::raft::types::{
+    AppendRequest, AppendResponse, SnapshotRequest, VoteRequest, VoteResponse,
+};
+use super::wire::Wire;
+
+const RUN: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
+
+/// A command that can be decoded can be applied. Otherwise it would stop every node, again at each start.
+pub fn message(input: &[u8]) {
+    let input = &Bytes::copy_from_slice(input);
+    decoded::<Applied>(input);
+    decoded::<(ConnectionId, Entry)>(input);
+    decoded::<Admission>(input);
+    decoded::<AppendResponse>(input);
+    decoded::<VoteRequest>(input);
+    decoded::<VoteResponse>(input);
+    drop(AdmitRequest::from_bytes(input.clone()));
+    drop(AppendRequest::from_bytes(input.clone()));
+    drop(SnapshotRequest::from_bytes(input.clone()));
+    drop(decoded::<Header>(input).map(Directory::restore));
+    let Some(command) = decoded::<Command>(input) else { return };
+    let mut directory = Directory::default();
+    for command in commands().iter().take(2).chain([&command, &command]) {
+        directory.apply(command);
+    }
+    assert_eq!(directory.len(), directory.entries().count() as u64);
+}
+
+pub fn seeds() -> Vec<Vec<u8>> {
+    commands().iter().map(|command| command.to_bytes().into()).collect()
+}
+
+fn commands() -> [Command; 4] {
+    let id = ConnectionId::from_random([1; 16]);
+    let opened =
+        Update { number: 1, opened: vec![(id, b"\x03\0ab"[..].into())], ..Update::default() };
+    let closed =
+        Update { number: 2, closed: vec![id], standbys: vec![(id, Some(RUN))], ..opened.clone() };
+    [
+        Command::Join { run: RUN, disk: DiskId(1), fabric_address: "a:1".into() },
+        Command::Update { run: RUN, update: opened },
+        Command::Update { run: RUN, update: closed },
+        Command::Evict { run: RUN },
+    ]
+}
+
+/// A decoded value must be the same after it was sent on.
+fn decoded<T: Wire + PartialEq + Debug>(input: &Bytes) -> Option<T> {
+    let value = T::from_bytes(input.clone()).ok()?;
+    assert_eq!(T::from_bytes(value.to_bytes()).as_ref(), Ok(&value));
+    Some(value)
+}

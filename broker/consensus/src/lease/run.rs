@@ -1,0 +1,281 @@
+//! Keeps a run of this node alive in the directory, by performing the actions that [`RunLifecycle`]
+//! returns.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use posthorn_base::clock::boot_now;
+use posthorn_cluster::directory::{Applied, Command};
+use posthorn_cluster::liveness::BootTime;
+use posthorn_cluster::run_lifecycle::{Action, RunLifecycle};
+use posthorn_config::node::ClusterSettings;
+use posthorn_fabric::{Fabric, Peer};
+use posthorn_proto::cluster::v1::BeatRequest;
+use posthorn_runtime::load::{Load, grid};
+use posthorn_types::ids::{DiskId, NodeRun};
+use tokio::sync::{mpsc, oneshot};
+use tracing::{info, warn};
+
+use crate::directory::registrar::Registrar;
+use crate::lease::state::LeaseState;
+use crate::membership::announcement::announce;
+use crate::proposals::{Leader, Proposals};
+use crate::raft::machine::Replica;
+use crate::raft::requests::AskError;
+use crate::raft::store::LogStore;
+use crate::{Consensus, timing};
+
+const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the lease is checked at least: timers stop while the machine is suspended, but the lease does not.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const EVENTS_MAX: usize = 64;
+
+/// A request to end everything that the run owned. Send on `done` afterwards.
+pub struct Fence {
+    pub run: NodeRun,
+    pub done: oneshot::Sender<()>,
+}
+
+pub(crate) struct RunHolder {
+    run_lifecycle: RunLifecycle,
+    disk: DiskId,
+    fabric_address: Arc<str>,
+    store: LogStore,
+    replica: Replica,
+    fabric: Fabric,
+    proposals: Proposals,
+    registrar: Registrar,
+    lease_state: Arc<LeaseState>,
+    fences: mpsc::Sender<Fence>,
+    beat_timeout: Duration,
+    zone: String,
+    load: Arc<Load>,
+    /// Both begin at the ID of the node, so that nodes ask different peers at different times.
+    beats: u32,
+    peers_asked: usize,
+    /// Why the last attempt to join failed. Attempts follow several times a second: only a new reason is logged.
+    join_error: Arc<Mutex<String>>,
+}
+
+/// An event for [`RunHolder`].
+#[derive(Debug)]
+pub(crate) enum LifecycleEvent {
+    Joined(NodeRun, Applied),
+    Acknowledged(NodeRun, BootTime),
+    Fenced(NodeRun),
+    Ended,
+    Leaving,
+}
+
+impl RunHolder {
+    /// Each fence is sent to `fences`.
+    pub(crate) fn new(
+        consensus: &Consensus,
+        store: &LogStore,
+        fabric: &Fabric,
+        fabric_address: &Arc<str>,
+        settings: &ClusterSettings,
+        fences: mpsc::Sender<Fence>,
+    ) -> RunHolder {
+        let incarnation = store.identity().incarnation;
+        RunHolder {
+            run_lifecycle: RunLifecycle::new(consensus.node, incarnation, timing(settings)),
+            disk: consensus.disk,
+            fabric_address: fabric_address.clone(),
+            store: store.clone(),
+            replica: consensus.replica.clone(),
+            fabric: fabric.clone(),
+            proposals: consensus.proposals.clone(),
+            registrar: consensus.registrar.clone(),
+            lease_state: consensus.lease_state.clone(),
+            fences,
+            // A late answer still grants the rest of its lease.
+            beat_timeout: settings.lease_ms.0,
+            zone: consensus.zone.to_string(),
+            load: consensus.load.clone(),
+            beats: consensus.node.0,
+            peers_asked: consensus.node.0 as usize,
+            join_error: Arc::default(),
+        }
+    }
+
+    /// Returns when the store fails. `lifecycle_events` comes from [`RunHolder::channel`].
+    pub(crate) async fn hold(
+        mut self,
+        sender: mpsc::Sender<LifecycleEvent>,
+        mut lifecycle_events: mpsc::Receiver<LifecycleEvent>,
+    ) -> std::io::Error {
+        loop {
+            let is_over = |run: &NodeRun| self.replica.read(|directory| directory.is_over(*run));
+            if let Some(run) = self.lease_state.run().filter(is_over) {
+                self.run_lifecycle.on_fenced(run);
+            }
+            while let Some(action) = self.run_lifecycle.poll_action() {
+                if let Err(error) = self.perform(action, &sender).await {
+                    self.lease_state.end();
+                    return error;
+                }
+            }
+            *self.lease_state.phase.lock() = Some(self.run_lifecycle.phase());
+            let check_at = grid::next_tick(CHECK_INTERVAL);
+            let wake_at = self.run_lifecycle.poll_timeout().map_or(check_at, |due| {
+                check_at.min(tokio::time::Instant::now() + due.0.saturating_sub(boot_now().0))
+            });
+            tokio::select! {
+                // The channel never closes, because `self` holds a sender.
+                Some(word) = lifecycle_events.recv() => self.hear(&word),
+                () = tokio::time::sleep_until(wake_at) => self.run_lifecycle.handle_timeout(boot_now()),
+            }
+        }
+    }
+
+    pub(crate) fn channel() -> (mpsc::Sender<LifecycleEvent>, mpsc::Receiver<LifecycleEvent>) {
+        mpsc::channel(EVENTS_MAX)
+    }
+
+    fn hear(&mut self, word: &LifecycleEvent) {
+        match *word {
+            LifecycleEvent::Joined(run, applied) => {
+                match applied {
+                    Applied::Joined => info!(%run, "joined the cluster"),
+                    applied => warn!(%run, ?applied, "cannot join the cluster"),
+                }
+                self.run_lifecycle.on_join(boot_now(), run, applied);
+            }
+            LifecycleEvent::Acknowledged(run, sent_at) => {
+                self.run_lifecycle.on_acknowledged(boot_now(), run, sent_at);
+            }
+            LifecycleEvent::Fenced(run) => self.run_lifecycle.on_fenced(run),
+            LifecycleEvent::Ended => self.run_lifecycle.on_ended(),
+            LifecycleEvent::Leaving => self.run_lifecycle.leave(),
+        }
+    }
+
+    async fn perform(
+        &mut self,
+        action: Action,
+        sender: &mpsc::Sender<LifecycleEvent>,
+    ) -> std::io::Result<()> {
+        match action {
+            Action::Persist { incarnation } => {
+                self.store.save_incarnation(incarnation).await?;
+                self.run_lifecycle.on_persisted(boot_now());
+            }
+            Action::Join { run } => self.join(run, sender.clone()),
+            Action::Beat { run } => self.beat(run, sender),
+            Action::Serve { run, ends_at } => {
+                info!(%run, "serving");
+                self.registrar.begin(run);
+                self.lease_state.begin(run, ends_at);
+            }
+            Action::Extend { run, ends_at } => {
+                if self.lease_state.extend(ends_at) {
+                    info!(%run, "the lease was renewed: the pause is over");
+                }
+            }
+            Action::Pause { run } => {
+                warn!(%run, "paused: no leader has renewed the lease; keeping the connections");
+                self.load.metrics.pauses.increment(1);
+                self.lease_state.publish();
+            }
+            Action::Fence { run } => self.fence(run, sender.clone()).await,
+        }
+        Ok(())
+    }
+
+    fn join(&self, run: NodeRun, sender: mpsc::Sender<LifecycleEvent>) {
+        let (disk, fabric_address) = (self.disk, self.fabric_address.clone());
+        let (proposals, replica) = (self.proposals.clone(), self.replica.clone());
+        let (fabric, join_error) = (self.fabric.clone(), self.join_error.clone());
+        tokio::spawn(async move {
+            let join = Command::Join { run, disk, fabric_address };
+            // A node must have caught up before it serves: it cannot send to connections that its
+            // replica lacks.
+            let joined = async {
+                let index = proposals.read_index(JOIN_TIMEOUT).await?.index;
+                replica.wait_applied(index).await;
+                let applied = proposals.propose(join, JOIN_TIMEOUT).await?;
+                if applied == Applied::Joined {
+                    // A serving node must be reachable: the leader has sent us our own `Join`, and
+                    // the other nodes know our address.
+                    tokio::join!(replica.wait_joined(run), announce(&fabric, &replica, run));
+                }
+                Ok::<_, AskError>(applied)
+            };
+            let error = match tokio::time::timeout(2 * JOIN_TIMEOUT, joined).await {
+                // The receiver is gone only while the process shuts down.
+                Ok(Ok(applied)) => {
+                    return drop(sender.send(LifecycleEvent::Joined(run, applied)).await);
+                }
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "this node is still catching up with the log".to_owned(),
+            };
+            let mut last = join_error.lock();
+            if *last != error {
+                info!(%run, error, "cannot join the cluster yet; retrying");
+                *last = error;
+            }
+        });
+    }
+
+    fn beat(&mut self, run: NodeRun, sender: &mpsc::Sender<LifecycleEvent>) {
+        if self.load.is_stuck() {
+            return;
+        }
+        let request = BeatRequest {
+            node: run.node.0,
+            incarnation: run.incarnation,
+            zone: self.zone.clone(),
+            is_leaving: self.lease_state.is_leaving.load(Ordering::Relaxed),
+        };
+        // The other node may be the new leader, or know of this run's eviction.
+        self.beats = self.beats.wrapping_add(1);
+        let asks_peer =
+            self.lease_state.is_paused() && self.proposals.pacing().asks_peer(self.beats);
+        let other = asks_peer.then(|| self.next_peer(run)).flatten();
+        for to in self.proposals.leader().into_iter().chain(other.map(Leader::There)) {
+            let (proposals, timeout) = (self.proposals.clone(), self.beat_timeout);
+            let (request, sender) = (request.clone(), sender.clone());
+            tokio::spawn(async move {
+                let sent_at = boot_now();
+                let word = match proposals.beat(to, request, timeout).await {
+                    Ok(true) => LifecycleEvent::Acknowledged(run, sent_at),
+                    Ok(false) => LifecycleEvent::Fenced(run),
+                    Err(AskError::NoLeader(_) | AskError::NotAMember | AskError::Unknown(_)) => {
+                        return;
+                    }
+                };
+                drop(sender.send(word).await);
+            });
+        }
+    }
+
+    /// Each other node in turn.
+    fn next_peer(&mut self, own: NodeRun) -> Option<Peer> {
+        self.peers_asked += 1;
+        self.replica.read(|directory| {
+            let others = || directory.current_runs().filter(|(run, _)| run.node != own.node);
+            let (run, known) = others().nth(self.peers_asked.checked_rem(others().count())?)?;
+            Some(Peer { node: run.node, disk: known.disk, address: known.fabric_address.clone() })
+        })
+    }
+
+    /// Ends everything that the run owned. From now on, this node accepts nothing.
+    async fn fence(&mut self, run: NodeRun, sender: mpsc::Sender<LifecycleEvent>) {
+        warn!(%run, "fenced: this node was evicted or paused for too long; closing its connections");
+        self.lease_state.end();
+        self.registrar.end(run);
+        let (done, ended) = oneshot::channel();
+        if self.fences.send(Fence { run, done }).await.is_err() {
+            return;
+        }
+        tokio::spawn(async move {
+            // If `done` is dropped, the node is shutting down.
+            if ended.await.is_ok() {
+                drop(sender.send(LifecycleEvent::Ended).await);
+            }
+        });
+    }
+}

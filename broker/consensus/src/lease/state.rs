@@ -1,0 +1,198 @@
+//! Whether this node may act, and under which run. Any thread can read it at any time.
+//!
+//! Each read compares the lease's end with the clock, so a late timer cannot extend a lease.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use posthorn_base::clock::boot_now;
+use posthorn_cluster::liveness::BootTime;
+use posthorn_cluster::run_lifecycle::Phase;
+use posthorn_types::ids::{NodeId, NodeRun};
+use posthorn_types::lease::LeaseStatus;
+use tokio::sync::{Notify, watch};
+
+pub struct LeaseState {
+    node: NodeId,
+    serves_without_quorum: bool,
+    /// 0 between two runs.
+    incarnation: AtomicU32,
+    /// By the boot clock, in microseconds.
+    ends_at: AtomicU64,
+    /// The incarnation that has deregistered. 0 before that.
+    left: AtomicU32,
+    /// When the last pause ended.
+    resumed_at: Mutex<Option<Instant>>,
+    /// Notified when the lease is extended or the run ends.
+    changed: Notify,
+    ready: watch::Sender<bool>,
+    /// None until the node belongs to a cluster.
+    pub(super) phase: Mutex<Option<Phase>>,
+    /// The node is shutting down.
+    pub(crate) is_leaving: AtomicBool,
+}
+
+impl LeaseState {
+    pub(crate) fn new(node: NodeId, serves_without_quorum: bool) -> LeaseState {
+        LeaseState {
+            node,
+            serves_without_quorum,
+            incarnation: AtomicU32::new(0),
+            ends_at: AtomicU64::new(0),
+            left: AtomicU32::new(0),
+            resumed_at: Mutex::new(None),
+            changed: Notify::new(),
+            ready: watch::Sender::new(false),
+            phase: Mutex::new(None),
+            is_leaving: AtomicBool::new(false),
+        }
+    }
+
+    /// The run that has this node's connections, paused or not.
+    pub fn run(&self) -> Option<NodeRun> {
+        self.run_of(&self.incarnation)
+    }
+
+    /// The run, while it has a lease. It has then certainly not been evicted.
+    pub fn held(&self) -> Option<NodeRun> {
+        let is_valid = micros(boot_now()) < self.ends_at.load(Ordering::SeqCst);
+        is_valid.then(|| self.run()).flatten()
+    }
+
+    pub fn status(&self) -> LeaseStatus {
+        let held = self.held();
+        LeaseStatus {
+            run: held.or_else(|| self.run()),
+            is_held: held.is_some(),
+            left: self.left(),
+            serves_without_quorum: self.serves_without_quorum,
+        }
+    }
+
+    /// The run under which this node may accept a message or start a call right now.
+    pub fn may_act(&self) -> Option<NodeRun> {
+        if self.serves_without_quorum { self.run() } else { self.held() }
+    }
+
+    /// Waits until this node may act as `run`. False if the run ends instead.
+    pub async fn wait_to_act(&self, run: NodeRun) -> bool {
+        loop {
+            let changed = self.changed.notified();
+            if self.may_act() == Some(run) {
+                return true;
+            }
+            if self.run() != Some(run) {
+                return false;
+            }
+            changed.await;
+        }
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.held().is_none() && self.run().is_some()
+    }
+
+    /// The last moment at which this node was paused.
+    pub fn last_paused_at(&self) -> Option<Instant> {
+        if self.is_paused() { Some(Instant::now()) } else { *self.resumed_at.lock() }
+    }
+
+    pub fn serves_without_quorum(&self) -> bool {
+        self.serves_without_quorum
+    }
+
+    /// The run that has deregistered.
+    pub fn left(&self) -> Option<NodeRun> {
+        self.run_of(&self.left)
+    }
+
+    /// Ends the run and its lease.
+    pub(crate) fn leave(&self, run: NodeRun) {
+        self.left.store(run.incarnation, Ordering::SeqCst);
+        self.end();
+    }
+
+    pub(crate) fn watch_ready(&self) -> watch::Receiver<bool> {
+        self.ready.subscribe()
+    }
+
+    pub(crate) fn phase(&self) -> Option<Phase> {
+        *self.phase.lock()
+    }
+
+    pub(super) fn begin(&self, run: NodeRun, ends_at: BootTime) {
+        self.ends_at.store(micros(ends_at), Ordering::SeqCst);
+        self.incarnation.store(run.incarnation, Ordering::SeqCst);
+        self.publish();
+    }
+
+    /// Returns whether this has ended a pause.
+    pub(super) fn extend(&self, ends_at: BootTime) -> bool {
+        let was_paused = self.is_paused();
+        if was_paused {
+            *self.resumed_at.lock() = Some(Instant::now());
+        }
+        self.ends_at.store(micros(ends_at), Ordering::SeqCst);
+        self.publish();
+        was_paused
+    }
+
+    pub(super) fn end(&self) {
+        self.incarnation.store(0, Ordering::SeqCst);
+        self.publish();
+    }
+
+    /// Wakes the tasks that wait for a change.
+    pub(super) fn publish(&self) {
+        self.ready
+            .send_if_modified(|shown| std::mem::replace(shown, self.held().is_some()) != *shown);
+        self.changed.notify_waiters();
+    }
+
+    fn run_of(&self, incarnation: &AtomicU32) -> Option<NodeRun> {
+        let incarnation = incarnation.load(Ordering::SeqCst);
+        (incarnation != 0).then_some(NodeRun { node: self.node, incarnation })
+    }
+}
+
+fn micros(time: BootTime) -> u64 {
+    u64::try_from(time.0.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    const RUN: NodeRun = NodeRun { node: NodeId(3), incarnation: 7 };
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn a_node_without_a_lease_waits_until_it_is_renewed_or_the_run_ends() {
+        for is_renewed in [true, false] {
+            let lease = LeaseState::new(RUN.node, false);
+            lease.begin(RUN, boot_now());
+            assert_eq!((lease.may_act(), lease.run()), (None, Some(RUN)));
+            let mut waiting = Box::pin(lease.wait_to_act(RUN));
+            assert_eq!(waiting.as_mut().now_or_never(), None);
+            match is_renewed {
+                true => assert!(lease.extend(boot_now() + HOUR)),
+                false => lease.end(),
+            }
+            assert_eq!(waiting.now_or_never(), Some(is_renewed));
+        }
+    }
+
+    #[test]
+    fn a_run_that_has_deregistered_no_longer_acts() {
+        let lease = LeaseState::new(RUN.node, true);
+        lease.begin(RUN, boot_now() + HOUR);
+        lease.leave(RUN);
+        lease.extend(boot_now() + HOUR);
+        assert_eq!((lease.may_act(), lease.left()), (None, Some(RUN)));
+    }
+}

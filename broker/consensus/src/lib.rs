@@ -1,0 +1,523 @@
+//! The replicated connection directory: openraft on top of sled, and this node's membership in the
+//! cluster.
+//!
+//! Only this module uses openraft and sled.
+//!
+//! * Reads are local: [`Consensus::replica`]. [`Consensus::barrier`] waits until the replica has
+//!   caught up.
+//! * Writes go through the leader, in batches: [`Consensus::registrar`].
+//! * A node may act only while it holds a lease: [`Consensus::lease`].
+
+mod directory;
+#[doc(hidden)]
+pub mod fuzz;
+mod lease;
+mod membership;
+mod proposals;
+mod raft;
+mod refusals;
+mod service;
+mod status;
+mod wire;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use directory::observe::observe;
+pub use directory::registrar::Registrar;
+use lease::leader::Leadership;
+pub use lease::run::Fence;
+use lease::run::{LifecycleEvent, RunHolder};
+pub use lease::state::LeaseState;
+pub use membership::authorize::PeerAuthorizer;
+use membership::bootstrap::{Bootstrap, is_first};
+use membership::join_loop::JoinLoop;
+use membership::members::Members;
+pub use membership::removal::RemovalError;
+use membership::seeds::Seeds;
+use membership::versions::{PeerVersions, Versions};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::{Config as RaftConfig, SnapshotPolicy};
+use posthorn_cluster::directory::Command;
+use posthorn_cluster::run_lifecycle::Timing;
+use posthorn_cluster::zones::Zones;
+use posthorn_config::node::{ClusterSettings, NodeSettings};
+use posthorn_fabric::{ControlService, Fabric, Peer, PostService};
+use posthorn_proto::cluster::v1::Method;
+use posthorn_runtime::load::Load;
+use posthorn_runtime::telemetry::Metrics;
+use posthorn_types::ids::{DiskId, NodeId, NodeRun};
+use proposals::Proposals;
+pub use raft::barrier::NoQuorum;
+use raft::barrier::{Barrier, Knows};
+use raft::compaction::Compaction;
+use raft::data_dir::DataDir;
+pub use raft::data_dir::{DataDirError, free_bytes};
+use raft::follower::Follower;
+use raft::machine::Machine;
+pub use raft::machine::Replica;
+#[doc(hidden)]
+pub use raft::measure;
+use raft::network::{Addresses, Network};
+pub use raft::snapshot::SnapshotError;
+use raft::store::LogStore;
+pub use raft::store::StoreError;
+use raft::types::Raft;
+pub use refusals::NOT_A_MEMBER;
+use service::Service;
+pub use status::{MemberStatus, NotReady, RaftStatus};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{debug, error, info, warn};
+
+/// Entries per append message: few enough to be sent between two heartbeats.
+const ENTRIES_A_MESSAGE: u64 = 64;
+/// Upper bound for committing the end of this run at shutdown.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long to wait for another process that uses the data directory: longer than most drains.
+const DATA_DIR_WAIT_MAX: Duration = Duration::from_secs(120);
+const DATA_DIR_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A cheap handle to this node's part in the directory.
+#[derive(Clone)]
+pub struct Consensus {
+    node: NodeId,
+    disk: DiskId,
+    raft: Raft,
+    replica: Replica,
+    registrar: Registrar,
+    barrier: Barrier,
+    runs_barrier: Barrier,
+    zone: Arc<str>,
+    load: Arc<Load>,
+    lease_state: Arc<LeaseState>,
+    proposals: Proposals,
+    members: Members,
+    lifecycle_events: mpsc::Sender<LifecycleEvent>,
+}
+
+/// The result of [`Consensus::start`].
+pub struct Started {
+    pub consensus: Consensus,
+    /// Answers control calls from other nodes.
+    pub service: Arc<dyn ControlService>,
+    seeds: Seeds,
+    fences: mpsc::Receiver<Fence>,
+    /// Set when this node cannot continue. The process must then end, and must not rely on its
+    /// latest writes.
+    pub failure: watch::Receiver<Option<Failure>>,
+    tasks: Tasks,
+}
+
+/// Why this node cannot continue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Failure {
+    /// The data directory failed, or it belongs to another cluster.
+    Store(Arc<str>),
+    /// This release does not support the protocol version that the cluster uses.
+    Incompatible(Arc<str>),
+    /// The node was removed from the cluster. After a restart it asks to become a member again.
+    Removed,
+}
+
+/// Why consensus could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    #[error("raft: {0}")]
+    Raft(String),
+    #[error("opening the data directory was interrupted: {0}")]
+    Opening(#[from] tokio::task::JoinError),
+}
+
+struct Tasks {
+    bootstrap: Bootstrap,
+    join_loop: JoinLoop,
+    leadership: Leadership,
+    members: Members,
+    holder: RunHolder,
+    lifecycle_events: mpsc::Receiver<LifecycleEvent>,
+    failed: watch::Sender<Option<Failure>>,
+    versions: Versions,
+    compaction: Compaction,
+    store: LogStore,
+    metrics: Arc<Metrics>,
+}
+
+impl Consensus {
+    /// Opens the store and starts raft on it. Sends nothing to other nodes before [`Started::run`].
+    pub async fn start(
+        own: &NodeSettings,
+        settings: &ClusterSettings,
+        fabric_address: Arc<str>,
+        fabric: Fabric,
+        load: Arc<Load>,
+        metrics: Arc<Metrics>,
+    ) -> Result<Started, StartError> {
+        let (node, data_dir) = (own.id, own.data_dir.clone());
+        let (store, machine) = open(own, settings, fabric.identity().versions.max).await?;
+        let (replica, snapshots) = (machine.replica(), machine.snapshots().counted(&metrics));
+        let raft_id = store.identity().raft_id;
+        fabric.set_disk(DiskId(raft_id));
+        let raft = start_raft(settings, &fabric, store.clone(), machine).await?;
+        let leadership = Leadership::new(raft.clone(), replica.clone(), settings);
+        let members = Members::new(&leadership, own, settings, metrics.clone());
+        let seeds = Seeds::new(node, settings, raft.clone(), fabric.clone());
+        let proposals = Proposals::new(raft.clone(), fabric.clone(), leadership.clone());
+        let (fence, fences) = mpsc::channel(1);
+        let (lifecycle_events, heard) = RunHolder::channel();
+        let (failed, failure) = watch::channel(None);
+        let peer_versions = PeerVersions::default();
+        let service = Service {
+            raft_id,
+            fabric_address: fabric_address.clone(),
+            raft: raft.clone(),
+            follower: Follower::default(),
+            store: store.clone(),
+            leadership: leadership.clone(),
+            members: members.clone(),
+            may_form: is_first(node, &settings.initial_voters),
+            snapshots: snapshots.clone(),
+            peer_versions: peer_versions.clone(),
+        };
+        let consensus = Consensus {
+            node,
+            disk: DiskId(raft_id),
+            raft,
+            replica,
+            registrar: Registrar::default(),
+            barrier: Barrier::new(Knows::Everything, settings.lease_ms.0),
+            runs_barrier: Barrier::new(Knows::Runs, settings.lease_ms.0),
+            zone: own.zone.as_deref().unwrap_or_default().into(),
+            load,
+            lease_state: Arc::new(LeaseState::new(node, settings.serve_without_quorum)),
+            proposals,
+            members: members.clone(),
+            lifecycle_events,
+        };
+        let holder = RunHolder::new(&consensus, &store, &fabric, &fabric_address, settings, fence);
+        let join_loop = JoinLoop::new(&consensus, &store, &fabric_address, seeds.clone());
+        let bootstrap =
+            Bootstrap { raft_id, fabric_address, seeds: seeds.clone(), store: store.clone() };
+        let versions = Versions::new(&consensus, settings, fabric, peer_versions, metrics.clone());
+        let compaction =
+            Compaction::new(&consensus, &store, snapshots, data_dir, settings, metrics.clone());
+        let tasks = Tasks {
+            bootstrap,
+            join_loop,
+            leadership,
+            members,
+            holder,
+            lifecycle_events: heard,
+            failed,
+            versions,
+            compaction,
+            store,
+            metrics,
+        };
+        Ok(Started { consensus, service: Arc::new(service), seeds, fences, failure, tasks })
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// The data directory that this process holds.
+    pub fn disk(&self) -> DiskId {
+        self.disk
+    }
+
+    /// This node's copy of the directory. It may be behind.
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    pub fn zones(&self) -> Arc<Zones> {
+        self.proposals.zones()
+    }
+
+    /// Whether another node is shutting down. It is known after about two beats.
+    pub fn is_leaving(&self, node: NodeId) -> bool {
+        self.proposals.is_leaving(node)
+    }
+
+    pub fn registrar(&self) -> &Registrar {
+        &self.registrar
+    }
+
+    /// How to reach a run. `None` once its connections have ended.
+    pub fn peer(&self, run: NodeRun) -> Option<Peer> {
+        self.replica.read(|directory| {
+            let known = directory.run(run)?;
+            Some(Peer { node: run.node, disk: known.disk, address: known.fabric_address.clone() })
+        })
+    }
+
+    pub fn lease(&self) -> &LeaseState {
+        &self.lease_state
+    }
+
+    /// Whether the process of a run answers.
+    pub async fn reaches(&self, run: NodeRun, timeout: Duration) -> bool {
+        let Some(peer) = self.peer(run) else { return false };
+        self.proposals.ask(&peer, Method::Discover, Bytes::new(), timeout).await.is_ok()
+    }
+
+    /// The run under which this node may accept a message or start a call right now.
+    pub fn may_act(&self) -> Option<NodeRun> {
+        self.lease_state.may_act()
+    }
+
+    /// The run whose connections this node knows completely. A connection of this run, or of an
+    /// earlier run of this node, is closed if it is not registered here.
+    pub fn known_run(&self) -> Option<NodeRun> {
+        self.lease_state.held().or_else(|| self.lease_state.left())
+    }
+
+    /// True while this node is part of a quorum and can register connections.
+    pub fn watch_ready(&self) -> watch::Receiver<bool> {
+        self.lease_state.watch_ready()
+    }
+
+    /// Returns once the replica has applied everything that was committed before the call. Fails after
+    /// `cluster.lease_ms` at the latest.
+    pub async fn barrier(&self) -> Result<(), NoQuorum> {
+        self.barrier.wait().await
+    }
+
+    /// Like [`Consensus::barrier`], but only for the current runs. A replica with a slow disk passes it, too.
+    pub async fn runs_barrier(&self) -> Result<(), NoQuorum> {
+        self.runs_barrier.wait().await
+    }
+
+    /// Keeps this node out of elections, except while the others elect no leader: its log may be the only complete one.
+    /// Never returns.
+    pub async fn avoid_election(&self) {
+        self.lease_state.is_leaving.store(true, Ordering::Relaxed);
+        loop {
+            self.raft.runtime_config().elect(self.lease_state.held().is_none());
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Hands leadership to another voter whenever this node leads. Never returns.
+    pub async fn lead_no_longer(&self) {
+        self.proposals.lead_no_longer().await;
+    }
+
+    /// Hands over leadership and ends this run in the directory. Other nodes clean up the
+    /// connections that it still owned.
+    pub async fn leave(&self) {
+        // If the receiver is gone, no run ever began.
+        let _ = self.lifecycle_events.send(LifecycleEvent::Leaving).await;
+        self.proposals.hand_over().await;
+        let Some(run) = self.lease_state.held() else { return };
+        // Before the run is evicted from the directory, so that this node never acts for an evicted
+        // run.
+        self.lease_state.leave(run);
+        let left = async {
+            loop {
+                match self.proposals.propose(Command::Evict { run }, LEAVE_TIMEOUT).await {
+                    Ok(_) => return,
+                    Err(error) => debug!(%run, %error, "cannot deregister yet; retrying"),
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        };
+        match tokio::time::timeout(LEAVE_TIMEOUT, left).await {
+            Ok(()) => info!(%run, "deregistered from the cluster"),
+            Err(_) => warn!(%run, "could not deregister from the cluster before shutdown"),
+        }
+    }
+
+    /// Stops raft on this node.
+    pub async fn shut_down(&self) {
+        if let Err(error) = self.raft.shutdown().await {
+            error!(%error, "raft did not shut down cleanly");
+        }
+    }
+}
+
+impl Started {
+    /// Wraps the services of this node: requests from other nodes are authorized before they reach
+    /// them.
+    pub fn authorize(
+        &self,
+        control: Arc<dyn ControlService>,
+        posts: Arc<dyn PostService>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<PeerAuthorizer> {
+        Arc::new(PeerAuthorizer::new(&self.consensus, self.seeds.clone(), control, posts, metrics))
+    }
+
+    /// Spawns the tasks that keep this node in the cluster. For each [`Fence`], the caller must end
+    /// everything that the run owned.
+    pub fn run(self, tasks: &TaskTracker, stop: &CancellationToken) -> mpsc::Receiver<Fence> {
+        let Started { consensus, fences, tasks: parts, .. } = self;
+        let Tasks { bootstrap, join_loop, leadership, members, holder, .. } = parts;
+        let Tasks { versions, compaction, lifecycle_events, failed, store, metrics, .. } = parts;
+        let spawn = |task: futures_util::future::BoxFuture<'static, ()>| {
+            let stop = stop.clone();
+            tasks.spawn(async move { stop.run_until_cancelled(task).await });
+        };
+        spawn(Box::pin(leadership.watch(metrics.clone())));
+        spawn(Box::pin(members.govern()));
+        for barrier in [consensus.barrier.clone(), consensus.runs_barrier.clone()] {
+            spawn(Box::pin(barrier.serve(consensus.proposals.clone(), consensus.replica.clone())));
+        }
+        let (registrar, heard) = (consensus.registrar.clone(), consensus.lifecycle_events.clone());
+        let fenced = move |run| drop(heard.try_send(LifecycleEvent::Fenced(run)));
+        spawn(Box::pin(registrar.serve(consensus.proposals.clone(), metrics.clone(), fenced)));
+        spawn(Box::pin(observe(consensus.clone(), metrics)));
+        spawn(Box::pin(compaction.keep()));
+        let (sender, raft) = (consensus.lifecycle_events.clone(), consensus.raft.clone());
+        spawn(Box::pin(async move {
+            let store_failed =
+                |error: &dyn std::fmt::Display| Failure::Store(error.to_string().into());
+            let belonging = async {
+                if let Err(error) = bootstrap.run().await {
+                    return store_failed(&error);
+                }
+                tokio::select! {
+                    error = holder.hold(sender, lifecycle_events) => store_failed(&error),
+                    () = Box::pin(join_loop.keep()) => Failure::Removed,
+                }
+            };
+            let failure = tokio::select! {
+                failure = belonging => failure,
+                failure = store.failure() => store_failed(&failure),
+                failure = raft_failure(&raft) => store_failed(&failure),
+                failure = versions.keep() => failure,
+            };
+            failed.send_replace(Some(failure));
+        }));
+        fences
+    }
+}
+
+/// Resolves when raft stops by itself, for example because it cannot read or write a snapshot.
+async fn raft_failure(raft: &Raft) -> String {
+    let mut metrics = raft.metrics();
+    loop {
+        let state = metrics.borrow_watched().running_state.clone();
+        if let Err(error) = state {
+            return format!("raft stopped: {error}");
+        }
+        if metrics.changed().await.is_err() {
+            return "raft stopped".to_owned();
+        }
+    }
+}
+
+/// Opens the log first, because its lock keeps other processes out of the directory.
+async fn open(
+    own: &NodeSettings,
+    settings: &ClusterSettings,
+    spoken: u32,
+) -> Result<(LogStore, Machine), StartError> {
+    let path = match settings.generation {
+        0 => own.data_dir.clone(),
+        generation => own.data_dir.join(format!("generation-{generation}")),
+    };
+    let (node, cluster, free_bytes_min) = (own.id, settings.name.clone(), own.disk_free_bytes_min);
+    let opening = move || {
+        let data_dir = DataDir::admit(&path, node, &cluster, free_bytes_min)?;
+        let store = open_log(&path, spoken)?;
+        data_dir.sign()?;
+        Ok((store, Machine::open(&path)?))
+    };
+    tokio::task::spawn_blocking(opening).await?
+}
+
+/// Waits while another process uses the directory: the replacement of a force-deleted pod starts
+/// while the old process still drains. Blocks.
+fn open_log(data_dir: &Path, spoken: u32) -> Result<LogStore, StoreError> {
+    let deadline = Instant::now() + DATA_DIR_WAIT_MAX;
+    let mut has_logged = false;
+    loop {
+        match LogStore::open(data_dir, spoken) {
+            Err(error @ StoreError::Locked { .. }) if Instant::now() < deadline => {
+                if !has_logged {
+                    warn!(%error, wait_max = ?DATA_DIR_WAIT_MAX, "waiting for the data directory");
+                    has_logged = true;
+                }
+                std::thread::sleep(DATA_DIR_RETRY_INTERVAL);
+            }
+            opened => return opened,
+        }
+    }
+}
+
+/// How long a voter that has heard from a leader votes for no other candidate. openraft uses its
+/// maximum election timeout for this.
+fn vote_lease(settings: &ClusterSettings) -> Duration {
+    settings.election_timeout_ms.0 * 3 / 5
+}
+
+/// Starts raft on the opened store. The network reads members' current addresses from raft's own
+/// metrics.
+async fn start_raft(
+    settings: &ClusterSettings,
+    fabric: &Fabric,
+    store: LogStore,
+    machine: Machine,
+) -> Result<Raft, StartError> {
+    let failed = |error: &dyn std::fmt::Display| StartError::Raft(error.to_string());
+    let raft_id = store.identity().raft_id;
+    let config = raft_config(settings).map_err(|error| failed(&error))?;
+    let addresses = Addresses::default();
+    let network = Network::new(fabric.clone(), addresses.clone());
+    let raft = Raft::new(raft_id, Arc::new(config), network, store, machine).await;
+    let raft = raft.map_err(|error| failed(&error))?;
+    // This is the only place that sets it.
+    let _ = addresses.set(raft.metrics());
+    Ok(raft)
+}
+
+fn timing(settings: &ClusterSettings) -> Timing {
+    Timing {
+        lease_max: settings.lease_ms.0,
+        beat_interval: settings.lease_renew_interval_ms.0,
+        pause_max: settings.pause_max_s.0,
+        join_interval: settings.lease_renew_interval_ms.0,
+    }
+}
+
+fn raft_config(settings: &ClusterSettings) -> Result<RaftConfig, openraft::ConfigError> {
+    let millis = |duration: Duration| duration.as_millis() as u64;
+    let vote_lease = millis(vote_lease(settings));
+    let election_timeout = millis(settings.election_timeout_ms.0);
+    let config = RaftConfig {
+        cluster_name: settings.name.to_string(),
+        heartbeat_interval: millis(settings.heartbeat_ms.0),
+        // A voter starts an election after the lease plus a random time between these two: after
+        // the configured timeout, or up to a fifth later.
+        election_timeout_min: election_timeout - vote_lease,
+        election_timeout_max: vote_lease,
+        // A leader without a quorum stops sending heartbeats, so that its followers can elect
+        // another.
+        quorum_loss_probe_interval: Some(election_timeout * 2),
+        // Without pre-votes, a node that was disconnected returns with a higher term and deposes
+        // the leader.
+        enable_pre_vote: Some(true),
+        // A restarted leader does not know how much was committed. Without an election, it would
+        // serve an outdated directory.
+        enable_leader_restore: Some(false),
+        // `Compaction` requests them.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: settings.snapshot_entries / 5,
+        max_payload_entries: ENTRIES_A_MESSAGE,
+        ..RaftConfig::default()
+    };
+    config.validate()
+}

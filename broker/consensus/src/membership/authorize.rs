@@ -1,0 +1,219 @@
+//! Authorizes every request from another node, before it is dispatched.
+//!
+//! A certificate of the cluster's authority proves which node sends a request. It does not prove that the
+//! node belongs to the cluster: it may never have joined, or it may have been removed.
+//!
+//! Invariants:
+//!
+//! * [`rule_of`] decides for each method which nodes may call it. Only members may send
+//!   requests for connections.
+//! * A node acts for itself only: the node that a request names as its sender is that of the certificate.
+//! * A refused request changes nothing. It is counted and logged.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver as _;
+use posthorn_fabric::{
+    ControlService, PeerIdentity, PeerStream, PostService, Refusal, Reply, UploadReader,
+};
+use posthorn_proto::cluster::v1 as wire;
+use posthorn_proto::cluster::v1::Method;
+use posthorn_proto::cluster::v1::command::Command;
+use posthorn_proto::cluster::v1::owner_reply::Outcome;
+use posthorn_runtime::telemetry::{Metrics, RefusalCause};
+use posthorn_types::ids::NodeId;
+use prost::Message as _;
+use tracing::warn;
+
+use crate::Consensus;
+use crate::lease::state::LeaseState;
+use crate::membership::seeds::Seeds;
+use crate::raft::types::RaftMetricsReceiver;
+use crate::refusals::{MISTAKEN, NOT_A_MEMBER, method_of, mistaken, refusal};
+
+/// Raft requests begin with the raft ID of their receiver.
+const RECEIVER_BYTES: usize = 8;
+
+/// Authorizes requests between the fabric and this node's services.
+pub struct PeerAuthorizer {
+    /// The raft group according to this node's log.
+    group: RaftMetricsReceiver,
+    lease_state: Arc<LeaseState>,
+    seeds: Seeds,
+    control: Arc<dyn ControlService>,
+    posts: Arc<dyn PostService>,
+    metrics: Arc<Metrics>,
+}
+
+/// The nodes that may call a method.
+enum Senders {
+    /// Every node that has a certificate.
+    Certified,
+    Members,
+    /// Members. While this node does not serve, also the nodes that it discovers from its
+    /// configuration, because it receives the log that names the current members from one of them.
+    RaftPeers,
+}
+
+/// The part of a request that names its sender.
+#[derive(Clone, Copy)]
+enum Claim {
+    /// None: only the certificate identifies the sender.
+    None,
+    /// The vote at the beginning of a raft request.
+    Vote,
+    Run,
+    /// The run in a command for the directory's log.
+    Command,
+}
+
+fn rule_of(method: Method) -> (Senders, Claim) {
+    match method {
+        // A node needs these to join.
+        Method::Discover | Method::Admit => (Senders::Certified, Claim::None),
+        // A removed node learns from the answer that its run is over.
+        Method::Beat => (Senders::Certified, Claim::Run),
+        Method::Append
+        | Method::Vote
+        | Method::PreVote
+        | Method::TransferLeader
+        | Method::Snapshot => (Senders::RaftPeers, Claim::Vote),
+        Method::Propose => (Senders::Members, Claim::Command),
+        Method::Unspecified
+        | Method::ReadIndex
+        | Method::Remove
+        | Method::Status
+        | Method::Drain
+        | Method::Tail
+        | Method::Groups
+        | Method::Failures => (Senders::Members, Claim::None),
+    }
+}
+
+/// The method's name in log lines.
+fn name_of(method: Method) -> &'static str {
+    method.as_str_name().trim_start_matches("METHOD_")
+}
+
+impl PeerAuthorizer {
+    pub(crate) fn new(
+        consensus: &Consensus,
+        seeds: Seeds,
+        control: Arc<dyn ControlService>,
+        posts: Arc<dyn PostService>,
+        metrics: Arc<Metrics>,
+    ) -> PeerAuthorizer {
+        let (group, lease_state) = (consensus.raft.metrics(), consensus.lease_state.clone());
+        PeerAuthorizer { group, lease_state, seeds, control, posts, metrics }
+    }
+
+    fn authorize(&self, from: NodeId, method: u8, request: &Bytes) -> Result<(), Refusal> {
+        let method = method_of(method)?;
+        let (senders, claim) = rule_of(method);
+        let may_send = match senders {
+            Senders::Certified => true,
+            Senders::Members => self.is_member(from),
+            Senders::RaftPeers => self.is_member(from) || self.may_lead_us(from),
+        };
+        if !may_send {
+            self.on_refused(from, name_of(method), "it is not a member of the cluster");
+            let message = format!("node {from} is not a member of the cluster");
+            return Err(refusal(NOT_A_MEMBER, message));
+        }
+        match self.claimed_sender(claim, request)? {
+            Some(claimed) if claimed != from => {
+                self.on_refused(from, name_of(method), "it names another node as its sender");
+                Err(refusal(MISTAKEN, format!("node {from} cannot act for node {claimed}")))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn is_member(&self, node: NodeId) -> bool {
+        let group = self.group.borrow_watched();
+        group.membership_config.membership().nodes().any(|(_, member)| member.node == node)
+    }
+
+    /// While this node serves, its log is up to date and names every member.
+    fn may_lead_us(&self, node: NodeId) -> bool {
+        self.lease_state.held().is_none() && self.seeds.has_found(node)
+    }
+
+    /// None if the request names no node that this one knows.
+    fn claimed_sender(&self, claim: Claim, request: &Bytes) -> Result<Option<NodeId>, Refusal> {
+        match claim {
+            Claim::None => Ok(None),
+            Claim::Vote => {
+                let request = request.slice(RECEIVER_BYTES.min(request.len())..);
+                let sender = wire::RaftSender::decode(request).map_err(mistaken)?;
+                let group = self.group.borrow_watched();
+                let members = group.membership_config.membership();
+                let member = sender.vote.and_then(|vote| members.get_node(&vote.raft_id));
+                Ok(member.map(|member| member.node))
+            }
+            Claim::Run => {
+                let run = wire::NodeRun::decode(request.clone()).map_err(mistaken)?;
+                Ok(Some(NodeId(run.node)))
+            }
+            Claim::Command => {
+                let command = wire::Command::decode(request.clone()).map_err(mistaken)?;
+                let run = match command.command {
+                    Some(Command::Join(join)) => join.run,
+                    Some(Command::Evict(evict)) => evict.run,
+                    Some(Command::Update(update)) => update.run,
+                    Some(Command::Raise(_)) => {
+                        return Err(refusal(
+                            MISTAKEN,
+                            "only the leader may raise the protocol version",
+                        ));
+                    }
+                    Some(Command::Dismiss(_)) => {
+                        return Err(refusal(MISTAKEN, "only the leader may dismiss a node"));
+                    }
+                    None => None,
+                };
+                Ok(run.map(|run| NodeId(run.node)))
+            }
+        }
+    }
+
+    fn on_refused(&self, from: NodeId, request: &str, why: &str) {
+        self.metrics.fabric.refused.at(RefusalCause::NotAuthorized).increment(1);
+        warn!(node = %from, request, why, "refused a request from another node");
+    }
+}
+
+impl ControlService for PeerAuthorizer {
+    fn call(
+        &self,
+        from: PeerIdentity,
+        method: u8,
+        request: Bytes,
+        body: Option<UploadReader>,
+    ) -> BoxFuture<'_, Result<Bytes, Refusal>> {
+        match self.authorize(from.node, method, &request) {
+            Ok(()) => self.control.call(from, method, request, body),
+            Err(refusal) => Box::pin(async { Err(refusal) }),
+        }
+    }
+}
+
+impl PostService for PeerAuthorizer {
+    fn on_frame(&self, from: &PeerIdentity, frame: Bytes, reply: Reply) {
+        if self.is_member(from.node) {
+            return self.posts.on_frame(from, frame, reply);
+        }
+        self.on_refused(from.node, "MAIL", "it is not a member of the cluster");
+        let outcome = Outcome::NotAMember.into();
+        reply.send(wire::OwnerReply { outcome, ..Default::default() }.encode_to_vec().into());
+    }
+
+    fn on_client(&self, from: &PeerIdentity, stream: PeerStream) {
+        match self.is_member(from.node) {
+            true => self.posts.on_client(from, stream),
+            false => self.on_refused(from.node, "CLIENT", "it is not a member of the cluster"),
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! How a node without a cluster finds one, or forms it.
+//!
+//! Only the initial voter with the lowest node ID may form the cluster. It does so only when every
+//! initial voter has answered, and no node that answers knows of an existing cluster. So the
+//! cluster cannot be formed twice, in whatever order nodes start: a node that lost its disk meets
+//! at least one voter that remembers the cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use posthorn_config::node::Voter;
+use posthorn_types::ids::NodeId;
+use tracing::{info, warn};
+
+use crate::membership::seeds::{Found, Seeds};
+use crate::raft::store::LogStore;
+use crate::raft::types::{ClusterId, Member, RaftId};
+
+const ASK_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) struct Bootstrap {
+    pub(crate) raft_id: RaftId,
+    pub(crate) fabric_address: std::sync::Arc<str>,
+    pub(crate) seeds: Seeds,
+    pub(crate) store: LogStore,
+}
+
+/// Why a node cannot join or form its cluster. Not retried.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BootstrapError {
+    #[error(transparent)]
+    Store(#[from] std::io::Error),
+    #[error("cannot generate a cluster ID: the system's random number generator failed: {0}")]
+    Random(#[from] getrandom::Error),
+}
+
+/// The nodes' answers. A node whose log is empty reports no cluster.
+struct Census {
+    cluster: Option<ClusterId>,
+    /// Initial voters that know of no cluster.
+    unbound: BTreeMap<NodeId, (RaftId, Member)>,
+}
+
+impl Bootstrap {
+    /// Returns once this node knows its cluster.
+    pub(crate) async fn run(self) -> Result<ClusterId, BootstrapError> {
+        let forms = is_first(self.seeds.node, &self.seeds.initial_voters);
+        let known = self.store.identity().cluster_id;
+        // A node that crashed after it chose a cluster ID, and before its log began, continues to
+        // form that cluster.
+        let is_forming = forms && !matches!(self.seeds.raft.is_initialized().await, Ok(true));
+        if let Some(cluster) = known
+            && !is_forming
+        {
+            self.seeds.fabric.set_cluster_id(cluster.0);
+            return Ok(cluster);
+        }
+        let mut interval = tokio::time::interval(ASK_INTERVAL);
+        loop {
+            interval.tick().await;
+            let census = self.ask().await;
+            if let Some(cluster) = census.cluster {
+                info!("found an existing cluster");
+                return self.belong_to(cluster).await;
+            }
+            if forms && census.unbound.len() == self.seeds.initial_voters.len() {
+                return self.form(known, census.unbound).await;
+            }
+        }
+    }
+
+    async fn ask(&self) -> Census {
+        let mut census = Census { cluster: None, unbound: BTreeMap::new() };
+        let own = Member { node: self.seeds.node, fabric_address: self.fabric_address.clone() };
+        census.unbound.insert(own.node, (self.raft_id, own));
+        for found in self.seeds.ask().await {
+            match found.cluster {
+                Some(cluster) => census.cluster = Some(cluster),
+                None => {
+                    let Found { node, raft_id, fabric_address, .. } = found;
+                    census.unbound.insert(node, (raft_id, Member { node, fabric_address }));
+                }
+            }
+        }
+        let initial_voters = &self.seeds.initial_voters;
+        census.unbound.retain(|node, _| initial_voters.iter().any(|voter| voter.id == *node));
+        census
+    }
+
+    async fn form(
+        &self,
+        known: Option<ClusterId>,
+        voters: BTreeMap<NodeId, (RaftId, Member)>,
+    ) -> Result<ClusterId, BootstrapError> {
+        let cluster = known.map_or_else(draw_cluster_id, Ok)?;
+        self.belong_to(cluster).await?;
+        let members: BTreeMap<RaftId, Member> = voters.into_values().collect();
+        let voters = members.len();
+        match self.seeds.raft.initialize(members).await {
+            Ok(()) => info!(voters, "formed the cluster"),
+            Err(error) => warn!(%error, "cannot form the cluster"),
+        }
+        Ok(cluster)
+    }
+
+    async fn belong_to(&self, cluster: ClusterId) -> Result<ClusterId, BootstrapError> {
+        self.store.save_cluster(cluster).await?;
+        self.seeds.fabric.set_cluster_id(cluster.0);
+        Ok(cluster)
+    }
+}
+
+/// Whether a node may form the cluster. It may have a cluster ID before the cluster exists.
+pub(crate) fn is_first(node: NodeId, initial_voters: &[Voter]) -> bool {
+    initial_voters.iter().map(|voter| voter.id).min() == Some(node)
+}
+
+fn draw_cluster_id() -> Result<ClusterId, getrandom::Error> {
+    let mut id = [0; ClusterId::BYTES];
+    getrandom::fill(&mut id)?;
+    Ok(ClusterId(id))
+}

@@ -1,0 +1,148 @@
+//! Makes this node a member of its cluster, reports its current address, and detects that an
+//! operator has removed it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use posthorn_cluster::admission::Admission;
+use posthorn_fabric::Peer;
+use posthorn_proto::cluster::v1::Method;
+use posthorn_runtime::load::grid;
+use posthorn_types::ids::NodeId;
+use tokio::time::Instant;
+use tracing::{debug, info, warn};
+
+use crate::Consensus;
+use crate::lease::state::LeaseState;
+use crate::membership::members::{AdmitRequest, Members};
+use crate::membership::seeds::Seeds;
+use crate::proposals::{Leader, Proposals};
+use crate::raft::store::LogStore;
+use crate::raft::types::RaftId;
+use crate::wire::Wire;
+
+const ASK_INTERVAL: Duration = Duration::from_millis(200);
+const ASK_TIMEOUT: Duration = Duration::from_secs(6);
+/// A member that could not act for this long asks whether it is still a member.
+const DOUBT_AFTER: Duration = Duration::from_secs(2);
+
+pub(crate) struct JoinLoop {
+    node: NodeId,
+    raft_id: RaftId,
+    fabric_address: Arc<str>,
+    seeds: Seeds,
+    proposals: Proposals,
+    members: Members,
+    lease_state: Arc<LeaseState>,
+}
+
+impl JoinLoop {
+    pub(crate) fn new(
+        consensus: &Consensus,
+        store: &LogStore,
+        fabric_address: &Arc<str>,
+        seeds: Seeds,
+    ) -> JoinLoop {
+        JoinLoop {
+            node: consensus.node,
+            raft_id: store.identity().raft_id,
+            fabric_address: fabric_address.clone(),
+            seeds,
+            proposals: consensus.proposals.clone(),
+            members: consensus.members.clone(),
+            lease_state: consensus.lease_state.clone(),
+        }
+    }
+
+    /// Asks until this node is a member, and again whenever it may have been dismissed. Returns when
+    /// an operator has removed it.
+    pub(crate) async fn keep(self) {
+        let mut due = tokio::time::Instant::now();
+        let mut is_member = false;
+        let mut last = None;
+        let (mut acted_at, mut asked_at) = (Instant::now(), Instant::now());
+        loop {
+            tokio::time::sleep_until(due).await;
+            due = grid::next_tick(ASK_INTERVAL);
+            if self.lease_state.held().is_some() {
+                acted_at = Instant::now();
+            }
+            // Without a leader, each question takes a handshake with every voter.
+            let added = self.proposals.pacing().added_to(ASK_INTERVAL, self.raft_id);
+            if is_member && (acted_at.elapsed() < DOUBT_AFTER + added || asked_at.elapsed() < added)
+            {
+                continue;
+            }
+            let admission = self.ask(is_member).await;
+            asked_at = Instant::now();
+            let Some(admission) = admission else { continue };
+            if last != Some(admission) {
+                self.say(admission);
+            }
+            last = Some(admission);
+            match admission {
+                Admission::Outside => return,
+                Admission::Member => {
+                    is_member = true;
+                    acted_at = Instant::now();
+                }
+                Admission::Occupied | Admission::Leaving => (),
+            }
+        }
+    }
+
+    fn say(&self, admission: Admission) {
+        let raft_id = self.raft_id;
+        match admission {
+            Admission::Member => info!(raft_id, "this node is a member of the cluster"),
+            Admission::Occupied => {
+                warn!(
+                    "cannot join yet: another process uses this node's ID with another data directory"
+                );
+            }
+            Admission::Leaving => warn!("cannot join yet: this node is being removed"),
+            Admission::Outside => warn!(raft_id, "this node is no longer a member of the cluster"),
+        }
+    }
+
+    /// None if no leader answers.
+    async fn ask(&self, was_member: bool) -> Option<Admission> {
+        let (raft_id, fabric_address) = (self.raft_id, self.fabric_address.clone());
+        let request = AdmitRequest { raft_id, fabric_address, was_member };
+        match self.proposals.leader() {
+            // A leader that was dismissed while it was cut off is never told of its successor.
+            Ok(Leader::Here) => {
+                if let Ok(admission) = self.members.admit(self.node, request.clone()).await {
+                    return Some(admission);
+                }
+            }
+            Ok(Leader::There(leader)) => {
+                if let Some(admission) = self.ask_leader(&leader, &request).await {
+                    return Some(admission);
+                }
+            }
+            Err(_) => (),
+        }
+        let answers = self.seeds.ask().await.into_iter().filter_map(|found| found.leader);
+        let mut asked: Vec<Peer> = Vec::new();
+        for leader in answers.filter(|leader| leader.node != self.node) {
+            if asked.contains(&leader) {
+                continue;
+            }
+            if let Some(admission) = self.ask_leader(&leader, &request).await {
+                return Some(admission);
+            }
+            asked.push(leader);
+        }
+        None
+    }
+
+    async fn ask_leader(&self, leader: &Peer, request: &AdmitRequest) -> Option<Admission> {
+        let asked = self.proposals.ask(leader, Method::Admit, request.to_bytes(), ASK_TIMEOUT);
+        let answer = match asked.await {
+            Ok(answer) => Admission::from_bytes(answer).map_err(|error| error.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
+        answer.inspect_err(|error| debug!(node = %leader.node, error, "cannot join")).ok()
+    }
+}

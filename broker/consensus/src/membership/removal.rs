@@ -1,0 +1,74 @@
+//! Removes a node from the cluster: finds the leader and asks it, with retries.
+
+use std::time::Duration;
+
+use posthorn_cluster::membership::RemoveError;
+use posthorn_proto::cluster::v1 as wire;
+use posthorn_proto::cluster::v1::Method;
+use posthorn_types::ids::NodeId;
+use prost::Message as _;
+use tokio::time::{Instant, sleep};
+
+use crate::Consensus;
+use crate::membership::members::Removal;
+use crate::proposals::Leader;
+use crate::raft::requests::AskError;
+use crate::wire::Wire as _;
+
+/// Long enough for a leader that removes itself to hand over first, and for its successor to
+/// continue.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Longer than the leader's own timeout.
+const ASK_TIMEOUT: Duration = Duration::from_secs(12);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Why a node was not removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RemovalError {
+    NoMember,
+    /// Without the node, the cluster would lose its quorum.
+    Refused,
+    /// Not removed: there is no leader.
+    NoLeader(String),
+    /// Possibly removed.
+    Unknown(String),
+}
+
+impl Consensus {
+    /// Removes a node from the cluster. Returns when it is no longer a member.
+    pub async fn remove(&self, node: NodeId) -> Result<(), RemovalError> {
+        let deadline = Instant::now() + TIMEOUT;
+        // An earlier leader may have completed the removal before the next one is asked.
+        let mut may_be_done = false;
+        loop {
+            let error = match self.ask_to_remove(node).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(RemoveError::NoMember)) if may_be_done => return Ok(()),
+                Ok(Err(RemoveError::NoMember)) => return Err(RemovalError::NoMember),
+                Ok(Err(RemoveError::NoQuorum)) => return Err(RemovalError::Refused),
+                Err(error) => error,
+            };
+            may_be_done |= matches!(error, AskError::Unknown(_));
+            if Instant::now() >= deadline {
+                return Err(match error {
+                    AskError::NoLeader(why) => RemovalError::NoLeader(why),
+                    AskError::NotAMember => RemovalError::NoLeader(error.to_string()),
+                    AskError::Unknown(why) => RemovalError::Unknown(why),
+                });
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn ask_to_remove(&self, node: NodeId) -> Result<Removal, AskError> {
+        match self.proposals.leader()? {
+            Leader::Here => self.members.remove(node).await,
+            Leader::There(peer) => {
+                let request = wire::RemoveRequest { node: node.0 }.encode_to_vec().into();
+                let answer =
+                    self.proposals.ask(&peer, Method::Remove, request, ASK_TIMEOUT).await?;
+                Removal::from_bytes(answer).map_err(|error| AskError::Unknown(error.to_string()))
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The nodes that are asked for the cluster or its leader: the initial voters, the voters in this
+//! node's log, and the nodes at `cluster.peers`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
+use posthorn_config::node::{ClusterSettings, Voter};
+use posthorn_fabric::{Fabric, Peer};
+use posthorn_proto::cluster::v1 as wire;
+use posthorn_proto::cluster::v1::Method;
+use posthorn_types::ids::{DiskId, NodeId};
+use prost::Message as _;
+use tracing::debug;
+
+use crate::raft::types::{ClusterId, Raft, RaftId};
+
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub(crate) struct Seeds {
+    pub(crate) node: NodeId,
+    pub(crate) raft: Raft,
+    pub(crate) initial_voters: Arc<[Voter]>,
+    /// `host:port`. Each name may resolve to several nodes.
+    peers: Arc<[Arc<str>]>,
+    pub(crate) fabric: Fabric,
+    /// The nodes found by the last round.
+    found: Arc<Mutex<BTreeSet<NodeId>>>,
+}
+
+/// A node's answer about itself and its cluster.
+#[derive(Debug, Clone)]
+pub(crate) struct Found {
+    pub(crate) node: NodeId,
+    pub(crate) raft_id: RaftId,
+    pub(crate) fabric_address: Arc<str>,
+    /// None if it knows of no cluster.
+    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) leader: Option<Peer>,
+}
+
+impl Seeds {
+    pub(crate) fn new(
+        node: NodeId,
+        settings: &ClusterSettings,
+        raft: Raft,
+        fabric: Fabric,
+    ) -> Seeds {
+        let initial_voters = settings.initial_voters.clone().into();
+        let peers = settings.peers.clone().into();
+        Seeds { node, raft, initial_voters, peers, fabric, found: Arc::default() }
+    }
+
+    /// Asks all nodes at once. Omits those that do not answer in time.
+    pub(crate) async fn ask(&self) -> Vec<Found> {
+        let names = self.names();
+        let found = join_all(names.iter().map(|name| self.ask_at(name))).await;
+        let found: Vec<_> = found.into_iter().flatten().collect();
+        *self.found.lock() = self.led_to(&found);
+        found
+    }
+
+    /// Whether the last round found a node. While this node knows no members, initial voters also
+    /// count.
+    pub(crate) fn has_found(&self, node: NodeId) -> bool {
+        let is_initial = || self.initial_voters.iter().any(|voter| voter.id == node);
+        self.found.lock().contains(&node) || (self.members().is_empty() && is_initial())
+    }
+
+    /// The nodes that answered, and the leaders that they name. If any member answered, answers of
+    /// other nodes are ignored, since those may have been removed.
+    fn led_to(&self, found: &[Found]) -> BTreeSet<NodeId> {
+        let members = self.members();
+        let has_member = found.iter().any(|found| members.contains(&found.node));
+        let counted = found.iter().filter(|found| !has_member || members.contains(&found.node));
+        let nodes = counted
+            .flat_map(|found| [Some(found.node), found.leader.as_ref().map(|leader| leader.node)]);
+        nodes.flatten().collect()
+    }
+
+    /// The members according to this node's log.
+    fn members(&self) -> BTreeSet<NodeId> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.membership().nodes().map(|(_, member)| member.node).collect()
+    }
+
+    async fn ask_at(&self, name: &str) -> Vec<Found> {
+        let method = Method::Discover as u8;
+        match self.fabric.ask_all_at(name, method, Bytes::new(), ASK_TIMEOUT).await {
+            Ok(answers) => answers
+                .into_iter()
+                .filter_map(|(who, answer)| Found::read(who.node, answer))
+                .collect(),
+            Err(error) => {
+                debug!(name, %error, "cannot reach the nodes behind a seed address");
+                Vec::new()
+            }
+        }
+    }
+
+    /// The configuration, the log and DNS may all be outdated. So an initial voter that has
+    /// connected to us is also asked at the address it came from.
+    fn names(&self) -> BTreeSet<Arc<str>> {
+        let mut names: BTreeSet<Arc<str>> = self.peers.iter().cloned().collect();
+        for Voter { id, address } in
+            self.initial_voters.iter().filter(|voter| voter.id != self.node)
+        {
+            names.insert(address.clone());
+            names.extend(self.fabric.met_at(*id).iter().map(|met| met.to_string().into()));
+        }
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let voters = membership.voter_ids().filter_map(|voter| membership.get_node(&voter));
+        let others = voters.filter(|voter| voter.node != self.node);
+        names.extend(others.map(|voter| voter.fabric_address.clone()));
+        names
+    }
+}
+
+impl Found {
+    /// None if the answer is malformed.
+    fn read(node: NodeId, answer: Bytes) -> Option<Found> {
+        let answer = wire::DiscoverAnswer::decode(answer).ok()?;
+        let wire::DiscoverAnswer { raft_id, cluster_id, leader, leader_raft_id, fabric_address } =
+            answer;
+        let cluster = <[u8; ClusterId::BYTES]>::try_from(&*cluster_id).ok().map(ClusterId);
+        let leader = leader.map(|member| Peer {
+            node: NodeId(member.node),
+            disk: DiskId(leader_raft_id),
+            address: member.fabric_address.into(),
+        });
+        Some(Found { node, raft_id, fabric_address: fabric_address.into(), cluster, leader })
+    }
+}

@@ -1,0 +1,188 @@
+//! Tracks the protocol version that the cluster uses, and stops this node if it does not support
+//! it.
+//!
+//! A release supports a range of versions. The directory records the version in use. The leader
+//! raises it once every member's run supports a later one. It is never lowered. Features of a
+//! version are used only once the cluster uses that version.
+//!
+//! Invariants:
+//!
+//! * No member receives a command that it cannot read: every node that knows the version in use
+//!   rejects connections from nodes that do not support it.
+//! * A node that most voters reject stops and reports their reason, unless it is serving: then the
+//!   other nodes are wrong.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
+use posthorn_cluster::directory::{Command, Directory};
+use posthorn_config::node::ClusterSettings;
+use posthorn_fabric::{Fabric, ProtocolVersions};
+use posthorn_runtime::load::grid;
+use posthorn_runtime::telemetry::{Metrics, RefusalCause};
+use posthorn_types::ids::{NodeId, NodeRun};
+use tracing::{info, warn};
+
+use crate::lease::state::LeaseState;
+use crate::proposals::Proposals;
+use crate::raft::machine::Replica;
+use crate::raft::types::Raft;
+use crate::{Consensus, Failure};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const RAISE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The versions supported by the runs that have sent heartbeats to this node.
+#[derive(Clone, Default)]
+pub(crate) struct PeerVersions {
+    heard: Arc<Mutex<BTreeMap<NodeRun, ProtocolVersions>>>,
+}
+
+pub(crate) struct Versions {
+    node: NodeId,
+    initial_voters: Vec<NodeId>,
+    raft: Raft,
+    replica: Replica,
+    fabric: Fabric,
+    proposals: Proposals,
+    peer_versions: PeerVersions,
+    lease_state: Arc<LeaseState>,
+    metrics: Arc<Metrics>,
+}
+
+impl PeerVersions {
+    pub(crate) fn on_beat(&self, run: NodeRun, versions: ProtocolVersions) {
+        self.heard.lock().insert(run, versions);
+    }
+
+    /// The versions that a current run supports, if it sent a heartbeat. Forgets ended runs.
+    fn of(&self, directory: &Directory, run: NodeRun) -> Option<ProtocolVersions> {
+        let mut heard = self.heard.lock();
+        heard.retain(|run, _| directory.is_current(*run));
+        heard.get(&run).copied()
+    }
+}
+
+impl Versions {
+    pub(crate) fn new(
+        consensus: &Consensus,
+        settings: &ClusterSettings,
+        fabric: Fabric,
+        peer_versions: PeerVersions,
+        metrics: Arc<Metrics>,
+    ) -> Versions {
+        let Consensus { node, raft, replica, lease_state, proposals, .. } = consensus.clone();
+        let initial_voters = settings.initial_voters.iter().map(|voter| voter.id).collect();
+        Versions {
+            node,
+            initial_voters,
+            raft,
+            replica,
+            fabric,
+            proposals,
+            peer_versions,
+            lease_state,
+            metrics,
+        }
+    }
+
+    /// Resolves if this node cannot work with its cluster.
+    pub(crate) async fn keep(self) -> Failure {
+        let mut used = 0;
+        let mut shown = self.replica.watch_version();
+        loop {
+            let version = *shown.borrow_and_update();
+            if version != used {
+                used = version;
+                if let Err(failure) = self.use_version(version) {
+                    return failure;
+                }
+            }
+            if let Some(failure) = self.turned_away() {
+                return failure;
+            }
+            if self.proposals.is_leading() {
+                self.raise(version).await;
+            }
+            // Fails only when the replica is dropped, and `self` holds it.
+            drop(tokio::time::timeout_at(grid::next_tick(CHECK_INTERVAL), shown.changed()).await);
+        }
+    }
+
+    fn use_version(&self, version: u32) -> Result<(), Failure> {
+        let own = self.fabric.identity().versions;
+        if version > own.max {
+            let reason = format!(
+                "the cluster uses protocol version {version}, but this release supports {own}"
+            );
+            return Err(Failure::Incompatible(reason.into()));
+        }
+        info!(version, "the cluster uses this protocol version");
+        self.metrics.directory.protocol_version.set(f64::from(version));
+        self.fabric.use_version(version);
+        Ok(())
+    }
+
+    /// Called on the leader only.
+    async fn raise(&self, used: u32) {
+        let Some(version) = self.spoken_by_all().filter(|version| *version > used) else { return };
+        let raised = self.proposals.propose(Command::Raise { version }, RAISE_TIMEOUT).await;
+        if let Err(error) = raised {
+            warn!(version, %error, "cannot raise the cluster's protocol version");
+        }
+    }
+
+    /// The highest version that every member supports. None while any member has no run that sent a
+    /// heartbeat: it may restart with its old release.
+    fn spoken_by_all(&self) -> Option<u32> {
+        let metrics = self.raft.metrics();
+        let membership = metrics.borrow_watched().membership_config.clone();
+        let members: Vec<_> =
+            membership.membership().nodes().map(|(_, member)| member.node).collect();
+        self.replica.read(|directory| {
+            let runs = members.iter().map(|member| directory.current(*member));
+            let runs: Vec<_> = runs.collect::<Option<_>>()?;
+            let others = directory.current_runs().map(|(run, _)| run);
+            let spoken = runs.into_iter().chain(others).map(|run| match run.node == self.node {
+                true => Some(self.fabric.identity().versions.max),
+                false => self.peer_versions.of(directory, run).map(|versions| versions.max),
+            });
+            spoken.collect::<Option<Vec<_>>>()?.into_iter().min()
+        })
+    }
+
+    /// The reason, if most voters reject this node.
+    fn turned_away(&self) -> Option<Failure> {
+        if self.lease_state.held().is_some() {
+            return None;
+        }
+        let metrics = self.raft.metrics();
+        let membership = metrics.borrow_watched().membership_config.clone();
+        let known = membership.membership();
+        let voters = known.voter_ids().filter_map(|id| known.get_node(&id));
+        let voters: Vec<_> = voters.map(|member| member.node).collect();
+        let voters = if voters.is_empty() { &self.initial_voters } else { &voters };
+        let others = voters.iter().filter(|voter| **voter != self.node).count();
+        let refusals = self.fabric.watch_refusals();
+        let refusals = refusals.borrow();
+        let by = |cause| {
+            let of_cause =
+                |node: &&NodeId| refusals.get(node).is_some_and(|away| away.cause == cause);
+            let by: Vec<_> = voters.iter().filter(of_cause).collect();
+            // Of two voters, the other one is no majority.
+            let by_all_others = cause == RefusalCause::Version && by.len() == others.max(1);
+            (by.len() > voters.len() / 2 || by_all_others)
+                .then(|| refusals.get(by[0]).map(|away| away.reason.clone()))
+        };
+        if let Some(Some(reason)) = by(RefusalCause::Version) {
+            return Some(Failure::Incompatible(reason.into()));
+        }
+        by(RefusalCause::AnotherCluster).map(|_| {
+            let reason = "the data directory belongs to another cluster than most voters";
+            Failure::Store(reason.into())
+        })
+    }
+}

@@ -1,0 +1,219 @@
+//! Sends requests to the leader from any node.
+//!
+//! Each function makes one attempt. The caller decides whether to retry.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
+use posthorn_cluster::directory::{Applied, Command};
+use posthorn_cluster::pacing::Pacing;
+use posthorn_cluster::zones::Zones;
+use posthorn_fabric::{CallError, Fabric, Peer, Refusal};
+use posthorn_proto::cluster::v1 as wire;
+use posthorn_proto::cluster::v1::Method;
+use posthorn_types::ids::{DiskId, NodeId};
+use prost::Message as _;
+
+use crate::lease::leader::Leadership;
+use crate::raft::requests::{AskError, commit, not_leading};
+use crate::raft::types::{ClusterId, Raft};
+use crate::refusals::{NOT_A_MEMBER, NOT_LEADER};
+use crate::wire::Wire;
+
+#[derive(Clone)]
+pub(crate) struct Proposals {
+    raft: Raft,
+    fabric: Fabric,
+    leadership: Leadership,
+    zones: Arc<Mutex<Arc<Zones>>>,
+    leaving: Arc<Mutex<Vec<u32>>>,
+}
+
+pub(crate) enum Leader {
+    Here,
+    There(Peer),
+}
+
+impl Proposals {
+    pub(crate) fn new(raft: Raft, fabric: Fabric, leadership: Leadership) -> Proposals {
+        Proposals { raft, fabric, leadership, zones: Arc::default(), leaving: Arc::default() }
+    }
+
+    /// Proposes a command. Returns when it is committed and applied.
+    pub(crate) async fn propose(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<Applied, AskError> {
+        self.unless_deposed(self.propose_to_leader(command, timeout)).await
+    }
+
+    /// An index of the log. A replica that has applied it has seen everything that was committed
+    /// before the call.
+    pub(crate) async fn read_index(
+        &self,
+        timeout: Duration,
+    ) -> Result<wire::ReadIndexAnswer, AskError> {
+        self.unless_deposed(self.ask_leader_for_index(timeout)).await
+    }
+
+    /// Cancels a request once another node becomes the leader: a deposed leader may never answer,
+    /// and the caller can retry at once.
+    async fn unless_deposed<T>(
+        &self,
+        asked: impl Future<Output = Result<T, AskError>>,
+    ) -> Result<T, AskError> {
+        let mut metrics = self.raft.server_metrics();
+        let followed = metrics.borrow_watched().vote.leader_id;
+        let deposed = async {
+            loop {
+                if metrics.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+                let now = metrics.borrow_watched();
+                if now.current_leader.is_some() && now.vote.leader_id != followed {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            // An answer counts, even if another node leads by now.
+            biased;
+            answer = asked => answer,
+            () = deposed => Err(AskError::Unknown("another node has become the leader".to_owned())),
+        }
+    }
+
+    async fn propose_to_leader(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<Applied, AskError> {
+        match self.leader()? {
+            Leader::Here => {
+                match tokio::time::timeout(timeout, commit(&self.raft, command.into())).await {
+                    Ok(result) => result,
+                    Err(_) => Err(AskError::Unknown("timed out waiting for the commit".to_owned())),
+                }
+            }
+            Leader::There(peer) => {
+                let request = command.to_bytes();
+                let answer = self.ask(&peer, Method::Propose, request, timeout).await?;
+                Applied::from_bytes(answer).map_err(|error| AskError::Unknown(error.to_string()))
+            }
+        }
+    }
+
+    async fn ask_leader_for_index(
+        &self,
+        timeout: Duration,
+    ) -> Result<wire::ReadIndexAnswer, AskError> {
+        match self.leader()? {
+            Leader::Here => match tokio::time::timeout(timeout, self.leadership.read_index()).await
+            {
+                Ok(result) => result,
+                Err(_) => Err(AskError::NoLeader("timed out waiting for a quorum".to_owned())),
+            },
+            Leader::There(peer) => {
+                let answer = self.ask(&peer, Method::ReadIndex, Bytes::new(), timeout).await?;
+                wire::ReadIndexAnswer::decode(answer)
+                    .map_err(|error| AskError::Unknown(error.to_string()))
+            }
+        }
+    }
+
+    /// Sends a run's heartbeat. False if the run is over according to the directory.
+    pub(crate) async fn beat(
+        &self,
+        to: Leader,
+        beat: wire::BeatRequest,
+        timeout: Duration,
+    ) -> Result<bool, AskError> {
+        let answer = match to {
+            Leader::Here => self.leadership.answer_beat(beat).ok_or_else(not_leading)?,
+            Leader::There(peer) => {
+                let answer =
+                    self.ask(&peer, Method::Beat, beat.encode_to_vec().into(), timeout).await?;
+                wire::BeatAnswer::decode(answer)
+                    .map_err(|error| AskError::Unknown(error.to_string()))?
+            }
+        };
+        if !answer.zones.is_empty() {
+            let zones = answer.zones.into_iter().map(|(node, zone)| (NodeId(node), zone));
+            Arc::make_mut(&mut self.zones.lock()).merge(zones);
+        }
+        *self.leaving.lock() = answer.leaving;
+        Ok(answer.is_current)
+    }
+
+    pub(crate) fn is_leaving(&self, node: NodeId) -> bool {
+        self.leaving.lock().contains(&node.0)
+    }
+
+    /// As the answers to heartbeats have shown them.
+    pub(crate) fn zones(&self) -> Arc<Zones> {
+        self.zones.lock().clone()
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<[u8; ClusterId::BYTES]> {
+        self.fabric.cluster_id()
+    }
+
+    /// Hands leadership to another voter whenever this node leads. Never returns.
+    pub(crate) async fn lead_no_longer(&self) {
+        self.leadership.hand_over_always().await;
+    }
+
+    /// Hands leadership to another voter, if this node leads.
+    pub(crate) async fn hand_over(&self) {
+        self.leadership.hand_over_to_any().await;
+    }
+
+    /// Whether this node leads, and a quorum has followed it recently.
+    pub(crate) fn is_leading(&self) -> bool {
+        self.leadership.leads_since_term().is_some()
+    }
+
+    pub(crate) fn pacing(&self) -> Pacing {
+        let metrics = self.raft.metrics();
+        let members = metrics.borrow_watched().membership_config.membership().nodes().count();
+        Pacing { members: members as u32 }
+    }
+
+    pub(crate) fn leader(&self) -> Result<Leader, AskError> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let unknown = || AskError::NoLeader("this node knows no leader".to_owned());
+        let raft_id = metrics.current_leader.ok_or_else(unknown)?;
+        if raft_id == metrics.id {
+            return Ok(Leader::Here);
+        }
+        let member = metrics.membership_config.membership().get_node(&raft_id);
+        let member = member.ok_or_else(unknown)?;
+        let address = member.fabric_address.clone();
+        Ok(Leader::There(Peer { node: member.node, disk: DiskId(raft_id), address }))
+    }
+
+    pub(crate) async fn ask(
+        &self,
+        peer: &Peer,
+        method: Method,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, AskError> {
+        let answer = self.fabric.call(peer, method as u8, request, timeout).await;
+        answer.map_err(|error| match error {
+            CallError::Unreachable(_) | CallError::Refused(Refusal { code: NOT_LEADER, .. }) => {
+                AskError::NoLeader(error.to_string())
+            }
+            CallError::Refused(Refusal { code: NOT_A_MEMBER, .. }) => AskError::NotAMember,
+            CallError::Refused(_) | CallError::Unknown(_) | CallError::TooLarge(_) => {
+                AskError::Unknown(error.to_string())
+            }
+        })
+    }
+}

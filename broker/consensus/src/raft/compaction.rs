@@ -1,0 +1,147 @@
+//! Requests snapshots, which limit the size of the log, and measures disk usage.
+//!
+//! Entries differ in size by a factor of a thousand, so this module counts bytes, too. A snapshot
+//! waits until the log has become as large as the last one. So the disk writes each byte of the
+//! directory a few times, however large the directory is. If the whole log is still too large, this
+//! module also purges the entries that are kept for slow followers.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver as _;
+use posthorn_config::node::ClusterSettings;
+use posthorn_runtime::telemetry::Metrics;
+use tracing::warn;
+
+use crate::Consensus;
+use crate::raft::data_dir::free_bytes;
+use crate::raft::snapshot::Snapshots;
+use crate::raft::store::LogStore;
+use crate::raft::types::{Raft, RaftId};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Smaller snapshots are cheap, so they need not wait for the log to become as large.
+const SMALL_SNAPSHOT_BYTES: u64 = 1024 * 1024;
+/// The data directory is measured once in this many checks of the log.
+const LOOKS_A_MEASURING: u32 = 10;
+/// Entries stay in memory for this many checks at least. By then, members that keep up have them.
+const CHECKS_PER_RELEASE: u32 = 4;
+
+pub(crate) struct Compaction {
+    raft: Raft,
+    store: LogStore,
+    snapshots: Snapshots,
+    data_dir: PathBuf,
+    limits: Limits,
+    metrics: Arc<Metrics>,
+}
+
+/// Limits of the log after the last snapshot.
+struct Limits {
+    entries: u64,
+    bytes: u64,
+}
+
+impl Compaction {
+    pub(crate) fn new(
+        consensus: &Consensus,
+        store: &LogStore,
+        snapshots: Snapshots,
+        data_dir: PathBuf,
+        settings: &ClusterSettings,
+        metrics: Arc<Metrics>,
+    ) -> Compaction {
+        let (raft, store) = (consensus.raft.clone(), store.clone());
+        let limits = Limits::new(settings, store.identity().raft_id);
+        Compaction { raft, store, snapshots, data_dir, limits, metrics }
+    }
+
+    pub(crate) async fn keep(self) {
+        let mut interval = tokio::time::interval(CHECK_INTERVAL);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut looks = 0;
+        loop {
+            interval.tick().await;
+            if looks % LOOKS_A_MEASURING == 0 {
+                self.measure().await;
+            }
+            if looks % CHECKS_PER_RELEASE == 0 {
+                self.store.release_old_entries();
+            }
+            looks += 1;
+            self.compact().await;
+        }
+    }
+
+    async fn compact(&self) {
+        let (applied, snapshot, purged) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let applied = metrics.last_applied.map_or(0, |last| last.index + 1);
+            (applied, metrics.snapshot, metrics.purged)
+        };
+        let covered = snapshot.map_or(0, |last| last.index + 1);
+        let (all, uncovered) = (self.store.log_bytes(0), self.store.log_bytes(covered));
+        let entries = applied.saturating_sub(covered);
+        let last_bytes = self.snapshots.current().map_or(0, |last| last.snapshot.bytes());
+        self.metrics.storage.log_bytes.set(all as f64);
+        let purged_entries = purged.map_or(0, |last| last.index + 1);
+        self.metrics.storage.log_first_index.set(purged_entries as f64);
+        let asked = match snapshot {
+            _ if self.limits.exceeded(entries, uncovered, last_bytes) => {
+                self.raft.trigger().snapshot().await
+            }
+            Some(last) if all > self.limits.bytes.max(last_bytes) && purged < snapshot => {
+                self.raft.trigger().purge_log(last.index).await
+            }
+            _ => Ok(()),
+        };
+        if let Err(error) = asked {
+            warn!(%error, "cannot compact the log");
+        }
+    }
+
+    async fn measure(&self) {
+        let dir = self.data_dir.clone();
+        let sizes = move || Ok::<_, io::Error>((bytes_below(&dir)?, free_bytes(&dir)?));
+        match tokio::task::spawn_blocking(sizes).await {
+            Ok(Ok((used, free))) => {
+                self.metrics.storage.data_dir_bytes.set(used as f64);
+                self.metrics.storage.disk_free_bytes.set(free as f64);
+            }
+            Ok(Err(error)) => warn!(%error, "cannot measure the data directory"),
+            // The runtime is shutting down.
+            Err(_) => (),
+        }
+    }
+}
+
+impl Limits {
+    /// `raft_id` is random. So the nodes write their snapshots at different times.
+    fn new(settings: &ClusterSettings, raft_id: RaftId) -> Limits {
+        let entries = settings.snapshot_entries;
+        Limits { entries: entries + raft_id % (entries / 2), bytes: settings.snapshot_bytes }
+    }
+
+    fn exceeded(&self, entries: u64, bytes: u64, last_snapshot_bytes: u64) -> bool {
+        let is_due = entries >= self.entries || bytes > self.bytes;
+        is_due && bytes + SMALL_SNAPSHOT_BYTES >= last_snapshot_bytes
+    }
+}
+
+/// Ignores files that disappear meanwhile.
+fn bytes_below(dir: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => bytes += bytes_below(&entry.path())?,
+            Ok(metadata) => bytes += metadata.len(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(bytes)
+}

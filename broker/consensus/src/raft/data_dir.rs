@@ -1,0 +1,147 @@
+//! The data directory as a whole: its owner, its permissions, and the free space of its disk.
+//!
+//! Invariants:
+//!
+//! * A directory belongs to one node of one cluster from its first use on. Its file `owner` names
+//!   both in plain text, so that operators can identify a volume.
+//! * If the disk lacks space, nothing in the directory is opened, because opening writes.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use nix::sys::statvfs::statvfs;
+use posthorn_types::ids::{ClusterName, NodeId};
+use tracing::warn;
+
+/// The least free space required, whatever the configuration says: opening a store writes about
+/// this much.
+const OPENING_BYTES_MIN: u64 = 8 * 1024 * 1024;
+const OTHERS_MAY_WRITE: u32 = 0o002;
+
+/// Why the data directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    #[error("{} belongs to {found}, but this is {expected}: check `node.data_dir`", dir.display())]
+    OfAnother { dir: PathBuf, found: String, expected: String },
+    #[error(
+        "the disk of {} is nearly full: {free} bytes are free, but \
+         node.disk_free_bytes_min is {needed}",
+        dir.display()
+    )]
+    Full { dir: PathBuf, free: u64, needed: u64 },
+    #[error("cannot use {}: {error}", dir.display())]
+    Io { dir: PathBuf, error: io::Error },
+}
+
+/// A directory that passed the checks.
+pub(crate) struct DataDir {
+    path: PathBuf,
+    owner: String,
+    /// It has no `owner` file yet.
+    is_unsigned: bool,
+}
+
+impl DataDir {
+    /// Checks a directory, and creates it if it is absent. Blocks.
+    pub(crate) fn admit(
+        path: &Path,
+        node: NodeId,
+        cluster: &ClusterName,
+        free_bytes_min: u64,
+    ) -> Result<DataDir, DataDirError> {
+        let failed = |error| DataDirError::Io { dir: path.to_owned(), error };
+        create(path).map_err(failed)?;
+        let owner = format!("node {node} of cluster {cluster}");
+        let found = signature(path).map_err(failed)?;
+        if let Some(found) = found.as_deref().filter(|found| *found != owner) {
+            let (found, expected) = (found.to_owned(), owner);
+            return Err(DataDirError::OfAnother { dir: path.to_owned(), found, expected });
+        }
+        let free = free_bytes(path).map_err(failed)?;
+        let needed = free_bytes_min.max(OPENING_BYTES_MIN);
+        if free < needed {
+            return Err(DataDirError::Full { dir: path.to_owned(), free, needed });
+        }
+        let mode = fs::metadata(path).map_err(failed)?.permissions().mode() & 0o7777;
+        if mode & OTHERS_MAY_WRITE != 0 {
+            let mode = format_args!("{mode:04o}");
+            warn!(dir = %path.display(), %mode, "the data directory is writable by all users");
+        }
+        Ok(DataDir { path: path.to_owned(), owner, is_unsigned: found.is_none() })
+    }
+
+    /// Writes the `owner` file, if it is absent. The caller must hold the directory's lock. Blocks.
+    pub(crate) fn sign(&self) -> Result<(), DataDirError> {
+        if !self.is_unsigned {
+            return Ok(());
+        }
+        let write = || {
+            let partial = self.path.join("owner.partial");
+            let mut file = File::create(&partial)?;
+            writeln!(file, "{}", self.owner)?;
+            file.sync_all()?;
+            fs::rename(partial, self.path.join("owner"))?;
+            File::open(&self.path)?.sync_all()
+        };
+        write().map_err(|error| DataDirError::Io { dir: self.path.clone(), error })
+    }
+}
+
+/// Bytes that an unprivileged process can still write to the disk of a directory.
+pub fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let disk = statvfs(dir)?;
+    // The types differ between systems.
+    let bytes = u128::from(disk.blocks_available()) * u128::from(disk.fragment_size());
+    Ok(u64::try_from(bytes).unwrap_or(u64::MAX))
+}
+
+/// Accessible to this user only, because the directory holds authorizers' answers about clients.
+fn create(dir: &Path) -> io::Result<()> {
+    if dir.exists() {
+        return Ok(());
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
+}
+
+fn signature(dir: &Path) -> io::Result<Option<String>> {
+    match fs::read(dir.join("owner")) {
+        Ok(text) => Ok(Some(String::from_utf8_lossy(&text).trim_end().to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_data_directory_is_rejected_for_another_node_or_cluster() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("a/b");
+        let admit = |node, cluster: &str| {
+            DataDir::admit(&path, NodeId(node), &ClusterName::try_from(cluster).unwrap(), 0)
+        };
+        admit(1, "chat").unwrap().sign().unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o700);
+        admit(1, "chat").unwrap().sign().unwrap();
+        for (node, cluster) in [(2, "chat"), (1, "news")] {
+            let refused = admit(node, cluster).err().unwrap().to_string();
+            let expected = format!(
+                "{} belongs to node 1 of cluster chat, but this is node {node} of cluster {cluster}: \
+                 check `node.data_dir`",
+                path.display()
+            );
+            assert_eq!(refused, expected);
+        }
+        // After a crash before the rename, the directory has no owner yet.
+        fs::remove_file(path.join("owner")).unwrap();
+        fs::write(path.join("owner.partial"), "node").unwrap();
+        admit(2, "chat").unwrap().sign().unwrap();
+        assert_eq!(fs::read_to_string(path.join("owner")).unwrap(), "node 2 of cluster chat\n");
+    }
+}

@@ -1,0 +1,185 @@
+//! Sends raft's requests to other nodes.
+//!
+//! Every request begins with the raft ID of its receiver. A node that lost its disk answers at the
+//! same address under another raft ID, and must not be mistaken for the previous member.
+
+use std::future::Future;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use openraft::RaftNetworkFactory;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{RPCOption, RaftNetworkV2};
+use posthorn_fabric::{CallError, Fabric, Peer};
+use posthorn_proto::cluster::v1::Method;
+use posthorn_types::ids::DiskId;
+
+use crate::raft::snapshot::SnapshotFile;
+use crate::raft::types::{
+    AppendRequest, AppendResponse, Member, RaftId, RaftMetricsReceiver, RaftVote, Snapshot,
+    SnapshotRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, TypeConfig,
+    VoteRequest, VoteResponse,
+};
+use crate::wire::Wire;
+
+type RaftRpcError = RPCError<TypeConfig>;
+
+/// openraft suggests less than a heartbeat's interval. A slow link or a busy member needs longer for a megabyte of
+/// entries, and would get the same ones forever. openraft itself limits the time of heartbeats.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
+/// Timeout for each step of a snapshot upload. Installing takes a while.
+const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(60);
+
+pub(crate) struct Network {
+    fabric: Fabric,
+    addresses: Addresses,
+}
+
+/// The members' current addresses, available once raft has started.
+pub(crate) type Addresses = Arc<OnceLock<RaftMetricsReceiver>>;
+
+/// The connection to one member.
+pub(crate) struct PeerNetwork {
+    fabric: Fabric,
+    raft_id: RaftId,
+    /// The member's data when raft created this client.
+    member: Member,
+    addresses: Addresses,
+}
+
+impl Network {
+    pub(crate) fn new(fabric: Fabric, addresses: Addresses) -> Network {
+        Network { fabric, addresses }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = PeerNetwork;
+
+    async fn new_client(&mut self, raft_id: RaftId, member: &Member) -> PeerNetwork {
+        let (fabric, addresses) = (self.fabric.clone(), self.addresses.clone());
+        PeerNetwork { fabric, raft_id, member: member.clone(), addresses }
+    }
+}
+
+impl PeerNetwork {
+    async fn call<Q: Wire, A: Wire>(
+        &self,
+        method: Method,
+        request: &Q,
+        timeout: Duration,
+    ) -> Result<A, RaftRpcError> {
+        let request = self.addressed(&request.to_bytes());
+        let answer = self.fabric.call(&self.peer(), method as u8, request, timeout).await;
+        let answer = answer.map_err(|error| rpc_error(&error))?;
+        A::from_bytes(answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+    }
+
+    /// Reads the current address, since a member may move while raft talks to it.
+    fn peer(&self) -> Peer {
+        let metrics = self.addresses.get().map(|metrics| metrics.borrow_watched());
+        let members = metrics.as_ref().map(|metrics| metrics.membership_config.membership());
+        let member = members.and_then(|members| members.get_node(&self.raft_id));
+        let Member { node, fabric_address } = member.unwrap_or(&self.member).clone();
+        Peer { node, disk: DiskId(self.raft_id), address: fabric_address }
+    }
+
+    fn addressed(&self, request: &[u8]) -> Bytes {
+        let mut addressed = BytesMut::with_capacity(8 + request.len());
+        addressed.put_u64(self.raft_id);
+        addressed.put_slice(request);
+        addressed.freeze()
+    }
+
+    async fn upload(
+        &self,
+        vote: RaftVote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
+        let failed = |error: &CallError| StreamingError::Unreachable(Unreachable::new(error));
+        let broken = |error: &std::io::Error| StreamingError::Network(NetworkError::new(error));
+        let Snapshot { meta, snapshot: file } = snapshot;
+        let request = SnapshotRequest { vote, meta, bytes: file.bytes() };
+        let header = self.addressed(&request.to_bytes());
+        let mut upload = self
+            .fabric
+            .open_upload(&self.peer(), Method::Snapshot as u8, header, SNAPSHOT_PATIENCE)
+            .await
+            .map_err(|error| failed(&error))?;
+        let mut sent = 0;
+        while sent < file.bytes() {
+            let chunk = file.read_at(sent, SNAPSHOT_CHUNK_BYTES).await;
+            let chunk = chunk.map_err(|error| broken(&error))?;
+            sent += chunk.len() as u64;
+            upload.write(chunk).await.map_err(|error| failed(&error))?;
+        }
+        let answer = upload.finish().await.map_err(|error| failed(&error))?;
+        SnapshotResponse::from_bytes(answer)
+            .map_err(|error| StreamingError::Network(NetworkError::new(&error)))
+    }
+}
+
+impl RaftNetworkV2<TypeConfig> for PeerNetwork {
+    type SnapshotData = SnapshotFile;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendRequest,
+        _option: RPCOption,
+    ) -> Result<AppendResponse, RaftRpcError> {
+        self.call(Method::Append, &request, APPEND_TIMEOUT).await
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RaftRpcError> {
+        self.call(Method::Vote, &request, option.soft_ttl()).await
+    }
+
+    /// Without this method, openraft treats every pre-vote as granted.
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest,
+        option: RPCOption,
+    ) -> Result<VoteResponse, RaftRpcError> {
+        self.call(Method::PreVote, &request, option.soft_ttl()).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse, RaftRpcError> {
+        self.call(Method::TransferLeader, &request, option.soft_ttl()).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: RaftVote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse, StreamingError<TypeConfig>> {
+        tokio::select! {
+            answer = self.upload(vote, snapshot) => answer,
+            closed = cancel => Err(StreamingError::Closed(closed)),
+        }
+    }
+}
+
+/// For `Unreachable`, raft waits before it retries.
+fn rpc_error(error: &CallError) -> RaftRpcError {
+    match error {
+        CallError::Unreachable(_) | CallError::Refused(_) => {
+            RPCError::Unreachable(Unreachable::new(error))
+        }
+        CallError::Unknown(_) | CallError::TooLarge(_) => {
+            RPCError::Network(NetworkError::new(error))
+        }
+    }
+}

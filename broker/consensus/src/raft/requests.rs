@@ -1,0 +1,59 @@
+//! Requests to the raft group, at its leader.
+
+use openraft::ReadPolicy;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::error::{ClientWriteError, RaftError};
+use posthorn_cluster::directory::{Applied, Command};
+use posthorn_types::ids::{DiskId, NodeId};
+
+use crate::raft::types::{Proposal, Raft};
+
+/// Why the leader did not do what it was asked.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AskError {
+    /// Certainly not done: there is no leader, or it cannot be reached.
+    #[error("the leader is not available: {0}")]
+    NoLeader(String),
+    /// Certainly not done: only members may send this request.
+    #[error("this node is not a member of the cluster yet")]
+    NotAMember,
+    /// Possibly done.
+    #[error("the leader did not answer: {0}")]
+    Unknown(String),
+}
+
+pub(crate) async fn commit(raft: &Raft, proposal: Proposal) -> Result<Applied, AskError> {
+    if let Command::Join { run, disk, .. } = proposal.command()
+        && node_of(raft, *disk) != Some(run.node)
+    {
+        return Err(AskError::NotAMember);
+    }
+    match raft.client_write(proposal).await {
+        Ok(written) => written
+            .data
+            .ok_or_else(|| AskError::Unknown("the command was applied without effect".to_owned())),
+        // Right after an election, the leader itself returns this until a quorum has answered it.
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(error))) => {
+            Err(AskError::NoLeader(error.to_string()))
+        }
+        Err(error) => Err(AskError::Unknown(error.to_string())),
+    }
+}
+
+/// The member whose log is on a disk, as far as this node knows.
+pub(crate) fn node_of(raft: &Raft, disk: DiskId) -> Option<NodeId> {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    metrics.membership_config.membership().get_node(&disk.0).map(|member| member.node)
+}
+
+pub(crate) async fn read_index(raft: &Raft) -> Result<u64, AskError> {
+    match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
+        Ok((read, _)) => Ok(read.index()),
+        Err(error) => Err(AskError::NoLeader(error.to_string())),
+    }
+}
+
+pub(crate) fn not_leading() -> AskError {
+    AskError::NoLeader("this node is not the leader".to_owned())
+}

@@ -1,0 +1,389 @@
+//! Snapshots of the state, as plain files.
+//!
+//! Invariants:
+//!
+//! * A file with a snapshot's name is complete and on the disk: it is written under a temporary
+//!   name, synced, and renamed.
+//! * Only the newest snapshot is kept. Readers of an older one keep its file open.
+//! * A received file is passed on only if its checksums are correct. It replaces the state only
+//!   after it was read completely. Until it is installed, it is deleted with its last handle.
+
+mod format;
+#[cfg(test)]
+mod tests;
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use posthorn_cluster::directory::Directory;
+use posthorn_runtime::telemetry::Metrics;
+use tokio::io::AsyncWriteExt as _;
+
+use self::format::ReadError;
+pub use self::format::SnapshotDamage;
+use super::types::{Snapshot, SnapshotMeta};
+
+const SUFFIX: &str = "snapshot";
+const TEMPORARY_SUFFIX: &str = "partial";
+const BUFFER_BYTES: usize = 256 * 1024;
+/// Bytes written between two syncs. One sync at the end would delay those of the log for longer.
+const UNSYNCED_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// The snapshots of one data directory. Clones share the same directory.
+#[derive(Clone)]
+pub struct Snapshots {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    dir: PathBuf,
+    current: Mutex<Option<Snapshot>>,
+    /// Held while a file becomes the current snapshot, for as long as the disk takes.
+    keeping: Mutex<()>,
+    /// The number of temporary files created so far.
+    temporaries: AtomicU64,
+    metrics: OnceLock<Arc<Metrics>>,
+}
+
+/// A snapshot file, open for reading. Clones share the same file.
+#[derive(Debug, Clone)]
+pub struct SnapshotFile {
+    shared: Arc<OpenFile>,
+}
+
+#[derive(Debug)]
+struct OpenFile {
+    file: File,
+    /// The final length of the file.
+    bytes: AtomicU64,
+    /// Where the file was opened or created.
+    path: PathBuf,
+    /// If true, the file is deleted with its last handle.
+    is_temporary: AtomicBool,
+}
+
+/// A snapshot that is being received.
+pub struct IncomingSnapshot {
+    file: SnapshotFile,
+    writer: tokio::fs::File,
+    received: u64,
+}
+
+/// Why a snapshot cannot be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotError {
+    #[error("the snapshot {} is damaged: {what}", path.display())]
+    Damaged { path: PathBuf, what: SnapshotDamage },
+    #[error("the snapshot {} does not match its metadata", path.display())]
+    Other { path: PathBuf },
+    #[error("cannot read or write the snapshot {}: {error}", path.display())]
+    Io { path: PathBuf, error: io::Error },
+}
+
+impl Snapshots {
+    /// Blocks.
+    pub(crate) fn open(dir: &Path) -> Result<Snapshots, SnapshotError> {
+        let current = open_dir(dir).map_err(|error| SnapshotError::io(dir, error))?;
+        let current = match current {
+            Some(path) => Some(open_current(&path)?),
+            None => None,
+        };
+        let current = Mutex::new(current);
+        let (keeping, temporaries) = (Mutex::default(), AtomicU64::default());
+        let (dir, metrics) = (dir.to_owned(), OnceLock::new());
+        let shared = Shared { dir, current, keeping, temporaries, metrics };
+        Ok(Snapshots { shared: Arc::new(shared) })
+    }
+
+    /// Records metrics from now on.
+    pub fn counted(self, metrics: &Arc<Metrics>) -> Snapshots {
+        // Fails if metrics are already set, which is fine.
+        drop(self.shared.metrics.set(metrics.clone()));
+        self.show_bytes();
+        self
+    }
+
+    /// Creates a file for a snapshot of `bytes` bytes from another node.
+    pub async fn receive(&self, bytes: u64) -> io::Result<IncomingSnapshot> {
+        let snapshots = self.clone();
+        let file = move || snapshots.create(bytes);
+        let file = tokio::task::spawn_blocking(file).await??;
+        let writer = tokio::fs::File::from_std(file.shared.file.try_clone()?);
+        Ok(IncomingSnapshot { file, writer, received: 0 })
+    }
+
+    pub(crate) fn current(&self) -> Option<Snapshot> {
+        self.shared.current.lock().clone()
+    }
+
+    /// Writes a snapshot and makes it the current one, unless a later one has arrived meanwhile.
+    /// Blocks.
+    pub(crate) fn build(
+        &self,
+        meta: SnapshotMeta,
+        directory: &Directory,
+    ) -> Result<Snapshot, SnapshotError> {
+        let began = Instant::now();
+        let snapshot = self
+            .write(&meta, directory)
+            .map_err(|error| SnapshotError::io(&self.shared.dir, error))?;
+        let snapshot = Snapshot { meta, snapshot };
+        self.keep(&snapshot)?;
+        if let Some(metrics) = self.shared.metrics.get() {
+            metrics.storage.snapshot_seconds.record(began.elapsed().as_secs_f64());
+        }
+        Ok(snapshot)
+    }
+
+    /// Makes the file the current snapshot and returns the state that it holds. Blocks.
+    pub(crate) fn install(
+        &self,
+        meta: &SnapshotMeta,
+        file: &SnapshotFile,
+    ) -> Result<Directory, SnapshotError> {
+        let path = &file.shared.path;
+        let (found, directory) =
+            format::read(file.reader()).map_err(|error| SnapshotError::read(path, error))?;
+        if found != *meta {
+            return Err(SnapshotError::Other { path: path.clone() });
+        }
+        let is_received = file.shared.is_temporary.load(Ordering::Relaxed);
+        self.keep(&Snapshot { meta: meta.clone(), snapshot: file.clone() })?;
+        if let Some(metrics) = self.shared.metrics.get().filter(|_| is_received) {
+            metrics.storage.snapshots_received.increment(1);
+        }
+        Ok(directory)
+    }
+
+    fn show_bytes(&self) {
+        if let (Some(metrics), Some(current)) = (self.shared.metrics.get(), self.current()) {
+            metrics.storage.snapshot_bytes.set(current.snapshot.bytes() as f64);
+        }
+    }
+
+    fn create(&self, bytes: u64) -> io::Result<SnapshotFile> {
+        let number = self.shared.temporaries.fetch_add(1, Ordering::Relaxed);
+        let path = self.shared.dir.join(format!("{number}.{TEMPORARY_SUFFIX}"));
+        let file = File::options().read(true).write(true).create_new(true).open(&path)?;
+        let (bytes, is_temporary) = (AtomicU64::new(bytes), AtomicBool::new(true));
+        Ok(SnapshotFile { shared: Arc::new(OpenFile { file, bytes, path, is_temporary }) })
+    }
+
+    fn write(&self, meta: &SnapshotMeta, directory: &Directory) -> io::Result<SnapshotFile> {
+        let snapshot = self.create(0)?;
+        let OpenFile { file, bytes, .. } = &*snapshot.shared;
+        let mut writer = BufWriter::with_capacity(BUFFER_BYTES, Synced { file, unsynced: 0 });
+        format::write(&mut writer, meta, directory)?;
+        writer.flush()?;
+        drop(writer);
+        bytes.store(file.metadata()?.len(), Ordering::Relaxed);
+        Ok(snapshot)
+    }
+
+    fn keep(&self, snapshot: &Snapshot) -> Result<(), SnapshotError> {
+        let file = &snapshot.snapshot.shared;
+        let failed = |error| SnapshotError::io(&file.path, error);
+        file.file.sync_all().map_err(failed)?;
+        let _keeping = self.shared.keeping.lock();
+        let is_overtaken = |current: Snapshot| current.meta.last_log_id > snapshot.meta.last_log_id;
+        if self.current().is_some_and(is_overtaken) {
+            return Ok(());
+        }
+        let dir = &self.shared.dir;
+        let path = dir.join(name(&snapshot.meta));
+        if file.is_temporary.load(Ordering::Relaxed) {
+            fs::rename(&file.path, &path).map_err(failed)?;
+            file.is_temporary.store(false, Ordering::Relaxed);
+        }
+        // Also needed if an earlier attempt failed after the rename.
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+        remove_others(dir, &path).map_err(failed)?;
+        *self.shared.current.lock() = Some(snapshot.clone());
+        self.show_bytes();
+        Ok(())
+    }
+}
+
+impl SnapshotFile {
+    /// The length of the file.
+    pub fn bytes(&self) -> u64 {
+        self.shared.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Reads up to `bytes_max` bytes at an offset. Returns none only at the end of the file.
+    pub async fn read_at(&self, offset: u64, bytes_max: usize) -> io::Result<Bytes> {
+        let file = self.clone();
+        let read = move || {
+            let left = usize::try_from(file.bytes().saturating_sub(offset)).unwrap_or(usize::MAX);
+            let mut chunk = vec![0; left.min(bytes_max)];
+            file.shared.file.read_exact_at(&mut chunk, offset)?;
+            Ok(chunk.into())
+        };
+        tokio::task::spawn_blocking(read).await?
+    }
+
+    fn reader(&self) -> impl Read {
+        BufReader::with_capacity(BUFFER_BYTES, Cursor { file: self, offset: 0 })
+    }
+}
+
+impl IncomingSnapshot {
+    /// Appends a chunk. Fails if the file becomes longer than announced.
+    pub async fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.received += chunk.len() as u64;
+        if self.received > self.file.bytes() {
+            return Err(self.wrong_length());
+        }
+        self.writer.write_all(chunk).await
+    }
+
+    /// Ends the transfer and verifies all checksums here, because raft stops permanently if it is
+    /// given a damaged file. Also returns the protocol version that is needed to read the snapshot.
+    pub async fn finish(mut self) -> io::Result<(SnapshotFile, u32)> {
+        if self.received != self.file.bytes() {
+            return Err(self.wrong_length());
+        }
+        self.writer.flush().await?;
+        let file = self.file;
+        let verify = move || match format::verify(file.reader()) {
+            Ok((_, version)) => Ok((file, version)),
+            Err(error) => Err(SnapshotError::read(&file.shared.path, error)),
+        };
+        Ok(tokio::task::spawn_blocking(verify).await??)
+    }
+
+    fn wrong_length(&self) -> io::Error {
+        let (received, announced) = (self.received, self.file.bytes());
+        let error = format!("received {received} bytes of a snapshot of {announced} bytes");
+        io::Error::new(io::ErrorKind::InvalidData, error)
+    }
+}
+
+/// Syncs the file again and again while it is written.
+struct Synced<'file> {
+    file: &'file File,
+    unsynced: usize,
+}
+
+impl Write for Synced<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.write(bytes)?;
+        self.unsynced += written;
+        if self.unsynced >= UNSYNCED_BYTES_MAX {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Reads a shared file from its own position.
+struct Cursor<'file> {
+    file: &'file SnapshotFile,
+    offset: u64,
+}
+
+impl Read for Cursor<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.file.shared.file.read_at(buffer, self.offset)?;
+        self.offset += read as u64;
+        Ok(read)
+    }
+}
+
+/// Deletes incomplete files, and returns the newest snapshot.
+fn open_dir(dir: &Path) -> io::Result<Option<PathBuf>> {
+    fs::create_dir_all(dir)?;
+    let mut newest = None;
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if has_suffix(&path, TEMPORARY_SUFFIX) {
+            fs::remove_file(path)?;
+        } else if has_suffix(&path, SUFFIX) {
+            // File names sort by the snapshots' age.
+            newest = newest.max(Some(path));
+        }
+    }
+    Ok(newest)
+}
+
+fn open_current(path: &Path) -> Result<Snapshot, SnapshotError> {
+    let open = || {
+        let file = File::open(path)?;
+        let bytes = AtomicU64::new(file.metadata()?.len());
+        let (path, is_temporary) = (path.to_owned(), AtomicBool::new(false));
+        Ok(SnapshotFile { shared: Arc::new(OpenFile { file, bytes, path, is_temporary }) })
+    };
+    let snapshot = open().map_err(|error| SnapshotError::io(path, error))?;
+    // Verify all of it: raft installs it next, and would only report that it stopped.
+    let (meta, _) =
+        format::verify(snapshot.reader()).map_err(|error| SnapshotError::read(path, error))?;
+    let dir = path.parent().unwrap_or(path);
+    remove_others(dir, path).map_err(|error| SnapshotError::io(path, error))?;
+    Ok(Snapshot { meta, snapshot })
+}
+
+fn remove_others(dir: &Path, kept: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if has_suffix(&path, SUFFIX) && path != kept {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
+/// The file name contains the number of log entries that the snapshot covers.
+fn name(meta: &SnapshotMeta) -> String {
+    let entries = meta.last_log_id.map_or(0, |last| last.index + 1);
+    format!("{entries:020}.{SUFFIX}")
+}
+
+fn has_suffix(path: &Path, suffix: &str) -> bool {
+    path.extension().is_some_and(|extension| extension == suffix)
+}
+
+impl SnapshotError {
+    fn io(path: &Path, error: io::Error) -> SnapshotError {
+        SnapshotError::Io { path: path.to_owned(), error }
+    }
+
+    fn read(path: &Path, error: ReadError) -> SnapshotError {
+        match error {
+            ReadError::Damaged(what) => SnapshotError::Damaged { path: path.to_owned(), what },
+            ReadError::Io(error) => SnapshotError::io(path, error),
+        }
+    }
+}
+
+impl From<SnapshotError> for io::Error {
+    fn from(error: SnapshotError) -> io::Error {
+        let kind = match &error {
+            SnapshotError::Damaged { .. } | SnapshotError::Other { .. } => {
+                io::ErrorKind::InvalidData
+            }
+            SnapshotError::Io { error, .. } => error.kind(),
+        };
+        io::Error::new(kind, error)
+    }
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        if self.is_temporary.load(Ordering::Relaxed) {
+            // A file that cannot be deleted now is deleted when the directory is next opened.
+            drop(fs::remove_file(&self.path));
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! A file of fixed size with the newest entries, until sled gets them together. It is what format 2 adds to the store.
+//!
+//! A sync of sled wakes seven threads and waits for the disk twice, and more often when its file grows. A record here takes
+//! one write and one `fdatasync` of blocks that exist already.
+//!
+//! ```text
+//!   record   format 1 | length 4 | checksum 4 | pair, pair, ...       the last pair is the head
+//!   pair     length 1 | key | length 2 | value                        as in `format`
+//! ```
+//!
+//! Invariants:
+//!
+//! * The records at the start of the file continue sled's last synced batch, and their heads count on from it. The first one
+//!   that does not ends the journal. So nothing is erased when the file is used again from its start.
+//! * The checksum covers the raft ID, which clients do not know. So nothing inside an old entry passes for a record.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use bytes::{Buf as _, BufMut as _};
+
+use super::format::{Damage, HEAD_KEY, Head};
+use crate::raft::types::RaftId;
+
+const FORMAT: u8 = 2;
+const FILE_BYTES: usize = 512 * 1024;
+const HEADER_BYTES: usize = 9;
+/// More than a head needs.
+const HEAD_BYTES_MAX: usize = 256;
+
+pub(super) struct Journal {
+    pub(super) file: File,
+    raft_id: RaftId,
+    /// Where the next record begins.
+    end: usize,
+}
+
+/// Keys and values that are not in the journal yet.
+#[derive(Default)]
+pub(super) struct Pairs(Vec<u8>);
+
+/// The records that sled lacks, as one batch.
+pub(super) struct Replay {
+    pub(super) batch: sled::Batch,
+    pub(super) head: Head,
+}
+
+impl Pairs {
+    pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
+        self.0.put_u8(key.len() as u8);
+        self.0.put_slice(key);
+        self.0.put_u16_le(value.len() as u16);
+        self.0.put_slice(value);
+    }
+}
+
+impl Journal {
+    /// Creates the file if it is missing. Its folder must be synced afterwards, and sled must have all earlier records.
+    pub(super) fn open(path: &Path, raft_id: RaftId) -> io::Result<Journal> {
+        let file = File::options().write(true).create(true).truncate(false).open(path)?;
+        if file.metadata()?.len() != FILE_BYTES as u64 {
+            // Written, and not only allocated: otherwise each first write to a block would change the file's metadata.
+            for at in (0..FILE_BYTES).step_by(4096) {
+                file.write_all_at(&[0; 4096], at as u64)?;
+            }
+            file.set_len(FILE_BYTES as u64)?;
+            file.sync_all()?;
+        }
+        Ok(Journal { file, raft_id, end: 0 })
+    }
+
+    pub(super) fn has_room(&self, Pairs(pairs): &Pairs) -> bool {
+        self.end + HEADER_BYTES + pairs.len() + HEAD_BYTES_MAX <= FILE_BYTES
+    }
+
+    /// Writes a record. The caller syncs the file.
+    pub(super) fn append(&mut self, mut pairs: Pairs, head: &Head) -> io::Result<()> {
+        pairs.push(HEAD_KEY, &head.seal());
+        let mut record = Vec::with_capacity(HEADER_BYTES + pairs.0.len());
+        record.put_u8(FORMAT);
+        record.put_u32_le(pairs.0.len() as u32);
+        record.put_u32_le(checksum(self.raft_id, FORMAT, &pairs.0));
+        record.put_slice(&pairs.0);
+        self.file.write_all_at(&record, self.end as u64)?;
+        self.end += record.len();
+        Ok(())
+    }
+
+    /// sled has synced all records.
+    pub(super) fn restart(&mut self) {
+        self.end = 0;
+    }
+}
+
+/// The contents of the file. Empty for a store of format 1.
+pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut contents = Vec::new();
+    match File::open(path) {
+        Ok(file) => _ = file.take(FILE_BYTES as u64).read_to_end(&mut contents)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => (),
+        Err(error) => return Err(error),
+    }
+    Ok(contents)
+}
+
+/// `stored` is the head that sled has. `None` if the journal has nothing after it.
+pub(super) fn replay(mut contents: &[u8], stored: &Head) -> Result<Option<Replay>, Damage> {
+    let mut replay: Option<Replay> = None;
+    while let Some((format, mut pairs)) = take_record(&mut contents, stored.identity.raft_id) {
+        if format != FORMAT {
+            return Err(Damage::Version { key: "the journal".to_owned(), version: format });
+        }
+        let pairs: Vec<_> = std::iter::from_fn(|| take_pair(&mut pairs)).collect();
+        let head = Head::unseal(pairs.last().ok_or(Damage::HeadMissing)?.1)?;
+        let found = replay.as_ref().map_or(stored, |replay| &replay.head).sequence;
+        if head.sequence <= found {
+            break;
+        }
+        if head.sequence > found + 1 {
+            return Err(Damage::Forgotten { known: head.sequence, found });
+        }
+        let mut batch = replay.map(|replay| replay.batch).unwrap_or_default();
+        pairs.into_iter().for_each(|(key, value)| batch.insert(key, value));
+        replay = Some(Replay { batch, head });
+    }
+    Ok(replay)
+}
+
+fn take_record<'file>(contents: &mut &'file [u8], raft_id: RaftId) -> Option<(u8, &'file [u8])> {
+    let mut header = contents.split_off(..HEADER_BYTES)?;
+    let format = header.get_u8();
+    let pairs = contents.split_off(..header.get_u32_le() as usize).filter(|own| !own.is_empty())?;
+    (header.get_u32_le() == checksum(raft_id, format, pairs)).then_some((format, pairs))
+}
+
+fn take_pair<'file>(pairs: &mut &'file [u8]) -> Option<(&'file [u8], &'file [u8])> {
+    let bytes = pairs.try_get_u8().ok()?;
+    let key = pairs.split_off(..usize::from(bytes))?;
+    let bytes = pairs.try_get_u16_le().ok()?;
+    Some((key, pairs.split_off(..usize::from(bytes))?))
+}
+
+fn checksum(raft_id: RaftId, format: u8, pairs: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&raft_id.to_le_bytes());
+    hasher.update(&[format]);
+    hasher.update(pairs);
+    hasher.finalize()
+}

@@ -1,0 +1,146 @@
+//! A small file that records how many batches reached the log.
+//!
+//! sled cannot distinguish a bit that flipped on the disk from a write that a crash interrupted. It
+//! silently drops what it cannot read, which may include a vote. The sync marker records how many
+//! batches had reached the disk, so that a log with fewer is rejected.
+//!
+//! Invariants:
+//!
+//! * The recorded number is never too high: the file is written after each sync of the log. It may
+//!   be too low, because the file itself is not synced. Then a loss in a power failure stays
+//!   undetected.
+//! * While one of two slots is written, the other one stays intact.
+//! * The journal has two slots of its own. Releases without a journal ignore them, and so do not take the log for damaged.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use super::format::Damage;
+use crate::raft::types::RaftId;
+
+/// Each slot has its own disk sector, so that writing one cannot damage the other.
+const SLOT_BYTES: u64 = 4096;
+const SLOTS: u64 = 2;
+const RECORD_BYTES: usize = 20;
+
+#[derive(Debug)]
+pub(super) struct SyncMarker {
+    file: File,
+    raft_id: RaftId,
+}
+
+impl SyncMarker {
+    /// Opens the file, and returns the latest record, if there is one.
+    pub(super) fn open(path: &Path) -> io::Result<(File, Result<Option<Record>, Damage>)> {
+        let file =
+            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        let slots = (0..2 * SLOTS).map(|slot| read_slot(&file, slot));
+        let slots = slots.collect::<io::Result<Vec<_>>>()?;
+        let known = slots.iter().filter_map(|slot| match slot {
+            Slot::Record(record) => Some(*record),
+            Slot::Empty | Slot::Torn => None,
+        });
+        let known = known.max_by_key(|record| record.sequence);
+        let verdict = match (known, slots.contains(&Slot::Torn)) {
+            (None, true) => Err(Damage::WrongSyncMarker),
+            (known, _) => Ok(known),
+        };
+        Ok((file, verdict))
+    }
+
+    pub(super) fn new(file: File, raft_id: RaftId) -> SyncMarker {
+        SyncMarker { file, raft_id }
+    }
+
+    /// Records that the log is on the disk up to the batch `sequence`.
+    pub(super) fn on_synced(&self, sequence: u64) -> io::Result<()> {
+        self.write(0, sequence)
+    }
+
+    /// The same for a batch that only the journal has.
+    pub(super) fn on_journaled(&self, sequence: u64) -> io::Result<()> {
+        self.write(SLOTS, sequence)
+    }
+
+    fn write(&self, first_slot: u64, sequence: u64) -> io::Result<()> {
+        let record = Record { sequence, raft_id: self.raft_id };
+        self.file.write_all_at(&record.seal(), (first_slot + sequence % SLOTS) * SLOT_BYTES)
+    }
+
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Record {
+    pub(super) sequence: u64,
+    pub(super) raft_id: RaftId,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Slot {
+    Empty,
+    Torn,
+    Record(Record),
+}
+
+impl Record {
+    fn seal(self) -> [u8; RECORD_BYTES] {
+        let mut sealed = [0; RECORD_BYTES];
+        sealed[..8].copy_from_slice(&self.sequence.to_le_bytes());
+        sealed[8..16].copy_from_slice(&self.raft_id.to_le_bytes());
+        let checksum = crc32fast::hash(&sealed[..16]);
+        sealed[16..].copy_from_slice(&checksum.to_le_bytes());
+        sealed
+    }
+}
+
+fn read_slot(file: &File, slot: u64) -> io::Result<Slot> {
+    let mut sealed = [0; RECORD_BYTES];
+    match file.read_exact_at(&mut sealed, slot * SLOT_BYTES) {
+        Ok(()) => (),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(Slot::Empty),
+        Err(error) => return Err(error),
+    }
+    if sealed == [0; RECORD_BYTES] {
+        return Ok(Slot::Empty);
+    }
+    let [a, b, c, d, e, f, g, h, rest @ ..] = sealed;
+    let [i, j, k, l, m, n, o, p, ..] = rest;
+    let record = Record {
+        sequence: u64::from_le_bytes([a, b, c, d, e, f, g, h]),
+        raft_id: u64::from_le_bytes([i, j, k, l, m, n, o, p]),
+    };
+    Ok(if record.seal() == sealed { Slot::Record(record) } else { Slot::Torn })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_previous_batch_is_known_after_an_interrupted_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("sync-marker");
+        let (file, known) = SyncMarker::open(&path).unwrap();
+        assert_eq!(known, Ok(None));
+
+        let sync_marker = SyncMarker::new(file, 7);
+        for sequence in 1..=3 {
+            sync_marker.on_synced(sequence).unwrap();
+        }
+        assert_eq!(known_by(&path), Ok(Some(Record { sequence: 3, raft_id: 7 })));
+
+        sync_marker.file.write_all_at(&[0xff; 8], SLOT_BYTES).unwrap();
+        assert_eq!(known_by(&path), Ok(Some(Record { sequence: 2, raft_id: 7 })));
+        sync_marker.file.write_all_at(&[0xff; 8], 0).unwrap();
+        assert_eq!(known_by(&path), Err(Damage::WrongSyncMarker));
+    }
+
+    fn known_by(path: &Path) -> Result<Option<Record>, Damage> {
+        SyncMarker::open(path).unwrap().1
+    }
+}

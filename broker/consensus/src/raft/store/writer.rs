@@ -1,0 +1,405 @@
+//! The thread that performs all writes: votes, entries, and the store's other records.
+//!
+//! ```text
+//! queue -> collect waiting requests -+-> sled batch -> flush -+-> fdatasync -> sync marker -> answers
+//!                                    +-> journal -------------+
+//! ```
+//!
+//! Entries go to the journal, and stay in the next batch for sled until that is full, or another write follows.
+//!
+//! Invariants:
+//!
+//! * Writes reach sled in the order of their requests, and sled recovers a prefix of them: a write
+//!   is on the disk only if all earlier ones are.
+//! * A vote, an entry or an identity is acknowledged only after an `fdatasync` that covers it.
+//!   sled's own flush only writes.
+//! * After any error nothing more is written, and every request fails with that error: a second
+//!   `fdatasync` may succeed although the first one lost data.
+
+use std::any::Any;
+use std::fs::File;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use openraft::EntryPayload;
+use openraft::storage::IOFlushed;
+use posthorn_cluster::directory::{Command, VERSION_3};
+use tokio::sync::{mpsc, oneshot};
+
+use super::format::{self, Head};
+use super::journal::{Journal, Pairs};
+use super::sync_marker::SyncMarker;
+use super::{Shared, StoreFailure};
+use crate::raft::types::{ClusterId, LogId, RaftEntry, RaftVote, TypeConfig};
+
+/// Requests that wait for the disk. At the limit, openraft waits before it sends the next one.
+pub(super) const QUEUED_REQUESTS_MAX: usize = 64;
+/// Requests that share one sync.
+const GROUP_REQUESTS_MAX: usize = 64;
+/// Half of a sled segment. Between two syncs, sled may reuse a segment whose values it has moved
+/// but not synced. Small batches limit what a power failure can damage.
+const BATCH_BYTES_MAX: usize = 256 * 1024;
+/// Entries that wait in the journal. sled copies a page for each key of a batch, and frees these copies only during later batches.
+/// So thousands of small entries would leave megabytes in a node that becomes idle.
+pub(super) const JOURNALED_ENTRIES_MAX: u64 = 64;
+/// The number of keys whose values fill about one batch. With 10,000, later votes would wait 50 ms.
+const PURGED_KEYS_MAX: usize = 64;
+
+pub(super) struct Request {
+    pub(super) work: Work,
+    /// The last entry that was known to be committed when the request was made.
+    pub(super) committed: Option<LogId>,
+    pub(super) answer: Answer,
+}
+
+/// A request to the writer.
+pub(super) enum Work {
+    /// `ticket` is that of the last entry.
+    Append {
+        entries: Vec<RaftEntry>,
+        ticket: u64,
+    },
+    SaveVote(RaftVote),
+    SaveCluster(ClusterId),
+    SaveIncarnation(u32),
+    SaveVersion(u32),
+    /// Gives sled the entries of the journal, so that they need not stay in memory.
+    EmptyJournal,
+    /// Not synced: later appends cannot reach the disk before it.
+    Truncate {
+        after: Option<LogId>,
+    },
+    /// Done in steps. Entries left by a crash are purged when the store is opened again.
+    Purge {
+        upto: LogId,
+    },
+}
+
+/// Receives the outcome of a request.
+pub(super) enum Answer {
+    Nobody,
+    Flushed(IOFlushed<TypeConfig>),
+    Saved(oneshot::Sender<Result<(), StoreFailure>>),
+}
+
+pub(super) struct Writer {
+    shared: Arc<Shared>,
+    /// sled's file, for syncing it.
+    file: File,
+    journal: Journal,
+    sync_marker: SyncMarker,
+    head: Head,
+    /// As in the batch or in sled.
+    committed: Option<LogId>,
+    batch: Batch,
+    /// True if nothing was written to sled since its last sync.
+    is_synced: bool,
+    /// The ticket of the last entry that is in the batch or in sled, and of the last that is certainly in sled.
+    ticket: u64,
+    stored: u64,
+    /// Entries up to this index are still to be deleted.
+    purging: Option<u64>,
+}
+
+/// The next batch for sled, without the head.
+struct Batch {
+    changes: sled::Batch,
+    /// The insertions that the journal lacks.
+    pairs: Pairs,
+    bytes: usize,
+    is_empty: bool,
+    has_deletions: bool,
+}
+
+impl Writer {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        file: File,
+        journal: Journal,
+        sync_marker: SyncMarker,
+        head: Head,
+    ) -> Writer {
+        // A crash may have left some purged entries.
+        let purging = head.purged.map(|purged| purged.index);
+        let (batch, committed) = (Batch::new(), shared.view.lock().committed);
+        let (is_synced, ticket, stored) = (false, 0, 0);
+        Writer {
+            shared,
+            file,
+            journal,
+            sync_marker,
+            head,
+            committed,
+            batch,
+            is_synced,
+            ticket,
+            stored,
+            purging,
+        }
+    }
+
+    /// Returns when all senders are dropped.
+    pub(super) fn run(mut self, mut queue: mpsc::Receiver<Request>) {
+        while let Some(mut requests) = self.first_requests(&mut queue) {
+            while requests.len() < GROUP_REQUESTS_MAX
+                && let Ok(request) = queue.try_recv()
+            {
+                requests.push(request);
+            }
+            self.serve(requests);
+        }
+        let committed = self.shared.view.lock().committed;
+        self.serve(vec![Request { work: Work::EmptyJournal, committed, answer: Answer::Nobody }]);
+    }
+
+    /// Waits for a request, unless there are entries to purge meanwhile. None if there will be no
+    /// more requests.
+    fn first_requests(&self, queue: &mut mpsc::Receiver<Request>) -> Option<Vec<Request>> {
+        if self.purging.is_none() || self.shared.check().is_err() {
+            return queue.blocking_recv().map(|request| vec![request]);
+        }
+        match queue.try_recv() {
+            Ok(request) => Some(vec![request]),
+            Err(mpsc::error::TryRecvError::Empty) => Some(Vec::new()),
+            Err(mpsc::error::TryRecvError::Disconnected) => None,
+        }
+    }
+
+    fn serve(&mut self, requests: Vec<Request>) {
+        let committed = requests.last().and_then(|request| request.committed);
+        // Separate the answers first, so that every request is answered even if the work panics.
+        let (work, answers): (Vec<_>, Vec<_>) =
+            requests.into_iter().map(|request| (request.work, request.answer)).unzip();
+        let outcome = self.shared.check().and_then(|()| {
+            catch_unwind(AssertUnwindSafe(|| self.perform(work, committed)))
+                .unwrap_or_else(|panic| Err(StoreFailure::new("writing", panic_message(&*panic))))
+        });
+        match &outcome {
+            Ok(()) => self.publish(),
+            Err(failure) => drop(self.shared.fail(failure)),
+        }
+        for answer in answers {
+            answer.send(&outcome);
+        }
+    }
+
+    fn perform(&mut self, work: Vec<Work>, committed: Option<LogId>) -> Result<(), StoreFailure> {
+        let must_sync = work.iter().any(Work::must_sync) || self.purging.is_some();
+        let are_appends = work.iter().all(|work| matches!(work, Work::Append { .. }));
+        let before = (self.head.sequence, self.head.version);
+        for work in work {
+            self.stage(work)?;
+        }
+        if let Some(committed) = committed.filter(|_| committed != self.committed) {
+            self.committed = Some(committed);
+            self.batch.insert(format::COMMITTED_KEY, format::seal_committed(committed));
+        }
+        let is_unchanged = self.is_synced && before == (self.head.sequence, self.head.version);
+        // Earlier releases do not read the journal. They reject a log of this version, so a node can go back until then.
+        let may_journal = are_appends && self.purging.is_none() && self.head.version >= VERSION_3;
+        let has_room = self.ticket - self.stored <= JOURNALED_ENTRIES_MAX
+            && self.journal.has_room(&self.batch.pairs);
+        if may_journal && is_unchanged && has_room {
+            return self.write_journal();
+        }
+        self.stage_purge()?;
+        self.write()?;
+        self.stored = self.ticket;
+        if must_sync { self.sync() } else { Ok(()) }
+    }
+
+    fn write_journal(&mut self) -> Result<(), StoreFailure> {
+        self.head.sequence += 1;
+        // sled needs this head, even if there were no entries.
+        self.batch.is_empty = false;
+        self.journal
+            .append(std::mem::take(&mut self.batch.pairs), &self.head)
+            .map_err(|error| StoreFailure::new("writing", error))?;
+        self.sync_file(&self.journal.file, SyncMarker::on_journaled)
+    }
+
+    fn stage(&mut self, work: Work) -> Result<(), StoreFailure> {
+        match work {
+            Work::Append { entries, ticket } => {
+                self.ticket = ticket;
+                entries.iter().try_for_each(|entry| self.stage_entry(entry))?;
+            }
+            Work::SaveVote(vote) => {
+                self.head.vote = Some(vote);
+                self.batch.is_empty = false;
+            }
+            Work::SaveCluster(cluster_id) => {
+                self.head.identity.cluster_id = Some(cluster_id);
+                self.batch.is_empty = false;
+            }
+            Work::SaveIncarnation(incarnation) => {
+                self.head.identity.incarnation = Some(incarnation);
+                self.batch.is_empty = false;
+            }
+            Work::SaveVersion(version) => self.stage_version(version),
+            Work::EmptyJournal => (),
+            Work::Truncate { after } => self.stage_truncation(after)?,
+            Work::Purge { upto } => {
+                let is_last = self.head.last.is_none_or(|last| last.index <= upto.index);
+                if is_last {
+                    self.head.last = Some(upto);
+                }
+                self.head.purged = Some(upto);
+                self.purging = Some(upto.index);
+                self.batch.is_empty = false;
+            }
+        }
+        Ok(())
+    }
+
+    fn stage_version(&mut self, version: u32) {
+        if version > self.head.version {
+            self.head.version = version;
+            self.batch.is_empty = false;
+        }
+    }
+
+    fn stage_entry(&mut self, entry: &RaftEntry) -> Result<(), StoreFailure> {
+        if let EntryPayload::Normal(proposal) = &entry.payload
+            && let Command::Raise { version } = proposal.command()
+        {
+            self.stage_version(*version);
+        }
+        let put = |key, value| self.batch.insert(key, value);
+        format::seal_entry(entry, self.head.last, put)
+            .map_err(|error| StoreFailure::new("encoding", error))?;
+        self.head.last = Some(entry.log_id);
+        if self.batch.bytes >= BATCH_BYTES_MAX {
+            self.write()?;
+            self.sync()?;
+        }
+        Ok(())
+    }
+
+    fn stage_truncation(&mut self, after: Option<LogId>) -> Result<(), StoreFailure> {
+        // Write the batch first, because only entries in sled are found here.
+        self.write()?;
+        let first = after.map_or(0, |after| after.index + 1);
+        for key in self.shared.db.range(format::log_keys_from(first)).keys() {
+            self.batch.remove(key.map_err(|error| StoreFailure::new("reading", error))?);
+        }
+        if self.head.last.is_some_and(|last| last.index >= first) {
+            let is_purged =
+                |after: &LogId| self.head.purged.is_some_and(|purged| after.index <= purged.index);
+            self.head.last = after.filter(|after| !is_purged(after)).or(self.head.purged);
+            self.batch.is_empty = false;
+        }
+        Ok(())
+    }
+
+    /// Deletes some of the purged entries, oldest first, in a separate batch.
+    fn stage_purge(&mut self) -> Result<(), StoreFailure> {
+        let Some(upto) = self.purging else { return Ok(()) };
+        self.write()?;
+        self.sync()?;
+        let keys = self.shared.db.range(format::log_keys_upto(upto)).keys();
+        let mut purged = 0;
+        for key in keys.take(PURGED_KEYS_MAX) {
+            self.batch.remove(key.map_err(|error| StoreFailure::new("reading", error))?);
+            purged += 1;
+        }
+        if purged < PURGED_KEYS_MAX {
+            self.purging = None;
+        }
+        Ok(())
+    }
+
+    fn write(&mut self) -> Result<(), StoreFailure> {
+        if self.batch.is_empty {
+            return Ok(());
+        }
+        self.is_synced = false;
+        self.head.sequence += 1;
+        self.batch.insert(format::HEAD_KEY, self.head.seal());
+        let Batch { changes, has_deletions, .. } = std::mem::replace(&mut self.batch, Batch::new());
+        let _unread = has_deletions.then(|| self.shared.deletions.write());
+        self.shared.db.apply_batch(changes).map_err(|error| StoreFailure::new("writing", error))
+    }
+
+    fn sync(&mut self) -> Result<(), StoreFailure> {
+        if self.is_synced {
+            return Ok(());
+        }
+        self.shared.db.flush().map_err(|error| StoreFailure::new("writing", error))?;
+        self.sync_file(&self.file, SyncMarker::on_synced)?;
+        self.journal.restart();
+        self.is_synced = true;
+        Ok(())
+    }
+
+    fn sync_file(
+        &self,
+        file: &File,
+        mark: fn(&SyncMarker, u64) -> io::Result<()>,
+    ) -> Result<(), StoreFailure> {
+        file.sync_data().map_err(|error| StoreFailure::new("syncing", error))?;
+        mark(&self.sync_marker, self.head.sequence)
+            .map_err(|error| StoreFailure::new("writing the sync marker", error))
+    }
+
+    fn publish(&self) {
+        let mut view = self.shared.view.lock();
+        view.vote = self.head.vote;
+        view.identity = self.head.identity;
+        view.on_stored(self.stored);
+    }
+}
+
+impl Batch {
+    fn new() -> Batch {
+        let (changes, pairs) = Default::default();
+        Batch { changes, pairs, bytes: 0, is_empty: true, has_deletions: false }
+    }
+
+    fn insert(&mut self, key: impl AsRef<[u8]>, value: Vec<u8>) {
+        self.bytes += value.len();
+        self.is_empty = false;
+        self.pairs.push(key.as_ref(), &value);
+        self.changes.insert(key.as_ref(), value);
+    }
+
+    fn remove(&mut self, key: sled::IVec) {
+        self.is_empty = false;
+        self.has_deletions = true;
+        self.changes.remove(key);
+    }
+}
+
+impl Work {
+    fn must_sync(&self) -> bool {
+        match self {
+            Work::Append { .. }
+            | Work::EmptyJournal
+            | Work::SaveVote(_)
+            | Work::SaveCluster(_)
+            | Work::SaveIncarnation(_)
+            | Work::SaveVersion(_) => true,
+            Work::Truncate { .. } | Work::Purge { .. } => false,
+        }
+    }
+}
+
+impl Answer {
+    fn send(self, outcome: &Result<(), StoreFailure>) {
+        match self {
+            Answer::Nobody => (),
+            Answer::Flushed(flushed) => {
+                flushed.io_completed(outcome.clone().map_err(std::io::Error::from));
+            }
+            // The receiver may have stopped waiting.
+            Answer::Saved(saved) => drop(saved.send(outcome.clone())),
+        }
+    }
+}
+
+/// The message of a panic.
+pub(super) fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "panic".to_owned())
+}

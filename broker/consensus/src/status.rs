@@ -1,0 +1,125 @@
+//! The state of this node's membership, for operators and health checks.
+
+use std::sync::Arc;
+
+use openraft::async_runtime::WatchReceiver as _;
+use posthorn_cluster::run_lifecycle::Phase;
+use posthorn_types::ids::NodeId;
+
+use crate::Consensus;
+use crate::raft::types::{ClusterId, LogId, RaftId};
+
+/// Raft's state on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RaftStatus {
+    pub raft_id: RaftId,
+    pub term: u64,
+    /// The leader, as far as this node knows.
+    pub leader: Option<NodeId>,
+    /// Whether this node leads, and a quorum has followed it recently.
+    pub is_leading: bool,
+    pub last_log_index: Option<u64>,
+    pub committed_index: Option<u64>,
+    pub applied_index: Option<u64>,
+    /// Index of the last entry in the newest snapshot.
+    pub snapshot_index: Option<u64>,
+    /// Index of the last entry that was purged from the log.
+    pub purged_index: Option<u64>,
+    pub members: Vec<MemberStatus>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberStatus {
+    pub raft_id: RaftId,
+    pub node: NodeId,
+    pub fabric_address: Arc<str>,
+    /// False for learners.
+    pub is_voter: bool,
+}
+
+/// Why this node cannot register connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    #[error("it has not joined a cluster yet")]
+    NoCluster,
+    #[error(
+        "it knows no leader: too few voters may be running, or it may be disconnected from them"
+    )]
+    NoLeader,
+    #[error("it is joining the cluster")]
+    Joining,
+    #[error(
+        "its data directory is new, and no leader has admitted it yet: if most voters have lost their disks, \
+         raise cluster.generation on all nodes"
+    )]
+    NotAdmitted,
+    #[error("it is paused: no leader with a quorum renews its lease, but it keeps its connections")]
+    Paused,
+    #[error("it was evicted or paused for too long, and is closing its connections")]
+    Fenced,
+    #[error("it is being drained")]
+    Draining,
+}
+
+impl Consensus {
+    /// None until this node belongs to a cluster.
+    pub fn cluster_id(&self) -> Option<[u8; ClusterId::BYTES]> {
+        self.proposals.cluster_id()
+    }
+
+    pub fn raft_status(&self) -> RaftStatus {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let voters: Vec<_> = membership.voter_ids().collect();
+        let members = membership.nodes().map(|(raft_id, member)| MemberStatus {
+            raft_id: *raft_id,
+            node: member.node,
+            fabric_address: member.fabric_address.clone(),
+            is_voter: voters.contains(raft_id),
+        });
+        let members: Vec<_> = members.collect();
+        let leader = members.iter().find(|member| Some(member.raft_id) == metrics.current_leader);
+        let index = |log_id: Option<LogId>| log_id.map(|id| id.index);
+        RaftStatus {
+            raft_id: metrics.id,
+            term: metrics.current_term,
+            leader: leader.map(|member| member.node),
+            is_leading: self.proposals.is_leading(),
+            last_log_index: metrics.last_log_index,
+            committed_index: index(metrics.cluster_committed.max(metrics.local_committed)),
+            applied_index: self.replica.applied_index(),
+            snapshot_index: index(metrics.snapshot),
+            purged_index: index(metrics.purged),
+            members,
+        }
+    }
+
+    /// None while this node can register connections.
+    pub fn not_ready(&self) -> Option<NotReady> {
+        match self.lease_state.phase() {
+            None => Some(NotReady::NoCluster),
+            Some(Phase::Serving | Phase::Paused) => {
+                self.lease_state.held().is_none().then_some(NotReady::Paused)
+            }
+
+            Some(Phase::Fencing) => Some(NotReady::Fenced),
+            Some(Phase::Left) => Some(NotReady::Draining),
+            Some(Phase::Joining) if self.raft_status().members.is_empty() => {
+                Some(NotReady::NotAdmitted)
+            }
+            Some(Phase::Joining) if !self.knows_leader() => Some(NotReady::NoLeader),
+            Some(Phase::Joining) => Some(NotReady::Joining),
+        }
+    }
+
+    /// A leader without a quorum does not count. It may not know yet that it lost the quorum.
+    fn knows_leader(&self) -> bool {
+        let (own, leader) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            (metrics.id, metrics.current_leader)
+        };
+        leader.is_some_and(|leader| leader != own || self.proposals.is_leading())
+    }
+}

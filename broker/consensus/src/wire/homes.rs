@@ -1,0 +1,67 @@
+//! The homes of histories, in the log and in snapshots.
+
+use posthorn_cluster::homes::{Assignment, HomeChange, PartitionId, Step};
+use posthorn_proto::cluster::v1 as proto;
+use posthorn_proto::cluster::v1::home_change::Step as WireStep;
+use posthorn_types::ids::NodeRun;
+
+use super::{Wire, WireError};
+
+impl Wire for HomeChange {
+    type Message = proto::HomeChange;
+    const NAME: &'static str = "HomeChange";
+
+    fn to_message(&self) -> proto::HomeChange {
+        let (step, standby) = match self.step {
+            Step::Claim => (WireStep::Claim, None),
+            Step::TakeOver => (WireStep::TakeOver, None),
+            Step::Standby(run) => (WireStep::Standby, run.map(|run| run.to_message())),
+            Step::Swap => (WireStep::Swap, None),
+        };
+        proto::HomeChange {
+            partition: self.partition.into(),
+            term: self.term,
+            step: step.into(),
+            standby,
+        }
+    }
+
+    fn from_message(message: proto::HomeChange) -> Result<HomeChange, WireError> {
+        let step = match message.step() {
+            WireStep::Claim => Step::Claim,
+            WireStep::TakeOver => Step::TakeOver,
+            WireStep::Standby => Step::Standby(run(message.standby)?),
+            WireStep::Swap => Step::Swap,
+            WireStep::Unspecified => {
+                return Err(WireError::wrong(Self::NAME, "step", message.step));
+            }
+        };
+        Ok(HomeChange { partition: partition(message.partition)?, term: message.term, step })
+    }
+}
+
+impl Wire for Assignment {
+    type Message = proto::Assignment;
+    const NAME: &'static str = "Assignment";
+
+    fn to_message(&self) -> proto::Assignment {
+        let [home, standby] = [self.home, self.standby].map(|run| run.map(|run| run.to_message()));
+        proto::Assignment { term: self.term, home, standby }
+    }
+
+    fn from_message(message: proto::Assignment) -> Result<Assignment, WireError> {
+        Ok(Assignment {
+            term: message.term,
+            home: run(message.home)?,
+            standby: run(message.standby)?,
+        })
+    }
+}
+
+pub(super) fn partition(number: u32) -> Result<PartitionId, WireError> {
+    number.try_into().map_err(|_| WireError::wrong(Assignment::NAME, "partition", number))
+}
+
+fn run(message: Option<proto::NodeRun>) -> Result<Option<NodeRun>, WireError> {
+    message.map(NodeRun::from_message).transpose()
+}

@@ -1,0 +1,194 @@
+//! The `requestContext` that all events share.
+//!
+//! Members that do not apply are omitted. Their order is as recorded from API Gateway: `authorizer`
+//! precedes `messageId`, the authorizer's context precedes its `principalId`, and
+//! `integrationLatency` is only in CONNECT.
+
+use posthorn_types::connection_info::{Authorized, ConnectionInfo};
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::timestamps::CommonLogTime;
+use posthorn_types::trace::{TraceContext, TraceId};
+use serde::Serialize;
+use serde::ser::{SerializeMap as _, Serializer};
+
+use crate::event::ids::{MessageId, RequestId};
+
+/// One call of an integration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Request {
+    pub id: RequestId,
+    pub at_ms: u64,
+    /// None if the node records no traces.
+    pub trace: Option<TraceContext>,
+}
+
+impl Request {
+    /// The ID of the trace, for logs. None if the request is in no recorded trace.
+    pub fn trace_id(&self) -> Option<TraceId> {
+        self.trace.filter(|trace| trace.is_sampled).map(|trace| trace.trace_id)
+    }
+}
+
+/// The run that sent an event, and the event's sequence number within the connection. With these, a
+/// backend can distinguish events of a run that was cut off from those of its successor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct Origin {
+    #[serde(serialize_with = "as_text")]
+    pub run: NodeRun,
+    pub sequence: u64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct RequestContext<'a> {
+    route_key: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disconnect_status_code: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    authorizer: Option<Authorizer<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    message_id: Option<MessageId>,
+    event_type: &'static str,
+    extended_request_id: RequestId,
+    request_time: CommonLogTime,
+    message_direction: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disconnect_reason: Option<&'a str>,
+    stage: &'a str,
+    connected_at: u64,
+    request_time_epoch: u64,
+    identity: Identity<'a>,
+    request_id: RequestId,
+    domain_name: &'a str,
+    #[serde(serialize_with = "as_text")]
+    connection_id: ConnectionId,
+    api_id: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    posthorn: Option<Origin>,
+}
+
+/// The type of an event, with the fields that only this type has.
+pub(super) enum Occasion<'a> {
+    Connect { authorizer_latency_ms: Option<u64> },
+    Message { route_key: &'a str, id: MessageId },
+    Disconnect { status_code: u16, reason: &'a str },
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Identity<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account_id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    api_key: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    api_key_id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    caller: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    access_key: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_arn: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_agent: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<&'a str>,
+    source_ip: std::net::IpAddr,
+}
+
+struct Authorizer<'a> {
+    authorized: &'a Authorized,
+    latency_ms: Option<u64>,
+}
+
+impl<'a> RequestContext<'a> {
+    pub(super) fn new(
+        info: &'a ConnectionInfo,
+        request: Request,
+        occasion: &Occasion<'a>,
+    ) -> RequestContext<'a> {
+        let (route_key, event_type) = match occasion {
+            Occasion::Connect { .. } => ("$connect", "CONNECT"),
+            Occasion::Message { route_key, .. } => (*route_key, "MESSAGE"),
+            Occasion::Disconnect { .. } => ("$disconnect", "DISCONNECT"),
+        };
+        let (mut latency_ms, mut message_id, mut disconnect) = (None, None, None);
+        match occasion {
+            Occasion::Connect { authorizer_latency_ms } => latency_ms = *authorizer_latency_ms,
+            Occasion::Message { id, .. } => message_id = Some(*id),
+            Occasion::Disconnect { status_code, reason } => {
+                disconnect = Some((*status_code, *reason));
+            }
+        }
+        let authorized = info.authorized.as_ref();
+        RequestContext {
+            route_key,
+            disconnect_status_code: disconnect.map(|(status_code, _)| status_code),
+            authorizer: authorized.map(|authorized| Authorizer { authorized, latency_ms }),
+            message_id,
+            event_type,
+            extended_request_id: request.id,
+            request_time: CommonLogTime(request.at_ms),
+            message_direction: "IN",
+            disconnect_reason: disconnect.map(|(_, reason)| reason),
+            stage: &info.endpoint.stage,
+            connected_at: info.connected_at_ms,
+            request_time_epoch: request.at_ms,
+            identity: Identity::new(info),
+            request_id: request.id,
+            domain_name: &info.endpoint.domain_name,
+            connection_id: info.connection,
+            api_id: &info.endpoint.api_id,
+            posthorn: None,
+        }
+    }
+
+    /// Adds the member `posthorn`, which API Gateway does not have.
+    pub(super) fn with_origin(self, origin: Option<Origin>) -> RequestContext<'a> {
+        RequestContext { posthorn: origin, ..self }
+    }
+}
+
+impl<'a> Identity<'a> {
+    fn new(info: &'a ConnectionInfo) -> Identity<'a> {
+        let (api_key, signer) = (info.api_key.as_ref(), info.signer.as_ref());
+        // For a user, both are the user's ID. They differ only for assumed roles.
+        let user = signer.map(|signer| &*signer.user);
+        Identity {
+            account_id: signer.map(|signer| &*signer.account_id),
+            caller: user,
+            user,
+            access_key: signer.map(|signer| &*signer.access_key),
+            user_arn: signer.map(|signer| &*signer.user_arn),
+            api_key: api_key.and_then(|key| key.value.as_deref()),
+            api_key_id: api_key.map(|key| &*key.id),
+            user_agent: info.user_agent.as_deref(),
+            source_ip: info.source_ip,
+        }
+    }
+}
+
+impl Serialize for Authorizer<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Authorized { principal_id, context } = self.authorized;
+        let mut map = serializer.serialize_map(None)?;
+        for (key, value) in context {
+            // These two are written below, and an object must not have a member twice.
+            if !matches!(&**key, "principalId" | "integrationLatency") {
+                map.serialize_entry(key, value)?;
+            }
+        }
+        map.serialize_entry("principalId", principal_id)?;
+        if let Some(latency_ms) = self.latency_ms {
+            map.serialize_entry("integrationLatency", &latency_ms)?;
+        }
+        map.end()
+    }
+}
+
+fn as_text<S: Serializer>(
+    value: &impl std::fmt::Display,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(value)
+}

@@ -1,0 +1,139 @@
+//! The parts of a WebSocket handshake that events contain.
+
+use std::sync::Arc;
+
+use posthorn_types::trace::TraceContext;
+
+use crate::event::fields::Fields;
+
+/// The parts of a handshake that backends receive.
+#[derive(Debug, Clone)]
+pub struct HandshakeParts {
+    /// In the client's order and spelling.
+    pub headers: Vec<(String, String)>,
+    /// The request's path, unchanged.
+    pub path: String,
+    /// The query string, without the `?`.
+    pub query: String,
+    pub subprotocols: Vec<String>,
+    /// The subprotocol to select if the backend selects none.
+    pub subprotocol_default: Option<String>,
+    /// The client's own `X-Forwarded-For`, followed by its address.
+    pub addresses: String,
+    /// The port that the client connected to.
+    pub port: String,
+    /// Whether the client came over TLS.
+    pub is_secure: bool,
+    /// How long the authorizer took, if it was called.
+    pub authorizer_latency_ms: Option<u64>,
+    /// The claims of the client's token. A list has one pair for each value.
+    pub claims: Vec<(String, String)>,
+    /// The groups that the token names.
+    pub groups: Vec<Arc<str>>,
+    /// The span of the handshake.
+    pub trace: Option<TraceContext>,
+}
+
+/// A client's handshake. The listener limits its size.
+#[derive(Debug, Clone, Copy)]
+pub struct Handshake<'a> {
+    /// As the client sent them, in the same order and spelling.
+    pub headers: &'a [(&'a str, &'a str)],
+    /// Without `?`; empty if there is none.
+    pub query: &'a str,
+    pub forwarded: Forwarded<'a>,
+    /// Empty if the client has no token.
+    pub claims: &'a [(String, String)],
+}
+
+/// Headers that the broker adds. They replace those of the client, after trusted proxies were taken
+/// into account.
+#[derive(Debug, Clone, Copy)]
+pub struct Forwarded<'a> {
+    /// The client's own `X-Forwarded-For`, followed by its address.
+    pub addresses: &'a str,
+    /// The port that the client connected to.
+    pub port: &'a str,
+    /// `https` or `http`.
+    pub protocol: &'a str,
+    /// `Root=1-…`
+    pub trace_id: &'a str,
+}
+
+/// The header with the subprotocols that a client offers.
+pub const SUBPROTOCOL: &str = "sec-websocket-protocol";
+const TRACE_ID: &str = "X-Amzn-Trace-Id";
+const FORWARDED_FOR: &str = "X-Forwarded-For";
+const FORWARDED_PORT: &str = "X-Forwarded-Port";
+const FORWARDED_PROTO: &str = "X-Forwarded-Proto";
+const CONTENT_LENGTH: &str = "content-length";
+
+impl HandshakeParts {
+    /// The first value of a header. Names are case-insensitive.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let mut headers = self.headers.iter();
+        let found = headers.find(|(other, _)| other.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value.as_str())
+    }
+
+    pub fn headers(&self) -> Vec<(&str, &str)> {
+        self.headers.iter().map(|(name, value)| (&**name, &**value)).collect()
+    }
+
+    /// Pass the result of [`HandshakeParts::headers`] as `headers`.
+    pub fn handshake<'a>(
+        &'a self,
+        headers: &'a [(&'a str, &'a str)],
+        trace_id: &'a str,
+    ) -> Handshake<'a> {
+        let forwarded = Forwarded {
+            addresses: &self.addresses,
+            port: &self.port,
+            protocol: if self.is_secure { "https" } else { "http" },
+            trace_id,
+        };
+        Handshake { headers, query: &self.query, forwarded, claims: &self.claims }
+    }
+}
+
+impl<'a> Handshake<'a> {
+    pub fn query_fields(&self) -> Fields<'a> {
+        Fields::of_query(self.query)
+    }
+
+    /// Headers for `$connect`: without the two that request the upgrade.
+    pub fn integration_headers(&self) -> Fields<'a> {
+        let is_asking = |name: &str| is_any(name, &["Connection", "Upgrade"]);
+        let headers = self.headers().filter(|(name, _)| !is_asking(name));
+        Fields::of_headers(headers)
+    }
+
+    /// Headers for an authorizer: all of them, and a `Content-Length` of 0.
+    pub fn authorizer_headers(&self) -> Fields<'a> {
+        let sent = self.headers().any(|(name, _)| is_any(name, &[CONTENT_LENGTH]));
+        let content_length = (!sent).then_some((CONTENT_LENGTH, "0"));
+        Fields::of_headers(self.headers().chain(content_length))
+    }
+
+    fn headers(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let Forwarded { addresses, port, protocol, trace_id } = self.forwarded;
+        let ours = [
+            (TRACE_ID, trace_id),
+            (FORWARDED_FOR, addresses),
+            (FORWARDED_PORT, port),
+            (FORWARDED_PROTO, protocol),
+        ];
+        let is_ours =
+            |name: &str| is_any(name, &[TRACE_ID, FORWARDED_FOR, FORWARDED_PORT, FORWARDED_PROTO]);
+        self.headers.iter().copied().filter(move |(name, _)| !is_ours(name)).chain(ours)
+    }
+}
+
+/// Headers for `$disconnect`, which has no request: always these four.
+pub(super) fn disconnect_headers(host: &str) -> Fields<'_> {
+    Fields::of_headers([("Host", host), ("x-api-key", ""), (FORWARDED_FOR, ""), ("x-restapi", "")])
+}
+
+fn is_any(name: &str, names: &[&str]) -> bool {
+    names.iter().any(|other| other.eq_ignore_ascii_case(name))
+}

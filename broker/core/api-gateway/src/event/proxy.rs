@@ -1,0 +1,317 @@
+//! The events for integrations and authorizers.
+//!
+//! CONNECT contains the handshake. MESSAGE has neither headers nor a query. DISCONNECT has no body,
+//! and four headers of which only the host has a value. The event for an authorizer is like
+//! CONNECT, but has all headers and includes empty maps.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection_info::{ConnectionInfo, TAGS};
+use posthorn_types::message::content::Content;
+use posthorn_types::message::tags::Tags;
+use serde::Serialize;
+
+use crate::event::context::{Occasion, Origin, Request, RequestContext};
+use crate::event::fields::{AllValues, Fields, LastValues};
+use crate::event::handshake::{Handshake, disconnect_headers};
+use crate::event::ids::MessageId;
+use crate::route::table::RouteKey;
+
+/// The variables that are configured for a stage.
+pub type StageVariables = BTreeMap<String, String>;
+
+/// An event for an integration.
+#[derive(Debug, Clone, Copy)]
+pub enum Event<'a> {
+    Connect(ConnectEvent<'a>),
+    Message(MessageEvent<'a>),
+    Disconnect(DisconnectEvent<'a>),
+}
+
+/// For `$connect`'s integration.
+#[derive(Debug, Clone, Copy)]
+pub struct ConnectEvent<'a> {
+    pub info: &'a ConnectionInfo,
+    pub request: Request,
+    pub handshake: Handshake<'a>,
+    /// How long the authorizer took, if there is one.
+    pub authorizer_latency_ms: Option<u64>,
+    pub stage_variables: &'a StageVariables,
+    pub origin: Option<Origin>,
+    /// Whether `requestContext` contains the origin.
+    pub shows_origin: bool,
+}
+
+/// The client and its message, as a hub knows them.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct HubFacts<'a> {
+    pub user_id: Option<&'a str>,
+    /// `None` if only those of the credentials are known.
+    pub tags: Option<&'a Tags>,
+    pub subprotocol: Option<&'a str>,
+    /// A text that a backend has attached to the connection.
+    pub state: Option<&'a str>,
+    /// The name and the content of the client's event, if the subprotocol has events.
+    pub event: Option<(&'a str, &'a Content)>,
+}
+
+/// For a message's integration, and for notifications.
+#[derive(Debug, Clone, Copy)]
+pub struct MessageEvent<'a> {
+    pub info: &'a ConnectionInfo,
+    pub request: Request,
+    pub route_key: &'a str,
+    pub message_id: MessageId,
+    pub message: &'a Message,
+    pub stage_variables: &'a StageVariables,
+    pub origin: Option<Origin>,
+    /// Whether `requestContext` contains the origin.
+    pub shows_origin: bool,
+    pub hub: HubFacts<'a>,
+}
+
+/// For `$disconnect`'s integration.
+#[derive(Debug, Clone, Copy)]
+pub struct DisconnectEvent<'a> {
+    pub info: &'a ConnectionInfo,
+    pub request: Request,
+    pub status_code: u16,
+    pub reason: &'a str,
+    pub stage_variables: &'a StageVariables,
+    pub origin: Option<Origin>,
+    /// Whether `requestContext` contains the origin.
+    pub shows_origin: bool,
+    pub hub: HubFacts<'a>,
+}
+
+/// For an authorizer of the type REQUEST.
+#[derive(Debug, Clone, Copy)]
+pub struct AuthorizerEvent<'a> {
+    pub info: &'a ConnectionInfo,
+    pub request: Request,
+    /// `arn:aws:execute-api:REGION:ACCOUNT:API/STAGE/$connect`
+    pub method_arn: &'a str,
+    pub handshake: Handshake<'a>,
+    pub stage_variables: &'a StageVariables,
+}
+
+const JSON: &str = "maps with string keys can be serialized to JSON";
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ProxyEvent<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<LastValues<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    multi_value_headers: Option<AllValues<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    query_string_parameters: Option<LastValues<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    multi_value_query_string_parameters: Option<AllValues<'a>>,
+    request_context: RequestContext<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stage_variables: Option<&'a StageVariables>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body: Option<Cow<'a, str>>,
+    is_base64_encoded: bool,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct AuthorizerInput<'a> {
+    r#type: &'static str,
+    method_arn: &'a str,
+    headers: LastValues<'a>,
+    multi_value_headers: AllValues<'a>,
+    query_string_parameters: LastValues<'a>,
+    multi_value_query_string_parameters: AllValues<'a>,
+    stage_variables: &'a StageVariables,
+    request_context: RequestContext<'a>,
+}
+
+impl<'a> Event<'a> {
+    /// The JSON that a Lambda function behind API Gateway would get.
+    pub fn to_json(&self) -> Vec<u8> {
+        match self {
+            Event::Connect(event) => event.to_json(),
+            Event::Message(event) => event.to_json(),
+            Event::Disconnect(event) => event.to_json(),
+        }
+    }
+
+    /// `$context`: the `requestContext` of the event.
+    pub fn context_json(&self) -> String {
+        let context = match self {
+            Event::Connect(event) => event.context(),
+            Event::Message(event) => event.context(),
+            Event::Disconnect(event) => event.context(),
+        };
+        serde_json::to_string(&context).expect(JSON)
+    }
+
+    pub fn stage_variables(&self) -> &'a StageVariables {
+        match self {
+            Event::Connect(event) => event.stage_variables,
+            Event::Message(event) => event.stage_variables,
+            Event::Disconnect(event) => event.stage_variables,
+        }
+    }
+
+    pub fn info(&self) -> &'a ConnectionInfo {
+        match self {
+            Event::Connect(event) => event.info,
+            Event::Message(event) => event.info,
+            Event::Disconnect(event) => event.info,
+        }
+    }
+
+    pub fn request(&self) -> Request {
+        match self {
+            Event::Connect(event) => event.request,
+            Event::Message(event) => event.request,
+            Event::Disconnect(event) => event.request,
+        }
+    }
+
+    /// The run that sends the event, if the event names it.
+    pub fn origin(&self) -> Option<Origin> {
+        match self {
+            Event::Connect(event) => event.origin,
+            Event::Message(event) => event.origin,
+            Event::Disconnect(event) => event.origin,
+        }
+    }
+
+    pub fn client(&self) -> HubFacts<'a> {
+        match self {
+            Event::Connect(own) => HubFacts { user_id: own.info.user_id(), ..HubFacts::default() },
+            Event::Message(event) => event.hub,
+            Event::Disconnect(event) => event.hub,
+        }
+    }
+
+    pub fn tags(&self) -> Cow<'a, Tags> {
+        let of_credentials = || Tags::parse(self.info().context(TAGS).unwrap_or_default());
+        let of_credentials = || Cow::Owned(of_credentials().unwrap_or_default());
+        self.client().tags.map_or_else(of_credentials, Cow::Borrowed)
+    }
+
+    /// Whether the status of the reply decides what the client may do.
+    pub fn is_question(&self) -> bool {
+        match self {
+            Event::Connect(_) => true,
+            Event::Message(event) => event.route_key == RouteKey::MAY_JOIN,
+            Event::Disconnect(_) => false,
+        }
+    }
+
+    /// The client's message, if the event is about one.
+    pub fn message(&self) -> Option<&'a Message> {
+        match self {
+            Event::Message(event) => Some(event.message),
+            Event::Connect(_) | Event::Disconnect(_) => None,
+        }
+    }
+}
+
+impl<'a> ConnectEvent<'a> {
+    pub fn to_json(&self) -> Vec<u8> {
+        let ConnectEvent { handshake, stage_variables, .. } = *self;
+        let (headers, query) = (handshake.integration_headers(), handshake.query_fields());
+        let event = ProxyEvent::new(self.context(), stage_variables);
+        let event = event.with_headers(&headers);
+        json(&if query.is_empty() { event } else { event.with_query(&query) })
+    }
+
+    fn context(&self) -> RequestContext<'a> {
+        let ConnectEvent { info, request, authorizer_latency_ms, .. } = *self;
+        RequestContext::new(info, request, &Occasion::Connect { authorizer_latency_ms })
+            .with_origin(self.origin.filter(|_| self.shows_origin))
+    }
+}
+
+impl<'a> MessageEvent<'a> {
+    pub fn to_json(&self) -> Vec<u8> {
+        let MessageEvent { message, stage_variables, .. } = *self;
+        let (body, is_base64_encoded) = match message.kind {
+            MessageKind::Text => (String::from_utf8_lossy(&message.payload), false),
+            MessageKind::Binary => (STANDARD.encode(&message.payload).into(), true),
+        };
+        let event = ProxyEvent::new(self.context(), stage_variables);
+        json(&ProxyEvent { body: Some(body), is_base64_encoded, ..event })
+    }
+
+    fn context(&self) -> RequestContext<'a> {
+        let MessageEvent { info, request, route_key, message_id, .. } = *self;
+        RequestContext::new(info, request, &Occasion::Message { route_key, id: message_id })
+            .with_origin(self.origin.filter(|_| self.shows_origin))
+    }
+}
+
+impl<'a> DisconnectEvent<'a> {
+    pub fn to_json(&self) -> Vec<u8> {
+        let DisconnectEvent { info, stage_variables, .. } = *self;
+        let headers = disconnect_headers(&info.endpoint.host);
+        json(&ProxyEvent::new(self.context(), stage_variables).with_headers(&headers))
+    }
+
+    fn context(&self) -> RequestContext<'a> {
+        let DisconnectEvent { info, request, status_code, reason, .. } = *self;
+        RequestContext::new(info, request, &Occasion::Disconnect { status_code, reason })
+            .with_origin(self.origin.filter(|_| self.shows_origin))
+    }
+}
+
+impl AuthorizerEvent<'_> {
+    pub fn to_json(&self) -> Vec<u8> {
+        let AuthorizerEvent { info, request, method_arn, handshake, stage_variables } = *self;
+        let occasion = Occasion::Connect { authorizer_latency_ms: None };
+        let (headers, query) = (handshake.authorizer_headers(), handshake.query_fields());
+        json(&AuthorizerInput {
+            r#type: "REQUEST",
+            method_arn,
+            headers: LastValues(&headers),
+            multi_value_headers: AllValues(&headers),
+            query_string_parameters: LastValues(&query),
+            multi_value_query_string_parameters: AllValues(&query),
+            stage_variables,
+            request_context: RequestContext::new(info, request, &occasion),
+        })
+    }
+}
+
+impl<'a> ProxyEvent<'a> {
+    fn new(request_context: RequestContext<'a>, stage_variables: &'a StageVariables) -> Self {
+        ProxyEvent {
+            headers: None,
+            multi_value_headers: None,
+            query_string_parameters: None,
+            multi_value_query_string_parameters: None,
+            request_context,
+            stage_variables: (!stage_variables.is_empty()).then_some(stage_variables),
+            body: None,
+            is_base64_encoded: false,
+        }
+    }
+
+    fn with_headers(self, headers: &'a Fields<'a>) -> Self {
+        let multi_value_headers = Some(AllValues(headers));
+        ProxyEvent { headers: Some(LastValues(headers)), multi_value_headers, ..self }
+    }
+
+    fn with_query(self, query: &'a Fields<'a>) -> Self {
+        ProxyEvent {
+            query_string_parameters: Some(LastValues(query)),
+            multi_value_query_string_parameters: Some(AllValues(query)),
+            ..self
+        }
+    }
+}
+
+fn json(event: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(event).expect(JSON)
+}

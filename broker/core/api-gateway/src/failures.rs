@@ -1,0 +1,224 @@
+//! The latest failed requests of clients, for operators.
+//!
+//! Failures of one kind share an entry, which counts them and keeps the latest. So a client that fails all the time
+//! cannot displace the failures of others:
+//!
+//! * It fills few entries. If there are too many, the one that has not failed for the longest time is dropped.
+//! * It has only a part of the latest requests of an entry.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use posthorn_types::ids::ConnectionId;
+
+use crate::event::ids::RequestId;
+
+/// With [`LATEST_MAX`] requests each, they take about a megabyte.
+pub const KINDS_MAX: usize = 500;
+/// Requests of one kind.
+pub const LATEST_MAX: usize = 16;
+/// Requests of one kind and one connection.
+const OF_CONNECTION_MAX: usize = 4;
+/// Requests of one kind that keep their error.
+pub const ERRORS_MAX: usize = 4;
+const ERROR_BYTES_MAX: usize = 300;
+/// Kinds whose names a caller has made up.
+const UNKNOWN_STAGES_MAX: usize = 32;
+
+#[derive(Debug, Default)]
+pub struct FailureLog {
+    kinds: BTreeMap<FailureKind, Failures>,
+}
+
+/// The failures that are counted together.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FailureKind {
+    pub api: Arc<str>,
+    pub stage: Arc<str>,
+    /// None if no route matches.
+    pub route: Option<Box<str>>,
+    /// None if no integration was to be called.
+    pub integration: Option<Arc<str>>,
+    pub reason: FailureReason,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FailureReason {
+    /// The backend answered with this status.
+    Status(u16),
+    TimedOut,
+    /// Not called: there was no connection, or the call was rejected.
+    Unreachable,
+    /// The call failed after it may have reached the backend.
+    Interrupted,
+    FunctionError,
+    InvalidResponse,
+    /// Not called: the integration's concurrency limit and its queue are full.
+    QueueFull,
+    /// Not called: the request's mapping failed.
+    NotMapped,
+    /// The authorizer failed, or the keys for tokens are unavailable.
+    Authorizer,
+    /// `$disconnect` was not answered for too long, and is not called again.
+    GivenUp,
+    NoRoute,
+    /// The message does not match the route's model or templates.
+    InvalidMessage,
+    Throttled,
+    /// A publish for an API or a stage that does not exist.
+    UnknownStage,
+    /// A client's token, signature, API key or origin was rejected.
+    Credentials,
+    /// A client's handshake or join has an invalid parameter, such as a position.
+    InvalidParameter,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failures {
+    pub count: u64,
+    pub first_at_ms: u64,
+    /// The latest last.
+    pub latest: VecDeque<FailedRequest>,
+}
+
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct FailedRequest {
+    pub at_ms: u64,
+    /// None for publishes.
+    pub connection: Option<ConnectionId>,
+    /// None for calls that were given up.
+    pub request: Option<RequestId>,
+    /// How long the call took. None if there was none.
+    pub duration_ms: Option<u64>,
+    /// Empty if the reason says all.
+    pub error: Box<str>,
+}
+
+/// As much of an error as is kept.
+pub fn excerpt(error: &str) -> Box<str> {
+    error[..error.floor_char_boundary(ERROR_BYTES_MAX)].into()
+}
+
+impl FailureLog {
+    pub fn record(&mut self, kind: FailureKind, request: FailedRequest) {
+        let is_unknown = |kind: &FailureKind| kind.reason == FailureReason::UnknownStage;
+        if !self.kinds.contains_key(&kind) {
+            if is_unknown(&kind)
+                && self.kinds.keys().filter(|own| is_unknown(own)).count() >= UNKNOWN_STAGES_MAX
+            {
+                self.drop_oldest(is_unknown);
+            } else if self.kinds.len() >= KINDS_MAX {
+                self.drop_oldest(|_| true);
+            }
+        }
+        let at_ms = request.at_ms;
+        let new = || Failures { count: 0, first_at_ms: at_ms, latest: VecDeque::new() };
+        self.kinds.entry(kind).or_insert_with(new).push(request);
+    }
+
+    /// All kinds of failures, in no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = (&FailureKind, &Failures)> {
+        self.kinds.iter()
+    }
+
+    fn drop_oldest(&mut self, is_meant: impl Fn(&FailureKind) -> bool) {
+        let oldest = self
+            .kinds
+            .iter()
+            .filter(|(kind, _)| is_meant(kind))
+            .min_by_key(|(_, failures)| failures.last_at_ms());
+        if let Some(kind) = oldest.map(|(kind, _)| kind.clone()) {
+            self.kinds.remove(&kind);
+        }
+    }
+}
+
+impl Failures {
+    pub fn last_at_ms(&self) -> u64 {
+        self.latest.back().map_or(self.first_at_ms, |request| request.at_ms)
+    }
+
+    fn push(&mut self, request: FailedRequest) {
+        let is_own = |other: &FailedRequest| other.connection == request.connection;
+        let own = self.latest.iter().filter(|other| is_own(other)).count();
+        if own >= OF_CONNECTION_MAX
+            && let Some(oldest) = self.latest.iter().position(is_own)
+        {
+            self.latest.remove(oldest);
+        } else if self.latest.len() >= LATEST_MAX {
+            self.latest.pop_front();
+        }
+        self.latest.push_back(request);
+        if let Some(older) = self.latest.iter_mut().nth_back(ERRORS_MAX) {
+            older.error = Box::default();
+        }
+        self.count += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_fails_all_the_time_displaces_no_other() {
+        let mut log = FailureLog::default();
+        log.record(kind("say"), request(1, 1));
+        log.record(kind("join"), request(2, 1));
+        for at_ms in 3..10_000 {
+            log.record(kind("say"), request(at_ms, 2));
+        }
+        let failures: Vec<_> = log.iter().map(|(_, failures)| failures.clone()).collect();
+        let [join, say] = &failures[..] else { panic!("{failures:?}") };
+        assert_eq!((join.count, join.first_at_ms, join.last_at_ms()), (1, 2, 2));
+        assert_eq!((say.count, say.first_at_ms, say.last_at_ms()), (9998, 1, 9999));
+        let latest: Vec<_> = say.latest.iter().map(|request| request.at_ms).collect();
+        assert_eq!(latest, [1, 9996, 9997, 9998, 9999]);
+    }
+
+    #[test]
+    fn the_kind_that_has_not_failed_for_the_longest_time_is_dropped() {
+        let mut log = FailureLog::default();
+        for at_ms in 0..KINDS_MAX as u64 {
+            log.record(kind(&at_ms.to_string()), request(at_ms, 1));
+        }
+        log.record(kind("0"), request(1000, 1));
+        log.record(kind("new"), request(1001, 1));
+        let routes: Vec<_> = log.iter().filter_map(|(kind, _)| kind.route.as_deref()).collect();
+        assert_eq!(routes.len(), KINDS_MAX);
+        assert!(routes.contains(&"0") && routes.contains(&"new") && !routes.contains(&"1"));
+    }
+
+    #[test]
+    fn only_the_latest_requests_are_kept() {
+        let mut log = FailureLog::default();
+        for client in 0..100 {
+            log.record(kind("say"), request(client, client as u8));
+        }
+        let (_, failures) = log.iter().next().expect("a kind");
+        assert_eq!((failures.count, failures.latest.len()), (100, LATEST_MAX));
+        assert_eq!(failures.latest.front().map(|request| request.at_ms), Some(84));
+        let bytes: usize = failures.latest.iter().map(|request| request.error.len()).sum();
+        assert_eq!(bytes, ERRORS_MAX * ERROR_BYTES_MAX);
+    }
+
+    fn kind(route: &str) -> FailureKind {
+        FailureKind {
+            api: "chat".into(),
+            stage: "prod".into(),
+            route: Some(route.into()),
+            integration: Some("backend".into()),
+            reason: FailureReason::TimedOut,
+        }
+    }
+
+    fn request(at_ms: u64, client: u8) -> FailedRequest {
+        FailedRequest {
+            at_ms,
+            connection: Some(ConnectionId::from_random([client; ConnectionId::BYTES])),
+            request: Some(RequestId::from_random([7; 11])),
+            duration_ms: Some(5),
+            error: excerpt(&"€".repeat(1000)),
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! The data of an event that templates and parameter mappings can use.
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use posthorn_types::connection::message::{Message, MessageKind};
+
+use crate::event::fields::Fields;
+use crate::event::proxy::{Event, StageVariables};
+use crate::template::Source;
+
+/// The data of one event. Parameter mappings use it as `route.request.…`, `context.…` and
+/// `stageVariables.…`, templates as `$input`, `$context` and `$stageVariables`.
+#[derive(Debug)]
+pub struct Facts<'a> {
+    /// Empty if the event has no body. A binary body is base64, as in proxy events.
+    pub body: Cow<'a, str>,
+    /// Headers of the handshake for `$connect`, otherwise none.
+    headers: Fields<'a>,
+    /// Query parameters of the handshake for `$connect`, otherwise none.
+    query: Fields<'a>,
+    context: String,
+    stage_variables: &'a StageVariables,
+}
+
+impl<'a> Facts<'a> {
+    pub fn of(event: &Event<'a>) -> Facts<'a> {
+        let (headers, query) = match event {
+            Event::Connect(connect) => {
+                (connect.handshake.integration_headers(), connect.handshake.query_fields())
+            }
+            Event::Message(_) | Event::Disconnect(_) => Default::default(),
+        };
+        Facts {
+            body: event.message().map_or_else(Cow::default, text_of),
+            headers,
+            query,
+            context: event.context_json(),
+            stage_variables: event.stage_variables(),
+        }
+    }
+
+    pub fn source(&self) -> Source<'_> {
+        let Facts { body, headers, query, context, stage_variables } = self;
+        Source { body, headers, query, context, stage_variables }
+    }
+
+    /// The same data for mapping a response: with its body, and with its status in the context.
+    pub fn source_of_answer<'b>(&'b self, body: &'b str, context: &'b str) -> Source<'b> {
+        let Facts { headers, query, stage_variables, .. } = self;
+        Source { body, headers, query, context, stage_variables }
+    }
+
+    /// `$context` with the status of the response.
+    pub fn context_with_status(&self, status: u16) -> String {
+        // The context is an object with at least one member.
+        let members = self.context.strip_suffix('}').unwrap_or_default();
+        format!("{members},\"status\":{status}}}")
+    }
+}
+
+/// The body as text: base64 if it is binary.
+pub(super) fn text_of(message: &Message) -> Cow<'_, str> {
+    match message.kind {
+        MessageKind::Text => String::from_utf8_lossy(&message.payload),
+        MessageKind::Binary => STANDARD.encode(&message.payload).into(),
+    }
+}

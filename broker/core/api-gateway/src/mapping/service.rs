@@ -1,0 +1,250 @@
+//! AWS services that an integration calls directly, without a Lambda function. As in API Gateway, the integration's URI
+//! is an ARN:
+//!
+//! ```text
+//! arn:aws:apigateway:{region}:{service}:action/{action}
+//! arn:aws:apigateway:{region}:{service}:path/{path}
+//! ```
+//!
+//! An `action` is called with the service's own protocol. For a `path`, the integration's parameters and templates must
+//! provide the rest of the request.
+
+use crate::mapping::uri::{UriError, UriTemplate};
+
+/// A service that can be called.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Service {
+    /// In ARNs, host names and signatures.
+    pub name: &'static str,
+    /// The service's name in the environment variables of AWS's SDKs: `SFN` in `AWS_ENDPOINT_URL_SFN`.
+    pub sdk_id: &'static str,
+    protocol: Protocol,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Protocol {
+    /// Version 1.0 or 1.1 of AWS's JSON protocol: the action is in the header `X-Amz-Target`.
+    Json { version: &'static str, target: &'static str },
+    /// The action and its parameters are in the query, or in a form.
+    Query,
+}
+
+pub const SERVICES: &[Service] = &[
+    json("dynamodb", "DYNAMODB", "1.0", "DynamoDB_20120810"),
+    json("events", "EVENTBRIDGE", "1.1", "AWSEvents"),
+    json("firehose", "FIREHOSE", "1.1", "Firehose_20150804"),
+    json("kinesis", "KINESIS", "1.1", "Kinesis_20131202"),
+    query("sns", "SNS"),
+    query("sqs", "SQS"),
+    json("states", "SFN", "1.0", "AWSStepFunctions"),
+];
+
+/// The AWS API action that an integration calls.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceUri {
+    pub service: &'static Service,
+    pub region: Box<str>,
+    /// The service's URL at AWS.
+    pub uri: UriTemplate,
+    /// Default headers, which the integration's parameters can replace.
+    pub headers: Vec<(&'static str, Box<str>)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ServiceUriError {
+    #[error(
+        "is not an ARN of the form arn:aws:apigateway:REGION:SERVICE:action/ACTION or \
+         arn:aws:apigateway:REGION:SERVICE:path/PATH"
+    )]
+    Malformed,
+    #[error("`{0}` is not a region")]
+    Region(Box<str>),
+    #[error("the service `{name}` is not supported; use one of lambda, {}", names())]
+    UnknownService { name: Box<str> },
+    #[error(
+        "`{0}` is not the name of an action; set its parameters in request_parameters or a template"
+    )]
+    Action(Box<str>),
+    #[error("{0}")]
+    Uri(UriError),
+}
+
+const fn json(
+    name: &'static str,
+    sdk_id: &'static str,
+    version: &'static str,
+    target: &'static str,
+) -> Service {
+    Service { name, sdk_id, protocol: Protocol::Json { version, target } }
+}
+
+const fn query(name: &'static str, sdk_id: &'static str) -> Service {
+    Service { name, sdk_id, protocol: Protocol::Query }
+}
+
+impl Service {
+    /// Whether the service reads parameters of the action from the body. If so, a client's message must not become the
+    /// body unchanged.
+    pub fn takes_forms(&self) -> bool {
+        self.protocol == Protocol::Query
+    }
+}
+
+fn names() -> String {
+    SERVICES.iter().map(|service| service.name).collect::<Vec<_>>().join(", ")
+}
+
+/// Whether this is the ARN of an AWS service other than Lambda, for which there is another type of integration. The ARN
+/// may still contain stage variables.
+pub fn is_service_uri(text: &str) -> bool {
+    let mut parts = text.split(':');
+    let is_apigateway = parts.next() == Some("arn") && parts.nth(1) == Some("apigateway");
+    is_apigateway && parts.nth(1) != Some("lambda")
+}
+
+/// The domains of AWS's partitions, by the beginning of their regions' names.
+const DOMAINS: &[(&str, &str)] = &[
+    ("cn-", "amazonaws.com.cn"),
+    ("eusc-", "amazonaws.eu"),
+    ("us-iso-", "c2s.ic.gov"),
+    ("us-isob-", "sc2s.sgov.gov"),
+    ("us-isof-", "csp.hci.ic.gov"),
+    ("eu-isoe-", "cloud.adc-e.uk"),
+    ("", "amazonaws.com"),
+];
+
+/// The URL of a service at AWS.
+pub fn endpoint_of(service: &str, region: &str) -> String {
+    let found = DOMAINS.iter().find(|(beginning, _)| region.starts_with(beginning));
+    format!("https://{service}.{region}.{}", found.map_or("", |(_, domain)| domain))
+}
+
+pub fn is_host_of_aws(host: &str) -> bool {
+    let is_below = |domain| host.strip_suffix(domain).is_some_and(|own| own.ends_with('.'));
+    DOMAINS.iter().map(|(_, domain)| *domain).chain(["api.aws"]).any(is_below)
+}
+
+impl ServiceUri {
+    pub fn parse(text: &str) -> Result<ServiceUri, ServiceUriError> {
+        let parts: Vec<&str> = text.splitn(6, ':').collect();
+        let ["arn", _, "apigateway", region, name, call] = parts[..] else {
+            return Err(ServiceUriError::Malformed);
+        };
+        let (kind, call) = call.split_once('/').ok_or(ServiceUriError::Malformed)?;
+        let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+        if region.is_empty() || !region.bytes().all(is_letter) {
+            return Err(ServiceUriError::Region(region.into()));
+        }
+        let service = SERVICES.iter().find(|service| service.name == name);
+        let service =
+            service.ok_or_else(|| ServiceUriError::UnknownService { name: name.into() })?;
+        let is_synchronous = name == "states" && matches!(call, "StartSyncExecution" | "TestState");
+        let host = endpoint_of(if is_synchronous { "sync-states" } else { name }, region);
+        // API Gateway sends this header, too. Without it, SNS and SQS reply in XML.
+        let mut headers = vec![("accept", "application/json".into())];
+        let uri = match (kind, &service.protocol) {
+            // Both `path/` and `path//` are the root.
+            ("path", _) => format!("{host}/{}", call.trim_start_matches('/')),
+            ("action", _)
+                if call.is_empty() || !call.bytes().all(|b| b.is_ascii_alphanumeric()) =>
+            {
+                return Err(ServiceUriError::Action(call.into()));
+            }
+            ("action", Protocol::Json { target, .. }) => {
+                headers.push(("x-amz-target", format!("{target}.{call}").into()));
+                format!("{host}/")
+            }
+            ("action", Protocol::Query) => format!("{host}/?Action={call}"),
+            _ => return Err(ServiceUriError::Malformed),
+        };
+        let content_type = match service.protocol {
+            Protocol::Json { version, .. } => format!("application/x-amz-json-{version}").into(),
+            Protocol::Query => "application/x-www-form-urlencoded".into(),
+        };
+        headers.push(("content-type", content_type));
+        let uri = UriTemplate::parse(&uri).map_err(ServiceUriError::Uri)?;
+        Ok(ServiceUri { service, region: region.into(), uri, headers })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_action_is_sent_in_the_protocol_of_its_service() {
+        for (text, uri, target, content_type) in [
+            (
+                "arn:aws:apigateway:eu-west-1:dynamodb:action/PutItem",
+                "https://dynamodb.eu-west-1.amazonaws.com/",
+                Some("DynamoDB_20120810.PutItem"),
+                "application/x-amz-json-1.0",
+            ),
+            (
+                "arn:aws-cn:apigateway:cn-north-1:events:action/PutEvents",
+                "https://events.cn-north-1.amazonaws.com.cn/",
+                Some("AWSEvents.PutEvents"),
+                "application/x-amz-json-1.1",
+            ),
+            (
+                "arn:aws:apigateway:us-east-1:sqs:action/SendMessage",
+                "https://sqs.us-east-1.amazonaws.com/?Action=SendMessage",
+                None,
+                "application/x-www-form-urlencoded",
+            ),
+            (
+                "arn:aws:apigateway:us-east-1:sqs:path/123456789012/jobs.fifo",
+                "https://sqs.us-east-1.amazonaws.com/123456789012/jobs.fifo",
+                None,
+                "application/x-www-form-urlencoded",
+            ),
+            (
+                "arn:aws:apigateway:us-east-1:sns:path//",
+                "https://sns.us-east-1.amazonaws.com/",
+                None,
+                "application/x-www-form-urlencoded",
+            ),
+        ] {
+            assert!(is_service_uri(text), "{text}");
+            let parsed = ServiceUri::parse(text).unwrap();
+            assert_eq!(parsed.uri.fill(&[], "", &[]).as_deref(), Ok(uri));
+            let header = |name: &str| {
+                let found = parsed.headers.iter().find(|(other, _)| *other == name);
+                found.map(|(_, value)| &**value)
+            };
+            assert_eq!(header("x-amz-target"), target, "{text}");
+            assert_eq!(header("content-type"), Some(content_type), "{text}");
+        }
+    }
+
+    #[test]
+    fn invalid_arns_are_rejected_with_a_reason() {
+        for (text, error) in [
+            ("arn:aws:apigateway:us-east-1:sqs", ServiceUriError::Malformed),
+            ("arn:aws:apigateway:us-east-1:sqs:SendMessage", ServiceUriError::Malformed),
+            ("arn:aws:apigateway:us-east-1:sqs:do/SendMessage", ServiceUriError::Malformed),
+            ("arn:aws:apigateway::sqs:action/X", ServiceUriError::Region("".into())),
+            (
+                "arn:aws:apigateway:us-east-1.evil/:sqs:action/X",
+                ServiceUriError::Region("us-east-1.evil/".into()),
+            ),
+            (
+                "arn:aws:apigateway:us-east-1:sqss:action/X",
+                ServiceUriError::UnknownService { name: "sqss".into() },
+            ),
+            (
+                "arn:aws:apigateway:us-east-1:sqs:action/X&QueueUrl=y",
+                ServiceUriError::Action("X&QueueUrl=y".into()),
+            ),
+            ("arn:aws:apigateway:us-east-1:sqs:path/{a", ServiceUriError::Uri(UriError::Unpaired)),
+        ] {
+            assert!(is_service_uri(text), "{text}");
+            assert_eq!(ServiceUri::parse(text), Err(error), "{text}");
+        }
+        let function =
+            "arn:aws:apigateway:us-east-1:lambda:path/2015-03-31/functions/x/invocations";
+        for other in [function, "arn:aws:lambda:us-east-1:123456789012:function:chat", "chat"] {
+            assert!(!is_service_uri(other), "{other}");
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Selects the template for a body, and decides whether to pass on a body without one.
+//!
+//! Where API Gateway's documentation leaves a choice: `$default` applies if there is no selection expression or, as with
+//! routes, if it cannot be evaluated. If there is no `$default`, `application/json` applies, the key of REST APIs.
+//!
+//! A key may escape its dollar signs as an expression does: `\$default` is `$default`.
+
+use std::collections::BTreeMap;
+
+use crate::route::expression::{Expression, Resolver};
+
+const DEFAULT: &str = "$default";
+const JSON: &str = "application/json";
+
+/// The templates of an integration, or of one of its responses. `T` is the type of a template.
+#[derive(Debug, Clone)]
+pub struct TemplateTable<T> {
+    expression: Option<Expression>,
+    templates: BTreeMap<Box<str>, T>,
+}
+
+/// When to pass on a message that no template matches.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Passthrough {
+    /// It is passed on unchanged.
+    #[default]
+    WhenNoMatch,
+    /// It is passed on unchanged if the integration has no templates at all.
+    WhenNoTemplates,
+    Never,
+}
+
+/// The template for a body, or how to handle it without one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Selected<'a, T> {
+    Template(&'a T),
+    AsItIs,
+    /// 415 in terms of HTTP. The backend is not called.
+    Refused,
+}
+
+impl<T> TemplateTable<T> {
+    /// `expression` must have been parsed for [`RequestTemplate`] or [`ResponseTemplate`].
+    ///
+    /// [`RequestTemplate`]: crate::route::expression::Purpose::RequestTemplate
+    /// [`ResponseTemplate`]: crate::route::expression::Purpose::ResponseTemplate
+    pub fn new(
+        expression: Option<Expression>,
+        mut templates: BTreeMap<Box<str>, T>,
+    ) -> TemplateTable<T> {
+        let escaped: Vec<_> = templates.extract_if(.., |key, _| key.contains("\\$")).collect();
+        for (key, template) in escaped {
+            templates.entry(unescaped(&key).into()).or_insert(template);
+        }
+        TemplateTable { expression, templates }
+    }
+
+    /// Whether any message can select the template with this key.
+    pub fn can_select(&self, key: &str) -> bool {
+        match &self.expression {
+            Some(expression) => match expression.as_static() {
+                Some(only) if self.templates.contains_key(only) => key == only,
+                _ => key == DEFAULT || expression.can_give(key),
+            },
+            None => key == DEFAULT || key == JSON && !self.templates.contains_key(DEFAULT),
+        }
+    }
+
+    /// The template that the expression selects, or else that of `$default`.
+    pub fn find(&self, resolver: &impl Resolver) -> Option<&T> {
+        let key =
+            self.expression.as_ref().and_then(|expression| expression.evaluate(resolver).ok());
+        let named = key.and_then(|key| self.templates.get(&*key));
+        let by_type = || self.templates.get(JSON).filter(|_| self.expression.is_none());
+        named.or_else(|| self.templates.get(DEFAULT)).or_else(by_type)
+    }
+
+    pub fn select(&self, passthrough: Passthrough, resolver: &impl Resolver) -> Selected<'_, T> {
+        match (self.find(resolver), passthrough) {
+            (Some(template), _) => Selected::Template(template),
+            (None, Passthrough::WhenNoMatch) => Selected::AsItIs,
+            (None, Passthrough::WhenNoTemplates) if self.templates.is_empty() => Selected::AsItIs,
+            (None, Passthrough::WhenNoTemplates | Passthrough::Never) => Selected::Refused,
+        }
+    }
+}
+
+/// The key that a written one stands for.
+pub fn unescaped(key: &str) -> String {
+    key.replace("\\$", "$")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::route::expression::{Purpose, RequestBody};
+
+    #[test]
+    fn a_template_is_selected_by_key_or_by_default() {
+        let templates = table("${request.body.kind}-x", &["a-x", "$default"]);
+        for (body, key) in [
+            (r#"{"kind":"a"}"#, "a-x"),
+            (r#"{"kind":"b"}"#, "$default"),
+            ("{}", "$default"),
+            ("not JSON", "$default"),
+        ] {
+            assert_eq!(templates.find(&RequestBody(body)), Some(&key.to_owned()), "{body}");
+        }
+        let unnamed = TemplateTable { expression: None, ..templates };
+        assert_eq!(unnamed.find(&RequestBody("")), Some(&"$default".to_owned()));
+        let templates = table("$request.body.kind", &["application/json", "a"]);
+        assert_eq!(templates.find(&RequestBody("{}")), None);
+        let unnamed = TemplateTable { expression: None, ..templates };
+        assert_eq!(unnamed.find(&RequestBody("")), Some(&"application/json".to_owned()));
+        assert_eq!(table("fixed", &["fixed"]).find(&RequestBody("")), Some(&"fixed".to_owned()));
+    }
+
+    #[test]
+    fn passthrough_applies_to_bodies_without_a_template() {
+        use Passthrough::{Never, WhenNoMatch, WhenNoTemplates};
+        let body = RequestBody(r#"{"kind":"b"}"#);
+        let (none, other) = (table("$request.body.kind", &[]), table("$request.body.kind", &["a"]));
+        assert_eq!(none.select(WhenNoMatch, &body), Selected::AsItIs);
+        assert_eq!(other.select(WhenNoMatch, &body), Selected::AsItIs);
+        assert_eq!(none.select(WhenNoTemplates, &body), Selected::AsItIs);
+        assert_eq!(other.select(WhenNoTemplates, &body), Selected::Refused);
+        assert_eq!(none.select(Never, &body), Selected::Refused);
+        assert_eq!(other.select(Never, &body), Selected::Refused);
+        let same = table("$request.body.kind", &["b"]);
+        assert_eq!(same.select(Never, &body), Selected::Template(&"b".to_owned()));
+    }
+
+    /// A table whose templates are their own keys.
+    fn table(expression: &str, keys: &[&str]) -> TemplateTable<String> {
+        let expression = Expression::parse(expression, Purpose::RequestTemplate).unwrap();
+        let templates = keys.iter().map(|key| (Box::from(*key), (*key).to_owned()));
+        TemplateTable::new(Some(expression), templates.collect())
+    }
+}

@@ -1,0 +1,270 @@
+//! The URI of an HTTP integration. It is fixed by the configuration, except for placeholders in its
+//! path and appended query parameters.
+//!
+//! ```text
+//! http://users.internal/v1/{tenant}/users/{id}?format=json
+//!                          ^^^^^^^^       ^^^^ integration.request.path.NAME
+//! ```
+//!
+//! Invariant: nothing that a client sends can change the scheme, the host or the port, or lead to a
+//! different path by dots or slashes.
+
+use std::collections::BTreeSet;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+use crate::event::fields::decode;
+use crate::mapping::parameters::RequestParameters;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UriTemplate {
+    /// Scheme and authority.
+    origin: Box<str>,
+    path: Box<[Part]>,
+    /// Without `?`.
+    query: Box<str>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Part {
+    Literal(Box<str>),
+    Place(Box<str>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UriError {
+    #[error("is not a URI with a scheme and a host")]
+    NoAddress,
+    #[error("placeholders like {{name}} are allowed only in the path")]
+    Misplaced,
+    #[error("`{{` without `}}`, or `}}` without `{{`")]
+    Unpaired,
+    #[error("the URI must not have a fragment")]
+    Fragment,
+    #[error("`{{{0}}}` has no value: map integration.request.path.{0}")]
+    Unfilled(Box<str>),
+    #[error("integration.request.path.{0} is not used: the URI has no `{{{0}}}`")]
+    NoPlace(Box<str>),
+}
+
+/// The URI cannot be built. The backend is not called.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FillError {
+    #[error("the path parameter {name} has no value")]
+    Missing { name: Box<str> },
+    #[error("the path would have a segment that is empty, `.` or `..`")]
+    Step,
+}
+
+impl UriTemplate {
+    pub fn parse(text: &str) -> Result<UriTemplate, UriError> {
+        let behind = text.find("://").ok_or(UriError::NoAddress)? + 3;
+        let authority = text[behind..].find(['/', '?', '#']).unwrap_or(text.len() - behind);
+        let (origin, rest) = text.split_at(behind + authority);
+        let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+        if authority == 0 {
+            return Err(UriError::NoAddress);
+        }
+        if rest.contains('#') {
+            return Err(UriError::Fragment);
+        }
+        if [origin, query].iter().any(|text| text.contains(['{', '}'])) {
+            return Err(UriError::Misplaced);
+        }
+        Ok(UriTemplate { origin: origin.into(), path: parts_of(path)?, query: query.into() })
+    }
+
+    /// Moves the path and query below `base`, which has a scheme and a host, and perhaps a path.
+    #[must_use]
+    pub fn below(self, base: &str) -> UriTemplate {
+        UriTemplate { origin: base.trim_end_matches('/').into(), ..self }
+    }
+
+    /// Checks that every placeholder has a parameter, and every parameter a placeholder.
+    pub fn check(&self, parameters: &RequestParameters) -> Result<(), UriError> {
+        let places: BTreeSet<&str> = self.places().collect();
+        let filled: BTreeSet<&str> = parameters.path_names().collect();
+        match (places.difference(&filled).next(), filled.difference(&places).next()) {
+            (Some(place), _) => Err(UriError::Unfilled((*place).into())),
+            (None, Some(name)) => Err(UriError::NoPlace((*name).into())),
+            (None, None) => Ok(()),
+        }
+    }
+
+    /// Checks that every placeholder is one of these.
+    pub fn check_names(&self, names: &[&str]) -> Result<(), UriError> {
+        let unknown = self.places().find(|place| !names.contains(place));
+        unknown.map_or(Ok(()), |place| Err(UriError::Unfilled(place.into())))
+    }
+
+    /// Builds the URI: encodes the values of the path and extends the query. The added parameters
+    /// are first those of `passed_on`, an encoded query, except for names that are in `query`, and
+    /// then those of `query`.
+    pub fn fill(
+        &self,
+        path: &[(String, String)],
+        passed_on: &str,
+        query: &[(String, String)],
+    ) -> Result<String, FillError> {
+        let mut uri = self.origin.to_string();
+        self.put_path(&mut uri, path)?;
+        let mut join = '?';
+        let mut put = |pair: &str| {
+            uri.push(join);
+            uri.push_str(pair);
+            join = '&';
+        };
+        if !self.query.is_empty() {
+            put(&self.query);
+        }
+        for pair in passed_on.split('&').filter(|pair| !pair.is_empty()) {
+            let name = decode(pair.split('=').next().unwrap_or_default());
+            if !query.iter().any(|(mapped, _)| *mapped == name) {
+                put(pair);
+            }
+        }
+        for (name, value) in query {
+            put(&format!("{}={}", encode(name), encode(value)));
+        }
+        Ok(uri)
+    }
+
+    fn places(&self) -> impl Iterator<Item = &str> {
+        self.path.iter().filter_map(|part| match part {
+            Part::Literal(_) => None,
+            Part::Place(name) => Some(&**name),
+        })
+    }
+
+    fn put_path(&self, uri: &mut String, values: &[(String, String)]) -> Result<(), FillError> {
+        let start = uri.len();
+        for part in &self.path {
+            match part {
+                Part::Literal(text) => uri.push_str(text),
+                Part::Place(name) => {
+                    let value = values.iter().find(|(other, _)| **other == **name);
+                    let (_, value) = value.ok_or(FillError::Missing { name: name.clone() })?;
+                    if value.is_empty() {
+                        return Err(FillError::Step);
+                    }
+                    uri.push_str(&encode(value));
+                }
+            }
+        }
+        let is_dots = |step: &str| matches!(step, "." | "..");
+        if self.places().next().is_some() && uri[start..].split('/').any(is_dots) {
+            return Err(FillError::Step);
+        }
+        Ok(())
+    }
+}
+
+fn parts_of(path: &str) -> Result<Box<[Part]>, UriError> {
+    let mut parts = Vec::new();
+    let mut rest = path;
+    while let Some((literal, behind)) = rest.split_once('{') {
+        let (name, after) = behind.split_once('}').ok_or(UriError::Unpaired)?;
+        if literal.contains('}') || name.contains('{') {
+            return Err(UriError::Unpaired);
+        }
+        parts.push(Part::Literal(literal.into()));
+        parts.push(Part::Place(name.into()));
+        rest = after;
+    }
+    if rest.contains('}') {
+        return Err(UriError::Unpaired);
+    }
+    parts.push(Part::Literal(rest.into()));
+    Ok(parts.into())
+}
+
+fn encode(text: &str) -> String {
+    const RESERVED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholders_are_filled_and_queries_appended() {
+        let pairs = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
+            pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        };
+        for (template, path, passed_on, query, uri) in [
+            ("http://h", &[][..], "", &[][..], "http://h"),
+            ("http://h:1/a?b=c", &[], "", &[], "http://h:1/a?b=c"),
+            ("http://h/{a}/x", &[("a", "1/2?#%ä ")], "", &[], "http://h/1%2F2%3F%23%25%C3%A4%20/x"),
+            ("http://h/{a}{b}", &[("b", "2"), ("a", "1")], "", &[], "http://h/12"),
+            ("http://h/v{a}", &[("a", "..")], "", &[], "http://h/v.."),
+            ("http://h/{a}", &[("a", "@evil:80")], "", &[], "http://h/%40evil%3A80"),
+            ("http://h", &[], "", &[("q", "a&b=c"), ("q", "")], "http://h?q=a%26b%3Dc&q="),
+            ("http://h?x", &[], "a=%41&b&&q=1", &[("q", "2")], "http://h?x&a=%41&b&q=2"),
+            ("http://h", &[], "%71=1&q", &[("q", "2")], "http://h?q=2"),
+        ] {
+            let template = UriTemplate::parse(template).unwrap();
+            let filled = template.fill(&pairs(path), passed_on, &pairs(query));
+            assert_eq!(filled.as_deref(), Ok(uri));
+        }
+    }
+
+    #[test]
+    fn values_cannot_add_or_remove_path_segments() {
+        let template = UriTemplate::parse("http://h/users/{id}/x").unwrap();
+        let fill = |value: &str| template.fill(&[("id".to_owned(), value.to_owned())], "", &[]);
+        for value in ["", ".", ".."] {
+            assert_eq!(fill(value), Err(FillError::Step), "{value}");
+        }
+        assert_eq!(template.fill(&[], "", &[]), Err(FillError::Missing { name: "id".into() }));
+        assert_eq!(fill("%2e%2e").as_deref(), Ok("http://h/users/%252e%252e/x"));
+        let halves = UriTemplate::parse("http://h/{a}{b}/x").unwrap();
+        let dots = [("a".to_owned(), ".".to_owned()), ("b".to_owned(), ".".to_owned())];
+        assert_eq!(halves.fill(&dots, "", &[]), Err(FillError::Step));
+    }
+
+    #[test]
+    fn placeholders_are_allowed_only_in_the_path() {
+        for (text, error) in [
+            ("h/a", UriError::NoAddress),
+            ("http:///a", UriError::NoAddress),
+            ("http://{h}/a", UriError::Misplaced),
+            ("http://h:{p}/a", UriError::Misplaced),
+            ("http://h/a?b={c}", UriError::Misplaced),
+            ("http://h/a#b", UriError::Fragment),
+            ("http://h/{a", UriError::Unpaired),
+            ("http://h/a}", UriError::Unpaired),
+            ("http://h/{{a}}", UriError::Unpaired),
+        ] {
+            assert_eq!(UriTemplate::parse(text), Err(error), "{text}");
+        }
+    }
+
+    #[test]
+    fn placeholders_and_parameters_must_match() {
+        let template = UriTemplate::parse("http://h/{a}").unwrap();
+        let check = |keys: &[&str]| {
+            let pairs = keys.iter().map(|key| (*key, "'x'"));
+            template.check(&RequestParameters::parse(pairs).unwrap())
+        };
+        let (a, b) = ("integration.request.path.a", "integration.request.path.b");
+        assert_eq!(check(&[a]), Ok(()));
+        assert_eq!(check(&[]), Err(UriError::Unfilled("a".into())));
+        assert_eq!(check(&[a, b]), Err(UriError::NoPlace("b".into())));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_value_can_change_other_parts_of_the_uri(value in "\\PC{0,12}|[./%@:?#\\\\]{0,6}") {
+            let template = UriTemplate::parse("http://h:80/a/{v}/b?c").unwrap();
+            let pair = [("v".to_owned(), value)];
+            if let Ok(uri) = template.fill(&pair, "", &pair) {
+                let path = uri.strip_prefix("http://h:80/a/").unwrap().split('?').next().unwrap();
+                let (step, last) = path.split_once('/').unwrap();
+                assert_eq!(last, "b");
+                assert!(!matches!(step, "" | "." | ".."));
+            }
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Selects the route of a message from its bytes.
+
+pub mod error_frame;
+pub mod expression;
+pub mod jsonpath;
+pub mod stringify;
+pub mod table;
+pub mod variable;
+
+pub use posthorn_types::json::{self, quoted};

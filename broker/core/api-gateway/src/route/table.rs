@@ -1,0 +1,217 @@
+//! Route selection: which route a message takes.
+//!
+//! Invariants:
+//!
+//! * A message never selects `$connect`, `$disconnect`, `$mayJoin` or a notification, whatever it contains.
+//! * A message that selects no other route takes `$default`, if it exists.
+//!
+//! Where API Gateway's documentation leaves a choice:
+//!
+//! * A text that is not JSON takes `$default`, even if the literal parts of the expression alone
+//!   would result in a route key.
+//! * If the expression is static, every message takes the same route, and its content is not
+//!   examined.
+//! * A binary message (API Gateway rejects them) counts as not JSON, whatever its bytes are. The
+//!   handlers of named routes expect text, and the body of their events is always text.
+//! * An expression may also select `$default` by name.
+
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use posthorn_types::connection::message::{Message, MessageKind};
+
+use crate::route::expression::{Expression, RequestBody};
+
+/// The routes of a stage. `T` is the target of a route.
+#[derive(Debug, Clone)]
+pub struct RouteTable<T> {
+    expression: Expression,
+    /// The routes that messages can select by name: all except the others.
+    routes: BTreeMap<RouteKey, T>,
+    connect: Option<T>,
+    disconnect: Option<T>,
+    default: Option<T>,
+    may_join: Option<T>,
+    /// `$connected`, `$joined` and `$left`.
+    notifications: BTreeMap<RouteKey, T>,
+}
+
+/// The key of a route.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RouteKey(Box<str>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Selected<'a, T> {
+    Route {
+        key: &'a RouteKey,
+        value: &'a T,
+    },
+    Default(&'a T),
+    /// No route matches, and there is no `$default`.
+    None,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RouteKeyError {
+    #[error("the route key is empty")]
+    Empty,
+    #[error("the route key has {bytes} bytes, the limit is {max}", max = RouteKey::BYTES_MAX)]
+    TooLong { bytes: usize },
+    #[error("a route key must not contain control characters")]
+    ControlCharacter,
+    #[error(
+        "a route key must not begin with a dollar sign, except $connect, $disconnect, $default, $mayJoin, $connected, \
+         $joined and $left"
+    )]
+    Reserved,
+}
+
+impl<T> RouteTable<T> {
+    /// `expression` must have been parsed for
+    /// [`Purpose::Route`](crate::route::expression::Purpose::Route).
+    pub fn new(expression: Expression, mut routes: BTreeMap<RouteKey, T>) -> RouteTable<T> {
+        let is_notification = |key: &RouteKey| RouteKey::NOTIFICATIONS.contains(&key.as_str());
+        RouteTable {
+            notifications: routes.extract_if(.., |key, _| is_notification(key)).collect(),
+            expression,
+            connect: routes.remove(RouteKey::CONNECT),
+            disconnect: routes.remove(RouteKey::DISCONNECT),
+            default: routes.remove(RouteKey::DEFAULT),
+            may_join: routes.remove(RouteKey::MAY_JOIN),
+            routes,
+        }
+    }
+
+    pub fn select(&self, message: &Message) -> Selected<'_, T> {
+        match self.named_by(message) {
+            Some((key, value)) => Selected::Route { key, value },
+            None => self.default.as_ref().map_or(Selected::None, Selected::Default),
+        }
+    }
+
+    /// Finds the route with this key.
+    pub fn with_key(&self, key: &str) -> Selected<'_, T> {
+        match self.routes.get_key_value(key) {
+            Some((key, value)) => Selected::Route { key, value },
+            None => self.default.as_ref().map_or(Selected::None, Selected::Default),
+        }
+    }
+
+    /// Finds the route with exactly this key, also if no message can select it.
+    pub fn get(&self, key: &str) -> Option<&T> {
+        match key {
+            RouteKey::CONNECT => self.connect(),
+            RouteKey::DISCONNECT => self.disconnect(),
+            RouteKey::DEFAULT => self.default.as_ref(),
+            RouteKey::MAY_JOIN => self.may_join(),
+            key => self.routes.get(key).or_else(|| self.notification(key)),
+        }
+    }
+
+    pub fn connect(&self) -> Option<&T> {
+        self.connect.as_ref()
+    }
+
+    pub fn disconnect(&self) -> Option<&T> {
+        self.disconnect.as_ref()
+    }
+
+    pub fn may_join(&self) -> Option<&T> {
+        self.may_join.as_ref()
+    }
+
+    /// The route for one of [`RouteKey::NOTIFICATIONS`].
+    pub fn notification(&self, key: &str) -> Option<&T> {
+        self.notifications.get(key)
+    }
+
+    /// Allocates nothing if the expression is static, or if it is a single variable that selects a
+    /// plain string.
+    fn named_by(&self, message: &Message) -> Option<(&RouteKey, &T)> {
+        if let Some(key) = self.expression.as_static() {
+            return self.routes.get_key_value(key);
+        }
+        match message.kind {
+            MessageKind::Text => {
+                let body = RequestBody(str::from_utf8(&message.payload).ok()?);
+                let key = self.expression.evaluate(&body).ok()?;
+                self.routes.get_key_value(&*key)
+            }
+            MessageKind::Binary => None,
+        }
+    }
+}
+
+impl<T> Selected<'_, T> {
+    /// The route key, as in events.
+    pub fn key(&self) -> Option<&str> {
+        match self {
+            Selected::Route { key, .. } => Some(key.as_str()),
+            Selected::Default(_) => Some(RouteKey::DEFAULT),
+            Selected::None => None,
+        }
+    }
+}
+
+impl RouteKey {
+    pub const CONNECT: &str = "$connect";
+    pub const DISCONNECT: &str = "$disconnect";
+    pub const DEFAULT: &str = "$default";
+    /// A client without a role for a group asks to join it.
+    pub const MAY_JOIN: &str = "$mayJoin";
+    /// The client has received its 101.
+    pub const CONNECTED: &str = "$connected";
+    /// The connection has joined a group.
+    pub const JOINED: &str = "$joined";
+    /// The connection has left a group, but has not ended.
+    pub const LEFT: &str = "$left";
+    pub const NOTIFICATIONS: [&str; 3] = [Self::CONNECTED, Self::JOINED, Self::LEFT];
+    pub const BYTES_MAX: usize = 128;
+
+    /// Whether a message of a client may select the route.
+    pub fn is_for_messages(key: &str) -> bool {
+        !key.starts_with('$') || key == Self::DEFAULT
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl FromStr for RouteKey {
+    type Err = RouteKeyError;
+
+    fn from_str(text: &str) -> Result<RouteKey, RouteKeyError> {
+        if text.is_empty() {
+            return Err(RouteKeyError::Empty);
+        }
+        if text.len() > Self::BYTES_MAX {
+            return Err(RouteKeyError::TooLong { bytes: text.len() });
+        }
+        if text.contains(char::is_control) {
+            return Err(RouteKeyError::ControlCharacter);
+        }
+        match text {
+            Self::CONNECT | Self::DISCONNECT | Self::DEFAULT => Ok(RouteKey(text.into())),
+            Self::MAY_JOIN | Self::CONNECTED | Self::JOINED | Self::LEFT => {
+                Ok(RouteKey(text.into()))
+            }
+            _ if text.starts_with('$') => Err(RouteKeyError::Reserved),
+            _ => Ok(RouteKey(text.into())),
+        }
+    }
+}
+
+impl Borrow<str> for RouteKey {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for RouteKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}

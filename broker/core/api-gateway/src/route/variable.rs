@@ -1,0 +1,148 @@
+//! The variables of selection expressions, and where each of them is allowed.
+//!
+//! In API Gateway, every kind of selection expression has its own variables. So the parser needs
+//! the [`Purpose`] of an expression: variables that can never have a value are rejected when the
+//! configuration is loaded. Otherwise they would be empty when a message arrives.
+
+use crate::route::jsonpath::{JsonPath, PathError, PathFault};
+
+/// Parsed from the text between `$` or `${` and its end.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Variable {
+    /// `request.body` with a path.
+    RequestBody(JsonPath),
+    /// `request.header.NAME`
+    RequestHeader(Box<str>),
+    /// `request.basepath`
+    BasePath,
+    /// `context.authorizer.usageIdentifierKey`
+    UsageIdentifierKey,
+    /// `integration.response.statuscode`, or `response.statuscode`, which API Gateway uses in its
+    /// default expression.
+    ResponseStatus,
+    /// `integration.response.header.NAME`
+    ResponseHeader(Box<str>),
+    /// `integration.response.multivalueheader.NAME`
+    ResponseHeaderValues(Box<str>),
+    /// `integration.response.body` with a path.
+    ResponseBody(JsonPath),
+}
+
+/// The purpose of an expression.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// Selects the route of a message.
+    Route,
+    /// Selects the template for the request to an integration.
+    RequestTemplate,
+    /// Selects the model that a message must match.
+    Model,
+    /// Selects the source of a client's API key.
+    ApiKey,
+    /// Selects the API for a path of a domain.
+    ApiMapping,
+    /// Selects one of the responses that are configured for an integration.
+    IntegrationResponse,
+    /// Selects the template for the reply to a client.
+    ResponseTemplate,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum VariableFault {
+    /// The name is unknown or incomplete.
+    Unknown,
+    /// The variable exists, but not for this purpose.
+    Misplaced,
+    Path(PathError),
+}
+
+impl Purpose {
+    /// The variables that are allowed, as text for error messages.
+    pub fn variables(self) -> &'static str {
+        match self {
+            Purpose::Route | Purpose::RequestTemplate | Purpose::Model => "request.body.PATH",
+            Purpose::ApiKey => "request.header.NAME and context.authorizer.usageIdentifierKey",
+            Purpose::ApiMapping => "request.basepath",
+            Purpose::IntegrationResponse => {
+                "integration.response.statuscode, .header.NAME, .multivalueheader.NAME and .body.PATH"
+            }
+            Purpose::ResponseTemplate => {
+                "request.body.PATH and integration.response.statuscode, .header.NAME and \
+                 .multivalueheader.NAME"
+            }
+        }
+    }
+
+    fn allows(self, variable: &Variable) -> bool {
+        match variable {
+            Variable::RequestBody(_) => match self {
+                Purpose::Route
+                | Purpose::RequestTemplate
+                | Purpose::Model
+                | Purpose::ResponseTemplate => true,
+                Purpose::ApiKey | Purpose::ApiMapping | Purpose::IntegrationResponse => false,
+            },
+            Variable::RequestHeader(_) | Variable::UsageIdentifierKey => self == Purpose::ApiKey,
+            Variable::BasePath => self == Purpose::ApiMapping,
+            Variable::ResponseStatus
+            | Variable::ResponseHeader(_)
+            | Variable::ResponseHeaderValues(_) => {
+                matches!(self, Purpose::IntegrationResponse | Purpose::ResponseTemplate)
+            }
+            Variable::ResponseBody(_) => self == Purpose::IntegrationResponse,
+        }
+    }
+}
+
+impl Variable {
+    pub(super) fn parse(text: &str, purpose: Purpose) -> Result<Variable, VariableFault> {
+        let variable = Variable::parse_any(text)?;
+        if purpose.allows(&variable) { Ok(variable) } else { Err(VariableFault::Misplaced) }
+    }
+
+    fn parse_any(text: &str) -> Result<Variable, VariableFault> {
+        if let Some(path) = path_behind(text, "request.body") {
+            return path.map(Variable::RequestBody);
+        }
+        if let Some(path) = path_behind(text, "integration.response.body") {
+            return path.map(Variable::ResponseBody);
+        }
+        if let Some(name) = text.strip_prefix("request.header.") {
+            return header_name(name).map(Variable::RequestHeader);
+        }
+        if let Some(name) = text.strip_prefix("integration.response.header.") {
+            return header_name(name).map(Variable::ResponseHeader);
+        }
+        if let Some(name) = text.strip_prefix("integration.response.multivalueheader.") {
+            return header_name(name).map(Variable::ResponseHeaderValues);
+        }
+        match text {
+            "request.basepath" => Ok(Variable::BasePath),
+            "context.authorizer.usageIdentifierKey" => Ok(Variable::UsageIdentifierKey),
+            "integration.response.statuscode" | "response.statuscode" => {
+                Ok(Variable::ResponseStatus)
+            }
+            _ => Err(VariableFault::Unknown),
+        }
+    }
+}
+
+/// Parses the path after `prefix`. None if the text does not begin with `prefix`.
+fn path_behind(text: &str, prefix: &str) -> Option<Result<JsonPath, VariableFault>> {
+    let path = text.strip_prefix(prefix)?;
+    let parsed = JsonPath::parse(path).map_err(|PathError { at, why }| match why {
+        // Another name, such as `request.bodyguard`.
+        PathFault::NotAStep if at == 0 => VariableFault::Unknown,
+        why => VariableFault::Path(PathError { at: prefix.len() + at, why }),
+    });
+    Some(parsed)
+}
+
+/// A header's name is a token (RFC 9110 section 5.6.2).
+fn header_name(name: &str) -> Result<Box<str>, VariableFault> {
+    let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    if name.is_empty() || !name.bytes().all(is_token) {
+        return Err(VariableFault::Unknown);
+    }
+    Ok(name.into())
+}

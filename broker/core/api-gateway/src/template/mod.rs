@@ -1,0 +1,197 @@
+//! Mapping templates, which convert messages to requests for integrations, and responses to
+//! messages for clients.
+//!
+//! The language is Velocity (VTL 1.7, as in API Gateway) with API Gateway's variables `$input`,
+//! `$context`, `$stageVariables` and `$util`.
+//!
+//! ```text
+//! text ──parse──▶ Template ──render(Source, Dialect, Limits)──▶ text
+//! ```
+//!
+//! Invariants:
+//!
+//! * No template can panic, run forever or use unlimited memory: see [`Limits`].
+//! * Rendering has no side effects and depends only on its arguments.
+//!
+//! Not supported: `#parse`, `#include`, `#evaluate` and macros, which API Gateway also leaves in
+//! the text unchanged; lookaround and backreferences in regular expressions, which could take
+//! exponential time.
+
+mod evaluate;
+mod flaws;
+mod heap;
+mod json;
+mod lists;
+mod maps;
+mod numbers;
+mod ordered_map;
+mod parse;
+mod parse_expression;
+pub(crate) mod pattern;
+mod print;
+mod texts;
+mod tree;
+mod utilities;
+mod variables;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use crate::event::fields::Fields;
+use crate::route::jsonpath::PathFault;
+pub use crate::template::tree::Position;
+
+/// API Gateway's limit.
+pub const TEMPLATE_BYTES_MAX: usize = 300 * 1024;
+
+#[derive(Debug)]
+pub struct Template {
+    nodes: tree::Block,
+}
+
+/// The values of a template's variables.
+#[derive(Debug, Clone, Copy)]
+pub struct Source<'a> {
+    /// The body of the message or of the integration's response: `$input.body`, `.json(…)` and
+    /// `.path(…)`.
+    pub body: &'a str,
+    /// The headers in `$input.params()`. Only `$connect` has any.
+    pub headers: &'a Fields<'a>,
+    /// The query parameters in `$input.params()`. Only `$connect` has any.
+    pub query: &'a Fields<'a>,
+    /// `$context`, as a JSON object.
+    pub context: &'a str,
+    pub stage_variables: &'a BTreeMap<String, String>,
+}
+
+/// The result of a template.
+#[derive(Debug, Default)]
+pub struct Rendered {
+    pub text: String,
+    /// Parameters that the template set in `$context.requestOverride`: its `header`, `querystring` and `path`.
+    pub headers: Vec<(String, String)>,
+    pub query: Vec<(String, String)>,
+    pub path: Vec<(String, String)>,
+}
+
+/// Determines which values are true, and what an undefined reference prints.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Dialect {
+    /// As recorded from API Gateway: undefined and null values behave much like an empty string.
+    /// They print nothing, equal `""` and are true, like everything except `false`.
+    #[default]
+    ApiGateway,
+    /// As documented for Velocity: an undefined reference prints its own source, unless it is
+    /// silent (`$!`). Undefined, null, empty and zero values are false.
+    Velocity,
+}
+
+/// Limits beyond which rendering fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    /// Maximum length of the result and of every intermediate string.
+    pub output_bytes_max: usize,
+    /// Maximum number of iterations of one `#foreach`.
+    pub iterations_max: u32,
+    /// Maximum work. One unit is a step or about one byte of memory, so this bounds time and
+    /// memory.
+    pub work_max: u64,
+}
+
+/// Why a text is not a valid template, and where.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("line {}, column {}: {why}", .at.line, .at.column)]
+pub struct ParseError {
+    pub at: Position,
+    pub why: ParseFault,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ParseFault {
+    #[error("the template has more than {TEMPLATE_BYTES_MAX} bytes")]
+    TooLong,
+    #[error("nested too deeply")]
+    TooDeep,
+    #[error("#end, #else or #elseif without a matching directive")]
+    Stray,
+    #[error("not closed: `{0}` is missing")]
+    Unclosed(&'static str),
+    #[error("unclosed quote")]
+    Unquoted,
+    #[error("expected `{0}`")]
+    Expected(&'static str),
+    #[error("expected a value: a reference, a string in quotes, a number, a list or a map")]
+    NotAnExpression,
+    #[error("expected a name without properties, such as `$item`")]
+    NotAName,
+    #[error("the number is too large")]
+    Number,
+}
+
+/// Why a template could not be rendered, and where.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("line {}, column {}: {why}", .at.line, .at.column)]
+pub struct RenderError {
+    pub at: Position,
+    pub why: RenderFault,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RenderFault {
+    #[error("a string is longer than {bytes_max} bytes")]
+    TooLong { bytes_max: usize },
+    #[error("a loop runs more than {iterations_max} times")]
+    TooManyIterations { iterations_max: u32 },
+    #[error("the template needs too much time or memory")]
+    TooMuchWork,
+    #[error("nested too deeply: a block, list or map may contain itself")]
+    TooDeep,
+    #[error("the result of a calculation is too large")]
+    Overflow,
+    #[error("index {index} is out of range for length {length}")]
+    OutOfRange { index: i128, length: usize },
+    #[error("invalid or unsupported regular expression: {0}")]
+    Pattern(Box<str>),
+    #[error("`{path}`, at byte {at}: {why}")]
+    Path { path: Box<str>, at: usize, why: PathFault },
+    #[error("not JSON")]
+    NotJson,
+    #[error("not base64")]
+    NotBase64,
+    #[error("the context is not a JSON object")]
+    Context,
+    #[error("cannot assign a value to this reference")]
+    NotAssignable,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits { output_bytes_max: 1 << 20, iterations_max: 1000, work_max: 1 << 24 }
+    }
+}
+
+impl Template {
+    pub fn parse(text: &str) -> Result<Template, ParseError> {
+        if text.len() > TEMPLATE_BYTES_MAX {
+            let at = Position { line: 1, column: 1 };
+            return Err(ParseError { at, why: ParseFault::TooLong });
+        }
+        parse::parse(text).map(|nodes| Template { nodes })
+    }
+
+    /// The first error that is certain, if rendering gets to its place.
+    pub fn flaw(&self) -> Option<RenderError> {
+        flaws::in_block(&self.nodes)
+    }
+
+    pub fn render(
+        &self,
+        source: &Source<'_>,
+        dialect: Dialect,
+        limits: Limits,
+    ) -> Result<Rendered, RenderError> {
+        evaluate::Evaluator::new(source, dialect, limits).render(&self.nodes)
+    }
+}

@@ -1,0 +1,209 @@
+//! The response of a REQUEST authorizer.
+//!
+//! ```json
+//! {"principalId": "ada", "policyDocument": {…}, "context": {"plan": "free"},
+//!  "usageIdentifierKey": "…"}
+//! ```
+//!
+//! If a response is invalid, the client is rejected. This counts as an error of the authorizer, not
+//! as a denial.
+
+use std::fmt;
+
+use posthorn_api_gateway::route::stringify::stringify;
+use posthorn_types::connection_info::Authorized;
+use posthorn_types::json::{self, Kind, Value};
+
+use crate::policy::{Policy, PolicyError};
+
+/// Longer responses are rejected.
+pub const ANSWER_BYTES_MAX: usize = 8 * 1024;
+/// An authorizer that fails with exactly this message causes a 401. Any other message is an error
+/// of the authorizer.
+pub const UNAUTHORIZED: &str = "Unauthorized";
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct AuthorizerAnswer {
+    /// The client's identity, and the authorizer's context for integrations.
+    pub authorized: Authorized,
+    pub policy: Policy,
+    /// The value of an API key, if the authorizer supplies it.
+    pub usage_identifier_key: Option<Box<str>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AuthorizerAnswerError {
+    #[error("the response has more than {ANSWER_BYTES_MAX} bytes")]
+    TooLong,
+    #[error("the response is not a JSON object")]
+    NotAnObject,
+    #[error("`principalId` is not a string")]
+    PrincipalId,
+    #[error("`policyDocument` is missing")]
+    NoPolicy,
+    #[error("`policyDocument`: {0}")]
+    Policy(#[from] PolicyError),
+    #[error("`context` is not an object")]
+    Context,
+    #[error("`context.{0}` is not a string, number or boolean")]
+    ContextValue(Box<str>),
+    #[error("`usageIdentifierKey` is not a string")]
+    UsageIdentifierKey,
+}
+
+impl AuthorizerAnswer {
+    pub fn parse(bytes: &[u8]) -> Result<AuthorizerAnswer, AuthorizerAnswerError> {
+        if bytes.len() > ANSWER_BYTES_MAX {
+            return Err(AuthorizerAnswerError::TooLong);
+        }
+        let text = str::from_utf8(bytes).map_err(|_| AuthorizerAnswerError::NotAnObject)?;
+        let answer = json::parse(text).map_err(|_| AuthorizerAnswerError::NotAnObject)?;
+        if answer.kind() != Kind::Object {
+            return Err(AuthorizerAnswerError::NotAnObject);
+        }
+        let Members { principal_id, policy_document, context, usage_identifier_key } =
+            Members::of(answer);
+        let principal_id = principal_id
+            .filter(|id| matches!(id.kind(), Kind::String | Kind::Number))
+            .map(stringify);
+        let principal_id = principal_id.ok_or(AuthorizerAnswerError::PrincipalId)?.into();
+        let policy = Policy::parse(policy_document.ok_or(AuthorizerAnswerError::NoPolicy)?)?;
+        let context = context.map(parse_context).transpose()?.unwrap_or_default();
+        let usage_identifier_key = match usage_identifier_key.map(Value::as_string) {
+            Some(None) => return Err(AuthorizerAnswerError::UsageIdentifierKey),
+            Some(Some(key)) => Some(key.into()),
+            None => None,
+        };
+        let authorized = Authorized { principal_id, context };
+        Ok(AuthorizerAnswer { authorized, policy, usage_identifier_key })
+    }
+}
+
+type Context = Vec<(Box<str>, Box<str>)>;
+
+#[derive(Default)]
+struct Members<'a> {
+    principal_id: Option<Value<'a>>,
+    policy_document: Option<Value<'a>>,
+    context: Option<Value<'a>>,
+    usage_identifier_key: Option<Value<'a>>,
+}
+
+impl<'a> Members<'a> {
+    /// Treats `null` as absent and ignores unknown members.
+    fn of(answer: Value<'a>) -> Members<'a> {
+        let mut members = Members::default();
+        for (name, value) in answer.members() {
+            let value = Some(value).filter(|value| value.kind() != Kind::Null);
+            match &*name.decode() {
+                "principalId" => members.principal_id = value,
+                "policyDocument" => members.policy_document = value,
+                "context" => members.context = value,
+                "usageIdentifierKey" => members.usage_identifier_key = value,
+                _ => (),
+            }
+        }
+        members
+    }
+}
+
+/// Keeps the authorizer's order. If a name is repeated, the last value wins.
+fn parse_context(context: Value<'_>) -> Result<Context, AuthorizerAnswerError> {
+    if context.kind() != Kind::Object {
+        return Err(AuthorizerAnswerError::Context);
+    }
+    let mut members = Context::new();
+    for (name, value) in context.members() {
+        let name: Box<str> = name.decode().into();
+        let text: Box<str> = match value.kind() {
+            Kind::String | Kind::Number | Kind::Boolean => stringify(value).into(),
+            Kind::Null => continue,
+            Kind::Array | Kind::Object => {
+                return Err(AuthorizerAnswerError::ContextValue(name));
+            }
+        };
+        match members.iter_mut().find(|(other, _)| *other == name) {
+            Some((_, earlier)) => *earlier = text,
+            None => members.push((name, text)),
+        }
+    }
+    Ok(members)
+}
+
+impl fmt::Debug for AuthorizerAnswer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let AuthorizerAnswer { authorized, policy, usage_identifier_key: _ } = self;
+        let mut debug = f.debug_struct("AuthorizerAnswer");
+        debug.field("authorized", authorized).field("policy", policy).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::arn::INVOKE;
+    use crate::policy::{Decision, PolicyContext};
+
+    const POLICY: &str = r#"{"Version":"2012-10-17","Statement":[
+        {"Action":"execute-api:Invoke","Effect":"Allow","Resource":"arn:aws:execute-api:*/$connect"}]}"#;
+
+    #[test]
+    fn a_response_has_identity_policy_and_context() {
+        let text = format!(
+            r#"{{"principalId":"ada","policyDocument":{POLICY},"usageIdentifierKey":"secret",
+                "context":{{"plan":"free","level":7,"ratio":1.50,"beta":true,"none":null,"plan":"paid"}},"x":[]}}"#
+        );
+        let answer = AuthorizerAnswer::parse(text.as_bytes()).unwrap();
+        let context = [("plan", "paid"), ("level", "7"), ("ratio", "1.5"), ("beta", "true")];
+        let authorized = Authorized {
+            principal_id: "ada".into(),
+            context: context.map(|(name, value)| (name.into(), value.into())).into(),
+        };
+        assert_eq!(answer.authorized, authorized);
+        assert_eq!(answer.usage_identifier_key.as_deref(), Some("secret"));
+        assert!(!format!("{answer:?}").contains("secret"));
+        let policy_context = PolicyContext {
+            source_ip: [127, 0, 0, 1].into(),
+            is_secure: false,
+            now_ms: 0,
+            user_agent: None,
+            referer: None,
+        };
+        let arn = "arn:aws:execute-api:us-east-1:1:abc/prod/$connect";
+        assert_eq!(answer.policy.evaluate(INVOKE, arn, &policy_context), Decision::Allowed);
+    }
+
+    #[test]
+    fn invalid_responses_are_rejected() {
+        use AuthorizerAnswerError::*;
+        let with = |members: &str| format!(r#"{{"policyDocument":{POLICY},{members}}}"#);
+        for (text, error) in [
+            ("".to_owned(), NotAnObject),
+            ("\"Unauthorized\"".to_owned(), NotAnObject),
+            (r#"{"principalId":"a"}"#.to_owned(), NoPolicy),
+            (with(r#""principalId":[]"#), PrincipalId),
+            (with(r#""principalId":null"#), PrincipalId),
+            (with(r#""principalId":"a","context":[]"#), Context),
+            (with(r#""principalId":"a","context":{"b":[]}"#), ContextValue("b".into())),
+            (with(r#""principalId":"a","usageIdentifierKey":1"#), UsageIdentifierKey),
+            (" ".repeat(ANSWER_BYTES_MAX + 1), TooLong),
+        ] {
+            let refused = AuthorizerAnswer::parse(text.as_bytes()).unwrap_err();
+            assert_eq!(refused, error, "{text}");
+        }
+        let refused = br#"{"principalId":"a","policyDocument":{"Statement":1}}"#;
+        let refused = AuthorizerAnswer::parse(refused).unwrap_err();
+        assert_eq!(refused.to_string(), "`policyDocument`: `Statement` is not an object");
+    }
+
+    proptest! {
+        #[test]
+        fn parsing_a_response_never_panics(bytes: Vec<u8>, value in "[\\[\\]{}\",:a1.-]{0,12}") {
+            let _ = AuthorizerAnswer::parse(&bytes);
+            let text = format!(r#"{{"principalId":"a","policyDocument":{POLICY},"context":{value}}}"#);
+            let _ = AuthorizerAnswer::parse(text.as_bytes());
+        }
+    }
+}

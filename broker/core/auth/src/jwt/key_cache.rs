@@ -1,0 +1,210 @@
+//! Decides when to fetch an issuer's keys and how long to use them.
+//!
+//! ```text
+//!  fetched          refresh_at          stale_at                    forget_at
+//!     |--- use them ----|-- and fetch ------|-- fetch first, then use --|-- unknown -->
+//! ```
+//!
+//! Invariants:
+//!
+//! * At most one fetch is in progress, and `ATTEMPTS` limits how often one starts, whatever tokens
+//!   clients send.
+//! * While the issuer is unreachable, its last keys are valid until `forget_at`. Without keys, all
+//!   tokens are rejected.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::jwt::KeySet;
+use crate::throttle::{Rate, Throttle, TokenBucket};
+
+/// One fetch in ten seconds, with bursts of three.
+const ATTEMPTS: Throttle = Throttle::new(Rate(100), 3);
+/// How long keys are valid while the issuer is unreachable.
+const UNREACHABLE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// For this long after a failed fetch, stale keys are used without waiting for another one.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The keys of one issuer.
+#[derive(Debug)]
+pub struct KeyCache {
+    held: Option<Held>,
+    attempts: TokenBucket,
+    is_fetching: bool,
+}
+
+#[derive(Debug)]
+struct Held {
+    keys: Arc<KeySet>,
+    refresh_at: Instant,
+    stale_at: Instant,
+    forget_at: Instant,
+}
+
+/// The next step for a caller that needs keys. A caller that is asked to fetch must report the
+/// result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Advice {
+    Use(Arc<KeySet>),
+    /// The keys are valid, but newer ones should be fetched in the background.
+    UseAndFetch(Arc<KeySet>),
+    /// Fetch, then use the [`latest`](KeyCache::latest) keys.
+    Fetch,
+    /// Another caller is fetching: wait for it, then use the latest keys.
+    Wait,
+    /// There are no keys, and the issuer was asked too often.
+    None,
+}
+
+impl KeyCache {
+    pub fn new(now: Instant) -> KeyCache {
+        KeyCache { held: None, attempts: TokenBucket::new(now), is_fetching: false }
+    }
+
+    /// A caller needs the keys.
+    pub fn ask(&mut self, now: Instant) -> Advice {
+        let Some(held) = self.held.as_ref().filter(|held| now < held.forget_at) else {
+            return self.begin(now).unwrap_or(Advice::None);
+        };
+        let (keys, is_fresh, is_stale) =
+            (held.keys.clone(), now < held.refresh_at, now >= held.stale_at);
+        if is_fresh {
+            return Advice::Use(keys);
+        }
+        match self.begin(now) {
+            Some(advice) if is_stale => advice,
+            Some(Advice::Fetch) => Advice::UseAndFetch(keys),
+            Some(_) | None => Advice::Use(keys),
+        }
+    }
+
+    /// A token names a key that is not in `seen`, the keys that the caller got before.
+    pub fn ask_for_newer(&mut self, now: Instant, seen: &Arc<KeySet>) -> Advice {
+        match self.latest(now) {
+            Some(keys) if !Arc::ptr_eq(&keys, seen) => Advice::Use(keys),
+            Some(_) | None => self.begin(now).unwrap_or(Advice::None),
+        }
+    }
+
+    /// The last keys that were fetched, even if they are stale.
+    pub fn latest(&self, now: Instant) -> Option<Arc<KeySet>> {
+        let held = self.held.as_ref().filter(|held| now < held.forget_at);
+        held.map(|held| held.keys.clone())
+    }
+
+    /// `age_max` is how long the issuer allows the keys to be cached.
+    pub fn on_fetched(&mut self, now: Instant, keys: KeySet, age_max: Duration) {
+        self.is_fetching = false;
+        self.held = Some(Held {
+            keys: Arc::new(keys),
+            refresh_at: now + age_max * 3 / 4,
+            stale_at: now + age_max,
+            forget_at: now + UNREACHABLE_MAX.max(age_max),
+        });
+    }
+
+    pub fn on_failed(&mut self, now: Instant) {
+        self.is_fetching = false;
+        if let Some(held) = &mut self.held {
+            held.stale_at = held.stale_at.max(now + PATIENCE);
+        }
+    }
+
+    /// None if the issuer was asked too often.
+    fn begin(&mut self, now: Instant) -> Option<Advice> {
+        if self.is_fetching {
+            return Some(Advice::Wait);
+        }
+        self.attempts.take(now, ATTEMPTS).ok()?;
+        self.is_fetching = true;
+        Some(Advice::Fetch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AGE: Duration = Duration::from_secs(600);
+
+    #[test]
+    fn keys_are_fetched_once_and_refreshed_before_they_are_stale() {
+        let (start, mut cache) = new();
+        assert_eq!(cache.ask(start), Advice::Fetch);
+        assert_eq!(cache.ask(start), Advice::Wait);
+        cache.on_fetched(start, KeySet::default(), AGE);
+        let keys = cache.latest(start).unwrap();
+        assert_eq!(cache.ask(start + AGE / 2), Advice::Use(keys.clone()));
+        let late = start + AGE * 4 / 5;
+        assert_eq!(cache.ask(late), Advice::UseAndFetch(keys.clone()));
+        assert_eq!(cache.ask(late), Advice::Use(keys.clone()), "a fetch is in progress");
+        cache.on_fetched(late, KeySet::default(), AGE);
+        let Advice::Use(newer) = cache.ask(late) else { panic!("the keys are fresh") };
+        assert!(!Arc::ptr_eq(&keys, &newer));
+    }
+
+    #[test]
+    fn stale_keys_are_refetched_before_use() {
+        let (start, mut cache) = fetched();
+        let keys = cache.latest(start).unwrap();
+        let late = start + AGE;
+        assert_eq!(cache.ask(late), Advice::Fetch);
+        assert_eq!(cache.ask(late), Advice::Wait);
+        cache.on_failed(late);
+        assert_eq!(cache.latest(late), Some(keys.clone()));
+        assert_eq!(
+            cache.ask(late),
+            Advice::UseAndFetch(keys.clone()),
+            "after a failed fetch, stale keys are used without waiting"
+        );
+        cache.on_failed(late);
+        assert_eq!(cache.ask(late + PATIENCE), Advice::Fetch);
+    }
+
+    #[test]
+    fn keys_of_an_unreachable_issuer_expire() {
+        let (start, mut cache) = fetched();
+        let end = start + UNREACHABLE_MAX;
+        assert!(cache.latest(end - Duration::from_secs(1)).is_some());
+        assert_eq!(cache.latest(end), None);
+        assert_eq!(cache.ask(end), Advice::Fetch);
+    }
+
+    #[test]
+    fn fetches_from_a_failing_issuer_are_limited() {
+        let (start, mut cache) = new();
+        for _ in 0..3 {
+            assert_eq!(cache.ask(start), Advice::Fetch);
+            cache.on_failed(start);
+        }
+        assert_eq!(cache.ask(start), Advice::None);
+        assert_eq!(cache.ask(start + Duration::from_secs(10)), Advice::Fetch);
+    }
+
+    #[test]
+    fn tokens_with_unknown_key_ids_cause_few_fetches() {
+        let (start, mut cache) = fetched();
+        let seen = cache.latest(start).unwrap();
+        assert_eq!(cache.ask_for_newer(start, &seen), Advice::Fetch);
+        assert_eq!(cache.ask_for_newer(start, &seen), Advice::Wait);
+        cache.on_fetched(start, KeySet::default(), AGE);
+        let newer = cache.latest(start).unwrap();
+        assert_eq!(cache.ask_for_newer(start, &seen), Advice::Use(newer.clone()));
+        assert_eq!(cache.ask_for_newer(start, &newer), Advice::Fetch);
+        cache.on_failed(start);
+        assert_eq!(cache.ask_for_newer(start, &newer), Advice::None);
+        assert_eq!(cache.ask(start), Advice::Use(newer), "the known keys are still valid");
+    }
+
+    fn new() -> (Instant, KeyCache) {
+        let start = Instant::now();
+        (start, KeyCache::new(start))
+    }
+
+    fn fetched() -> (Instant, KeyCache) {
+        let (start, mut cache) = new();
+        assert_eq!(cache.ask(start), Advice::Fetch);
+        cache.on_fetched(start, KeySet::default(), AGE);
+        (start, cache)
+    }
+}

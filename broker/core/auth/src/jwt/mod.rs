@@ -1,0 +1,161 @@
+//! JSON Web Tokens (RFC 7519).
+//!
+//! Invariants:
+//!
+//! * [`verify`] accepts only public-key algorithms, and the algorithm must match the key. [`verify_hs256`] accepts only
+//!   HS256. So `none` is rejected, and a public key is never used as an HMAC secret.
+//! * No content of a token is trusted before its signature is verified.
+
+mod claims;
+pub mod key_cache;
+mod keys;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+pub use claims::{Claims, ClaimsError, Rules};
+pub use keys::{KEY_SET_BYTES_MAX, KEYS_MAX, KeySet, KeySetError};
+use ring::hmac;
+use serde::Deserialize;
+
+/// Longer tokens are rejected before they are parsed.
+pub const TOKEN_BYTES_MAX: usize = 64 * 1024;
+
+/// The accepted public-key algorithms of RFC 7518 section 3.1 and RFC 8037 section 3.1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Algorithm {
+    Rs256,
+    Rs384,
+    Rs512,
+    Ps256,
+    Ps384,
+    Ps512,
+    Es256,
+    Es384,
+    EdDsa,
+}
+
+/// All of these cause a 401.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error("the token has more than {TOKEN_BYTES_MAX} bytes")]
+    TooLong,
+    #[error(
+        "the token is malformed: expected three base64url parts, the first two with JSON objects"
+    )]
+    Malformed,
+    /// `none`, for example.
+    #[error("the token's algorithm is not accepted")]
+    Algorithm,
+    #[error("the token has critical header parameters")]
+    Critical,
+    /// The issuer may have new keys. Fetch them, but not for every such token.
+    #[error("the token is signed with an unknown key")]
+    UnknownKey,
+    #[error("the token's algorithm does not match its key")]
+    KeyMismatch,
+    #[error("the token's signature is invalid")]
+    Signature,
+    #[error("the claim `{0}` has the wrong type")]
+    Claim(&'static str),
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    kid: Option<String>,
+    crit: Option<serde_json::Value>,
+}
+
+/// The decoded parts of a token whose signature is not verified yet.
+struct Parts<'t> {
+    signed: &'t [u8],
+    header: Header,
+    payload: Vec<u8>,
+    signature: Vec<u8>,
+}
+
+/// Returns the claims of a token if its signature is valid. Validate them with [`Claims::check`].
+pub fn verify(token: &str, keys: &KeySet) -> Result<Claims, TokenError> {
+    let parts = Parts::parse(token)?;
+    let algorithm = Algorithm::named(&parts.header.alg).ok_or(TokenError::Algorithm)?;
+    let key = keys.find(parts.header.kid.as_deref(), algorithm)?;
+    if !key.has_signed(algorithm, parts.signed, &parts.signature) {
+        return Err(TokenError::Signature);
+    }
+    parts.claims()
+}
+
+/// Returns the claims of a token that is signed with one of these secrets, and the index of the secret.
+pub fn verify_hs256<'k>(
+    token: &str,
+    keys: impl IntoIterator<Item = &'k hmac::Key>,
+) -> Result<(usize, Claims), TokenError> {
+    let parts = Parts::parse(token)?;
+    if parts.header.alg != "HS256" {
+        return Err(TokenError::Algorithm);
+    }
+    let has_signed = |key: &hmac::Key| hmac::verify(key, parts.signed, &parts.signature).is_ok();
+    let index = keys.into_iter().position(has_signed).ok_or(TokenError::Signature)?;
+    Ok((index, parts.claims()?))
+}
+
+/// The issuer that a token names. It is not verified: use it only to select the keys for
+/// verification.
+pub fn unverified_issuer(token: &str) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Payload {
+        iss: String,
+    }
+    if token.len() > TOKEN_BYTES_MAX {
+        return None;
+    }
+    let (_, rest) = token.split_once('.')?;
+    let (payload, _) = rest.split_once('.')?;
+    let payload: Payload = serde_json::from_slice(&decode(payload).ok()?).ok()?;
+    Some(payload.iss)
+}
+
+impl Parts<'_> {
+    fn parse(token: &str) -> Result<Parts<'_>, TokenError> {
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err(TokenError::TooLong);
+        }
+        let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
+        let (header, payload) = signed.split_once('.').ok_or(TokenError::Malformed)?;
+        let [header, payload, signature] = [decode(header)?, decode(payload)?, decode(signature)?];
+        let header: Header = serde_json::from_slice(&header).map_err(|_| TokenError::Malformed)?;
+        if header.crit.is_some() {
+            return Err(TokenError::Critical);
+        }
+        Ok(Parts { signed: signed.as_bytes(), header, payload, signature })
+    }
+
+    fn claims(&self) -> Result<Claims, TokenError> {
+        let members = serde_json::from_slice(&self.payload).map_err(|_| TokenError::Malformed)?;
+        Claims::parse(members)
+    }
+}
+
+fn decode(part: &str) -> Result<Vec<u8>, TokenError> {
+    URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Malformed)
+}
+
+impl Algorithm {
+    fn named(name: &str) -> Option<Algorithm> {
+        Some(match name {
+            "RS256" => Algorithm::Rs256,
+            "RS384" => Algorithm::Rs384,
+            "RS512" => Algorithm::Rs512,
+            "PS256" => Algorithm::Ps256,
+            "PS384" => Algorithm::Ps384,
+            "PS512" => Algorithm::Ps512,
+            "ES256" => Algorithm::Es256,
+            "ES384" => Algorithm::Es384,
+            "EdDSA" => Algorithm::EdDsa,
+            _ => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

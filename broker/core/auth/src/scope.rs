@@ -1,0 +1,126 @@
+//! The connections that a caller may access. All others look to the caller as if they did not exist.
+
+use std::sync::Arc;
+
+use posthorn_types::connection_info::ConnectionInfo;
+
+use crate::principal::{Principal, Verb};
+
+/// Covers the connections that meet all conditions.
+#[derive(Debug, Clone, Default)]
+pub struct Scope {
+    /// The connection belongs to this API. `None` allows every API.
+    api: Option<Arc<str>>,
+    /// The connection belongs to this stage of the API. `None` allows every stage.
+    stage: Option<Arc<str>>,
+    /// The principal has this permission for the connection's stage. `None` allows every stage.
+    permission: Option<(Arc<Principal>, Verb)>,
+}
+
+impl Scope {
+    /// All connections.
+    pub fn everyone() -> Scope {
+        Scope::default()
+    }
+
+    /// The connections of all stages for which the principal has the permission.
+    pub fn permitted(principal: Arc<Principal>, verb: Verb) -> Scope {
+        Scope { permission: Some((principal, verb)), ..Scope::default() }
+    }
+
+    /// Limits the scope to one API.
+    #[must_use]
+    pub fn within_api(self, api: Arc<str>) -> Scope {
+        Scope { api: Some(api), ..self }
+    }
+
+    /// Limits the scope to one stage.
+    #[must_use]
+    pub fn within_stage(self, api: Arc<str>, stage: Arc<str>) -> Scope {
+        Scope { stage: Some(stage), ..self.within_api(api) }
+    }
+
+    pub fn covers(&self, info: &ConnectionInfo) -> bool {
+        self.covers_stage(&info.endpoint.api_id, &info.endpoint.stage)
+    }
+
+    /// Like [`Scope::covers`], for the encoded connection info in the directory. If it cannot be decoded, only an
+    /// unlimited scope covers it.
+    pub fn covers_encoded(&self, context: &[u8]) -> bool {
+        let is_limited = self.api.is_some() || self.permission.is_some();
+        !is_limited
+            || ConnectionInfo::peek_stage(context)
+                .is_some_and(|(api, stage)| self.covers_stage(api, stage))
+    }
+
+    pub fn covers_stage(&self, api: &str, stage: &str) -> bool {
+        let Scope { api: own_api, stage: own_stage, permission } = self;
+        own_api.as_ref().is_none_or(|own| **own == *api)
+            && own_stage.as_ref().is_none_or(|own| **own == *stage)
+            && permission.as_ref().is_none_or(|(principal, verb)| principal.may(*verb, api, stage))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::IpAddr;
+
+    use posthorn_types::connection_info::Endpoint;
+    use posthorn_types::ids::ConnectionId;
+
+    use super::*;
+
+    #[test]
+    fn a_scope_treats_local_and_encoded_connections_alike() {
+        let permissions = vec!["chat/prod/post".parse().unwrap(), "game/*/get".parse().unwrap()];
+        let principal = Arc::new(Principal { name: "p".into(), permissions });
+        for (api, stage, is_chat, may_post) in [
+            ("chat", "prod", true, true),
+            ("chat", "dev", true, false),
+            ("game", "prod", false, false),
+        ] {
+            for source_ip in ["192.0.2.1", "2001:db8::1"] {
+                let info = info(api, stage, source_ip.parse().unwrap());
+                let encoded = info.encode();
+                let post = Scope::permitted(principal.clone(), Verb::Post);
+                for (scope, covers) in [
+                    (Scope::everyone(), true),
+                    (Scope::everyone().within_api("chat".into()), is_chat),
+                    (Scope::everyone().within_stage("chat".into(), "prod".into()), may_post),
+                    (post.clone(), may_post),
+                    (post.clone().within_api("chat".into()), may_post),
+                    (post.within_api("game".into()), false),
+                ] {
+                    assert_eq!(scope.covers(&info), covers, "{scope:?} {api}/{stage}");
+                    assert_eq!(scope.covers_encoded(&encoded), covers, "{scope:?} {api}/{stage}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_unlimited_scope_covers_unreadable_connections() {
+        for bytes in [&b""[..], &[9, 0, 9, 0, 0], &[9, 0, 1, 0, 4, b'c']] {
+            assert!(!Scope::everyone().within_api("c".into()).covers_encoded(bytes));
+            assert!(Scope::everyone().covers_encoded(bytes));
+        }
+    }
+
+    fn info(api: &str, stage: &str, source_ip: IpAddr) -> ConnectionInfo {
+        ConnectionInfo {
+            connection: ConnectionId::from_random([7; 16]),
+            endpoint: Arc::new(Endpoint {
+                api_id: api.into(),
+                stage: stage.into(),
+                domain_name: "localhost".into(),
+                host: "localhost:8080".into(),
+            }),
+            source_ip,
+            user_agent: None,
+            connected_at_ms: 1_700_000_000_000,
+            api_key: None,
+            authorized: None,
+            signer: None,
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! The canonical form of a request, which signer and verifier compute independently.
+
+use posthorn_types::hash::Sha256;
+
+use crate::sigv4::Request;
+
+/// How often the path of a canonical request is percent-encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PathEncoding {
+    /// Encoded once more than on the wire: AWS's rule for all services except S3.
+    Again,
+    /// Decoded and then encoded once: AWS's rule for S3. Some signers use it for all services.
+    Once,
+}
+
+/// The inputs of the canonical request besides the request itself.
+pub(super) struct Form<'a> {
+    pub path_encoding: PathEncoding,
+    /// The query parameter that is not signed, because it contains the signature.
+    pub query_without: Option<&'a str>,
+    /// Sorted, without duplicates. In lower case if the signer follows the rules.
+    pub signed_headers: &'a [String],
+    pub payload_hash: &'a str,
+}
+
+/// SHA-256 of the canonical request.
+pub(super) fn hash(request: &Request<'_>, form: &Form<'_>) -> Sha256 {
+    let Form { path_encoding, query_without, signed_headers, payload_hash } = *form;
+    let mut text = Vec::new();
+    let mut line = |bytes: &[u8]| {
+        text.extend_from_slice(bytes);
+        text.push(b'\n');
+    };
+    line(request.method.as_bytes());
+    line(path(request.path, path_encoding).as_bytes());
+    line(query(request.query, query_without).as_bytes());
+    for name in signed_headers {
+        line(&header(request, name));
+    }
+    line(b"");
+    line(signed_headers.join(";").as_bytes());
+    text.extend_from_slice(payload_hash.as_bytes());
+    Sha256::of(&text)
+}
+
+/// Removes empty segments and resolves `.` and `..`.
+pub(super) fn path(path: &str, encoding: PathEncoding) -> String {
+    let mut steps = Vec::new();
+    for step in path.split('/') {
+        match step {
+            "" | "." => (),
+            ".." => {
+                steps.pop();
+            }
+            step => steps.push(step),
+        }
+    }
+    let mut canonical = String::new();
+    for step in steps {
+        canonical.push('/');
+        match encoding {
+            PathEncoding::Again => put_encoded(&mut canonical, step.as_bytes()),
+            PathEncoding::Once => put_encoded(&mut canonical, &decode(step)),
+        }
+    }
+    if canonical.is_empty() || path.ends_with('/') {
+        canonical.push('/');
+    }
+    canonical
+}
+
+/// Sorts the parameters by name, then by value.
+fn query(query: &str, without: Option<&str>) -> String {
+    let mut pairs = Vec::new();
+    for (name, value) in pairs_of(query) {
+        if without.is_none_or(|without| without.as_bytes() != name) {
+            pairs.push((encode(&name), encode(&value)));
+        }
+    }
+    pairs.sort();
+    let pairs: Vec<_> = pairs.into_iter().map(|(name, value)| format!("{name}={value}")).collect();
+    pairs.join("&")
+}
+
+/// The decoded parameters of a query. A `+` is not a space: SDKs write `%20`.
+pub(super) fn pairs_of(query: &str) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (decode(name), decode(value))
+    })
+}
+
+/// `name:value,value`, with spaces trimmed around values and collapsed within them.
+fn header(request: &Request<'_>, name: &str) -> Vec<u8> {
+    let mut line = Vec::from(name);
+    let values = request.headers.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name));
+    for (index, (_, value)) in values.enumerate() {
+        line.push(if index == 0 { b':' } else { b',' });
+        let words = value.split(|byte| byte.is_ascii_whitespace());
+        for (index, word) in words.filter(|word| !word.is_empty()).enumerate() {
+            if index > 0 {
+                line.push(b' ');
+            }
+            line.extend_from_slice(word);
+        }
+    }
+    line
+}
+
+/// Percent-encodes everything except letters, digits and `-._~` (RFC 3986 section 2).
+pub(super) fn encode(bytes: &[u8]) -> String {
+    let mut encoded = String::with_capacity(bytes.len());
+    put_encoded(&mut encoded, bytes);
+    encoded
+}
+
+fn put_encoded(text: &mut String, bytes: &[u8]) {
+    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+    for &byte in bytes {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            text.push(char::from(byte));
+        } else {
+            let digits = [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]];
+            text.push('%');
+            text.extend(digits.map(char::from));
+        }
+    }
+}
+
+/// Leaves invalid escapes as they are.
+fn decode(text: &str) -> Vec<u8> {
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let [first, behind @ ..] = rest {
+        let escaped = match (first, behind) {
+            (b'%', [high, low, behind @ ..]) => {
+                escaped_byte(*high, *low).map(|byte| (byte, behind))
+            }
+            _ => None,
+        };
+        let (byte, behind) = escaped.unwrap_or((*first, behind));
+        decoded.push(byte);
+        rest = behind;
+    }
+    decoded
+}
+
+fn escaped_byte(high: u8, low: u8) -> Option<u8> {
+    let digit = |character: u8| char::from(character).to_digit(16);
+    u8::try_from(digit(high)? << 4 | digit(low)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn paths_are_encoded_once_more_or_exactly_once() {
+        let again = |text| path(text, PathEncoding::Again);
+        let once = |text| path(text, PathEncoding::Once);
+        let wire = "/prod/@connections/L0SM9cOFvHcCIhw%3D";
+        assert_eq!(again(wire), "/prod/%40connections/L0SM9cOFvHcCIhw%253D");
+        assert_eq!(once(wire), "/prod/%40connections/L0SM9cOFvHcCIhw%3D");
+        let encoded = "/prod/%40connections/L0SM9cOFvHcCIhw=";
+        assert_eq!(again(encoded), "/prod/%2540connections/L0SM9cOFvHcCIhw%3D");
+        assert_eq!(once(encoded), "/prod/%40connections/L0SM9cOFvHcCIhw%3D");
+        assert_eq!(once("/a%2Fb%2e%2E/%"), "/a%2Fb../%25");
+    }
+
+    #[test]
+    fn empty_and_dot_segments_are_removed_from_paths() {
+        for (wire, canonical) in [
+            ("", "/"),
+            ("//", "/"),
+            ("/a/./b//c/", "/a/b/c/"),
+            ("/a/../../b", "/b"),
+            ("/a/..", "/"),
+            ("/%2e%2e", "/%252e%252e"),
+        ] {
+            assert_eq!(path(wire, PathEncoding::Again), canonical, "{wire}");
+        }
+    }
+
+    #[test]
+    fn query_parameters_are_encoded_and_sorted() {
+        assert_eq!(query("b=2&a=%7e&b=1&&c&A=+", None), "A=%2B&a=~&b=1&b=2&c=");
+        assert_eq!(query("a=1&X-Amz-Signature=2", Some("X-Amz-Signature")), "a=1");
+    }
+
+    proptest! {
+        #[test]
+        fn encoded_bytes_can_be_decoded(bytes: Vec<u8>) {
+            prop_assert_eq!(decode(&encode(&bytes)), bytes);
+        }
+    }
+}

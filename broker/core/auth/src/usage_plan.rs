@@ -1,0 +1,353 @@
+//! API keys, and the usage plans that limit them.
+//!
+//! For each of its stages, a usage plan limits how fast and how often a key may connect. As in API
+//! Gateway, the limits apply to each key separately.
+//!
+//! Invariants:
+//!
+//! * A key has at most one plan for a stage.
+//! * If one limit rejects a request, no other limit is charged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use posthorn_types::hash::Sha256;
+
+use crate::quota::{Quota, QuotaExceeded, QuotaUse};
+use crate::throttle::{Throttle, Throttled, TokenBucket};
+
+pub type Name = Arc<str>;
+
+/// An API key. Its value is a secret, so only the hash is stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Key {
+    pub id: Name,
+    pub value: Sha256,
+    pub enabled: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Plan {
+    pub id: Name,
+    /// IDs of keys.
+    pub keys: BTreeSet<Name>,
+    pub stages: BTreeMap<Stage, StageLimits>,
+    /// Applies to all stages of the plan together.
+    pub throttle: Option<Throttle>,
+    pub quota: Option<Quota>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stage {
+    pub api: Name,
+    pub stage: Name,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct StageLimits {
+    /// By route key. They apply in addition to the plan's throttle.
+    pub routes: BTreeMap<Name, Throttle>,
+}
+
+/// Validated API keys and usage plans.
+#[derive(Debug, Clone, Default)]
+pub struct UsagePlans {
+    plans: Vec<Plan>,
+    keys: BTreeMap<Sha256, Key>,
+    /// For each key and stage, the index of the plan.
+    places: BTreeMap<(Name, Stage), usize>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UsagePlansError {
+    #[error("two API keys have the ID `{0}`")]
+    KeyTwice(Name),
+    #[error("the API keys `{0}` and `{1}` have the same value")]
+    SameValue(Name, Name),
+    #[error("two usage plans have the ID `{0}`")]
+    PlanTwice(Name),
+    #[error("the usage plan `{plan}` refers to the API key `{key}`, which does not exist")]
+    UnknownKey { plan: Name, key: Name },
+    #[error("the API key `{key}` has two usage plans for the stage `{stage}` of `{api}`")]
+    TwoPlans { key: Name, api: Name, stage: Name },
+}
+
+/// The usage of each key. It survives changes of the plans.
+#[derive(Debug, Default)]
+pub struct Usage {
+    used: BTreeMap<(Name, Name), Used>,
+}
+
+/// The usage of one plan by one key. Its size is bounded by the routes that the plan names.
+#[derive(Debug, Default)]
+struct Used {
+    plan: Option<TokenBucket>,
+    routes: BTreeMap<(Stage, Name), TokenBucket>,
+    quota: QuotaUse,
+}
+
+/// Why a request is rejected. Nothing was charged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    /// The key is unknown or disabled, or has no plan for the stage: 403.
+    #[error("Forbidden")]
+    Forbidden,
+    /// 429
+    #[error("Too Many Requests")]
+    Throttled { retry_after: Option<Duration> },
+    /// 429
+    #[error("Limit Exceeded")]
+    QuotaExceeded,
+}
+
+impl UsagePlans {
+    pub fn new(keys: Vec<Key>, plans: Vec<Plan>) -> Result<UsagePlans, UsagePlansError> {
+        let mut ids = BTreeSet::new();
+        let mut by_value: BTreeMap<Sha256, Key> = BTreeMap::new();
+        for key in keys {
+            let id = key.id.clone();
+            if !ids.insert(id.clone()) {
+                return Err(UsagePlansError::KeyTwice(id));
+            }
+            if let Some(other) = by_value.insert(key.value, key) {
+                return Err(UsagePlansError::SameValue(other.id, id));
+            }
+        }
+        let places = places(&plans, &ids)?;
+        Ok(UsagePlans { plans, keys: by_value, places })
+    }
+
+    /// Finds the key with this value, and its plan for the stage.
+    fn find(&self, value: &str, stage: &Stage) -> Option<(&Name, &Plan)> {
+        let key = self.keys.get(&Sha256::of(value.as_bytes())).filter(|key| key.enabled)?;
+        let place = self.places.get(&(key.id.clone(), stage.clone()))?;
+        Some((&key.id, &self.plans[*place]))
+    }
+}
+
+fn places(
+    plans: &[Plan],
+    keys: &BTreeSet<Name>,
+) -> Result<BTreeMap<(Name, Stage), usize>, UsagePlansError> {
+    let mut plan_ids = BTreeSet::new();
+    let mut places = BTreeMap::new();
+    for (place, plan) in plans.iter().enumerate() {
+        if !plan_ids.insert(&plan.id) {
+            return Err(UsagePlansError::PlanTwice(plan.id.clone()));
+        }
+        for key in &plan.keys {
+            if !keys.contains(key) {
+                let (plan, key) = (plan.id.clone(), key.clone());
+                return Err(UsagePlansError::UnknownKey { plan, key });
+            }
+            for stage in plan.stages.keys() {
+                if places.insert((key.clone(), stage.clone()), place).is_some() {
+                    let Stage { api, stage } = stage.clone();
+                    return Err(UsagePlansError::TwoPlans { key: key.clone(), api, stage });
+                }
+            }
+        }
+    }
+    Ok(places)
+}
+
+impl Usage {
+    /// Charges the key with this value for one use of a route, and returns its ID. `now_ms` is the
+    /// wall clock, for quotas; `now` is the monotonic clock, for throttles.
+    pub fn admit(
+        &mut self,
+        plans: &UsagePlans,
+        value: &str,
+        stage: &Stage,
+        route: &str,
+        (now, now_ms): (Instant, u64),
+    ) -> Result<Name, Refusal> {
+        let (key, plan) = plans.find(value, stage).ok_or(Refusal::Forbidden)?;
+        let limits = plan.stages.get(stage);
+        let route = limits.and_then(|limits| limits.routes.get_key_value(route));
+        let used = self.used.entry((plan.id.clone(), key.clone())).or_default();
+        let Used { plan: whole, routes, quota } = used;
+        let mut buckets = Vec::with_capacity(2);
+        if let Some(throttle) = plan.throttle {
+            buckets.push((whole.get_or_insert_with(|| TokenBucket::new(now)), throttle));
+        }
+        if let Some((route, throttle)) = route {
+            let bucket = routes.entry((stage.clone(), route.clone()));
+            buckets.push((bucket.or_insert_with(|| TokenBucket::new(now)), *throttle));
+        }
+        for (bucket, throttle) in &mut buckets {
+            bucket.peek(now, *throttle)?;
+        }
+        if let Some(limit) = plan.quota {
+            quota.take(now_ms, limit)?;
+        }
+        for (bucket, throttle) in buckets {
+            bucket.take(now, throttle)?;
+        }
+        Ok(key.clone())
+    }
+
+    /// Drops the usage that no plan refers to any more.
+    pub fn retain(&mut self, plans: &UsagePlans) {
+        self.used.retain(|(plan_id, key), used| {
+            let plan = plans.plans.iter().find(|plan| plan.id == *plan_id);
+            let Some(plan) = plan.filter(|plan| plan.keys.contains(key)) else { return false };
+            used.routes.retain(|(stage, route), _| {
+                plan.stages.get(stage).is_some_and(|limits| limits.routes.contains_key(route))
+            });
+            true
+        });
+    }
+}
+
+impl From<Throttled> for Refusal {
+    fn from(Throttled { retry_after }: Throttled) -> Refusal {
+        Refusal::Throttled { retry_after }
+    }
+}
+
+impl From<QuotaExceeded> for Refusal {
+    fn from(QuotaExceeded: QuotaExceeded) -> Refusal {
+        Refusal::QuotaExceeded
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::quota::PeriodName;
+    use crate::throttle::Rate;
+
+    #[test]
+    fn a_key_without_a_plan_for_the_stage_is_forbidden() {
+        let mut scenario = Scenario::new(plan());
+        assert_eq!(scenario.admit("value-a", "prod"), Ok("a".into()));
+        assert_eq!(scenario.admit("value-b", "prod"), Ok("b".into()));
+        for (value, stage) in
+            [("value-a", "dev"), ("value-off", "prod"), ("value-free", "prod"), ("a", "prod")]
+        {
+            assert_eq!(scenario.admit(value, stage), Err(Refusal::Forbidden), "{value}");
+        }
+    }
+
+    #[test]
+    fn a_plans_limits_apply_to_each_key_separately() {
+        let throttle = Some(Throttle::new(Rate::per_second(1), 2));
+        let mut scenario = Scenario::new(Plan { throttle, ..plan() });
+        let throttled = Err(Refusal::Throttled { retry_after: Some(Duration::from_secs(1)) });
+        assert_eq!(scenario.admit_all("value-a", 3), [Ok("a".into()), Ok("a".into()), throttled]);
+        assert_eq!(scenario.admit("value-b", "prod"), Ok("b".into()));
+    }
+
+    #[test]
+    fn a_route_can_have_its_own_throttle() {
+        let connect = Throttle::new(Rate::per_second(1), 1);
+        let routes = BTreeMap::from([("$connect".into(), connect)]);
+        let stages = BTreeMap::from([(stage("prod"), StageLimits { routes })]);
+        let throttle = Some(Throttle::new(Rate::per_second(1), 5));
+        let mut scenario = Scenario::new(Plan { stages, throttle, ..plan() });
+        let throttled = Err(Refusal::Throttled { retry_after: Some(Duration::from_secs(1)) });
+        assert_eq!(scenario.admit_all("value-a", 2), [Ok("a".into()), throttled]);
+        scenario.now.0 += Duration::from_secs(1);
+        assert_eq!(scenario.admit("value-a", "prod"), Ok("a".into()));
+    }
+
+    #[test]
+    fn throttled_requests_do_not_count_against_the_quota() {
+        let throttle = Some(Throttle::new(Rate::per_second(1), 1));
+        let quota = Some(Quota::new(2, PeriodName::Day, 0).unwrap());
+        let mut scenario = Scenario::new(Plan { throttle, quota, ..plan() });
+        let admitted = scenario.admit_all("value-a", 10);
+        assert_eq!(admitted.iter().filter(|one| one.is_ok()).count(), 1);
+        scenario.now.0 += Duration::from_secs(1);
+        assert_eq!(scenario.admit("value-a", "prod"), Ok("a".into()));
+        scenario.now.0 += Duration::from_secs(1);
+        assert_eq!(scenario.admit("value-a", "prod"), Err(Refusal::QuotaExceeded));
+        scenario.now.1 += 86_400_000;
+        assert_eq!(
+            scenario.admit("value-a", "prod"),
+            Ok("a".into()),
+            "the quota's rejection took no token"
+        );
+    }
+
+    #[test]
+    fn usage_survives_a_change_of_plans() {
+        let quota = |limit| Some(Quota::new(limit, PeriodName::Day, 0).unwrap());
+        let mut scenario = Scenario::new(Plan { quota: quota(1), ..plan() });
+        assert_eq!(scenario.admit("value-a", "prod"), Ok("a".into()));
+        scenario.plans = plans(vec![Plan { quota: quota(2), ..plan() }]).unwrap();
+        scenario.usage.retain(&scenario.plans);
+        let left = [Ok("a".into()), Err(Refusal::QuotaExceeded)];
+        assert_eq!(scenario.admit_all("value-a", 2), left);
+        scenario.usage.retain(&UsagePlans::default());
+        assert!(scenario.usage.used.is_empty());
+    }
+
+    #[test]
+    fn conflicting_keys_and_plans_are_rejected() {
+        use UsagePlansError::*;
+        let other = Plan { id: "other".into(), ..plan() };
+        assert_eq!(
+            plans(vec![plan(), other]).unwrap_err(),
+            TwoPlans { key: "a".into(), api: "chat".into(), stage: "prod".into() }
+        );
+        assert_eq!(plans(vec![plan(), plan()]).unwrap_err(), PlanTwice("basic".into()));
+        let unknown = Plan { keys: ["x".into()].into(), ..plan() };
+        let error = UnknownKey { plan: "basic".into(), key: "x".into() };
+        assert_eq!(plans(vec![unknown]).unwrap_err(), error);
+        let same = |ids: [&str; 2], values: [&str; 2]| {
+            let keys = ids.into_iter().zip(values).map(|(id, value)| key(id, value, true));
+            UsagePlans::new(keys.collect(), Vec::new()).unwrap_err()
+        };
+        assert_eq!(same(["a", "a"], ["1", "2"]), KeyTwice("a".into()));
+        assert_eq!(same(["a", "b"], ["1", "1"]), SameValue("a".into(), "b".into()));
+    }
+
+    struct Scenario {
+        plans: UsagePlans,
+        usage: Usage,
+        now: (Instant, u64),
+    }
+
+    impl Scenario {
+        fn new(plan: Plan) -> Scenario {
+            let now = (Instant::now(), 1_790_000_000_000);
+            Scenario { plans: plans(vec![plan]).unwrap(), usage: Usage::default(), now }
+        }
+
+        fn admit(&mut self, value: &str, name: &str) -> Result<Name, Refusal> {
+            self.usage.admit(&self.plans, value, &stage(name), "$connect", self.now)
+        }
+
+        fn admit_all(&mut self, value: &str, count: usize) -> Vec<Result<Name, Refusal>> {
+            (0..count).map(|_| self.admit(value, "prod")).collect()
+        }
+    }
+
+    /// For the keys `a` and `b`, without limits.
+    fn plan() -> Plan {
+        Plan {
+            id: "basic".into(),
+            keys: ["a".into(), "b".into(), "off".into()].into(),
+            stages: BTreeMap::from([(stage("prod"), StageLimits::default())]),
+            throttle: None,
+            quota: None,
+        }
+    }
+
+    fn plans(plans: Vec<Plan>) -> Result<UsagePlans, UsagePlansError> {
+        let keys = [("a", true), ("b", true), ("off", false), ("free", true)];
+        let keys = keys.map(|(id, enabled)| key(id, &format!("value-{id}"), enabled));
+        UsagePlans::new(keys.into(), plans)
+    }
+
+    fn key(id: &str, value: &str, enabled: bool) -> Key {
+        Key { id: id.into(), value: Sha256::of(value.as_bytes()), enabled }
+    }
+
+    fn stage(stage: &str) -> Stage {
+        Stage { api: "chat".into(), stage: stage.into() }
+    }
+}

@@ -1,0 +1,193 @@
+//! Decides which nodes the leader admits to the Raft group.
+//!
+//! * A node is a member from one data directory at a time: while one of its runs is current, no other data directory is
+//!   admitted.
+//! * A node that was dismissed for its absence is admitted again, as a learner. That is safe: its data directory still has every
+//!   vote and entry that it has confirmed.
+//! * A process whose node an operator has removed is not admitted again. The directory records the cause before each dismissal,
+//!   so that every later leader knows it.
+
+use posthorn_types::ids::{DiskId, NodeId};
+
+use crate::directory::{Command, Directory, VERSION_3};
+use crate::group::Group;
+use crate::membership::{Membership, Step};
+
+/// A node that asks to join, or whether it is still a member. `disk` is its data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Candidate {
+    pub node: NodeId,
+    pub disk: DiskId,
+    pub was_member: bool,
+}
+
+/// The leader's reply to a candidate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    Member,
+    /// It was a member, and an operator has removed it.
+    Outside,
+    /// Another process, with another data directory, is running as this node.
+    Occupied,
+    /// An operator is removing the node.
+    Leaving,
+}
+
+/// The decision about a candidate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Asked {
+    Answered(Admission),
+    /// Add the candidate as a learner, and remove the `stale` data directories: the node was admitted from them before
+    /// but they never became voters.
+    Admit {
+        stale: Vec<DiskId>,
+    },
+}
+
+/// Why a candidate can never become a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum AdmitError {
+    #[error(
+        "this data directory belongs to node {0}: use the data directory of this node, or an empty one"
+    )]
+    OfAnother(NodeId),
+    #[error("the cluster already has the maximum of {MEMBERS_MAX} members: remove a node first")]
+    Full,
+}
+
+/// Upper bound for voters and learners together.
+const MEMBERS_MAX: usize = 1024;
+
+impl Membership {
+    /// Decides about a node that asks to join.
+    pub fn admit(
+        &self,
+        candidate: Candidate,
+        group: &Group,
+        directory: &Directory,
+    ) -> Result<Asked, AdmitError> {
+        let Candidate { node, disk, was_member } = candidate;
+        // Before this version, the cause of a dismissal is unknown.
+        let may_return = directory.version() >= VERSION_3 && !directory.was_removed(node);
+        // Another data directory may have taken its place.
+        let may_return = may_return && !group.has(node);
+        match group.members.get(&disk) {
+            Some(member) if member.node != node => Err(AdmitError::OfAnother(member.node)),
+            Some(_) => Ok(Asked::Answered(Admission::Member)),
+            None if was_member && !may_return => Ok(Asked::Answered(Admission::Outside)),
+            None if self.is_leaving(node) => Ok(Asked::Answered(Admission::Leaving)),
+            None if directory.current(node).is_some() => Ok(Asked::Answered(Admission::Occupied)),
+            None if group.members.len() >= MEMBERS_MAX => Err(AdmitError::Full),
+            None => {
+                let is_stale = |disk: &DiskId| {
+                    group.node(*disk) == Some(node)
+                        && !group.voters.iter().any(|voters| voters.contains(disk))
+                };
+                let stale = group.members.keys().copied().filter(is_stale).collect();
+                Ok(Asked::Admit { stale })
+            }
+        }
+    }
+
+    /// The command to commit before a step, if the directory does not have its cause yet.
+    pub fn cause_of(&self, step: Step, group: &Group, directory: &Directory) -> Option<Command> {
+        let Step::Dismiss(disk) = step else { return None };
+        let node = group.node(disk).filter(|_| directory.version() >= VERSION_3)?;
+        let is_removed = self.is_leaving(node);
+        (directory.was_removed(node) != is_removed).then_some(Command::Dismiss { node, is_removed })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use posthorn_types::ids::NodeRun;
+
+    use super::*;
+    use crate::group::{Member, MemberHealth};
+    use crate::liveness::BootTime;
+    use crate::membership::Rules;
+
+    #[test]
+    fn a_node_is_admitted_with_one_data_directory_at_a_time() {
+        let member = |node| Member { node: NodeId(node), health: MemberHealth::Silent };
+        let mut group = Group {
+            leader: disk(0),
+            voters: vec![[disk(0)].into()],
+            members: [(disk(0), member(0)), (disk(1), member(1))].into(),
+        };
+        let mut membership =
+            Membership::new(Rules { voters_max: 3, absence_max: Duration::from_secs(300) });
+        let mut directory = Directory::default();
+        let candidate =
+            |node, number| Candidate { node: NodeId(node), disk: disk(number), was_member: false };
+        let answered = |admission| Ok(Asked::Answered(admission));
+        let known = membership.admit(candidate(1, 1), &group, &directory);
+        assert_eq!(known, answered(Admission::Member));
+        let other = membership.admit(candidate(2, 1), &group, &directory);
+        assert_eq!(other, Err(AdmitError::OfAnother(NodeId(1))));
+
+        let new = candidate(1, 11);
+        let stale = Ok(Asked::Admit { stale: vec![disk(1)] });
+        assert_eq!(membership.admit(new, &group, &directory), stale);
+        let was_member = Candidate { was_member: true, ..new };
+        assert_eq!(membership.admit(was_member, &group, &directory), answered(Admission::Outside));
+        assert_eq!(membership.remove(at(0), NodeId(1), &group), Ok(()));
+        assert_eq!(membership.admit(new, &group, &directory), answered(Admission::Leaving));
+        membership.forget(NodeId(1));
+        let run = NodeRun { node: NodeId(1), incarnation: 1 };
+        directory.apply(&Command::Join { run, disk: disk(1), fabric_address: "node".into() });
+        assert_eq!(membership.admit(new, &group, &directory), answered(Admission::Occupied));
+        directory.apply(&Command::Evict { run });
+
+        group.voters[0].insert(disk(1));
+        let beside = Ok(Asked::Admit { stale: vec![] });
+        assert_eq!(membership.admit(new, &group, &directory), beside, "a voter is not stale");
+        group
+            .members
+            .extend((100..100 + MEMBERS_MAX as u32).map(|number| (disk(number), member(number))));
+        assert_eq!(membership.admit(new, &group, &directory), Err(AdmitError::Full));
+    }
+
+    #[test]
+    fn a_dismissed_node_is_admitted_again_unless_an_operator_has_removed_it() {
+        let member = |node| Member { node: NodeId(node), health: MemberHealth::Silent };
+        let members = [(disk(0), member(0)), (disk(1), member(1))].into();
+        let with = Group { leader: disk(0), voters: vec![[disk(0)].into()], members };
+        let (step, mut without) = (Step::Dismiss(disk(1)), with.clone());
+        without.take(step);
+        let rules = Rules { voters_max: 3, absence_max: Duration::from_secs(300) };
+        let mut removing = Membership::new(rules);
+        removing.remove(at(0), NodeId(1), &with).unwrap();
+        let mut directory = Directory::default();
+        assert_eq!(removing.cause_of(step, &with, &directory), None, "older nodes cannot read it");
+        directory.apply(&Command::Raise { version: VERSION_3 });
+
+        let returning = Candidate { node: NodeId(1), disk: disk(1), was_member: true };
+        let mut answer_after = |leader: &Membership| {
+            leader
+                .cause_of(step, &with, &directory)
+                .iter()
+                .for_each(|own| _ = directory.apply(own));
+            let restored = Directory::restore(directory.header()).unwrap();
+            Membership::new(rules).admit(returning, &without, &restored).unwrap()
+        };
+        let admitted = Asked::Admit { stale: vec![] };
+        assert_eq!(answer_after(&Membership::new(rules)), admitted);
+        assert_eq!(answer_after(&removing), Asked::Answered(Admission::Outside));
+        assert_eq!(answer_after(&Membership::new(rules)), admitted, "it was restarted meanwhile");
+
+        without.members.insert(disk(11), member(1));
+        let replaced = Membership::new(rules).admit(returning, &without, &directory);
+        assert_eq!(replaced, Ok(Asked::Answered(Admission::Outside)));
+    }
+
+    fn disk(number: u32) -> DiskId {
+        DiskId(number.into())
+    }
+
+    fn at(second: u64) -> BootTime {
+        BootTime(Duration::from_secs(second))
+    }
+}

@@ -1,0 +1,551 @@
+//! The replicated map from connection IDs to the node runs that own them.
+//!
+//! Raft replicates this state. It uses no clock, randomness or I/O: replicas that apply the same commands in the same
+//! order are equal.
+//!
+//! Invariants:
+//!
+//! * One run owns a connection at any time. Only its *standby* can take it over: the run that the owner has named
+//!   because it holds a copy. An owner that is evicted need not agree.
+//! * At most one run of a node is current. It has the node's highest incarnation.
+//! * A run's updates take effect in order and exactly once, however often they are proposed.
+//! * If the owner of an entry is not current, the entry is *orphaned*: its standby takes it over or, without one, its
+//!   `$disconnect` call is pending. So an eviction orphans all connections of a run in one step, however many there are.
+//! * A run that is not current is kept exactly as long as it has entries.
+//! * A topic is recorded for every run that has connections of it, not for every connection. The eviction of a run
+//!   removes its topics.
+//! * The protocol version never decreases. A command that needs a version appears in the log only after the version was
+//!   raised to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
+use posthorn_types::message::topic::TopicId;
+
+use super::entries::{Entries, StageKey};
+use super::homes::{Assignment, HomeChange, Homes, PartitionId};
+use super::orphan_scan::OrphanScan;
+use super::shard::Shard;
+pub use super::shard::{Context, Entry, StoredEntry};
+
+/// The protocol version that follows release 0.3. Use its features only while [`Directory::version`] is at least this.
+pub const VERSION_3: u32 = 3;
+
+/// Enough shards that copying one causes no noticeable pause, and that an update copies few of them.
+pub(crate) const SHARDS: usize = 2048;
+
+/// Cloning is cheap and gives a consistent snapshot: a shard is shared until the next write to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Directory {
+    /// Number of joins and evictions so far.
+    epoch: u64,
+    /// Protocol version that all members support.
+    version: u32,
+    runs: BTreeMap<NodeRun, Run>,
+    latest: BTreeMap<NodeId, u32>,
+    /// The nodes whose last dismissal was a removal by an operator.
+    removed: BTreeSet<NodeId>,
+    homes: Homes,
+    entries: Entries,
+}
+
+/// A run's entry in the directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Run {
+    /// The data directory that the process has locked.
+    pub disk: DiskId,
+    /// Host and port at which other nodes reach it.
+    pub fabric_address: Arc<str>,
+    /// Number of the last update applied. The first update has number 1.
+    pub updates: u64,
+    /// The epoch that began when the run joined.
+    pub joined_at: u64,
+    /// The epoch that began when the run was evicted. `None` while it is current.
+    pub evicted_at: Option<u64>,
+    connections: u64,
+    topics: Topics,
+}
+
+/// The topics that a run has connections of. Cloning is cheap.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+struct Topics {
+    /// Empty until the first topic is added.
+    shards: Vec<Arc<BTreeSet<TopicId>>>,
+}
+
+/// A run has its first connection of a topic, or has none any more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TopicChange {
+    pub topic: TopicId,
+    pub is_added: bool,
+}
+
+/// An entry of the replicated log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Command {
+    /// A node has started or restarted.
+    ///
+    /// If the node's current run uses the same data directory, that run has ended, because the new process has locked
+    /// the directory; it is evicted first. If the current run uses another data directory, it may still be active, and
+    /// the join is rejected until the leader has evicted it. So two processes configured as the same node cannot evict
+    /// each other.
+    Join { run: NodeRun, disk: DiskId, fabric_address: Arc<str> },
+    /// A run has ended: it left, or the leader considers it dead.
+    Evict { run: NodeRun },
+    /// A run's connections and topics have changed.
+    Update { run: NodeRun, update: Update },
+    /// All members support this protocol version: from now on, the log may contain commands that need it.
+    Raise { version: u32 },
+    /// A node is about to lose its membership: because an operator removes it, or because it is absent. Needs version 3.
+    Dismiss { node: NodeId, is_removed: bool },
+}
+
+/// The changes of a run since its last update.
+///
+/// A proposal that timed out may still be committed, and so may its repetition. The directory skips updates that it has
+/// already applied. Otherwise a late `opened` would restore a connection that has been closed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Update {
+    /// The run's first update has number 1.
+    pub number: u64,
+    pub opened: Vec<(ConnectionId, Context)>,
+    /// New contexts of the run's own connections. Needs [`VERSION_3`].
+    pub amended: Vec<(ConnectionId, Context)>,
+    /// Connections that the run takes over, as their standby.
+    pub taken_over: Vec<ConnectionId>,
+    /// The standbys of the run's own connections.
+    pub standbys: Vec<(ConnectionId, Option<NodeRun>)>,
+    /// The run's own connections, and orphaned ones for which it has called `$disconnect`.
+    pub closed: Vec<ConnectionId>,
+    /// In order: a topic may be added and removed several times.
+    pub topics: Vec<TopicChange>,
+    pub homes: Vec<HomeChange>,
+}
+
+/// The result of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Applied {
+    Joined,
+    /// A run with another data directory is current and may still be active. Nothing changed.
+    Occupied {
+        current: u32,
+    },
+    /// The node has already had a run with this or a higher incarnation. Nothing changed.
+    Superseded {
+        latest: u32,
+    },
+    Evicted,
+    Updated,
+    /// The update had been applied before. Nothing changed.
+    Repeated,
+    /// The run is not its node's current run. Nothing changed.
+    Fenced,
+    /// The protocol version is now at least the requested one.
+    Raised,
+}
+
+/// Everything in a directory except its entries, for a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Header {
+    pub epoch: u64,
+    pub version: u32,
+    pub runs: Vec<(NodeRun, Run)>,
+    pub latest: Vec<(NodeId, u32)>,
+    pub removed: BTreeSet<NodeId>,
+    pub homes: Homes,
+}
+
+/// The snapshot is corrupt: no directory could have written it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RestoreError {
+    #[error("the snapshot contains run {0} twice")]
+    RunTwice(NodeRun),
+    #[error("the snapshot contains connection {0:?} twice")]
+    ConnectionTwice(ConnectionId),
+    #[error("the snapshot contains connection {connection:?} of run {owner}, but not that run")]
+    OwnerUnknown { connection: ConnectionId, owner: NodeRun },
+}
+
+impl Default for Directory {
+    fn default() -> Directory {
+        Directory {
+            epoch: 0,
+            version: 1,
+            runs: BTreeMap::new(),
+            latest: BTreeMap::new(),
+            removed: BTreeSet::new(),
+            homes: Homes::default(),
+            entries: Entries::default(),
+        }
+    }
+}
+
+impl Directory {
+    pub fn apply(&mut self, command: &Command) -> Applied {
+        match command {
+            Command::Join { run, disk, fabric_address } => self.join(*run, *disk, fabric_address),
+            Command::Evict { run } if self.is_current(*run) => {
+                self.evict(*run);
+                Applied::Evicted
+            }
+            Command::Update { run, update } if self.is_current(*run) => self.update(*run, update),
+            Command::Evict { .. } | Command::Update { .. } => Applied::Fenced,
+            Command::Raise { version } => {
+                self.version = self.version.max(*version);
+                Applied::Raised
+            }
+            Command::Dismiss { node, is_removed } => {
+                self.removed.remove(node);
+                self.removed.extend(is_removed.then_some(*node));
+                Applied::Updated
+            }
+        }
+    }
+
+    pub fn entry(&self, connection: ConnectionId) -> Option<StoredEntry<'_>> {
+        self.entries.get(connection)
+    }
+
+    /// The run that has the connection: its owner or, if that was evicted, its standby. `None` if both were evicted.
+    pub fn holder(&self, entry: StoredEntry<'_>) -> Option<NodeRun> {
+        let mut runs = [Some(entry.owner), entry.standby].into_iter().flatten();
+        runs.find(|run| self.is_current(*run))
+    }
+
+    /// Whether a run has a connection of the stage that no other run could continue.
+    pub fn has_unprotected(&self, run: NodeRun, api: &str, stage: &str) -> bool {
+        let stage = StageKey::new(api, stage);
+        let is_missing = |standby: Option<NodeRun>| {
+            standby.is_none_or(|own| own == run || !self.is_current(own))
+        };
+        let is_heir = |(owner, _)| self.entries.standbys(stage, owner).any(|own| own == Some(run));
+        self.is_current(run)
+            && (self.entries.standbys(stage, run).any(is_missing)
+                || self.indebted_runs().any(is_heir))
+    }
+
+    pub fn run(&self, run: NodeRun) -> Option<&Run> {
+        self.runs.get(&run)
+    }
+
+    pub fn is_current(&self, run: NodeRun) -> bool {
+        self.runs.get(&run).is_some_and(|known| known.evicted_at.is_none())
+    }
+
+    /// Whether a run has ended. If so, this is certain even at a replica that is behind.
+    pub fn is_over(&self, run: NodeRun) -> bool {
+        self.latest(run.node) >= Some(run.incarnation) && !self.is_current(run)
+    }
+
+    pub fn current(&self, node: NodeId) -> Option<NodeRun> {
+        let incarnation = self.latest(node)?;
+        Some(NodeRun { node, incarnation }).filter(|run| self.is_current(*run))
+    }
+
+    /// The node's highest incarnation so far.
+    pub fn latest(&self, node: NodeId) -> Option<u32> {
+        self.latest.get(&node).copied()
+    }
+
+    /// Whether the node's last dismissal was a removal by an operator.
+    pub fn was_removed(&self, node: NodeId) -> bool {
+        self.removed.contains(&node)
+    }
+
+    pub fn current_runs(&self) -> impl Iterator<Item = (NodeRun, &Run)> {
+        self.runs.iter().filter(|(_, run)| run.evicted_at.is_none()).map(|(id, run)| (*id, run))
+    }
+
+    /// Evicted runs that still have orphaned connections, and how many.
+    pub fn indebted_runs(&self) -> impl Iterator<Item = (NodeRun, u64)> {
+        let evicted = self.runs.iter().filter(|(_, run)| run.evicted_at.is_some());
+        evicted.map(|(id, run)| (*id, run.connections))
+    }
+
+    /// The current runs that have connections of a topic.
+    pub fn runs_with(&self, topic: TopicId) -> impl Iterator<Item = (NodeRun, &Run)> {
+        self.current_runs().filter(move |(_, run)| run.has_topic(topic))
+    }
+
+    /// The current runs that keep the histories of a partition.
+    pub fn assignment(&self, partition: PartitionId) -> Assignment {
+        let Assignment { term, home, standby } =
+            self.homes.0.get(&partition).copied().unwrap_or_default();
+        let current = |run: Option<NodeRun>| run.filter(|run| self.is_current(*run));
+        Assignment { term, home: current(home), standby: current(standby) }
+    }
+
+    /// The partitions that were ever used.
+    pub fn partitions(&self) -> impl Iterator<Item = (PartitionId, Assignment)> {
+        self.homes.0.keys().map(|partition| (*partition, self.assignment(*partition)))
+    }
+
+    pub fn connections_of(&self, run: NodeRun) -> u64 {
+        self.runs.get(&run).map_or(0, |run| run.connections)
+    }
+
+    /// Number of entries, including orphaned ones.
+    pub fn len(&self) -> u64 {
+        self.runs.values().map(|run| run.connections).sum()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Number of joins and evictions so far. While it is unchanged, so is the set of runs.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Protocol version that all members support.
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// All entries, in the same order on every replica.
+    pub fn entries(&self) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
+        self.entries.shards().iter().flat_map(|shard| shard.iter_after(None))
+    }
+
+    /// The first shard from this index on that has entries, and its index.
+    pub(super) fn share_shard_from(&self, first: usize) -> Option<(usize, Arc<Shard>)> {
+        let shards = self.entries.shards();
+        let index = first + shards.get(first..)?.iter().position(|shard| !shard.is_empty())?;
+        Some((index, shards[index].clone()))
+    }
+
+    /// The entries of a shard in order, starting after `behind` if given.
+    pub(crate) fn shard(
+        &self,
+        shard: usize,
+        behind: Option<ConnectionId>,
+    ) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
+        self.entries.shards().get(shard).into_iter().flat_map(move |shard| shard.iter_after(behind))
+    }
+
+    /// The orphaned connections, in the same order on every replica.
+    pub fn orphans(&self) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
+        let mut scan = OrphanScan::default();
+        let ids = std::iter::from_fn(move || scan.next_part(self)).flat_map(|part| part.orphans());
+        ids.filter_map(|id| Some((id, self.entry(id)?)))
+    }
+
+    pub fn header(&self) -> Header {
+        Header {
+            epoch: self.epoch,
+            version: self.version,
+            runs: self.runs.iter().map(|(id, run)| (*id, run.clone())).collect(),
+            latest: self.latest.iter().map(|(node, latest)| (*node, *latest)).collect(),
+            removed: self.removed.clone(),
+            homes: self.homes.clone(),
+        }
+    }
+
+    /// Creates a directory without entries. Add them with [`Directory::restore_entry`].
+    pub fn restore(header: Header) -> Result<Directory, RestoreError> {
+        let Header { epoch, version, runs, latest, removed, homes } = header;
+        let latest = latest.into_iter().collect();
+        let mut directory =
+            Directory { epoch, version, latest, removed, homes, ..Directory::default() };
+        for (id, run) in runs {
+            let run = Run { connections: 0, topics: Topics::default(), ..run };
+            if directory.runs.insert(id, run).is_some() {
+                return Err(RestoreError::RunTwice(id));
+            }
+        }
+        Ok(directory)
+    }
+
+    pub fn restore_entry(&mut self, id: ConnectionId, entry: &Entry) -> Result<(), RestoreError> {
+        let owner = entry.owner;
+        let Some(run) = self.runs.get_mut(&owner) else {
+            return Err(RestoreError::OwnerUnknown { connection: id, owner });
+        };
+        run.connections += 1;
+        self.entries.insert(id, entry).then_some(()).ok_or(RestoreError::ConnectionTwice(id))
+    }
+
+    /// Adds topics to a run of a directory that is being restored.
+    pub fn restore_topics(&mut self, run: NodeRun, topics: impl IntoIterator<Item = TopicId>) {
+        if let Some(run) = self.runs.get_mut(&run) {
+            let added = |topic| TopicChange { topic, is_added: true };
+            topics.into_iter().for_each(|topic| run.topics.change(added(topic)));
+        }
+    }
+
+    fn join(&mut self, run: NodeRun, disk: DiskId, fabric_address: &Arc<str>) -> Applied {
+        let current = self.current(run.node);
+        if let Some(current) = current
+            && self.runs.get(&current).is_some_and(|known| known.disk != disk)
+        {
+            return Applied::Occupied { current: current.incarnation };
+        }
+        if current == Some(run) {
+            return Applied::Joined;
+        }
+        if let Some(latest) = self.latest(run.node)
+            && run.incarnation <= latest
+        {
+            return Applied::Superseded { latest };
+        }
+        if let Some(current) = current {
+            self.evict(current);
+        }
+        self.epoch += 1;
+        self.latest.insert(run.node, run.incarnation);
+        self.runs.insert(run, Run::new(disk, fabric_address.clone(), self.epoch));
+        Applied::Joined
+    }
+
+    fn evict(&mut self, run: NodeRun) {
+        self.epoch += 1;
+        if let Some(evicted) = self.runs.get_mut(&run) {
+            evicted.evicted_at = Some(self.epoch);
+            evicted.topics = Topics::default();
+        }
+        self.forget_if_settled(run);
+    }
+
+    fn update(&mut self, run: NodeRun, update: &Update) -> Applied {
+        let Some(known) = self.runs.get_mut(&run) else { return Applied::Fenced };
+        let Update { number, opened, amended, taken_over, standbys, closed, topics, homes } =
+            update;
+        if *number <= known.updates {
+            return Applied::Repeated;
+        }
+        known.updates = *number;
+        topics.iter().for_each(|change| known.topics.change(*change));
+        for (connection, context) in opened {
+            let entry = Entry { owner: run, standby: None, context: context.clone() };
+            known.connections += u64::from(self.entries.insert(*connection, &entry));
+        }
+        for (connection, context) in amended {
+            self.amend(run, *connection, context);
+        }
+        for connection in taken_over {
+            self.take_over(run, *connection);
+        }
+        for (connection, standby) in standbys {
+            if self.entry(*connection).is_some_and(|entry| entry.owner == run) {
+                self.entries.assign(*connection, run, *standby);
+            }
+        }
+        for connection in closed {
+            self.close(run, *connection);
+        }
+        let is_current =
+            |run: &NodeRun| self.runs.get(run).is_some_and(|own| own.evicted_at.is_none());
+        homes.iter().for_each(|change| self.homes.apply(run, *change, is_current));
+        Applied::Updated
+    }
+
+    /// Does nothing if the connection has ended or moved.
+    fn amend(&mut self, owner: NodeRun, connection: ConnectionId, context: &Context) {
+        let Some(own) = self.entry(connection).filter(|own| own.owner == owner) else { return };
+        let entry = Entry { owner, standby: own.standby, context: context.clone() };
+        self.entries.remove(connection);
+        self.entries.insert(connection, &entry);
+    }
+
+    /// Does nothing if the run is not the standby any more.
+    fn take_over(&mut self, run: NodeRun, connection: ConnectionId) {
+        let entry = self.entry(connection).filter(|entry| entry.standby == Some(run));
+        let Some(former) = entry.map(|entry| entry.owner) else { return };
+        self.entries.assign(connection, run, None);
+        for (run, change) in [(run, 1), (former, -1)] {
+            if let Some(run) = self.runs.get_mut(&run) {
+                run.connections = run.connections.saturating_add_signed(change);
+            }
+        }
+        self.forget_if_settled(former);
+    }
+
+    /// Removes an entry of this run, or an orphaned one. Entries that another current run has stay.
+    fn close(&mut self, run: NodeRun, connection: ConnectionId) {
+        let Some(entry) = self.entry(connection) else { return };
+        let owner = entry.owner;
+        if owner != run && self.holder(entry).is_some_and(|holder| holder != run) {
+            return;
+        }
+        self.entries.remove(connection);
+        if let Some(owner) = self.runs.get_mut(&owner) {
+            owner.connections -= 1;
+        }
+        self.forget_if_settled(owner);
+    }
+
+    fn forget_if_settled(&mut self, run: NodeRun) {
+        let is_settled = |run: &Run| run.evicted_at.is_some() && run.connections == 0;
+        if self.runs.get(&run).is_some_and(is_settled) {
+            self.runs.remove(&run);
+        }
+    }
+}
+
+impl Run {
+    pub fn new(disk: DiskId, fabric_address: Arc<str>, joined_at: u64) -> Run {
+        Run {
+            disk,
+            fabric_address,
+            updates: 0,
+            joined_at,
+            evicted_at: None,
+            connections: 0,
+            topics: Topics::default(),
+        }
+    }
+
+    /// Its topics, in the same order on every replica.
+    pub fn topics(&self) -> impl Iterator<Item = TopicId> {
+        self.topics.shards.iter().flat_map(|shard| shard.iter().copied())
+    }
+
+    pub fn has_topic(&self, topic: TopicId) -> bool {
+        self.topics.shards.get(Topics::shard_of(topic)).is_some_and(|shard| shard.contains(&topic))
+    }
+}
+
+impl Topics {
+    const SHARDS: usize = 256;
+
+    fn shard_of(TopicId(hash): TopicId) -> usize {
+        hash as usize % Topics::SHARDS
+    }
+
+    fn change(&mut self, TopicChange { topic, is_added }: TopicChange) {
+        if self.shards.is_empty() {
+            self.shards = vec![Arc::default(); Topics::SHARDS];
+        }
+        let shard = Arc::make_mut(&mut self.shards[Topics::shard_of(topic)]);
+        match is_added {
+            true => shard.insert(topic),
+            false => shard.remove(&topic),
+        };
+        if shard.is_empty() && self.shards.iter().all(|shard| shard.is_empty()) {
+            // Replicas restored from a snapshot are equal to the others.
+            self.shards = Vec::new();
+        }
+    }
+}
+
+impl Update {
+    /// Number of changes.
+    pub fn len(&self) -> usize {
+        let connections = self.opened.len() + self.taken_over.len() + self.closed.len();
+        connections
+            + self.amended.len()
+            + self.standbys.len()
+            + self.topics.len()
+            + self.homes.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+pub(crate) fn shard_of(connection: ConnectionId) -> usize {
+    connection.spread() as usize % SHARDS
+}

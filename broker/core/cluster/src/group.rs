@@ -1,0 +1,155 @@
+//! The Raft group as its leader sees it, and the effect of membership changes on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use posthorn_types::ids::{DiskId, NodeId};
+
+use crate::directory::Directory;
+use crate::membership::Step;
+
+/// The Raft group as its leader sees it at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Group {
+    pub leader: DiskId,
+    /// Two sets while a change of voters (joint consensus) is in progress, otherwise one.
+    pub voters: Vec<BTreeSet<DiskId>>,
+    /// Voters and learners, by data directory.
+    pub members: BTreeMap<DiskId, Member>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Member {
+    pub node: NodeId,
+    pub health: MemberHealth,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberHealth {
+    /// The node's current run uses this data directory and answers the leader. At most the last few log entries are
+    /// missing.
+    CaughtUp,
+    /// As above, but the log is far behind.
+    Behind,
+    /// No run uses this data directory, or the run does not answer.
+    Silent,
+    /// The node's current run uses another member's data directory.
+    Replaced,
+}
+
+/// How closely a member replicates the leader's log, as Raft reports it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Following {
+    /// The member has not answered recently.
+    No,
+    FarBehind,
+    /// At most the last few log entries are missing.
+    Closely,
+}
+
+impl Group {
+    /// Combines the information of Raft and the directory about the members.
+    pub fn seen(
+        leader: DiskId,
+        voters: Vec<BTreeSet<DiskId>>,
+        nodes: &BTreeMap<DiskId, NodeId>,
+        directory: &Directory,
+        following: impl Fn(DiskId) -> Following,
+    ) -> Group {
+        let health = |disk: DiskId, node: NodeId| {
+            let run = directory.current(node).and_then(|run| directory.run(run));
+            match (run.map(|run| run.disk), following(disk)) {
+                (Some(acting), _) if acting != disk && nodes.contains_key(&acting) => {
+                    MemberHealth::Replaced
+                }
+                (Some(acting), Following::Closely) if acting == disk => MemberHealth::CaughtUp,
+                (Some(acting), Following::FarBehind) if acting == disk => MemberHealth::Behind,
+                (Some(_) | None, _) => MemberHealth::Silent,
+            }
+        };
+        let member = |(disk, node): (&DiskId, &NodeId)| {
+            (*disk, Member { node: *node, health: health(*disk, *node) })
+        };
+        Group { leader, voters, members: nodes.iter().map(member).collect() }
+    }
+
+    /// Applies a step to this view of the group.
+    pub fn take(&mut self, step: Step) {
+        match step {
+            Step::Settle => self.settle(),
+            Step::HandOver { to } => self.leader = to,
+            Step::Dismiss(disk) => drop(self.members.remove(&disk)),
+            Step::Promote(by) => self.move_voters(None, Some(by)),
+            Step::Demote(voter) => self.move_voters(Some(voter), None),
+            Step::Replace { voter, by } => self.move_voters(Some(voter), Some(by)),
+        }
+    }
+
+    /// Whether the node is a member, with any data directory.
+    pub fn has(&self, node: NodeId) -> bool {
+        self.members.values().any(|member| member.node == node)
+    }
+
+    /// Ends the change of voters. If the leader is no longer a voter, another live voter becomes leader.
+    fn settle(&mut self) {
+        self.voters = self.voters.split_off(self.voters.len() - 1);
+        let voters = self.voters.iter().flatten();
+        if !voters.clone().any(|voter| *voter == self.leader) {
+            let live = voters.copied().filter(|voter| self.is_live(*voter));
+            let best = live.min_by_key(|voter| self.health(*voter) != Some(MemberHealth::CaughtUp));
+            self.leader = best.unwrap_or(self.leader);
+        }
+    }
+
+    fn move_voters(&mut self, going: Option<DiskId>, coming: Option<DiskId>) {
+        for voters in &mut self.voters {
+            voters.retain(|voter| Some(*voter) != going);
+            voters.extend(coming);
+        }
+    }
+
+    pub(crate) fn node(&self, disk: DiskId) -> Option<NodeId> {
+        self.members.get(&disk).map(|member| member.node)
+    }
+
+    pub(crate) fn health(&self, disk: DiskId) -> Option<MemberHealth> {
+        self.members.get(&disk).map(|member| member.health)
+    }
+
+    /// The leader always counts as live, even if the directory has no current run of it.
+    pub(crate) fn is_live(&self, disk: DiskId) -> bool {
+        let sees = matches!(self.health(disk), Some(MemberHealth::CaughtUp | MemberHealth::Behind));
+        sees || disk == self.leader
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_types::ids::NodeRun;
+
+    use super::*;
+    use crate::directory::Command;
+
+    #[test]
+    fn member_health_depends_on_data_directory_and_replication() {
+        let mut directory = Directory::default();
+        for (node, disk) in [(0, 0), (1, 1), (2, 12), (3, 13)] {
+            let run = NodeRun { node: NodeId(node), incarnation: 1 };
+            let fabric_address = "node".into();
+            directory.apply(&Command::Join { run, disk: DiskId(disk), fabric_address });
+        }
+        // Node 3 runs with a data directory that is not a member, and node 4 has no run.
+        let nodes = [(0, 0), (1, 1), (2, 2), (12, 2), (3, 3), (4, 4)];
+        let nodes = nodes.map(|(disk, node)| (DiskId(disk), NodeId(node))).into();
+        let sights = |following: Following| -> Vec<MemberHealth> {
+            let group = Group::seen(DiskId(0), Vec::new(), &nodes, &directory, |_| following);
+            group.members.values().map(|member| member.health).collect()
+        };
+        use MemberHealth::{Behind, CaughtUp, Replaced, Silent};
+        let closely = [CaughtUp, CaughtUp, Replaced, Silent, Silent, CaughtUp];
+        assert_eq!(sights(Following::Closely), closely);
+        let far_behind = [Behind, Behind, Replaced, Silent, Silent, Behind];
+        assert_eq!(sights(Following::FarBehind), far_behind);
+        let not = [Silent, Silent, Replaced, Silent, Silent, Silent];
+        assert_eq!(sights(Following::No), not);
+    }
+}

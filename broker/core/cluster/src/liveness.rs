@@ -1,0 +1,201 @@
+//! Failure detection by the leader, and the lease that limits how long a run may act without the leader.
+//!
+//! A run stops acting `lease_max` after it *sent* its last acknowledged heartbeat. The leader evicts it `patience`
+//! after it *received* that heartbeat. Since `lease_max < patience`, no run is evicted while it still acts, as long as
+//! no node's clock runs faster than another's by more than the factor `patience / lease_max`.
+//!
+//! Evicting later is always safe. So the leader waits longer whenever the silence may not be the run's fault.
+
+use std::collections::BTreeMap;
+use std::ops::Add;
+use std::time::Duration;
+
+use posthorn_types::ids::NodeRun;
+
+/// A point in time on this node's monotonic clock, which also counts while the machine is suspended. Values of
+/// different nodes cannot be compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BootTime(pub Duration);
+
+/// The leader's side: detects runs that have sent no heartbeat for too long.
+///
+/// Each new leader starts with a new detector. It has not received any heartbeats yet, so it must not consider the runs
+/// dead.
+#[derive(Debug)]
+pub struct FailureDetector {
+    patience: Duration,
+    runs: BTreeMap<NodeRun, Silence>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Silence {
+    /// Time since the last heartbeat in which the leader could have received one.
+    counted: Duration,
+    counted_until: BootTime,
+    /// Many runs were silent at the same time.
+    is_shared: bool,
+    /// Its eviction may have been proposed.
+    is_final: bool,
+}
+
+/// Of the time between two checks, at most this fraction of the patience counts. In the rest, the leader was stalled or had
+/// no quorum.
+const CHECKS_MIN: u32 = 20;
+/// If at least two runs and more than this share of all are silent, the network or the leader is the more likely cause.
+const MANY_PERCENT: usize = 15;
+/// The leader then waits this many times as long.
+const MANY_FACTOR: u32 = 4;
+
+/// A run's side: how long it may act without an acknowledgement from a leader that has a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lease {
+    lease_max: Duration,
+    sent_at: BootTime,
+}
+
+impl Add<Duration> for BootTime {
+    type Output = BootTime;
+
+    fn add(self, duration: Duration) -> BootTime {
+        BootTime(self.0 + duration)
+    }
+}
+
+impl FailureDetector {
+    pub fn new(patience: Duration) -> FailureDetector {
+        FailureDetector { patience, runs: BTreeMap::new() }
+    }
+
+    /// Sets the current runs. New ones are watched from `now` on; others are forgotten.
+    pub fn watch(&mut self, now: BootTime, runs: impl Iterator<Item = NodeRun>) {
+        let silence = |run| self.runs.get(&run).copied().unwrap_or(Silence::since(now));
+        self.runs = runs.map(|run| (run, silence(run))).collect();
+    }
+
+    /// The leader received a heartbeat of a current run. Call this before you acknowledge it, so that the run is
+    /// watched.
+    ///
+    /// Returns false if the heartbeat came too late. Do not acknowledge it then: the run may be evicted at any moment.
+    pub fn on_beat(&mut self, now: BootTime, run: NodeRun) -> bool {
+        let is_in_time = self.runs.get(&run).is_none_or(|silence| !silence.is_final);
+        if is_in_time {
+            self.runs.insert(run, Silence::since(now));
+        }
+        is_in_time
+    }
+
+    /// Returns the runs to evict. Call this often, and only while the leader has a quorum. A run is returned again until it
+    /// is no longer watched, because a proposed eviction may not have been committed.
+    pub fn check(&mut self, now: BootTime) -> Vec<NodeRun> {
+        let patience = self.patience;
+        for silence in self.runs.values_mut() {
+            let elapsed = now.0.saturating_sub(silence.counted_until.0);
+            silence.counted += elapsed.min(patience / CHECKS_MIN);
+            silence.counted_until = silence.counted_until.max(now);
+        }
+        let is_late = |silence: &Silence| silence.counted >= patience / 2;
+        let late = self.runs.values().filter(|silence| is_late(silence)).count();
+        let are_many = late >= 2 && late * 100 > self.runs.len() * MANY_PERCENT;
+        for silence in self.runs.values_mut() {
+            // It stays set, so that the last run to return is not evicted because the others were faster.
+            silence.is_shared |= are_many && is_late(silence);
+            let factor = if silence.is_shared { MANY_FACTOR } else { 1 };
+            silence.is_final |= silence.counted >= patience * factor;
+        }
+        self.runs.iter().filter(|(_, silence)| silence.is_final).map(|(run, _)| *run).collect()
+    }
+}
+
+impl Silence {
+    fn since(now: BootTime) -> Silence {
+        Silence { counted: Duration::ZERO, counted_until: now, is_shared: false, is_final: false }
+    }
+}
+
+impl Lease {
+    pub fn new(lease_max: Duration, sent_at: BootTime) -> Lease {
+        Lease { lease_max, sent_at }
+    }
+
+    /// A heartbeat sent at `sent_at` was acknowledged. Acknowledgements may arrive out of order.
+    pub fn on_acknowledged(&mut self, sent_at: BootTime) {
+        self.sent_at = self.sent_at.max(sent_at);
+    }
+
+    pub fn ends_at(&self) -> BootTime {
+        self.sent_at + self.lease_max
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use posthorn_types::ids::NodeId;
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(20);
+
+    #[test]
+    fn a_silent_run_is_reported_until_it_is_no_longer_watched() {
+        let mut detector = watching(3);
+        assert_eq!(pass(&mut detector, 1..20, 1..3), []);
+        assert_eq!(pass(&mut detector, 20..21, 1..3), [run(0)]);
+        assert!(!detector.on_beat(at(21), run(0)), "its eviction may have been proposed");
+        assert_eq!(detector.check(at(21)), [run(0)]);
+        detector.watch(at(21), (1..3).map(run));
+        assert_eq!(detector.check(at(22)), []);
+    }
+
+    #[test]
+    fn a_leader_does_not_count_the_time_in_which_it_was_stalled() {
+        let mut detector = watching(3);
+        assert_eq!(pass(&mut detector, 1..10, 1..3), []);
+        assert_eq!(pass(&mut detector, 500..510, 1..3), []);
+        assert_eq!(pass(&mut detector, 510..511, 1..3), [run(0)]);
+    }
+
+    #[test]
+    fn runs_that_fall_silent_together_get_more_time_if_they_are_many() {
+        let mut detector = watching(5);
+        assert_eq!(pass(&mut detector, 1..50, 2..5), []);
+        assert_eq!(pass(&mut detector, 50..80, 1..5), [], "one of them has returned");
+        assert_eq!(pass(&mut detector, 80..81, 1..5), [run(0)]);
+        assert_eq!(pass(&mut watching(20), 1..21, 2..20), [run(0), run(1)]);
+    }
+
+    #[test]
+    fn a_late_acknowledgement_does_not_shorten_the_lease() {
+        let mut lease = Lease::new(Duration::from_secs(2), at(0));
+        lease.on_acknowledged(at(1));
+        lease.on_acknowledged(at(0));
+        assert_eq!(lease.ends_at(), at(3));
+    }
+
+    fn watching(runs: u32) -> FailureDetector {
+        let mut detector = FailureDetector::new(PATIENCE);
+        detector.watch(at(0), (0..runs).map(run));
+        detector
+    }
+
+    /// Checks once a second while some nodes send heartbeats. Returns the last result.
+    fn pass(
+        detector: &mut FailureDetector,
+        seconds: Range<u64>,
+        alive: Range<u32>,
+    ) -> Vec<NodeRun> {
+        seconds.fold(Vec::new(), |_, second| {
+            assert!(alive.clone().all(|node| detector.on_beat(at(second), run(node))));
+            detector.check(at(second))
+        })
+    }
+
+    fn at(second: u64) -> BootTime {
+        BootTime(Duration::from_secs(second))
+    }
+
+    fn run(node: u32) -> NodeRun {
+        NodeRun { node: NodeId(node), incarnation: 1 }
+    }
+}

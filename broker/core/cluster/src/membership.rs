@@ -1,0 +1,549 @@
+//! Decides which members of the Raft group are voters, which are learners, and which are removed. It returns one
+//! step at a time.
+//!
+//! * The voters are the available members with the lowest node IDs, one of each zone before a second of any. Their
+//!   number is odd and at most [`Rules::voters_max`].
+//! * A voter that is unavailable keeps its vote, so that a restart changes nothing. If it is unavailable for too long,
+//!   or its node runs with another data directory, a live learner replaces it. Without such a learner it remains a
+//!   voter: unavailability never reduces the number of voters.
+//! * A step adds at most one voter and removes at most one, and leaves a majority of live voters. The number of voters
+//!   is even only while a single voter hands leadership to its successor.
+//! * A learner that is unavailable for too long, or whose node runs with another data directory, is removed.
+//! * A node that an operator removes leaves the group whatever its state is.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use posthorn_types::ids::{DiskId, NodeId};
+
+use crate::group::{Group, Member, MemberHealth};
+use crate::liveness::BootTime;
+
+/// Settings chosen by the operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rules {
+    pub voters_max: usize,
+    /// How long a member may be unavailable before it is replaced or removed.
+    pub absence_max: Duration,
+}
+
+/// A change of the membership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// Finish a change of voters that an earlier leader began.
+    Settle,
+    /// Hand over leadership, because this leader is about to lose its vote.
+    HandOver { to: DiskId },
+    /// Make a learner a voter.
+    Promote(DiskId),
+    /// Make a voter a learner.
+    Demote(DiskId),
+    /// Make a learner a voter and this voter a learner, in one change.
+    Replace { voter: DiskId, by: DiskId },
+    /// Remove a learner from the group.
+    Dismiss(DiskId),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RemoveError {
+    #[error("the node is not a member of the cluster")]
+    NoMember,
+    #[error("removing the node would lose the quorum")]
+    NoQuorum,
+}
+
+/// Minimum time that a node leads before it hands over because of a membership change.
+const LEAD_MIN: Duration = Duration::from_secs(2);
+
+/// The leader's state for one term.
+#[derive(Debug, Clone)]
+pub struct Membership {
+    rules: Rules,
+    /// When this leader first saw the group.
+    began_at: Option<BootTime>,
+    /// When this leader first noticed that a member does not answer.
+    silent_since: BTreeMap<DiskId, BootTime>,
+    leaving: BTreeSet<NodeId>,
+    zones: BTreeMap<NodeId, String>,
+    stopping: BTreeSet<NodeId>,
+}
+
+impl Membership {
+    /// Create a new one for each term: a new leader does not know how long members have been unavailable.
+    pub fn new(rules: Rules) -> Membership {
+        Membership {
+            rules,
+            began_at: None,
+            silent_since: BTreeMap::new(),
+            leaving: BTreeSet::new(),
+            zones: BTreeMap::new(),
+            stopping: BTreeSet::new(),
+        }
+    }
+
+    /// Call this regularly with the leader's current view.
+    pub fn on_seen(&mut self, now: BootTime, group: &Group) {
+        self.began_at.get_or_insert(now);
+        let silent =
+            group.members.iter().filter(|(_, member)| member.health == MemberHealth::Silent);
+        let since = |disk| self.silent_since.get(disk).copied().unwrap_or(now);
+        self.silent_since = silent.map(|(disk, _)| (*disk, since(disk))).collect();
+    }
+
+    /// Sets the zones of the nodes that this leader has heard from, itself included. A node without a zone has an empty one.
+    pub fn on_zones(&mut self, zones: BTreeMap<NodeId, String>) {
+        self.zones = zones;
+    }
+
+    /// Sets the nodes that are shutting down.
+    pub fn on_stopping(&mut self, nodes: BTreeSet<NodeId>) {
+        self.stopping = nodes;
+    }
+
+    /// Starts to remove a node. The next steps remove it, until [`Membership::forget`] is called.
+    pub fn remove(
+        &mut self,
+        now: BootTime,
+        node: NodeId,
+        group: &Group,
+    ) -> Result<(), RemoveError> {
+        if !group.has(node) {
+            return Err(RemoveError::NoMember);
+        }
+        let mut wish = self.clone();
+        wish.leaving.insert(node);
+        let mut future = group.clone();
+        // Upper bound for the steps that the group can need.
+        for _ in 0..4 * group.members.len() + 4 {
+            match wish.wanted_step(now, &future) {
+                Some(step) => future.take(step),
+                None => break,
+            }
+        }
+        if future.has(node) {
+            return Err(RemoveError::NoQuorum);
+        }
+        *self = wish;
+        Ok(())
+    }
+
+    /// The node has been removed, or its removal was cancelled.
+    pub fn forget(&mut self, node: NodeId) {
+        self.leaving.remove(&node);
+    }
+
+    pub fn is_leaving(&self, node: NodeId) -> bool {
+        self.leaving.contains(&node)
+    }
+
+    /// The next step, or `None` if the membership is as it should be. A new leader does not hand over at first: its
+    /// predecessor may have handed over because an operator removes it, and the new leader must receive that request
+    /// first.
+    pub fn next_step(&self, now: BootTime, group: &Group) -> Option<Step> {
+        let is_new = self.began_at.is_some_and(|began_at| now < began_at + LEAD_MIN);
+        let waits = |step: &Step| is_new && matches!(step, Step::HandOver { .. });
+        self.wanted_step(now, group).filter(|step| !waits(step))
+    }
+
+    fn wanted_step(&self, now: BootTime, group: &Group) -> Option<Step> {
+        let [voters] = &group.voters[..] else { return Some(Step::Settle) };
+        let mut learners = group.members.iter().filter(|(disk, _)| !voters.contains(disk));
+        let is_over = |(disk, member): &(&DiskId, &Member)| {
+            self.leaving.contains(&member.node) || self.is_lost(now, **disk, member)
+        };
+        if let Some((disk, _)) = learners.find(is_over) {
+            return Some(Step::Dismiss(*disk));
+        }
+        let wanted = self.wanted(now, group, voters);
+        let coming = wanted.difference(voters).copied().min_by_key(|disk| group.node(*disk));
+        let mut going: Vec<_> = voters.difference(&wanted).copied().collect();
+        // First remove the old data directory of the node that is being added, so that no node ever has two votes. Then
+        // remove dead voters, to keep as many live ones as possible.
+        let comes = coming.and_then(|disk| group.node(disk));
+        going.sort_by_key(|disk| {
+            let node = group.node(*disk);
+            (node != comes, group.is_live(*disk), Reverse(node))
+        });
+        let steps = match coming {
+            Some(by) if going.is_empty() => vec![(None, Some(by))],
+            coming => going.into_iter().map(|voter| (Some(voter), coming)).collect(),
+        };
+        let safe = |(going, coming): &(Option<DiskId>, Option<DiskId>)| {
+            let after = voters.iter().filter(|voter| Some(**voter) != *going).chain(coming);
+            let (live, all) = after.fold((0, 0), |(live, all), disk| {
+                (live + usize::from(group.is_live(*disk)), all + 1)
+            });
+            live * 2 > all
+        };
+        match steps.into_iter().find(safe)? {
+            (Some(voter), _) if voter == group.leader => {
+                let successors = voters.intersection(&wanted).copied();
+                let successors = successors
+                    .filter(|successor| group.health(*successor) == Some(MemberHealth::CaughtUp));
+                let successor = successors.min_by_key(|successor| group.node(*successor));
+                let hand_over = successor.map(|to| Step::HandOver { to });
+                // If no other voter can lead, first add the new voter without removing the leader.
+                hand_over.or_else(|| {
+                    let successor = coming.filter(|successor| safe(&(None, Some(*successor))))?;
+                    Some(Step::Promote(successor))
+                })
+            }
+            (Some(voter), Some(by)) => Some(Step::Replace { voter, by }),
+            (Some(voter), None) => Some(Step::Demote(voter)),
+            (None, Some(learner)) => Some(Step::Promote(learner)),
+            (None, None) => None,
+        }
+    }
+
+    /// The members that should be voters. Empty if there are no candidates.
+    fn wanted(&self, now: BootTime, group: &Group, voters: &BTreeSet<DiskId>) -> BTreeSet<DiskId> {
+        let staying = group.members.iter().filter(|(_, one)| !self.leaving.contains(&one.node));
+        let (mut present, mut lost) = (Vec::new(), Vec::new());
+        for (disk, member) in staying {
+            match voters.contains(disk) {
+                true if self.is_lost(now, *disk, member) => lost.push((member.node, *disk)),
+                true => present.push((member.node, *disk)),
+                false if member.health == MemberHealth::CaughtUp => {
+                    present.push((member.node, *disk));
+                }
+                false => (),
+            }
+        }
+        // A node must not have two votes through two data directories.
+        lost.retain(|(node, _)| !present.iter().any(|(other, _)| other == node));
+        self.rank(&mut present, group, voters);
+        lost.sort_unstable();
+        let voters_max = self.rules.voters_max;
+        let seats = odd(present.len().max(voters.len()).min(voters_max));
+        let mut wanted: Vec<_> = present.into_iter().chain(lost).take(seats).collect();
+        wanted.truncate(odd(wanted.len()));
+        wanted.into_iter().map(|(_, disk)| disk).collect()
+    }
+
+    /// Sorts members: the first should vote.
+    fn rank(&self, members: &mut [(NodeId, DiskId)], group: &Group, voters: &BTreeSet<DiskId>) {
+        members.sort_unstable();
+        // A new leader learns the zones from heartbeats. Until it knows those of the voters, they keep their votes.
+        let has_zones = self.zones.values().any(|zone| !zone.is_empty());
+        let is_unknown = |(node, disk): &(NodeId, DiskId)| {
+            !self.zones.contains_key(node)
+                && (has_zones || voters.contains(disk) && group.is_live(*disk))
+        };
+        let keeps_voters = !self.zones.is_empty()
+            && members.iter().any(|member| voters.contains(&member.1) && is_unknown(member));
+        let (mut counts, mut ranks) = (BTreeMap::new(), BTreeMap::new());
+        for (place, member @ (node, disk)) in members.iter().enumerate() {
+            let zone = self.zones.get(node).map_or("", String::as_str);
+            let count = counts.entry(zone).or_insert(0);
+            *count += 1;
+            let must_wait = !voters.contains(disk) && (keeps_voters || is_unknown(member));
+            // A StatefulSet that shrinks stops its highest IDs together and for good. They must not take the quorum along.
+            let may_not_return = place >= self.rules.voters_max && self.stopping.contains(node);
+            ranks.insert(*disk, (may_not_return, must_wait, *count));
+        }
+        members.sort_by_key(|(_, disk)| ranks.get(disk));
+    }
+
+    fn is_lost(&self, now: BootTime, disk: DiskId, member: &Member) -> bool {
+        match member.health {
+            MemberHealth::CaughtUp | MemberHealth::Behind => false,
+            MemberHealth::Replaced => true,
+            MemberHealth::Silent => {
+                let since = self.silent_since.get(&disk);
+                since.is_some_and(|since| *since + self.rules.absence_max <= now)
+            }
+        }
+    }
+}
+
+/// The largest odd number up to `number`, or 0.
+fn odd(number: usize) -> usize {
+    number.saturating_sub(usize::from(number.is_multiple_of(2)))
+}
+
+#[cfg(test)]
+mod tests {
+    use MemberHealth::{Behind, CaughtUp, Replaced, Silent};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const RULES: Rules = Rules { voters_max: 3, absence_max: Duration::from_secs(300) };
+
+    #[test]
+    fn learners_with_the_lowest_node_ids_become_voters_in_pairs() {
+        let mut group = group(&[0], &[(0, CaughtUp), (3, CaughtUp)]);
+        assert_eq!(steps(RULES, &mut group), [], "two voters tolerate no more failures than one");
+        group.members.insert(disk(1), Member { node: NodeId(1), health: Behind });
+        assert_eq!(steps(RULES, &mut group), [], "its log is far behind");
+        see(&mut group, 1, CaughtUp);
+        assert_eq!(steps(RULES, &mut group), [Step::Promote(disk(1)), Step::Promote(disk(3))]);
+
+        group.members.insert(disk(2), Member { node: NodeId(2), health: CaughtUp });
+        let replace = Step::Replace { voter: disk(3), by: disk(2) };
+        assert_eq!(steps(RULES, &mut group), [replace], "the lower node ID wins");
+        let more = Rules { voters_max: 5, ..RULES };
+        assert_eq!(steps(more, &mut group), [], "four voters tolerate no more failures than three");
+        group.members.insert(disk(4), Member { node: NodeId(4), health: CaughtUp });
+        assert_eq!(steps(more, &mut group), [Step::Promote(disk(3)), Step::Promote(disk(4))]);
+        assert_eq!(steps(RULES, &mut group), [Step::Demote(disk(4)), Step::Demote(disk(3))]);
+    }
+
+    #[test]
+    fn voters_are_spread_over_zones_once_their_zones_are_known() {
+        let mut group = group(&[0, 1, 2], &[0, 1, 2, 3, 4].map(|node| (node, CaughtUp)));
+        let knowing = |zones: &[&str]| {
+            let mut membership = Membership::new(RULES);
+            membership
+                .on_zones((0..).map(NodeId).zip(zones.iter().map(|&zone| zone.into())).collect());
+            membership
+        };
+        let replace = Step::Replace { voter: disk(1), by: disk(4) };
+        assert_eq!(run(&knowing(&["a", "a", "b", "b", "c"]), &mut group), [replace]);
+        for zones in [&[""][..], &["a"], &["a", "a", "b", "b"]] {
+            assert_eq!(run(&knowing(zones), &mut group), [], "a new leader knows {zones:?}");
+        }
+        let mut shrinking = knowing(&["a", "a", "b", "b", "c"]);
+        shrinking.on_stopping([2, 3, 4].map(NodeId).into());
+        assert_eq!(run(&shrinking, &mut group), [Step::Replace { voter: disk(4), by: disk(1) }]);
+    }
+
+    #[test]
+    fn members_are_replaced_or_removed_only_after_a_long_absence() {
+        let members = [(0, CaughtUp), (1, CaughtUp), (2, Silent), (3, CaughtUp), (4, Silent)];
+        let mut group = group(&[0, 1, 2], &members);
+        let mut membership = Membership::new(RULES);
+        membership.on_seen(at(10), &group);
+        assert_eq!(membership.next_step(at(309), &group), None);
+
+        see(&mut group, 4, CaughtUp);
+        membership.on_seen(at(309), &group);
+        see(&mut group, 4, Silent);
+        membership.on_seen(at(310), &group);
+        let replace = Step::Replace { voter: disk(2), by: disk(3) };
+        assert_eq!(membership.next_step(at(310), &group), Some(replace));
+        group.take(replace);
+        assert_eq!(membership.next_step(at(310), &group), Some(Step::Dismiss(disk(2))));
+        group.take(Step::Dismiss(disk(2)));
+        assert_eq!(membership.next_step(at(609), &group), None);
+        assert_eq!(membership.next_step(at(610), &group), Some(Step::Dismiss(disk(4))));
+    }
+
+    #[test]
+    fn absence_never_reduces_the_number_of_voters() {
+        let group = group(&[0, 1, 2], &[(0, CaughtUp), (1, CaughtUp), (2, Silent)]);
+        let mut membership = Membership::new(RULES);
+        membership.on_seen(at(0), &group);
+        assert_eq!(membership.next_step(at(1000), &group), None);
+    }
+
+    #[test]
+    fn a_nodes_new_data_directory_replaces_the_lost_one() {
+        let mut group = group(&[0, 1, 2], &[(0, CaughtUp), (1, CaughtUp), (2, Replaced)]);
+        group.members.insert(disk(12), Member { node: NodeId(2), health: Behind });
+        assert_eq!(steps(RULES, &mut group), [], "no learner has caught up yet");
+        see(&mut group, 12, CaughtUp);
+        let replace = Step::Replace { voter: disk(2), by: disk(12) };
+        assert_eq!(steps(RULES, &mut group), [replace, Step::Dismiss(disk(2))]);
+    }
+
+    #[test]
+    fn no_node_ever_has_two_votes() {
+        // Two data directories were lost. The first replacement to catch up is not that of the highest node ID.
+        let members = [(0, CaughtUp), (1, Replaced), (2, CaughtUp), (3, CaughtUp), (4, Replaced)];
+        let mut group = group(&[0, 1, 2, 3, 4], &members);
+        for (number, node, health) in [(11, 1, CaughtUp), (14, 4, Behind)] {
+            group.members.insert(disk(number), Member { node: NodeId(node), health });
+        }
+        let rules = Rules { voters_max: 5, ..RULES };
+        let replace = Step::Replace { voter: disk(1), by: disk(11) };
+        assert_eq!(steps(rules, &mut group), [replace, Step::Dismiss(disk(1))]);
+
+        // After a node is removed, a voter with a lost data directory is not kept.
+        let mut membership = Membership::new(RULES);
+        let mut group = self::group(&[0, 1, 2], &[(0, CaughtUp), (1, Replaced), (2, CaughtUp)]);
+        group.members.insert(disk(11), Member { node: NodeId(1), health: CaughtUp });
+        assert_eq!(membership.remove(at(0), NodeId(2), &group), Ok(()));
+        run(&membership, &mut group);
+        assert_eq!(group.voters, [BTreeSet::from([disk(0)])]);
+        assert_eq!(group.members.len(), 2);
+    }
+
+    #[test]
+    fn a_leader_hands_over_before_it_loses_its_vote() {
+        let members = [(0, CaughtUp), (1, CaughtUp), (2, CaughtUp), (3, CaughtUp)];
+        let mut group = group(&[1, 2, 3], &members);
+        group.leader = disk(3);
+        let steps = steps(RULES, &mut group);
+        let replace = Step::Replace { voter: disk(3), by: disk(0) };
+        assert_eq!(steps, [Step::HandOver { to: disk(1) }, replace]);
+    }
+
+    #[test]
+    fn a_new_leader_does_not_hand_over_at_once() {
+        // The previous leader handed over because it is being removed. This leader has not received that request yet.
+        let mut group = group(&[0, 1], &[(0, CaughtUp), (1, CaughtUp)]);
+        group.leader = disk(1);
+        let mut membership = Membership::new(RULES);
+        membership.on_seen(at(10), &group);
+        assert_eq!(membership.next_step(at(11), &group), None);
+        let back = Step::HandOver { to: disk(0) };
+        assert_eq!(membership.next_step(at(12), &group), Some(back), "no removal was requested");
+        assert_eq!(membership.remove(at(11), NodeId(0), &group), Ok(()));
+        assert_eq!(membership.next_step(at(11), &group), Some(Step::Demote(disk(0))));
+    }
+
+    #[test]
+    fn a_single_voter_keeps_its_vote_until_its_successor_leads() {
+        let mut group = group(&[1], &[(0, CaughtUp), (1, CaughtUp)]);
+        let expected =
+            [Step::Promote(disk(0)), Step::HandOver { to: disk(0) }, Step::Demote(disk(1))];
+        assert_eq!(steps(RULES, &mut group), expected);
+    }
+
+    #[test]
+    fn removing_a_node_keeps_the_number_of_voters_odd() {
+        let mut group = group(&[0, 1, 2], &[(0, CaughtUp), (1, CaughtUp), (2, CaughtUp)]);
+        let mut membership = Membership::new(RULES);
+        assert_eq!(membership.remove(at(0), NodeId(0), &group), Ok(()));
+        let expected = [
+            Step::Demote(disk(2)),
+            Step::HandOver { to: disk(1) },
+            Step::Demote(disk(0)),
+            Step::Dismiss(disk(0)),
+        ];
+        assert_eq!(run(&membership, &mut group), expected);
+        membership.forget(NodeId(0));
+
+        let unknown = Err(RemoveError::NoMember);
+        assert_eq!(membership.remove(at(0), NodeId(0), &group), unknown);
+        assert_eq!(membership.remove(at(0), NodeId(2), &group), Ok(()), "a learner");
+        run(&membership, &mut group);
+        let last = Err(RemoveError::NoQuorum);
+        assert_eq!(membership.remove(at(0), NodeId(1), &group), last);
+    }
+
+    #[test]
+    fn a_node_that_the_quorum_needs_cannot_be_removed() {
+        let members = [(0, CaughtUp), (1, Behind), (2, Silent)];
+        let mut membership = Membership::new(RULES);
+        let three = group(&[0, 1, 2], &members);
+        let error = Err(RemoveError::NoQuorum);
+        assert_eq!(membership.remove(at(0), NodeId(0), &three), error, "no other node could lead");
+        assert!(!membership.is_leaving(NodeId(0)));
+        assert_eq!(
+            membership.remove(at(0), NodeId(2), &three),
+            Ok(()),
+            "a dead node can be removed"
+        );
+    }
+
+    #[test]
+    fn a_change_begun_by_an_earlier_leader_is_finished_first() {
+        let mut group = group(&[0, 1, 2], &[(0, CaughtUp), (1, CaughtUp), (2, Replaced)]);
+        group.voters.push(BTreeSet::from([disk(0), disk(1)]));
+        assert_eq!(steps(RULES, &mut group)[0], Step::Settle);
+    }
+
+    proptest! {
+        #[test]
+        fn steps_end_and_never_lose_the_quorum(
+            sights in proptest::collection::vec(0..4_usize, 1..10),
+            voting in proptest::collection::vec(any::<bool>(), 10),
+            old in proptest::collection::vec(any::<bool>(), 10),
+            (joint, voters_max, is_late) in (any::<bool>(), 0..3_usize, any::<bool>()),
+            leaving in proptest::option::of(0..10_u32),
+        ) {
+            let sights = sights.iter().map(|number| [CaughtUp, Behind, Silent, Replaced][*number]);
+            let members: Vec<_> = (0_u32..).zip(sights).collect();
+            let chosen = |flags: &[bool]| -> BTreeSet<DiskId> {
+                let chosen = members.iter().filter(|(node, _)| flags[*node as usize]);
+                chosen.map(|(node, _)| disk(*node)).collect()
+            };
+            let mut group = group(&[], &members);
+            group.voters = vec![chosen(&voting)];
+            if joint {
+                group.voters.insert(0, chosen(&old));
+            }
+            // The leader must have a quorum.
+            let leads = group.voters.iter().flatten().find(|voter| {
+                group.health(**voter) == Some(CaughtUp)
+            });
+            let Some(leader) = leads.copied() else { return Ok(()) };
+            group.leader = leader;
+            prop_assume!(group.voters.iter().all(|voters| has_quorum(&group, voters)));
+
+            let rules = Rules { voters_max: [1, 3, 5][voters_max], ..RULES };
+            let mut membership = Membership::new(rules);
+            membership.on_seen(at(0), &group);
+            let now = at(if is_late { 1000 } else { 10 });
+            if let Some(node) = leaving {
+                let _ = membership.remove(now, NodeId(node), &group);
+            }
+            let mut steps = 0;
+            while let Some(step) = membership.next_step(now, &group) {
+                let before = group.clone();
+                group.take(step);
+                prop_assert!(group.voters.iter().all(|voters| has_quorum(&group, voters)), "{step:?}");
+                prop_assert!(group.members.contains_key(&group.leader));
+                if step != Step::Settle {
+                    let (old, new) = (&before.voters[0], &group.voters[0]);
+                    prop_assert!(old.difference(new).count() <= 1 && new.difference(old).count() <= 1);
+                }
+                for voter in group.voters.iter().flatten() {
+                    prop_assert!(group.members.contains_key(voter));
+                }
+                steps += 1;
+                prop_assert!(steps <= 3 * members.len() + 4, "the steps do not end");
+            }
+            let voters = &group.voters[0];
+            prop_assert!(group.members.values().all(|one| !membership.is_leaving(one.node)));
+            if members.iter().all(|(_, health)| *health == CaughtUp) {
+                let staying: Vec<_> = group.members.keys().copied().collect();
+                let lowest = &staying[..odd(staying.len().min(rules.voters_max))];
+                prop_assert!(voters.iter().eq(lowest), "{voters:?} of {staying:?}");
+            }
+        }
+    }
+
+    fn has_quorum(group: &Group, voters: &BTreeSet<DiskId>) -> bool {
+        voters.iter().filter(|voter| group.is_live(**voter)).count() * 2 > voters.len()
+    }
+
+    /// Takes all steps and returns them.
+    fn steps(rules: Rules, group: &mut Group) -> Vec<Step> {
+        run(&Membership::new(rules), group)
+    }
+
+    fn run(membership: &Membership, group: &mut Group) -> Vec<Step> {
+        let step = || {
+            let step = membership.next_step(at(0), group)?;
+            group.take(step);
+            Some(step)
+        };
+        std::iter::from_fn(step).collect()
+    }
+
+    /// Node n has data directory n, and the first voter leads.
+    fn group(voters: &[u32], members: &[(u32, MemberHealth)]) -> Group {
+        let voters: BTreeSet<_> = voters.iter().copied().map(disk).collect();
+        let leader = voters.first().copied().unwrap_or(disk(0));
+        let member = |(node, health): &(u32, MemberHealth)| {
+            (disk(*node), Member { node: NodeId(*node), health: *health })
+        };
+        Group { leader, voters: vec![voters], members: members.iter().map(member).collect() }
+    }
+
+    fn see(group: &mut Group, number: u32, health: MemberHealth) {
+        group.members.get_mut(&disk(number)).expect("the group has this member").health = health;
+    }
+
+    fn disk(number: u32) -> DiskId {
+        DiskId(number.into())
+    }
+
+    fn at(second: u64) -> BootTime {
+        BootTime(Duration::from_secs(second))
+    }
+}

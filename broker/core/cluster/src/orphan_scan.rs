@@ -1,0 +1,42 @@
+//! Finds the connections of evicted runs, while the directory changes.
+//!
+//! The scan holds one shard at a time. A clone of the whole directory would be simpler. But the clients of a lost node
+//! reconnect at this moment, so nearly every shard changes and is copied, on all nodes at once.
+
+use std::sync::Arc;
+
+use posthorn_types::ids::{ConnectionId, NodeRun};
+
+use crate::directory::Directory;
+use crate::shard::Shard;
+
+#[derive(Debug, Default)]
+pub struct OrphanScan {
+    next_shard: usize,
+}
+
+/// A small part of the directory at one moment. It can be searched without a lock.
+#[derive(Debug)]
+pub struct Part {
+    shard: Arc<Shard>,
+    evicted: Vec<NodeRun>,
+}
+
+impl OrphanScan {
+    /// None at the end, or once the directory has no orphans.
+    pub fn next_part(&mut self, directory: &Directory) -> Option<Part> {
+        let evicted: Vec<_> = directory.indebted_runs().map(|(run, _)| run).collect();
+        if evicted.is_empty() {
+            return None;
+        }
+        let (index, shard) = directory.share_shard_from(self.next_shard)?;
+        self.next_shard = index + 1;
+        Some(Part { shard, evicted })
+    }
+}
+
+impl Part {
+    pub fn orphans(self) -> Vec<ConnectionId> {
+        self.shard.owned_by(&self.evicted)
+    }
+}

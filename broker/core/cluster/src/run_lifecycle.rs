@@ -1,0 +1,424 @@
+//! Decides when a process may act as a run of its node, and when it must stop.
+//!
+//! ```text
+//!             persisted         joined        acknowledged           lease ended
+//!  Persisting --------> Joining ------> Proving ---------> Serving <=============> Paused
+//!      ^                   |               |                  |      acknowledged    |
+//!      |  a later run      |               |     evicted      |                      | evicted, or
+//!      +-------------------+               v                  v                      v too long
+//!      +------------------------------- Fencing <------------------------------------+
+//!                 everything closed
+//! ```
+//!
+//! `leave` leads from every state to Left, which is final.
+//!
+//! * An incarnation is saved to disk before it is used, so that no two runs have the same one.
+//! * A run serves only after a heartbeat has been acknowledged. Joining alone is not enough: the join may have been
+//!   committed long before its answer arrived.
+//! * An ended lease only pauses the run. It continues once a leader acknowledges a recent heartbeat, which proves that
+//!   the run was not evicted. So work that needs the lease must wait during a pause, and not be dropped.
+//! * A new run begins only after everything that the last one owned has ended.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use posthorn_types::ids::{NodeId, NodeRun};
+
+use crate::directory::Applied;
+use crate::liveness::{BootTime, Lease};
+
+#[derive(Debug)]
+pub struct RunLifecycle {
+    node: NodeId,
+    timing: Timing,
+    state: State,
+    actions: VecDeque<Action>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timing {
+    /// How long the run may act after it sent a heartbeat that was acknowledged. It must be shorter than the
+    /// leader's patience, by the factor that clock rates may differ.
+    pub lease_max: Duration,
+    /// Time between two heartbeats.
+    pub beat_interval: Duration,
+    /// Time between two attempts to join.
+    pub join_interval: Duration,
+    /// How long the run keeps its connections without a lease.
+    pub pause_max: Duration,
+}
+
+#[derive(Debug)]
+enum State {
+    Persisting { run: NodeRun },
+    Joining { run: NodeRun, attempt_at: BootTime },
+    Proving { run: NodeRun, beat_at: BootTime },
+    Serving { run: NodeRun, beat_at: BootTime, lease: Lease },
+    Paused { run: NodeRun, beat_at: BootTime, until: BootTime },
+    Fencing { run: NodeRun },
+    Left,
+}
+
+/// Summary of the state, for status reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// The process may not accept connections yet.
+    Joining,
+    Serving,
+    /// The run has no lease, and keeps its connections.
+    Paused,
+    /// Everything that the last run owned is being closed.
+    Fencing,
+    /// The process is shutting down.
+    Left,
+}
+
+/// The next action for the shell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Write the incarnation to disk, then call [`RunLifecycle::on_persisted`].
+    Persist { incarnation: u32 },
+    /// Propose to join. Report the result to [`RunLifecycle::on_join`].
+    Join { run: NodeRun },
+    /// Send a heartbeat to the leader. Report its answer to [`RunLifecycle::on_acknowledged`] or [`RunLifecycle::on_fenced`].
+    Beat { run: NodeRun },
+    /// Accept connections from now on, until the lease ends.
+    Serve { run: NodeRun, ends_at: BootTime },
+    /// The lease now ends at `ends_at`. If the run was paused, it continues.
+    Extend { run: NodeRun, ends_at: BootTime },
+    /// The lease has ended. Keep everything, and send heartbeats to other nodes, too: they may know of an eviction.
+    Pause { run: NodeRun },
+    /// Close everything that the run owns, then call [`RunLifecycle::on_ended`].
+    Fence { run: NodeRun },
+}
+
+impl RunLifecycle {
+    /// `on_disk` is the last incarnation saved in the data directory, which must be locked.
+    pub fn new(node: NodeId, on_disk: Option<u32>, timing: Timing) -> RunLifecycle {
+        let run = NodeRun { node, incarnation: on_disk.map_or(1, |last| last + 1) };
+        let state = State::Persisting { run };
+        let actions = VecDeque::from([Action::Persist { incarnation: run.incarnation }]);
+        RunLifecycle { node, timing, state, actions }
+    }
+
+    pub fn on_persisted(&mut self, now: BootTime) {
+        if let State::Persisting { run } = self.state {
+            self.attempt(now, run);
+        }
+    }
+
+    /// The result of the proposal to join as `run`. If it is unknown, do not call this: the join is proposed again
+    /// after a while.
+    pub fn on_join(&mut self, now: BootTime, run: NodeRun, applied: Applied) {
+        match self.state {
+            State::Joining { run: current, .. } if current == run => (),
+            _ => return,
+        }
+        match applied {
+            Applied::Joined => {
+                self.state = State::Proving { run, beat_at: now };
+                self.beat(now);
+            }
+            Applied::Superseded { latest } => self.persist(latest + 1),
+            // Another process runs as this node, or did until recently. Only the leader may evict it.
+            Applied::Occupied { .. } => (),
+            Applied::Evicted
+            | Applied::Updated
+            | Applied::Repeated
+            | Applied::Fenced
+            | Applied::Raised => (),
+        }
+    }
+
+    /// The leader acknowledged the heartbeat sent at `sent_at`.
+    pub fn on_acknowledged(&mut self, now: BootTime, run: NodeRun, sent_at: BootTime) {
+        let granted = Lease::new(self.timing.lease_max, sent_at);
+        // An answer that took longer than the lease grants nothing. Another heartbeat follows.
+        if granted.ends_at() <= now {
+            return;
+        }
+        match &mut self.state {
+            State::Paused { run: current, beat_at, .. } if *current == run => {
+                self.state = State::Serving { run, beat_at: *beat_at, lease: granted };
+                self.actions.push_back(Action::Extend { run, ends_at: granted.ends_at() });
+            }
+            State::Proving { run: current, beat_at } if *current == run => {
+                self.state = State::Serving { run, beat_at: *beat_at, lease: granted };
+                self.actions.push_back(Action::Serve { run, ends_at: granted.ends_at() });
+            }
+            State::Serving { run: current, lease, .. } if *current == run => {
+                lease.on_acknowledged(sent_at);
+                self.actions.push_back(Action::Extend { run, ends_at: lease.ends_at() });
+            }
+            State::Persisting { .. }
+            | State::Joining { .. }
+            | State::Proving { .. }
+            | State::Serving { .. }
+            | State::Paused { .. }
+            | State::Fencing { .. }
+            | State::Left => (),
+        }
+    }
+
+    /// The run has been evicted, or is about to be.
+    pub fn on_fenced(&mut self, run: NodeRun) {
+        match self.state {
+            State::Proving { run: current, .. }
+            | State::Serving { run: current, .. }
+            | State::Paused { run: current, .. }
+                if current == run =>
+            {
+                self.fence(run);
+            }
+            State::Persisting { .. }
+            | State::Joining { .. }
+            | State::Proving { .. }
+            | State::Serving { .. }
+            | State::Paused { .. }
+            | State::Fencing { .. }
+            | State::Left => (),
+        }
+    }
+
+    /// Everything that the fenced run owned has ended.
+    pub fn on_ended(&mut self) {
+        if let State::Fencing { run } = self.state {
+            self.persist(run.incarnation + 1);
+        }
+    }
+
+    /// Shuts down: no new run begins, and no more heartbeats are sent.
+    pub fn leave(&mut self) {
+        self.state = State::Left;
+        self.actions.clear();
+    }
+
+    pub fn handle_timeout(&mut self, now: BootTime) {
+        match self.state {
+            State::Serving { run, lease, .. } if lease.ends_at() <= now => self.pause(now, run),
+            State::Paused { run, until, .. } if until <= now => self.fence(run),
+            State::Serving { beat_at, .. }
+            | State::Proving { beat_at, .. }
+            | State::Paused { beat_at, .. }
+                if beat_at <= now =>
+            {
+                self.beat(now);
+            }
+            State::Joining { run, attempt_at } if attempt_at <= now => self.attempt(now, run),
+            State::Serving { .. }
+            | State::Proving { .. }
+            | State::Joining { .. }
+            | State::Persisting { .. }
+            | State::Paused { .. }
+            | State::Fencing { .. }
+            | State::Left => (),
+        }
+    }
+
+    pub fn poll_timeout(&self) -> Option<BootTime> {
+        match self.state {
+            State::Serving { beat_at, lease, .. } => Some(beat_at.min(lease.ends_at())),
+            State::Paused { beat_at, until, .. } => Some(beat_at.min(until)),
+            State::Proving { beat_at, .. } => Some(beat_at),
+            State::Joining { attempt_at, .. } => Some(attempt_at),
+            State::Persisting { .. } | State::Fencing { .. } | State::Left => None,
+        }
+    }
+
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    /// This process's run, while it holds a lease.
+    pub fn serving(&self) -> Option<NodeRun> {
+        match self.state {
+            State::Serving { run, .. } => Some(run),
+            State::Persisting { .. }
+            | State::Joining { .. }
+            | State::Proving { .. }
+            | State::Paused { .. }
+            | State::Fencing { .. }
+            | State::Left => None,
+        }
+    }
+
+    pub fn phase(&self) -> Phase {
+        match self.state {
+            State::Persisting { .. } | State::Joining { .. } | State::Proving { .. } => {
+                Phase::Joining
+            }
+            State::Serving { .. } => Phase::Serving,
+            State::Paused { .. } => Phase::Paused,
+            State::Fencing { .. } => Phase::Fencing,
+            State::Left => Phase::Left,
+        }
+    }
+
+    fn persist(&mut self, incarnation: u32) {
+        let run = NodeRun { node: self.node, incarnation };
+        self.state = State::Persisting { run };
+        self.actions.push_back(Action::Persist { incarnation });
+    }
+
+    fn attempt(&mut self, now: BootTime, run: NodeRun) {
+        let attempt_at = now + self.timing.join_interval;
+        self.state = State::Joining { run, attempt_at };
+        self.actions.push_back(Action::Join { run });
+    }
+
+    fn beat(&mut self, now: BootTime) {
+        if let State::Serving { run, beat_at, .. }
+        | State::Proving { run, beat_at }
+        | State::Paused { run, beat_at, .. } = &mut self.state
+        {
+            *beat_at = now + self.timing.beat_interval;
+            self.actions.push_back(Action::Beat { run: *run });
+        }
+    }
+
+    /// The pause counts from now: a process that was frozen has not yet tried to renew its lease.
+    fn pause(&mut self, now: BootTime, run: NodeRun) {
+        self.state = State::Paused { run, beat_at: now, until: now + self.timing.pause_max };
+        self.actions.push_back(Action::Pause { run });
+        self.beat(now);
+    }
+
+    fn fence(&mut self, run: NodeRun) {
+        self.state = State::Fencing { run };
+        self.actions.push_back(Action::Fence { run });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMING: Timing = Timing {
+        lease_max: Duration::from_secs(4),
+        beat_interval: Duration::from_secs(1),
+        join_interval: Duration::from_secs(2),
+        pause_max: Duration::from_secs(60),
+    };
+
+    #[test]
+    fn after_leaving_no_new_run_begins() {
+        let mut run_lifecycle = RunLifecycle::new(NodeId(0), Some(6), TIMING);
+        run_lifecycle.on_persisted(at(0));
+        run_lifecycle.on_join(at(0), run(7), Applied::Joined);
+        run_lifecycle.on_acknowledged(at(0), run(7), at(0));
+        run_lifecycle.leave();
+        run_lifecycle.on_fenced(run(7));
+        run_lifecycle.on_ended();
+        run_lifecycle.handle_timeout(at(100));
+        assert_eq!((drain(&mut run_lifecycle), run_lifecycle.poll_timeout()), (Vec::new(), None));
+        assert_eq!(run_lifecycle.serving(), None);
+    }
+
+    #[test]
+    fn a_run_serves_after_its_first_acknowledged_heartbeat() {
+        let mut run_lifecycle = RunLifecycle::new(NodeId(0), Some(6), TIMING);
+        assert_eq!(drain(&mut run_lifecycle), [Action::Persist { incarnation: 7 }]);
+        run_lifecycle.on_persisted(at(0));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Join { run: run(7) }]);
+        run_lifecycle.handle_timeout(at(2));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Join { run: run(7) }]);
+
+        run_lifecycle.on_join(at(3), run(7), Applied::Joined);
+        assert_eq!(drain(&mut run_lifecycle), [Action::Beat { run: run(7) }]);
+        assert_eq!(run_lifecycle.serving(), None);
+        run_lifecycle.on_acknowledged(at(7), run(7), at(3));
+        assert_eq!(run_lifecycle.serving(), None, "the lease of that heartbeat has expired");
+        run_lifecycle.on_acknowledged(at(5), run(7), at(4));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Serve { run: run(7), ends_at: at(8) }]);
+        assert_eq!(run_lifecycle.serving(), Some(run(7)));
+        run_lifecycle.on_acknowledged(at(7), run(7), at(5));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Extend { run: run(7), ends_at: at(9) }]);
+    }
+
+    #[test]
+    fn a_paused_run_continues_after_a_recent_heartbeat_was_acknowledged() {
+        let mut run_lifecycle = serving(at(0));
+        run_lifecycle.handle_timeout(at(100));
+        assert_eq!(
+            drain(&mut run_lifecycle),
+            [Action::Pause { run: run(1) }, Action::Beat { run: run(1) }]
+        );
+        run_lifecycle.on_acknowledged(at(101), run(1), at(3));
+        assert_eq!((drain(&mut run_lifecycle), run_lifecycle.phase()), (vec![], Phase::Paused));
+        run_lifecycle.on_acknowledged(at(101), run(1), at(100));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Extend { run: run(1), ends_at: at(104) }]);
+        assert_eq!(run_lifecycle.serving(), Some(run(1)));
+    }
+
+    #[test]
+    fn a_long_pause_ends_the_run_and_the_next_begins_once_everything_is_closed() {
+        let mut run_lifecycle = serving(at(0));
+        run_lifecycle.handle_timeout(at(4));
+        drain(&mut run_lifecycle);
+        run_lifecycle.handle_timeout(at(63));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Beat { run: run(1) }]);
+        run_lifecycle.handle_timeout(at(64));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Fence { run: run(1) }]);
+
+        run_lifecycle.on_acknowledged(at(64), run(1), at(63));
+        assert_eq!(drain(&mut run_lifecycle), [], "the run is over");
+        run_lifecycle.on_ended();
+        run_lifecycle.on_persisted(at(65));
+        let rejoin = Action::Join { run: run(2) };
+        assert_eq!(drain(&mut run_lifecycle), [Action::Persist { incarnation: 2 }, rejoin]);
+    }
+
+    #[test]
+    fn fencing_of_another_run_is_ignored() {
+        let mut run_lifecycle = serving(at(0));
+        run_lifecycle.on_fenced(run(9));
+        assert_eq!(drain(&mut run_lifecycle), []);
+        run_lifecycle.on_fenced(run(1));
+        assert_eq!(drain(&mut run_lifecycle), [Action::Fence { run: run(1) }]);
+    }
+
+    #[test]
+    fn after_disk_loss_the_incarnation_continues_from_the_directory() {
+        let mut run_lifecycle = RunLifecycle::new(NodeId(0), None, TIMING);
+        run_lifecycle.on_persisted(at(0));
+        run_lifecycle.on_join(at(0), run(1), Applied::Superseded { latest: 8 });
+        run_lifecycle.on_persisted(at(1));
+        let actions = [
+            Action::Persist { incarnation: 1 },
+            Action::Join { run: run(1) },
+            Action::Persist { incarnation: 9 },
+            Action::Join { run: run(9) },
+        ];
+        assert_eq!(drain(&mut run_lifecycle), actions);
+    }
+
+    #[test]
+    fn a_second_process_of_a_node_waits() {
+        let mut run_lifecycle = RunLifecycle::new(NodeId(0), None, TIMING);
+        run_lifecycle.on_persisted(at(0));
+        run_lifecycle.on_join(at(0), run(1), Applied::Occupied { current: 8 });
+        assert_eq!(run_lifecycle.poll_timeout(), Some(at(2)));
+        assert_eq!(run_lifecycle.serving(), None);
+    }
+
+    fn serving(now: BootTime) -> RunLifecycle {
+        let mut run_lifecycle = RunLifecycle::new(NodeId(0), None, TIMING);
+        run_lifecycle.on_persisted(now);
+        run_lifecycle.on_join(now, run(1), Applied::Joined);
+        run_lifecycle.on_acknowledged(now, run(1), now);
+        drain(&mut run_lifecycle);
+        run_lifecycle
+    }
+
+    fn run(incarnation: u32) -> NodeRun {
+        NodeRun { node: NodeId(0), incarnation }
+    }
+
+    fn at(second: u64) -> BootTime {
+        BootTime(Duration::from_secs(second))
+    }
+
+    fn drain(run_lifecycle: &mut RunLifecycle) -> Vec<Action> {
+        std::iter::from_fn(|| run_lifecycle.poll_action()).collect()
+    }
+}

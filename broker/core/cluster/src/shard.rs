@@ -1,0 +1,324 @@
+//! A part of the directory: entries in the order of their IDs, in little memory.
+//!
+//! Every node stores every connection, so the size of an entry limits the size of a cluster. Much of a context is common to
+//! many connections, such as the stage and the browser. It is stored once. An entry takes 48 bytes, plus the rest of its
+//! context, plus some unused capacity.
+
+use std::borrow::Borrow;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use smallvec::SmallVec;
+
+/// The data that `$disconnect` needs, encoded by the owner and opaque to the directory.
+///
+/// The part that is common to many connections comes first. It begins with its own length, in two little-endian bytes.
+pub type Context = Arc<[u8]>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    pub owner: NodeRun,
+    /// The run that holds a copy of the connection.
+    pub standby: Option<NodeRun>,
+    pub context: Context,
+}
+
+/// An entry in the directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredEntry<'a> {
+    pub owner: NodeRun,
+    pub standby: Option<NodeRun>,
+    /// The beginning of the context: the part that is common to many connections.
+    pub common: &'a [u8],
+    /// The rest of the context.
+    pub own: &'a [u8],
+}
+
+/// Common parts of contexts, each of them stored once.
+///
+/// If there are too many different ones, this forgets all. Entries keep theirs, and only new entries share again.
+#[derive(Debug, Clone, Default)]
+pub(super) struct CommonParts(Arc<BTreeSet<CommonPart>>);
+
+/// A thin pointer.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct CommonPart(Arc<Box<[u8]>>);
+
+/// Sorted chunks, so that a change shifts or copies little, however large the directory is. Each has the lowest ID that it
+/// may contain, which does not apply to the first. None is empty.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Shard(SmallVec<[(ConnectionId, Arc<Chunk>); 1]>);
+
+#[derive(Debug, Clone, Default)]
+struct Chunk {
+    /// Sorted by ID.
+    rows: Vec<Row>,
+    /// The contexts without their common parts, in any order.
+    own_parts: Vec<u8>,
+    /// Bytes of `own_parts` that belong to removed entries.
+    unused: usize,
+}
+
+#[derive(Debug, Clone)]
+struct Row {
+    id: ConnectionId,
+    owner: NodeRun,
+    /// [`NO_RUN`] if there is none.
+    standby: NodeRun,
+    common: CommonPart,
+    own_start: u32,
+    own_length: u32,
+}
+
+/// A larger chunk is divided.
+const ROWS_MAX: usize = if cfg!(test) { 4 } else { 128 };
+
+/// Takes less space than `None`. The first incarnation of a node is 1.
+const NO_RUN: NodeRun = NodeRun { node: NodeId(0), incarnation: 0 };
+
+impl CommonParts {
+    const COUNT_MAX: usize = 8192;
+
+    fn share(&mut self, part: &[u8]) -> CommonPart {
+        if let Some(known) = self.0.get(part) {
+            return known.clone();
+        }
+        let part = CommonPart(Arc::new(part.into()));
+        let known = Arc::make_mut(&mut self.0);
+        if known.len() >= CommonParts::COUNT_MAX {
+            known.clear();
+        }
+        known.insert(part.clone());
+        part
+    }
+}
+
+impl Borrow<[u8]> for CommonPart {
+    fn borrow(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl StoredEntry<'_> {
+    pub fn context(&self) -> Context {
+        self.common.iter().chain(self.own).copied().collect()
+    }
+
+    pub fn context_bytes(&self) -> usize {
+        self.common.len() + self.own.len()
+    }
+
+    pub fn to_entry(&self) -> Entry {
+        Entry { owner: self.owner, standby: self.standby, context: self.context() }
+    }
+}
+
+impl Shard {
+    pub(super) fn get(&self, id: ConnectionId) -> Option<StoredEntry<'_>> {
+        self.0.get(self.place_of(id))?.1.get(id)
+    }
+
+    /// Returns false and changes nothing if there is an entry with this ID.
+    pub(super) fn insert(
+        &mut self,
+        id: ConnectionId,
+        entry: &Entry,
+        parts: &mut CommonParts,
+    ) -> bool {
+        if self.0.is_empty() {
+            self.0.push((id, Arc::default()));
+        }
+        let place = self.place_of(id);
+        let chunk = Arc::make_mut(&mut self.0[place].1);
+        let is_new = chunk.insert(id, entry, parts);
+        if chunk.rows.len() > ROWS_MAX {
+            let upper = chunk.split();
+            self.0.insert(place + 1, upper);
+        }
+        is_new
+    }
+
+    pub(super) fn assign(&mut self, id: ConnectionId, owner: NodeRun, standby: Option<NodeRun>) {
+        let place = self.place_of(id);
+        let Some((_, chunk)) = self.0.get_mut(place) else { return };
+        let Ok(place) = chunk.find(id) else { return };
+        let row = &mut Arc::make_mut(chunk).rows[place];
+        (row.owner, row.standby) = (owner, standby.unwrap_or(NO_RUN));
+    }
+
+    pub(super) fn remove(&mut self, id: ConnectionId) {
+        let place = self.place_of(id);
+        let Some((_, chunk)) = self.0.get_mut(place) else { return };
+        Arc::make_mut(chunk).remove(id);
+        if chunk.rows.is_empty() {
+            self.0.remove(place);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// All entries, or those after an ID.
+    pub(super) fn iter_after(
+        &self,
+        behind: Option<ConnectionId>,
+    ) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
+        let first = behind.map_or(0, |id| self.place_of(id));
+        self.0[first..].iter().flat_map(move |(_, chunk)| chunk.iter_after(behind))
+    }
+
+    /// The connections of these runs. It reads no context.
+    pub(super) fn owned_by(&self, runs: &[NodeRun]) -> Vec<ConnectionId> {
+        let rows = self.0.iter().flat_map(|(_, chunk)| &chunk.rows);
+        rows.filter(|row| runs.contains(&row.owner)).map(|row| row.id).collect()
+    }
+
+    fn place_of(&self, id: ConnectionId) -> usize {
+        self.0.get(1..).map_or(0, |later| later.partition_point(|(lowest, _)| *lowest <= id))
+    }
+}
+
+impl Chunk {
+    fn get(&self, id: ConnectionId) -> Option<StoredEntry<'_>> {
+        self.find(id).ok().map(|place| self.stored(&self.rows[place]))
+    }
+
+    /// Returns false and changes nothing if there is an entry with this ID.
+    fn insert(&mut self, id: ConnectionId, entry: &Entry, parts: &mut CommonParts) -> bool {
+        let Err(place) = self.find(id) else { return false };
+        let Entry { owner, standby, context } = entry;
+        let (common, own) = context.split_at(common_length(context));
+        reserve(&mut self.own_parts, own.len());
+        // A chunk is far smaller than 4 GiB.
+        let (own_start, own_length) = (self.own_parts.len() as u32, own.len() as u32);
+        self.own_parts.extend_from_slice(own);
+        reserve(&mut self.rows, 1);
+        let (standby, common) = (standby.unwrap_or(NO_RUN), parts.share(common));
+        self.rows.insert(place, Row { id, owner: *owner, standby, common, own_start, own_length });
+        true
+    }
+
+    fn remove(&mut self, id: ConnectionId) {
+        let Ok(place) = self.find(id) else { return };
+        let removed = self.rows.remove(place);
+        self.unused += removed.own_range().len();
+        if self.unused > self.own_parts.len() / 4 {
+            self.compact();
+        }
+    }
+
+    /// Removes the upper half, and returns it with its first ID.
+    fn split(&mut self) -> (ConnectionId, Arc<Chunk>) {
+        let rows = self.rows.split_off(self.rows.len() / 2);
+        let mut upper = Chunk { rows, own_parts: self.own_parts.clone(), unused: 0 };
+        self.compact();
+        upper.compact();
+        (upper.rows[0].id, Arc::new(upper))
+    }
+
+    /// The entries from an ID on, or after it.
+    fn iter_after(
+        &self,
+        behind: Option<ConnectionId>,
+    ) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
+        let first = behind.map_or(0, |id| self.rows.partition_point(|row| row.id <= id));
+        self.rows[first..].iter().map(|row| (row.id, self.stored(row)))
+    }
+
+    fn find(&self, id: ConnectionId) -> Result<usize, usize> {
+        self.rows.binary_search_by_key(&id, |row| row.id)
+    }
+
+    fn stored<'a>(&'a self, row: &'a Row) -> StoredEntry<'a> {
+        let own = &self.own_parts[row.own_range()];
+        StoredEntry { owner: row.owner, standby: row.standby(), common: &row.common.0, own }
+    }
+
+    fn compact(&mut self) {
+        let used = self.rows.iter().map(|row| row.own_range().len()).sum();
+        let mut own_parts = Vec::with_capacity(used);
+        for row in &mut self.rows {
+            let own_start = own_parts.len() as u32;
+            own_parts.extend_from_slice(&self.own_parts[row.own_range()]);
+            row.own_start = own_start;
+        }
+        (self.own_parts, self.unused) = (own_parts, 0);
+        self.rows.shrink_to(self.rows.len() + self.rows.len() / 8);
+    }
+}
+
+impl PartialEq for Shard {
+    fn eq(&self, other: &Shard) -> bool {
+        self.iter_after(None).eq(other.iter_after(None))
+    }
+}
+
+impl Eq for Shard {}
+
+impl Row {
+    fn standby(&self) -> Option<NodeRun> {
+        Some(self.standby).filter(|run| *run != NO_RUN)
+    }
+
+    fn own_range(&self) -> Range<usize> {
+        let start = self.own_start as usize;
+        start..start + self.own_length as usize
+    }
+}
+
+fn common_length(context: &[u8]) -> usize {
+    let length = context.first_chunk().map_or(0, |length| u16::from_le_bytes(*length));
+    usize::from(length).min(context.len())
+}
+
+/// Grows by an eighth, because doubling would leave a quarter of the memory unused on average.
+fn reserve<T>(items: &mut Vec<T>, additional: usize) {
+    if items.capacity() - items.len() < additional {
+        items.reserve_exact(additional + items.len() / 8);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_shard_contains_the_entries_of_a_map(
+            changes in vec((0_u8..20, any::<bool>(), vec(0_u8..4, 0..9), 0_u32..3), 0..200),
+        ) {
+            let (mut shard, mut parts) = (Shard::default(), CommonParts::default());
+            let mut map = BTreeMap::new();
+            for (number, is_open, context, incarnation) in changes {
+                let id = ConnectionId::from_random([number; 16]);
+                let run = NodeRun { node: NodeId(7), incarnation };
+                let standby = Some(run).filter(|run| run.incarnation > 0);
+                if is_open {
+                    let entry = Entry { owner: run, standby, context: context.into() };
+                    let is_new = !map.contains_key(&id);
+                    prop_assert_eq!(shard.insert(id, &entry, &mut parts), is_new);
+                    map.entry(id).or_insert(entry);
+                } else if let Some(owner) = shard.get(id).map(|own| own.owner).filter(|own| *own != run) {
+                    shard.assign(id, owner, standby);
+                    map.entry(id).and_modify(|entry| entry.standby = standby);
+                } else {
+                    shard.remove(id);
+                    map.remove(&id);
+                }
+                prop_assert_eq!(shard.get(id).map(|entry| entry.to_entry()), map.get(&id).cloned());
+                let entries = shard.iter_after(None).map(|(id, entry)| (id, entry.to_entry()));
+                prop_assert!(entries.eq(map.clone()));
+                let behind = shard.iter_after(Some(id)).map(|(id, _)| id);
+                prop_assert!(behind.eq(map.keys().copied().filter(|other| *other > id)));
+            }
+        }
+    }
+}

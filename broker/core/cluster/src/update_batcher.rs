@@ -1,0 +1,181 @@
+//! Collects the changes that this run has to write to the directory.
+//!
+//! Only one update is in flight at a time, so updates cannot overtake each other. Connections that open or close
+//! meanwhile are batched in the next update: one log entry for all of them.
+
+use std::collections::VecDeque;
+
+use posthorn_types::ids::{ConnectionId, NodeRun};
+
+use crate::directory::{Context, TopicChange, Update};
+use crate::homes::HomeChange;
+
+/// Maximum number of changes per update. Enough to commit a burst of new connections at once, and small enough that
+/// replication does not delay heartbeats.
+const CHANGES_MAX: usize = 1024;
+/// Maximum size of the contexts in an update, in bytes. An update contains at least one change, even if that is larger.
+const CONTEXT_BYTES_MAX: usize = 256 * 1024;
+
+#[derive(Debug, Default)]
+pub struct UpdateBatcher {
+    /// Number of the update in flight, or of the last one committed.
+    number: u64,
+    in_flight: Option<Update>,
+    /// Bounded by the number of connections that open and close, which admission limits.
+    waiting: VecDeque<Change>,
+    queued: ChangeNumber,
+    committed: ChangeNumber,
+}
+
+/// Counts the changes of a run. They are committed in this order.
+pub type ChangeNumber = u64;
+
+#[derive(Debug)]
+pub enum Change {
+    Opened(ConnectionId, Context),
+    /// A connection of this run gets another context.
+    Amended(ConnectionId, Context),
+    /// This run takes over a connection, as its standby.
+    TakenOver(ConnectionId),
+    /// A connection of this run gets another standby, or none.
+    Standby(ConnectionId, Option<NodeRun>),
+    Closed(ConnectionId),
+    /// This run has its first connection of a topic, or has none any more.
+    Topic(TopicChange),
+    Home(HomeChange),
+}
+
+impl UpdateBatcher {
+    pub fn on_open(&mut self, connection: ConnectionId, context: Context) -> ChangeNumber {
+        self.push(Change::Opened(connection, context))
+    }
+
+    /// A connection of this run has ended, or its `$disconnect` was called on behalf of an evicted run.
+    pub fn on_close(&mut self, connection: ConnectionId) -> ChangeNumber {
+        self.push(Change::Closed(connection))
+    }
+
+    /// The update to propose now, unless one is in flight or there are no changes.
+    pub fn poll_update(&mut self) -> Option<&Update> {
+        if self.in_flight.is_some() || self.waiting.is_empty() {
+            return None;
+        }
+        self.number += 1;
+        let update = self.take_changes();
+        Some(self.in_flight.insert(update))
+    }
+
+    /// The update in flight. If the result of a proposal is unknown, propose the same update again, with the same
+    /// number.
+    pub fn in_flight(&self) -> Option<&Update> {
+        self.in_flight.as_ref()
+    }
+
+    /// The update in flight was committed.
+    pub fn on_committed(&mut self) -> Option<Update> {
+        let update = self.in_flight.take()?;
+        self.committed += update.len() as ChangeNumber;
+        Some(update)
+    }
+
+    /// All changes up to this one are committed.
+    pub fn committed(&self) -> ChangeNumber {
+        self.committed
+    }
+
+    /// Number of changes waiting for the next update.
+    pub fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub fn push(&mut self, change: Change) -> ChangeNumber {
+        self.waiting.push_back(change);
+        self.queued += 1;
+        self.queued
+    }
+
+    fn take_changes(&mut self) -> Update {
+        let mut update = Update { number: self.number, ..Update::default() };
+        let mut context_bytes = 0;
+        while update.len() < CHANGES_MAX && context_bytes < CONTEXT_BYTES_MAX {
+            match self.waiting.pop_front() {
+                Some(Change::Opened(connection, context)) => {
+                    context_bytes += context.len();
+                    update.opened.push((connection, context));
+                }
+                Some(Change::Amended(connection, context)) => {
+                    context_bytes += context.len();
+                    update.amended.push((connection, context));
+                }
+                Some(Change::TakenOver(connection)) => update.taken_over.push(connection),
+                Some(Change::Standby(connection, standby)) => {
+                    update.standbys.push((connection, standby));
+                }
+                Some(Change::Closed(connection)) => update.closed.push(connection),
+                Some(Change::Topic(change)) => update.topics.push(change),
+                Some(Change::Home(change)) => update.homes.push(change),
+                None => break,
+            }
+        }
+        update
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_during_an_update_go_into_the_next_one() {
+        let mut update_batcher = UpdateBatcher::default();
+        assert_eq!(update_batcher.poll_update(), None, "no changes");
+        update_batcher.on_open(id(1), context());
+        assert_eq!(update_batcher.poll_update(), Some(&update(1, &[1], &[])));
+
+        update_batcher.on_open(id(2), context());
+        update_batcher.on_close(id(1));
+        assert_eq!(update_batcher.poll_update(), None, "one is in flight");
+        assert_eq!(
+            update_batcher.in_flight(),
+            Some(&update(1, &[1], &[])),
+            "the same, not a new one"
+        );
+
+        assert_eq!(update_batcher.on_committed(), Some(update(1, &[1], &[])));
+        assert_eq!(update_batcher.poll_update(), Some(&update(2, &[2], &[1])));
+    }
+
+    #[test]
+    fn the_size_of_an_update_is_limited() {
+        let mut update_batcher = UpdateBatcher::default();
+        for _ in 0..=CHANGES_MAX {
+            update_batcher.on_close(id(1));
+        }
+        assert_eq!(
+            update_batcher.poll_update().map(|update| update.closed.len()),
+            Some(CHANGES_MAX)
+        );
+        update_batcher.on_committed();
+        assert_eq!(update_batcher.poll_update().map(|update| update.closed.len()), Some(1));
+        update_batcher.on_committed();
+
+        for number in 0..3 {
+            update_batcher.on_open(id(number), Context::from(vec![0; CONTEXT_BYTES_MAX / 2]));
+        }
+        assert_eq!(update_batcher.poll_update().map(|update| update.opened.len()), Some(2));
+    }
+
+    fn update(number: u64, opened: &[u8], closed: &[u8]) -> Update {
+        let opened = opened.iter().map(|number| (id(*number), context())).collect();
+        let closed = closed.iter().copied().map(id).collect();
+        Update { number, opened, closed, ..Update::default() }
+    }
+
+    fn id(number: u8) -> ConnectionId {
+        ConnectionId::from_random([number; 16])
+    }
+
+    fn context() -> Context {
+        Context::from(*b"context")
+    }
+}

@@ -1,0 +1,161 @@
+//! Limits the memory of outbound queues: of each client, and of all clients of a node together.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use posthorn_types::connection::outbox::OutboxLimits;
+use posthorn_types::message::frame::SharedFrame;
+pub use posthorn_types::sum::Sum;
+
+use crate::resend::ResendLimits;
+
+/// Overhead counted per message, so that many empty messages also reach the limit.
+const MESSAGE_BYTES: u64 = 64;
+/// Any client may have this much queued, even when the total limit is reached. So slow clients cannot block the others.
+const ALLOWANCE_BYTES: u64 = 4096;
+/// A client with a reliable subprotocol is closed if its message has no room. While it has less than this waiting, it may
+/// use a reserve of a quarter beyond the total limit. So the clients that fill the node are closed first.
+const SMALL_BACKLOG_BYTES: u64 = 256 * 1024;
+
+/// Shared by all sessions of a node.
+pub struct Budget {
+    pub limits: BudgetLimits,
+    used: Box<dyn Sum>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct BudgetLimits {
+    pub outbox: OutboxLimits,
+    /// Replaces `outbox.bytes_max` for clients with a protocol, whose messages may be larger.
+    pub protocol_outbox_bytes_max: usize,
+    /// Whether a client with a full outbox is closed.
+    pub closes_slow_clients: bool,
+    /// For reliable clients.
+    pub unacknowledged: ResendLimits,
+    /// For all clients together.
+    pub bytes_max: Option<u64>,
+}
+
+/// A part of the budget, which is returned when this is dropped.
+pub(super) struct Charge {
+    pub(super) budget: Arc<Budget>,
+    bytes: u64,
+}
+
+/// The bytes that wait for one client or several.
+#[derive(Default, Clone, Copy)]
+pub struct Backlog {
+    pub(super) own: u64,
+    /// Payloads that the members of a group keep together.
+    pub(super) shared: u64,
+}
+
+/// A payload that is counted once, for as long as any client keeps it.
+struct Charged {
+    payload: Bytes,
+    _charge: Charge,
+}
+
+impl Budget {
+    pub fn new(limits: BudgetLimits, used: impl Sum + 'static) -> Arc<Budget> {
+        Arc::new(Budget { limits, used: Box::new(used) })
+    }
+
+    /// Bytes queued for all clients.
+    pub fn bytes(&self) -> u64 {
+        self.used.total().max(0).cast_unsigned()
+    }
+
+    /// Whether only clients with few queued messages get more.
+    pub fn is_full(&self) -> bool {
+        self.limits.bytes_max.is_some_and(|max| self.bytes() >= max)
+    }
+
+    /// How much clients with this backlog use of the room that the others leave them, from 0 to 1.
+    pub fn fullness(&self, backlog: u64) -> f64 {
+        let room = self.limits.bytes_max.map(|max| max.saturating_sub(self.bytes()) + backlog + 1);
+        room.map_or(0.0, |room| backlog as f64 / room as f64)
+    }
+
+    /// Whether a client, for which `backlog` bytes wait, may queue a message of this size.
+    pub(super) fn has_room(&self, bytes: usize, backlog: u64) -> bool {
+        let has_room = |max| self.bytes() + cost(1, bytes) <= max;
+        backlog + cost(1, bytes) <= ALLOWANCE_BYTES || self.limits.bytes_max.is_none_or(has_room)
+    }
+
+    /// Like [`Budget::has_room`], for a reliable client. The payload is counted already.
+    pub(super) fn has_room_for_numbered(&self, bytes: usize, backlog: u64) -> bool {
+        let reserve = |max| if backlog < SMALL_BACKLOG_BYTES { max / 4 } else { 0 };
+        let has_room = |max: u64| self.bytes() <= max.saturating_add(reserve(max));
+        backlog + cost(1, bytes) <= ALLOWANCE_BYTES || self.limits.bytes_max.is_none_or(has_room)
+    }
+
+    /// The limits for the outbox of a reliable client. The client's acknowledgements do not free this room.
+    pub(super) fn numbered_limits(&self) -> OutboxLimits {
+        let BudgetLimits { outbox, unacknowledged, .. } = self.limits;
+        OutboxLimits {
+            bytes_max: outbox.bytes_max.saturating_add(unacknowledged.bytes_max),
+            messages_max: outbox.messages_max.saturating_add(unacknowledged.messages_max),
+        }
+    }
+
+    /// The limits for messages of histories, which can wait there. They leave half of a client's room to others.
+    pub(super) fn history_limits(&self) -> (OutboxLimits, ResendLimits) {
+        let BudgetLimits { outbox, unacknowledged: kept, .. } = self.limits;
+        let [bytes_max, messages_max] = [outbox.bytes_max, outbox.messages_max].map(half);
+        let outbox = OutboxLimits { bytes_max, messages_max };
+        let [bytes_max, messages_max] = [kept.bytes_max, kept.messages_max].map(half);
+        (outbox, ResendLimits { messages_max, bytes_max })
+    }
+
+    /// The same frame, whose payload is counted until its last clone is dropped.
+    pub fn charge(self: &Arc<Budget>, frame: &SharedFrame) -> SharedFrame {
+        let (payload, mut charge) = (frame.message().payload.clone(), Charge::new(self));
+        charge.set(cost(0, payload.len()));
+        frame.with_payload(Bytes::from_owner(Charged { payload, _charge: charge }))
+    }
+}
+
+impl Charge {
+    pub(super) fn new(budget: &Arc<Budget>) -> Charge {
+        Charge { budget: budget.clone(), bytes: 0 }
+    }
+
+    pub(super) fn set(&mut self, bytes: u64) {
+        if bytes != self.bytes {
+            self.budget.used.add(bytes.cast_signed() - self.bytes.cast_signed());
+            self.bytes = bytes;
+        }
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+impl Backlog {
+    pub fn add(&mut self, other: Backlog) {
+        self.own += other.own;
+        self.shared = self.shared.max(other.shared);
+    }
+
+    pub fn bytes(self) -> u64 {
+        self.own + self.shared
+    }
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.payload
+    }
+}
+
+fn half(limit: usize) -> usize {
+    limit.div_ceil(2)
+}
+
+pub(super) fn cost(messages: usize, payload_bytes: usize) -> u64 {
+    messages as u64 * MESSAGE_BYTES + payload_bytes as u64
+}

@@ -1,0 +1,82 @@
+//! The client's messages that are being handled, and their order.
+
+use std::collections::VecDeque;
+use std::mem;
+
+use posthorn_types::connection::message::Volume;
+
+use crate::effects::Effects;
+
+pub struct Calls<R> {
+    in_flight: u32,
+    is_turn_taken: bool,
+    /// Number of consecutive messages that a rate limit has rejected.
+    pub throttled: u16,
+    /// Messages handled since the connection's task last checked.
+    handled: Volume,
+    /// Boxed, because an idle connection has none.
+    waiting: Option<Box<Waiting<R>>>,
+}
+
+struct Waiting<R> {
+    /// At most as many as are in flight.
+    turns: VecDeque<R>,
+    quiet: Vec<R>,
+}
+
+impl<R> Default for Calls<R> {
+    fn default() -> Calls<R> {
+        let handled = Volume::default();
+        Calls { in_flight: 0, is_turn_taken: false, throttled: 0, handled, waiting: None }
+    }
+}
+
+impl<R> Calls<R> {
+    pub fn in_flight(&self) -> u32 {
+        self.in_flight
+    }
+
+    pub fn begin(&mut self) {
+        self.in_flight += 1;
+    }
+
+    /// `volume` is what the message has cost its client.
+    pub fn end(&mut self, volume: Volume, out: &mut Effects<R>) {
+        self.handled.add(volume);
+        self.in_flight -= 1;
+        out.wakes = true;
+        if let Some(waiting) = self.waiting.take_if(|_| self.in_flight == 0) {
+            out.answer_all(waiting.quiet, Ok(()));
+        }
+    }
+
+    /// Queues a message in flight behind those that took a turn before. The caller is made only if it must wait.
+    pub fn take_turn(&mut self, caller: impl FnOnce() -> R) {
+        if mem::replace(&mut self.is_turn_taken, true) {
+            self.waiting().turns.push_back(caller());
+        }
+    }
+
+    pub fn end_turn(&mut self, out: &mut Effects<R>) {
+        let next = self.waiting.as_mut().and_then(|waiting| waiting.turns.pop_front());
+        self.is_turn_taken = next.is_some();
+        out.answer_all(next, Ok(()));
+    }
+
+    /// Answers once no message is in flight.
+    pub fn when_quiet(&mut self, caller: R, out: &mut Effects<R>) {
+        match self.in_flight {
+            0 => out.answer(caller, Ok(())),
+            _ => self.waiting().quiet.push(caller),
+        }
+    }
+
+    pub fn take_handled(&mut self) -> Option<Volume> {
+        Some(mem::take(&mut self.handled)).filter(|handled| handled.messages > 0)
+    }
+
+    fn waiting(&mut self) -> &mut Waiting<R> {
+        let new = || Box::new(Waiting { turns: VecDeque::new(), quiet: Vec::new() });
+        self.waiting.get_or_insert_with(new)
+    }
+}

@@ -1,0 +1,60 @@
+//! The joins of a client that need its backend's consent.
+//!
+//! A join that waits is cancelled by whatever would have ended the membership. It does not move with the connection: the client
+//! gets an error, and asks again. Consents that were given move.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use posthorn_types::message::presence_role::PresenceRole;
+
+/// The groups that a backend has let the client join, each with the role that it has named.
+pub(super) type Given = BTreeMap<Arc<str>, Option<PresenceRole>>;
+
+#[derive(Default)]
+pub struct Consents {
+    /// At most as many as the client has messages in flight.
+    waiting: BTreeMap<JoinId, Arc<str>>,
+    last: JoinId,
+    pub(super) given: Given,
+}
+
+/// Tells the joins of one connection apart, also those for the same group.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct JoinId(u64);
+
+impl Consents {
+    pub fn ask(&mut self, group: &Arc<str>) -> JoinId {
+        self.last.0 += 1;
+        self.waiting.insert(self.last, group.clone());
+        self.last
+    }
+
+    pub fn is_waiting(&self, id: JoinId) -> bool {
+        self.waiting.contains_key(&id)
+    }
+
+    /// False if the join was cancelled, or has ended before.
+    pub fn end(&mut self, id: JoinId) -> bool {
+        self.waiting.remove(&id).is_some()
+    }
+
+    pub fn cancel(&mut self, is_cancelled: impl Fn(&str) -> bool) {
+        self.waiting.retain(|_, group| !is_cancelled(group));
+    }
+
+    /// Whether the client is a member by its own request, so that it may leave again.
+    pub fn is_given(&self, group: &str) -> bool {
+        self.given.contains_key(group)
+    }
+
+    pub fn give(&mut self, group: Arc<str>, role: Option<PresenceRole>) {
+        self.given.insert(group, role);
+    }
+}
+
+impl From<Given> for Consents {
+    fn from(given: Given) -> Consents {
+        Consents { given, ..Consents::default() }
+    }
+}

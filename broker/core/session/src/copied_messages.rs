@@ -1,0 +1,203 @@
+//! The messages of a connection at its standby: the node that holds a copy, and takes over if the owner fails.
+//!
+//! Published messages arrive twice, in any order: directly from the publisher, and from the owner with the number that the
+//! client sees.
+//!
+//! Invariants:
+//!
+//! * The copy has all records of the owner up to some point. After a missing one, it accepts none.
+//! * A message that the client may have seen has the owner's number.
+//! * After the standby has taken over, each message that it received in either way has one number. Those of one publisher for
+//!   one topic are in order.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use posthorn_types::message::frame::SharedFrame;
+use posthorn_types::message::publication::{PublicationId, Received};
+
+use crate::resend::{Pushed, ResendBuffer, ResendLimits};
+
+/// A message that the owner has not numbered after this time was rejected there.
+const UNNUMBERED_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub struct CopiedMessages {
+    /// Number of the owner's last record.
+    record: u64,
+    numbered: ResendBuffer,
+    pub(super) received: Received,
+    /// Messages from publishers that the owner has not numbered yet, as far as this node knows. Oldest first.
+    unnumbered: VecDeque<Unnumbered>,
+    unnumbered_bytes: usize,
+    /// The last message of each publisher and topic that did not fit, and when. It is missing until the owner numbers it.
+    dropped: Vec<(PublicationId, Instant)>,
+}
+
+#[derive(Debug)]
+struct Unnumbered {
+    id: PublicationId,
+    frame: SharedFrame,
+    expires_at: Option<Instant>,
+    since: Instant,
+}
+
+impl CopiedMessages {
+    /// Begins with a record of the owner. `last` is the number before the first message that it will send.
+    pub fn new(record: u64, last: u64, received: Received) -> CopiedMessages {
+        CopiedMessages {
+            record,
+            numbered: ResendBuffer::after(last),
+            received,
+            unnumbered: VecDeque::new(),
+            unnumbered_bytes: 0,
+            dropped: Vec::new(),
+        }
+    }
+
+    /// Returns false if an earlier record is missing. Then this one must not be applied.
+    pub fn accept_record(&mut self, number: u64) -> bool {
+        let is_next = number == self.record + 1;
+        self.record += u64::from(is_next);
+        is_next
+    }
+
+    /// The owner has numbered a message. `id` is absent if it was sent only to this connection.
+    pub fn on_numbered(
+        &mut self,
+        now: Instant,
+        limits: ResendLimits,
+        number: u64,
+        id: Option<PublicationId>,
+        (frame, expires_at): (SharedFrame, Option<Instant>),
+    ) {
+        // The frame from the publisher is shared with the other copies at this node.
+        let place = id.and_then(|id| self.unnumbered.iter().position(|other| other.id == id));
+        let published = place.and_then(|place| self.take_unnumbered(place));
+        let frame = published.map_or(frame, |published| published.frame);
+        // The owner has done the same, without a record.
+        self.numbered.make_room(now, limits, &frame);
+        self.numbered.push_numbered(number, frame, expires_at);
+        let Some(id) = id else { return };
+        self.received.on_received(now, id);
+        self.dropped.retain(|(dropped, _)| !self.received.has_received(now, *dropped));
+        // The owner handles these in order. So it has rejected earlier ones that it did not number.
+        // A scan of all would be too slow while the owner is far behind. The others come to the front later.
+        while self.unnumbered.front().is_some_and(|own| self.received.has_received(now, own.id)) {
+            self.take_unnumbered(0);
+        }
+    }
+
+    fn take_unnumbered(&mut self, place: usize) -> Option<Unnumbered> {
+        let taken = self.unnumbered.remove(place)?;
+        self.unnumbered_bytes -= taken.frame.bytes();
+        Some(taken)
+    }
+
+    /// The client has told the owner that it has all messages up to this one.
+    pub fn on_acknowledged(&mut self, number: u64) {
+        self.numbered.on_acknowledged(number);
+    }
+
+    /// A message has arrived from its publisher.
+    pub fn on_published(
+        &mut self,
+        now: Instant,
+        limits: ResendLimits,
+        id: PublicationId,
+        (frame, expires_at): (SharedFrame, Option<Instant>),
+    ) {
+        if self.received.has_received(now, id) {
+            return;
+        }
+        while self.unnumbered.front().is_some_and(|first| !is_recent(now, first.since)) {
+            self.take_unnumbered(0);
+        }
+        let fits = self.unnumbered_bytes + frame.bytes() <= limits.bytes_max;
+        if self.unnumbered.len() >= limits.messages_max || !fits {
+            self.dropped.retain(|(other, since)| {
+                (other.publisher, other.topic) != (id.publisher, id.topic) && is_recent(now, *since)
+            });
+            return self.dropped.push((id, now));
+        }
+        self.unnumbered_bytes += frame.bytes();
+        self.unnumbered.push_back(Unnumbered { id, frame, expires_at, since: now });
+    }
+
+    /// This node continues the connection. If too many messages are unacknowledged, the buffer cannot be recovered.
+    pub fn take_over(mut self, now: Instant, limits: ResendLimits) -> (ResendBuffer, Received) {
+        let mut has_overflowed = self.dropped.iter().any(|(_, since)| is_recent(now, *since));
+        for Unnumbered { id, frame, expires_at, .. } in std::mem::take(&mut self.unnumbered) {
+            if self.received.on_received(now, id) {
+                let pushed = self.numbered.push(now, limits, frame, expires_at);
+                has_overflowed |= pushed == Pushed::Overflow;
+            }
+        }
+        if has_overflowed {
+            self.numbered.overflow();
+        }
+        (self.numbered, self.received)
+    }
+
+    /// Number and total size of the messages.
+    pub fn size(&self) -> (usize, usize) {
+        let count = self.numbered.len() + self.unnumbered.len();
+        (count, self.numbered.bytes() + self.unnumbered_bytes)
+    }
+}
+
+fn is_recent(now: Instant, since: Instant) -> bool {
+    now.saturating_duration_since(since) <= UNNUMBERED_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_types::ids::{NodeId, NodeRun};
+    use posthorn_types::message::content::{Content, DataType};
+    use posthorn_types::message::post::Source;
+    use posthorn_types::message::topic::TopicId;
+
+    use super::*;
+    use crate::encodings::web_pubsub::downstream::shared;
+    use crate::encodings::web_pubsub::subprotocol::Encoding;
+
+    const LIMITS: ResendLimits = ResendLimits { messages_max: 2, bytes_max: 1000 };
+
+    fn frame() -> SharedFrame {
+        shared(Encoding::Json, Source::Server, &Content::new(DataType::Text, "x"))
+    }
+
+    fn id(number: u64) -> PublicationId {
+        let publisher = NodeRun { node: NodeId(1), incarnation: 1 };
+        PublicationId { publisher, topic: TopicId(1), number, key: None }
+    }
+
+    #[test]
+    fn expired_messages_make_room() {
+        let (began, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
+        for number in 1..100 {
+            let now = began + Duration::from_secs(number);
+            copy.on_numbered(
+                now,
+                LIMITS,
+                number,
+                None,
+                (frame(), Some(now + Duration::from_secs(1))),
+            );
+            assert!(copy.size().0 <= LIMITS.messages_max, "{number}");
+        }
+    }
+
+    #[test]
+    fn a_burst_ends_the_connection_only_while_a_message_is_missing() {
+        for (numbered, is_recoverable) in [(3, false), (4, true)] {
+            let (now, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
+            (1..=4).for_each(|number| copy.on_published(now, LIMITS, id(number), (frame(), None)));
+            for number in 1..=numbered {
+                copy.on_numbered(now, LIMITS, number, Some(id(number)), (frame(), None));
+                copy.on_acknowledged(number);
+            }
+            assert_eq!(copy.take_over(now, LIMITS).0.is_recoverable(), is_recoverable);
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The consequences of a call of a session, which its caller performs.
+
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::outcome::{Answered, CommandResult, Outcome};
+use smallvec::SmallVec;
+
+use crate::protection::Change;
+use crate::record::Record;
+
+/// `R` identifies a caller that waits.
+pub struct Effects<R> {
+    /// To send in this order, before those of the next call.
+    pub records: SmallVec<[ToStandby; 1]>,
+    /// To write to the directory, before that of the next call.
+    pub change: Option<Change>,
+    pub answers: SmallVec<[(R, Answered); 1]>,
+    /// The connection's task has work.
+    pub wakes: bool,
+}
+
+pub struct ToStandby {
+    pub standby: NodeRun,
+    pub number: u64,
+    pub record: Record,
+}
+
+impl<R> Default for Effects<R> {
+    fn default() -> Effects<R> {
+        Effects { records: SmallVec::new(), change: None, answers: SmallVec::new(), wakes: false }
+    }
+}
+
+impl<R> Effects<R> {
+    pub fn answer(&mut self, caller: R, outcome: Outcome) {
+        self.answers.push((caller, outcome.map(|()| CommandResult::Done)));
+    }
+
+    pub fn answer_all(&mut self, callers: impl IntoIterator<Item = R>, outcome: Outcome) {
+        callers.into_iter().for_each(|caller| self.answer(caller, outcome));
+    }
+}

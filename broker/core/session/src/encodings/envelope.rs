@@ -1,0 +1,179 @@
+//! The encodings for clients at a stage's URL that want more than payloads: JSON envelopes, and server-sent events.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::message::Message;
+use posthorn_types::message::content::{Content, DataType};
+use posthorn_types::message::frame::SharedFrame;
+use posthorn_types::message::history::Position;
+use posthorn_types::message::post::Source;
+
+use crate::encodings::web_pubsub::downstream;
+use crate::protocol::Protocol;
+
+/// The last event ID of a stream that a backend has closed. A client that returns with it is told to stop.
+pub const CLOSED_ID: &str = "closed";
+/// Clients could not tell a publish with one of these names from the broker's own event.
+const OWN_EVENTS: &[&str] =
+    &["binary", "close", "end", "joined", "online", "online_unknown", "reset"];
+const EVENT_BYTES_MAX: usize = 128;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Envelope {
+    /// A WebSocket message with JSON, as for clients of a hub.
+    Json,
+    /// A server-sent event whose data is the payload.
+    Event,
+    /// A server-sent event whose data is that JSON.
+    JsonEvent,
+}
+
+impl Protocol for Envelope {
+    fn name(&self) -> &'static str {
+        match self {
+            Envelope::Json => "json",
+            Envelope::Event => "event",
+            Envelope::JsonEvent => "json-event",
+        }
+    }
+
+    fn is_reliable(&self) -> bool {
+        false
+    }
+
+    fn encode(&self, source: Source<'_>, content: &Content) -> SharedFrame {
+        let is_binary = matches!(content.data_type, DataType::Binary | DataType::Protobuf);
+        // Do not rely on the node that has accepted the publish.
+        let given = content.event.as_deref().filter(|name| fault_of_event_name(name).is_none());
+        let (name, data) = match self {
+            _ if content.notice.is_some() => {
+                (content.notice, String::from_utf8_lossy(&content.payload))
+            }
+            Envelope::Json | Envelope::JsonEvent => {
+                (given, downstream::json(source, content).into())
+            }
+            Envelope::Event if is_binary => {
+                (given.or(Some("binary")), STANDARD.encode(&content.payload).into())
+            }
+            Envelope::Event => (given, String::from_utf8_lossy(&content.payload)),
+        };
+        let text = match (self, content.mark) {
+            (Envelope::Json, _) => Cow::into_owned(data),
+            (_, None) => event(name, &data) + "\n",
+            (_, Some(mark)) if mark.is_last => {
+                let group = if let Source::Group { group, .. } = source { group } else { "" };
+                format!(
+                    "{}id: {}\n\n{}\n",
+                    event(name, &data),
+                    mark.position,
+                    event(Some("end"), group)
+                )
+            }
+            (_, Some(mark)) => format!("{}id: {}\n\n", event(name, &data), mark.position),
+        };
+        SharedFrame::whole(Message::text(text).for_many())
+    }
+
+    fn number(&self, frame: &SharedFrame, _number: u64) -> Message {
+        frame.message().clone()
+    }
+
+    fn shows_joins(&self) -> bool {
+        true
+    }
+
+    fn has_one_position(&self) -> bool {
+        *self != Envelope::Json
+    }
+
+    fn with_positions(&self, message: Message, positions: &[Position]) -> Message {
+        let end = message.payload.windows(2).position(|pair| pair == b"\n\n");
+        let (Some(end), [_, others @ ..]) = (end.filter(|_| positions.len() > 1), positions) else {
+            return message;
+        };
+        let others = others.iter().fold(String::new(), |all, position| format!("{all},{position}"));
+        let (first, rest) = message.payload.split_at(end);
+        Message::new(message.kind, [first, others.as_bytes(), rest].concat())
+    }
+
+    fn farewell(&self, frame: &CloseFrame) -> Option<Message> {
+        let data = serde_json::json!({ "code": frame.code, "reason": &*frame.reason }).to_string();
+        // After other codes, the client is meant to come back.
+        let id = if frame.code == 1000 { format!("id: {CLOSED_ID}\n") } else { String::new() };
+        self.has_one_position()
+            .then(|| Message::text(format!("{}{id}\n", event(Some("close"), &data))))
+    }
+}
+
+/// The rule that a publisher's name for an event breaks, if any.
+pub fn fault_of_event_name(name: &str) -> Option<&'static str> {
+    let may_end_line =
+        |letter: char| letter.is_control() || letter.is_whitespace() && letter != ' ';
+    if name.len() > EVENT_BYTES_MAX || name.contains(may_end_line) {
+        return Some("event: must have at most 128 bytes, and no line break or control character");
+    }
+    OWN_EVENTS.contains(&name).then_some(
+        "event: binary, close, end, joined, online, online_unknown and reset are reserved: choose another name",
+    )
+}
+
+/// The lines of an event, without the empty one that ends it. Clients end a line at CR, too, so no payload can forge a field.
+fn event(name: Option<&str>, data: &str) -> String {
+    let mut text = name.map_or(String::new(), |name| format!("event: {name}\n"));
+    for line in data.split("\r\n").flat_map(|part| part.split(['\r', '\n'])) {
+        // A string has room.
+        let _ = writeln!(text, "data: {line}");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_types::message::history::Mark;
+    use posthorn_types::message::topic::TopicId;
+
+    use super::*;
+
+    fn text(message: &Message) -> &str {
+        str::from_utf8(&message.payload).unwrap()
+    }
+
+    #[test]
+    fn a_payload_cannot_forge_fields_of_an_event() {
+        let content = Content::new(DataType::Text, " a\rid: 1\r\n\nevent: b");
+        let frame = Envelope::Event.encode(Source::Server, &content);
+        assert_eq!(text(frame.message()), "data:  a\ndata: id: 1\ndata: \ndata: event: b\n\n");
+    }
+
+    #[test]
+    fn a_name_cannot_forge_fields_of_an_event() {
+        for (name, expected) in [
+            ("new price", "event: new price\ndata: a\n\n"),
+            ("b\nid: 1", "data: a\n\n"),
+            ("b\rid: 1", "data: a\n\n"),
+            ("b\u{2028}id: 1", "data: a\n\n"),
+            ("reset", "data: a\n\n"),
+        ] {
+            let content = Content::new(DataType::Text, "a").with_event(Some(name.to_owned()));
+            assert_eq!(text(Envelope::Event.encode(Source::Server, &content).message()), expected);
+        }
+    }
+
+    #[test]
+    fn the_id_of_an_event_has_the_positions_in_all_histories() {
+        let [own, other] =
+            [1, 2].map(|topic| Position { topic: TopicId(topic), epoch: 1, offset: 5 });
+        let mark = Some(Mark { position: own, is_last: true });
+        let content = Content { mark, ..Content::new(DataType::Binary, "\n\n") };
+        let frame = Envelope::Event.encode(Source::Group { group: "g", from_user: None }, &content);
+        let message = Envelope::Event.with_positions(frame.message().clone(), &[own, other]);
+        assert_eq!(
+            text(&message),
+            format!("event: binary\ndata: Cgo=\nid: {own},{other}\n\nevent: end\ndata: g\n\n")
+        );
+    }
+}

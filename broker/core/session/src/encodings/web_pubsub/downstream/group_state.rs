@@ -1,0 +1,59 @@
+//! Encodes the states of a group's members. Only clients that speak JSON can subscribe to them.
+
+use posthorn_types::connection::message::Message;
+use posthorn_types::message::group_state::Texts;
+use posthorn_types::message::member_view::{Member, MemberEvent};
+use serde::Serialize;
+
+use super::JSON;
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "camelCase")]
+enum Frame<'f> {
+    /// The states of all members.
+    GroupStateSnapshot { group: &'f str, items: Vec<Item<'f>> },
+    /// States that have changed.
+    GroupStateUpdate { group: &'f str, items: Vec<Item<'f>> },
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Item<'f> {
+    connection_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user_id: Option<&'f str>,
+    /// Absent if the member has cleared its state or has left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<&'f Texts>,
+    updated_at: u64,
+}
+
+pub fn snapshot<'f>(group: &str, members: impl IntoIterator<Item = &'f Member>) -> Message {
+    let items = members.into_iter().filter_map(|member| item(member, false));
+    let items = items.filter(|item| item.state.is_some()).collect();
+    encode(&Frame::GroupStateSnapshot { group, items })
+}
+
+/// `None` if no state has changed.
+pub fn update(group: &str, events: &[MemberEvent]) -> Option<Message> {
+    let items = events.iter().filter_map(|event| match event {
+        MemberEvent::Joined(member) | MemberEvent::Changed(member) => item(member, false),
+        MemberEvent::Left(member) => item(member, true),
+    });
+    let items: Vec<_> = items.collect();
+    (!items.is_empty()).then(|| encode(&Frame::GroupStateUpdate { group, items }))
+}
+
+fn item(member: &Member, has_left: bool) -> Option<Item<'_>> {
+    let state = member.state.as_ref()?;
+    Some(Item {
+        connection_id: member.connection.to_string(),
+        user_id: member.user.as_deref(),
+        state: state.texts.as_ref().filter(|_| !has_left),
+        updated_at: state.updated_at_ms + u64::from(has_left),
+    })
+}
+
+fn encode(frame: &Frame<'_>) -> Message {
+    Message::text(serde_json::to_string(frame).expect(JSON))
+}

@@ -1,0 +1,353 @@
+//! Encodes the messages that clients of a [`Subprotocol`](super::subprotocol::Subprotocol) receive.
+
+pub mod group_state;
+pub mod refresh;
+pub mod requests;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::message::content::{Content, DataType, Metadata};
+use posthorn_types::message::frame::SharedFrame;
+use posthorn_types::message::history::Position;
+use posthorn_types::message::post::Source;
+use prost::Message as _;
+use serde::{Serialize, Serializer};
+
+use crate::encodings::web_pubsub::protobuf::{self, Response, SystemEvent};
+use crate::encodings::web_pubsub::subprotocol::Encoding;
+
+const JSON: &str = "texts and numbers can be serialized to JSON";
+
+/// A message to one client about its connection or its requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServerFrame<'f> {
+    /// The first message of every connection.
+    Connected {
+        connection_id: &'f str,
+        user_id: Option<&'f str>,
+        /// Only for reliable subprotocols.
+        reconnection_token: Option<&'f str>,
+        /// Set if the connection ends with its token. Protobuf has no place for it.
+        expires_in_ms: Option<u64>,
+    },
+    /// The last message before a Close frame of the server.
+    Disconnected {
+        reason: &'f str,
+    },
+    Ack {
+        ack_id: u64,
+        result: Result<(), AckError>,
+    },
+    Pong,
+}
+
+/// Why a request failed. Clients compare the names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum AckError {
+    #[error("the connection has no permission for this request")]
+    Forbidden,
+    #[error("the history of the group has ended, or cannot keep this message")]
+    NotForHistory,
+    #[error("the backend has refused the join")]
+    JoinRefused,
+    #[error("the join was cancelled while it waited for the backend")]
+    JoinCancelled,
+    #[error("the connection is in too many groups")]
+    TooManyGroups,
+    #[error("`after` is not a position in the history of this group")]
+    ForeignPosition,
+    /// Clients treat this as success.
+    #[error("a request with this ackId already succeeded")]
+    Duplicate,
+    #[error("the request exceeds a rate limit")]
+    TooManyRequests,
+    /// The client is not told the cause.
+    #[error("the request could not be handled")]
+    InternalServerError,
+}
+
+impl ServerFrame<'_> {
+    pub fn encode(self, encoding: Encoding) -> Message {
+        match encoding {
+            Encoding::Json => {
+                Message::text(serde_json::to_string(&JsonFrame::from(self)).expect(JSON))
+            }
+            Encoding::Protobuf => {
+                let response = Some(Response::from(self));
+                Message::binary(protobuf::Downstream { response }.encode_to_vec())
+            }
+        }
+    }
+}
+
+impl AckError {
+    pub fn name(self) -> &'static str {
+        match self {
+            AckError::Forbidden
+            | AckError::NotForHistory
+            | AckError::JoinRefused
+            | AckError::JoinCancelled
+            | AckError::TooManyGroups => "Forbidden",
+            AckError::ForeignPosition => "BadRequest",
+            AckError::Duplicate => "Duplicate",
+            AckError::TooManyRequests => "TooManyRequests",
+            AckError::InternalServerError => "InternalServerError",
+        }
+    }
+}
+
+/// Encodes a message for all clients with this encoding. A sequence number can be inserted before or after its fields.
+pub fn shared(encoding: Encoding, source: Source<'_>, content: &Content) -> SharedFrame {
+    let (message, fields_at) = match encoding {
+        Encoding::Json => (Message::text(json(source, content)), 1),
+        Encoding::Protobuf => {
+            let fields = delivery(source, content).encode_to_vec();
+            let frame = delivery_frame(&fields, &[]);
+            let fields_at = frame.len() - fields.len();
+            (Message::binary(frame), fields_at)
+        }
+    };
+    SharedFrame::new(message.for_many(), fields_at).expect("the fields are part of the message")
+}
+
+/// The message for one connection with a reliable subprotocol.
+pub fn numbered(frame: &SharedFrame, sequence_id: u64) -> Message {
+    let Message { kind, payload, .. } = frame.message();
+    let fields = &payload[frame.fields_at()..];
+    let payload = match kind {
+        MessageKind::Text => {
+            let number = format!("{{\"sequenceId\":{sequence_id},");
+            [number.as_bytes(), fields].concat()
+        }
+        MessageKind::Binary => {
+            let sequence_id = Some(sequence_id);
+            let number = protobuf::Delivery { sequence_id, ..protobuf::Delivery::default() };
+            delivery_frame(fields, &number.encode_to_vec())
+        }
+    };
+    Message::new(*kind, payload)
+}
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
+enum JsonFrame<'f> {
+    System(JsonSystem<'f>),
+    Ack {
+        ack_id: u64,
+        success: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<JsonError>,
+    },
+    Pong,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "event", rename_all = "camelCase", rename_all_fields = "camelCase")]
+enum JsonSystem<'f> {
+    Connected {
+        connection_id: &'f str,
+        /// Clients expect null if there is none.
+        user_id: Option<&'f str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        reconnection_token: Option<&'f str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        expires_in: Option<f64>,
+    },
+    Disconnected {
+        message: &'f str,
+    },
+}
+
+#[derive(Serialize)]
+struct JsonError {
+    name: &'static str,
+    message: String,
+}
+
+/// A published message without its data.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct JsonHead<'f> {
+    r#type: &'static str,
+    from: &'static str,
+    /// Tells a notice from a backend's message with the same data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    notice: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    event: Option<&'f str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<&'f str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from_user_id: Option<&'f str>,
+    #[serde(skip_serializing_if = "is_empty", serialize_with = "as_object")]
+    metadata: &'f Metadata,
+    data_type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<Position>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_last: bool,
+}
+
+impl From<AckError> for JsonError {
+    fn from(error: AckError) -> JsonError {
+        JsonError { name: error.name(), message: error.to_string() }
+    }
+}
+
+impl<'f> From<ServerFrame<'f>> for JsonFrame<'f> {
+    fn from(frame: ServerFrame<'f>) -> JsonFrame<'f> {
+        match frame {
+            ServerFrame::Connected {
+                connection_id,
+                user_id,
+                reconnection_token,
+                expires_in_ms,
+            } => {
+                let expires_in = expires_in_ms.map(seconds);
+                let connected = JsonSystem::Connected {
+                    connection_id,
+                    user_id,
+                    reconnection_token,
+                    expires_in,
+                };
+                JsonFrame::System(connected)
+            }
+            ServerFrame::Disconnected { reason } => {
+                JsonFrame::System(JsonSystem::Disconnected { message: reason })
+            }
+            ServerFrame::Ack { ack_id, result } => {
+                let error = result.err().map(JsonError::from);
+                JsonFrame::Ack { ack_id, success: result.is_ok(), error }
+            }
+            ServerFrame::Pong => JsonFrame::Pong,
+        }
+    }
+}
+
+impl From<ServerFrame<'_>> for Response {
+    fn from(frame: ServerFrame<'_>) -> Response {
+        let system = |event| Response::System(protobuf::System { event: Some(event) });
+        match frame {
+            ServerFrame::Connected { connection_id, user_id, reconnection_token, .. } => {
+                system(SystemEvent::Connected(protobuf::Connected {
+                    connection_id: connection_id.to_owned(),
+                    user_id: user_id.unwrap_or_default().to_owned(),
+                    reconnection_token: reconnection_token.unwrap_or_default().to_owned(),
+                }))
+            }
+            ServerFrame::Disconnected { reason } => {
+                let reason = reason.to_owned();
+                system(SystemEvent::Disconnected(protobuf::Disconnected { reason }))
+            }
+            ServerFrame::Ack { ack_id, result } => {
+                let error = result.err().map(|error| protobuf::ErrorBody {
+                    name: error.name().to_owned(),
+                    message: error.to_string(),
+                });
+                Response::Ack(protobuf::Ack { ack_id, success: result.is_ok(), error })
+            }
+            ServerFrame::Pong => Response::Pong(protobuf::Empty {}),
+        }
+    }
+}
+
+pub(in crate::encodings) fn json(source: Source<'_>, content: &Content) -> String {
+    let head = JsonHead {
+        r#type: "message",
+        from: source.name(),
+        notice: content.notice,
+        event: content.event.as_deref(),
+        group: source.group(),
+        from_user_id: source.user(),
+        metadata: &content.metadata,
+        data_type: data_type_name(content.data_type),
+        position: content.mark.map(|mark| mark.position),
+        is_last: content.mark.is_some_and(|mark| mark.is_last),
+    };
+    with_data(&head, content)
+}
+
+fn seconds(milliseconds: u64) -> f64 {
+    milliseconds as f64 / 1000.0
+}
+
+fn data_type_name(data_type: DataType) -> &'static str {
+    match data_type {
+        DataType::Text => "text",
+        DataType::Json => "json",
+        DataType::Binary => "binary",
+        DataType::Protobuf => "protobuf",
+    }
+}
+
+/// Adds the data to a JSON object. It is not part of `head`, so that JSON is copied as it is.
+fn with_data(head: &impl Serialize, content: &Content) -> String {
+    let mut json = serde_json::to_string(head).expect(JSON);
+    json.pop();
+    if let Some(stream) = &content.stream {
+        json.push_str(",\"stream\":");
+        json.push_str(stream);
+    }
+    json.push_str(",\"data\":");
+    match content.data_type {
+        DataType::Text => {
+            let text = String::from_utf8_lossy(&content.payload);
+            json.push_str(&serde_json::to_string(&text).expect(JSON));
+        }
+        DataType::Json => json.push_str(&String::from_utf8_lossy(&content.payload)),
+        DataType::Binary | DataType::Protobuf => {
+            json.push('"');
+            STANDARD.encode_string(&content.payload, &mut json);
+            json.push('"');
+        }
+    }
+    json.push('}');
+    json
+}
+
+fn delivery(source: Source<'_>, content: &Content) -> protobuf::Delivery {
+    let payload: fn(Bytes) -> protobuf::Payload = match content.data_type {
+        DataType::Text => protobuf::Payload::Text,
+        DataType::Json => protobuf::Payload::Json,
+        DataType::Binary => protobuf::Payload::Binary,
+        DataType::Protobuf => protobuf::Payload::Protobuf,
+    };
+    let metadata = content.metadata.iter().map(|(key, value)| (key.to_string(), value.to_string()));
+    // The schema has no other place for them.
+    let position = content.mark.map(|mark| ("position".to_owned(), mark.position.to_string()));
+    let is_last =
+        content.mark.filter(|mark| mark.is_last).map(|_| ("isLast".to_owned(), "true".to_owned()));
+    protobuf::Delivery {
+        from: source.name().to_owned(),
+        group: source.group().map(str::to_owned),
+        data: Some(protobuf::Data { payload: Some(payload(content.payload.clone())) }),
+        sequence_id: None,
+        metadata: metadata.chain(position).chain(is_last).collect(),
+    }
+}
+
+/// A [`protobuf::Downstream`] with a [`protobuf::Delivery`], whose encoded fields are given in two parts.
+fn delivery_frame(fields: &[u8], others: &[u8]) -> Vec<u8> {
+    /// Field 2 with a length (type 2).
+    const KEY: u8 = 2 << 3 | 2;
+    let length = fields.len() + others.len();
+    let mut frame = Vec::with_capacity(1 + prost::length_delimiter_len(length) + length);
+    frame.push(KEY);
+    prost::encode_length_delimiter(length, &mut frame).expect("a vector has room");
+    frame.extend_from_slice(fields);
+    frame.extend_from_slice(others);
+    frame
+}
+
+fn is_empty(metadata: &&Metadata) -> bool {
+    metadata.is_empty()
+}
+
+fn as_object<S: Serializer>(metadata: &&Metadata, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(metadata.iter().map(|(key, value)| (key, value)))
+}
+
+#[cfg(test)]
+mod tests;

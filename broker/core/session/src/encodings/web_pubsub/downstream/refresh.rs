@@ -1,0 +1,55 @@
+//! Encodes the answers to `refreshToken`, which only clients that speak JSON can send.
+
+use posthorn_types::connection::message::Message;
+use serde::Serialize;
+
+use super::{JSON, JsonError, seconds};
+use crate::login::Changed;
+
+/// Why the connection keeps its expiry.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RefreshError {
+    #[error(transparent)]
+    Changed(#[from] Changed),
+    #[error("{0}")]
+    Invalid(String),
+    #[error("the request exceeds a rate limit")]
+    TooManyRequests,
+    #[error("the token cannot be checked at the moment")]
+    Unavailable,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "camelCase")]
+enum Frame {
+    System(Answer),
+}
+
+#[derive(Serialize)]
+#[serde(tag = "event", rename_all = "camelCase", rename_all_fields = "camelCase")]
+enum Answer {
+    TokenRefreshed {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        expires_in: Option<f64>,
+    },
+    TokenRejected {
+        error: JsonError,
+    },
+}
+
+/// A success has the milliseconds until the token expires, if the connection ends with it.
+pub fn answer(result: Result<Option<u64>, RefreshError>) -> Message {
+    let answer = match result {
+        Ok(left_ms) => Answer::TokenRefreshed { expires_in: left_ms.map(seconds) },
+        Err(error) => {
+            let name = match error {
+                RefreshError::Changed(_) => "Changed",
+                RefreshError::Invalid(_) => "Forbidden",
+                RefreshError::TooManyRequests => "TooManyRequests",
+                RefreshError::Unavailable => "InternalServerError",
+            };
+            Answer::TokenRejected { error: JsonError { name, message: error.to_string() } }
+        }
+    };
+    Message::text(serde_json::to_string(&Frame::System(answer)).expect(JSON))
+}

@@ -1,0 +1,123 @@
+//! Encodes the answers to requests that only clients that speak JSON can make: invocations and streams.
+
+use posthorn_types::connection::message::Message;
+use posthorn_types::message::content::Content;
+use serde::Serialize;
+
+use super::{AckError, JSON, JsonError, data_type_name, with_data};
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
+enum Frame<'f> {
+    StreamAck {
+        stream_id: &'f str,
+        expected_sequence_id: u64,
+    },
+    /// A piece is missing.
+    StreamNack {
+        stream_id: &'f str,
+        name: &'static str,
+        expected_sequence_id: u64,
+    },
+    StreamClosed {
+        stream_id: &'f str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'f StreamError>,
+    },
+    InvokeResponse {
+        invocation_id: &'f str,
+        success: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<JsonError>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        data_type: Option<&'static str>,
+        /// Set if the backend's reply has an error status. Azure's libraries take such a reply for a success.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        status: Option<u16>,
+    },
+}
+
+/// Name of the error if the sender itself has ended the stream early.
+pub const USER_ERROR: &str = "UserError";
+
+/// Why a stream ended early.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StreamError {
+    pub name: &'static str,
+    pub message: Box<str>,
+    /// An error code of the application.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user_error_code: Option<Box<str>>,
+}
+
+/// The part of a message that says which piece of a stream it is.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Piece<'p> {
+    stream_id: &'p str,
+    stream_sequence_id: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    end_of_stream: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'p StreamError>,
+}
+
+impl StreamError {
+    pub fn new(name: &'static str, message: &str) -> StreamError {
+        StreamError { name, message: message.into(), user_error_code: None }
+    }
+}
+
+/// For [`Content::stream`].
+pub fn piece(stream_id: &str, number: u64) -> String {
+    encode_piece(stream_id, number, None, None)
+}
+
+/// For the [`Content::stream`] of the last message.
+pub fn end_of_stream(stream_id: &str, number: u64, error: Option<&StreamError>) -> String {
+    encode_piece(stream_id, number, Some(true), error)
+}
+
+fn encode_piece(
+    stream_id: &str,
+    stream_sequence_id: u64,
+    end_of_stream: Option<bool>,
+    error: Option<&StreamError>,
+) -> String {
+    let piece = Piece { stream_id, stream_sequence_id, end_of_stream, error };
+    serde_json::to_string(&piece).expect(JSON)
+}
+
+/// All pieces before this one have arrived.
+pub fn stream_ack(stream_id: &str, expected_sequence_id: u64) -> Message {
+    encode(&Frame::StreamAck { stream_id, expected_sequence_id })
+}
+
+pub fn stream_nack(stream_id: &str, expected_sequence_id: u64) -> Message {
+    encode(&Frame::StreamNack { stream_id, name: "InvalidSequenceId", expected_sequence_id })
+}
+
+pub fn stream_closed(stream_id: &str, error: Option<&StreamError>) -> Message {
+    encode(&Frame::StreamClosed { stream_id, error })
+}
+
+/// The answer of a backend has a status, and may have no content.
+pub fn invoke_response(
+    invocation_id: &str,
+    result: Result<(u16, Option<&Content>), AckError>,
+) -> Message {
+    let (success, error) = (result.is_ok(), result.err().map(JsonError::from));
+    let (status, content) = result.unwrap_or_default();
+    let status = Some(status).filter(|status| *status >= 400);
+    let data_type = content.map(|content| data_type_name(content.data_type));
+    let frame = Frame::InvokeResponse { invocation_id, success, error, data_type, status };
+    match content {
+        Some(content) => Message::text(with_data(&frame, content)),
+        None => encode(&frame),
+    }
+}
+
+fn encode(frame: &Frame<'_>) -> Message {
+    Message::text(serde_json::to_string(frame).expect(JSON))
+}

@@ -1,0 +1,119 @@
+//! Tokens with which a client recovers its connection after it has lost the socket.
+//!
+//! A token is a time and a signature that also covers the hub and the connection ID. So any node can reject a wrong one while
+//! it has the key. The nodes that have the connection know its token, and need no key.
+//!
+//! A token is valid for as long as its connection lives. Only nodes of release 0.3 and earlier read the time, as its end.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use posthorn_types::ids::ConnectionId;
+use ring::{digest, hmac};
+
+use crate::encodings::web_pubsub::client_token::AccessKey;
+
+const NEVER: [u8; 8] = u64::MAX.to_be_bytes();
+const SIGNATURE_BYTES: usize = 32;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ReconnectionError {
+    #[error("the reconnection token is not for this connection")]
+    Invalid,
+}
+
+pub fn create(key: &AccessKey, hub: &str, connection: ConnectionId) -> String {
+    sign(key, NEVER, hub, connection)
+}
+
+/// For a client that no access key vouches for. The random bytes take the place of the time. Without them, the cluster's ID
+/// would be enough to take a connection over.
+pub fn create_in_cluster(
+    (cluster_id, random): (&[u8; 16], [u8; 8]),
+    hub: &str,
+    connection: ConnectionId,
+) -> String {
+    sign(&cluster_key(cluster_id), random, hub, connection)
+}
+
+/// The key of [`create_in_cluster`]. It must not verify access tokens.
+pub fn cluster_key(cluster_id: &[u8; 16]) -> AccessKey {
+    AccessKey::of_bytes(&[&cluster_id[..], b"reconnection tokens of a cluster"].concat())
+}
+
+fn sign(key: &AccessKey, time: [u8; 8], hub: &str, connection: ConnectionId) -> String {
+    let signature = hmac::sign(&key.reconnections, &signed(time, hub, connection));
+    URL_SAFE_NO_PAD.encode([&time[..], signature.as_ref()].concat())
+}
+
+/// Returns the place of the key that signed the token. `None` if none did: the key may have been replaced since.
+pub fn signer(
+    token: &str,
+    keys: &[AccessKey],
+    hub: &str,
+    connection: ConnectionId,
+) -> Result<Option<usize>, ReconnectionError> {
+    let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| ReconnectionError::Invalid)?;
+    let parts = bytes.split_first_chunk().filter(|(_, rest)| rest.len() == SIGNATURE_BYTES);
+    let (expires_at_s, signature) = parts.ok_or(ReconnectionError::Invalid)?;
+    let signed = signed(*expires_at_s, hub, connection);
+    Ok(keys.iter().position(|key| hmac::verify(&key.reconnections, &signed, signature).is_ok()))
+}
+
+/// Compares hashes, so that the time does not show how much of a token is right.
+pub fn is_same(presented: &str, issued: &str) -> bool {
+    let hash = |token: &str| digest::digest(&digest::SHA256, token.as_bytes());
+    hash(presented).as_ref() == hash(issued).as_ref()
+}
+
+/// All parts but the last have a fixed length, so no two inputs have the same bytes.
+fn signed(expires_at_s: [u8; 8], hub: &str, connection: ConnectionId) -> Vec<u8> {
+    [&expires_at_s[..], connection.as_bytes(), hub.to_ascii_lowercase().as_bytes()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const ID: ConnectionId = ConnectionId::from_random([1; 16]);
+
+    #[test]
+    fn a_token_is_for_one_connection_of_one_hub() {
+        let [old, new, other] = ["old", "new", "other"].map(key);
+        let token = create(&old, "chat", ID);
+        let keys = [new, old];
+        let result = |hub, id| signer(&token, &keys, hub, id);
+        assert_eq!(result("Chat", ID), Ok(Some(1)));
+        assert_eq!(result("chats", ID), Ok(None));
+        assert_eq!(result("chat", ConnectionId::from_random([2; 16])), Ok(None));
+        assert_eq!(signer(&token, &[other], "chat", ID), Ok(None));
+    }
+
+    #[test]
+    fn a_token_of_an_earlier_release_outlasts_its_time() {
+        let (keys, long_ago) = ([key("a")], 1_000_000_u64.to_be_bytes());
+        let signature = hmac::sign(&keys[0].reconnections, &signed(long_ago, "chat", ID));
+        let token = URL_SAFE_NO_PAD.encode([&long_ago[..], signature.as_ref()].concat());
+        assert_eq!(signer(&token, &keys, "chat", ID), Ok(Some(0)));
+    }
+
+    proptest! {
+        #[test]
+        fn changed_tokens_are_rejected(at in 0..40_usize, byte: u8, any: String) {
+            let keys = [key("a")];
+            let token = URL_SAFE_NO_PAD.decode(create(&keys[0], "chat", ID)).unwrap();
+            let mut changed = token.clone();
+            changed[at] = byte;
+            let [changed, token] = [changed, token].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
+            let result = signer(&changed, &keys, "chat", ID);
+            prop_assert_eq!(result == Ok(Some(0)), changed == token);
+            prop_assert_eq!(is_same(&changed, &token), changed == token);
+            prop_assert_eq!(signer(&any, &keys, "chat", ID), Err(ReconnectionError::Invalid));
+        }
+    }
+
+    fn key(name: &str) -> AccessKey {
+        AccessKey::new(&name.repeat(32)).unwrap()
+    }
+}

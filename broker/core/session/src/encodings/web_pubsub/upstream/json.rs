@@ -1,0 +1,287 @@
+//! Parses the messages of clients that speak JSON.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use posthorn_types::json::{self, Kind, Value};
+use posthorn_types::message::content::{Content, DataType};
+use posthorn_types::message::history::{NotAPosition, Replay};
+
+use super::{
+    ClientFrame, FrameError, ID_BYTES_MAX, StateRequest, StreamRequest, content, event, group,
+    with_ttl,
+};
+use crate::encodings::web_pubsub::downstream::requests::{StreamError, USER_ERROR};
+
+/// Maximum time between two pieces of a stream.
+const PAUSE_MS_MAX: u64 = 300_000;
+
+/// The fields that any type of message has. Each is checked only if the message's type has it.
+#[derive(Default)]
+struct Fields<'f> {
+    kind: Option<Value<'f>>,
+    group: Option<Value<'f>>,
+    event: Option<Value<'f>>,
+    ack_id: Option<Value<'f>>,
+    no_echo: Option<Value<'f>>,
+    ttl_seconds: Option<Value<'f>>,
+    sequence_id: Option<Value<'f>>,
+    data_type: Option<Value<'f>>,
+    data: Option<Value<'f>>,
+    metadata: Option<Value<'f>>,
+    state: Option<Value<'f>>,
+    invocation_id: Option<Value<'f>>,
+    target: Option<Value<'f>>,
+    stream: Option<Value<'f>>,
+    stream_id: Option<Value<'f>>,
+    stream_sequence_id: Option<Value<'f>>,
+    error: Option<Value<'f>>,
+    after: Option<Value<'f>>,
+    last: Option<Value<'f>>,
+    token: Option<Value<'f>>,
+}
+
+pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
+    let fields = Fields::parse(message)?;
+    let kind = required("type", fields.kind, text)?;
+    let is = |name: &str| kind.eq_ignore_ascii_case(name);
+    if is("sendToGroup") {
+        if let Some(stream) = fields.stream {
+            return fields.open_stream(stream);
+        }
+        let ttl_s = optional("ttlSeconds", fields.ttl_seconds, literal)?.unwrap_or_default();
+        return Ok(ClientFrame::SendToGroup {
+            group: fields.group()?,
+            content: with_ttl(fields.content()?, ttl_s)?,
+            ack_id: fields.ack_id()?,
+            no_echo: optional("noEcho", fields.no_echo, literal)?.unwrap_or_default(),
+        });
+    }
+    if is("event") {
+        let event = event(required("event", fields.event, text)?)?;
+        let (content, ack_id) = (fields.content()?, fields.ack_id()?);
+        return Ok(ClientFrame::Event { event, content, ack_id });
+    }
+    if is("joinGroup") {
+        let (group, replay) = (fields.group()?, fields.replay()?);
+        return Ok(ClientFrame::JoinGroup { group, replay, ack_id: fields.ack_id()? });
+    }
+    if is("leaveGroup") {
+        return Ok(ClientFrame::LeaveGroup { group: fields.group()?, ack_id: fields.ack_id()? });
+    }
+    let state = if is("setGroupState") {
+        Some(StateRequest::Set(optional("state", fields.state, texts)?))
+    } else if is("subscribeGroupState") {
+        Some(StateRequest::Subscribe)
+    } else {
+        is("unsubscribeGroupState").then_some(StateRequest::Unsubscribe)
+    };
+    if let Some(request) = state {
+        let (group, ack_id) = (fields.group()?, fields.ack_id()?);
+        return Ok(ClientFrame::GroupState { group, request, ack_id });
+    }
+    if is("sequenceAck") {
+        let sequence_id = required("sequenceId", fields.sequence_id, literal)?;
+        return Ok(ClientFrame::SequenceAck { sequence_id });
+    }
+    match fields.stream_or_invocation(&kind) {
+        Some(frame) => frame,
+        None if is("ping") => Ok(ClientFrame::Ping),
+        None if is("refreshToken") => {
+            Ok(ClientFrame::RefreshToken(required("token", fields.token, text)?.into()))
+        }
+        None => Err(FrameError::UnknownType),
+    }
+}
+
+impl<'f> Fields<'f> {
+    /// Ignores unknown fields. Null is like no field.
+    fn parse(message: &'f [u8]) -> Result<Fields<'f>, FrameError> {
+        let message = str::from_utf8(message).map_err(|_| FrameError::NotJson)?;
+        let object = json::parse(message).ok().filter(|value| value.kind() == Kind::Object);
+        let mut fields = Fields::default();
+        for (name, value) in object.ok_or(FrameError::NotJson)?.members() {
+            let field = match &*name.decode() {
+                "type" => &mut fields.kind,
+                "group" => &mut fields.group,
+                "event" => &mut fields.event,
+                "ackId" => &mut fields.ack_id,
+                "noEcho" => &mut fields.no_echo,
+                "ttlSeconds" => &mut fields.ttl_seconds,
+                "sequenceId" => &mut fields.sequence_id,
+                "dataType" => &mut fields.data_type,
+                "data" => &mut fields.data,
+                "metadata" => &mut fields.metadata,
+                "state" => &mut fields.state,
+                "invocationId" => &mut fields.invocation_id,
+                "target" => &mut fields.target,
+                "stream" => &mut fields.stream,
+                "streamId" => &mut fields.stream_id,
+                "streamSequenceId" => &mut fields.stream_sequence_id,
+                "error" => &mut fields.error,
+                "after" => &mut fields.after,
+                "last" => &mut fields.last,
+                "token" => &mut fields.token,
+                _ => continue,
+            };
+            *field = Some(value).filter(|value| value.kind() != Kind::Null);
+        }
+        Ok(fields)
+    }
+
+    fn stream_or_invocation(&self, kind: &str) -> Option<Result<ClientFrame, FrameError>> {
+        let is = |name: &str| kind.eq_ignore_ascii_case(name);
+        if is("streamData") {
+            Some(self.stream_data())
+        } else if is("streamEnd") {
+            Some(self.end_stream())
+        } else if is("invoke") {
+            Some(self.invoke())
+        } else {
+            is("cancelInvocation").then_some(Ok(ClientFrame::CancelInvocation))
+        }
+    }
+
+    fn open_stream(&self, stream: Value<'f>) -> Result<ClientFrame, FrameError> {
+        let member = |name: &str| stream.members().find(|(other, _)| other.decode() == name);
+        let pause_ms = member("idleTimeoutMs").map(|(_, value)| value);
+        let pause_ms = optional("idleTimeoutMs", pause_ms, literal)?;
+        let stream_id = member("streamId").map(|(_, value)| value);
+        let stream_id = id(required("streamId", stream_id, text)?)?;
+        let request = StreamRequest::Open {
+            group: self.group()?,
+            no_echo: optional("noEcho", self.no_echo, literal)?.unwrap_or_default(),
+            pause_max: Duration::from_millis(pause_ms.unwrap_or(PAUSE_MS_MAX).min(PAUSE_MS_MAX)),
+        };
+        Ok(ClientFrame::Stream { stream_id, request })
+    }
+
+    fn stream_data(&self) -> Result<ClientFrame, FrameError> {
+        let number = optional("streamSequenceId", self.stream_sequence_id, literal)?;
+        let piece = number.map(|number| self.content().map(|content| (number, content)));
+        let request = StreamRequest::Piece(piece.transpose()?);
+        Ok(ClientFrame::Stream { stream_id: self.stream_id()?, request })
+    }
+
+    fn end_stream(&self) -> Result<ClientFrame, FrameError> {
+        let error = optional("error", self.error, texts)?.map(|mut error| StreamError {
+            name: USER_ERROR,
+            message: error.remove("message").unwrap_or_default().into(),
+            user_error_code: error.remove("userErrorCode").map(Box::from),
+        });
+        Ok(ClientFrame::Stream { stream_id: self.stream_id()?, request: StreamRequest::End(error) })
+    }
+
+    fn invoke(&self) -> Result<ClientFrame, FrameError> {
+        if required("target", self.target, text)? != "event" {
+            return Err(FrameError::WrongType("target"));
+        }
+        let content = match self.data {
+            Some(data) => self.payload(data)?,
+            None => Content::new(DataType::Text, ""),
+        };
+        Ok(ClientFrame::Invoke {
+            invocation_id: id(required("invocationId", self.invocation_id, text)?)?,
+            event: event(required("event", self.event, text)?)?,
+            content,
+        })
+    }
+
+    fn stream_id(&self) -> Result<Box<str>, FrameError> {
+        id(required("streamId", self.stream_id, text)?)
+    }
+
+    fn group(&self) -> Result<Box<str>, FrameError> {
+        group(required("group", self.group, text)?)
+    }
+
+    fn replay(&self) -> Result<Replay, FrameError> {
+        let after = optional("after", self.after, text)?.map(|position| position.parse());
+        let after = after.transpose().map_err(|NotAPosition| FrameError::Position)?;
+        Ok(Replay {
+            after: after.into_iter().collect(),
+            last: optional("last", self.last, literal)?,
+        })
+    }
+
+    fn ack_id(&self) -> Result<Option<u64>, FrameError> {
+        optional("ackId", self.ack_id, literal)
+    }
+
+    fn content(&self) -> Result<Content, FrameError> {
+        let metadata = optional("metadata", self.metadata, texts)?.unwrap_or_default();
+        let payload = self.data.map(|data| self.payload(data)).transpose()?;
+        content(payload, metadata)
+    }
+
+    fn payload(&self, data: Value<'f>) -> Result<Content, FrameError> {
+        let data_type = match optional("dataType", self.data_type, text)? {
+            Some(name) => data_type(&name)?,
+            None => DataType::Json,
+        };
+        if data_type == DataType::Json {
+            return Ok(Content::of_json(data)?);
+        }
+        let text = required("data", Some(data), text)?;
+        if data_type == DataType::Text {
+            return Ok(Content::new(DataType::Text, text.into_owned()));
+        }
+        let payload = STANDARD.decode(&*text).map_err(|_| FrameError::NotBase64)?;
+        Ok(Content::parse(data_type, payload.into())?)
+    }
+}
+
+/// Checks the ID of a stream or an invocation.
+fn id(id: Cow<'_, str>) -> Result<Box<str>, FrameError> {
+    match id.len() {
+        1..=ID_BYTES_MAX => Ok(id.into()),
+        _ => Err(FrameError::Id),
+    }
+}
+
+fn data_type(name: &str) -> Result<DataType, FrameError> {
+    let names = [
+        ("json", DataType::Json),
+        ("text", DataType::Text),
+        ("binary", DataType::Binary),
+        ("protobuf", DataType::Protobuf),
+    ];
+    let found = names.into_iter().find(|(own, _)| own.eq_ignore_ascii_case(name));
+    found.map(|(_, data_type)| data_type).ok_or(FrameError::DataType)
+}
+
+fn required<'f, T>(
+    name: &'static str,
+    value: Option<Value<'f>>,
+    read: fn(Value<'f>) -> Option<T>,
+) -> Result<T, FrameError> {
+    optional(name, value, read)?.ok_or(FrameError::Missing(name))
+}
+
+fn optional<'f, T>(
+    name: &'static str,
+    value: Option<Value<'f>>,
+    read: fn(Value<'f>) -> Option<T>,
+) -> Result<Option<T>, FrameError> {
+    value.map(|value| read(value).ok_or(FrameError::WrongType(name))).transpose()
+}
+
+fn text(value: Value<'_>) -> Option<Cow<'_, str>> {
+    value.as_string()
+}
+
+/// A number or a boolean, which Rust writes like JSON.
+fn literal<T: FromStr>(value: Value<'_>) -> Option<T> {
+    value.raw().parse().ok()
+}
+
+fn texts(value: Value<'_>) -> Option<BTreeMap<String, String>> {
+    let texts = value.members().map(|(name, value)| {
+        value.as_string().map(|text| (name.decode().into_owned(), text.into_owned()))
+    });
+    texts.collect::<Option<_>>().filter(|_| value.kind() == Kind::Object)
+}

@@ -1,0 +1,199 @@
+//! Parses the messages that clients of a [`Subprotocol`](super::subprotocol::Subprotocol) send.
+
+mod json;
+mod protobuf;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::message::content::{self, Content, ContentError, DataType, MetadataError};
+use posthorn_types::message::group_state::Texts;
+use posthorn_types::message::history::Replay;
+use posthorn_types::message::names;
+
+use crate::encodings::web_pubsub::downstream::requests::StreamError;
+use crate::encodings::web_pubsub::subprotocol::Encoding;
+
+/// One message of a client.
+///
+/// A client that sets `ack_id` gets exactly one acknowledgement with this ID.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClientFrame {
+    JoinGroup {
+        group: Box<str>,
+        /// Has at most one position.
+        replay: Replay,
+        ack_id: Option<u64>,
+    },
+    LeaveGroup {
+        group: Box<str>,
+        ack_id: Option<u64>,
+    },
+    SendToGroup {
+        group: Box<str>,
+        content: Content,
+        ack_id: Option<u64>,
+        /// Do not send the message back to this client if it is a member.
+        no_echo: bool,
+    },
+    /// Sends an event, and gets the reply in the acknowledgement.
+    Invoke {
+        invocation_id: Box<str>,
+        event: Box<str>,
+        content: Content,
+    },
+    /// The client no longer waits for the reply.
+    CancelInvocation,
+    /// A long message to a group, which is sent in pieces.
+    Stream {
+        stream_id: Box<str>,
+        request: StreamRequest,
+    },
+    /// About the texts that members show to their group.
+    GroupState {
+        group: Box<str>,
+        request: StateRequest,
+        ack_id: Option<u64>,
+    },
+    /// A message to the backend.
+    Event {
+        event: Box<str>,
+        content: Content,
+        ack_id: Option<u64>,
+    },
+    /// The client has received all published messages up to this one.
+    SequenceAck {
+        sequence_id: u64,
+    },
+    Ping,
+    /// A later token for a connection that ends with its token.
+    RefreshToken(Box<str>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StreamRequest {
+    Open {
+        group: Box<str>,
+        no_echo: bool,
+        /// Maximum time between two pieces.
+        pause_max: Duration,
+    },
+    /// The content is absent if the client only keeps the stream open.
+    Piece(Option<(u64, Content)>),
+    End(Option<StreamError>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StateRequest {
+    /// Sets the texts of this connection, or clears them.
+    Set(Option<Texts>),
+    Subscribe,
+    Unsubscribe,
+}
+
+/// The client sent a message that its subprotocol does not allow. The connection must be closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum FrameError {
+    #[error("the subprotocol has no binary messages")]
+    Binary,
+    #[error("the subprotocol has no text messages")]
+    Text,
+    #[error("the message is not a valid JSON object")]
+    NotJson,
+    #[error("the message is not valid protobuf")]
+    NotProtobuf,
+    #[error("the message has an unknown type")]
+    UnknownType,
+    #[error("`{0}` is missing")]
+    Missing(&'static str),
+    #[error("`{0}` has the wrong type or is out of range")]
+    WrongType(&'static str),
+    #[error("`group` must have 1 to {} characters, not only spaces", names::GROUP_CHARS_MAX)]
+    Group,
+    #[error("`event` must have a letter, then at most 127 letters, digits and characters of _.-")]
+    Event,
+    #[error("the ID of a stream or an invocation must have 1 to {ID_BYTES_MAX} bytes")]
+    Id,
+    #[error("`after` is not a position of a history")]
+    Position,
+    #[error("`ttlSeconds` must be at most {TTL_MAX_S}")]
+    Ttl,
+    #[error("`dataType` must be json, text, binary or protobuf")]
+    DataType,
+    #[error("`data` is not padded base64")]
+    NotBase64,
+    #[error(transparent)]
+    Content(#[from] ContentError),
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+}
+
+/// Limit for the time to live of a message.
+pub const TTL_MAX_S: u32 = 300;
+const ID_BYTES_MAX: usize = 128;
+
+impl ClientFrame {
+    pub fn parse(encoding: Encoding, message: &Message) -> Result<ClientFrame, FrameError> {
+        match (encoding, message.kind) {
+            (Encoding::Json, MessageKind::Text) => json::parse(&message.payload),
+            (Encoding::Json, MessageKind::Binary) => Err(FrameError::Binary),
+            (Encoding::Protobuf, MessageKind::Binary) => protobuf::parse(&message.payload),
+            (Encoding::Protobuf, MessageKind::Text) => Err(FrameError::Text),
+        }
+    }
+}
+
+impl FrameError {
+    /// The code of the Close frame (RFC 6455 section 7.4.1). Its reason is the error's text, which always fits.
+    pub fn close_code(self) -> u16 {
+        match self {
+            FrameError::Binary | FrameError::Text => 1003,
+            FrameError::NotJson
+            | FrameError::NotProtobuf
+            | FrameError::UnknownType
+            | FrameError::Missing(_)
+            | FrameError::WrongType(_)
+            | FrameError::Group
+            | FrameError::Event
+            | FrameError::Id
+            | FrameError::Position
+            | FrameError::Ttl
+            | FrameError::DataType
+            | FrameError::NotBase64
+            | FrameError::Content(_)
+            | FrameError::Metadata(_) => 1007,
+        }
+    }
+}
+
+fn group(name: impl Into<Box<str>>) -> Result<Box<str>, FrameError> {
+    Some(name.into()).filter(|name| names::is_group(name)).ok_or(FrameError::Group)
+}
+
+fn event(name: impl Into<Box<str>>) -> Result<Box<str>, FrameError> {
+    Some(name.into()).filter(|name| names::is_event(name)).ok_or(FrameError::Event)
+}
+
+fn with_ttl(content: Content, seconds: u32) -> Result<Content, FrameError> {
+    match seconds {
+        0..=TTL_MAX_S => Ok(content.with_time_to_live(seconds)),
+        _ => Err(FrameError::Ttl),
+    }
+}
+
+/// The payload may be absent if there is metadata.
+fn content(
+    payload: Option<Content>,
+    metadata: BTreeMap<String, String>,
+) -> Result<Content, FrameError> {
+    let metadata = content::parse_metadata(metadata)?;
+    match payload {
+        Some(content) => Ok(content.with_metadata(metadata)),
+        None if metadata.is_empty() => Err(FrameError::Missing("data")),
+        None => Ok(Content::new(DataType::Text, "").with_metadata(metadata)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,207 @@
+//! How far a connection has come in the histories of its topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use posthorn_types::message::history::{Position, Replay, Start};
+use posthorn_types::message::topic::{Audience, TopicId};
+use serde::{Deserialize, Serialize};
+
+use crate::closing::Closing;
+use crate::early::Early;
+
+/// Maximum number of histories of a client that gets all its positions with each message.
+pub(super) const POSITIONS_IN_ONE_MAX: usize = 32;
+/// For this long, such a client also gets back its positions in other histories, because a backend may be about to add it.
+const CARRIED_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub struct Follows {
+    pub(super) by_topic: BTreeMap<TopicId, Follow>,
+    /// The client's wish. A position is removed when its history has begun, because a join can be undone until then.
+    wish: Replay,
+    /// When [`CARRIED_MAX`] ends. It begins with the first message.
+    carried_until: Option<Instant>,
+    pub(super) early: Early,
+    pub(super) closing: Closing,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Follow {
+    pub(super) audience: Audience,
+    pub(super) start: Start,
+    /// The history has answered. From then on, `start` is the position after the last queued message.
+    pub(super) has_begun: bool,
+    /// No reader is needed: there is one, or the join will start one.
+    #[serde(skip)]
+    pub(super) is_read: bool,
+    /// The newest message that was passed over since the last read began.
+    #[serde(skip)]
+    pub(super) missed: Option<Position>,
+    /// Set while the client has had no room for anything of the history. It is owed the messages after this offset. Earlier
+    /// ones may expire meanwhile without leaving a gap.
+    #[serde(skip)]
+    pub(super) untold: Option<u64>,
+    /// The newest message that is known to exist. It stays as it is once the connection is closing.
+    #[serde(skip)]
+    pub(super) newest: Option<Position>,
+    /// Only a read can tell which message is the newest.
+    #[serde(skip)]
+    is_in_doubt: bool,
+    /// The client has room, so messages that are passed over are due soon.
+    #[serde(skip)]
+    pub(super) keeps_early: bool,
+}
+
+/// Follows on their way to a standby.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct CopiedFollows {
+    topics: Vec<(u64, Follow)>,
+    wish: Replay,
+}
+
+impl Follows {
+    /// Of several positions in one history, the first counts.
+    pub(super) fn set_wish(&mut self, mut wish: Replay) {
+        let mut topics = BTreeSet::new();
+        wish.after.retain(|position| topics.insert(position.topic));
+        self.wish = wish;
+    }
+
+    /// The connection joins a topic with a history. Its own position counts most, so that a client that returns gets nothing
+    /// twice. Then the backend's `replay`, the client's number of messages, and the `default`.
+    pub fn add(&mut self, (id, audience): (TopicId, &Audience), replay: &Replay, default: u32) {
+        if !self.by_topic.contains_key(&id) {
+            let start = self.wish.start_of(id).unwrap_or(Start::Last(default));
+            self.by_topic.insert(id, Follow::new(audience, start, false));
+        }
+        self.by_topic.get_mut(&id).into_iter().for_each(|follow| follow.prefer(id, replay));
+    }
+
+    /// Applies a backend's `replay` to all topics that have not begun.
+    pub(super) fn prefer(&mut self, replay: &Replay) {
+        self.by_topic.iter_mut().for_each(|(id, follow)| follow.prefer(*id, replay));
+    }
+
+    pub fn remove(&mut self, audience: &Audience) {
+        for (id, _) in self.by_topic.extract_if(.., |_, follow| follow.audience == *audience) {
+            self.early.discard(id, None);
+        }
+    }
+
+    /// The position that the client named in its handshake no longer applies.
+    pub fn forget_wish(&mut self, id: TopicId) {
+        self.wish.after.retain(|position| position.topic != id);
+    }
+
+    pub(super) fn on_begun(&mut self, id: TopicId) -> Option<&mut Follow> {
+        self.forget_wish(id);
+        let follow = self.by_topic.get_mut(&id)?;
+        follow.has_begun = true;
+        Some(follow)
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        self.by_topic.values().any(Follow::is_behind)
+    }
+
+    /// The topics, each with whether it has begun.
+    pub fn topics(&self) -> impl Iterator<Item = (TopicId, &Audience, bool)> {
+        self.by_topic.iter().map(|(id, follow)| (*id, &follow.audience, follow.has_begun))
+    }
+
+    /// All that the client would have to name when it returns, after it has got `last`.
+    pub(super) fn positions_with(&mut self, now: Instant, last: Position) -> Vec<Position> {
+        let carries = now < *self.carried_until.get_or_insert(now + CARRIED_MAX);
+        let is_carried = |own: &Position| carries && !self.by_topic.contains_key(&own.topic);
+        let followed = self.by_topic.values().filter_map(|follow| match follow.start {
+            Start::After(position) => Some(position),
+            Start::Last(_) => None,
+        });
+        let others = followed.chain(self.wish.after.iter().copied().filter(is_carried));
+        let others = others.filter(|position| position.topic != last.topic);
+        [last].into_iter().chain(others).take(POSITIONS_IN_ONE_MAX).collect()
+    }
+
+    /// The owner has queued a message of a history. The standby may not know of the join yet.
+    pub(super) fn on_copied(&mut self, position: Position) {
+        match self.on_begun(position.topic) {
+            Some(follow) => follow.start = Start::After(position),
+            None => self.wish.after.push(position),
+        }
+    }
+
+    pub(super) fn copy(&self) -> Option<CopiedFollows> {
+        let topics = self.by_topic.iter().map(|(id, follow)| (id.0, follow.clone()));
+        let copied = CopiedFollows { topics: topics.collect(), wish: self.wish.clone() };
+        Some(copied).filter(|copied| !copied.topics.is_empty() || !copied.wish.is_empty())
+    }
+}
+
+impl From<CopiedFollows> for Follows {
+    fn from(CopiedFollows { topics, wish }: CopiedFollows) -> Follows {
+        let by_topic = topics.into_iter().map(|(id, follow)| (TopicId(id), follow)).collect();
+        Follows { by_topic, wish, ..Follows::default() }
+    }
+}
+
+impl Follow {
+    pub(super) fn new(audience: &Audience, start: Start, has_begun: bool) -> Follow {
+        Follow {
+            audience: audience.clone(),
+            start,
+            has_begun,
+            is_read: !has_begun,
+            missed: None,
+            untold: None,
+            newest: None,
+            is_in_doubt: false,
+            keeps_early: false,
+        }
+    }
+
+    /// The position after the last queued message, once the client can get the next one.
+    pub(super) fn position(&self) -> Option<Position> {
+        let Start::After(own) = self.start else { return None };
+        (self.has_begun && self.untold.is_none()).then_some(own)
+    }
+
+    /// Whether accepted messages may wait in the history. Then there is a reader.
+    pub(super) fn is_behind(&self) -> bool {
+        let Start::After(own) = self.start else { return false };
+        let is_ahead = |newest: Position| newest.epoch != own.epoch || newest > own;
+        self.has_begun && (self.is_in_doubt || self.newest.is_some_and(is_ahead))
+    }
+
+    fn prefer(&mut self, id: TopicId, replay: &Replay) {
+        if let (Start::Last(_), Some(start)) = (self.start, replay.start_of(id)) {
+            self.start = start;
+        }
+    }
+
+    pub(super) fn miss(&mut self, position: Position) {
+        self.missed = Some(match self.missed {
+            Some(missed) if missed.epoch != position.epoch => Position::unknown(position.topic),
+            missed => missed.map_or(position, |missed| missed.max(position)),
+        });
+        self.is_in_doubt |= !matches!(self.start, Start::After(own) if own.epoch == position.epoch);
+        if position.epoch != 0 {
+            self.on_newer(position);
+        }
+    }
+
+    /// A page begins at `from`, and its history ends with `last`. A client that is closing is owed no later messages than before.
+    pub(super) fn on_page(&mut self, from: Position, last: u64, is_closing: bool) {
+        if !is_closing || self.is_in_doubt {
+            self.on_newer(from.at(last));
+        } else if self.newest.is_some_and(|newest| newest.epoch != from.epoch) {
+            self.newest = Some(from);
+        }
+        self.is_in_doubt = self.missed.is_some_and(|missed| missed.epoch != from.epoch);
+    }
+
+    fn on_newer(&mut self, position: Position) {
+        let known = self.newest.filter(|newest| newest.epoch == position.epoch);
+        self.newest = known.max(Some(position));
+    }
+}

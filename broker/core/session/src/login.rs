@@ -1,0 +1,65 @@
+//! The token of a connection that ends with it, and its replacement by a later one.
+
+use posthorn_auth::jwt::{Claims, Rules};
+use posthorn_types::connection_info::{GROUPS, ROLES, TAGS};
+use posthorn_types::hash::Sha256;
+use serde::{Deserialize, Serialize};
+
+/// Times are in seconds since 1970, so they mean the same at each node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Login {
+    /// A hash of the authorizer, the user and all that the token grants. `None` if the token names no user.
+    identity: Option<Box<str>>,
+    expires_at_s: u64,
+    /// Later than the expiry by the leeway for clocks.
+    pub ends_at_s: u64,
+}
+
+/// A valid token cannot replace the connection's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the token has another user, other groups, roles or tags, or no user: open a new connection"
+)]
+pub struct Changed;
+
+impl Login {
+    /// `claims` have passed the `rules`.
+    pub fn new(claims: &Claims, rules: &Rules, groups_claim: Option<&str>) -> Login {
+        let values = |name: &str| {
+            let mut values: Vec<_> = claims.strings_at(name).collect();
+            values.sort_unstable();
+            values
+        };
+        let identity = claims.subject().filter(|user| !user.is_empty()).map(|user| {
+            let grants = (groups_claim.map(values), [GROUPS, ROLES, TAGS].map(values));
+            // Quotation marks in strings are escaped, so no two identities have the same text.
+            let text = serde_json::json!([rules.issuer, rules.audiences, user, grants]).to_string();
+            Sha256::of(text.as_bytes()).to_string().into()
+        });
+        let expires_at_s = claims.expires_at_s().unwrap_or_default();
+        Login { identity, expires_at_s, ends_at_s: expires_at_s.saturating_add(rules.leeway_s) }
+    }
+
+    pub fn has_ended(&self, now_ms: u64) -> bool {
+        self.ends_at_s <= now_ms / 1000
+    }
+
+    /// The time until the token expires.
+    pub fn left_ms(&self, now_ms: u64) -> u64 {
+        self.expires_at_s.saturating_mul(1000).saturating_sub(now_ms)
+    }
+
+    pub fn is_like(&self, other: &Login) -> bool {
+        self.identity.is_some() && self.identity == other.identity
+    }
+
+    /// Only the times change. An earlier token shortens nothing, so the order of two refreshes does not matter.
+    pub fn refresh(&mut self, later: &Login) -> Result<(), Changed> {
+        if !self.is_like(later) {
+            return Err(Changed);
+        }
+        self.expires_at_s = self.expires_at_s.max(later.expires_at_s);
+        self.ends_at_s = self.ends_at_s.max(later.ends_at_s);
+        Ok(())
+    }
+}

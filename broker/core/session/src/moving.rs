@@ -1,0 +1,353 @@
+//! The calls of a session that give it a standby and move it: at its owner, and at the standby. The client's requests
+//! move with it.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use posthorn_cluster::liveness::BootTime;
+use posthorn_types::connection::CloseCause;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::limits::key_budget::KeyKind;
+use posthorn_types::message::outcome::{DeliverError, Outcome, SessionDetails};
+
+use crate::budget::Budget;
+use crate::effects::Effects;
+use crate::permit::Permit;
+use crate::profile::{Client, CopiedProfile};
+use crate::protection::Protection;
+use crate::protocol::Protocol;
+use crate::record::{CopyRecord, MessageRecord, Record};
+use crate::replication::Held;
+use crate::standby::Standby;
+use crate::unanswered::{ClientRequest, RequestState, Tell, Unanswered};
+use crate::{Applied, InOrder, Queued, Role, Session, StandbyEvent};
+
+/// The keys in a copy take the room that its state leaves of this. Nodes do not send much larger requests.
+const COPY_BYTES: usize = 4 * 1024 * 1024;
+/// The encoded size of the key of a post, and of a publish.
+const POST_KEY_BYTES: usize = 40;
+const PUBLISHED_KEY_BYTES: usize = 16;
+
+impl<R> Session<R> {
+    // ---- at the owner ----
+
+    /// The node that gets the records.
+    pub fn standby(&self) -> Option<NodeRun> {
+        self.protection()?.standby()
+    }
+
+    /// Whether the connection would continue at another node if this one failed.
+    pub fn is_protected(&self) -> bool {
+        self.protection().is_some_and(|own| own.is_protected() || own.is_handing_over())
+    }
+
+    /// Whether this run may have or get the connection.
+    pub fn may_depend_on(&self, run: NodeRun) -> bool {
+        self.copied_from() == Some(run)
+            || self.protection().is_some_and(|own| own.may_depend_on(run))
+    }
+
+    pub fn has_moved(&self) -> bool {
+        self.protection().is_some_and(Protection::has_moved)
+    }
+
+    /// The place of the connection among those that this node has taken over. 0 if it began here.
+    pub fn takeover(&self) -> u64 {
+        self.owner().map_or(0, |owner| owner.takeover)
+    }
+
+    /// `None` if the client cannot return to the connection.
+    pub fn details(&self, now: Instant) -> Option<SessionDetails> {
+        let owner = self.owner()?;
+        Some(SessionDetails {
+            away: owner.suspended_at.map(|since| now.saturating_duration_since(since)),
+            unacknowledged: owner.messages.len(),
+            standby: self.standby().filter(|_| self.is_protected()).map(|standby| standby.node),
+        })
+    }
+
+    /// From now on, a lost standby must be replaced.
+    pub fn keep_protected(&mut self) {
+        if let Role::Owner(owner) = &mut self.role {
+            owner.wants_standby = true;
+        }
+    }
+
+    /// Whether the connection is to have a standby at all times.
+    pub fn wants_standby(&self) -> bool {
+        self.owner().is_some_and(|owner| owner.wants_standby)
+            && self.is_reliable()
+            && !self.is_over()
+    }
+
+    pub fn needs_standby(&self) -> bool {
+        self.wants_standby() && self.next_copy().is_some()
+    }
+
+    /// The number of the first record of a new copy. `None` if the connection has a standby, is over, or cannot have one.
+    pub fn next_copy(&self) -> Option<u64> {
+        let is_alone = self.protection().is_none_or(Protection::is_alone);
+        let first = self.protection().map_or(1, Protection::upcoming_record);
+        (is_alone && self.is_reliable() && !self.is_over()).then_some(first)
+    }
+
+    /// Sends a copy, if [`Session::next_copy`] allows it. The caller is answered once the standby has joined the topics.
+    pub fn copy_to(
+        &mut self,
+        now: Instant,
+        (standby, info): (NodeRun, &ConnectionInfo),
+        caller: R,
+        out: &mut Effects<R>,
+    ) {
+        let Role::Owner(owner) = &mut self.role else { return };
+        // The copy has the user even if the credentials name it.
+        let user = Box::<str>::from(self.profile.user(info).unwrap_or_default());
+        self.profile.set_user(&user);
+        let (messages, state) = (&owner.messages, self.profile.copy());
+        let room = COPY_BYTES.saturating_sub(state.len()) / 2;
+        let posts = KeyKind::Post.allowance().max(room / POST_KEY_BYTES);
+        let publishes = KeyKind::Carried.allowance().max(room / PUBLISHED_KEY_BYTES);
+        let copy = Record::Copy(Box::new(CopyRecord {
+            context: Bytes::from(info.encode()),
+            state,
+            last: messages.iter().next().map_or(messages.last(), |(first, ..)| first - 1),
+            received: owner.received.iter().collect(),
+            published_keys: owner.received.copy_keys(now, publishes),
+            keys: self.recent.copy(now, posts),
+        }));
+        let messages = messages.iter().map(|(number, frame, expires_at)| {
+            let (frame, publication, key, position) = (frame.clone(), None, None, None);
+            let message = MessageRecord { number, frame, expires_at, publication, key, position };
+            Record::Message(Box::new(message))
+        });
+        let requests = owner.unanswered.copy().map(|(own, state)| Record::Request(own, state));
+        let records = [copy].into_iter().chain(messages).chain(requests).collect();
+        owner.replication.get_or_insert_default().begin(standby, records, caller, out);
+    }
+
+    pub fn on_standby(&mut self, event: StandbyEvent, out: &mut Effects<R>) {
+        let Role::Owner(owner) = &mut self.role else { return };
+        let Some(replication) = &mut owner.replication else { return };
+        let released = replication.on(event, &mut self.profile, out);
+        owner.release(&mut self.outbox, released, out);
+        if matches!(event, StandbyEvent::Moved) && self.has_moved() {
+            self.conclude_requests(out);
+            (self.close_request, out.wakes) = (Some(CloseCause::Moved), true);
+        }
+    }
+
+    /// Answers once all changes of the profile so far hold at any node that continues the connection.
+    pub fn confirm(&mut self, caller: R, out: &mut Effects<R>) {
+        match self.role.replication() {
+            Some(replication) => replication.confirm(&mut self.profile, caller, out),
+            None => out.answer(caller, Ok(())),
+        }
+    }
+
+    /// Answers once the connection has a standby, or with an error once it has none.
+    pub fn when_settled(&mut self, caller: R, out: &mut Effects<R>) {
+        match self.role.replication() {
+            Some(replication) => replication.when_settled(&mut self.profile, caller, out),
+            None => out.answer(caller, Err(DeliverError::Unknown)),
+        }
+    }
+
+    /// Asks the standby to take over, and answers whether it has. The client must have no socket.
+    pub fn hand_over(&mut self, caller: R, out: &mut Effects<R>) {
+        match self.role.replication() {
+            Some(replication) => replication.hand_over(&mut self.profile, caller, out),
+            None => out.answer(caller, Err(DeliverError::Unknown)),
+        }
+    }
+
+    fn protection(&self) -> Option<&Protection<Held<R>>> {
+        self.owner()?.protection()
+    }
+
+    // ---- permits ----
+
+    pub fn last_record(&self) -> u64 {
+        self.protection().map_or(0, |own| own.upcoming_record() - 1)
+    }
+
+    /// Whether the standby lets this node do what it must know of from `record`.
+    pub fn permit(&mut self, now: BootTime, record: u64) -> Permit {
+        self.role.replication().map_or(Permit::Granted, |own| own.permit(now, record))
+    }
+
+    /// Answers once the standby has. Returns the caller if there is none to ask.
+    pub fn ask_permit(
+        &mut self,
+        now: BootTime,
+        record: u64,
+        caller: R,
+        out: &mut Effects<R>,
+    ) -> Option<R> {
+        match self.role.replication() {
+            Some(replication) => replication.ask_permit((now, record), caller, out),
+            None => Some(caller),
+        }
+    }
+
+    pub fn queue_effect(&mut self, effect: R) -> InOrder<R> {
+        let Some(replication) = self.role.replication() else { return InOrder::Now(effect) };
+        let place = if replication.effects.is_some() { InOrder::Behind } else { InOrder::First };
+        replication.effects.get_or_insert_default().push_back(effect);
+        place
+    }
+
+    /// After false, the next effect is the first again.
+    pub fn has_effects(&mut self) -> bool {
+        let Some(replication) = self.role.replication() else { return false };
+        replication.effects.take_if(|effects| effects.is_empty());
+        replication.effects.is_some()
+    }
+
+    pub fn next_effect(&mut self) -> Option<R> {
+        self.role.replication()?.effects.as_mut()?.pop_front()
+    }
+
+    // ---- the client's requests ----
+
+    /// From now on, a client that can return gets an answer to this request, at any socket and any node.
+    pub fn on_request(&mut self, request: &ClientRequest, out: &mut Effects<R>) {
+        self.with_unanswered(out, |unanswered, tell| {
+            if unanswered.set(request, RequestState::Open) {
+                tell(request, RequestState::Open);
+            }
+        });
+    }
+
+    /// Queues the answer to a request. After an error, a client that can return gets a short one instead.
+    pub fn answer(
+        &mut self,
+        request: &ClientRequest,
+        answer: Message,
+        out: &mut Effects<R>,
+    ) -> Outcome {
+        let is_reachable = !self.is_shut && !self.is_suspended();
+        let open = self.owner().map(|owner| &owner.unanswered).filter(|own| own.is_open(request));
+        let kept = open.map(Unanswered::kept_bytes);
+        let (bytes, budget) = (answer.payload.len(), &self.charge.budget);
+        let queued = match kept {
+            _ if is_reachable => self.push_plain(answer.clone(), None, out).map(Some),
+            None => Err(DeliverError::Gone),
+            Some(kept) => {
+                let fits = kept + bytes <= budget.limits.protocol_outbox_bytes_max
+                    && budget.has_room(bytes, kept as u64);
+                if fits { Ok(None) } else { Err(DeliverError::TooSlow) }
+            }
+        };
+        out.wakes |= is_reachable;
+        match queued {
+            _ if kept.is_none() => (),
+            Ok(at) => {
+                self.with_unanswered(out, |own, tell| own.on_answered(request, (answer, at), tell));
+            }
+            Err(_) => self.conclude(request, out),
+        }
+        queued.map(drop)
+    }
+
+    /// The client will continue at another node, or has come from one: no answer will follow for its open requests.
+    pub(super) fn conclude_requests(&mut self, out: &mut Effects<R>) {
+        for request in self.owner().map_or(Vec::new(), |owner| owner.unanswered.open()) {
+            self.conclude(&request, out);
+        }
+    }
+
+    fn conclude(&mut self, request: &ClientRequest, out: &mut Effects<R>) {
+        let has_succeeded = matches!((request, self.profile.client()),
+            (ClientRequest::Numbered(id), Some(client)) if client.acks.contains(*id));
+        let answer = self.profile.protocol().and_then(|own| own.conclusion(request, has_succeeded));
+        let Some(answer) = answer else { return };
+        // The limit for unanswered requests bounds these.
+        let is_reachable = !self.is_shut && !self.is_suspended();
+        let at = is_reachable.then(|| self.outbox.push_always(answer.clone(), None));
+        out.wakes |= is_reachable;
+        self.with_unanswered(out, |own, tell| own.on_answered(request, (answer, at), tell));
+    }
+
+    pub(super) fn with_unanswered(
+        &mut self,
+        out: &mut Effects<R>,
+        call: impl FnOnce(&mut Unanswered, Tell<'_>),
+    ) {
+        let Role::Owner(owner) = &mut self.role else { return };
+        call(&mut owner.unanswered, &mut |request, state| {
+            if let Some(replication) = &mut owner.replication {
+                replication.send(|| Record::Request(request.clone(), state), out);
+            }
+        });
+    }
+
+    // ---- at the standby ----
+
+    /// The copy of a connection of `owner`, and the groups that it must join. `None` if the record is malformed.
+    pub fn of_copy(
+        (now, budget): (Instant, &Arc<Budget>),
+        (owner, number, copy): (NodeRun, u64, &CopyRecord),
+        protocol: impl FnOnce(&str) -> Option<&'static dyn Protocol>,
+    ) -> Option<(Session<R>, BTreeSet<Arc<str>>)> {
+        let copied = CopiedProfile::decode(&copy.state)?;
+        let client = Client { protocol: Some(protocol(&copied.subprotocol)?), ..Client::default() };
+        let mut session = Session::new(budget, Some(client));
+        for (key, fingerprint, age) in &copy.keys {
+            let at = now.checked_sub(*age).unwrap_or(now);
+            session.recent.on_accepted(at, *key, *fingerprint, Queued::Kept);
+        }
+        session.role = Role::Standby(Box::new(Standby::new(now, owner, number, copy)));
+        session.is_shut = true;
+        let groups = session.profile.restore(copied);
+        Some((session, groups))
+    }
+
+    /// The run that has the connection, if this is a copy.
+    pub fn copied_from(&self) -> Option<NodeRun> {
+        let Role::Standby(standby) = &self.role else { return None };
+        Some(standby.owner)
+    }
+
+    /// Applies a record of an owner, with its number. `None` if it is refused.
+    pub fn on_record(&mut self, now: Instant, record: (NodeRun, u64, Record)) -> Option<Applied> {
+        let Role::Standby(standby) = &mut self.role else { return None };
+        let (limits, recent) = (self.charge.budget.limits, &mut self.recent);
+        let applied =
+            standby.apply((now, limits.unacknowledged), record, &mut self.profile, recent);
+        if applied == Some(Applied::Ended) {
+            self.role = Role::Simple;
+        }
+        applied
+    }
+
+    /// Refuses all further records. False if the copy was dropped before.
+    pub fn begin_takeover(&mut self) -> bool {
+        let Role::Standby(standby) = &mut self.role else { return false };
+        standby.is_taking_over = true;
+        true
+    }
+
+    /// How long the owner may still act for the client. The takeover must wait for that.
+    pub fn promised_for(&self, now: Instant) -> Duration {
+        let Role::Standby(standby) = &self.role else { return Duration::ZERO };
+        standby.promised_until.saturating_duration_since(now)
+    }
+
+    /// This node owns the connection now, as the `takeover`th that it has taken over.
+    pub fn take_over(&mut self, now: Instant, takeover: u64) {
+        let Role::Standby(standby) = mem::replace(&mut self.role, Role::Simple) else { return };
+        let limits = self.charge.budget.limits.unacknowledged;
+        let owner = standby.into_owner((now, limits), takeover, &mut self.profile);
+        if !owner.messages.is_recoverable() {
+            self.close_request = Some(CloseCause::Unacknowledged);
+        }
+        (self.role, self.is_shut) = (Role::Owner(Box::new(owner)), false);
+        // Without a socket or a standby, this has no effects.
+        self.conclude_requests(&mut Effects::default());
+    }
+}

@@ -1,0 +1,208 @@
+//! The messages of a reliable client at the node that owns its connection.
+//!
+//! * A numbered message is kept until it is acknowledged, also while the client has no socket. Then it is written again.
+//! * It is never dropped unnoticed: its sender gets an error and can repeat it, or the client is closed.
+//! * If the connection has a standby, it is written only after the standby has it.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::outbox::{Outbox, Position, Progress};
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::publication::Received;
+
+use crate::budget::{Backlog, Budget, cost};
+use crate::effects::Effects;
+use crate::protection::Protection;
+use crate::record::{MessageRecord, Record};
+use crate::replication::{Held, Replication};
+use crate::resend::{Pushed, ResendBuffer};
+use crate::unanswered::Unanswered;
+use crate::unwritten::Unwritten;
+
+/// Where an accepted message is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Queued {
+    /// In the outbox.
+    At(Position),
+    /// It waits until the standby has it.
+    Held,
+    /// It waits for the client to return.
+    Kept,
+}
+
+pub(super) struct Owner<R> {
+    pub(super) messages: ResendBuffer,
+    pub(super) unwritten: Unwritten,
+    pub(super) unanswered: Unanswered,
+    pub(super) received: Received,
+    /// Since when the client has had no socket.
+    pub(super) suspended_at: Option<Instant>,
+    pub(super) replication: Option<Box<Replication<R>>>,
+    /// Whether the connection always has a standby.
+    pub(super) wants_standby: bool,
+    /// The place of the connection among those that this node has taken over. 0 if it began here.
+    pub(super) takeover: u64,
+}
+
+impl<R> Default for Owner<R> {
+    fn default() -> Owner<R> {
+        Owner {
+            messages: ResendBuffer::default(),
+            unwritten: Unwritten::default(),
+            unanswered: Unanswered::default(),
+            received: Received::default(),
+            suspended_at: None,
+            replication: None,
+            wants_standby: false,
+            takeover: 0,
+        }
+    }
+}
+
+impl<R> Owner<R> {
+    pub(super) fn protection(&self) -> Option<&Protection<Held<R>>> {
+        self.replication.as_ref().map(|replication| &replication.protection)
+    }
+
+    /// Numbers a message. After an error, `messages` may be unrecoverable: then the client must be closed, because it would miss
+    /// the message without noticing.
+    pub(super) fn push(
+        &mut self,
+        now: Instant,
+        (outbox, budget): (&mut Outbox<R>, &Budget),
+        (mut message, is_repeatable): (MessageRecord, bool),
+        out: &mut Effects<R>,
+    ) -> Result<Queued, DeliverError> {
+        let MessageRecord { ref frame, expires_at, publication, .. } = message;
+        if let Some(id) = publication.filter(|id| self.received.has_received(now, *id)) {
+            // This node got it before: from the former owner, or with the same key.
+            self.received.on_received(now, id);
+            return Ok(Queued::Kept);
+        }
+        match self.make_room(now, outbox, budget, frame.bytes()) {
+            Ok(()) => (),
+            Err(error) if is_repeatable => return Err(error),
+            Err(_) => self.messages.overflow(),
+        }
+        let limits = budget.limits.unacknowledged;
+        let Pushed::Sent(number) = self.messages.push(now, limits, frame.clone(), expires_at)
+        else {
+            return Err(DeliverError::TooSlow);
+        };
+        if let Some(id) = publication {
+            self.received.on_received(now, id);
+        }
+        if let Some(replication) = &mut self.replication {
+            message.number = number;
+            replication.send(|| Record::Message(Box::new(message)), out);
+            if replication.protection.hold(Held::Message(number)).is_none() {
+                return Ok(Queued::Held);
+            }
+        }
+        Ok(self.write(outbox, number).map_or(Queued::Kept, Queued::At))
+    }
+
+    /// Checks the limits that acknowledgements do not affect.
+    fn make_room(
+        &mut self,
+        now: Instant,
+        outbox: &mut Outbox<R>,
+        budget: &Budget,
+        bytes: usize,
+    ) -> Outcome {
+        let limits = budget.numbered_limits();
+        if !outbox.has_room(limits, self.unwritten.bytes() + bytes) {
+            outbox.drop_expired(now);
+            self.unwritten.discard(outbox.taken());
+            if !outbox.has_room(limits, self.unwritten.bytes() + bytes) {
+                return Err(DeliverError::TooSlow);
+            }
+        }
+        let has_room = budget.has_room_for_numbered(bytes, self.backlog(outbox).bytes());
+        has_room.then_some(()).ok_or(DeliverError::BUSY)
+    }
+
+    pub(super) fn backlog(&self, outbox: &Outbox<R>) -> Backlog {
+        let own = cost(outbox.len() + self.messages.len(), outbox.bytes());
+        Backlog { own, shared: self.messages.bytes().max(self.unwritten.bytes()) as u64 }
+    }
+
+    /// Answers the sender of a message that was held.
+    pub(super) fn wait(
+        &mut self,
+        outbox: &mut Outbox<R>,
+        (progress, caller): (Progress, R),
+        out: &mut Effects<R>,
+    ) {
+        let answer = Held::Answer(progress, caller);
+        let due = match &mut self.replication {
+            Some(replication) => replication.protection.hold(answer),
+            None => Some(answer),
+        };
+        self.release(outbox, due, out);
+    }
+
+    /// The standby knows of these effects, or can no longer take over.
+    pub(super) fn release(
+        &mut self,
+        outbox: &mut Outbox<R>,
+        held: impl IntoIterator<Item = Held<R>>,
+        out: &mut Effects<R>,
+    ) {
+        for held in held {
+            match held {
+                Held::Message(number) => {
+                    self.write(outbox, number);
+                    out.wakes |= self.suspended_at.is_none();
+                }
+                // The message is kept, but may expire or be lost.
+                Held::Answer(Progress::Written | Progress::Answered, caller)
+                    if self.suspended_at.is_some() =>
+                {
+                    out.answer(caller, Err(DeliverError::Unknown));
+                }
+                Held::Answer(progress, caller) => {
+                    out.answer_all(outbox.wait(outbox.last(), progress, caller), Ok(()));
+                    out.wakes |= progress == Progress::Answered;
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_acknowledged(&mut self, number: u64, out: &mut Effects<R>) {
+        self.messages.on_acknowledged(number);
+        if let Some(replication) = &mut self.replication {
+            replication.send(|| Record::Acknowledged(number), out);
+        }
+    }
+
+    /// The client has returned. Queues what it has not acknowledged, except what the standby does not have yet.
+    pub(super) fn resume(&mut self, now: Instant, outbox: &mut Outbox<R>) {
+        self.suspended_at = None;
+        let held = self.first_held();
+        let resent = self.messages.resend(now, held.map_or(u64::MAX, |first| first - 1));
+        for number in resent.map(|(number, _)| number).collect::<Vec<_>>() {
+            self.write(outbox, number);
+        }
+        self.unanswered.on_resumed(outbox);
+    }
+
+    /// The number of the first message that waits until the standby has it.
+    pub(super) fn first_held(&self) -> Option<u64> {
+        self.protection().into_iter().flat_map(Protection::held).find_map(|held| {
+            let Held::Message(number) = held else { return None };
+            Some(*number)
+        })
+    }
+
+    /// `None` if the client is away, or the message is no longer kept.
+    fn write(&mut self, outbox: &mut Outbox<R>, number: u64) -> Option<Position> {
+        let message = self.messages.get(number).filter(|_| self.suspended_at.is_none());
+        let (frame, expires_at) = message?;
+        let position = outbox.push_always(Message::binary(Bytes::new()), expires_at);
+        self.unwritten.push(position, number, frame.clone());
+        Some(position)
+    }
+}

@@ -1,0 +1,113 @@
+//! Permits: the promise of a standby not to take a connection over for a short time.
+//!
+//! A standby can take over while the owner keeps its lease and knows nothing. So the owner acts for the client only with a
+//! permit. It counts the permit's time from its request, and the standby from the arrival, so the owner's time ends first.
+
+use std::mem;
+use std::time::Duration;
+
+use posthorn_cluster::liveness::BootTime;
+
+use crate::effects::Effects;
+
+/// With the margin for clocks, it is as long as a returning client waits for a silent owner anyway.
+const DURATION_MIN: Duration = Duration::from_millis(200);
+/// Longer than an owner waits for an answer.
+const DURATION_MAX: Duration = Duration::from_secs(10);
+
+/// Whether a node may act for a connection at this moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Permit {
+    Granted,
+    /// Not before the node has its lease again.
+    Paused,
+    /// Not before the standby has answered, or the directory has decided who the owner is.
+    Pending,
+    /// Never again: the connection has moved, or its run is over.
+    Lost,
+}
+
+/// The permits of one connection, at its owner. One is asked for at a time.
+pub(super) struct Permits<R> {
+    ends_at: Option<BootTime>,
+    /// The record that asks for the next permit, and when that one will end.
+    asked: Option<(u64, BootTime)>,
+    waiting: Vec<R>,
+    duration: Duration,
+    /// The last permit has arrived, and has not been found valid since.
+    is_unused: bool,
+}
+
+impl<R> Default for Permits<R> {
+    fn default() -> Permits<R> {
+        let (waiting, duration) = (Vec::new(), DURATION_MIN);
+        Permits { ends_at: None, asked: None, waiting, duration, is_unused: false }
+    }
+}
+
+impl<R> Permits<R> {
+    pub(super) fn is_valid(&mut self, now: BootTime) -> bool {
+        let is_valid = self.ends_at.is_some_and(|ends_at| now < ends_at);
+        self.is_unused &= !is_valid;
+        is_valid
+    }
+
+    /// Answers the caller when the next permit has arrived, or never will. Returns the duration to ask for in `record`, unless
+    /// an earlier request is on its way.
+    pub(super) fn ask(&mut self, now: BootTime, record: u64, caller: R) -> Option<Duration> {
+        self.waiting.push(caller);
+        if self.asked.is_some() {
+            return None;
+        }
+        // Over a slow link, short permits would all end before they arrive.
+        let duration = if self.is_unused { self.duration * 2 } else { self.duration * 3 / 4 };
+        self.duration = duration.clamp(DURATION_MIN, DURATION_MAX);
+        self.asked = Some((record, BootTime(now.0 + self.duration)));
+        Some(self.duration)
+    }
+
+    /// The standby has accepted all records up to this one.
+    pub(super) fn on_confirmed(&mut self, record: u64, out: &mut Effects<R>) {
+        if let Some((_, ends_at)) = self.asked.take_if(|(asked, _)| *asked <= record) {
+            (self.ends_at, self.is_unused) = (Some(ends_at), true);
+            out.answer_all(mem::take(&mut self.waiting), Ok(()));
+        }
+    }
+
+    /// The standby is no longer bound by its promise, or no longer the standby.
+    pub(super) fn revoke(&mut self, out: &mut Effects<R>) {
+        out.answer_all(mem::take(self).waiting, Ok(()));
+    }
+}
+
+/// How long a standby keeps a promise of this duration. Its clock may be half as fast again as the owner's.
+pub(super) fn kept_for(duration: Duration) -> Duration {
+    duration.min(DURATION_MAX) * 3 / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> BootTime {
+        BootTime(Duration::from_millis(ms))
+    }
+
+    #[test]
+    fn a_permit_counts_from_its_request_and_grows_until_it_outlasts_the_round_trip() {
+        let (mut permits, mut out) = (Permits::default(), Effects::default());
+        let mut seen = Vec::new();
+        for (record, asked_at) in [(1, 0), (2, 500), (3, 1000)] {
+            let duration = permits.ask(at(asked_at), record, ());
+            assert_eq!(permits.ask(at(asked_at), record + 1, ()), None, "one at a time");
+            permits.on_confirmed(record - 1, &mut out);
+            assert!(out.answers.is_empty() && !permits.is_valid(at(asked_at)));
+            permits.on_confirmed(record, &mut out);
+            assert_eq!(mem::take(&mut out.answers).len(), 2);
+            seen.push((duration.unwrap().as_millis(), permits.is_valid(at(asked_at + 500))));
+        }
+        assert_eq!(seen, [(200, false), (400, false), (800, true)]);
+        permits.revoke(&mut out);
+        assert!(!permits.is_valid(at(1500)));
+    }
+}

@@ -1,0 +1,411 @@
+//! Everything about a connection that can change, without its messages: its user, groups, tags and permissions.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::message::filter::{Fields, Filter};
+use posthorn_types::message::group_state::GroupStates;
+use posthorn_types::message::history::Replay;
+use posthorn_types::message::member_view::Member;
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::permissions::{Permission, Permissions};
+use posthorn_types::message::presence_role::PresenceRole;
+use posthorn_types::message::tags::{TagError, Tags};
+use posthorn_types::message::topic::{Audience, TopicId};
+use serde::{Deserialize, Serialize};
+
+use crate::acks::AckIds;
+use crate::consents::{Consents, Given};
+use crate::follows::{CopiedFollows, Follows, POSITIONS_IN_ONE_MAX};
+use crate::login::Login;
+use crate::protocol::Protocol;
+
+/// Maximum number of groups of one connection.
+const GROUPS_MAX: usize = 1_000;
+
+pub struct Profile {
+    /// Boxed, because many connections have none.
+    labels: Option<Box<Labels>>,
+    client: Option<Box<Client>>,
+    /// Number of events about this connection sent to backends.
+    pub events: u64,
+    /// Whether those who watch its groups see the connection.
+    pub is_visible: bool,
+    /// The connection has ended, and joins no more topics.
+    has_left: bool,
+    /// The last copy is out of date.
+    pub(super) is_changed: bool,
+}
+
+#[derive(Default)]
+struct Labels {
+    /// Replaces the user of the credentials. Empty for none.
+    user: Option<Box<str>>,
+    groups: BTreeSet<Arc<str>>,
+    tags: Tags,
+    follows: Option<Box<Follows>>,
+    /// For a client that has no protocol, but wants more than payloads.
+    encoding: Option<&'static dyn Protocol>,
+}
+
+/// A client that can use groups by itself.
+#[derive(Default)]
+pub struct Client {
+    pub protocol: Option<&'static dyn Protocol>,
+    /// The protocol's name, as the client wrote it.
+    pub subprotocol: Box<str>,
+    /// A reliable client returns with it.
+    pub reconnection_token: Option<Box<str>>,
+    /// The principal that vouches for the client. Absent if the stage's authorizer does, or if the copy came from release 0.2.
+    pub principal: Option<Arc<str>>,
+    pub permissions: Permissions,
+    /// Its last requests that succeeded.
+    pub acks: AckIds,
+    /// A text that a backend has attached to the connection.
+    pub connection_state: Option<Arc<str>>,
+    pub group_states: GroupStates,
+    /// Groups to whose states the client subscribes.
+    pub subscriptions: BTreeSet<Arc<str>>,
+    /// Set if the connection ends with its token.
+    pub login: Option<Login>,
+    pub consents: Consents,
+    /// Whether it has asked to be told its first position in each history.
+    pub shows_joins: bool,
+}
+
+/// The wishes of a client in the request that opens its connection.
+#[derive(Default, Clone)]
+pub struct Wishes {
+    pub encoding: Option<&'static dyn Protocol>,
+    pub replay: Replay,
+}
+
+/// A profile on its way to the standby. Nodes of different releases exchange its JSON.
+#[derive(Serialize, Deserialize)]
+pub struct CopiedProfile {
+    user: Option<Box<str>>,
+    pub groups: BTreeSet<Arc<str>>,
+    tags: Option<Tags>,
+    pub subprotocol: Box<str>,
+    reconnection_token: Option<Box<str>>,
+    permissions: Permissions,
+    acks: AckIds,
+    connection_state: Option<Arc<str>>,
+    group_states: GroupStates,
+    subscriptions: BTreeSet<Arc<str>>,
+    events: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    principal: Option<Arc<str>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    follows: Option<CopiedFollows>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    login: Option<Login>,
+    #[serde(default, skip_serializing_if = "Given::is_empty")]
+    consents: Given,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    shows_joins: bool,
+}
+
+impl Profile {
+    pub(super) fn new(client: Option<Client>) -> Profile {
+        Profile {
+            labels: None,
+            client: client.map(Box::new),
+            // The first event is `$connect`.
+            events: 1,
+            is_visible: false,
+            has_left: false,
+            is_changed: false,
+        }
+    }
+
+    pub fn client(&self) -> Option<&Client> {
+        self.client.as_deref()
+    }
+
+    /// The standby must learn of the change.
+    pub fn client_mut(&mut self) -> Option<&mut Client> {
+        self.is_changed = true;
+        self.client.as_deref_mut()
+    }
+
+    /// For joins that wait. A standby does not know these, so this is no change.
+    pub fn consents_mut(&mut self) -> Option<&mut Consents> {
+        Some(&mut self.client.as_mut()?.consents)
+    }
+
+    pub fn login(&self) -> Option<&Login> {
+        self.client()?.login.as_ref()
+    }
+
+    /// The role that a backend has named with its consent.
+    pub fn presence_role(&self, group: &str) -> Option<PresenceRole> {
+        *self.client()?.consents.given.get(group)?
+    }
+
+    /// Whether the client is told its position when it joins a topic with a history.
+    pub(super) fn shows_joins(&self) -> bool {
+        self.encoding().is_some_and(|encoding| {
+            encoding.shows_joins() || self.client().is_some_and(|client| client.shows_joins)
+        })
+    }
+
+    pub fn protocol(&self) -> Option<&'static dyn Protocol> {
+        self.client()?.protocol
+    }
+
+    /// How messages are encoded for the client. `None`: as they are.
+    pub fn encoding(&self) -> Option<&'static dyn Protocol> {
+        self.protocol().or_else(|| self.labels.as_ref()?.encoding)
+    }
+
+    pub fn follows(&self) -> Option<&Follows> {
+        self.labels.as_ref()?.follows.as_deref()
+    }
+
+    /// A standby learns of positions from the records of messages, so this is no change.
+    pub fn follows_mut(&mut self) -> &mut Follows {
+        self.labels.get_or_insert_default().follows.get_or_insert_default()
+    }
+
+    /// Takes what a new client has asked for in its request.
+    pub fn set_wishes(&mut self, Wishes { encoding, replay }: Wishes) {
+        if encoding.is_some() {
+            self.labels_mut().encoding = encoding;
+        }
+        if !replay.is_empty() {
+            self.follows_mut().set_wish(replay);
+        }
+    }
+
+    /// Applies a backend's `replay` to the histories that the connection has joined. False if it has none, and wishes for none.
+    pub fn prefer(&mut self, replay: &Replay) -> bool {
+        let follows = self.labels.as_mut().and_then(|labels| labels.follows.as_mut());
+        follows.map(|follows| follows.prefer(replay)).is_some()
+    }
+
+    /// Whether the client can keep its position in this history, too.
+    pub fn may_follow(&self, topic: TopicId) -> bool {
+        !self.encoding().is_some_and(Protocol::has_one_position)
+            || self.follows().is_none_or(|Follows { by_topic, .. }| {
+                by_topic.len() < POSITIONS_IN_ONE_MAX || by_topic.contains_key(&topic)
+            })
+    }
+
+    /// The user, as `$connect` or the credentials name it.
+    pub fn user<'p>(&'p self, info: &'p ConnectionInfo) -> Option<&'p str> {
+        let user = self.labels.as_ref().and_then(|labels| labels.user.as_deref());
+        user.or_else(|| info.user_id()).filter(|user| !user.is_empty())
+    }
+
+    pub fn groups(&self) -> &BTreeSet<Arc<str>> {
+        static NONE: BTreeSet<Arc<str>> = BTreeSet::new();
+        self.labels.as_ref().map_or(&NONE, |labels| &labels.groups)
+    }
+
+    pub fn tags(&self) -> &Tags {
+        self.labels.as_ref().map_or(Tags::NONE, |labels| &labels.tags)
+    }
+
+    /// Whether the client has a permission now. Backends can take it away at any time.
+    pub fn may(&self, permission: Permission, group: &str) -> bool {
+        self.client().is_some_and(|client| client.permissions.allows(permission, group))
+    }
+
+    pub fn matches(&self, info: &ConnectionInfo, filter: &Filter) -> bool {
+        filter.matches(&Fields {
+            connection_id: &info.connection.to_string(),
+            user_id: self.user(info),
+            protocol: self.protocol().map(Protocol::name),
+            groups: self.groups(),
+            tags: self.tags(),
+        })
+    }
+
+    /// The connection as watchers of one of its topics see it.
+    pub fn member(&self, info: &ConnectionInfo, audience: &Audience) -> Member {
+        let (state, role) = match (audience, self.client()) {
+            (Audience::Group(group), Some(client)) => {
+                (client.group_states.get(group).cloned(), self.presence_role(group))
+            }
+            (Audience::Everyone | Audience::User(_), _) | (Audience::Group(_), None) => {
+                (None, None)
+            }
+        };
+        let is_unlisted = role.is_some_and(|role| !role.is_listed());
+        let user = self.user(info).map(Arc::from);
+        Member { connection: info.connection, user, state, is_unlisted }
+    }
+
+    /// Everything that the connection is a member of.
+    pub fn audiences(&self, info: &ConnectionInfo) -> Vec<Audience> {
+        let groups = self.groups().iter().cloned().map(Audience::Group);
+        let user = self.user(info).map(|user| Audience::User(user.into()));
+        groups.chain(user).chain([Audience::Everyone]).collect()
+    }
+
+    /// Changes all of these tags or none. Empty values remove theirs.
+    pub fn set_tags<'t>(
+        &mut self,
+        changes: impl IntoIterator<Item = (&'t str, &'t str)>,
+    ) -> Result<(), TagError> {
+        let mut changed = self.tags().clone();
+        changes.into_iter().try_for_each(|(name, value)| changed.set(name, value))?;
+        self.labels_mut().tags = changed;
+        Ok(())
+    }
+
+    pub fn set_user(&mut self, user: &str) {
+        self.labels_mut().user = Some(user.into());
+    }
+
+    pub fn join(&mut self, audience: &Audience) -> Outcome {
+        match audience {
+            _ if self.has_left => return Err(DeliverError::Gone),
+            Audience::Group(name) if !self.groups().contains(name) => {
+                if self.groups().len() >= GROUPS_MAX {
+                    return Err(DeliverError::TooManyGroups);
+                }
+                self.labels_mut().groups.insert(name.clone());
+            }
+            Audience::Group(_) | Audience::User(_) | Audience::Everyone => (),
+        }
+        Ok(())
+    }
+
+    pub fn leave(&mut self, audience: &Audience) {
+        if self.follows().is_some() {
+            self.follows_mut().remove(audience);
+        }
+        if let Audience::Group(name) = audience
+            && self.groups().contains(name)
+        {
+            self.labels_mut().groups.remove(name);
+            if let Some(client) = &mut self.client {
+                client.group_states.remove(name);
+                client.consents.given.remove(name);
+            }
+        }
+    }
+
+    /// The connection has ended. Returns what it must leave, the first time.
+    pub fn end(&mut self, info: &ConnectionInfo) -> Vec<Audience> {
+        if mem::replace(&mut self.has_left, true) { Vec::new() } else { self.audiences(info) }
+    }
+
+    pub(super) fn on_succeeded(&mut self, ack_id: u64) {
+        self.client.iter_mut().for_each(|client| client.acks.on_succeeded(ack_id));
+    }
+
+    /// Encodes a [`CopiedProfile`].
+    pub(super) fn copy(&mut self) -> Bytes {
+        self.is_changed = false;
+        let Some(client) = self.client() else { return Bytes::new() };
+        let user = self.labels.as_ref().and_then(|labels| labels.user.clone());
+        let copied = CopiedProfile {
+            user: user.filter(|user| !user.is_empty()),
+            groups: self.groups().clone(),
+            tags: Some(self.tags()).filter(|tags| !tags.is_empty()).cloned(),
+            subprotocol: client.subprotocol.clone(),
+            reconnection_token: client.reconnection_token.clone(),
+            permissions: client.permissions.clone(),
+            acks: client.acks.clone(),
+            connection_state: client.connection_state.clone(),
+            group_states: client.group_states.clone(),
+            subscriptions: client.subscriptions.clone(),
+            events: self.events,
+            principal: client.principal.clone(),
+            follows: self.follows().and_then(Follows::copy),
+            login: client.login.clone(),
+            consents: client.consents.given.clone(),
+            shows_joins: client.shows_joins,
+        };
+        // Texts, numbers and sets of them can always be serialized.
+        serde_json::to_vec(&copied).unwrap_or_default().into()
+    }
+
+    /// Takes everything from the owner's profile but the groups, which it returns: these must be joined.
+    pub(super) fn restore(&mut self, copied: CopiedProfile) -> BTreeSet<Arc<str>> {
+        self.set_user(copied.user.as_deref().unwrap_or_default());
+        self.labels_mut().tags = copied.tags.unwrap_or_default();
+        self.labels_mut().follows = copied.follows.map(|follows| Box::new(follows.into()));
+        self.events = copied.events;
+        self.client = Some(Box::new(Client {
+            protocol: self.protocol(),
+            subprotocol: copied.subprotocol,
+            reconnection_token: copied.reconnection_token,
+            principal: copied.principal,
+            permissions: copied.permissions,
+            acks: copied.acks,
+            connection_state: copied.connection_state,
+            group_states: copied.group_states,
+            subscriptions: copied.subscriptions,
+            login: copied.login,
+            consents: copied.consents.into(),
+            shows_joins: copied.shows_joins,
+        }));
+        copied.groups
+    }
+
+    fn labels_mut(&mut self) -> &mut Labels {
+        self.is_changed = true;
+        self.labels.get_or_insert_default()
+    }
+}
+
+impl CopiedProfile {
+    /// `None` if it is malformed.
+    pub fn decode(bytes: &[u8]) -> Option<CopiedProfile> {
+        serde_json::from_slice(bytes).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The encoding of release 0.2. It must stay readable, so a new field needs a default.
+    const FULL: &str = concat!(
+        r#"{"user":"ada","groups":["lobby"],"tags":{"plan":"pro"},"#,
+        r#""subprotocol":"json.reliable.webpubsub.azure.v1","reconnection_token":"token","#,
+        r#""permissions":{"join_leave":{"all":true,"patterns":[],"exceptions":["staff"]},"#,
+        r#""send":{"all":false,"patterns":[{"parts":["AnyWithoutDot",{"Exactly":"."},"One","Any"],"#,
+        r#""ignores_case":false}],"exceptions":[]}},"#,
+        r#""acks":{"ranges":[{"start":3,"end":4}],"count":2},"connection_state":"state","#,
+        r#""group_states":{"by_group":{"hall":{"texts":null,"updated_at_ms":5},"#,
+        r#""lobby":{"texts":{"mood":"fine"},"updated_at_ms":6}},"updated_at_ms":6},"#,
+        r#""subscriptions":["hall"],"events":7}"#,
+    );
+    const EMPTY: &str = concat!(
+        r#"{"user":null,"groups":[],"tags":null,"subprotocol":"","reconnection_token":null,"#,
+        r#""permissions":{"join_leave":{"all":false,"patterns":[],"exceptions":[]},"#,
+        r#""send":{"all":false,"patterns":[],"exceptions":[]}},"acks":{"ranges":[],"count":0},"#,
+        r#""connection_state":null,"group_states":{"by_group":{},"updated_at_ms":0},"#,
+        r#""subscriptions":[],"events":0}"#,
+    );
+
+    #[test]
+    fn copies_are_written_in_the_released_encoding() {
+        for text in [FULL, EMPTY] {
+            let state: CopiedProfile = serde_json::from_str(text).unwrap();
+            assert_eq!(serde_json::to_string(&state).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn copies_in_the_released_encoding_keep_their_meaning() {
+        use posthorn_types::message::permissions::Permission::{JoinLeaveGroup, SendToGroup};
+
+        let state: CopiedProfile = serde_json::from_str(FULL).unwrap();
+        let may_join = |group| state.permissions.allows(JoinLeaveGroup, group);
+        assert_eq!(["lobby", "staff"].map(may_join), [true, false]);
+        let may_send = |group| state.permissions.allows(SendToGroup, group);
+        assert_eq!(["a.b.c", "a."].map(may_send), [true, false]);
+        assert_eq!([2, 3, 4, 5].map(|id| state.acks.contains(id)), [false, true, true, false]);
+        assert_eq!(state.group_states.get("lobby").unwrap().updated_at_ms, 6);
+        assert_eq!(state.tags.unwrap().get("plan"), Some("pro"));
+    }
+}

@@ -1,0 +1,409 @@
+//! Keeps a connection recoverable if its owner fails: holds back effects until another node, the standby, could continue
+//! in the owner's place.
+//!
+//! ```text
+//!            begin         synchronized, confirmed         committed
+//!   Alone ----------> Copying ------------------> Naming ----------> Protected
+//!     ^                  | failed                   | failed           | failed, or the standby has taken over
+//!     +------------------+                          v                  |
+//!     ^                              Removing <-----+------------------+
+//!     | still the owner                  | another node is the owner
+//!     +----------------------------------+-----------------------------> Moved
+//! ```
+//!
+//! An owner that gives the connection away goes from Protected to HandingOver. From there, it continues as if it was protected,
+//! but does not take refused records for a failure: the standby is taking over.
+//!
+//! The owner sends the standby *records* of what changes, in order. An effect is what must not happen before the standby
+//! has the records so far: writing a message to the client, or telling a sender that a message was accepted.
+//!
+//! *Synchronized* means: the standby has joined the connection's topics, and messages that were published before have arrived at
+//! the owner. So all that arrive later also reach the standby directly.
+//!
+//! Invariants:
+//!
+//! * While the directory names a standby, or may do so soon, no effect happens that the standby does not know.
+//! * A standby that has failed, or no longer accepts records, is removed from the directory before effects continue.
+//!   Whichever comes first in the log decides: the removal, or that the standby has taken over.
+
+use std::collections::VecDeque;
+
+use posthorn_types::ids::NodeRun;
+
+/// `T` is an effect.
+#[derive(Debug)]
+pub struct Protection<T> {
+    state: State,
+    /// Number of records so far, for all standbys. So a late confirmation is not taken for one of a later copy, which may be at
+    /// the same node.
+    sent: u64,
+    confirmed: u64,
+    /// With the number of the record that must be confirmed first.
+    held: VecDeque<(u64, T)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// No other node has a copy.
+    Alone,
+    /// The copy begins with record `first`. It is complete once it is synchronized and the standby has confirmed record
+    /// `last`.
+    Copying {
+        standby: NodeRun,
+        first: u64,
+        last: Option<u64>,
+    },
+    /// The directory is about to name the standby.
+    Naming {
+        standby: NodeRun,
+    },
+    Protected {
+        standby: NodeRun,
+    },
+    /// Record `asked` asks the standby to take over. The standby refuses all later ones.
+    HandingOver {
+        standby: NodeRun,
+        asked: u64,
+    },
+    /// The directory is about to forget the standby. It has not accepted records from `refused` on, if that is known.
+    Removing {
+        refused: Option<u64>,
+    },
+    /// Another node owns the connection.
+    Moved,
+}
+
+/// A change of the directory to make. Report the result to [`Protection::on_named`] or [`Protection::on_removed`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    Name(NodeRun),
+    Remove,
+}
+
+/// The consequences of an event.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Next<T> {
+    /// Effects that happen now.
+    pub effects: Vec<T>,
+    pub change: Option<Change>,
+}
+
+/// An effect that will never happen, because another node owns the connection.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Cancelled<T> {
+    pub effect: T,
+    /// Whether the new owner may have the records before the effect.
+    pub may_be_known: bool,
+}
+
+impl<T> Default for Protection<T> {
+    fn default() -> Protection<T> {
+        Protection { state: State::Alone, sent: 0, confirmed: 0, held: VecDeque::new() }
+    }
+}
+
+impl<T> Protection<T> {
+    /// Whether no other node has a copy.
+    pub fn is_alone(&self) -> bool {
+        self.state == State::Alone
+    }
+
+    /// Whether the standby can take over.
+    pub fn is_protected(&self) -> bool {
+        matches!(self.state, State::Protected { .. })
+    }
+
+    pub fn has_moved(&self) -> bool {
+        self.state == State::Moved
+    }
+
+    /// The node that receives records.
+    pub fn standby(&self) -> Option<NodeRun> {
+        match self.state {
+            State::Copying { standby, .. }
+            | State::Naming { standby }
+            | State::Protected { standby }
+            | State::HandingOver { standby, .. } => Some(standby),
+            State::Alone | State::Removing { .. } | State::Moved => None,
+        }
+    }
+
+    /// Whether the directory may name this standby, and effects may wait for it.
+    pub fn may_depend_on(&self, run: NodeRun) -> bool {
+        self.standby() == Some(run) || matches!(self.state, State::Removing { .. } | State::Moved)
+    }
+
+    /// Whether the standby was asked to take over.
+    pub fn is_handing_over(&self) -> bool {
+        matches!(self.state, State::HandingOver { .. })
+    }
+
+    /// Whether the directory names no standby, and has not been asked to.
+    pub fn is_unnamed(&self) -> bool {
+        matches!(self.state, State::Alone | State::Copying { .. })
+    }
+
+    /// Whether the standby may be able to take over, but is not expected to.
+    pub fn gives_permits(&self) -> bool {
+        matches!(self.state, State::Naming { .. } | State::Protected { .. })
+    }
+
+    /// The standby has all records up to this one.
+    pub fn confirmed(&self) -> u64 {
+        self.confirmed
+    }
+
+    /// The number that the next record gets.
+    pub fn upcoming_record(&self) -> u64 {
+        self.sent + 1
+    }
+
+    /// Chooses a standby. The caller then sends it `records`, which contain all that it must know. Returns the number of the
+    /// first. The connection must be alone.
+    pub fn begin(&mut self, standby: NodeRun, records: u64) -> u64 {
+        let first = self.sent + 1;
+        self.sent += records;
+        self.state = State::Copying { standby, first, last: None };
+        first
+    }
+
+    /// Returns the number of a record to send now. `None` if no node needs it.
+    pub fn next_record(&mut self) -> Option<u64> {
+        self.standby()?;
+        self.sent += 1;
+        Some(self.sent)
+    }
+
+    /// The owner gives the connection away. Returns the number of the record that asks the standby to take over. `None` if the
+    /// standby cannot.
+    pub fn hand_over(&mut self) -> Option<u64> {
+        let State::Protected { standby } = self.state else { return None };
+        self.sent += 1;
+        self.state = State::HandingOver { standby, asked: self.sent };
+        Some(self.sent)
+    }
+
+    /// Returns the effect if it may happen now. Otherwise, it happens after all records so far are confirmed.
+    pub fn hold(&mut self, effect: T) -> Option<T> {
+        let is_known = self.standby().is_some() && self.confirmed == self.sent;
+        if self.held.is_empty() && (is_known || self.is_alone()) {
+            return Some(effect);
+        }
+        self.held.push_back((self.sent, effect));
+        None
+    }
+
+    /// The effects that wait.
+    pub fn held(&self) -> impl Iterator<Item = &T> {
+        self.held.iter().map(|(_, effect)| effect)
+    }
+
+    /// The standby gets everything that is published from now on, except what the owner has received already. `first` is the
+    /// copy's first record.
+    pub fn on_synchronized(&mut self, first: u64) -> Next<T> {
+        let State::Copying { standby, first: current, last } = &mut self.state else {
+            return Next::nothing();
+        };
+        if *current != first {
+            return Next::nothing();
+        }
+        *last = Some(self.sent);
+        let standby = *standby;
+        self.on_confirmed(standby, 0)
+    }
+
+    /// The copy that begins with this record will not be synchronized.
+    pub fn on_unsynchronized(&mut self, first: u64) -> Next<T> {
+        match self.state {
+            State::Copying { standby, first: own, .. } if own == first => {
+                self.on_failed(standby, None)
+            }
+            _ => Next::nothing(),
+        }
+    }
+
+    /// The standby has all records up to this one.
+    pub fn on_confirmed(&mut self, by: NodeRun, record: u64) -> Next<T> {
+        if self.standby() != Some(by) {
+            return Next::nothing();
+        }
+        self.confirmed = self.confirmed.max(record);
+        let known = self.held.partition_point(|(needed, _)| *needed <= self.confirmed);
+        let effects = self.held.drain(..known).map(|(_, effect)| effect).collect();
+        let mut change = None;
+        if let State::Copying { standby, last: Some(last), .. } = self.state
+            && last <= self.confirmed
+        {
+            self.state = State::Naming { standby };
+            change = Some(Change::Name(standby));
+        }
+        Next { effects, change }
+    }
+
+    /// The directory names the standby.
+    pub fn on_named(&mut self, named: NodeRun) {
+        if self.state == (State::Naming { standby: named }) {
+            self.state = State::Protected { standby: named };
+        }
+    }
+
+    /// The standby does not answer, or rejects records since `refused`: perhaps it has taken over.
+    pub fn on_failed(&mut self, failed: NodeRun, refused: Option<u64>) -> Next<T> {
+        match self.state {
+            State::Copying { standby, .. } if standby == failed => {
+                self.state = State::Alone;
+                Next { effects: self.release(), change: None }
+            }
+            State::Naming { standby } | State::Protected { standby } if standby == failed => {
+                self.state = State::Removing { refused };
+                Next { effects: Vec::new(), change: Some(Change::Remove) }
+            }
+            State::HandingOver { standby, asked }
+                if standby == failed && refused.is_none_or(|refused| refused <= asked) =>
+            {
+                self.state = State::Removing { refused: refused.or(Some(asked + 1)) };
+                Next { effects: Vec::new(), change: Some(Change::Remove) }
+            }
+            State::Alone
+            | State::Copying { .. }
+            | State::Naming { .. }
+            | State::Protected { .. }
+            | State::HandingOver { .. }
+            | State::Removing { .. }
+            | State::Moved => Next::nothing(),
+        }
+    }
+
+    /// The directory names no standby any more, and this node is still the owner.
+    pub fn on_removed(&mut self) -> Next<T> {
+        if !matches!(self.state, State::Removing { .. }) {
+            return Next::nothing();
+        }
+        self.state = State::Alone;
+        Next { effects: self.release(), change: None }
+    }
+
+    /// Another node owns the connection.
+    pub fn on_moved(&mut self) -> Vec<Cancelled<T>> {
+        let refused = match self.state {
+            State::Removing { refused } => refused,
+            State::HandingOver { asked, .. } => Some(asked + 1),
+            _ => None,
+        };
+        self.state = State::Moved;
+        let may_be_known = |record| refused.is_none_or(|refused| record < refused);
+        let held = std::mem::take(&mut self.held).into_iter();
+        held.map(|(record, effect)| Cancelled { effect, may_be_known: may_be_known(record) })
+            .collect()
+    }
+
+    /// The connection has ended. Returns the effects that were held back.
+    pub fn release(&mut self) -> Vec<T> {
+        std::mem::take(&mut self.held).into_iter().map(|(_, effect)| effect).collect()
+    }
+}
+
+impl<T> Next<T> {
+    pub fn nothing() -> Next<T> {
+        Next { effects: Vec::new(), change: None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_types::ids::NodeId;
+
+    use super::*;
+
+    const STANDBY: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
+    const OTHER: NodeRun = NodeRun { node: NodeId(2), incarnation: 1 };
+
+    fn next(effects: &[u8], change: Option<Change>) -> Next<u8> {
+        Next { effects: effects.to_vec(), change }
+    }
+
+    #[test]
+    fn effects_wait_until_the_standby_knows() {
+        let mut protection = Protection::default();
+        assert_eq!((protection.next_record(), protection.hold(0)), (None, Some(0)));
+        assert_eq!(protection.begin(STANDBY, 2), 1);
+        assert_eq!((protection.next_record(), protection.hold(1)), (Some(3), None));
+        assert_eq!(protection.on_confirmed(OTHER, 3), next(&[], None));
+        assert_eq!(protection.on_confirmed(STANDBY, 2), next(&[], None));
+        assert_eq!(protection.on_synchronized(0), next(&[], None), "another copy");
+        assert_eq!(protection.on_synchronized(1), next(&[], None));
+        let name = Some(Change::Name(STANDBY));
+        assert_eq!(protection.on_confirmed(STANDBY, 3), next(&[1], name));
+        assert!(!protection.is_protected());
+        protection.on_named(STANDBY);
+        assert!(protection.is_protected());
+        assert_eq!(protection.hold(2), Some(2), "everything is known");
+        assert_eq!((protection.next_record(), protection.hold(3)), (Some(4), None));
+
+        assert_eq!(protection.on_failed(STANDBY, None), next(&[], Some(Change::Remove)));
+        assert_eq!((protection.next_record(), protection.hold(4)), (None, None));
+        assert_eq!(protection.on_confirmed(STANDBY, 4), next(&[], None), "it may have taken over");
+        assert_eq!(protection.on_removed(), next(&[3, 4], None));
+        assert!(protection.is_alone());
+
+        assert_eq!(protection.begin(STANDBY, 1), 5);
+        assert_eq!(protection.hold(5), None);
+        assert_eq!(protection.on_confirmed(STANDBY, 4), next(&[], None), "of the former copy");
+        assert_eq!(protection.on_confirmed(STANDBY, 5), next(&[5], None));
+    }
+
+    #[test]
+    fn an_incomplete_copy_is_given_up_at_once() {
+        let mut protection = Protection::default();
+        protection.begin(STANDBY, 1);
+        assert_eq!(protection.hold(1), None);
+        assert_eq!(protection.on_failed(OTHER, None), next(&[], None));
+        assert_eq!(protection.on_failed(STANDBY, None), next(&[1], None));
+        assert!(protection.is_alone());
+    }
+
+    /// The standby has the first record.
+    fn protected() -> Protection<u8> {
+        let mut protection = Protection::default();
+        protection.begin(STANDBY, 1);
+        protection.on_confirmed(STANDBY, 1);
+        protection.on_synchronized(1);
+        protection.on_named(STANDBY);
+        protection
+    }
+
+    #[test]
+    fn a_standby_that_takes_over_may_refuse_later_records() {
+        let mut protection = Protection::default();
+        assert_eq!(protection.hand_over(), None);
+        for outcome in [Ok(()), Err(Some(2)), Err(None)] {
+            protection = protected();
+            assert_eq!(protection.hand_over(), Some(2));
+            assert!(!protection.is_protected());
+            assert_eq!((protection.next_record(), protection.hold(1)), (Some(3), None));
+            assert_eq!(protection.on_failed(STANDBY, Some(3)), next(&[], None));
+            match outcome {
+                Ok(()) => assert_eq!(protection.on_confirmed(STANDBY, 2), next(&[], None)),
+                Err(refused) => {
+                    let removed = next(&[], Some(Change::Remove));
+                    assert_eq!(protection.on_failed(STANDBY, refused), removed);
+                }
+            }
+            let cancelled = Cancelled { effect: 1, may_be_known: false };
+            assert_eq!(protection.on_moved(), [cancelled], "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn cancelled_effects_say_whether_the_new_owner_may_know() {
+        let mut protection = protected();
+        for effect in [2, 3] {
+            protection.next_record();
+            protection.hold(effect);
+        }
+        protection.on_failed(STANDBY, Some(3));
+        let cancelled = |effect, may_be_known| Cancelled { effect, may_be_known };
+        assert_eq!(protection.on_moved(), [cancelled(2, true), cancelled(3, false)]);
+        assert!(protection.has_moved());
+    }
+}

@@ -1,0 +1,47 @@
+//! The seam between a session and the protocol that its client speaks.
+
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::message::Message;
+use posthorn_types::message::content::Content;
+use posthorn_types::message::frame::SharedFrame;
+use posthorn_types::message::history::Position;
+use posthorn_types::message::post::Source;
+
+use crate::unanswered::ClientRequest;
+
+/// Encodes what a session sends. A client without a protocol gets payloads as they are.
+pub trait Protocol: Sync {
+    fn name(&self) -> &'static str;
+
+    /// Whether the client acknowledges numbered messages. Only then can it return, and its connection move.
+    fn is_reliable(&self) -> bool;
+
+    /// Called once for all clients of a node that get a message.
+    fn encode(&self, source: Source<'_>, content: &Content) -> SharedFrame;
+
+    /// Adds the number of one reliable client.
+    fn number(&self, frame: &SharedFrame, number: u64) -> Message;
+
+    /// Whether the client is told its position when it joins a topic with a history.
+    fn shows_joins(&self) -> bool {
+        false
+    }
+
+    /// Whether the client remembers only the last position that it has got. Then each must be followed by all others.
+    fn has_one_position(&self) -> bool {
+        false
+    }
+
+    /// Adds the positions of one such client.
+    fn with_positions(&self, message: Message, _positions: &[Position]) -> Message {
+        message
+    }
+
+    /// A short answer to a request whose own answer is lost, or will never come.
+    fn conclusion(&self, _request: &ClientRequest, _has_succeeded: bool) -> Option<Message> {
+        None
+    }
+
+    /// The last message of a connection that a backend closes.
+    fn farewell(&self, frame: &CloseFrame) -> Option<Message>;
+}

@@ -1,0 +1,85 @@
+//! Records: what the owner of a connection tells its standby.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use posthorn_types::connection::recent::{Fingerprint, IdempotencyKey};
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::frame::SharedFrame;
+use posthorn_types::message::history::Position;
+use posthorn_types::message::publication::PublicationId;
+
+use crate::unanswered::{ClientRequest, RequestState};
+
+/// A record with its number among those of its connection.
+#[derive(Debug, Clone)]
+pub struct Numbered {
+    pub connection: ConnectionId,
+    pub number: u64,
+    pub record: Record,
+}
+
+#[derive(Debug, Clone)]
+pub enum Record {
+    /// Everything but the messages, which follow.
+    Copy(Box<CopyRecord>),
+    Message(Box<MessageRecord>),
+    /// The client has received all messages up to this one.
+    Acknowledged(u64),
+    /// A request of the client with this acknowledgement ID has succeeded.
+    Succeeded(u64),
+    /// Groups, tags and permissions.
+    State(Bytes),
+    /// The standby promises not to take the connection over for this long.
+    Permit(Duration),
+    /// A request of the client has begun, or has come further.
+    Request(ClientRequest, RequestState),
+    /// The standby becomes the owner.
+    HandOver,
+    /// The connection has ended.
+    End,
+}
+
+#[derive(Debug, Clone)]
+pub struct CopyRecord {
+    /// The encoded connection info, as in the directory.
+    pub context: Bytes,
+    pub state: Bytes,
+    /// The number before the first message that follows.
+    pub last: u64,
+    pub received: Vec<PublicationId>,
+    /// The keys of published messages, and how long ago they arrived.
+    pub published_keys: Vec<(u64, Duration)>,
+    /// Idempotency keys, and how long ago they were used.
+    pub keys: Vec<(IdempotencyKey, Fingerprint, Duration)>,
+}
+
+#[derive(Debug, Clone)]
+pub struct MessageRecord {
+    /// The number that the client sees.
+    pub number: u64,
+    pub frame: SharedFrame,
+    pub expires_at: Option<Instant>,
+    /// Absent if the message was sent only to this connection.
+    pub publication: Option<PublicationId>,
+    pub key: Option<(IdempotencyKey, Fingerprint)>,
+    /// How far the client has come in a history with this message.
+    pub position: Option<Position>,
+}
+
+/// Records that a standby has not accepted: the first of each connection.
+pub type Refused = Vec<(ConnectionId, u64)>;
+
+impl Record {
+    /// Whether the standby answers only when it has done what the record asks for. Such a record is sent alone.
+    pub fn is_awaited(&self) -> bool {
+        match self {
+            Record::Copy(_) | Record::State(_) | Record::HandOver | Record::End => true,
+            Record::Message(_)
+            | Record::Acknowledged(_)
+            | Record::Succeeded(_)
+            | Record::Permit(_)
+            | Record::Request(..) => false,
+        }
+    }
+}

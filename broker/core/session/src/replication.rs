@@ -1,0 +1,331 @@
+//! Keeps the standby of a connection up to date, and answers callers once their outcome holds at any node that may continue it.
+//!
+//! * A change of the profile succeeds only once the standby has it, or can no longer take over.
+//! * A connection is called gone only once the standby has dropped its copy, or can no longer take over.
+//! * The owner acts for the client only while the standby cannot take over.
+//! * One profile is on its way at a time, and later changes share the next.
+
+use std::collections::VecDeque;
+use std::mem;
+
+use posthorn_cluster::liveness::BootTime;
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+
+use crate::effects::{Effects, ToStandby};
+use crate::permit::{Permit, Permits};
+use crate::profile::Profile;
+use crate::protection::{Cancelled, Next, Protection};
+use crate::record::Record;
+
+/// An effect that must not happen before the standby knows of it.
+pub(super) enum Held<R> {
+    /// Writing the message with this number.
+    Message(u64),
+    /// The answer to a sender whose message was held just before.
+    Answer(Progress, R),
+}
+
+/// News about the standby of a connection.
+#[derive(Debug, Clone, Copy)]
+pub enum StandbyEvent {
+    /// It has answered the records up to `last`. The error has the first that it refused, or none if it did not answer.
+    Answered {
+        standby: NodeRun,
+        last: u64,
+        result: Result<(), Option<u64>>,
+    },
+    /// Whether the owner has all that was published without it. `first` is the first record of its copy.
+    Flushed {
+        first: u64,
+        is_flushed: bool,
+    },
+    Failed(NodeRun),
+    /// The directory names it.
+    Named(NodeRun),
+    /// The directory names none, and this node is still the owner.
+    Removed,
+    /// Another node owns the connection.
+    Moved,
+}
+
+/// Where an effect is that needs a permit.
+pub enum InOrder<R> {
+    /// The connection has never had a standby, so no effect waits.
+    Now(R),
+    /// The caller must release it, and those that follow.
+    First,
+    Behind,
+}
+
+/// A session has this from its first standby on.
+pub(super) struct Replication<R> {
+    pub(super) protection: Protection<Held<R>>,
+    /// Callers that wait for the answer to a record.
+    asked: Vec<(u64, R)>,
+    /// The last record with the profile, until it is answered.
+    profile: Option<u64>,
+    /// Callers that wait for a change, and the record that has it once that is sent.
+    changes: Vec<(Option<u64>, R)>,
+    /// Callers that wait while the connection gets or loses a standby.
+    settling: Vec<R>,
+    ending: Ending<R>,
+    permits: Permits<R>,
+    /// Effects that wait for a permit, while a caller releases them. The limit for the client's messages in flight bounds them.
+    pub(super) effects: Option<VecDeque<R>>,
+}
+
+enum Ending<R> {
+    Open,
+    /// It has ended here, but the standby may have taken it over. `record` asks it to drop the copy.
+    Unconfirmed {
+        record: Option<u64>,
+        callers: Vec<(R, Outcome)>,
+    },
+    Confirmed,
+}
+
+impl<R> Default for Replication<R> {
+    fn default() -> Replication<R> {
+        Replication {
+            protection: Protection::default(),
+            asked: Vec::new(),
+            profile: None,
+            changes: Vec::new(),
+            settling: Vec::new(),
+            ending: Ending::Open,
+            permits: Permits::default(),
+            effects: None,
+        }
+    }
+}
+
+impl<R> Replication<R> {
+    /// Sends a copy. The caller is answered once the standby has applied the first record.
+    pub(super) fn begin(
+        &mut self,
+        standby: NodeRun,
+        records: Vec<Record>,
+        caller: R,
+        out: &mut Effects<R>,
+    ) {
+        let first = self.protection.begin(standby, records.len() as u64);
+        self.asked.push((first, caller));
+        self.profile = None;
+        let numbered = (first..).zip(records);
+        out.records.extend(numbered.map(|(number, record)| ToStandby { standby, number, record }));
+    }
+
+    /// Tells the standby, if there is one. Returns the number of the record.
+    pub(super) fn send(
+        &mut self,
+        record: impl FnOnce() -> Record,
+        out: &mut Effects<R>,
+    ) -> Option<u64> {
+        let (standby, number) = (self.protection.standby()?, self.protection.next_record()?);
+        out.records.push(ToStandby { standby, number, record: record() });
+        Some(number)
+    }
+
+    pub(super) fn send_profile(&mut self, profile: &mut Profile, out: &mut Effects<R>) {
+        self.profile = self.send(|| Record::State(profile.copy()), out);
+        for (record, _) in &mut self.changes {
+            *record = record.or(self.profile);
+        }
+    }
+
+    /// Answers once all changes of the profile so far are certain to last.
+    pub(super) fn confirm(&mut self, profile: &mut Profile, caller: R, out: &mut Effects<R>) {
+        let is_known = !profile.is_changed && self.profile.is_none();
+        if is_known && !self.protection.has_moved() {
+            return out.answer(caller, Ok(()));
+        }
+        self.changes.push((self.profile.filter(|_| !profile.is_changed), caller));
+        self.review(profile, out);
+    }
+
+    /// Whether the owner may do what the standby must know of from `record`.
+    pub(super) fn permit(&mut self, now: BootTime, record: u64) -> Permit {
+        if self.protection.has_moved() {
+            Permit::Lost
+        } else if self.protection.is_unnamed()
+            || matches!(self.ending, Ending::Confirmed)
+            || self.permits.is_valid(now) && record <= self.protection.confirmed()
+        {
+            Permit::Granted
+        } else {
+            Permit::Pending
+        }
+    }
+
+    /// Returns the caller if the standby cannot be asked, because the directory is about to change.
+    pub(super) fn ask_permit(
+        &mut self,
+        (now, record): (BootTime, u64),
+        caller: R,
+        out: &mut Effects<R>,
+    ) -> Option<R> {
+        if self.permit(now, record) != Permit::Pending {
+            out.answer(caller, Ok(()));
+        } else if !self.protection.gives_permits() {
+            return Some(caller);
+        } else if let Some(duration) =
+            self.permits.ask(now, self.protection.upcoming_record(), caller)
+        {
+            self.send(|| Record::Permit(duration), out);
+        }
+        None
+    }
+
+    /// Asks the standby to take over. The caller is answered once it has.
+    pub(super) fn hand_over(&mut self, profile: &mut Profile, caller: R, out: &mut Effects<R>) {
+        let Some(standby) = self.protection.standby().filter(|_| self.protection.is_protected())
+        else {
+            return out.answer(caller, Err(DeliverError::Unknown));
+        };
+        // Then the standby also knows the number of the last event.
+        self.send_profile(profile, out);
+        let number = self.protection.upcoming_record();
+        self.protection.hand_over();
+        self.permits.revoke(out);
+        out.records.push(ToStandby { standby, number, record: Record::HandOver });
+        self.asked.push((number, caller));
+    }
+
+    /// Answers once the connection has a standby, or with an error once it has none.
+    pub(super) fn when_settled(&mut self, profile: &mut Profile, caller: R, out: &mut Effects<R>) {
+        self.settling.push(caller);
+        self.review(profile, out);
+    }
+
+    /// The connection ends for good, unless it has moved. Then the caller is told so, and otherwise gets its outcome.
+    pub(super) fn end(
+        &mut self,
+        profile: &mut Profile,
+        caller: Option<(R, Outcome)>,
+        out: &mut Effects<R>,
+    ) -> Vec<Held<R>> {
+        let mut released = Vec::new();
+        if matches!(self.ending, Ending::Open) {
+            let record = self.send(|| Record::End, out);
+            self.ending = Ending::Unconfirmed { record, callers: Vec::new() };
+            if let Some(standby) = self.protection.standby() {
+                released = self.on(StandbyEvent::Failed(standby), profile, out);
+            }
+        }
+        match (&mut self.ending, caller) {
+            (Ending::Unconfirmed { callers, .. }, Some(caller)) => callers.push(caller),
+            (_, Some((caller, outcome))) => out.answer(caller, outcome),
+            (_, None) => (),
+        }
+        self.review(profile, out);
+        released
+    }
+
+    /// Returns the effects that may happen now.
+    pub(super) fn on(
+        &mut self,
+        event: StandbyEvent,
+        profile: &mut Profile,
+        out: &mut Effects<R>,
+    ) -> Vec<Held<R>> {
+        let Next { effects, change } = match event {
+            StandbyEvent::Answered { standby, last, result } => {
+                self.on_answered(last, result.is_ok(), profile, out);
+                match result {
+                    Ok(()) => self.protection.on_confirmed(standby, last),
+                    Err(refused) => self.protection.on_failed(standby, refused),
+                }
+            }
+            StandbyEvent::Flushed { first, is_flushed: true } => {
+                self.protection.on_synchronized(first)
+            }
+            StandbyEvent::Flushed { first, .. } => self.protection.on_unsynchronized(first),
+            StandbyEvent::Failed(standby) => self.protection.on_failed(standby, None),
+            StandbyEvent::Named(standby) => {
+                self.protection.on_named(standby);
+                Next::nothing()
+            }
+            StandbyEvent::Removed => self.protection.on_removed(),
+            // The directory has no owner because the connection has ended.
+            StandbyEvent::Moved if matches!(self.ending, Ending::Confirmed) => {
+                self.protection.on_removed()
+            }
+            StandbyEvent::Moved => {
+                for Cancelled { effect, may_be_known } in self.protection.on_moved() {
+                    let Held::Answer(_, caller) = effect else { continue };
+                    let error =
+                        if may_be_known { DeliverError::Unknown } else { DeliverError::MOVED };
+                    out.answer(caller, Err(error));
+                }
+                Next::nothing()
+            }
+        };
+        out.change = change.or(out.change);
+        self.review(profile, out);
+        effects
+    }
+
+    fn on_answered(
+        &mut self,
+        record: u64,
+        is_done: bool,
+        profile: &mut Profile,
+        out: &mut Effects<R>,
+    ) {
+        let asked = self.asked.extract_if(.., |(asked, _)| *asked == record);
+        let outcome = if is_done { Ok(()) } else { Err(DeliverError::Unknown) };
+        out.answer_all(asked.map(|(_, caller)| caller), outcome);
+        if self.profile.take_if(|sent| *sent == record).is_some() && !is_done {
+            profile.is_changed = true;
+        }
+        if is_done {
+            let changes = self.changes.extract_if(.., |(sent, _)| *sent == Some(record));
+            out.answer_all(changes.map(|(_, caller)| caller), Ok(()));
+            if matches!(self.ending, Ending::Unconfirmed { record: Some(end), .. } if end == record)
+            {
+                self.confirm_end(out);
+            }
+        }
+    }
+
+    /// Answers the callers whose outcome has become certain.
+    fn review(&mut self, profile: &mut Profile, out: &mut Effects<R>) {
+        let (is_alone, has_moved) = (self.protection.is_alone(), self.protection.has_moved());
+        match self.protection.gives_permits() {
+            true => self.permits.on_confirmed(self.protection.confirmed(), out),
+            false => self.permits.revoke(out),
+        }
+        match &mut self.ending {
+            Ending::Unconfirmed { callers, .. } if has_moved => {
+                let callers = mem::take(callers).into_iter().map(|(caller, _)| caller);
+                out.answer_all(callers, Err(DeliverError::MOVED));
+            }
+            Ending::Unconfirmed { .. } if is_alone => self.confirm_end(out),
+            Ending::Open | Ending::Unconfirmed { .. } | Ending::Confirmed => (),
+        }
+        if is_alone || has_moved {
+            let changes = mem::take(&mut self.changes).into_iter().map(|(_, caller)| caller);
+            out.answer_all(changes, if has_moved { Err(DeliverError::MOVED) } else { Ok(()) });
+        } else if self.profile.is_none()
+            && self.changes.iter().any(|(record, _)| record.is_none())
+            && !self.protection.is_handing_over()
+        {
+            self.send_profile(profile, out);
+        }
+        if self.protection.is_protected() {
+            out.answer_all(mem::take(&mut self.settling), Ok(()));
+        } else if is_alone || has_moved {
+            out.answer_all(mem::take(&mut self.settling), Err(DeliverError::Unknown));
+        }
+    }
+
+    fn confirm_end(&mut self, out: &mut Effects<R>) {
+        if let Ending::Unconfirmed { callers, .. } =
+            mem::replace(&mut self.ending, Ending::Confirmed)
+        {
+            callers.into_iter().for_each(|(caller, outcome)| out.answer(caller, outcome));
+        }
+    }
+}

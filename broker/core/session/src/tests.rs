@@ -1,0 +1,286 @@
+//! Orders of events that are too rare for the simulation, and the limits of memory.
+
+mod histories;
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use posthorn_cluster::liveness::BootTime;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::outbox::OutboxLimits;
+use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
+use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use posthorn_types::limits::key_budget::KeyKind;
+use posthorn_types::message::publication::PublicationId;
+use posthorn_types::message::topic::TopicId;
+
+use super::*;
+use crate::budget::{BudgetLimits, Sum};
+use crate::permit::Permit;
+use crate::resend::ResendLimits;
+use crate::unanswered::ClientRequest;
+
+const STANDBY: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
+
+type Caller = &'static str;
+
+#[test]
+fn the_total_size_of_outbound_queues_is_limited() {
+    let budget = budget();
+    let [mut one, mut other] = [(); 2].map(|()| Session::new(&budget, None));
+    assert_eq!(post(&mut one, 9000), Ok(()));
+    assert_eq!(post(&mut other, 9000), Err(DeliverError::BUSY));
+    assert_eq!(budget.bytes(), 9064, "a rejected message takes nothing");
+    assert!(budget.fullness(9064) > 0.9 && budget.fullness(64) < 0.1);
+    // Empty messages count, too. Each client has an allowance.
+    assert!((0..64).all(|_| post(&mut other, 0).is_ok()));
+    assert_eq!(post(&mut other, 0), Err(DeliverError::BUSY));
+    drop(one);
+    assert_eq!(post(&mut other, 0), Ok(()));
+    drop(other);
+    assert_eq!(budget.bytes(), 0);
+}
+
+#[test]
+fn changes_share_a_profile_while_one_is_on_its_way() {
+    let mut session = protected();
+    let mut out = Effects::default();
+    for caller in ["first", "second", "third"] {
+        session.profile.set_tags([("by", caller)]).unwrap();
+        session.confirm(caller, &mut out);
+    }
+    assert_eq!((out.records.len(), answers(&mut out)), (1, vec![]));
+    session.on_standby(confirmed(2), &mut out);
+    assert_eq!((out.records.len(), answers(&mut out)), (2, vec![("first", Ok(()))]));
+    session.on_standby(confirmed(3), &mut out);
+    assert_eq!(answers(&mut out), [("second", Ok(())), ("third", Ok(()))]);
+}
+
+#[test]
+fn a_closed_connection_is_gone_only_if_its_standby_has_not_taken_over() {
+    let refused = StandbyEvent::Answered { standby: STANDBY, last: 2, result: Err(Some(2)) };
+    for (events, outcome) in [
+        (vec![confirmed(2)], DeliverError::Gone),
+        (vec![refused, StandbyEvent::Removed], DeliverError::Gone),
+        (vec![refused, StandbyEvent::Moved], DeliverError::MOVED),
+    ] {
+        let (mut session, mut out) = (protected(), Effects::default());
+        let frame = Arc::new(CloseFrame { code: 1000, reason: "".into() });
+        assert!(session.close(Instant::now(), CloseCause::ByBackend(frame), &mut out));
+        session.when_ended("post", Err(DeliverError::Gone), &mut out);
+        for event in events {
+            assert_eq!(answers(&mut out), []);
+            session.on_standby(event, &mut out);
+        }
+        assert_eq!(answers(&mut out), [("post", Err(outcome))]);
+    }
+}
+
+#[test]
+fn a_message_that_is_sent_again_keeps_its_time_to_live() {
+    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let time_to_live = Duration::from_secs(1);
+    let post = Post { time_to_live: Some(time_to_live), ..Post::new(Message::text("1")) };
+    session.suspend(now, &mut out);
+    session.queue(now, &Outgoing::for_one(&post), &mut out).unwrap();
+    session.resume(now);
+    assert!(session.take_work(now + time_to_live, (true, 100), &mut out).is_none());
+}
+
+#[test]
+fn a_client_that_would_miss_a_reply_is_closed() {
+    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    while post(&mut session, 30_000).is_ok() {}
+    assert!(!session.is_over(), "the sender of a post can repeat it");
+    let reply = Post::new(Message::binary(vec![0; 30_000]));
+    assert!(session.queue(now, &Outgoing::reply(&reply), &mut out).is_err());
+    assert!(session.is_over());
+}
+
+#[test]
+fn a_close_does_not_overtake_a_message_that_waits_for_the_standby() {
+    let frame = Arc::new(CloseFrame { code: 1000, reason: "".into() });
+    for (cause, messages) in [(CloseCause::ByBackend(frame.clone()), 2), (CloseCause::Expired, 1)] {
+        let (mut session, mut out, now) = (protected(), Effects::default(), Instant::now());
+        assert_eq!(post(&mut session, 1), Ok(()));
+        session.close(now, cause.clone(), &mut out);
+        // The task gets the request at once, so that its time limit for closing applies.
+        let work = session.take_work(now, (true, 1000), &mut out).unwrap();
+        assert_eq!((work.messages.len(), work.close), (0, Some(cause)));
+        assert_eq!(session.close_frame(&frame), None);
+        session.on_standby(confirmed(2), &mut out);
+        let sent = session.take_work(now, (true, 1000), &mut out).unwrap().messages;
+        assert!(String::from_utf8_lossy(&sent[0].payload).contains("sequenceId"));
+        assert_eq!((sent.len(), session.close_frame(&frame)), (messages, Some(frame.clone())));
+    }
+}
+
+#[test]
+fn a_permit_needs_the_standbys_answer_and_ends_with_a_handover() {
+    let (mut session, mut out, now) = (protected(), Effects::default(), BootTime(Duration::ZERO));
+    assert_eq!(session.permit(now, 0), Permit::Pending);
+    assert_eq!(session.ask_permit(now, 0, "call", &mut out), None);
+    session.on_standby(confirmed(2), &mut out);
+    assert_eq!(answers(&mut out), [("call", Ok(()))]);
+    assert_eq!(
+        [2, 3].map(|record| session.permit(now, record)),
+        [Permit::Granted, Permit::Pending]
+    );
+    assert_eq!(session.permit(BootTime(Duration::from_secs(1)), 0), Permit::Pending);
+    session.hand_over("drain", &mut out);
+    assert_eq!(session.ask_permit(now, 0, "call", &mut out), Some("call"));
+    session.on_standby(StandbyEvent::Moved, &mut out);
+    assert_eq!(session.permit(now, 0), Permit::Lost);
+}
+
+#[test]
+fn answers_wait_for_their_client_until_they_are_written() {
+    let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
+    let requests = ["queued", "kept", "large"].map(|name| ClientRequest::Named(name.into()));
+    requests.iter().for_each(|request| session.on_request(request, &mut out));
+    assert_eq!(session.answer(&requests[0], Message::text("1"), &mut out), Ok(()));
+    session.suspend(now, &mut out);
+    assert_eq!(session.answer(&requests[1], Message::text("2"), &mut out), Ok(()));
+    let large = session.answer(&requests[2], Message::text("3".repeat(20_000)), &mut out);
+    assert_eq!(large, Err(DeliverError::TooSlow));
+    session.resume(now);
+    let messages = session.take_work(now, (true, 1000), &mut out).unwrap().messages;
+    let failure = session.profile.protocol().unwrap().conclusion(&requests[2], false).unwrap();
+    assert_eq!(*messages, [Message::text("1"), Message::text("2"), failure]);
+    assert!(session.take_work(now, (true, 1000), &mut out).is_none());
+    session.suspend(now, &mut out);
+    session.resume(now);
+    assert!(session.take_work(now, (true, 1000), &mut out).is_none());
+}
+
+#[test]
+fn turns_begin_in_order() {
+    let (mut calls, mut out) = (Calls::default(), Effects::default());
+    for caller in ["first", "second", "third"] {
+        calls.begin();
+        calls.take_turn(|| caller);
+    }
+    calls.when_quiet("quiet", &mut out);
+    for next in ["second", "third", "quiet"] {
+        calls.end_turn(&mut out);
+        calls.end(Volume::default(), &mut out);
+        assert_eq!(answers(&mut out), [(next, Ok(()))]);
+    }
+}
+
+fn budget() -> Arc<Budget> {
+    struct Plain(AtomicI64);
+    impl Sum for Plain {
+        fn add(&self, by: i64) {
+            self.0.fetch_add(by, Ordering::Relaxed);
+        }
+
+        fn total(&self) -> i64 {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+    let limits = BudgetLimits {
+        outbox: OutboxLimits { bytes_max: 100_000, messages_max: 1000 },
+        protocol_outbox_bytes_max: 100_000,
+        closes_slow_clients: false,
+        unacknowledged: ResendLimits::default(),
+        bytes_max: Some(10_000),
+    };
+    Budget::new(limits, Plain(AtomicI64::new(0)))
+}
+
+fn reliable() -> Session<Caller> {
+    let protocol = crate::encodings::named("json.reliable.webpubsub.azure.v1");
+    Session::new(&budget(), Some(Client { protocol, ..Client::default() }))
+}
+
+fn info() -> ConnectionInfo {
+    let [api_id, stage, domain_name, host] = ["api", "stage", "host", "host"].map(Arc::from);
+    ConnectionInfo {
+        connection: ConnectionId::from_random([1; 16]),
+        endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
+        source_ip: [127, 0, 0, 1].into(),
+        user_agent: None,
+        connected_at_ms: 0,
+        api_key: None,
+        authorized: None,
+        signer: None,
+    }
+}
+
+/// Its copy is record 1.
+fn protected() -> Session<Caller> {
+    let (mut session, mut out) = (reliable(), Effects::default());
+    session.copy_to(Instant::now(), (STANDBY, &info()), "copy", &mut out);
+    let flushed = StandbyEvent::Flushed { first: 1, is_flushed: true };
+    for event in [confirmed(1), flushed, StandbyEvent::Named(STANDBY)] {
+        session.on_standby(event, &mut out);
+    }
+    assert!(session.is_protected());
+    session
+}
+
+fn confirmed(last: u64) -> StandbyEvent {
+    StandbyEvent::Answered { standby: STANDBY, last, result: Ok(()) }
+}
+
+fn post(session: &mut Session<Caller>, bytes: usize) -> Outcome {
+    let post = Post::new(Message::binary(vec![0; bytes]));
+    let queued = session.queue(Instant::now(), &Outgoing::for_one(&post), &mut Effects::default());
+    session.charge();
+    queued.map(drop)
+}
+
+fn answers(out: &mut Effects<Caller>) -> Vec<(Caller, Outcome)> {
+    out.answers.drain(..).map(|(caller, answered)| (caller, answered.map(drop))).collect()
+}
+
+#[test]
+fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
+    let (now, keys, api) = (Instant::now(), KeyBudget::new(1 << 30), Arc::from("api"));
+    let (mut session, mut out) = (reliable(), Effects::default());
+    let key =
+        |number: u64| IdempotencyKey::try_from(&u128::from(number).to_le_bytes()[..]).unwrap();
+    let post =
+        |number| Post { idempotency_key: Some(key(number)), ..Post::new(Message::text("x")) };
+    let fingerprint = post(0).body.fingerprint();
+    for number in 0..140_000 {
+        session.recent.on_accepted(now, key(number), fingerprint, Queued::Kept);
+        session.role.received().unwrap().remember(now, number);
+    }
+    session.copy_to(now, (STANDBY, &info()), "copy", &mut out);
+    session.charge_keys(&keys, &api);
+    let Record::Copy(record) = &out.records[0].record else { panic!("not a copy") };
+    let copied = [record.keys.len(), record.published_keys.len()];
+    assert!((50_000..53_000).contains(&copied[0]) && (130_000..132_000).contains(&copied[1]));
+    let left_out = [KeyKind::Post, KeyKind::Carried].map(|kind| keys.take_dropped(kind));
+    assert_eq!(left_out, copied.map(|copied| 140_000 - copied as u64));
+
+    let (mut copy, _) =
+        Session::of_copy((now, &budget()), (STANDBY, 1, record), |_| session.profile.protocol())
+            .unwrap();
+    copy.take_over(now, 1);
+    let later = now + Duration::from_secs(120);
+    for (session, number) in [(&mut session, 0), (&mut copy, 100_000)] {
+        let accepted = session.queue(later, &Outgoing::for_one(&post(number)), &mut out);
+        assert!(accepted.unwrap().is_repeated, "{number}");
+        let id =
+            PublicationId { publisher: STANDBY, topic: TopicId(1), number: 1, key: Some(number) };
+        assert!(session.role.received().unwrap().has_received(later, id), "{number}");
+        session.charge_keys(&keys, &api);
+        assert!(keys.bytes() > 0);
+        session.expire_keys(later + Duration::from_secs(1));
+        assert_eq!(keys.bytes(), 0);
+    }
+}
+
+#[test]
+fn a_client_that_repeats_one_request_without_reading_cannot_grow_its_outbox() {
+    let (mut session, request) = (reliable(), ClientRequest::Numbered(1));
+    for _ in 0..100_000 {
+        let out = &mut Effects::default();
+        session.on_request(&request, out);
+        let _ = session.answer(&request, Message::text("forbidden"), out);
+    }
+    assert!(session.outbox.len() <= 1000, "{} answers wait", session.outbox.len());
+}

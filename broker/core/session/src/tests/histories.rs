@@ -1,0 +1,158 @@
+//! Orders of pages and published messages.
+
+use std::collections::BTreeSet;
+
+use posthorn_types::message::content::{Content, DataType};
+use posthorn_types::message::history::{Gap, Mark, Position, Replay, Start};
+use posthorn_types::message::topic::{Audience, Topic, TopicId};
+
+use super::*;
+use crate::encodings::envelope::Envelope;
+use crate::profile::Wishes;
+use crate::reading::{Due, Next, Page};
+
+struct Member {
+    session: Session<Caller>,
+    topic: Topic,
+    now: Instant,
+}
+
+#[test]
+fn messages_that_overtake_the_first_page_are_not_read_again() {
+    let mut member = Member::join(Wishes::default());
+    let asked = member.begin_read();
+    for offset in [10, 12, 11] {
+        member.publish(offset);
+    }
+    assert_eq!(member.on_page(asked, 9..10), Next::Stop);
+    assert_eq!(member.take(), ["10", "11", "12"]);
+    assert_eq!(member.session.charge.budget.bytes(), 0);
+}
+
+#[test]
+fn only_a_few_messages_wait_for_a_page() {
+    let mut member = Member::join(Wishes::default());
+    let asked = member.begin_read();
+    (1..100_000).for_each(|offset| member.publish(offset));
+    assert_eq!(member.on_page(asked, 0..0), Next::Read);
+    assert_eq!(member.take().len(), 64);
+}
+
+#[test]
+fn earlier_messages_that_expire_before_the_client_has_room_leave_no_gap() {
+    for (kept, expected) in [(10..12, vec!["11", "12"]), (11..12, vec![])] {
+        let mut member = Member::join(Wishes::default());
+        while post(&mut member.session, 0).is_ok() {}
+        let asked = member.begin_read();
+        assert_eq!(member.on_page(asked, 8..10), Next::Wait);
+        assert!(member.session.has_begun(member.topic.id()));
+        member.take();
+        let asked = member.begin_read();
+        member.on_page(asked, kept);
+        assert_eq!(member.session.is_over(), expected.is_empty(), "11 is a later message");
+        assert_eq!(member.take(), expected);
+    }
+}
+
+#[test]
+fn a_close_follows_the_messages_before_it_or_says_that_they_are_missing() {
+    let normal = Arc::new(CloseFrame { code: 1000, reason: "".into() });
+    for (kept, expected, code) in [(0..5, vec!["1", "2", "3"], 1000), (2..5, vec![], 4410)] {
+        let mut member = Member::join(Wishes::default());
+        let asked = member.begin_read();
+        member.on_page(asked, 0..0);
+        member.publish(3);
+        let cause = CloseCause::ByBackend(normal.clone());
+        member.session.close(member.now, cause.clone(), &mut Effects::default());
+        assert_eq!(member.take(), [""; 0]);
+        assert_eq!(member.session.close_frame(&normal), None);
+        let asked = member.begin_read();
+        assert_eq!(member.on_page(asked, kept), Next::Stop);
+        assert_eq!(member.take(), expected);
+        member.take();
+        assert_eq!(member.session.close_frame(&normal).unwrap().code, code);
+    }
+}
+
+#[test]
+fn event_ids_forget_the_positions_in_other_histories() {
+    let other = |topic| Position { topic: TopicId(topic), epoch: 1, offset: 1 };
+    let replay =
+        Replay { after: (0..50).flat_map(|topic| [other(topic); 2]).collect(), last: None };
+    let mut member = Member::join(Wishes { encoding: Some(&Envelope::Event), replay });
+    let asked = member.begin_read();
+    member.on_page(asked, 0..0);
+    member.take();
+    for (offset, seconds, others) in [(1, 59, 31), (2, 1, 0)] {
+        member.now += Duration::from_secs(seconds);
+        member.publish(offset);
+        let all = [member.at(offset)].into_iter().chain((0..others).map(other));
+        let id = all.map(String::from).collect::<Vec<_>>().join(",");
+        assert_eq!(member.take(), [format!("data: {offset}\nid: {id}\n\n")]);
+    }
+}
+
+impl Member {
+    fn join(wishes: Wishes) -> Member {
+        let audience = Audience::Group("room".into());
+        let topic = Topic { api: "api".into(), stage: "stage".into(), audience };
+        let mut session = Session::new(&budget(), None);
+        session.profile.set_wishes(wishes);
+        session.profile.is_visible = true;
+        session.profile.follows_mut().add((topic.id(), &topic.audience), &Replay::default(), 2);
+        Member { session, topic, now: Instant::now() }
+    }
+
+    fn at(&self, offset: u64) -> Position {
+        Position { topic: self.topic.id(), epoch: 1, offset }
+    }
+
+    fn message(&self, offset: u64) -> Post {
+        let mark = Some(Mark { position: self.at(offset), is_last: false });
+        Post::from(Body::Typed(Content {
+            mark,
+            ..Content::new(DataType::Text, offset.to_string())
+        }))
+    }
+
+    fn publish(&mut self, offset: u64) {
+        let (post, published) = (self.message(offset), (&self.topic.audience, self.at(offset)));
+        let outgoing = Outgoing::for_topic(&post, &self.topic, None);
+        self.session.on_published(published, Some(&outgoing), |session, outgoing| {
+            session.queue(self.now, outgoing, &mut Effects::default()).map(drop)
+        });
+    }
+
+    fn begin_read(&mut self) -> Start {
+        self.session.begin_read(self.topic.id()).unwrap()
+    }
+
+    /// The history has the messages after the start of `kept`, up to its end.
+    fn on_page(&mut self, asked: Start, kept: std::ops::Range<u64>) -> Next {
+        let has_expired = matches!(asked, Start::After(own) if own.offset < kept.start);
+        let messages = (kept.start + 1..=kept.end).map(|own| (self.message(own), BTreeSet::new()));
+        let page = Page {
+            from: self.at(kept.start),
+            last: kept.end,
+            has_ended: false,
+            gap: has_expired.then_some(Gap::Expired),
+            messages: messages.collect(),
+        };
+        let queue = |session: &mut Session<_>, out: &mut _, due: Due<'_>| {
+            let post = match due {
+                Due::InPage(index) => &page.messages[index].0,
+                Due::Early(post) => post,
+            };
+            session.queue(self.now, &Outgoing::for_topic(post, &self.topic, None), out).map(drop)
+        };
+        let read = (self.now, &self.topic, asked);
+        self.session.on_page(read, &page, &mut Effects::default(), queue).0
+    }
+
+    fn take(&mut self) -> Vec<String> {
+        let work = self.session.take_work(self.now, (true, usize::MAX), &mut Effects::default());
+        self.session.charge();
+        let messages = work.unwrap_or_default().messages;
+        messages.iter().map(|own| String::from_utf8_lossy(&own.payload).into_owned()).collect()
+    }
+}

@@ -1,0 +1,47 @@
+//! The numbered messages in a client's outbox.
+//!
+//! The outbox has an empty message in the place of each. The bytes with the client's number are made when it is written. Until
+//! then, all clients share one frame, so a message for many takes memory once.
+
+use std::collections::VecDeque;
+
+use posthorn_types::connection::outbox::Position;
+use posthorn_types::message::frame::SharedFrame;
+
+#[derive(Debug, Default)]
+pub struct Unwritten {
+    /// The place in the outbox, and the number that the client sees. In order.
+    queue: VecDeque<(Position, u64, SharedFrame)>,
+    bytes: usize,
+}
+
+impl Unwritten {
+    pub fn push(&mut self, position: Position, number: u64, frame: SharedFrame) {
+        self.bytes += frame.bytes();
+        self.queue.push_back((position, number, frame));
+    }
+
+    /// The messages up to this position have left the outbox. Returns the one at this position, if it is numbered.
+    pub fn take(&mut self, taken: Position) -> Option<(u64, SharedFrame)> {
+        self.discard(taken.saturating_sub(1));
+        let (_, number, frame) = self.queue.front().filter(|(position, ..)| *position == taken)?;
+        let message = (*number, frame.clone());
+        self.discard(taken);
+        Some(message)
+    }
+
+    /// The messages up to this position have left the outbox, and are not written.
+    pub fn discard(&mut self, taken: Position) {
+        while let Some((.., frame)) = self.queue.pop_front_if(|(position, ..)| *position <= taken) {
+            self.bytes -= frame.bytes();
+        }
+        if self.queue.is_empty() {
+            // Keeps idle connections small.
+            self.queue = VecDeque::new();
+        }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+}

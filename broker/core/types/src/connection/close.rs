@@ -1,0 +1,181 @@
+//! Why connections end, and which status codes and reasons their clients and backends get.
+
+use std::sync::Arc;
+
+use tungstenite::protocol::frame::coding::CloseCode;
+
+/// A status code and a reason (RFC 6455 section 7.1.5 and 7.1.6).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CloseFrame {
+    pub code: u16,
+    /// At most [`CloseFrame::REASON_BYTES_MAX`].
+    pub reason: Arc<str>,
+}
+
+impl CloseFrame {
+    /// RFC 6455 section 5.5: a control frame has 125 bytes, of which the code takes 2.
+    pub const REASON_BYTES_MAX: usize = 123;
+
+    /// Whether an endpoint may send this code (RFC 6455 section 7.4, and later registrations).
+    pub fn is_code_allowed(code: u16) -> bool {
+        // The library does not know 1014, "Bad Gateway".
+        CloseCode::from(code).is_allowed() || code == 1014
+    }
+
+    /// For a client that has missed messages of a history, and gets no notice of it.
+    pub fn missed_messages() -> Arc<CloseFrame> {
+        Arc::new(CloseFrame { code: 4410, reason: "Missed messages".into() })
+    }
+}
+
+/// Why a connection ended. The list is complete: there is no "other". Every connection has room for a cause, so frames are
+/// not part of it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CloseCause {
+    /// The client sent a Close frame, perhaps without a code.
+    ByClient(Option<Arc<CloseFrame>>),
+    ByBackend(Arc<CloseFrame>),
+    /// No message in either direction for too long.
+    Idle,
+    /// The connection reached its maximum lifetime.
+    Lifetime,
+    /// The client did not answer a Ping.
+    Unresponsive,
+    /// The client read too slowly, and the stage closes such connections.
+    TooSlow,
+    /// The socket ended without a Close frame.
+    Lost,
+    /// The client broke the WebSocket protocol.
+    ProtocolError,
+    NotUtf8,
+    MessageTooBig,
+    /// The client split a message into too many frames.
+    TooManyFragments,
+    /// The client did not complete a message in time.
+    Unfinished,
+    /// The client sent too many Pings or unsolicited Pongs.
+    TooManyControlFrames,
+    /// The client sent a binary message, and the stage does not accept these.
+    BinaryRefused,
+    /// The client sent a message that its subprotocol does not allow.
+    InvalidFrame(Arc<CloseFrame>),
+    /// The client continued to send although its messages were throttled.
+    Throttled,
+    /// The client's token has expired.
+    Expired,
+    /// The client of a reliable subprotocol did not acknowledge its messages.
+    Unacknowledged,
+    /// The node is being shut down.
+    Drained(Arc<CloseFrame>),
+    /// The node has more than its share of the clients.
+    Shed(Arc<CloseFrame>),
+    /// The node is paused and cannot reach the connection's standby. The client may return to either.
+    CutOff,
+    /// The node was evicted, or was paused for too long.
+    Fenced,
+    /// Another node has taken the connection over. The client returns to it.
+    Moved,
+}
+
+impl CloseCause {
+    /// RFC 6455 section 7.4.1. The codes 1005 and 1006 are only reported: no frame may carry them.
+    pub fn code(&self) -> u16 {
+        let code = match self {
+            CloseCause::ByClient(None) => CloseCode::Status,
+            CloseCause::ByClient(Some(frame))
+            | CloseCause::ByBackend(frame)
+            | CloseCause::InvalidFrame(frame)
+            | CloseCause::Shed(frame)
+            | CloseCause::Drained(frame) => frame.code.into(),
+            CloseCause::Idle | CloseCause::Lifetime => CloseCode::Away,
+            CloseCause::Unresponsive | CloseCause::Lost => CloseCode::Abnormal,
+            CloseCause::TooSlow => CloseCode::Again,
+            CloseCause::ProtocolError => CloseCode::Protocol,
+            CloseCause::NotUtf8 => CloseCode::Invalid,
+            CloseCause::MessageTooBig => CloseCode::Size,
+            CloseCause::TooManyFragments
+            | CloseCause::Unfinished
+            | CloseCause::TooManyControlFrames => CloseCode::Policy,
+            CloseCause::BinaryRefused => CloseCode::Unsupported,
+            CloseCause::Throttled | CloseCause::Expired | CloseCause::Unacknowledged => {
+                CloseCode::Policy
+            }
+            CloseCause::CutOff | CloseCause::Fenced | CloseCause::Moved => CloseCode::Restart,
+        };
+        code.into()
+    }
+
+    /// Uses API Gateway's words for `disconnectReason` where they are known.
+    pub fn reason(&self) -> &str {
+        match self {
+            CloseCause::ByClient(None) => "Client-side close frame status not set",
+            CloseCause::ByClient(Some(frame))
+            | CloseCause::ByBackend(frame)
+            | CloseCause::InvalidFrame(frame)
+            | CloseCause::Shed(frame)
+            | CloseCause::Drained(frame) => &frame.reason,
+            CloseCause::Idle | CloseCause::Lifetime => "Going away",
+            CloseCause::Unresponsive | CloseCause::Lost => "Connection closed abnormally",
+            CloseCause::TooSlow => "Client reads too slowly",
+            CloseCause::ProtocolError => "Protocol error",
+            CloseCause::NotUtf8 => "Invalid UTF-8",
+            CloseCause::MessageTooBig => "Message too big",
+            CloseCause::TooManyFragments => "Too many fragments",
+            CloseCause::Unfinished => "Message not finished in time",
+            CloseCause::TooManyControlFrames => "Too many control frames",
+            CloseCause::BinaryRefused => "Binary is not supported",
+            CloseCause::Throttled => "Too Many Requests",
+            CloseCause::Expired => "Token expired",
+            CloseCause::Unacknowledged => "Too many unacknowledged messages",
+            CloseCause::CutOff | CloseCause::Fenced | CloseCause::Moved => "Service restart",
+        }
+    }
+
+    /// Whether a client whose socket ended in this way may return to its connection. Otherwise, the client or the server
+    /// has ended the connection itself.
+    pub fn is_recoverable(&self) -> bool {
+        match self {
+            CloseCause::Idle
+            | CloseCause::Lifetime
+            | CloseCause::Unresponsive
+            | CloseCause::Lost
+            | CloseCause::Unfinished
+            | CloseCause::CutOff
+            | CloseCause::Shed(_)
+            | CloseCause::Drained(_) => true,
+            CloseCause::ByClient(frame) => frame.as_ref().is_some_and(|frame| frame.code != 1000),
+            CloseCause::ByBackend(_)
+            | CloseCause::TooSlow
+            | CloseCause::ProtocolError
+            | CloseCause::NotUtf8
+            | CloseCause::MessageTooBig
+            | CloseCause::TooManyFragments
+            | CloseCause::TooManyControlFrames
+            | CloseCause::BinaryRefused
+            | CloseCause::InvalidFrame(_)
+            | CloseCause::Throttled
+            | CloseCause::Expired
+            | CloseCause::Unacknowledged
+            | CloseCause::Fenced
+            | CloseCause::Moved => false,
+        }
+    }
+
+    /// Whether the client and this node both work. Then the client first gets the accepted messages that wait in histories.
+    pub fn is_orderly(&self) -> bool {
+        matches!(
+            self,
+            CloseCause::ByBackend(_)
+                | CloseCause::Shed(_)
+                | CloseCause::Drained(_)
+                | CloseCause::Idle
+                | CloseCause::Lifetime
+                | CloseCause::Expired
+                | CloseCause::TooSlow
+        )
+    }
+
+    pub fn frame(&self) -> Arc<CloseFrame> {
+        Arc::new(CloseFrame { code: self.code(), reason: self.reason().into() })
+    }
+}

@@ -1,0 +1,194 @@
+//! Remembers which posts a connection recently accepted, so that retries are not delivered twice.
+//!
+//! If AWS SDKs get no response to a post, they silently retry it with the same invocation ID. All
+//! retries reach the same owner, so it is enough that the owner remembers them. Rejected posts are
+//! not remembered: they may be retried with the same key.
+//!
+//! Keys belong to their callers: two callers that choose the same key do not affect each other.
+
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::connection::message::{Message, MessageKind};
+use crate::hash::Sha256;
+use crate::limits::key_budget::{KeyBudget, KeyKind};
+pub use crate::limits::key_table::AGE_MAX;
+use crate::limits::key_table::KeyTable;
+
+/// An idempotency key, hashed together with its caller. The hash is short and hard to guess.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IdempotencyKey([u8; 16]);
+
+/// Distinguishes a reused key from a retry. It need not resist forgery, which would harm only the forger.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Fingerprint {
+    /// Of the payload. Nodes of all releases compute the same.
+    pub message: u64,
+    /// Of the data type and the metadata. Absent if a node of release 0.3 or earlier has passed the key on.
+    pub details: Option<NonZeroU32>,
+}
+
+/// `P` says where a post was queued.
+#[derive(Debug)]
+pub struct Recent<P>(KeyTable<16, (Fingerprint, P)>);
+
+/// Whether the key of a new post was used before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Seen<P> {
+    Never,
+    /// The same post was accepted, at this position.
+    Accepted(P),
+    /// The key was used with another message.
+    Otherwise,
+}
+
+impl IdempotencyKey {
+    /// `caller` is the name of a principal.
+    pub fn new(caller: &str, key: &str) -> IdempotencyKey {
+        // The length prevents ambiguity between the name and the key.
+        let length = (caller.len() as u64).to_le_bytes();
+        let Sha256(hash) = Sha256::of(&[&length[..], caller.as_bytes(), key.as_bytes()].concat());
+        let mut half = [0; 16];
+        half.copy_from_slice(&hash[..16]);
+        IdempotencyKey(half)
+    }
+
+    /// A shorter form, which differs between topics.
+    pub fn within(self, topic: u64) -> u64 {
+        u128::from_le_bytes(self.0) as u64 ^ topic
+    }
+
+    pub fn as_bytes(&self) -> &[u8; 16] {
+        &self.0
+    }
+}
+
+impl TryFrom<&[u8]> for IdempotencyKey {
+    type Error = std::array::TryFromSliceError;
+
+    fn try_from(bytes: &[u8]) -> Result<IdempotencyKey, Self::Error> {
+        bytes.try_into().map(IdempotencyKey)
+    }
+}
+
+impl<P> Default for Recent<P> {
+    fn default() -> Recent<P> {
+        Recent(KeyTable::default())
+    }
+}
+
+impl<P: Copy> Recent<P> {
+    pub fn look_up(&self, now: Instant, key: IdempotencyKey, fingerprint: Fingerprint) -> Seen<P> {
+        match self.0.get(now, &key.0) {
+            Some((first, position)) if first.matches(fingerprint) => Seen::Accepted(*position),
+            Some(_) => Seen::Otherwise,
+            None => Seen::Never,
+        }
+    }
+
+    pub fn on_accepted(
+        &mut self,
+        now: Instant,
+        key: IdempotencyKey,
+        fingerprint: Fingerprint,
+        position: P,
+    ) {
+        self.0.insert(now, key.0, (fingerprint, position));
+    }
+
+    /// At most `count` of the newest keys, and how long ago they were used. Oldest first.
+    pub fn copy(
+        &mut self,
+        now: Instant,
+        count: usize,
+    ) -> Vec<(IdempotencyKey, Fingerprint, Duration)> {
+        let keys = self.0.copy(now, count).into_iter();
+        keys.map(|(key, (fingerprint, _), age)| (IdempotencyKey(key), fingerprint, age)).collect()
+    }
+
+    pub fn expire(&mut self, now: Instant) {
+        self.0.expire(now);
+    }
+
+    pub fn charge(&mut self, budget: &KeyBudget, api: &Arc<str>) {
+        self.0.charge(budget, api, KeyKind::Post);
+    }
+}
+
+impl Fingerprint {
+    /// `details` are the other parts of a post that its client sees.
+    pub fn of(message: &Message, details: impl std::hash::Hash) -> Fingerprint {
+        let mut hasher = DefaultHasher::new();
+        (message.kind == MessageKind::Text).hash(&mut hasher);
+        message.payload.hash(&mut hasher);
+        let message = hasher.finish();
+        details.hash(&mut hasher);
+        Fingerprint { message, details: NonZeroU32::new(hasher.finish() as u32) }
+    }
+
+    fn matches(self, other: Fingerprint) -> bool {
+        self.message == other.message
+            && self.details.zip(other.details).is_none_or(|(own, other)| own == other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_retry_is_recognized_by_its_key_for_a_while() {
+        let start = Instant::now();
+        let (one, other) = (text("one"), text("other"));
+        let mut recent = Recent::default();
+        assert_eq!(recent.look_up(start, key("ada", "key"), one), Seen::Never);
+        recent.on_accepted(start, key("ada", "key"), one, 7);
+
+        assert_eq!(recent.look_up(start + AGE_MAX, key("ada", "key"), one), Seen::Accepted(7));
+        assert_eq!(recent.look_up(start + AGE_MAX, key("ada", "key"), other), Seen::Otherwise);
+        let binary = Fingerprint::of(&Message::binary("one"), ());
+        assert_eq!(recent.look_up(start + AGE_MAX, key("ada", "key"), binary), Seen::Otherwise);
+        let later = start + AGE_MAX + Duration::from_nanos(1);
+        assert_eq!(recent.look_up(later, key("ada", "key"), one), Seen::Never);
+    }
+
+    #[test]
+    fn without_room_the_oldest_key_is_dropped_first() {
+        let (start, message) = (Instant::now(), text("x"));
+        let mut recent = Recent::default();
+        for number in 0..=KeyKind::Post.allowance() {
+            recent.on_accepted(start, key("ada", &number.to_string()), message, 1);
+        }
+        recent.charge(&KeyBudget::new(0), &"chat".into());
+        assert_eq!(recent.look_up(start, key("ada", "0"), message), Seen::Never);
+        assert_eq!(recent.look_up(start, key("ada", "1"), message), Seen::Accepted(1));
+    }
+
+    #[test]
+    fn details_count_unless_an_older_node_has_dropped_them() {
+        let [one, other] = [1, 2].map(|details| Fingerprint::of(&Message::text("x"), details));
+        let old = Fingerprint { details: None, ..one };
+        assert!(!one.matches(other) && old.matches(other) && !old.matches(text("y")));
+    }
+
+    #[test]
+    fn callers_cannot_use_each_others_keys() {
+        let (start, message) = (Instant::now(), text("x"));
+        let mut recent = Recent::default();
+        recent.on_accepted(start, key("ada", "key"), message, 1);
+        for (caller, text) in [("bob", "key"), ("ad", "akey"), ("", "adakey")] {
+            assert_eq!(recent.look_up(start, key(caller, text), message), Seen::Never, "{caller}");
+        }
+        assert_eq!(recent.look_up(start, key("ada", "key"), message), Seen::Accepted(1));
+    }
+
+    fn text(text: &'static str) -> Fingerprint {
+        Fingerprint::of(&Message::text(text), ())
+    }
+
+    fn key(caller: &str, key: &str) -> IdempotencyKey {
+        IdempotencyKey::new(caller, key)
+    }
+}

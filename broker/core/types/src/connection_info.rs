@@ -1,0 +1,469 @@
+//! The data of a handshake that the broker keeps for later events, including a `$disconnect` after
+//! the connection's node has failed.
+//!
+//! Every node stores the encoding for every connection in the directory, so it is small, and begins
+//! with the part that many connections have in common. The
+//! connection ID is omitted, because it is the directory's key. The encoding is also written to
+//! disk, so it has no secrets: of an API key, it contains only the ID.
+//!
+//! ```text
+//! info    = common own
+//! common  = length version flags api_id stage domain_name host [user_agent]
+//! own     = source_ip connected_at_ms [api_key_id] [principal_id count *(key value)]
+//!           [account_id access_key user user_arn] [user_id]
+//! length  = 2 bytes: the length of `common`, in little-endian order
+//! version = 1 byte, flags = 1 byte, source_ip = 4 or 16 bytes
+//! number  = unsigned LEB128
+//! text    = its length as a number, and its bytes
+//! ```
+//!
+//! `user_id` is the user that `$connect` has set. Only nodes with protocol version 3 can read it.
+
+pub mod migration;
+pub mod phrases;
+
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use crate::ids::ConnectionId;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConnectionInfo {
+    pub connection: ConnectionId,
+    pub endpoint: Arc<Endpoint>,
+    pub source_ip: IpAddr,
+    /// If the client sent one.
+    pub user_agent: Option<UserAgent>,
+    pub connected_at_ms: u64,
+    // Boxed, because most connections have none of these.
+    pub api_key: Option<Box<ApiKey>>,
+    pub authorized: Option<Box<Authorized>>,
+    pub signer: Option<Box<Signer>>,
+}
+
+/// Where a client has connected. Many connections share one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Endpoint {
+    pub api_id: Arc<str>,
+    pub stage: Arc<str>,
+    /// The host that the client connected to, with a port unless the scheme implies it.
+    pub domain_name: Arc<str>,
+    /// The `Host` header.
+    pub host: Arc<str>,
+}
+
+/// The `User-Agent` header, truncated to [`UserAgent::BYTES_MAX`] bytes because every node stores
+/// it for every connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UserAgent(Box<str>);
+
+/// The signer of a handshake, at a stage that requires signatures (`AWS_IAM`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Signer {
+    /// Twelve digits.
+    pub account_id: Box<str>,
+    /// The access key ID.
+    pub access_key: Box<str>,
+    /// In AWS, an ID that begins with `AIDA`.
+    pub user: Box<str>,
+    pub user_arn: Box<str>,
+}
+
+/// The API key that a client connected with.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ApiKey {
+    pub id: Box<str>,
+    /// A secret. It is included in events, as in API Gateway, and nowhere else. Only the node that
+    /// accepted the client knows it.
+    pub value: Option<Box<str>>,
+}
+
+/// An authorizer's response for an accepted client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Authorized {
+    pub principal_id: Box<str>,
+    /// In the authorizer's order, with numbers and booleans as text.
+    pub context: Vec<(Box<str>, Box<str>)>,
+}
+
+/// The bytes are not a valid encoding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectionInfoError {
+    /// Written by a newer release.
+    #[error("unknown version {0} of connection information")]
+    UnknownVersion(u8),
+    #[error("connection information is damaged")]
+    Damaged,
+}
+
+/// The key of an authorizer's context that names the groups of a client.
+pub const GROUPS: &str = "posthornGroups";
+/// The key of its tags.
+pub const TAGS: &str = "posthornTags";
+/// The key of its roles at a hub.
+pub const ROLES: &str = "posthornRoles";
+
+const VERSION: u8 = 1;
+
+const IP_V6: u8 = 1;
+/// `host` begins with the domain name, so this part of it is omitted.
+const HOST_BEGINS_WITH_DOMAIN: u8 = 1 << 1;
+const USER_AGENT: u8 = 1 << 2;
+/// The user agent is compressed with phrases.
+const USER_AGENT_SHORTENED: u8 = 1 << 3;
+const API_KEY: u8 = 1 << 4;
+const AUTHORIZED: u8 = 1 << 5;
+const SIGNER: u8 = 1 << 6;
+/// The last flag: a further field needs another version.
+const USER_ID: u8 = 1 << 7;
+
+impl UserAgent {
+    /// More than browsers send, including browsers embedded in apps.
+    pub const BYTES_MAX: usize = 512;
+}
+
+impl From<&str> for UserAgent {
+    fn from(header: &str) -> UserAgent {
+        UserAgent(header[..header.floor_char_boundary(UserAgent::BYTES_MAX)].into())
+    }
+}
+
+impl Deref for UserAgent {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl ConnectionInfo {
+    pub fn encode(&self) -> Vec<u8> {
+        self.encode_with_user(None)
+    }
+
+    /// `user_id` replaces the user of the credentials. It is empty for none.
+    pub fn encode_with_user(&self, user_id: Option<&str>) -> Vec<u8> {
+        let ConnectionInfo {
+            connection: _,
+            endpoint,
+            source_ip,
+            user_agent,
+            connected_at_ms,
+            api_key,
+            authorized,
+            signer,
+        } = self;
+        let Endpoint { api_id, stage, domain_name, host } = &**endpoint;
+        let mut bytes = vec![0, 0, VERSION, 0];
+        let mut flags = 0;
+        put_text(&mut bytes, api_id);
+        put_text(&mut bytes, stage);
+        put_text(&mut bytes, domain_name);
+        match host.strip_prefix(&**domain_name) {
+            Some(behind) => {
+                flags |= HOST_BEGINS_WITH_DOMAIN;
+                put_text(&mut bytes, behind);
+            }
+            None => put_text(&mut bytes, host),
+        }
+        if let Some(user_agent) = user_agent {
+            flags |= USER_AGENT;
+            match phrases::shorten(user_agent) {
+                Some(short) => {
+                    flags |= USER_AGENT_SHORTENED;
+                    put_bytes(&mut bytes, &short);
+                }
+                None => put_text(&mut bytes, user_agent),
+            }
+        }
+        let common = bytes.len() as u16;
+        match source_ip {
+            IpAddr::V4(ip) => bytes.extend(ip.octets()),
+            IpAddr::V6(ip) => {
+                flags |= IP_V6;
+                bytes.extend(ip.octets());
+            }
+        }
+        put_number(&mut bytes, *connected_at_ms);
+        if let Some(ApiKey { id, value: _ }) = api_key.as_deref() {
+            flags |= API_KEY;
+            put_text(&mut bytes, id);
+        }
+        if let Some(authorized) = authorized {
+            flags |= AUTHORIZED;
+            authorized.encode(&mut bytes);
+        }
+        if let Some(Signer { account_id, access_key, user, user_arn }) = signer.as_deref() {
+            flags |= SIGNER;
+            for text in [account_id, access_key, user, user_arn] {
+                put_text(&mut bytes, text);
+            }
+        }
+        if let Some(user_id) = user_id {
+            flags |= USER_ID;
+            put_text(&mut bytes, user_id);
+        }
+        bytes[..2].copy_from_slice(&common.to_le_bytes());
+        bytes[3] = flags;
+        bytes
+    }
+
+    /// Memory use is bounded by a small multiple of the input's size.
+    pub fn decode(
+        connection: ConnectionId,
+        bytes: &[u8],
+    ) -> Result<ConnectionInfo, ConnectionInfoError> {
+        ConnectionInfo::decode_with_user(connection, bytes).map(|(info, _)| info)
+    }
+
+    /// The opposite of [`ConnectionInfo::encode_with_user`].
+    pub fn decode_with_user(
+        connection: ConnectionId,
+        bytes: &[u8],
+    ) -> Result<(ConnectionInfo, Option<&str>), ConnectionInfoError> {
+        match bytes {
+            [_, _, VERSION, flags, rest @ ..] => decode_version_1(connection, *flags, Reader(rest))
+                .ok_or(ConnectionInfoError::Damaged),
+            [_, _, version, ..] if *version != VERSION => {
+                Err(ConnectionInfoError::UnknownVersion(*version))
+            }
+            _ => Err(ConnectionInfoError::Damaged),
+        }
+    }
+
+    /// The user that the credentials of the client name.
+    pub fn user_id(&self) -> Option<&str> {
+        let authorized = self.authorized.as_ref().map(|authorized| &*authorized.principal_id);
+        authorized.or_else(|| self.signer.as_ref().map(|signer| &*signer.user))
+    }
+
+    /// Groups that the authorizer has put the client into: names between commas, in the context's
+    /// [`GROUPS`].
+    pub fn groups(&self) -> impl Iterator<Item = &str> {
+        let groups = self.context(GROUPS).into_iter().flat_map(|names| names.split(','));
+        groups.map(str::trim).filter(|name| !name.is_empty())
+    }
+
+    /// A value of the authorizer's context.
+    pub fn context(&self, name: &str) -> Option<&str> {
+        let mut context = self.authorized.iter().flat_map(|authorized| &authorized.context);
+        context.find(|(key, _)| **key == *name).map(|(_, value)| &**value)
+    }
+
+    /// Reads only the API and the stage, without copying. The common part is enough.
+    pub fn peek_stage(bytes: &[u8]) -> Option<(&str, &str)> {
+        let [_, _, VERSION, _, rest @ ..] = bytes else { return None };
+        let mut reader = Reader(rest);
+        Some((reader.text()?, reader.text()?))
+    }
+}
+
+impl Authorized {
+    fn encode(&self, bytes: &mut Vec<u8>) {
+        let Authorized { principal_id, context } = self;
+        put_text(bytes, principal_id);
+        put_number(bytes, context.len() as u64);
+        for (key, value) in context {
+            put_text(bytes, key);
+            put_text(bytes, value);
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Authorized> {
+        let principal_id = reader.text()?.into();
+        let count = reader.number()?;
+        // Each entry has at least two bytes, so a wrong count cannot cause a long loop.
+        let mut context = Vec::new();
+        for _ in 0..count {
+            context.push((reader.text()?.into(), reader.text()?.into()));
+        }
+        Some(Authorized { principal_id, context })
+    }
+}
+
+fn decode_version_1(
+    connection: ConnectionId,
+    flags: u8,
+    mut reader: Reader<'_>,
+) -> Option<(ConnectionInfo, Option<&str>)> {
+    let has = |flag: u8| flags & flag != 0;
+    let api_id = reader.text()?.into();
+    let stage = reader.text()?.into();
+    let domain_name: Arc<str> = reader.text()?.into();
+    let host = match reader.text()? {
+        "" if has(HOST_BEGINS_WITH_DOMAIN) => domain_name.clone(),
+        behind if has(HOST_BEGINS_WITH_DOMAIN) => format!("{domain_name}{behind}").into(),
+        host => host.into(),
+    };
+    let user_agent = match (has(USER_AGENT), has(USER_AGENT_SHORTENED)) {
+        (false, false) => None,
+        (true, false) => Some(reader.text()?.into()),
+        (true, true) => Some((*phrases::lengthen(reader.bytes()?)?).into()),
+        (false, true) => return None,
+    };
+    let source_ip = if has(IP_V6) {
+        IpAddr::from(reader.array::<16>()?)
+    } else {
+        IpAddr::from(reader.array::<4>()?)
+    };
+    let connected_at_ms = reader.number()?;
+    let api_key =
+        if has(API_KEY) { Some(ApiKey { id: reader.text()?.into(), value: None }) } else { None };
+    let authorized = if has(AUTHORIZED) { Some(Authorized::decode(&mut reader)?) } else { None };
+    let signer = if has(SIGNER) {
+        Some(Signer {
+            account_id: reader.text()?.into(),
+            access_key: reader.text()?.into(),
+            user: reader.text()?.into(),
+            user_arn: reader.text()?.into(),
+        })
+    } else {
+        None
+    };
+    let user_id = if has(USER_ID) { Some(reader.text()?) } else { None };
+    let info = ConnectionInfo {
+        connection,
+        endpoint: Arc::new(Endpoint { api_id, stage, domain_name, host }),
+        source_ip,
+        user_agent,
+        connected_at_ms,
+        api_key: api_key.map(Box::new),
+        authorized: authorized.map(Box::new),
+        signer: signer.map(Box::new),
+    };
+    reader.0.is_empty().then_some((info, user_id))
+}
+
+fn put_number(bytes: &mut Vec<u8>, number: u64) {
+    let mut rest = number;
+    while rest >= 0x80 {
+        bytes.push(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    bytes.push(rest as u8);
+}
+
+fn put_bytes(bytes: &mut Vec<u8>, put: &[u8]) {
+    put_number(bytes, put.len() as u64);
+    bytes.extend_from_slice(put);
+}
+
+fn put_text(bytes: &mut Vec<u8>, text: &str) {
+    put_bytes(bytes, text.as_bytes());
+}
+
+/// The input that is still to be read. Every method reads from its front.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn array<const LENGTH: usize>(&mut self) -> Option<[u8; LENGTH]> {
+        let (array, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(*array)
+    }
+
+    fn number(&mut self) -> Option<u64> {
+        let mut number = 0;
+        for shift in (0..u64::BITS).step_by(7) {
+            let [byte] = self.array()?;
+            let bits = u64::from(byte & 0x7f);
+            if bits << shift >> shift != bits {
+                return None;
+            }
+            number |= bits << shift;
+            if byte < 0x80 {
+                return Some(number);
+            }
+        }
+        None
+    }
+
+    fn bytes(&mut self) -> Option<&'a [u8]> {
+        let length = usize::try_from(self.number()?).ok()?;
+        let (bytes, rest) = self.0.split_at_checked(length)?;
+        self.0 = rest;
+        Some(bytes)
+    }
+
+    fn text(&mut self) -> Option<&'a str> {
+        str::from_utf8(self.bytes()?).ok()
+    }
+}
+
+impl fmt::Debug for ApiKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ApiKey").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_value_of_an_api_key_is_not_encoded() {
+        let key = |value| Some(Box::new(ApiKey { id: "partner".into(), value }));
+        let info = ConnectionInfo { api_key: key(Some("secret".into())), ..plain() };
+        let bytes = info.encode();
+        assert!(!bytes.windows(6).any(|window| window == b"secret"));
+        let read = ConnectionInfo::decode(info.connection, &bytes).map(|info| info.api_key);
+        assert_eq!(read, Ok(key(None)));
+    }
+
+    #[test]
+    fn information_is_encoded_and_decoded_as_in_release_0_2() {
+        let plain = plain();
+        let signer = Signer {
+            account_id: "123456789012".into(),
+            access_key: "AKIDADA".into(),
+            user: "ada".into(),
+            user_arn: "arn:aws:iam::123456789012:user/ada".into(),
+        };
+        let authorized = Authorized {
+            principal_id: "ada".into(),
+            context: vec![("plan".into(), "free".into()), ("level".into(), "7".into())],
+        };
+        let full = ConnectionInfo {
+            source_ip: IpAddr::from([1; 16]),
+            user_agent: Some("Mozilla/5.0 (X11; Linux x86_64)".into()),
+            api_key: Some(Box::new(ApiKey { id: "partner".into(), value: None })),
+            authorized: Some(Box::new(authorized)),
+            signer: Some(Box::new(signer)),
+            ..plain.clone()
+        };
+        // Logs, snapshots and other nodes have these bytes. Another encoding needs another version.
+        let plain_bytes: &[u8] = b"\x1e\0\x01\x02\x04chat\x04prod\x09localhost\x05:8080\
+            \x7f\0\0\x01\x80\xd8\xc1\xa2\x8c\x34";
+        let full_bytes: &[u8] = b"\x22\0\x01\x7f\x04chat\x04prod\x09localhost\x05:8080\x03\x8e\x92)\
+            \x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x01\x80\xd8\xc1\xa2\x8c\x34\
+            \x07partner\x03ada\x02\x04plan\x04free\x05level\x017\
+            \x0c123456789012\x07AKIDADA\x03ada\x22arn:aws:iam::123456789012:user/ada";
+        for (info, bytes) in [(plain, plain_bytes), (full, full_bytes)] {
+            assert_eq!(info.encode(), bytes);
+            assert_eq!(ConnectionInfo::decode(info.connection, bytes).as_ref(), Ok(&info));
+            for length in 0..bytes.len() {
+                assert!(ConnectionInfo::decode(info.connection, &bytes[..length]).is_err());
+            }
+        }
+    }
+
+    fn plain() -> ConnectionInfo {
+        ConnectionInfo {
+            connection: ConnectionId::from_random([7; 16]),
+            endpoint: Arc::new(Endpoint {
+                api_id: "chat".into(),
+                stage: "prod".into(),
+                domain_name: "localhost".into(),
+                host: "localhost:8080".into(),
+            }),
+            source_ip: IpAddr::from([127, 0, 0, 1]),
+            user_agent: None,
+            connected_at_ms: 1_790_000_000_000,
+            api_key: None,
+            authorized: None,
+            signer: None,
+        }
+    }
+}

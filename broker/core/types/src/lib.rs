@@ -1,0 +1,13 @@
+//! The types that all layers share: IDs, messages, frames and the data of a connection.
+
+pub mod connection;
+pub mod connection_info;
+pub mod hash;
+pub mod ids;
+pub mod json;
+pub mod lease;
+pub mod limits;
+pub mod message;
+pub mod sum;
+pub mod timestamps;
+pub mod trace;

@@ -1,0 +1,243 @@
+//! The payloads that clients and backends publish.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::connection::message::{Message, MessageKind};
+use crate::json;
+use crate::message::history::Mark;
+
+/// A payload with its type. Cheap to clone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Content {
+    pub data_type: DataType,
+    /// Text and JSON are UTF-8.
+    pub payload: Bytes,
+    /// Usually empty.
+    pub metadata: Metadata,
+    /// How long the message may wait for a slow or absent client. `None`: without limit.
+    pub time_to_live: Option<Duration>,
+    /// JSON that says which piece of a stream the message is. Only for clients that speak JSON.
+    pub stream: Option<Arc<str>>,
+    /// Set if its topic has a history.
+    pub mark: Option<Mark>,
+    /// The kind of notice, if the broker itself is the sender.
+    pub notice: Option<&'static str>,
+    /// The name that the publisher has given the message, for server-sent events and JSON.
+    pub event: Option<Arc<str>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum DataType {
+    Text,
+    /// A JSON value other than null.
+    Json,
+    Binary,
+    /// An encoded `google.protobuf.Any`.
+    Protobuf,
+}
+
+/// Keys and values that accompany a payload, sorted by key.
+pub type Metadata = Arc<[(Box<str>, Box<str>)]>;
+
+/// The payload does not have the form that its type requires.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ContentError {
+    #[error("the text is not UTF-8")]
+    NotUtf8,
+    #[error("the payload is not JSON, or has more than 63 levels of arrays and objects")]
+    NotJson,
+    #[error("the JSON value `null` cannot be sent")]
+    Null,
+    #[error("the payload is not an encoded `google.protobuf.Any`")]
+    NotAny,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum MetadataError {
+    #[error("a metadata key must have 1 to 256 letters, digits and characters of !#$%&'*+-.^_`|~")]
+    Key,
+    #[error("a metadata value must have at most 1024 characters of printable ASCII")]
+    Value,
+    #[error("the metadata has more than 8192 bytes")]
+    TooLong,
+}
+
+/// `google.protobuf.Any`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Any {
+    #[prost(string, tag = "1")]
+    type_url: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    value: Bytes,
+}
+
+impl Content {
+    pub fn new(data_type: DataType, payload: impl Into<Bytes>) -> Content {
+        let (payload, metadata) = (payload.into(), Metadata::default());
+        let (time_to_live, stream, mark, notice) = (None, None, None, None);
+        Content { data_type, payload, metadata, time_to_live, stream, mark, notice, event: None }
+    }
+
+    /// Checks that the payload is valid for its type: clients must be able to rely on it.
+    pub fn parse(data_type: DataType, payload: Bytes) -> Result<Content, ContentError> {
+        match data_type {
+            DataType::Text => {
+                str::from_utf8(&payload).map_err(|_| ContentError::NotUtf8)?;
+            }
+            DataType::Json => {
+                let text = str::from_utf8(&payload).map_err(|_| ContentError::NotUtf8)?;
+                // Clients receive the JSON as a member of an object. Some cannot read deeper nesting than this allows:
+                // they would reconnect and receive the same message again, forever.
+                let value = json::parse_nested(text, 1).map_err(|_| ContentError::NotJson)?;
+                return Content::of_json(value);
+            }
+            DataType::Binary => (),
+            DataType::Protobuf => {
+                Any::decode(payload.clone()).map_err(|_| ContentError::NotAny)?;
+            }
+        }
+        Ok(Content::new(data_type, payload))
+    }
+
+    /// Keeps the text as it is, with its order of keys and its form of numbers.
+    pub fn of_json(value: json::Value<'_>) -> Result<Content, ContentError> {
+        match value.kind() {
+            json::Kind::Null => Err(ContentError::Null),
+            _ => Ok(Content::new(DataType::Json, Bytes::copy_from_slice(value.raw().as_bytes()))),
+        }
+    }
+
+    pub fn with_metadata(self, metadata: Metadata) -> Content {
+        Content { metadata, ..self }
+    }
+
+    /// 0 seconds are no limit.
+    pub fn with_time_to_live(self, seconds: u32) -> Content {
+        let time_to_live = (seconds > 0).then(|| Duration::from_secs(seconds.into()));
+        Content { time_to_live, ..self }
+    }
+
+    pub fn with_stream(self, stream: impl Into<Arc<str>>) -> Content {
+        Content { stream: Some(stream.into()), ..self }
+    }
+
+    pub fn with_event(self, name: Option<String>) -> Content {
+        Content { event: name.map(Arc::from), ..self }
+    }
+
+    /// The WebSocket message for clients without a protocol of their own: only the payload.
+    pub fn plain(&self) -> Message {
+        let kind = match self.data_type {
+            DataType::Text | DataType::Json => MessageKind::Text,
+            DataType::Binary | DataType::Protobuf => MessageKind::Binary,
+        };
+        Message::new(kind, self.payload.clone())
+    }
+}
+
+/// Metadata also travels in HTTP headers, so it is limited to their characters.
+pub fn parse_metadata(entries: BTreeMap<String, String>) -> Result<Metadata, MetadataError> {
+    const KEY_BYTES_MAX: usize = 256;
+    const VALUE_BYTES_MAX: usize = 1024;
+    const BYTES_MAX: usize = 8 * 1024;
+    let mut bytes = 0;
+    for (key, value) in &entries {
+        if !(1..=KEY_BYTES_MAX).contains(&key.len()) || !key.bytes().all(is_token_character) {
+            return Err(MetadataError::Key);
+        }
+        let is_printable = value.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
+        if value.len() > VALUE_BYTES_MAX || !is_printable {
+            return Err(MetadataError::Value);
+        }
+        bytes += key.len() + value.len();
+    }
+    if bytes > BYTES_MAX {
+        return Err(MetadataError::TooLong);
+    }
+    Ok(entries.into_iter().map(|(key, value)| (key.into(), value.into())).collect())
+}
+
+/// RFC 9110 section 5.6.2.
+fn is_token_character(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn payloads_are_checked_by_type() {
+        use DataType::*;
+        let nested = |levels| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
+        let (deep, too_deep) = (nested(63), nested(64));
+        let flat = format!("[\"{}\\\"[\", {{}}]", "[".repeat(100));
+        for (data_type, payload, error) in [
+            (Text, &b"\xc3\xa4"[..], None),
+            (Text, b"", None),
+            (Text, b"\xff", Some(ContentError::NotUtf8)),
+            (Json, b"{\"b\":1.0,\"a\":1e400}", None),
+            (Json, b"", Some(ContentError::NotJson)),
+            (Json, b"1 2", Some(ContentError::NotJson)),
+            (Json, b"\"\xff\"", Some(ContentError::NotUtf8)),
+            (Json, b"1},{", Some(ContentError::NotJson)),
+            (Json, b" null ", Some(ContentError::Null)),
+            (Json, deep.as_bytes(), None),
+            (Json, too_deep.as_bytes(), Some(ContentError::NotJson)),
+            (Json, flat.as_bytes(), None),
+            (Binary, b"\xff", None),
+            (Protobuf, b"\x0a\x01a\x12\x01\xff", None),
+            (Protobuf, b"\x0a\x05a", Some(ContentError::NotAny)),
+        ] {
+            let parsed = Content::parse(data_type, Bytes::copy_from_slice(payload));
+            let expected = Content::new(data_type, Bytes::copy_from_slice(payload));
+            assert_eq!(parsed, error.map_or(Ok(expected), Err), "{data_type:?} {payload:?}");
+        }
+    }
+
+    #[test]
+    fn space_around_json_is_removed() {
+        let parsed = Content::parse(DataType::Json, Bytes::from_static(b"\n { } \t")).unwrap();
+        assert_eq!(parsed, Content::new(DataType::Json, "{ }"));
+    }
+
+    #[test]
+    fn metadata_is_limited() {
+        let long = "x".repeat(1024);
+        for (key, value, error) in [
+            ("trace-id", "a b\t~", None),
+            ("key", "", None),
+            (&long[..256], &*long, None),
+            ("", "a", Some(MetadataError::Key)),
+            ("a b", "a", Some(MetadataError::Key)),
+            ("ä", "a", Some(MetadataError::Key)),
+            (&long[..257], "a", Some(MetadataError::Key)),
+            ("a", "ä", Some(MetadataError::Value)),
+            ("a", "b\r\nc: d", Some(MetadataError::Value)),
+            ("a", &format!("{long}x"), Some(MetadataError::Value)),
+        ] {
+            let parsed = parse_metadata([(key.to_owned(), value.to_owned())].into());
+            let expected = Metadata::from([(key.into(), value.into())]);
+            assert_eq!(parsed, error.map_or(Ok(expected), Err), "{key} {value}");
+        }
+        let entries = |count: usize| (0..count).map(|key| (key.to_string(), long.clone()));
+        assert!(parse_metadata(entries(7).collect()).is_ok());
+        assert_eq!(parse_metadata(entries(8).collect()), Err(MetadataError::TooLong));
+    }
+
+    proptest! {
+        #[test]
+        fn any_payload_is_accepted_or_rejected(payload: Vec<u8>) {
+            for data_type in [DataType::Text, DataType::Json, DataType::Binary, DataType::Protobuf] {
+                let _ = Content::parse(data_type, payload.clone().into());
+            }
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The outcomes of commands.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use smallvec::SmallVec;
+
+use crate::connection_info::ConnectionInfo;
+use crate::ids::{NodeId, NodeRun};
+use crate::message::history::{HistoryError, Position};
+use crate::message::member_page::MemberPage;
+
+/// Whether a message got as far as its sender requested.
+pub type Outcome = Result<(), DeliverError>;
+
+/// The outcome of a command for one connection.
+pub type Answered = Result<CommandResult, DeliverError>;
+
+/// The result of a successful request to a connection.
+#[derive(Debug, Clone)]
+pub enum CommandResult {
+    Done,
+    /// The client does not have the permission after the action.
+    LacksPermission,
+    Found {
+        info: Arc<ConnectionInfo>,
+        details: Box<Details>,
+    },
+}
+
+/// Why a message did not get as far as its sender requested.
+///
+/// Each variant says what is known about the message, because the sender's next step depends on that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum DeliverError {
+    /// Not delivered, and never will be: the connection has ended.
+    #[error("the connection has ended")]
+    Gone,
+    /// Not delivered: the connection's outbound queue is full.
+    #[error("the client reads too slowly: its outbound queue is full")]
+    TooSlow,
+    /// Not delivered: the idempotency key was already used for a different message.
+    #[error("the idempotency key was already used for a different message")]
+    KeyReused,
+    /// Not added: the connection has the maximum number of groups, tags or permissions of its own.
+    #[error("the connection has too many groups, tags or permissions of its own")]
+    TooManyGroups,
+    /// Not delivered to anyone.
+    #[error("the API publishes more than the nodes can deliver: try again later")]
+    Overloaded,
+    /// Not delivered to anyone.
+    #[error("{0}")]
+    History(HistoryError),
+    /// Not delivered. The connection may still be open.
+    #[error("{0}")]
+    Unavailable(Unavailable),
+    /// May have been delivered: the owner did not answer in time.
+    #[error("the node that owns the connection did not answer in time")]
+    Unknown,
+}
+
+/// Why a connection cannot be reached at the moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unavailable {
+    #[error("the node that owns the connection cannot be reached")]
+    OwnerUnreachable,
+    #[error("this node is not part of a quorum")]
+    NoQuorum,
+    /// The owner's lease has expired.
+    #[error("the node that owns the connection has lost its lease")]
+    Fenced,
+    #[error("the nodes of the history cannot be reached, or not all nodes have been upgraded")]
+    NoHome,
+    /// A queue or concurrency limit is reached.
+    #[error("too many requests are waiting to be delivered")]
+    Busy,
+}
+
+/// The properties of a connection that only its owner knows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Details {
+    pub last_active_at_ms: u64,
+    pub user_id: Option<String>,
+    /// The first 100 by name.
+    pub groups: Vec<String>,
+    /// Set if the client can return to the connection.
+    pub session: Option<SessionDetails>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SessionDetails {
+    /// How long the client has had no socket. `None` while it has one.
+    pub away: Option<Duration>,
+    pub unacknowledged: usize,
+    /// The node that can continue the connection.
+    pub standby: Option<NodeId>,
+}
+
+/// How many connections a request reached.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reached {
+    pub accepted: u64,
+    /// For example because their outbound queue is full.
+    pub rejected: u64,
+    /// Those of `rejected` that are closed for it. So their clients know that they may have missed something.
+    pub closed: u64,
+    /// Nodes that did not answer. The request may have reached their connections.
+    pub nodes_unknown: u32,
+    /// For lists only.
+    pub members: MemberPage,
+    /// For publishes only: the members that were looked at, including copies and those that a filter left out.
+    pub members_seen: u64,
+    /// For publishes only: how far the slowest node is behind.
+    pub busy: Duration,
+    /// For publishes only: the place of the message in the history of its topic. Then no reader misses it unawares.
+    pub position: Option<Position>,
+    /// For publishes only: the runs that have answered, and how many copies of each run's connections have the message.
+    pub answered: SmallVec<[NodeRun; 2]>,
+    pub copies: Vec<(NodeRun, u64)>,
+    /// Not for publishes: the runs that have copies of members, and how many connections each had taken over by then.
+    pub standbys: Vec<(NodeRun, u64)>,
+    /// Not for publishes: a member may have left its node without the effect, so the request must be repeated.
+    pub is_incomplete: bool,
+}
+
+impl DeliverError {
+    /// Another node has the connection, or is about to.
+    pub const MOVED: DeliverError = DeliverError::Unavailable(Unavailable::OwnerUnreachable);
+    pub const BUSY: DeliverError = DeliverError::Unavailable(Unavailable::Busy);
+    pub const FENCED: DeliverError = DeliverError::Unavailable(Unavailable::Fenced);
+    pub const NO_HOME: DeliverError = DeliverError::Unavailable(Unavailable::NoHome);
+    pub const NO_QUORUM: DeliverError = DeliverError::Unavailable(Unavailable::NoQuorum);
+}
+
+impl Reached {
+    pub fn unknown_node() -> Reached {
+        Reached { nodes_unknown: 1, ..Reached::default() }
+    }
+
+    pub fn add(&mut self, other: Reached) {
+        self.accepted += other.accepted;
+        self.rejected += other.rejected;
+        self.closed += other.closed;
+        self.is_incomplete |= other.is_incomplete;
+        self.standbys.extend(other.standbys);
+        self.answered.extend(other.answered);
+        self.copies.extend(other.copies);
+        self.nodes_unknown += other.nodes_unknown;
+        self.members_seen += other.members_seen;
+        self.busy = self.busy.max(other.busy);
+        self.members.merge(other.members);
+    }
+
+    /// Whether every member has the message, or will learn that it has missed it.
+    pub fn is_whole(&self) -> bool {
+        self.nodes_unknown == 0 || self.position.is_some()
+    }
+
+    /// For callers that repeat a call until it is whole.
+    pub fn whole(self) -> Result<Reached, DeliverError> {
+        if self.is_whole() { Ok(self) } else { Err(DeliverError::Unknown) }
+    }
+
+    pub fn count_copy(&mut self, owner: NodeRun) {
+        match self.copies.iter_mut().find(|(run, _)| *run == owner) {
+            Some((_, count)) => *count += 1,
+            None => self.copies.push((owner, 1)),
+        }
+    }
+
+    /// Counts the connections that get the message from their standby, because their owner has failed.
+    pub fn with_standbys(mut self) -> Reached {
+        let orphans = self.copies.iter().filter(|(owner, _)| !self.answered.contains(owner));
+        if self.nodes_unknown == 0 {
+            self.accepted += orphans.map(|(_, count)| count).sum::<u64>();
+        }
+        self
+    }
+
+    pub fn count(&mut self, outcome: Result<(), DeliverError>) {
+        match outcome {
+            Ok(()) => self.accepted += 1,
+            // It left in the meantime.
+            Err(DeliverError::Gone) => (),
+            Err(_) => self.rejected += 1,
+        }
+    }
+}

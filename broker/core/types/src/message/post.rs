@@ -1,0 +1,152 @@
+//! A message for one client or many.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use crate::connection::message::{Message, MessageKind};
+use crate::connection::outbox::Progress;
+use crate::connection::recent::{Fingerprint, IdempotencyKey};
+use crate::message::content::{Content, DataType};
+use crate::message::history::Mark;
+use crate::trace::TraceContext;
+
+#[derive(Debug, Clone)]
+pub struct Post {
+    pub body: Body,
+    /// The user of the client that sends it to a group.
+    pub from_user: Option<Box<str>>,
+    /// How far the message must get before its sender gets a reply.
+    pub progress: Progress,
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// How long the message may wait for a slow or absent client. `None`: without limit.
+    pub time_to_live: Option<Duration>,
+    /// For publishes: how long the sender waits for nodes to answer. `None`: until its deadline.
+    pub wait_max: Option<Duration>,
+    /// For publishes: the message ends the history of its topic.
+    pub is_last: bool,
+    /// The span of the sender. Boxed, because most messages have none.
+    pub trace: Option<Box<TraceContext>>,
+}
+
+#[derive(Debug, Clone)]
+pub enum Body {
+    /// The type that its sender claims is checked only for clients whose protocol has types. Without one, text that is JSON
+    /// is sent as JSON.
+    Unchecked(Message, Option<DataType>),
+    Typed(Content),
+    /// A message of the client's protocol, such as an acknowledgement. It gets no number, and is lost with the socket.
+    Encoded(Message),
+}
+
+/// The sender of a message, as clients see it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source<'s> {
+    /// A member of a group, or the backend, which has no user ID.
+    Group { group: &'s str, from_user: Option<&'s str> },
+    /// The backend, to a connection, a user or everyone.
+    Server,
+}
+
+impl<'s> Source<'s> {
+    pub fn name(self) -> &'static str {
+        match self {
+            Source::Group { .. } => "group",
+            Source::Server => "server",
+        }
+    }
+
+    pub fn group(self) -> Option<&'s str> {
+        match self {
+            Source::Group { group, .. } => Some(group),
+            Source::Server => None,
+        }
+    }
+
+    pub fn user(self) -> Option<&'s str> {
+        match self {
+            Source::Group { from_user, .. } => from_user,
+            Source::Server => None,
+        }
+    }
+}
+
+impl Post {
+    pub fn new(message: Message) -> Post {
+        Post::from(Body::Unchecked(message, None))
+    }
+}
+
+impl From<Body> for Post {
+    fn from(body: Body) -> Post {
+        let time_to_live = match &body {
+            Body::Typed(content) => content.time_to_live,
+            Body::Unchecked(..) | Body::Encoded(_) => None,
+        };
+        Post {
+            body,
+            from_user: None,
+            progress: Progress::Accepted,
+            idempotency_key: None,
+            time_to_live,
+            wait_max: None,
+            is_last: false,
+            trace: None,
+        }
+    }
+}
+
+impl Body {
+    /// The message for clients without a protocol.
+    pub fn plain(&self) -> Message {
+        match self {
+            Body::Unchecked(message, _) | Body::Encoded(message) => message.clone(),
+            Body::Typed(content) => content.plain(),
+        }
+    }
+
+    /// The same at the node that accepts a post and at the owner.
+    pub fn fingerprint(&self) -> Fingerprint {
+        let details: (_, &[_]) = match self {
+            Body::Unchecked(_, data_type) => (*data_type, &[]),
+            Body::Typed(content) => (Some(content.data_type), &content.metadata),
+            Body::Encoded(_) => (None, &[]),
+        };
+        match self {
+            Body::Typed(Content { event: Some(name), .. }) => {
+                Fingerprint::of(&self.plain(), (details, name))
+            }
+            // Without a name, the result equals that of earlier releases.
+            _ => Fingerprint::of(&self.plain(), details),
+        }
+    }
+
+    pub fn mark(&self) -> Option<Mark> {
+        let Body::Typed(content) = self else { return None };
+        content.mark
+    }
+
+    /// The size of the payload.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Body::Unchecked(message, _) | Body::Encoded(message) => message.payload.len(),
+            Body::Typed(content) => content.payload.len(),
+        }
+    }
+
+    /// The type is guessed if the sender has not given it, or if the payload does not have its form.
+    pub fn content(&self) -> Cow<'_, Content> {
+        let (Message { kind, payload, .. }, claimed) = match self {
+            Body::Typed(content) => return Cow::Borrowed(content),
+            Body::Unchecked(message, data_type) => (message, *data_type),
+            Body::Encoded(message) => (message, None),
+        };
+        let parse = |data_type| Content::parse(data_type, payload.clone()).ok();
+        Cow::Owned(claimed.and_then(parse).unwrap_or_else(|| {
+            match kind {
+                MessageKind::Binary => Content::new(DataType::Binary, payload.clone()),
+                MessageKind::Text => parse(DataType::Json)
+                    .unwrap_or_else(|| Content::new(DataType::Text, payload.clone())),
+            }
+        }))
+    }
+}

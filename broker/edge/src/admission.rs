@@ -1,0 +1,276 @@
+//! The limits of the clients' listener: sockets, handshakes, memory and the rate of new clients.
+//!
+//! They reject only new clients, and only its request shows what a socket is for. So a socket beyond the limits gets a short time to
+//! send it, in one of a few overflow places.
+//!
+//! Invariants:
+//!
+//! * Until its caller has authenticated, a socket holds a place among the handshakes or an overflow place.
+//! * All sockets together stay within the clients' share of the open files.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use metrics::Gauge;
+use parking_lot::Mutex;
+use posthorn_api_gateway::proxies::Proxies;
+use posthorn_auth::throttle::{Throttle, TokenBucket};
+use posthorn_config::node::EdgeSettings;
+use posthorn_runtime::telemetry::Refused;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio_util::task::TaskTracker;
+
+use crate::lingering_close;
+use crate::places::{Handshake, Places, Pool};
+use crate::reply::Reply;
+
+/// Files that new clients never get. With few open files, it is a 16th of the clients' share.
+const RESERVE_MAX: u64 = 12 * 1024;
+/// The number of overflow places is `edge.handshakes_max`, within these bounds and the free files.
+const OVERFLOW_MIN: u64 = 64;
+const OVERFLOW_MAX: u64 = 4096;
+/// Maximum time for a socket in an overflow place to send its request.
+pub(super) const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a measurement of the memory is reused.
+const MEMORY_LOOK: Duration = Duration::from_millis(100);
+
+pub(super) struct Admission {
+    /// Open sockets of clients, including handshakes.
+    sockets: Pool,
+    handshakes: Pool,
+    /// For the handshakes of sockets that found no place in one of the two.
+    overflow: Pool,
+    /// Sockets of returning clients and backends that exceed the limits.
+    extra: Pool,
+    gauge: Gauge,
+    rate: Option<(Throttle, Mutex<TokenBucket>)>,
+    memory: Option<Memory>,
+    retry_after_max: Duration,
+    /// Sockets without any place that are closed gracefully. Closing one at once, with its request unread, may discard the
+    /// response.
+    seen_out: Arc<Semaphore>,
+}
+
+/// Rejects new connections while the process uses more memory than `bytes_max`.
+struct Memory {
+    bytes_max: u64,
+    last: Mutex<(Option<Instant>, bool)>,
+}
+
+impl Admission {
+    /// `files_max` is the clients' share of the process's open files.
+    pub(super) fn new(settings: &EdgeSettings, files_max: u64, gauge: Gauge) -> Admission {
+        let reserve = (files_max / 16).min(RESERVE_MAX);
+        let sockets_max = settings.connections_max.0.unwrap_or(u64::MAX).min(files_max - reserve);
+        let seen_out_max = reserve / 4;
+        let files_left = files_max - sockets_max - seen_out_max;
+        let overflow_max = settings.handshakes_max.0.unwrap_or(u64::MAX);
+        let overflow_max = overflow_max.clamp(OVERFLOW_MIN, OVERFLOW_MAX).min(files_left / 2);
+        let per_address_max = settings.connections_per_address_max.0;
+        let rate = settings.connects_throttle();
+        Admission {
+            sockets: Pool::new(Some(sockets_max), per_address_max, Refused::TooMany),
+            handshakes: Pool::new(settings.handshakes_max.0, None, Refused::TooManyHandshakes),
+            overflow: Pool::new(Some(overflow_max), None, Refused::TooManyHandshakes),
+            extra: Pool::new(Some(files_left - overflow_max), None, Refused::TooMany),
+            gauge,
+            rate: rate.map(|rate| (rate, Mutex::new(TokenBucket::new(Instant::now())))),
+            memory: settings.memory_bytes_max.0.map(Memory::new),
+            retry_after_max: settings.retry_after_max_s.0,
+            seen_out: Arc::new(Semaphore::new(seen_out_max as usize)),
+        }
+    }
+
+    /// Reserves places for a socket whose request is not known yet, or returns why there are none. The address of a trusted
+    /// proxy is not counted, because the request will name the client's.
+    pub(super) fn let_in(&self, address: IpAddr, proxies: &Proxies) -> Result<Places, Refused> {
+        let address = (!proxies.trust(address)).then_some(address);
+        let socket = self.sockets.acquire(address);
+        match socket.and_then(|socket| Ok((socket, self.handshakes.acquire(address)?))) {
+            Ok((socket, handshake)) => {
+                let handshake = Some(Handshake::new(handshake, &self.gauge));
+                Ok(Places { socket: Some(socket), handshake, ..Places::default() })
+            }
+            Err(exceeded) => self.overflow(address, exceeded),
+        }
+    }
+
+    /// Applies the limits to a client whose request was read.
+    pub(super) fn admit(
+        &self,
+        places: &mut Places,
+        client: IpAddr,
+        is_returning: bool,
+    ) -> Result<(), Refused> {
+        if is_returning {
+            self.admit_exempt(places, client)
+        } else {
+            self.admit_new(places, client)
+        }
+    }
+
+    /// The rate comes last, so that a client rejected for another reason does not use it up.
+    fn admit_new(&self, places: &mut Places, client: IpAddr) -> Result<(), Refused> {
+        places.exceeded.map_or(Ok(()), Err)?;
+        places.attribute(client)?;
+        if self.memory.as_ref().is_some_and(Memory::is_short) {
+            return Err(Refused::Memory);
+        }
+        let Some((throttle, bucket)) = &self.rate else { return Ok(()) };
+        bucket.lock().take(Instant::now(), *throttle).map_err(|_| Refused::TooFast)
+    }
+
+    /// Makes room for a returning client or an API call. It fails only for lack of files or of overflow places.
+    pub(super) fn admit_exempt(&self, places: &mut Places, client: IpAddr) -> Result<(), Refused> {
+        if let Err(exceeded) = places.attribute(client) {
+            *places = self.overflow(Some(client), exceeded)?;
+        }
+        if places.exceeded.take().is_some() {
+            let socket = self.sockets.acquire(Some(client));
+            places.socket = Some(socket.or_else(|_| self.extra.acquire(Some(client)))?);
+        }
+        Ok(())
+    }
+
+    fn overflow(&self, address: Option<IpAddr>, exceeded: Refused) -> Result<Places, Refused> {
+        let place = self.overflow.acquire(address).map_err(|_| exceeded)?;
+        let handshake = Some(Handshake::new(place, &self.gauge));
+        Ok(Places { handshake, exceeded: Some(exceeded), ..Places::default() })
+    }
+
+    /// A random delay for `Retry-After`, in whole seconds, so that clients that were rejected
+    /// together do not return together.
+    pub(super) fn retry_after_s(&self) -> u64 {
+        let chance = getrandom::u64().unwrap_or_default();
+        1 + chance % self.retry_after_max.as_secs().max(1)
+    }
+
+    /// The response to a request that exceeds a limit.
+    pub(super) fn too_many(&self, label: Refused) -> Reply {
+        let reply = match label {
+            Refused::TooManyOfAddress | Refused::TooManyOfStage | Refused::Overloaded => {
+                Reply::message(429, "Too Many Requests")
+            }
+            _ => Reply::message(503, "Service Unavailable"),
+        };
+        reply.with("Retry-After", &self.retry_after_s().to_string())
+    }
+
+    /// Sends a rejection to a client, and closes the connection gracefully.
+    pub(super) fn turn_away(&self, stream: TcpStream, label: Refused, tasks: &TaskTracker) {
+        let status = match label {
+            Refused::TooManyOfAddress => "429 Too Many Requests",
+            _ => "503 Service Unavailable",
+        };
+        let response = format!(
+            "HTTP/1.1 {status}\r\nRetry-After: {}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
+            self.retry_after_s()
+        );
+        // The send buffer of a new socket has room for the response.
+        let _ = stream.try_write(response.as_bytes());
+        if let Ok(place) = self.seen_out.clone().try_acquire_owned() {
+            tasks.spawn(async move {
+                let mut stream = stream;
+                lingering_close::end(&mut stream).await;
+                drop(place);
+            });
+        }
+    }
+}
+
+impl Memory {
+    fn new(bytes_max: u64) -> Memory {
+        Memory { bytes_max, last: Mutex::new((None, false)) }
+    }
+
+    fn is_short(&self) -> bool {
+        let now = Instant::now();
+        let mut last = self.last.lock();
+        let is_fresh = |looked: Instant| now.duration_since(looked) < MEMORY_LOOK;
+        if !last.0.is_some_and(is_fresh) {
+            // If the system does not report the memory, no connection is rejected.
+            *last = (Some(now), resident_bytes().is_some_and(|bytes| bytes > self.bytes_max));
+        }
+        last.1
+    }
+}
+
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: u64 = line.trim().trim_end_matches(" kB").parse().ok()?;
+    Some(kib * 1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_config::values::Limit;
+
+    use super::*;
+
+    #[test]
+    fn the_memory_limit_applies_to_the_resident_size() {
+        let bytes = resident_bytes().expect("Linux reports it");
+        assert!(bytes > 1024 * 1024, "{bytes}");
+        assert!(Memory::new(1).is_short());
+        assert!(!Memory::new(1 << 50).is_short());
+    }
+
+    #[test]
+    fn connections_are_rejected_while_memory_is_short() {
+        let memory_bytes_max = Limit(Some(1));
+        let settings = EdgeSettings { memory_bytes_max, ..EdgeSettings::default() };
+        let admission = Admission::new(&settings, u64::MAX, Gauge::noop());
+        assert_eq!(enter(&admission, 1, Admission::admit_new).err(), Some(Refused::Memory));
+    }
+
+    #[test]
+    fn the_rate_does_not_count_connections_over_another_limit() {
+        let settings = EdgeSettings {
+            connections_max: Limit(Some(1)),
+            connects_per_s_max: Limit(Some(1)),
+            connects_burst_max: Some(2),
+            ..EdgeSettings::default()
+        };
+        let admission = Admission::new(&settings, u64::MAX, Gauge::noop());
+        let enter = || enter(&admission, 1, Admission::admit_new);
+        let first = enter();
+        assert!(first.is_ok());
+        for _ in 0..3 {
+            assert_eq!(enter().err(), Some(Refused::TooMany));
+        }
+        drop(first);
+        assert!(enter().is_ok(), "a token was left");
+        assert_eq!(enter().err(), Some(Refused::TooFast));
+        assert!((1..=10).contains(&admission.retry_after_s()));
+    }
+
+    #[test]
+    fn sockets_beyond_the_limits_stay_within_the_files() {
+        let admission = Admission::new(&EdgeSettings::default(), 160, Gauge::noop());
+        let mut held = Vec::new();
+        let mut fill = |admit: Admit| {
+            let before = held.len();
+            for host in 0..=255 {
+                let opened = enter(&admission, host, admit);
+                held.extend(opened.map(|places| Places { handshake: None, ..places }));
+            }
+            held.len() - before
+        };
+        assert_eq!((fill(Admission::admit_new), fill(Admission::admit_exempt)), (150, 4));
+        // Probes still get a place, but silent sockets only these few.
+        let unread: Vec<_> =
+            (0..=255).flat_map(|host| enter(&admission, host, |_, _, _| Ok(()))).collect();
+        assert_eq!((unread.len(), admission.seen_out.available_permits()), (4, 2));
+    }
+
+    type Admit = fn(&Admission, &mut Places, IpAddr) -> Result<(), Refused>;
+
+    fn enter(admission: &Admission, host: u8, admit: Admit) -> Result<Places, Refused> {
+        let address = [192, 0, 2, host].into();
+        let mut places = admission.let_in(address, &Proxies::default())?;
+        admit(admission, &mut places, address).map(|()| places)
+    }
+}

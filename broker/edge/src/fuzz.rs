@@ -1,0 +1,48 @@
+//! The check of HTTP requests, for `fuzz`.
+
+use futures_util::FutureExt as _;
+use posthorn_api_gateway::event::fields::Fields;
+use posthorn_types::connection::compression::Agreement;
+use tokio::io::AsyncReadExt as _;
+
+use crate::request::{HeadLimits, Request, read, switching_protocols};
+
+const LIMITS: HeadLimits =
+    HeadLimits { header_bytes_max: 3000, url_bytes_max: 300, hub_url_bytes_max: 600 };
+
+/// A request means the same if it arrives in two pieces, and cannot add lines to the response.
+pub fn request(input: &[u8]) {
+    let read_split = |at| {
+        let (first, second) = input.split_at(at);
+        let request = read(&mut first.chain(second), LIMITS).now_or_never();
+        match request.expect("all bytes have arrived") {
+            Ok(Request::Handshake(head, early)) => {
+                assert!(input.windows(early.len().max(1)).any(|bytes| bytes.starts_with(&early)));
+                Some(head)
+            }
+            Ok(Request::Call(call)) => {
+                assert!(input.starts_with(&call.read));
+                None
+            }
+            Ok(Request::Probe | Request::Library { .. }) | Err(_) => None,
+        }
+    };
+    let head = read_split(0);
+    assert_eq!(head, read_split(input.len() / 2));
+    let Some(head) = head else { return };
+    Fields::of_query(head.query.as_deref().unwrap_or_default());
+    let subprotocol = head.subprotocols.first().map(String::as_str);
+    let agreement = Agreement::with(&head.extensions, true);
+    let lines = 5 + usize::from(subprotocol.is_some()) + usize::from(agreement.is_some());
+    let response = switching_protocols(&head.key, subprotocol, agreement);
+    assert_eq!(response.matches(['\r', '\n']).count(), 2 * lines, "{response:?}");
+}
+
+pub fn seeds() -> Vec<Vec<u8>> {
+    let handshake = "GET /dev?a=%41&b HTTP/1.1\r\nHost: [::1]:80\r\nUpgrade: websocket\r\n\
+        Connection: keep-alive, Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Protocol: a, b\r\n\
+        Sec-WebSocket-Extensions: permessage-deflate; server_max_window_bits=\"10\"; client_max_window_bits\r\n\
+        Sec-WebSocket-Key: AAECAwQFBgcICQoLDA0ODw==\r\n\r\nearly";
+    let call = "POST /dev/@connections/A HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi";
+    vec![handshake.into(), call.into()]
+}

@@ -1,0 +1,294 @@
+//! Ties a connection's state machine to its entries in the registry and the directory.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use posthorn_base::clock::epoch_ms;
+use posthorn_engine::delivery::ConnectionHandle;
+use posthorn_engine::gateway::Gateway;
+use posthorn_engine::sessions::tail::TailEventKind;
+use posthorn_session::Session;
+use posthorn_session::login::Login;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::{Action, CloseCause, Connection, Verdict};
+
+/// A later time might not fit into an `Instant`.
+const LOGIN_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+/// A connection from its registration at this node until its socket is closed. Dropping the guard
+/// removes the connection from the node's registry and the directory, and calls `$disconnect` if it
+/// is due. This also happens if the connection's task panics.
+pub(super) struct ConnectionGuard {
+    pub(super) machine: Connection,
+    pub(super) handle: Arc<ConnectionHandle>,
+    pub(super) gateway: Arc<Gateway>,
+    /// Whether the connection is counted as open.
+    is_open: bool,
+    /// Another guard has the connection.
+    is_released: bool,
+}
+
+impl ConnectionGuard {
+    pub(super) fn new(
+        machine: Connection,
+        gateway: Arc<Gateway>,
+        handle: Arc<ConnectionHandle>,
+    ) -> ConnectionGuard {
+        ConnectionGuard { machine, handle, gateway, is_open: false, is_released: false }
+    }
+
+    /// For an open connection that another guard has released.
+    pub(super) fn resumed(
+        mut machine: Connection,
+        gateway: Arc<Gateway>,
+        handle: Arc<ConnectionHandle>,
+    ) -> ConnectionGuard {
+        handle.read(|own| follow_login(&mut machine, own.profile.login(), Instant::now()));
+        ConnectionGuard { machine, handle, gateway, is_open: true, is_released: false }
+    }
+
+    /// The machine's timer has fired. The client may have refreshed its token since it was set.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.handle.read(|own| follow_login(&mut self.machine, own.profile.login(), now));
+        self.machine.handle_timeout(now);
+    }
+
+    /// Gives the connection to another guard.
+    pub(super) fn release(mut self) -> Connection {
+        self.is_released = true;
+        self.machine.take()
+    }
+
+    /// Counts the connection as open, when the 101 is sent. Returns the first message for the client.
+    pub(super) fn on_opened(&mut self) -> Option<Message> {
+        self.is_open = true;
+        self.gateway.clients.on_opened(&self.handle)
+    }
+
+    /// Takes a request to close the connection. Otherwise, the task is woken when there is any work.
+    pub(super) fn poll_close_request(&self, cx: &Context<'_>) -> Poll<CloseCause> {
+        self.handle.attachment.waker.register(cx);
+        self.handle
+            .with(|session, _| session.take_close_request())
+            .map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// The client has lost its socket or is about to, and may return.
+    pub(super) fn suspend(&self) {
+        if !self.handle.read(Session::is_suspended) {
+            self.handle.attachment.tails.show(|_| TailEventKind::Suspended);
+        }
+        self.handle.with(|session, out| session.suspend(Instant::now(), out));
+    }
+
+    /// Accepts no more messages. Those accepted before are still sent.
+    pub(super) fn shut(&self) {
+        self.handle.with(|session, _| session.shut(self.machine.close_cause()));
+    }
+
+    /// Performs [`Action::Retire`].
+    pub(super) fn retire(&mut self, disconnect: Option<CloseCause>) {
+        if let Some(cause) = disconnect.as_ref().filter(|_| self.is_open) {
+            self.is_open = false;
+            self.gateway.clients.on_closed(cause);
+        }
+        self.gateway.clients.retire(&self.handle, disconnect);
+    }
+
+    /// Performs [`Action::Forget`].
+    pub(super) fn forget(&mut self) {
+        if std::mem::take(&mut self.is_open) {
+            self.gateway.clients.on_closed(&CloseCause::Moved);
+        }
+        self.handle.attachment.tails.end(None);
+        self.let_go();
+    }
+
+    /// Stops accepting posts to the connection.
+    pub(super) fn let_go(&self) {
+        self.gateway.clients.let_go(&self.handle);
+    }
+}
+
+/// Lets a connection end with its token.
+pub(super) fn follow_login(machine: &mut Connection, login: Option<&Login>, now: Instant) {
+    let Some(login) = login else { return };
+    let left =
+        Duration::from_secs(login.ends_at_s).saturating_sub(Duration::from_millis(epoch_ms()));
+    machine.expire_at(now + left.min(LOGIN_MAX));
+}
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        if self.is_released {
+            return;
+        }
+        // This does nothing if the connection ended normally. Otherwise the backend may have
+        // accepted a `$connect` whose reply has not arrived.
+        self.machine.on_ended(Instant::now(), CloseCause::Lost);
+        self.machine.on_verdict(Instant::now(), Verdict::Unknown { status: 500 });
+        // No task is left to keep a suspended connection.
+        self.machine.close(Instant::now(), CloseCause::Lost);
+        while let Some(action) = self.machine.poll_action() {
+            match action {
+                Action::Retire { disconnect } => self.retire(disconnect),
+                Action::Forget => self.forget(),
+                // No task is left to perform the others.
+                _ => (),
+            }
+        }
+        self.let_go();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+    use std::time::Duration;
+
+    use metrics::Gauge;
+    use posthorn_api_gateway::proxies::Proxies;
+    use posthorn_config::Config;
+    use posthorn_consensus::Consensus;
+    use posthorn_engine::gateway::Limits;
+    use posthorn_fabric::{DevAuthority, Fabric, FabricSettings};
+    use posthorn_integration::egress::EgressPolicy;
+    use posthorn_routing::stages::{ReloadState, Stages};
+    use posthorn_runtime::telemetry::{Metrics, Registry};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+    use tokio_util::io::InspectReader;
+    use tokio_util::sync::CancellationToken;
+    use tokio_util::task::TaskTracker;
+
+    use super::*;
+    use crate::transport::events::OverTcp;
+    use crate::{Edge, Peer};
+
+    impl<F> OverTcp for tokio_util::io::InspectReader<tokio::io::DuplexStream, F> {
+        fn tcp(&self) -> Option<&tokio::net::TcpStream> {
+            None
+        }
+    }
+
+    const HANDSHAKE: &[u8] = b"GET /dev HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
+        Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    #[tokio::test]
+    async fn a_connection_whose_task_panics_gets_a_disconnect_call() {
+        let backend = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let config = config(folder.path(), &backend.local_addr().unwrap().to_string());
+        let open = Arc::new(AtomicU64::new(0));
+        let count_open = || f64::from_bits(open.load(Ordering::Relaxed));
+        let mut metrics = Metrics::new(&mut Registry::default());
+        metrics.edge.connections = Gauge::from_arc(open.clone());
+        let (consensus, gateway) = serve(&config, Arc::new(metrics)).await;
+
+        let edge = Edge::new(&config.edge, None, gateway.clone(), u64::MAX, None);
+        let address = "127.0.0.1:1".parse().unwrap();
+        let peer = Peer { address, local: address, is_secure: false, may_forward: true };
+        let places = edge.admission.let_in(address.ip(), &Proxies::default()).ok().unwrap();
+        let (mut client, stream) = tokio::io::duplex(1024);
+        let panics = Arc::new(AtomicBool::new(false));
+        let has_bug = panics.clone();
+        let stream = InspectReader::new(stream, move |_: &[u8]| {
+            assert!(!has_bug.load(Ordering::Relaxed), "simulated bug");
+        });
+        let deadline = tokio::time::Instant::now() + PATIENCE;
+        tokio::spawn(edge.open(stream, peer, deadline, TaskTracker::new(), places));
+        client.write_all(HANDSHAKE).await.unwrap();
+        let mut answer = [0; 12];
+        client.read_exact(&mut answer).await.unwrap();
+        assert_eq!(&answer, b"HTTP/1.1 101");
+        let entries = || consensus.replica().read(|directory| directory.len());
+        assert_eq!((gateway.connections(), entries(), count_open()), (1, 1, 1.0));
+
+        panics.store(true, Ordering::Relaxed);
+        client.write_all(b"x").await.unwrap();
+        let call = tokio::time::timeout(PATIENCE, backend.accept()).await;
+        let (mut call, _) = call.expect("$disconnect is called").unwrap();
+        let mut event = Vec::new();
+        while !String::from_utf8_lossy(&event).contains(r#""eventType":"DISCONNECT""#) {
+            assert!(call.read_buf(&mut event).await.unwrap() > 0, "not a $disconnect");
+        }
+        assert_eq!((gateway.connections(), count_open()), (0, 0.0));
+        assert_eq!(entries(), 1, "the entry stays until the backend has answered");
+        call.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        let forgotten = async {
+            while entries() > 0 {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let forgotten = tokio::time::timeout(PATIENCE, forgotten).await;
+        forgotten.expect("the entry is removed");
+    }
+
+    /// A cluster of one node, without listeners.
+    async fn serve(config: &Config, metrics: Arc<Metrics>) -> (Consensus, Arc<Gateway>) {
+        let name = config.cluster.name.clone();
+        let authority = DevAuthority::new(&name).unwrap();
+        let files =
+            authority.write(&config.node.data_dir.join("certificates"), config.node.id).unwrap();
+        let address = "127.0.0.1:0".parse().unwrap();
+        let settings = FabricSettings::new(address, config.node.id, name, files);
+        let fabric = Fabric::bind(settings, metrics.fabric.clone()).unwrap();
+        let advertised = fabric.local_address().to_string().into();
+        let load = posthorn_runtime::load::Load::new(metrics.load.clone());
+        let started = Consensus::start(
+            &config.node,
+            &config.cluster,
+            advertised,
+            fabric.clone(),
+            load.clone(),
+            metrics.clone(),
+        );
+        let started = started.await.unwrap();
+        let consensus = started.consensus.clone();
+        let reload_state = ReloadState::new(config.aws.clone(), EgressPolicy::default());
+        let gateway = Gateway::new(
+            consensus.clone(),
+            fabric.clone(),
+            Stages::new(config, &reload_state, &metrics),
+            &config.edge,
+            Limits {
+                reply_bytes_max: 1024,
+                hub_reply_bytes_max: 1024,
+                disconnect_retry_max: PATIENCE,
+                standby_timeout: PATIENCE,
+                history_bytes_max: 0,
+                key_bytes_max: 0,
+            },
+            (load, metrics),
+        );
+        fabric.serve(started.service.clone(), gateway.peers.clone()).unwrap();
+        // The tasks end with the test's runtime.
+        let _fences = started.run(&TaskTracker::new(), &CancellationToken::new());
+        tokio::spawn(gateway.clone().call_disconnects());
+        consensus.watch_ready().wait_for(|is_ready| *is_ready).await.unwrap();
+        (consensus, gateway)
+    }
+
+    fn config(folder: &Path, backend: &str) -> Config {
+        let path = folder.join("node.yaml");
+        let text = format!(
+            "node: {{ id: 0, data_dir: data }}\n\
+             cluster: {{ name: test, initial_voters: [{{ id: 0, address: 'a:1' }}] }}\n\
+             fabric: {{ advertise: 'a:1', ca_file: a, cert_file: a, key_file: a }}\n\
+             edge: {{ listen: '127.0.0.1:0' }}\n\
+             api: {{ listen: '127.0.0.1:0' }}\n\
+             apis:\n  chat:\n    route_selection_expression: $request.body.action\n    \
+             routes: {{ $disconnect: {{ target: integrations/backend }} }}\n    \
+             integrations:\n      backend:\n        integration_type: HTTP_EVENT\n        \
+             integration_uri: 'http://{backend}/'\n    \
+             stages: {{ dev: {{}} }}\n"
+        );
+        std::fs::write(&path, text).unwrap();
+        Config::load(&path).unwrap()
+    }
+}

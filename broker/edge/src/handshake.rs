@@ -1,0 +1,478 @@
+//! Performs one handshake, from the first byte to the response, as [`Connection`] decides.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::FutureExt as _;
+use posthorn_api_gateway::address::{without_default_port, without_port};
+use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_base::clock::epoch_ms;
+use posthorn_base::ids::request;
+use posthorn_engine::backends::connect_answer::ConnectAnswer;
+use posthorn_engine::delivery::Joining;
+use posthorn_engine::gateway::handshakes::{Admission, Admitted};
+use posthorn_routing::auth::clients;
+use posthorn_routing::auth::hubs::{self, HubClient};
+use posthorn_routing::auth::refusal::{Refusal, Rejection};
+use posthorn_routing::stages::{Stage, request_record};
+use posthorn_runtime::telemetry::{Refused, TraceSpan};
+use posthorn_session::profile::Wishes;
+use posthorn_types::connection::compression::Agreement;
+use posthorn_types::connection::{Action, CloseCause, Connection};
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::ConnectionId;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+
+use crate::event_stream::EventRequest;
+use crate::following::turn_away;
+use crate::guard::{ConnectionGuard, follow_login};
+use crate::http::{self, Client};
+use crate::places::Places;
+use crate::recovery::{Recovered, recover, refuse_recovery};
+use crate::reply::{Reply, refuse};
+use crate::request::switching_protocols;
+use crate::request::{Head, Kind};
+use crate::returning::{Rejected, Returning};
+use crate::task::Task;
+use crate::transport::compression::Compression;
+use crate::transport::events::{Events, OverTcp};
+use crate::transport::websocket::WebSocket;
+use crate::transport::{Output, Transport as _};
+use crate::wishes::wishes_of;
+use crate::{Edge, Peer, handshake_span};
+
+/// How much a client may send before the response. The rest stays in the socket.
+const EARLY_BYTES_MAX: usize = 4096;
+
+/// Everything that can happen during a handshake.
+enum Event {
+    Registered(bool),
+    Answered(Box<ConnectAnswer>),
+    /// The node or a backend wants to close the connection before it is open.
+    CloseRequested(CloseCause),
+    Left,
+}
+
+/// A request that was not rejected.
+enum Accepted<S> {
+    New(Box<Opening<S>>),
+    Returned(Recovered<S>),
+}
+
+struct Opening<S> {
+    started_at: Instant,
+    guard: ConnectionGuard,
+    /// The client's socket, and the places that it occupies. None once the client has disconnected.
+    client: Option<(S, Places)>,
+    early: Vec<u8>,
+    stage: Arc<Stage>,
+    is_of_hub: bool,
+    /// Set for server-sent events.
+    events: Option<EventRequest>,
+    /// The client's `Sec-WebSocket-Key`.
+    key: String,
+    agreement: Option<Agreement>,
+    /// None once `$connect` has been called.
+    parts: Option<(HandshakeParts, Joining)>,
+    /// The request to the directory or the backend that is in progress.
+    asked: Option<Pin<Box<dyn Future<Output = Event> + Send>>>,
+    answer: Option<Box<ConnectAnswer>>,
+    span: TraceSpan,
+}
+
+/// Reads a request and answers it. Returns what follows if the connection was opened.
+pub(super) async fn open<S>(
+    edge: &Edge,
+    stream: S,
+    peer: Peer,
+    deadline: tokio::time::Instant,
+    places: Places,
+) -> Option<Recovered<S>>
+where
+    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
+{
+    // Boxed, so that each step takes memory only while it runs.
+    let accepted = Box::pin(accept(edge, stream, peer, deadline, places)).await?;
+    match accepted {
+        Accepted::New(opening) => Box::pin(opening.run(edge)).await,
+        Accepted::Returned(recovered) => Some(recovered),
+    }
+}
+
+/// Reads a request and authorizes its client.
+async fn accept<S>(
+    edge: &Edge,
+    mut stream: S,
+    peer: Peer,
+    deadline: tokio::time::Instant,
+    mut places: Places,
+) -> Option<Accepted<S>>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (head, mut early) =
+        http::next_handshake(edge, &mut stream, peer, deadline, &mut places).await?;
+    let started_at = Instant::now();
+    let query = head.query.as_deref().unwrap_or_default();
+    let hub = hubs::hub_of(&head.path, query);
+    let (client, events) =
+        (http::client(&edge.proxies, &head.headers, peer), EventRequest::of(edge, &head));
+    if let Some(reply) = events.as_ref().and_then(|events| events.short_reply(&head)) {
+        return reply.send(&mut stream).map(|()| None).await;
+    }
+    let returns_to = hub.as_ref().filter(|_| Returning::is_request(&head));
+    let placed = edge.admission.admit(&mut places, client.ip, returns_to.is_some());
+    if let (Some(hub), Ok(())) = (returns_to, placed) {
+        let returned = accept_returning(edge, (stream, early), (head, client), hub, places);
+        return Box::pin(returned).await.map(Accepted::Returned);
+    }
+    let admitted = match placed {
+        Ok(()) => admit(edge, (&head, &client), hub.as_deref(), &mut places).await,
+        Err(label) => Err((label, edge.admission.too_many(label))),
+    };
+    let (Admitted { stage, owner }, mut info, wishes) = match admitted {
+        Ok(admitted) => admitted,
+        Err((label, reply)) => {
+            return refuse(edge, &mut stream, label, adapt(events.as_ref(), reply))
+                .map(|()| None)
+                .await;
+        }
+    };
+    let mut parts = parts(head.clone(), client);
+    let span = handshake_span::begin(&mut parts, &info);
+    let limits = if events.is_some() { &edge.events } else { edge.limits(hub.is_some()) };
+    let mut machine = Connection::new(limits.connection.clone(), limits.random_lifetime());
+    let authorized = tokio::select! {
+        // Check authorization first: for most clients it is ready at once, and the socket need not
+        // be polled.
+        biased;
+        authorized = edge.gateway.handshakes.authorize(&stage, &info, &mut parts, hub.as_deref()) => authorized,
+        () = left(&mut stream, &mut early) => {
+            edge.gateway.metrics().edge.refused.at(Refused::ClientLeft).increment(1);
+            return None;
+        }
+    };
+    let client = match authorized {
+        Ok(accepted) => apply_credentials(accepted, &mut machine, &mut info, &mut parts),
+        Err(rejection) => {
+            handshake_span::end_rejected(span, &rejection.refusal);
+            let reply = adapt(events.as_ref(), Reply::rejection(&rejection, &info));
+            return refuse(edge, &mut stream, rejection.refusal.label, reply).map(|()| None).await;
+        }
+    };
+    let joining =
+        edge.gateway.handshakes.begin((info, owner), &stage, (client, wishes), &parts.groups);
+    let opening = Opening {
+        started_at,
+        guard: ConnectionGuard::new(machine, edge.gateway.clone(), joining.handle.clone()),
+        client: Some((stream, places)),
+        early,
+        parts: Some((parts, joining)),
+        stage,
+        is_of_hub: hub.is_some(),
+        events,
+        key: head.key,
+        agreement: edge.agree(&head.extensions),
+        asked: None,
+        answer: None,
+        span,
+    };
+    Some(Accepted::New(Box::new(opening)))
+}
+
+/// Gives a new connection what its credentials say. Returns the part that is for hubs.
+fn apply_credentials(
+    accepted: clients::Accepted,
+    machine: &mut Connection,
+    info: &mut ConnectionInfo,
+    parts: &mut HandshakeParts,
+) -> Option<HubClient> {
+    follow_login(machine, accepted.login.as_ref(), Instant::now());
+    info.authorized = accepted.authorized.map(Box::new);
+    info.api_key = accepted.api_key.map(Box::new);
+    info.signer = accepted.signer;
+    parts.authorizer_latency_ms = accepted.authorizer_latency_ms;
+    if accepted.hub.as_ref().is_some_and(HubClient::is_reliable) {
+        machine.allow_recovery();
+    }
+    accepted.hub
+}
+
+/// Authorizes a client that asks to recover a connection, and finds that.
+async fn accept_returning<S>(
+    edge: &Edge,
+    (mut stream, early): (S, Vec<u8>),
+    (head, client): (Head, Client),
+    hub: &str,
+    places: Places,
+) -> Option<Recovered<S>>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let mut returning = Returning::new(&head);
+    let authorized = returning.authorize(&edge.gateway, hub, &parts(head, client));
+    match authorized {
+        Ok(scope) => return recover(edge, stream, early, (returning, scope), places).await,
+        Err(Rejected::ForGood) => refuse_recovery(edge, stream, &returning).await,
+        Err(Rejected::ByPolicy(Refusal { status, message, retry_after, label, .. })) => {
+            let reply = Reply::message(status, &message).with_retry_after(retry_after);
+            refuse(edge, &mut stream, label, reply).await;
+        }
+    }
+    None
+}
+
+fn adapt(events: Option<&EventRequest>, reply: Reply) -> Reply {
+    match events {
+        Some(events) => events.adapt(reply),
+        None => reply,
+    }
+}
+
+/// Returns when the client disconnects. Keeps what it sends until then.
+async fn left<S: AsyncRead + Unpin>(stream: &mut S, early: &mut Vec<u8>) {
+    while early.len() < EARLY_BYTES_MAX {
+        match stream.read_buf(early).await {
+            Ok(0) | Err(_) => return,
+            Ok(_) => (),
+        }
+    }
+    std::future::pending::<()>().await;
+}
+
+/// Finds the request's stage, reserves a place in it, and describes the connection.
+async fn admit(
+    edge: &Edge,
+    (head, client): (&Head, &Client),
+    hub: Option<&str>,
+    places: &mut Places,
+) -> Result<(Admitted, ConnectionInfo, Wishes), (Refused, Reply)> {
+    let load = edge.gateway.load();
+    if load.is_short_of_memory() {
+        return Err((Refused::Memory, edge.admission.too_many(Refused::Memory)));
+    }
+    if load.is_behind() && !Box::pin(load.catches_up()).await {
+        return Err((Refused::Overloaded, edge.admission.too_many(Refused::Overloaded)));
+    }
+    let admitted = match edge.gateway.handshakes.admit(
+        &head.host,
+        &head.path,
+        hub,
+        head.kind != Kind::WebSocket,
+    ) {
+        Admission::Admitted(admitted) => admitted,
+        Admission::UnknownStage => {
+            return Err((Refused::UnknownStage, Reply::message(403, "Forbidden")));
+        }
+        Admission::Draining => {
+            let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
+            return Err((Refused::Draining, reply));
+        }
+        Admission::NotReady => {
+            return Err((Refused::NotReady, edge.admission.too_many(Refused::NotReady)));
+        }
+    };
+    if edge.balancer.as_ref().is_some_and(|balancer| balancer.is_crowded()) {
+        return Err((Refused::Balance, turn_away(edge)));
+    }
+    places.stage = admitted.stage.connections.enter(admitted.stage.connections_max);
+    if places.stage.is_none() {
+        return Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage)));
+    }
+    let info = describe(head, &admitted.stage, client);
+    let info =
+        info.ok_or_else(|| (Refused::NotReady, Reply::message(503, "Service Unavailable")))?;
+    let wishes = wishes_of(head, &admitted.stage, hub.is_some()).map_err(|rule| {
+        let rejection = Rejection { request: request(None), refusal: Refusal::bad_parameter(rule) };
+        request_record::rejection(&admitted.stage, &info, &rejection);
+        (Refused::Parameters, Reply::message(400, rule))
+    })?;
+    Ok((admitted, info, wishes))
+}
+
+/// Describes the new connection. None if the system has no random bits, because the connection's ID
+/// could then be guessed.
+fn describe(head: &Head, stage: &Stage, client: &Client) -> Option<ConnectionInfo> {
+    let mut bits = [0; ConnectionId::BYTES];
+    getrandom::fill(&mut bits).ok()?;
+    let is_user_agent = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("user-agent");
+    let user_agent = head.headers.iter().find(is_user_agent).map(|(_, value)| value.as_str());
+    let domain_name = match stage.has_legacy_events {
+        true => without_port(&head.host),
+        false => without_default_port(&head.host, client.is_secure),
+    };
+    Some(ConnectionInfo {
+        connection: ConnectionId::from_random(bits),
+        endpoint: stage.endpoint(&head.host, domain_name),
+        source_ip: client.ip,
+        user_agent: user_agent.map(Into::into),
+        connected_at_ms: epoch_ms(),
+        api_key: None,
+        authorized: None,
+        signer: None,
+    })
+}
+
+fn parts(head: Head, client: Client) -> HandshakeParts {
+    let Client { ip: _, addresses, port, is_secure } = client;
+    HandshakeParts {
+        headers: head.headers,
+        path: head.path,
+        query: head.query.unwrap_or_default(),
+        subprotocols: head.subprotocols,
+        subprotocol_default: None,
+        addresses,
+        port,
+        is_secure,
+        authorizer_latency_ms: None,
+        claims: Vec::new(),
+        groups: Vec::new(),
+        trace: None,
+    }
+}
+
+impl<S> Opening<S>
+where
+    S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
+{
+    async fn run(mut self: Box<Self>, edge: &Edge) -> Option<Recovered<S>> {
+        loop {
+            while let Some(action) = self.guard.machine.poll_action() {
+                match action {
+                    Action::Upgrade => return self.upgrade(edge).await,
+                    Action::Drop => return None,
+                    action => self.perform(action).await,
+                }
+            }
+            let event = self.next_event().await;
+            self.apply(event);
+        }
+    }
+
+    /// Waits for the next event. Keeps what the client sends meanwhile.
+    async fn next_event(&mut self) -> Event {
+        let asked = async {
+            match &mut self.asked {
+                Some(asked) => asked.await,
+                None => std::future::pending().await,
+            }
+        };
+        let left = async {
+            match &mut self.client {
+                Some((stream, _)) => left(stream, &mut self.early).await,
+                None => std::future::pending().await,
+            }
+        };
+        let guard = &self.guard;
+        tokio::select! {
+            event = asked => event,
+            cause = std::future::poll_fn(|cx| guard.poll_close_request(cx)) => Event::CloseRequested(cause),
+            () = left => Event::Left,
+        }
+    }
+
+    fn apply(&mut self, event: Event) {
+        let now = Instant::now();
+        match event {
+            Event::Registered(is_registered) => {
+                self.asked = None;
+                match is_registered {
+                    true => self.guard.machine.on_registered(),
+                    false => self.guard.machine.on_fenced(now),
+                }
+            }
+            Event::CloseRequested(CloseCause::Fenced) => self.guard.machine.on_fenced(now),
+            Event::CloseRequested(cause) => self.guard.machine.close(now, cause),
+            Event::Answered(answer) => {
+                self.asked = None;
+                let verdict = answer.verdict;
+                self.answer = Some(answer);
+                self.guard.machine.on_verdict(now, verdict);
+            }
+            Event::Left => {
+                // This frees the client's places, even if a request to the backend is still in
+                // progress.
+                self.client = None;
+                self.guard.machine.on_ended(now, CloseCause::Lost);
+            }
+        }
+    }
+
+    async fn perform(&mut self, action: Action) {
+        match action {
+            Action::Register => {
+                let registered = self.guard.gateway.handshakes.register(&self.guard.handle);
+                self.asked = Some(Box::pin(async { Event::Registered(registered.await) }));
+            }
+            Action::CallConnect => {
+                let Some((parts, joining)) = self.parts.take() else { return };
+                let stage = self.stage.clone();
+                let answered = self.guard.gateway.handshakes.call_connect(stage, joining, parts);
+                self.asked = Some(Box::pin(async { Event::Answered(Box::new(answered.await)) }));
+            }
+            Action::Refuse { status } => self.refuse(status).await,
+            Action::Retire { disconnect } => self.guard.retire(disconnect),
+            // These actions occur only after the handshake.
+            Action::Upgrade
+            | Action::Dispatch
+            | Action::Ping
+            | Action::SendClose(_)
+            | Action::Suspend
+            | Action::Forget
+            | Action::Drop => (),
+        }
+    }
+
+    async fn refuse(&mut self, status: u16) {
+        let Some((stream, _)) = &mut self.client else { return };
+        handshake_span::end(&mut self.span, status);
+        let (label, reply) = match self.answer.take() {
+            Some(answer) => (answer.label, Reply::of_backend(status, *answer)),
+            None => {
+                let reply = Reply::message(status, "Service Unavailable").with("Retry-After", "1");
+                (Refused::NotReady, reply)
+            }
+        };
+        self.guard.gateway.metrics().edge.refused.at(label).increment(1);
+        // Once the client has read the response, no message for it is accepted.
+        self.guard.shut();
+        adapt(self.events.as_ref(), reply).send(stream).await;
+    }
+
+    async fn upgrade(mut self: Box<Self>, edge: &Edge) -> Option<Recovered<S>> {
+        let (mut stream, mut places) = self.client.take()?;
+        let subprotocol = self.answer.take().and_then(|answer| answer.subprotocol);
+        let (status, response) = match &self.events {
+            Some(events) => (200, events.opening()),
+            None => (
+                101,
+                switching_protocols(&self.key, subprotocol.as_deref(), self.agreement).into_bytes(),
+            ),
+        };
+        let greeting = self.guard.on_opened();
+        handshake_span::end(&mut self.span, status);
+        drop(self.span);
+        // If this fails, the session notices it when it reads.
+        let _ = stream.write_all(&response).await;
+        let _ = stream.flush().await;
+        places.handshake = None;
+        edge.gateway.metrics().edge.handshake_seconds.record(self.started_at.elapsed());
+        if let Some(events) = &self.events {
+            let socket = Events::new(stream, events.framing, edge.events.connection.pong_max);
+            return Some(Recovered::Events(Box::new((Task::new(self.guard, socket), places))));
+        }
+        let compression = self.agreement.map(Compression::new).unwrap_or_default();
+        let mut socket = WebSocket::new(
+            stream,
+            self.early,
+            edge.limits(self.is_of_hub).socket.clone(),
+            compression,
+        );
+        if let Some(first) = greeting {
+            socket.queue(Output::Message(&first));
+        }
+        Some(Recovered::Here(Box::new((Task::new(self.guard, socket), places))))
+    }
+}

@@ -1,0 +1,57 @@
+//! The span of a client's handshake.
+
+use posthorn_api_gateway::access_log::failure::ResponseType;
+use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_routing::auth::refusal::Refusal;
+use posthorn_routing::stages::request_record::set_connection;
+use posthorn_runtime::telemetry::{
+    SpanKind, TRACEPARENT, TRACESTATE, TraceSpan, parse_client_traceparent,
+};
+use posthorn_types::connection_info::ConnectionInfo;
+
+/// Begins the span. Backends get it in place of the client's own trace context, which could otherwise add their spans to the
+/// traces of others.
+pub(super) fn begin(parts: &mut HandshakeParts, info: &ConnectionInfo) -> TraceSpan {
+    let parent = parts.header(TRACEPARENT).and_then(parse_client_traceparent);
+    let mut span = TraceSpan::begin(SpanKind::Server, "GET", parent);
+    let Some(context) = span.context() else { return span };
+    parts.trace = Some(context);
+    let is_replaced = |name: &str| {
+        name.eq_ignore_ascii_case(TRACEPARENT)
+            || parent.is_none() && name.eq_ignore_ascii_case(TRACESTATE)
+    };
+    parts.headers.retain(|(name, _)| !is_replaced(name));
+    parts.headers.push((TRACEPARENT.to_owned(), context.to_string()));
+    if let Some(span) = span.recording() {
+        let route = format!("/{}", info.endpoint.stage);
+        span.rename(format!("GET {route}"));
+        set_connection(span, info);
+        span.set("http.request.method", "GET")
+            .set("http.route", route)
+            .set("url.path", parts.path.clone())
+            .set("url.scheme", if parts.is_secure { "https" } else { "http" })
+            .set("client.address", info.source_ip.to_string());
+        span.fail("the client disconnected before the response");
+    }
+    span
+}
+
+/// The client gets this status: 101, or an error.
+pub(super) fn end(span: &mut TraceSpan, status: u16) {
+    let Some(span) = span.recording() else { return };
+    span.set("http.response.status_code", i64::from(status));
+    match status {
+        101 => span.succeed(),
+        _ => span.fail(format!("rejected with status {status}")),
+    }
+}
+
+/// The client's credentials were rejected.
+pub(super) fn end_rejected(mut span: TraceSpan, refusal: &Refusal) {
+    end(&mut span, refusal.status);
+    let Some(span) = span.recording() else { return };
+    // The text of a failed authorizer may quote the client. The log has it.
+    let reason = refusal.reason.as_deref();
+    let reason = reason.filter(|_| refusal.response_type != ResponseType::AuthorizerFailure);
+    span.fail(reason.unwrap_or(&refusal.message).to_owned());
+}

@@ -1,0 +1,344 @@
+//! The clients' listeners, with one task per connection. They also accept calls of the
+//! `@connections` API.
+
+mod admission;
+mod event_stream;
+mod following;
+#[doc(hidden)]
+pub mod fuzz;
+mod guard;
+mod handshake;
+mod handshake_span;
+mod http;
+mod library;
+mod limits;
+mod lingering_close;
+mod places;
+mod proxy_protocol;
+mod recovery;
+mod reply;
+mod request;
+mod returning;
+mod suspension;
+mod task;
+mod transport;
+mod wishes;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use posthorn_api::EdgeCalls;
+use posthorn_api_gateway::proxies::Proxies;
+use posthorn_base::descriptors::Backoff;
+use posthorn_config::node::{CompressionSetting, EdgeSettings};
+use posthorn_engine::gateway::Gateway;
+use posthorn_engine::gateway::balancer::Balancer;
+use posthorn_fabric::PeerStream;
+use posthorn_runtime::telemetry::Refused;
+use posthorn_runtime::tls::{ServerTls, TlsStream, begins_with_tls};
+use posthorn_types::connection::Connection;
+use posthorn_types::connection::compression::Agreement;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{Instrument as _, debug};
+
+use crate::admission::{Admission, OVERFLOW_TIMEOUT};
+use crate::guard::ConnectionGuard;
+use crate::limits::KindLimits;
+use crate::places::Places;
+use crate::recovery::{Recovered, accept_relayed};
+use crate::request::HeadLimits;
+use crate::task::Task;
+use crate::transport::Transport;
+use crate::transport::events::OverTcp;
+
+const BACKLOG: u32 = 4096;
+/// Protocols offered over TLS (ALPN). A WebSocket handshake is an HTTP/1.1 request.
+pub const PROTOCOLS: &[&str] = &["http/1.1"];
+
+/// The validated settings of the edge, and the state that its tasks share.
+pub struct Edge {
+    gateway: Arc<Gateway>,
+    /// None for plain text only.
+    tls: Option<Arc<ServerTls>>,
+    /// Whether plain text is accepted in addition to TLS.
+    accepts_plain_text: bool,
+    plain: KindLimits,
+    hubs: KindLimits,
+    events: KindLimits,
+    head_limits: HeadLimits,
+    compression: CompressionSetting,
+    handshake_timeout: Duration,
+    admission: Admission,
+    pub balancer: Option<Arc<Balancer>>,
+    proxies: Proxies,
+    /// Whether the connections of these proxies begin with the PROXY protocol.
+    has_proxy_protocol: bool,
+    /// None if the edge does not accept API calls.
+    calls: Option<EdgeCalls>,
+}
+
+/// The client's end of a connection, and how it connected.
+#[derive(Debug, Clone, Copy)]
+struct Peer {
+    address: SocketAddr,
+    local: SocketAddr,
+    /// Whether the client uses TLS: to this node, or to its proxy.
+    is_secure: bool,
+    /// False if a TCP proxy has not named its client. The client has then written the `X-Forwarded` headers, not the proxy.
+    may_forward: bool,
+}
+
+impl Edge {
+    /// `files_max` is the clients' share of the process's open files.
+    pub fn new(
+        settings: &EdgeSettings,
+        tls: Option<Arc<ServerTls>>,
+        gateway: Arc<Gateway>,
+        files_max: u64,
+        calls: Option<EdgeCalls>,
+    ) -> Arc<Edge> {
+        let handshakes = gateway.metrics().edge.handshakes.clone();
+        let for_hubs = settings.for_hubs();
+        Arc::new(Edge {
+            admission: Admission::new(settings, files_max, handshakes),
+            balancer: settings.balance.map(|balance| Balancer::new(gateway.clone(), balance)),
+            gateway,
+            tls,
+            accepts_plain_text: settings.insecure,
+            plain: KindLimits::new(settings),
+            hubs: KindLimits::new(&for_hubs),
+            events: KindLimits::new(&settings.for_events()),
+            head_limits: HeadLimits {
+                header_bytes_max: settings.header_bytes_max as usize,
+                url_bytes_max: settings.url_bytes_max as usize,
+                hub_url_bytes_max: for_hubs.url_bytes_max as usize,
+            },
+            compression: settings.compression,
+            handshake_timeout: settings.handshake_timeout_ms.0,
+            proxies: settings.trusted_proxies.clone(),
+            has_proxy_protocol: settings.proxy_protocol,
+            calls,
+        })
+    }
+
+    fn limits(&self, is_of_hub: bool) -> &KindLimits {
+        if is_of_hub { &self.hubs } else { &self.plain }
+    }
+
+    /// How messages of a client are compressed. None if they are not.
+    fn agree(&self, extensions: &str) -> Option<Agreement> {
+        match self.compression {
+            CompressionSetting::None => None,
+            CompressionSetting::Message => Agreement::with(extensions, false),
+            CompressionSetting::Connection => Agreement::with(extensions, true),
+        }
+    }
+
+    /// Accepts connections until the node stops the listener. Open connections continue.
+    pub async fn serve(
+        self: Arc<Edge>,
+        listener: TcpListener,
+        tasks: TaskTracker,
+        stop: CancellationToken,
+    ) {
+        let mut backoff = Backoff::new("accept clients");
+        loop {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                Some(stream) = self.gateway.returning.relayed() => {
+                    self.clone().accept_relayed(stream, &tasks);
+                    continue;
+                }
+                Some((handle, place)) = self.gateway.clients.taken_over() => {
+                    let now = std::time::Instant::now();
+                    let (limits, lifetime_max) = (self.hubs.connection.clone(), self.hubs.random_lifetime());
+                    let machine = Connection::taken_over(now, limits, lifetime_max);
+                    let guard = ConnectionGuard::resumed(machine, self.gateway.clone(), handle);
+                    tasks.spawn(suspension::wait(guard, place));
+                    continue;
+                }
+                () = stop.cancelled() => return,
+            };
+            match accepted {
+                Ok((stream, address)) => {
+                    backoff.on_success();
+                    self.clone().accept(stream, address, &tasks);
+                }
+                Err(error) => backoff.wait(&error).await,
+            }
+        }
+    }
+
+    fn accept(self: Arc<Edge>, stream: TcpStream, address: SocketAddr, tasks: &TaskTracker) {
+        let places = match self.admission.let_in(address.ip(), &self.proxies) {
+            Ok(places) => places,
+            Err(label) => {
+                self.gateway.metrics().edge.refused.at(label).increment(1);
+                // With TLS, a response would cost as much as accepting the connection.
+                if self.tls.is_none() {
+                    self.admission.turn_away(stream, label, tasks);
+                }
+                return;
+            }
+        };
+        let Ok(local) = stream.local_addr() else { return };
+        // Messages are small, so do not delay them.
+        let _ = stream.set_nodelay(true);
+        let timeout = places.exceeded.map_or(Duration::MAX, |_| OVERFLOW_TIMEOUT);
+        let deadline = Instant::now() + timeout.min(self.handshake_timeout);
+        let peer = Peer { address, local, is_secure: false, may_forward: true };
+        if !self.has_proxy_protocol || !self.proxies.trust(address.ip()) {
+            return self.begin(stream, peer, deadline, tasks, places);
+        }
+        let (mut stream, tracker) = (stream, tasks.clone());
+        tasks.spawn(async move {
+            let read = tokio::time::timeout_at(deadline, proxy_protocol::read(&mut stream, peer));
+            match read.await.unwrap_or(Err(Refused::TimedOut)) {
+                Ok(peer) => self.begin(stream, peer, deadline, &tracker, places),
+                Err(label) => self.gateway.metrics().edge.refused.at(label).increment(1),
+            }
+        });
+    }
+
+    /// Begins TLS or HTTP, in a new task.
+    fn begin(
+        self: Arc<Edge>,
+        stream: TcpStream,
+        peer: Peer,
+        deadline: Instant,
+        tasks: &TaskTracker,
+        places: Places,
+    ) {
+        let tracker = tasks.clone();
+        // Separate tasks, so that plain-text connections do not need the memory of TLS.
+        match self.tls.clone() {
+            None => tasks.spawn(self.open(stream, peer, deadline, tracker, places)),
+            Some(tls) => tasks.spawn(async move {
+                if self.accepts_plain_text {
+                    match tokio::time::timeout_at(deadline, begins_with_tls(&stream)).await {
+                        Ok(Ok(true)) => (),
+                        Ok(Ok(false)) => {
+                            return self.open(stream, peer, deadline, tracker, places).await;
+                        }
+                        Ok(Err(_)) | Err(_) => {
+                            let refused = &self.gateway.metrics().edge.refused;
+                            return refused.at(Refused::TimedOut).increment(1);
+                        }
+                    }
+                }
+                if let Some(stream) = shake_hands(&self, &tls, stream, deadline).await {
+                    let peer = Peer { is_secure: true, ..peer };
+                    self.open(stream, peer, deadline, tracker, places).await;
+                }
+            }),
+        };
+    }
+
+    async fn open<S>(
+        self: Arc<Edge>,
+        stream: S,
+        peer: Peer,
+        deadline: Instant,
+        tasks: TaskTracker,
+        places: Places,
+    ) where
+        S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
+    {
+        match handshake::open(&self, stream, peer, deadline, places).await {
+            Some(Recovered::Here(opened)) => {
+                let (session, places) = *opened;
+                run(session, places, &tasks);
+            }
+            Some(Recovered::Events(opened)) => run(opened.0, opened.1, &tasks),
+            Some(Recovered::Relayed(relay)) => drop(tasks.spawn(relay)),
+            None => (),
+        }
+    }
+
+    /// Accepts a client that another node relays, because this node owns the client's connection.
+    fn accept_relayed(self: Arc<Edge>, stream: PeerStream, tasks: &TaskTracker) {
+        let tracker = tasks.clone();
+        tasks.spawn(async move {
+            if let Some((session, places)) = accept_relayed(&self, stream).await {
+                run(session, places, &tracker);
+            }
+        });
+    }
+}
+
+/// Runs a session in a new task, which frees the memory that the handshake needed.
+fn run<T: Transport>(session: Task<T>, places: Places, tasks: &TaskTracker) {
+    let span = session.span();
+    let run = until_end(session, places, tasks.clone());
+    // A disabled span would also cost memory.
+    match span.is_disabled() {
+        true => tasks.spawn(run),
+        false => tasks.spawn(run.instrument(span)),
+    };
+}
+
+/// Performs a session. If the client loses its socket, the connection waits for it in another task.
+///
+/// Every idle connection stores this future. So its rare parts are boxed, and it is no `async fn`, because these store their
+/// arguments twice.
+fn until_end<T: Transport>(
+    mut session: Task<T>,
+    places: Places,
+    tasks: TaskTracker,
+) -> impl Future<Output = ()> + Send {
+    let Places { socket, stage, handshake: _, exceeded: _ } = places;
+    async move {
+        if std::future::poll_fn(|cx| session.poll_end(cx)).await {
+            tasks.spawn(suspension::wait(session.into_guard(), stage));
+        } else {
+            Box::pin(session.let_go()).await;
+            drop((session, stage));
+        }
+        drop(socket);
+    }
+}
+
+/// Performs the TLS handshake. None if it failed; the client has received an alert.
+async fn shake_hands(
+    edge: &Edge,
+    tls: &ServerTls,
+    stream: TcpStream,
+    deadline: Instant,
+) -> Option<TlsStream<TcpStream>> {
+    let refused = &edge.gateway.metrics().edge.refused;
+    match tokio::time::timeout_at(deadline, tls.accept(stream)).await {
+        Ok(Ok(stream)) => Some(stream),
+        Ok(Err((error, mut stream))) => {
+            debug!(%error, "a TLS handshake failed");
+            refused.at(Refused::Tls).increment(1);
+            lingering_close::end(&mut stream).await;
+            None
+        }
+        Err(_) => {
+            refused.at(Refused::TimedOut).increment(1);
+            None
+        }
+    }
+}
+
+/// Opens the clients' listener.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
+    };
+    // `[::]` includes IPv4, whatever the system's default is.
+    if address.is_ipv6() {
+        socket2::SockRef::from(&socket).set_only_v6(false)?;
+    }
+    // Lets a restarted node bind at once, while the kernel still remembers its old connections.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}

@@ -1,0 +1,31 @@
+//! Serves the JavaScript client library, so that a page can use it without a build.
+
+use std::io::Read as _;
+use std::sync::LazyLock;
+
+use flate2::Compression;
+use flate2::read::GzEncoder;
+
+use crate::reply::Reply;
+
+pub(super) const PATH: &str = "/client/posthorn.js";
+const MODULE: &[u8] = include_bytes!("../../../clients/js/dist/posthorn.js");
+
+static GZIPPED: LazyLock<Option<Vec<u8>>> = LazyLock::new(|| {
+    let mut gzipped = Vec::new();
+    GzEncoder::new(MODULE, Compression::best()).read_to_end(&mut gzipped).ok()?;
+    Some(gzipped)
+});
+
+pub(super) fn reply(accepts_gzip: bool) -> Reply {
+    let reply = Reply::empty(200)
+        .with("Content-Type", "text/javascript; charset=utf-8")
+        // Browsers run a module of another origin only with this header.
+        .with("Access-Control-Allow-Origin", "*")
+        .with("Cache-Control", "max-age=300")
+        .with("Vary", "Accept-Encoding");
+    match GZIPPED.as_deref().filter(|_| accepts_gzip) {
+        Some(gzipped) => reply.with("Content-Encoding", "gzip").with_body(gzipped),
+        None => reply.with_body(MODULE),
+    }
+}

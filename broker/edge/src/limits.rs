@@ -1,0 +1,56 @@
+//! The limits of one kind of client, in the form that connections share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use posthorn_config::node::EdgeSettings;
+use posthorn_types::connection::Limits;
+use posthorn_types::connection::frames::FrameLimits;
+use posthorn_types::connection::message::Volume;
+
+use crate::transport::websocket::ClientLimits;
+
+pub(super) struct KindLimits {
+    pub(super) connection: Arc<Limits>,
+    pub(super) socket: Arc<ClientLimits>,
+    lifetime_max: Option<Duration>,
+    lifetime_jitter_percent: u8,
+}
+
+impl KindLimits {
+    pub(super) fn new(settings: &EdgeSettings) -> KindLimits {
+        KindLimits {
+            connection: Arc::new(Limits {
+                idle_max: settings.idle_timeout_s.0.map(|idle| idle.0),
+                ping_interval: settings.ping_interval_s.0.map(|interval| interval.0),
+                pong_max: settings.pong_timeout_s.0,
+                closing_max: settings.close_timeout_ms.0,
+                absence_max: settings.recovery_timeout_s.0,
+                in_flight_max: Volume {
+                    messages: settings.messages_in_flight_max,
+                    bytes: settings.messages_in_flight_bytes_max as usize,
+                },
+            }),
+            socket: Arc::new(ClientLimits {
+                frames: FrameLimits {
+                    message_bytes_max: settings.message_bytes_max.0,
+                    frame_bytes_max: settings.frame_bytes_max.0,
+                    fragments_max: settings.fragments_max.0,
+                },
+                message_max: settings.message_timeout_ms.0.map(|timeout| timeout.0),
+                control_frames_per_s_max: settings.control_frames_per_s_max.0,
+            }),
+            lifetime_max: settings.lifetime_s.0.map(|lifetime| lifetime.0),
+            lifetime_jitter_percent: settings.lifetime_jitter_percent,
+        }
+    }
+
+    /// The maximum lifetime of a connection, shortened at random so that clients do not all
+    /// reconnect together.
+    pub(super) fn random_lifetime(&self) -> Option<Duration> {
+        let lifetime = self.lifetime_max?;
+        let parts = u64::from(self.lifetime_jitter_percent) * 1000;
+        let chance = getrandom::u64().unwrap_or_default() % (parts + 1);
+        Some(lifetime - lifetime * chance as u32 / 100_000)
+    }
+}

@@ -1,0 +1,90 @@
+//! Guards for what a client's socket occupies: places at the node, among the handshakes in
+//! progress, and in its stage.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use metrics::Gauge;
+use parking_lot::Mutex;
+use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_runtime::telemetry::{GaugeGuard, Refused};
+use posthorn_types::limits::fair_share::{FairShare, NoSlot, TooManyOfAddress};
+
+/// The places that a socket occupies while it is open.
+#[derive(Default)]
+pub(super) struct Places {
+    /// None if the client's socket is at another node, or has only an overflow place.
+    pub(super) socket: Option<Reservation>,
+    /// None once the handshake is complete.
+    pub(super) handshake: Option<Handshake>,
+    /// None until the stage is known.
+    pub(super) stage: Option<CountPermit>,
+    /// The limit that left the socket only an overflow place. A new client is rejected with it.
+    pub(super) exceeded: Option<Refused>,
+}
+
+/// The place of a handshake in progress.
+pub(super) struct Handshake {
+    place: Reservation,
+    _counted: GaugeGuard,
+}
+
+/// A limited number of places, shared fairly between client addresses.
+pub(super) struct Pool {
+    shared: Arc<Mutex<FairShare>>,
+    /// The reason for rejecting connections when the pool is full.
+    full: Refused,
+}
+
+/// One place in a pool, released on drop.
+pub(super) struct Reservation {
+    shared: Arc<Mutex<FairShare>>,
+    /// None while only a proxy's address is known.
+    address: Option<IpAddr>,
+}
+
+impl Places {
+    /// Assigns the places to the client's address, if only that of its proxy was known.
+    pub(super) fn attribute(&mut self, address: IpAddr) -> Result<(), Refused> {
+        self.socket.as_mut().map_or(Ok(()), |socket| socket.attribute(address))?;
+        self.handshake.as_mut().map_or(Ok(()), |handshake| handshake.place.attribute(address))
+    }
+}
+
+impl Handshake {
+    pub(super) fn new(place: Reservation, gauge: &Gauge) -> Handshake {
+        Handshake { place, _counted: GaugeGuard::new(gauge) }
+    }
+}
+
+impl Pool {
+    pub(super) fn new(max: Option<u64>, per_address_max: Option<u64>, full: Refused) -> Pool {
+        Pool { shared: Arc::new(Mutex::new(FairShare::new(max, per_address_max))), full }
+    }
+
+    pub(super) fn acquire(&self, address: Option<IpAddr>) -> Result<Reservation, Refused> {
+        match self.shared.lock().acquire(address) {
+            Ok(()) => Ok(Reservation { shared: self.shared.clone(), address }),
+            Err(NoSlot::Full) => Err(self.full),
+            Err(NoSlot::TooManyOfAddress) => Err(Refused::TooManyOfAddress),
+        }
+    }
+}
+
+impl Reservation {
+    fn attribute(&mut self, address: IpAddr) -> Result<(), Refused> {
+        if self.address.is_some() {
+            return Ok(());
+        }
+        let counted = self.shared.lock().attribute(address);
+        counted.map_err(|TooManyOfAddress| Refused::TooManyOfAddress)?;
+        self.address = Some(address);
+        Ok(())
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.shared.lock().release(self.address);
+    }
+}

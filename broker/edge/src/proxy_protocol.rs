@@ -1,0 +1,118 @@
+//! Reads the header of the PROXY protocol, version 1 or 2, with which a proxy begins a connection.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use posthorn_runtime::telemetry::Refused;
+use ppp::{HeaderResult, v1, v2};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use tracing::debug;
+
+use crate::Peer;
+
+/// The length of the shortest header: `PROXY UNKNOWN` and the end of its line.
+const BYTES_MIN: usize = 15;
+const LINE_BYTES_MAX: usize = 107;
+/// Version 2 allows 64 KiB, but proxies send a few hundred bytes at most.
+const FIELDS_BYTES_MAX: usize = 4096;
+/// The bit of the field `SSL` that says that the client uses TLS.
+const CLIENT_SSL: u8 = 1;
+/// Version 2 and the command `LOCAL`: the connection is the proxy's own.
+const LOCAL: u8 = 0x20;
+
+/// Returns the client. Without one, as in a health check, it returns the proxy. Reads nothing behind the header.
+pub(super) async fn read(stream: &mut TcpStream, proxy: Peer) -> Result<Peer, Refused> {
+    let header = read_header(stream).await.map_err(|_| Refused::ClientLeft)?;
+    parse(&header, proxy).ok_or_else(|| {
+        debug!(proxy = %proxy.address, "a proxy's connection does not begin with the PROXY protocol");
+        Refused::Malformed
+    })
+}
+
+/// Stops early if the header is invalid.
+async fn read_header(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut header = vec![0; BYTES_MIN];
+    stream.read_exact(&mut header).await?;
+    if header.starts_with(v2::PROTOCOL_PREFIX) {
+        header.push(stream.read_u8().await?);
+        let length = usize::from(u16::from_be_bytes([header[14], header[15]]));
+        header.resize(16 + length.min(FIELDS_BYTES_MAX), 0);
+        stream.read_exact(&mut header[16..]).await?;
+    }
+    while header.starts_with(b"PROXY ") && !header.ends_with(b"\n") && header.len() < LINE_BYTES_MAX
+    {
+        let mut next = [0; LINE_BYTES_MAX];
+        let seen = stream.peek(&mut next).await?;
+        let end = next[..seen].iter().position(|byte| *byte == b'\n');
+        // At least one byte, so that the end of the stream is an error.
+        let next = &mut next[..end.map_or(seen.max(1), |end| end + 1)];
+        stream.read_exact(next).await?;
+        header.extend_from_slice(next);
+    }
+    Ok(header)
+}
+
+fn parse(header: &[u8], proxy: Peer) -> Option<Peer> {
+    let peer = |source: (IpAddr, u16), destination: (IpAddr, u16), is_secure| Peer {
+        address: SocketAddr::from(source),
+        local: SocketAddr::from(destination),
+        is_secure,
+        may_forward: true,
+    };
+    let unnamed = |is_secure| Peer { is_secure, may_forward: false, ..proxy };
+    let of_v4 = |own: v2::IPv4, is_secure| {
+        let destination = (own.destination_address.into(), own.destination_port);
+        peer((own.source_address.into(), own.source_port), destination, is_secure)
+    };
+    let of_v6 = |own: v2::IPv6, is_secure| {
+        let destination = (own.destination_address.into(), own.destination_port);
+        peer((own.source_address.into(), own.source_port), destination, is_secure)
+    };
+    let is_line = header.is_ascii() && header.ends_with(b"\r\n");
+    if !is_line && !header.starts_with(v2::PROTOCOL_PREFIX) {
+        return None;
+    }
+    // The family of such a header means nothing, but the library expects its addresses.
+    let command = header.strip_prefix(v2::PROTOCOL_PREFIX).and_then(<[u8]>::first);
+    if command == Some(&LOCAL) && v2::Header::try_from(header).is_err() {
+        return Some(unnamed(false));
+    }
+    Some(match HeaderResult::parse(header) {
+        HeaderResult::V1(header) => match header.ok()?.addresses {
+            v1::Addresses::Tcp4(addresses) => of_v4(addresses, false),
+            v1::Addresses::Tcp6(addresses) => of_v6(addresses, false),
+            v1::Addresses::Unknown => unnamed(false),
+        },
+        HeaderResult::V2(header) => {
+            let header = header.ok()?;
+            let is_secure = header.tlvs().map_while(Result::ok).any(|field| {
+                field.kind == v2::Type::SSL as u8
+                    && field.value.first().is_some_and(|client| client & CLIENT_SSL != 0)
+            });
+            match (header.command, header.addresses) {
+                (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => of_v4(addresses, is_secure),
+                (v2::Command::Proxy, v2::Addresses::IPv6(addresses)) => of_v6(addresses, is_secure),
+                _ => unnamed(is_secure),
+            }
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn no_header_causes_a_panic(
+            start in prop::sample::select(vec![&b"PROXY TCP4 "[..], b"PROXY UNKNOWN\r", v2::PROTOCOL_PREFIX]),
+            rest in prop::collection::vec(prop::sample::select(b"\r\n 1.\x00\x0c\x11\x20\x21\xc3\xa4".to_vec()), 0..40),
+        ) {
+            let address = SocketAddr::from(([127, 0, 0, 1], 1));
+            parse(&[start, &rest].concat(), Peer { address, local: address, is_secure: false, may_forward: true });
+        }
+    }
+}

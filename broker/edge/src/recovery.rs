@@ -1,0 +1,358 @@
+//! Recovers the connection of a client that returns with another socket.
+//!
+//! The client proves with a token that the connection is its own. If another node owns the connection, this node relays the
+//! client's bytes, and the owner answers the handshake. If the owner does not answer, the connection's standby does.
+//!
+//! * A connection that has ended is refused with a 101 and a Close frame. Only this makes clients open a new one at once.
+//! * After any other error, clients try again. So they get one if the connection cannot be reached at the moment.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use posthorn_auth::scope::Scope;
+use posthorn_cluster::drain::Phase;
+use posthorn_engine::delivery::{ConnectionHandle, later};
+use posthorn_engine::gateway::returning::Whereabouts;
+use posthorn_engine::sessions::recovery::Released;
+use posthorn_fabric::PeerStream;
+use posthorn_runtime::telemetry::Refused;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::ids::NodeRun;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::Notify;
+use tokio_util::io::InspectReader;
+use tracing::info;
+
+use crate::Edge;
+use crate::following::{self, Signal};
+use crate::guard::ConnectionGuard;
+use crate::places::Places;
+use crate::reply::{Reply, refuse};
+use crate::request::switching_protocols;
+use crate::returning::Returning;
+use crate::task::Task;
+use crate::transport::compression::Compression;
+use crate::transport::events::Events;
+use crate::transport::websocket::WebSocket;
+use crate::transport::{Output, Transport as _};
+
+/// Maximum time to find a connection that is moving.
+const SEARCH_MAX: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(30);
+/// Maximum time for the owner to answer before the standby is asked.
+const OWNER_MAX: Duration = Duration::from_millis(300);
+/// Maximum time for the only node that can answer.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
+/// Maximum time for a client to read that its connection cannot be recovered.
+const REFUSAL_MAX: Duration = Duration::from_secs(5);
+/// Maximum time for a peer to send the header of a relayed client.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Buffer for each direction of a relayed client.
+const RELAY_BYTES: usize = 4096;
+
+pub(super) enum Recovered<S> {
+    /// This node owns the connection.
+    Here(Box<(Task<WebSocket<S>>, Places)>),
+    /// The same, for a new connection with server-sent events.
+    Events(Box<(Task<Events<S>>, Places)>),
+    /// Relays the client's bytes until the client or the owner has closed the stream.
+    Relayed(BoxFuture<'static, ()>),
+}
+
+/// Why a connection of this node cannot continue with another socket.
+enum Unreleased {
+    /// It has ended, it is not this client's, or the client wants another subprotocol.
+    Over,
+    /// Its task is busy, this node may be cut off, or the client has returned twice.
+    Busy,
+    /// Another node has it, or is about to.
+    Moved,
+}
+
+/// The owner has answered a client that this node relays.
+struct Answered {
+    stream: PeerStream,
+    /// The beginning of its answer.
+    first: Vec<u8>,
+}
+
+/// Answers a client that asks to recover a connection of a hub. `early` contains what it sent after its request.
+pub(super) async fn recover<S>(
+    edge: &Edge,
+    mut stream: S,
+    early: Vec<u8>,
+    (mut client, scope): (Returning, Scope),
+    mut places: Places,
+) -> Option<Recovered<S>>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    if edge.gateway.is_leaving() {
+        let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
+        refuse(edge, &mut stream, Refused::Draining, reply).await;
+        return None;
+    }
+    if let Some(balancer) = &edge.balancer {
+        (client.taker, client.is_crowded) = (edge.gateway.lease().held(), balancer.is_crowded());
+    }
+    let (began, mut is_first) = (Instant::now(), true);
+    while is_first || began.elapsed() < SEARCH_MAX {
+        match edge.gateway.returning.find(client.connection, &scope, is_first).await {
+            Whereabouts::Here(handle)
+                if is_first && following::is_deferred(edge, &client, &handle) =>
+            {
+                return following::defer(edge, &mut stream).await;
+            }
+            Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
+                Ok(released) => {
+                    let attached = attach(edge, stream, early, &client, (handle, released), places);
+                    return Some(Recovered::Here(Box::new(attached.await)));
+                }
+                Err(Unreleased::Over) => {
+                    refuse_recovery(edge, stream, &client).await;
+                    return None;
+                }
+                Err(Unreleased::Busy) => return refuse_for_now(edge, &mut stream).await,
+                Err(Unreleased::Moved) => (),
+            },
+            Whereabouts::At { owner, standby } => {
+                if let Some(mut answered) = reach(edge, &client, &early, (owner, standby)).await {
+                    match following::read_signal(&mut answered.stream, &mut answered.first).await {
+                        Signal::None => {
+                            places.handshake = None;
+                            return Some(Recovered::Relayed(relay(edge, stream, answered, places)));
+                        }
+                        Signal::Deferred => return following::defer(edge, &mut stream).await,
+                        Signal::Moved => {
+                            (client.taker, client.is_crowded, is_first) = (None, false, false);
+                            continue;
+                        }
+                    }
+                }
+            }
+            Whereabouts::Gone => {
+                refuse_recovery(edge, stream, &client).await;
+                return None;
+            }
+            Whereabouts::Unknown => (),
+        }
+        // It may be moving.
+        is_first = false;
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    refuse_for_now(edge, &mut stream).await
+}
+
+/// Asks the task that has a connection of this node for it.
+async fn release(
+    edge: &Edge,
+    client: &Returning,
+    handle: &Arc<ConnectionHandle>,
+) -> Result<Released, Unreleased> {
+    let own = handle.read(|session| session.profile.protocol().filter(|own| own.is_reliable()));
+    if !own.is_some_and(|own| own.name().eq_ignore_ascii_case(&client.subprotocol)) {
+        return Err(Unreleased::Over);
+    }
+    if !edge.gateway.returning.may_return(handle, client.token.as_deref()) {
+        let (api, connection) = (&handle.info.endpoint.api_id, client.connection);
+        let reason = "wrong reconnection token, expired login, or a principal that may not connect";
+        info!(%api, %connection, reason, "rejected a returning client");
+        return Err(Unreleased::Over);
+    }
+    // A drain moves the connection after its calls. Without an answer, the standby would take over at once, and drop them.
+    let awaits_calls = edge.gateway.is_leaving()
+        && handle.read(|session| session.calls.in_flight() > 0 && !session.has_moved());
+    if awaits_calls || edge.gateway.cut_off.is_cut_off(handle) {
+        return Err(Unreleased::Busy);
+    }
+    if !handle.is_over()
+        && let Some(released) = handle.attachment.recover().await
+    {
+        return Ok(released);
+    }
+    if handle.has_moved() || !edge.gateway.returning.may_act_for(handle) {
+        return Err(Unreleased::Moved);
+    }
+    if !handle.is_over() {
+        return Err(Unreleased::Busy);
+    }
+    let ended = later(|then| handle.with(|session, out| session.when_ended(then, Ok(()), out)));
+    Err(match tokio::time::timeout(ANSWER_MAX, ended).await {
+        Ok(Some(Ok(_))) => Unreleased::Over,
+        Ok(_) => Unreleased::Moved,
+        Err(_) => Unreleased::Busy,
+    })
+}
+
+/// Continues a connection of this node with a new socket.
+async fn attach<S>(
+    edge: &Edge,
+    mut stream: S,
+    early: Vec<u8>,
+    client: &Returning,
+    (handle, Released { mut machine, place }): (Arc<ConnectionHandle>, Released),
+    mut places: Places,
+) -> (Task<WebSocket<S>>, Places)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    places.stage = place;
+    places.handshake = None;
+    let now = Instant::now();
+    machine.on_resumed(now);
+    let guard = ConnectionGuard::resumed(machine, edge.gateway.clone(), handle.clone());
+    let agreement = edge.agree(&client.extensions);
+    let response = switching_protocols(&client.key, Some(&client.subprotocol), agreement);
+    // If this fails, the session notices it when it reads, and the client may return again.
+    let _ = stream.write_all(response.as_bytes()).await;
+    let _ = stream.flush().await;
+    edge.gateway.clients.on_recovered(&handle, now);
+    let compression = agreement.map(Compression::new).unwrap_or_default();
+    let socket = WebSocket::new(stream, early, edge.hubs.socket.clone(), compression);
+    (Task::new(guard, socket), places)
+}
+
+/// Continues a connection of this node for a client that another node relays. If the connection is not here any more, the
+/// stream ends without an answer, and the other node looks for it again.
+pub(super) async fn accept_relayed(
+    edge: &Edge,
+    mut stream: PeerStream,
+) -> Option<(Task<WebSocket<PeerStream>>, Places)> {
+    let header = tokio::time::timeout(HEADER_TIMEOUT, Returning::read(&mut stream)).await;
+    let (client, takes_over) = header.ok()??;
+    if takes_over {
+        edge.gateway.returning.take_over(client.connection, client.token.as_deref()).await;
+    }
+    // The other node has checked the hub.
+    match edge.gateway.returning.find(client.connection, &Scope::everyone(), true).await {
+        Whereabouts::Here(handle) if following::is_deferred(edge, &client, &handle) => {
+            drop(stream.write_u8(following::DEFERRED).await);
+        }
+        Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
+            Ok(released) => {
+                let relayed = (&client, &mut stream);
+                let released = following::give_away(edge, relayed, &handle, released).await?;
+                let (early, places) = (Vec::new(), Places::default());
+                let attached = attach(edge, stream, early, &client, (handle, released), places);
+                return Some(attached.await);
+            }
+            Err(Unreleased::Over) => refuse_recovery(edge, stream, &client).await,
+            Err(Unreleased::Busy) => drop(refuse_for_now::<_, ()>(edge, &mut stream).await),
+            Err(Unreleased::Moved) => (),
+        },
+        Whereabouts::Gone => refuse_recovery(edge, stream, &client).await,
+        Whereabouts::At { .. } | Whereabouts::Unknown => (),
+    }
+    None
+}
+
+/// Asks the owner to answer the client, and then the standby.
+async fn reach(
+    edge: &Edge,
+    client: &Returning,
+    early: &[u8],
+    (owner, standby): (NodeRun, Option<NodeRun>),
+) -> Option<Answered> {
+    let standby = standby.filter(|standby| *standby != owner);
+    let answer_max = if standby.is_some() { OWNER_MAX } else { ANSWER_MAX };
+    let answered = open_relay(edge, client, early, (owner, false));
+    if let Ok(Some(answered)) = tokio::time::timeout(answer_max, answered).await {
+        return Some(answered);
+    }
+    let standby = standby?;
+    if edge.gateway.returning.is_own(standby) {
+        // If this succeeds, the connection is found here next.
+        edge.gateway.returning.take_over(client.connection, client.token.as_deref()).await;
+        return None;
+    }
+    let answered = open_relay(edge, client, early, (standby, true));
+    tokio::time::timeout(ANSWER_MAX, answered).await.ok()?
+}
+
+async fn open_relay(
+    edge: &Edge,
+    client: &Returning,
+    early: &[u8],
+    (to, take_over): (NodeRun, bool),
+) -> Option<Answered> {
+    let mut stream = edge.gateway.returning.relay_to(to).await?;
+    let header = client.encode(take_over);
+    stream.write_u16(u16::try_from(header.len()).ok()?).await.ok()?;
+    stream.write_all(&header).await.ok()?;
+    stream.write_all(early).await.ok()?;
+    stream.flush().await.ok()?;
+    let mut first = Vec::with_capacity(RELAY_BYTES);
+    let read = stream.read_buf(&mut first).await.ok()?;
+    (read > 0).then_some(Answered { stream, first })
+}
+
+fn relay<S>(
+    edge: &Edge,
+    mut client: S,
+    Answered { stream: owner, first }: Answered,
+    places: Places,
+) -> BoxFuture<'static, ()>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let gateway = edge.gateway.clone();
+    Box::pin(async move {
+        let _places = places;
+        let mut drain = gateway.draining().watch();
+        let ended = Notify::new();
+        let mut owner = InspectReader::new(owner, |read: &[u8]| {
+            if read.is_empty() {
+                ended.notify_one();
+            }
+        });
+        let copied = async {
+            client.write_all(&first).await.ok()?;
+            // Either side may end at any time: the owner then keeps the connection for a while.
+            let (client, owner) = (&mut client, &mut owner);
+            let copied =
+                tokio::io::copy_bidirectional_with_sizes(client, owner, RELAY_BYTES, RELAY_BYTES);
+            copied.await.ok()
+        };
+        tokio::select! {
+            _ = copied => (),
+            // A client that the owner has rejected must not keep its place.
+            () = async { ended.notified().await; tokio::time::sleep(REFUSAL_MAX).await } => (),
+            // The client returns through another node.
+            _ = drain.wait_for(|progress| {
+                progress.is_some_and(|progress| progress.phase >= Phase::Closing)
+            }) => (),
+        }
+    })
+}
+
+/// The client tries again.
+async fn refuse_for_now<S: AsyncRead + AsyncWrite + Unpin, T>(
+    edge: &Edge,
+    stream: &mut S,
+) -> Option<T> {
+    let reply = Reply::message(503, "Service Unavailable").with("Retry-After", "1");
+    refuse(edge, stream, Refused::NotReady, reply).await;
+    None
+}
+
+/// Tells a client that its connection has ended, so that it opens a new one.
+pub(super) async fn refuse_recovery<S>(edge: &Edge, mut stream: S, client: &Returning)
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    edge.gateway.metrics().edge.refused.at(Refused::NotRecoverable).increment(1);
+    let subprotocol = Some(&*client.subprotocol).filter(|name| !name.is_empty());
+    let response = switching_protocols(&client.key, subprotocol, None);
+    let frame = CloseFrame { code: 1008, reason: "The connection cannot be recovered".into() };
+    let ended = async {
+        stream.write_all(response.as_bytes()).await.ok()?;
+        let limits = edge.hubs.socket.clone();
+        let mut socket = WebSocket::new(stream, Vec::new(), limits, Compression::None);
+        socket.queue(Output::Close(&frame));
+        socket.finish().await;
+        Some(())
+    };
+    // A client that does not read in time misses the Close frame, and tries again.
+    let _ = tokio::time::timeout(REFUSAL_MAX, ended).await;
+}

@@ -1,0 +1,498 @@
+//! Reads and validates the headers of a request that opens a WebSocket, and accepts it. Of a call of the
+//! `@connections` API, it reads only what the edge must know.
+//!
+//! This module parses requests itself, instead of using a server library, because backends receive
+//! the header names as the client spelled them, and because each kind of invalid request has its
+//! own status.
+
+use httparse::{EMPTY_HEADER, Status};
+use posthorn_api::is_for_api;
+use posthorn_api_gateway::address::is_host;
+use posthorn_types::connection::compression::Agreement;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tungstenite::Error;
+use tungstenite::error::ProtocolError::{
+    MissingConnectionUpgradeHeader, MissingSecWebSocketVersionHeader, MissingUpgradeWebSocketHeader,
+};
+use tungstenite::handshake::derive_accept_key;
+use tungstenite::handshake::server::{Request as Handshake, create_response};
+use tungstenite::http::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE};
+
+use crate::library;
+
+/// API Gateway's limit, and more than any client sends.
+const HEADERS_MAX: usize = 100;
+const READ_BYTES: usize = 2048;
+
+/// A request whose headers are complete.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Request {
+    /// The headers, and the bytes that the client has already sent after them.
+    Handshake(Head, Vec<u8>),
+    Call(CallHead),
+    /// A load balancer asks whether this node is ready.
+    Probe,
+    /// A page loads the JavaScript client library.
+    Library {
+        accepts_gzip: bool,
+    },
+}
+
+/// A call of the `@connections` API.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CallHead {
+    pub(super) headers: Headers,
+    /// All bytes that were read, including the beginning of the body.
+    pub(super) read: Vec<u8>,
+    /// The error to report if the edge does not accept API calls.
+    pub(super) fault: BadHead,
+}
+
+/// In the client's order and spelling. Bytes that are not UTF-8 are replaced.
+pub(super) type Headers = Vec<(String, String)>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    WebSocket,
+    /// Server-sent events.
+    Events,
+    /// A browser asks whether a page may request these.
+    Preflight,
+}
+
+/// A request that asks for a connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Head {
+    pub(super) kind: Kind,
+    /// Set if the client takes any type of response. It gets this error unless its stage has server-sent events.
+    pub(super) fault_without_events: Option<BadHead>,
+    /// False for HTTP/1.0.
+    pub(super) reads_chunks: bool,
+    pub(super) path: String,
+    /// The part after the `?`, if there is one.
+    pub(super) query: Option<String>,
+    pub(super) headers: Headers,
+    pub(super) host: String,
+    pub(super) key: String,
+    /// In the order of the client's preference.
+    pub(super) subprotocols: Vec<String>,
+    /// Extensions that the client offers, separated by commas.
+    pub(super) extensions: String,
+}
+
+impl Head {
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        let found = self.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value.trim())
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct HeadLimits {
+    pub(super) header_bytes_max: usize,
+    pub(super) url_bytes_max: usize,
+    pub(super) hub_url_bytes_max: usize,
+}
+
+impl HeadLimits {
+    /// `bytes` is the beginning of a request.
+    fn url_bytes_max(self, bytes: &[u8]) -> usize {
+        let url = bytes.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or_default();
+        let is_of_hub = url.starts_with(b"/client/") || url.starts_with(b"/api/hubs/");
+        if is_of_hub { self.hub_url_bytes_max } else { self.url_bytes_max }
+    }
+}
+
+/// Why a request opens no WebSocket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum BadHead {
+    /// The client disconnected, so there is no one to answer.
+    #[error("the connection ended within the request")]
+    Ended,
+    #[error("invalid request: {0}")]
+    Malformed(&'static str),
+    #[error("the path and query are too long")]
+    UrlTooLong,
+    #[error("the headers are too large or too many")]
+    HeadersTooLarge,
+    #[error("a WebSocket handshake must be a GET request")]
+    NotGet,
+    #[error("this is not a WebSocket handshake. For events, send Accept: text/event-stream")]
+    NotWebSocket,
+    #[error("only version 13 of the WebSocket protocol is supported")]
+    WrongVersion,
+}
+
+impl BadHead {
+    /// The response's status, and a header that belongs to it.
+    pub(super) fn status(self) -> (u16, Option<(&'static str, &'static str)>) {
+        match self {
+            BadHead::Ended | BadHead::Malformed(_) => (400, None),
+            BadHead::UrlTooLong => (414, None),
+            BadHead::HeadersTooLarge => (431, None),
+            BadHead::NotGet => (405, Some(("Allow", "GET"))),
+            BadHead::NotWebSocket => (426, Some(("Upgrade", "websocket"))),
+            // RFC 6455 section 4.4.
+            BadHead::WrongVersion => (426, Some(("Sec-WebSocket-Version", "13"))),
+        }
+    }
+}
+
+/// Reads the headers of a request.
+pub(super) async fn read<S: AsyncRead + Unpin>(
+    stream: &mut S,
+    limits: HeadLimits,
+) -> Result<Request, BadHead> {
+    let (mut bytes, mut searched) = (Vec::new(), 0);
+    loop {
+        if let Some(end) = end_of_head(&bytes, searched) {
+            return parse(bytes, end, limits);
+        }
+        refuse_early(&bytes, limits)?;
+        searched = bytes.len();
+        if bytes.len() == bytes.capacity() {
+            // `reserve` could allocate twice `header_bytes_max` for unauthenticated clients.
+            bytes.reserve_exact(READ_BYTES);
+        }
+        match stream.read_buf(&mut bytes).await {
+            Ok(0) | Err(_) => return Err(BadHead::Ended),
+            Ok(_) => (),
+        }
+    }
+}
+
+/// Rejects invalid requests before their headers are complete.
+fn refuse_early(bytes: &[u8], limits: HeadLimits) -> Result<(), BadHead> {
+    let is_token = |byte: &u8| byte.is_ascii_uppercase();
+    if let Some(first) = bytes.first()
+        && !is_token(first)
+    {
+        return Err(BadHead::Malformed("it must begin with a method"));
+    }
+    let request_line = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
+    // `GET ` precedes the URL, and ` HTTP/1.1` follows it.
+    if request_line > limits.url_bytes_max(bytes) + 16 {
+        return Err(BadHead::UrlTooLong);
+    }
+    if bytes.len() > limits.header_bytes_max {
+        return Err(BadHead::HeadersTooLarge);
+    }
+    Ok(())
+}
+
+/// Skips the `searched` bytes of earlier calls, so that headers that arrive in many pieces cost no
+/// more.
+fn end_of_head(bytes: &[u8], searched: usize) -> Option<usize> {
+    let from = searched.saturating_sub(3);
+    let start = bytes[from..].windows(4).position(|window| window == b"\r\n\r\n")?;
+    Some(from + start + 4)
+}
+
+/// Parses the headers, which are the first `end` bytes of `read`.
+fn parse(read: Vec<u8>, end: usize, limits: HeadLimits) -> Result<Request, BadHead> {
+    let bytes = &read[..end];
+    refuse_early(bytes, limits)?;
+    // httparse accepts a bare line feed as the end of a line.
+    let is_bare = |(at, byte): (usize, &u8)| *byte == b'\n' && (at == 0 || bytes[at - 1] != b'\r');
+    if bytes.iter().enumerate().any(is_bare) {
+        return Err(BadHead::Malformed("lines must end in CR LF"));
+    }
+    let mut headers = [EMPTY_HEADER; HEADERS_MAX];
+    let mut request = httparse::Request::new(&mut headers);
+    match request.parse(bytes) {
+        Ok(Status::Complete(_)) => (),
+        Ok(Status::Partial) => return Err(BadHead::Malformed("its headers are incomplete")),
+        Err(httparse::Error::TooManyHeaders) => return Err(BadHead::HeadersTooLarge),
+        Err(httparse::Error::Version) => return Err(BadHead::NotWebSocket),
+        Err(_) => return Err(BadHead::Malformed("its syntax is not HTTP/1.1")),
+    }
+    let url = request.path.unwrap_or_default();
+    if url.len() > limits.url_bytes_max(bytes) {
+        return Err(BadHead::UrlTooLong);
+    }
+    let fields = Fields(request.headers);
+    let mut fault_without_events = None;
+    let (kind, key) = match key_of(&request) {
+        Ok(key) => (Kind::WebSocket, key),
+        Err(_) if url.split('?').next() == Some("/readyz") => return Ok(Request::Probe),
+        Err(_) if request.method == Some("GET") && url.split('?').next() == Some(library::PATH) => {
+            let accepts_gzip = fields.list("accept-encoding").any(|coding| coding == "gzip");
+            return Ok(Request::Library { accepts_gzip });
+        }
+        Err(fault) if is_for_api(url.split('?').next().unwrap_or_default()) => {
+            return Ok(Request::Call(CallHead { headers: fields.owned(), read, fault }));
+        }
+        Err(fault) => match kind_without_upgrade(&request) {
+            Some(kind) => (kind, String::new()),
+            None if takes_any_type(&request) => {
+                fault_without_events = Some(fault);
+                (Kind::Events, String::new())
+            }
+            None => return Err(fault),
+        },
+    };
+    let (path, query) = match url.split_once('?') {
+        Some((path, query)) => (path, Some(query.to_owned())),
+        None => (url, None),
+    };
+    let head = Head {
+        kind,
+        fault_without_events,
+        reads_chunks: request.version == Some(1),
+        path: path.to_owned(),
+        query,
+        host: fields.host().map_err(|fault| fault_without_events.unwrap_or(fault))?,
+        key,
+        subprotocols: fields
+            .list("sec-websocket-protocol")
+            .filter(|_| kind == Kind::WebSocket)
+            .map(str::to_owned)
+            .collect(),
+        extensions: fields.list("sec-websocket-extensions").collect::<Vec<_>>().join(","),
+        headers: fields.owned(),
+    };
+    Ok(Request::Handshake(head, read[end..].to_vec()))
+}
+
+fn kind_without_upgrade(request: &httparse::Request<'_, '_>) -> Option<Kind> {
+    let fields = Fields(request.headers);
+    let is_events = |kind: &str| {
+        kind.split(';')
+            .next()
+            .is_some_and(|own| own.trim().eq_ignore_ascii_case("text/event-stream"))
+    };
+    match request.method? {
+        "GET" if fields.list("accept").any(is_events) => Some(Kind::Events),
+        "OPTIONS" if fields.only("access-control-request-method") == Some("GET") => {
+            Some(Kind::Preflight)
+        }
+        _ => None,
+    }
+}
+
+/// Whether a request is like that of `curl URL`. A browser that loads a page or an image gives the wildcard a lower quality.
+/// A handshake that has lost its `Upgrade` at a proxy still has its key.
+fn takes_any_type(request: &httparse::Request<'_, '_>) -> bool {
+    let fields = Fields(request.headers);
+    let is_handshake = fields.all("sec-websocket-key").next().is_some()
+        || fields.list("upgrade").any(|one| one.eq_ignore_ascii_case("websocket"));
+    let mut types = fields.list("accept").peekable();
+    let takes_any = types.peek().is_none() || types.any(|one| matches!(one, "*/*" | "text/*"));
+    request.method == Some("GET") && takes_any && !is_handshake
+}
+
+/// Returns the `Sec-WebSocket-Key` if the request is a valid WebSocket handshake (RFC 6455 section 4.2.1).
+fn key_of(request: &httparse::Request<'_, '_>) -> Result<String, BadHead> {
+    let fields = Fields(request.headers);
+    if request.method != Some("GET") {
+        return Err(BadHead::NotGet);
+    }
+    if request.version != Some(1) {
+        return Err(BadHead::NotWebSocket);
+    }
+    if !request.path.unwrap_or_default().starts_with('/') {
+        return Err(BadHead::Malformed("its target must be a path"));
+    }
+    // A body would be read as WebSocket frames.
+    let is_zero = |value: &[u8]| value.trim_ascii() == b"0";
+    if fields.all("content-length").any(|value| !is_zero(value))
+        || fields.all("transfer-encoding").next().is_some()
+    {
+        return Err(BadHead::Malformed("a WebSocket handshake has no body"));
+    }
+    if fields.list("upgrade").next().is_none() {
+        return Err(BadHead::NotWebSocket);
+    }
+    // The library takes one value of each header, and no lists.
+    let member =
+        |name, wanted: &str| fields.list(name).find(|one| one.eq_ignore_ascii_case(wanted));
+    let key = fields.only("sec-websocket-key");
+    let mut handshake = Handshake::new(());
+    for (name, value) in [
+        (CONNECTION, member("connection", "upgrade")),
+        (UPGRADE, member("upgrade", "websocket")),
+        (SEC_WEBSOCKET_VERSION, fields.only("sec-websocket-version")),
+        (SEC_WEBSOCKET_KEY, key),
+    ] {
+        handshake.headers_mut().extend(value.and_then(|value| Some((name, value.parse().ok()?))));
+    }
+    match create_response(&handshake) {
+        Ok(_) => Ok(key.unwrap_or_default().to_owned()),
+        Err(Error::Protocol(MissingConnectionUpgradeHeader)) => Err(BadHead::NotWebSocket),
+        Err(Error::Protocol(MissingUpgradeWebSocketHeader)) => {
+            Err(BadHead::Malformed("the Upgrade header must contain websocket"))
+        }
+        Err(Error::Protocol(MissingSecWebSocketVersionHeader)) => Err(BadHead::WrongVersion),
+        Err(_) => {
+            Err(BadHead::Malformed("it must have one Sec-WebSocket-Key, with 16 bytes in base64"))
+        }
+    }
+}
+
+/// The response that opens a WebSocket. The library would write the names in lower case, and clients may depend on this spelling.
+pub(super) fn switching_protocols(
+    key: &str,
+    subprotocol: Option<&str>,
+    agreement: Option<Agreement>,
+) -> String {
+    let accept = derive_accept_key(key.as_bytes());
+    let subprotocol =
+        subprotocol.map_or(String::new(), |name| format!("Sec-WebSocket-Protocol: {name}\r\n"));
+    let extensions = agreement
+        .map_or(String::new(), |agreement| format!("Sec-WebSocket-Extensions: {agreement}\r\n"));
+    format!(
+        "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         Sec-WebSocket-Accept: {accept}\r\n{subprotocol}{extensions}\r\n"
+    )
+}
+
+struct Fields<'a>(&'a [httparse::Header<'a>]);
+
+impl<'a> Fields<'a> {
+    fn all(&self, name: &'static str) -> impl Iterator<Item = &'a [u8]> {
+        self.0.iter().filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|f| f.value)
+    }
+
+    /// The members of a comma-separated list, which may span several header fields.
+    fn list(&self, name: &'static str) -> impl Iterator<Item = &'a str> {
+        let values = self.all(name).filter_map(|value| str::from_utf8(value).ok());
+        values.flat_map(|value| value.split(',')).map(str::trim).filter(|member| !member.is_empty())
+    }
+
+    /// None if the header is missing or repeated.
+    fn only(&self, name: &'static str) -> Option<&'a str> {
+        let [value] = self.all(name).collect::<Vec<_>>()[..] else { return None };
+        Some(str::from_utf8(value).ok()?.trim_ascii())
+    }
+
+    fn host(&self) -> Result<String, BadHead> {
+        let host = self.only("host").filter(|host| is_host(host)).map(str::to_ascii_lowercase);
+        host.ok_or(BadHead::Malformed("it must have one Host header, with a valid host"))
+    }
+
+    fn owned(&self) -> Headers {
+        let own = |field: &httparse::Header<'_>| {
+            (field.name.to_owned(), String::from_utf8_lossy(field.value).into_owned())
+        };
+        self.0.iter().map(own).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    const LIMITS: HeadLimits =
+        HeadLimits { header_bytes_max: 2048, url_bytes_max: 100, hub_url_bytes_max: 100 };
+    const GOOD: &str = "GET /dev?a=1 HTTP/1.1\r\nHost: Example.com:80\r\nUpgrade: websocket\r\n\
+        Connection: keep-alive, Upgrade\r\nSec-WebSocket-Version: 13\r\n\
+        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
+
+    #[tokio::test]
+    async fn a_handshake_is_read_with_the_bytes_that_follow_it() {
+        let text = format!("{GOOD}early");
+        let (head, early) = read_text(&text).await.expect("a valid handshake");
+        assert_eq!((&*head.path, head.query.as_deref()), ("/dev", Some("a=1")));
+        assert_eq!(head.host, "example.com:80");
+        assert_eq!(head.headers[0], ("Host".to_owned(), "Example.com:80".to_owned()));
+        assert_eq!(early, b"early");
+    }
+
+    #[tokio::test]
+    async fn a_handshake_is_read_byte_by_byte() {
+        let (mut client, mut stream) = tokio::io::duplex(1);
+        let sent = tokio::spawn(async move { client.write_all(GOOD.as_bytes()).await });
+        let read = read(&mut stream, LIMITS).await;
+        let Ok(Request::Handshake(head, early)) = read else {
+            panic!("expected a handshake: {read:?}")
+        };
+        assert_eq!((&*head.path, early.len()), ("/dev", 0));
+        sent.await.expect("the client does not panic").expect("everything was read");
+    }
+
+    #[tokio::test]
+    async fn header_lists_and_any_capitalization_are_accepted() {
+        let text = GOOD
+            .replace(
+                "Upgrade: websocket",
+                "uPGRADE: foo, WebSocket\r\nSEC-websocket-protocol: a, b",
+            )
+            .replace("keep-alive, Upgrade", "x,upgrade");
+        let (head, _) = read_text(&text).await.expect("a valid handshake");
+        assert_eq!(head.subprotocols, ["a", "b"]);
+    }
+
+    #[tokio::test]
+    async fn each_kind_of_invalid_request_has_its_own_status() {
+        let long = format!("GET /{} HTTP/1.1", "x".repeat(200));
+        let large = format!("X: {}\r\nHost", "x".repeat(3000));
+        let many = format!("{}Host", "X: y\r\n".repeat(100));
+        let long_host = "a.".repeat(200);
+        for (from, to, status) in [
+            ("GET /dev?a=1 HTTP/1.1", &*long, 414),
+            ("Host", &*large, 431),
+            ("Host", &*many, 431),
+            ("GET", "POST", 405),
+            ("GET", "get", 400),
+            ("HTTP/1.1", "HTTP/1.0", 426),
+            ("HTTP/1.1", "HTTP/2.0", 426),
+            ("/dev", "http://other/dev", 400),
+            ("Upgrade: websocket\r\n", "", 426),
+            ("Upgrade: websocket", "Upgrade: h2c", 400),
+            ("keep-alive, Upgrade", "keep-alive", 426),
+            ("Version: 13", "Version: 8", 426),
+            ("Version: 13", "Version: 13, 8", 426),
+            ("Sec-WebSocket-Version: 13\r\n", "", 426),
+            ("dGhlIHNhbXBsZSBub25jZQ==", "short", 400),
+            ("Sec-WebSocket-Key", "X-Key", 400),
+            ("Host", "Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nHost", 400),
+            ("Host: Example.com:80\r\n", "", 400),
+            ("Host", "Host: a\r\nHost", 400),
+            ("Example.com:80", "example.com/path", 400),
+            ("Example.com:80", &*long_host, 400),
+            ("Host", "Content-Length: 5\r\nHost", 400),
+            ("Host", "Transfer-Encoding: chunked\r\nHost", 400),
+            ("Host", "X: a\r\n b\r\nHost", 400),
+            ("Host", "X: a\0\r\nHost", 400),
+            ("Host", "X: a\nHost", 400),
+            ("Host:", "Host :", 400),
+        ] {
+            let text = GOOD.replacen(from, to, 1);
+            assert_ne!(text, GOOD, "{from} must occur");
+            let bad = read_text(&text).await.expect_err(to);
+            assert_eq!(bad.status().0, status, "{from} -> {to}: {bad}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_api_call_is_recognized_and_returned_unchanged() {
+        let call = "POST /dev/@connections/A HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi";
+        let read = read(&mut call.as_bytes(), LIMITS).await;
+        let Ok(Request::Call(CallHead { headers, read, fault })) = read else {
+            panic!("expected a call: {read:?}")
+        };
+        assert_eq!((&*read, fault), (call.as_bytes(), BadHead::NotGet));
+        assert_eq!(headers[0], ("Host".to_owned(), "a".to_owned()));
+
+        let handshake = GOOD.replacen("/dev", "/dev/@connections/A", 1);
+        let (head, _) = read_text(&handshake).await.expect("a valid handshake");
+        assert_eq!(head.path, "/dev/@connections/A");
+    }
+
+    #[tokio::test]
+    async fn invalid_requests_are_rejected_before_they_are_complete() {
+        for garbage in ["\x16\x03\x01\x02\0", "\0\0\0", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
+            assert!(matches!(read_text(garbage).await, Err(bad) if bad != BadHead::Ended));
+        }
+        assert_eq!(read_text("GET /dev HTT").await, Err(BadHead::Ended));
+    }
+
+    async fn read_text(text: &str) -> Result<(Head, Vec<u8>), BadHead> {
+        match read(&mut text.as_bytes(), LIMITS).await? {
+            Request::Handshake(head, early) => Ok((head, early)),
+            other => panic!("expected a handshake: {other:?}"),
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! A client that asks to continue its connection: its checks at the node that it reaches, and its header for other nodes.
+//!
+//! Its reconnection token replaces the credentials. The rate limits for new clients apply only if this node cannot verify the token.
+
+use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_auth::scope::Scope;
+use posthorn_engine::gateway::Gateway;
+use posthorn_fabric::PeerStream;
+use posthorn_proto::cluster::v1::ClientHeader;
+use posthorn_routing::auth::hubs::{self, Signature};
+use posthorn_routing::auth::refusal::Refusal;
+use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
+use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use prost::Message as _;
+use tokio::io::AsyncReadExt as _;
+use tracing::info;
+
+use crate::request::{Head, Kind};
+
+const HEADER_BYTES_MAX: usize = 1024;
+/// Longer offers of extensions are ignored, so that they fit into the header.
+const EXTENSIONS_BYTES_MAX: usize = 512;
+
+pub(super) struct Returning {
+    pub(super) connection: ConnectionId,
+    /// Absent if a node of release 0.2 relays the client.
+    pub(super) token: Option<String>,
+    signature: Signature,
+    /// The client's `Sec-WebSocket-Key`.
+    pub(super) key: String,
+    pub(super) subprotocol: String,
+    /// Extensions that the client offers, separated by commas.
+    pub(super) extensions: String,
+    /// The run at which the client has returned, if that wants the connection.
+    pub(super) taker: Option<NodeRun>,
+    /// Whether that run has too many clients.
+    pub(super) is_crowded: bool,
+}
+
+pub(super) enum Rejected {
+    /// The client can never have this connection, and should open a new one.
+    ForGood,
+    /// As a new client would be.
+    ByPolicy(Refusal),
+}
+
+impl Returning {
+    /// Whether a request to a hub asks to continue a connection.
+    pub(super) fn is_request(head: &Head) -> bool {
+        head.kind == Kind::WebSocket && head.query.as_deref().and_then(hubs::recovery_of).is_some()
+    }
+
+    /// A client whose connection is not known before [`Returning::authorize`].
+    pub(super) fn new(head: &Head) -> Returning {
+        let subprotocol = head.subprotocols.iter().find(|name| Subprotocol::named(name).is_some());
+        let extensions = Some(&head.extensions).filter(|text| text.len() <= EXTENSIONS_BYTES_MAX);
+        Returning {
+            connection: ConnectionId::from_random([0; ConnectionId::BYTES]),
+            token: None,
+            signature: Signature::Unverified,
+            key: head.key.clone(),
+            subprotocol: subprotocol.cloned().unwrap_or_default(),
+            extensions: extensions.cloned().unwrap_or_default(),
+            taker: None,
+            is_crowded: false,
+        }
+    }
+
+    /// Returns the connections among which the client's must be.
+    pub(super) fn authorize(
+        &mut self,
+        gateway: &Gateway,
+        hub: &str,
+        parts: &HandshakeParts,
+    ) -> Result<Scope, Rejected> {
+        let stages = gateway.stages();
+        let stage = stages.for_hub_client(hub).ok_or(Rejected::ForGood)?;
+        stage.clients.check_origin(parts).map_err(Rejected::ByPolicy)?;
+        let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;
+        let connection = id.parse().map_err(|_| Rejected::ForGood)?;
+        let (policy, stage) = (&stage.clients, &stage.identity);
+        let accepted = stages.hub_keys.accept_recovery(
+            stage,
+            (hub, connection),
+            (&token, gateway.cluster_id()),
+        );
+        self.signature = accepted.map_err(|reason| {
+            info!(api = %stage.api_id, %connection, %reason, "rejected a returning client");
+            Rejected::ForGood
+        })?;
+        if self.signature == Signature::Unverified {
+            policy.check_rate().map_err(Rejected::ByPolicy)?;
+        }
+        (self.connection, self.token) = (connection, Some(token));
+        Ok(Scope::everyone().within_stage(stage.api_id.clone(), stage.name.clone()))
+    }
+
+    pub(super) fn encode(&self, take_over: bool) -> Vec<u8> {
+        let mut header = ClientHeader {
+            key: self.key.clone(),
+            subprotocol: self.subprotocol.clone(),
+            take_over,
+            extensions: self.extensions.clone(),
+            reconnection_token: self.token.clone(),
+            taker_node: self.taker.map_or(0, |run| run.node.0),
+            taker_incarnation: self.taker.map_or(0, |run| run.incarnation),
+            is_crowded: self.is_crowded,
+            ..ClientHeader::default()
+        };
+        let id = self.connection.as_bytes().to_vec().into();
+        match self.signature {
+            Signature::Verified => header.connection_id = id,
+            Signature::Unverified => header.unverified_connection_id = id,
+        }
+        header.encode_to_vec()
+    }
+
+    /// Reads the header of a relayed client. Also returns whether this node is asked to take the connection over.
+    pub(super) async fn read(stream: &mut PeerStream) -> Option<(Returning, bool)> {
+        let length = usize::from(stream.read_u16().await.ok()?);
+        if length > HEADER_BYTES_MAX {
+            return None;
+        }
+        let mut header = vec![0; length];
+        stream.read_exact(&mut header).await.ok()?;
+        let header = ClientHeader::decode(&*header).ok()?;
+        let ClientHeader { key, subprotocol, extensions, reconnection_token: token, .. } = header;
+        let (id, signature) = match header.connection_id.is_empty() && token.is_some() {
+            true => (header.unverified_connection_id, Signature::Unverified),
+            false => (header.connection_id, Signature::Verified),
+        };
+        let connection = ConnectionId::try_from(&*id).ok()?;
+        let taker =
+            NodeRun { node: NodeId(header.taker_node), incarnation: header.taker_incarnation };
+        let (taker, is_crowded) =
+            (Some(taker).filter(|run| run.incarnation > 0), header.is_crowded);
+        let client = Returning {
+            connection,
+            token,
+            signature,
+            key,
+            subprotocol,
+            extensions,
+            taker,
+            is_crowded,
+        };
+        Some((client, header.take_over))
+    }
+}

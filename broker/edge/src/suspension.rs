@@ -1,0 +1,86 @@
+//! Keeps the connection of a client that has lost its socket, until the client returns or its time is over. If this node is
+//! drained, another one continues the connection.
+
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Instant;
+
+use posthorn_engine::sessions::recovery::{RecoveryRequest, Released};
+use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_runtime::telemetry::GaugeGuard;
+use posthorn_types::connection::message::Volume;
+use posthorn_types::connection::{Action, CloseCause};
+
+use crate::guard::ConnectionGuard;
+
+enum Event {
+    Returned(RecoveryRequest),
+    CloseRequested(CloseCause),
+    /// Backends have handled messages of the client.
+    Handled(Volume),
+    TimedOut,
+}
+
+/// `place` is the connection's place in its stage.
+pub(super) async fn wait(mut guard: ConnectionGuard, mut place: Option<CountPermit>) {
+    let _suspended = GaugeGuard::new(&guard.gateway.metrics().edge.suspended);
+    guard.suspend();
+    loop {
+        while let Some(action) = guard.machine.poll_action() {
+            match action {
+                Action::Retire { disconnect } => guard.retire(disconnect),
+                Action::Forget => guard.forget(),
+                // The guard removes the connection.
+                Action::Drop => return,
+                // A connection without a socket has no other actions.
+                _ => (),
+            }
+        }
+        if guard.gateway.is_leaving() {
+            match guard.gateway.clients.hand_over(&guard.handle).await {
+                true => guard.machine.close(Instant::now(), CloseCause::Moved),
+                false => guard.machine.end_absence(),
+            }
+            continue;
+        }
+        match next_event(&guard).await {
+            Event::Returned(request) => {
+                let (gateway, handle) = (guard.gateway.clone(), guard.handle.clone());
+                let released = Released { machine: guard.release(), place };
+                // The client may have left again.
+                let Err(Released { machine, place: kept }) = request.send(released) else { return };
+                guard = ConnectionGuard::resumed(machine, gateway, handle);
+                place = kept;
+            }
+            Event::CloseRequested(CloseCause::Drained(_)) if guard.gateway.is_leaving() => (),
+            Event::CloseRequested(CloseCause::Fenced) => guard.machine.on_fenced(Instant::now()),
+            Event::CloseRequested(cause) => guard.machine.close(Instant::now(), cause),
+            Event::Handled(messages) => guard.machine.on_handled(Instant::now(), messages),
+            Event::TimedOut => {
+                if let Some(paused_at) = guard.gateway.lease().last_paused_at() {
+                    guard.machine.on_paused_until(paused_at);
+                }
+                guard.handle_timeout(Instant::now());
+            }
+        }
+    }
+}
+
+async fn next_event(guard: &ConnectionGuard) -> Event {
+    let due = guard.machine.poll_timeout().unwrap_or_else(Instant::now);
+    let mut timer = pin!(tokio::time::sleep_until(due.into()));
+    std::future::poll_fn(|cx| {
+        guard.handle.attachment.waker.register(cx);
+        if let Some(request) = guard.handle.attachment.take_recovery_request() {
+            return Poll::Ready(Event::Returned(request));
+        }
+        if let Some(handled) = guard.handle.with(|session, _| session.calls.take_handled()) {
+            return Poll::Ready(Event::Handled(handled));
+        }
+        if let Poll::Ready(cause) = guard.poll_close_request(cx) {
+            return Poll::Ready(Event::CloseRequested(cause));
+        }
+        timer.as_mut().poll(cx).map(|()| Event::TimedOut)
+    })
+    .await
+}

@@ -1,0 +1,436 @@
+//! The task of an open connection, from the 101 to the last byte. It performs what the connection's
+//! state machine decides.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use posthorn_base::clock::epoch_ms_coarse;
+use posthorn_engine::sessions::tail::{MessagePreview, TailEventKind};
+use posthorn_session::{Session, Work};
+use posthorn_types::connection::frames::Incoming;
+use posthorn_types::connection::message::{Message, Volume};
+use posthorn_types::connection::outbox::Position;
+use posthorn_types::connection::{Action, CloseCause, CloseFrame};
+use tokio::time::Sleep;
+use tracing::{Span, debug_span};
+
+use crate::guard::ConnectionGuard;
+use crate::transport::{Input, Output, Transport};
+
+/// Written to the socket before other events are handled, so that one busy connection cannot occupy
+/// its thread.
+const BATCH_BYTES_MAX: usize = 16 * 1024;
+/// Messages that are handled before the replies are written.
+const READ_TOGETHER_MAX: u8 = 16;
+/// A task that has handled messages for this long lets the others run. Their size on the wire says little about their cost.
+const TURN_MAX: Duration = Duration::from_micros(250);
+/// How long a client may continue to send after the connection was closed.
+const LINGER_MAX: Duration = Duration::from_secs(1);
+
+pub(super) struct Task<T> {
+    guard: ConnectionGuard,
+    socket: T,
+    control_frames: ControlFrames,
+    timer: Option<Pin<Box<Sleep>>>,
+    /// The Close frame to send after all accepted messages.
+    close_frame: Option<Arc<CloseFrame>>,
+    /// The client violated the protocol or a limit: no more frames are read.
+    is_faulty: bool,
+    /// Messages read since something was written.
+    read_together: u8,
+    /// A message was sent or received since the task last waited.
+    was_active: bool,
+}
+
+/// Measures the rate of a client's control frames.
+#[derive(Debug, Default)]
+struct ControlFrames {
+    /// The start of the measurement.
+    since: Option<Instant>,
+    count: u64,
+}
+
+impl<T: Transport> Task<T> {
+    /// Starts the task after the 101 was written.
+    pub(super) fn new(guard: ConnectionGuard, socket: T) -> Task<T> {
+        Task {
+            guard,
+            socket,
+            control_frames: ControlFrames::default(),
+            timer: None,
+            close_frame: None,
+            is_faulty: false,
+            read_together: 0,
+            was_active: false,
+        }
+    }
+
+    /// A span with the connection's ID, for the task's log lines. Enabled at the level DEBUG.
+    pub(super) fn span(&self) -> Span {
+        let info = &self.guard.handle.info;
+        debug_span!("connection", api = %info.endpoint.api_id, connection = %info.connection)
+    }
+
+    /// Handles events until the connection has lost its socket. Returns whether the client may return to its connection with
+    /// another one. If not, [`Task::let_go`] follows.
+    pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        self.guard.handle.attachment.waker.register(cx);
+        let mut now = Instant::now();
+        // The message that the state machine is about to dispatch.
+        let mut received = None;
+        let (began, mut messages) = (now, 0_u32);
+        loop {
+            while let Some(action) = self.guard.machine.poll_action() {
+                match action {
+                    Action::Drop => return Poll::Ready(false),
+                    Action::Suspend => return Poll::Ready(true),
+                    Action::Dispatch => {
+                        if let Some(message) = received.take() {
+                            self.on_active();
+                            self.guard.handle.attachment.waker.set_busy(true);
+                            self.guard.gateway.clients.dispatch(&self.guard.handle, message);
+                        }
+                    }
+                    action => self.perform(action),
+                }
+            }
+            // Most turns have one message, and need not read the clock again.
+            let event = if messages > 1 && began.elapsed() > TURN_MAX {
+                // Unlike a plain wake-up, this lets the runtime look at sockets and timers first.
+                std::pin::pin!(tokio::task::yield_now()).poll(cx).map(|()| None)
+            } else {
+                self.poll_event(cx, &mut now)
+            };
+            let Poll::Ready(message) = event else {
+                self.was_active = false;
+                return Poll::Pending;
+            };
+            messages += u32::from(message.is_some());
+            received = message;
+        }
+    }
+
+    /// Notes the time before anybody can see the message, once in a turn.
+    fn on_active(&mut self) {
+        if !std::mem::replace(&mut self.was_active, true) {
+            self.guard.handle.on_active(epoch_ms_coarse());
+        }
+    }
+
+    /// Closes the socket, and returns the rest.
+    pub(super) fn into_guard(self) -> ConnectionGuard {
+        self.guard
+    }
+
+    /// Waits for the next event and handles it. Returns the client's message, if it is one.
+    fn poll_event(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Option<Message>> {
+        let mut has_written = false;
+        if self.socket.is_flushed() {
+            if let Some(result) = self.read_buffered() {
+                return Poll::Ready(self.on_read(*now, result));
+            }
+        } else if let Poll::Ready(result) = self.socket.poll_flush(cx) {
+            if let Err(cause) = result {
+                self.end(*now, cause);
+                return Poll::Ready(None);
+            }
+            has_written = true;
+        }
+        // Taken even while the client does not read, because the node may now read its socket again, or close it.
+        let is_flushed = self.socket.is_flushed();
+        let bytes_max = if is_flushed { BATCH_BYTES_MAX } else { 0 };
+        let handle = &self.guard.handle;
+        handle.attachment.waker.set_busy(false);
+        let work = handle.with(|own, out| own.take_work(*now, (has_written, bytes_max), out));
+        if let Some(work) = work {
+            self.on_work(*now, work);
+        } else if handle.attachment.has_recovery_request() {
+            // The client has noticed before this node that the socket is lost.
+            self.end(*now, CloseCause::Lost);
+        } else if is_flushed && let Some(frame) = self.due_close_frame() {
+            self.send_close_frame(&frame);
+        } else if is_flushed && self.is_faulty {
+            // The kernel has the Close frame. RFC 6455 section 7.1.7 does not require waiting for
+            // the client's.
+            self.end(*now, CloseCause::Lost);
+        } else {
+            return self.poll_client(cx, now);
+        }
+        Poll::Ready(None)
+    }
+
+    /// Waits until the client sends something, or too long.
+    fn poll_client(&mut self, cx: &mut Context<'_>, now: &mut Instant) -> Poll<Option<Message>> {
+        let ConnectionGuard { machine, gateway, .. } = &self.guard;
+        let reads =
+            machine.wants_messages() || machine.may_read_ahead() && gateway.lease().is_paused();
+        if !reads || self.is_faulty {
+            self.socket.pause_input();
+            self.control_frames.on_pause();
+        } else if let Poll::Ready(result) = self.socket.poll_input(cx) {
+            return Poll::Ready(self.on_read(*now, result));
+        } else {
+            self.control_frames.on_all_read();
+        }
+        self.poll_timer(cx).map(|()| {
+            *now = Instant::now();
+            self.on_timeout(*now);
+            None
+        })
+    }
+
+    /// Returns a message that has arrived together with the last one, so that the replies are written together.
+    fn read_buffered(&mut self) -> Option<Input> {
+        let may_read = self.read_together < READ_TOGETHER_MAX
+            && self.guard.machine.wants_messages()
+            && self.close_frame.is_none()
+            && !self.is_faulty;
+        let received = may_read.then(|| self.socket.buffered_input()).flatten();
+        self.read_together = if received.is_some() { self.read_together + 1 } else { 0 };
+        received
+    }
+
+    /// The timer is not reset each time that a message extends the deadline. If it fires too early,
+    /// the state machine returns the next deadline.
+    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let due = [self.guard.machine.poll_timeout(), self.socket.input_due()]
+            .into_iter()
+            .flatten()
+            .min();
+        let Some(due) = due else { return Poll::Pending };
+        let due = due.into();
+        let timer = match &mut self.timer {
+            // It was polled before, so it will wake the task.
+            Some(timer) if timer.deadline() <= due && !timer.is_elapsed() => return Poll::Pending,
+            Some(timer) => {
+                timer.as_mut().reset(due);
+                timer
+            }
+            none => none.insert(Box::pin(tokio::time::sleep_until(due))),
+        };
+        timer.as_mut().poll(cx)
+    }
+
+    /// Returns the client's message, if it is one.
+    fn on_read(&mut self, now: Instant, read: Input) -> Option<Message> {
+        match read {
+            Ok(Incoming::Message(message)) => {
+                self.guard.machine.on_message(now, Volume::of(&message));
+                return Some(message);
+            }
+            Ok(Incoming::Ping(_)) => {
+                self.guard.handle.attachment.tails.show(|_| TailEventKind::PingReceived);
+                self.guard.machine.on_ping(now);
+                self.on_control_frame(now);
+            }
+            Ok(Incoming::Pong(payload)) => {
+                self.guard.handle.attachment.tails.show(|_| TailEventKind::PongReceived);
+                self.guard.machine.on_pong(now);
+                let number = payload.try_into().map(Position::from_be_bytes);
+                let handle = &self.guard.handle;
+                if !number.is_ok_and(|number| handle.with(|own, out| own.on_pong(number, out))) {
+                    self.on_control_frame(now);
+                }
+            }
+            Ok(Incoming::Close(frame)) => {
+                self.guard
+                    .handle
+                    .attachment
+                    .tails
+                    .show(|_| TailEventKind::CloseReceived(frame.clone()));
+                self.guard.machine.on_ended(now, CloseCause::ByClient(frame.map(Arc::new)));
+            }
+            Err(cause) => self.end(now, cause),
+        }
+        None
+    }
+
+    fn on_timeout(&mut self, now: Instant) {
+        match self.socket.input_due().is_some_and(|due| due <= now) {
+            true => self.end(now, CloseCause::Unfinished),
+            false => self.guard.handle_timeout(now),
+        }
+        let has_ended = self.close_frame.is_some() && self.guard.machine.close_cause().is_none();
+        if has_ended && self.guard.handle.read(Session::is_catching_up) {
+            self.send_close_frame(&CloseFrame::missed_messages());
+        }
+    }
+
+    fn on_control_frame(&mut self, now: Instant) {
+        let per_s = self.control_frames.on_one(now);
+        if self.socket.control_frames_per_s_max().is_some_and(|max| per_s > max) {
+            self.end(now, CloseCause::TooManyControlFrames);
+        }
+    }
+
+    /// Sends a Close frame if the client violated the protocol or a limit. Otherwise, the
+    /// connection has ended already.
+    fn end(&mut self, now: Instant, cause: CloseCause) {
+        match cause {
+            CloseCause::ProtocolError
+            | CloseCause::NotUtf8
+            | CloseCause::MessageTooBig
+            | CloseCause::TooManyFragments
+            | CloseCause::Unfinished
+            | CloseCause::TooManyControlFrames => {
+                self.is_faulty = true;
+                self.guard.machine.close(now, cause);
+            }
+            CloseCause::ByClient(_)
+            | CloseCause::ByBackend(_)
+            | CloseCause::Idle
+            | CloseCause::Lifetime
+            | CloseCause::Unresponsive
+            | CloseCause::TooSlow
+            | CloseCause::Lost
+            | CloseCause::BinaryRefused
+            | CloseCause::InvalidFrame(_)
+            | CloseCause::Throttled
+            | CloseCause::Expired
+            | CloseCause::Unacknowledged
+            | CloseCause::Drained(_)
+            | CloseCause::Shed(_)
+            | CloseCause::CutOff
+            | CloseCause::Fenced
+            | CloseCause::Moved => self.guard.machine.on_ended(now, cause),
+        }
+    }
+
+    fn on_work(&mut self, now: Instant, Work { handled, messages, ping, close }: Work) {
+        if let Some(handled) = handled {
+            self.guard.machine.on_handled(now, handled);
+        }
+        if !messages.is_empty() {
+            self.guard.machine.on_sent(now);
+            self.on_active();
+            self.guard.gateway.metrics().edge.messages_sent.increment(messages.len() as u64);
+            self.show_sent(&messages);
+            messages.iter().for_each(|message| self.socket.queue(Output::Message(message)));
+        }
+        if ping.is_some() {
+            self.ping(ping);
+        }
+        if let Some(cause) = close {
+            self.close(now, cause);
+        }
+    }
+
+    fn close(&mut self, now: Instant, cause: CloseCause) {
+        match cause {
+            CloseCause::Fenced => self.guard.machine.on_fenced(now),
+            cause => self.guard.machine.close(now, cause),
+        }
+    }
+
+    fn perform(&mut self, action: Action) {
+        match action {
+            Action::Ping => self.ping(None),
+            Action::SendClose(frame) => {
+                match self.guard.machine.may_return() {
+                    true => self.guard.suspend(),
+                    false => self.guard.shut(),
+                }
+                self.close_frame = Some(frame);
+            }
+            Action::Retire { disconnect } => self.guard.retire(disconnect),
+            Action::Forget => self.guard.forget(),
+            // These actions occur only during the handshake.
+            Action::Register | Action::CallConnect | Action::Upgrade | Action::Refuse { .. } => (),
+            // `poll_end` performs these.
+            Action::Dispatch | Action::Drop | Action::Suspend => (),
+        }
+    }
+
+    /// Shows sent messages to `posthorn tail`.
+    fn show_sent(&self, messages: &[Message]) {
+        if self.guard.handle.attachment.tails.is_on() {
+            for message in messages {
+                let sent =
+                    |with_payload| TailEventKind::Sent(MessagePreview::of(message, with_payload));
+                self.guard.handle.attachment.tails.show(sent);
+            }
+        }
+    }
+
+    fn ping(&mut self, number: Option<u64>) {
+        self.guard.handle.attachment.tails.show(|_| TailEventKind::PingSent);
+        self.socket.queue(Output::Ping(number));
+    }
+
+    fn due_close_frame(&self) -> Option<Arc<CloseFrame>> {
+        let frame = self.close_frame.as_ref()?;
+        self.guard.handle.read(|session| session.close_frame(frame))
+    }
+
+    fn send_close_frame(&mut self, frame: &CloseFrame) {
+        self.close_frame = None;
+        self.guard.handle.attachment.tails.show(|_| TailEventKind::CloseSent(frame.clone()));
+        self.socket.queue(Output::Close(frame));
+    }
+
+    /// Sends what is still queued, such as the reply to the client's Close frame, and closes the socket.
+    pub(super) async fn let_go(&mut self) {
+        self.guard.let_go();
+        // A client that does not read in time misses the Close frame.
+        let _ = tokio::time::timeout(LINGER_MAX, self.socket.finish()).await;
+    }
+}
+
+impl ControlFrames {
+    /// Counts a frame, and returns the rate per second.
+    fn on_one(&mut self, now: Instant) -> u64 {
+        let since = *self.since.get_or_insert(now);
+        self.count += 1;
+        self.count / now.duration_since(since).as_secs().max(1)
+    }
+
+    /// Starts the measurement when the node stops reading the socket, because the frames that
+    /// arrive meanwhile will be read all at once.
+    fn on_pause(&mut self) {
+        self.since.get_or_insert_with(Instant::now);
+    }
+
+    /// Resets the measurement after a second, once the client has no unread frames.
+    fn on_all_read(&mut self) {
+        if self.since.is_some_and(|since| since.elapsed() >= Duration::from_secs(1)) {
+            *self = ControlFrames::default();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_engine::delivery::ConnectionHandle;
+    use tokio::net::TcpStream;
+    use tokio_util::task::TaskTracker;
+
+    use super::*;
+    use crate::places::Places;
+    use crate::transport::websocket::WebSocket;
+    use crate::until_end;
+
+    /// Each value is the most that fits into a size class of the allocator, together with what tokio and `Arc` add. A value
+    /// that fills its class exactly gets the next one, unless the size is a power of two.
+    #[test]
+    fn an_idle_connection_needs_little_memory() {
+        fn bytes_of<F>(_: fn(Task<WebSocket<TcpStream>>, Places, TaskTracker) -> F) -> usize {
+            size_of::<F>()
+        }
+        let future = bytes_of(until_end);
+        assert!(future <= 400, "{future}");
+        let handle = size_of::<ConnectionHandle>();
+        assert!(handle <= 424, "{handle}");
+    }
+
+    #[test]
+    fn control_frames_that_arrive_while_reading_is_paused_are_not_a_flood() {
+        let read_at = Instant::now() + Duration::from_secs(100);
+        let highest = |mut frames: ControlFrames| (0..1000).map(|_| frames.on_one(read_at)).max();
+        assert_eq!(highest(ControlFrames::default()), Some(1000));
+        let mut paused = ControlFrames::default();
+        paused.on_pause();
+        assert!(highest(paused) <= Some(11));
+    }
+}

@@ -1,0 +1,243 @@
+//! Compresses and decompresses messages (permessage-deflate, RFC 7692).
+//!
+//! Unless messages refer to earlier ones, all connections share a few compressors. Then an idle connection needs no memory
+//! for them.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use flate2::{Compress, Decompress, FlushCompress, FlushDecompress, Status};
+use posthorn_types::connection::compression::{Agreement, WINDOW_BITS_MIN};
+use posthorn_types::connection::frames::FrameFault;
+use posthorn_types::connection::message::{Message, MessageKind};
+
+/// Smaller messages hardly become shorter.
+const BYTES_MIN: usize = 64;
+/// The window of shared compressors. Clients that limit their window, such as Python's, allow this one.
+const SHARED_WINDOW_BITS: u8 = 12;
+/// The end of each compressed message, which is not sent (RFC 7692 section 7.2.1).
+const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
+
+thread_local! {
+    static COMPRESS: RefCell<Compress> = RefCell::new(compressor(SHARED_WINDOW_BITS));
+    static COMPRESS_SMALL: RefCell<Compress> = RefCell::new(compressor(WINDOW_BITS_MIN));
+    static DECOMPRESS: RefCell<Decompress> = RefCell::new(Decompress::new(false));
+}
+
+/// How a connection's messages are compressed.
+#[derive(Default)]
+pub(crate) enum Compression {
+    #[default]
+    None,
+    /// Each message by itself.
+    Message,
+    /// Each message by itself, for a client that allows only a small window.
+    SmallWindow,
+    /// Messages may refer to earlier ones.
+    Connection(Box<Context>),
+}
+
+pub(crate) struct Context {
+    agreement: Agreement,
+    compress: Compress,
+    decompress: Decompress,
+}
+
+impl Compression {
+    pub(crate) fn new(agreement: Agreement) -> Compression {
+        let Agreement { keeps_sent, keeps_received, .. } = agreement;
+        if !keeps_sent && !keeps_received {
+            let can_share = agreement.window_bits() >= SHARED_WINDOW_BITS;
+            return if can_share { Compression::Message } else { Compression::SmallWindow };
+        }
+        let compress = compressor(agreement.window_bits());
+        let decompress = Decompress::new(false);
+        Compression::Connection(Box::new(Context { agreement, compress, decompress }))
+    }
+
+    /// Returns the compressed payload, or `None` if the message is to be sent as it is.
+    pub(crate) fn compress(&mut self, message: &Message) -> Option<Bytes> {
+        match self {
+            Compression::None => None,
+            Compression::Message => compress_alone(message),
+            Compression::SmallWindow | Compression::Connection(_)
+                if message.payload.len() < BYTES_MIN =>
+            {
+                None
+            }
+            Compression::SmallWindow => COMPRESS_SMALL.with_borrow_mut(|shared| {
+                shared.reset();
+                compress(shared, &message.payload).map(Bytes::from)
+            }),
+            Compression::Connection(context) => {
+                if !context.agreement.keeps_sent {
+                    context.compress.reset();
+                }
+                compress(&mut context.compress, &message.payload).map(Bytes::from)
+            }
+        }
+    }
+
+    /// Returns a client's message. It may have at most `bytes_max` bytes.
+    pub(crate) fn decompress(
+        &mut self,
+        kind: MessageKind,
+        payload: &[u8],
+        bytes_max: Option<u64>,
+    ) -> Result<Message, FrameFault> {
+        let bytes_max =
+            bytes_max.map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
+        let payload = match self {
+            Compression::Connection(context) if context.agreement.keeps_received => {
+                decompress(&mut context.decompress, payload, bytes_max)
+            }
+            _ => DECOMPRESS.with_borrow_mut(|shared| {
+                shared.reset(false);
+                decompress(shared, payload, bytes_max)
+            }),
+        }?;
+        if kind == MessageKind::Text && str::from_utf8(&payload).is_err() {
+            return Err(FrameFault::NotUtf8);
+        }
+        Ok(Message::new(kind, payload))
+    }
+}
+
+/// Compresses a message by itself. If many clients get it, that happens once. `None` if it does not become shorter.
+fn compress_alone(message: &Message) -> Option<Bytes> {
+    let payload = &message.payload;
+    if payload.len() < BYTES_MIN {
+        return None;
+    }
+    let compress = || {
+        let compressed = COMPRESS.with_borrow_mut(|shared| {
+            shared.reset();
+            compress(shared, payload)
+        });
+        compressed.filter(|compressed| compressed.len() < payload.len()).map(Bytes::from)
+    };
+    match &message.compressed {
+        Some(shared) => shared.get_or_init(compress).clone(),
+        None => compress(),
+    }
+}
+
+/// Prefers speed: a broker compresses many short messages.
+fn compressor(window_bits: u8) -> Compress {
+    Compress::new_with_window_bits(flate2::Compression::fast(), false, window_bits)
+}
+
+fn compress(compress: &mut Compress, payload: &[u8]) -> Option<Vec<u8>> {
+    let (before, mut compressed) = (compress.total_in(), Vec::with_capacity(payload.len() + 16));
+    loop {
+        let rest = &payload[(compress.total_in() - before) as usize..];
+        compress.compress_vec(rest, &mut compressed, FlushCompress::Sync).ok()?;
+        if compressed.len() < compressed.capacity() {
+            break;
+        }
+        compressed.reserve(BYTES_MIN);
+    }
+    compressed.truncate(compressed.len().checked_sub(TAIL.len())?);
+    Some(compressed)
+}
+
+fn decompress(
+    decompress: &mut Decompress,
+    payload: &[u8],
+    bytes_max: usize,
+) -> Result<Vec<u8>, FrameFault> {
+    let mut message =
+        Vec::with_capacity(payload.len().saturating_mul(2).clamp(BYTES_MIN, 16 * 1024));
+    for mut input in [payload, &TAIL] {
+        loop {
+            let (before, length) = (decompress.total_in(), message.len());
+            let status = decompress.decompress_vec(input, &mut message, FlushDecompress::Sync);
+            let status = status.map_err(|_| FrameFault::Protocol)?;
+            if message.len() > bytes_max {
+                return Err(FrameFault::TooBig);
+            }
+            let read = (decompress.total_in() - before) as usize;
+            input = &input[read..];
+            if status == Status::StreamEnd {
+                // The client has ended the stream in the middle of a message, and begins another.
+                decompress.reset(false);
+            } else if message.len() == message.capacity() {
+                message.reserve(message.len());
+            } else if input.is_empty() {
+                break;
+            } else if read == 0 && message.len() == length {
+                return Err(FrameFault::Protocol);
+            }
+        }
+    }
+    Ok(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn agreement(window_bits: Option<u8>, keeps_context: bool) -> Agreement {
+        Agreement { window_bits, keeps_sent: keeps_context, keeps_received: keeps_context }
+    }
+
+    proptest! {
+        #[test]
+        fn messages_survive_compression(
+            messages in prop::collection::vec(("[a-c]{0,300}", 1..200_usize), 1..5),
+            window_bits in prop::option::of(9..=15_u8),
+            keeps_context: bool,
+        ) {
+            let agreement = agreement(window_bits, keeps_context);
+            let (mut node, mut client) = (Compression::new(agreement), Compression::new(agreement));
+            for (text, times) in messages {
+                let message = Message::text(text.repeat(times));
+                let Some(compressed) = node.compress(&message) else { continue };
+                let received = client.decompress(MessageKind::Text, &compressed, None).unwrap();
+                prop_assert_eq!(received, message);
+            }
+        }
+
+        #[test]
+        fn invalid_messages_are_rejected(payload: Vec<u8>) {
+            let mut compression = Compression::new(agreement(None, false));
+            if let Ok(message) = compression.decompress(MessageKind::Binary, &payload, Some(1000)) {
+                prop_assert!(message.payload.len() <= 1000);
+            }
+        }
+    }
+
+    #[test]
+    fn a_small_message_that_expands_to_a_large_one_is_rejected() {
+        let bomb = Message::binary(vec![0; 10_000_000]);
+        let mut compression = Compression::Message;
+        let compressed = compression.compress(&bomb).unwrap();
+        assert!(compressed.len() < 100_000);
+        let decompressed = compression.decompress(MessageKind::Binary, &compressed, Some(128_000));
+        assert_eq!(decompressed, Err(FrameFault::TooBig));
+    }
+
+    #[test]
+    fn a_client_with_a_small_window_gets_no_compressor_of_its_own() {
+        let mut compression = Compression::new(agreement(Some(SHARED_WINDOW_BITS - 1), false));
+        assert!(!matches!(compression, Compression::Connection(_)));
+        assert!(compression.compress(&Message::text("hello ".repeat(100))).is_some());
+    }
+
+    /// RFC 7692 section 7.2.3.4.
+    #[test]
+    fn a_message_may_consist_of_several_streams() {
+        let payload = [0xf3, 0x48, 0xcd, 0xc9, 0xc9, 0x07, 0x00, 0x00];
+        let message = Compression::Message.decompress(MessageKind::Text, &payload, None);
+        assert_eq!(message, Ok(Message::text("Hello")));
+    }
+
+    #[test]
+    fn a_message_for_many_clients_is_compressed_once() {
+        let message = Message::text("hello ".repeat(100)).for_many();
+        let [one, other] = [(); 2].map(|()| compress_alone(&message.clone()).unwrap());
+        assert_eq!(one.as_ptr(), other.as_ptr());
+    }
+}

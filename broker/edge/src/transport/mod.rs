@@ -1,0 +1,52 @@
+//! The seam between a connection's task and the way in which messages travel to and from its client.
+
+pub(super) mod compression;
+pub(super) mod events;
+pub(super) mod websocket;
+
+use std::task::{Context, Poll};
+use std::time::Instant;
+
+use posthorn_types::connection::frames::Incoming;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::outbox::Position;
+use posthorn_types::connection::{CloseCause, CloseFrame};
+
+/// The client's next input, or why there is no more.
+pub(super) type Input = Result<Incoming, CloseCause>;
+
+#[derive(Clone, Copy)]
+pub(super) enum Output<'o> {
+    Message(&'o Message),
+    /// Asks for a sign of life. If it has a position, the client's answer returns it.
+    Ping(Option<Position>),
+    /// Nothing follows it.
+    Close(&'o CloseFrame),
+}
+
+/// One socket of a client. It makes no decisions.
+pub(super) trait Transport: Send + 'static {
+    fn queue(&mut self, output: Output<'_>);
+
+    /// Whether the kernel has taken everything that was queued.
+    fn is_flushed(&self) -> bool;
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseCause>>;
+
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input>;
+
+    /// Input that has arrived already, and after which more can be written.
+    fn buffered_input(&mut self) -> Option<Input>;
+
+    /// The task does not read for now. Time limits for input do not run until it does.
+    fn pause_input(&mut self);
+
+    /// The deadline for the rest of an unfinished message.
+    fn input_due(&self) -> Option<Instant>;
+
+    /// Limit for Pings, and for Pongs that answer none of this node's Pings.
+    fn control_frames_per_s_max(&self) -> Option<u64>;
+
+    /// Sends what is still queued, and waits until the client has closed its side.
+    fn finish(&mut self) -> impl Future<Output = ()> + Send;
+}

@@ -1,0 +1,246 @@
+//! Reads and writes WebSocket frames over any byte stream. Makes no decisions.
+//!
+//! One task reads and writes, so the two directions need no wakers of their own. Buffers belong to the thread, and a
+//! connection has none while it is idle.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, Bytes};
+use posthorn_types::connection::frames::{
+    self, Decompress, FrameFault, FrameLimits, FrameReader, Incoming,
+};
+use posthorn_types::connection::outbox::Position;
+use posthorn_types::connection::{CloseCause, CloseFrame};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::transport::compression::Compression;
+use crate::transport::{Input, Output, Transport};
+
+const READ_BUFFER_BYTES: usize = 16 * 1024;
+/// A thread keeps no larger buffer for writing.
+const WRITE_BUFFER_BYTES_MAX: usize = 32 * 1024;
+/// Pongs that the kernel has not taken yet. Above this limit nothing is read, so that a client that
+/// sends Pings without reading cannot fill the memory.
+const UNWRITTEN_PONGS_MAX: u8 = 1;
+
+thread_local! {
+    static READ_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BUFFER_BYTES].into());
+    /// For the next connection that writes.
+    static WRITE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// Limits for what a client sends.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClientLimits {
+    pub(crate) frames: FrameLimits,
+    /// Maximum time for the rest of a message, from when the node starts to wait for it.
+    pub(crate) message_max: Option<Duration>,
+    /// Limit for Pings, and for Pongs that answer none of this node's Pings.
+    pub(crate) control_frames_per_s_max: Option<u64>,
+}
+
+pub(crate) struct WebSocket<S> {
+    stream: S,
+    limits: Arc<ClientLimits>,
+    reader: FrameReader,
+    compression: Compression,
+    /// Frames that arrived together with the last one. Boxed, because an idle connection has none.
+    unread: Option<Box<Bytes>>,
+    /// Frames that the kernel has not taken yet.
+    unwritten: Vec<u8>,
+    unwritten_pongs: u8,
+    is_flushed: bool,
+    has_sent_close: bool,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
+    /// `early` contains the bytes that the client sent after its handshake.
+    pub(crate) fn new(
+        stream: S,
+        early: Vec<u8>,
+        limits: Arc<ClientLimits>,
+        compression: Compression,
+    ) -> WebSocket<S> {
+        WebSocket {
+            stream,
+            limits,
+            reader: FrameReader::default(),
+            compression,
+            unread: (!early.is_empty()).then(|| Box::new(early.into())),
+            unwritten: Vec::new(),
+            unwritten_pongs: 0,
+            is_flushed: true,
+            has_sent_close: false,
+        }
+    }
+
+    fn read_unread(&mut self) -> Option<Result<Incoming, CloseCause>> {
+        let mut unread = self.unread.take()?;
+        let mut rest = &**unread;
+        let incoming = self.read(&mut rest).transpose();
+        unread.advance(unread.len() - rest.len());
+        self.unread = Some(unread).filter(|unread| !unread.is_empty());
+        incoming
+    }
+
+    fn read(&mut self, bytes: &mut &[u8]) -> Result<Option<Incoming>, CloseCause> {
+        let WebSocket { reader, compression, .. } = self;
+        let limits = &self.limits.frames;
+        let may_compress = !matches!(compression, Compression::None);
+        let mut decompress =
+            |kind, payload: &_| compression.decompress(kind, payload, limits.message_bytes_max);
+        let decompress: Decompress<'_> = may_compress.then_some(&mut decompress);
+        let incoming = reader.read(limits, bytes, decompress).map_err(cause_of)?;
+        match &incoming {
+            Some(Incoming::Ping(payload)) => {
+                self.queue_with(|buffer| frames::write_pong(buffer, payload));
+                self.unwritten_pongs += 1;
+            }
+            Some(Incoming::Close(frame)) => self.queue_close(frame.as_ref()),
+            Some(Incoming::Message(_) | Incoming::Pong(_)) | None => (),
+        }
+        Ok(incoming)
+    }
+
+    fn queue_close(&mut self, frame: Option<&CloseFrame>) {
+        self.queue_with(|buffer| frames::write_close(buffer, frame));
+        self.has_sent_close = true;
+    }
+
+    /// Nothing follows a Close frame (RFC 6455 section 5.5.1).
+    fn queue_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        if self.has_sent_close {
+            return;
+        }
+        if self.unwritten.capacity() == 0 {
+            self.unwritten = WRITE_BUFFER.take();
+        }
+        write(&mut self.unwritten);
+        self.is_flushed = false;
+    }
+
+    /// Reads and drops what the client still sends. Ready when the client closes its side.
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut scrap = [0; 512];
+        loop {
+            let mut buffer = ReadBuf::new(&mut scrap);
+            match ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer)) {
+                Ok(()) if !buffer.filled().is_empty() => (),
+                Ok(()) | Err(_) => return Poll::Ready(()),
+            }
+        }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for WebSocket<S> {
+    fn queue(&mut self, output: Output<'_>) {
+        match output {
+            Output::Message(message) => {
+                let compressed = self.compression.compress(message);
+                let payload = compressed.as_ref().unwrap_or(&message.payload);
+                self.queue_with(|buffer| {
+                    frames::write_message(buffer, message.kind, compressed.is_some(), payload);
+                });
+            }
+            Output::Ping(number) => {
+                let payload = number.map(Position::to_be_bytes);
+                let payload = payload.as_ref().map_or(&[][..], |payload| payload);
+                self.queue_with(|buffer| frames::write_ping(buffer, payload));
+            }
+            Output::Close(frame) => self.queue_close(Some(frame)),
+        }
+    }
+
+    fn is_flushed(&self) -> bool {
+        self.is_flushed
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseCause>> {
+        while !self.unwritten.is_empty() {
+            let written = Pin::new(&mut self.stream).poll_write(cx, &self.unwritten);
+            match ready!(written) {
+                Ok(0) | Err(_) => return Poll::Ready(Err(CloseCause::Lost)),
+                Ok(written) if written == self.unwritten.len() => self.unwritten.clear(),
+                Ok(written) => drop(self.unwritten.drain(..written)),
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_flush(cx)).map_err(|_| CloseCause::Lost)?;
+        let buffer = std::mem::take(&mut self.unwritten);
+        if (1..=WRITE_BUFFER_BYTES_MAX).contains(&buffer.capacity()) {
+            WRITE_BUFFER.set(buffer);
+        }
+        self.unwritten_pongs = 0;
+        self.is_flushed = true;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Queues the reply to a Ping or a Close frame.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input> {
+        if self.unwritten_pongs > UNWRITTEN_PONGS_MAX {
+            ready!(self.poll_flush(cx))?;
+        }
+        if let Some(incoming) = self.read_unread() {
+            return Poll::Ready(incoming);
+        }
+        READ_BUFFER.with_borrow_mut(|buffer| {
+            loop {
+                let mut buffer = ReadBuf::new(buffer);
+                let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(cx, &mut buffer)
+                else {
+                    self.reader.on_all_read(Instant::now);
+                    return Poll::Pending;
+                };
+                let mut bytes = buffer.filled();
+                if read.is_err() || bytes.is_empty() {
+                    return Poll::Ready(Err(CloseCause::Lost));
+                }
+                if let Some(incoming) = self.read(&mut bytes).transpose() {
+                    if !bytes.is_empty() {
+                        self.unread = Some(Box::new(Bytes::copy_from_slice(bytes)));
+                    }
+                    return Poll::Ready(incoming);
+                }
+            }
+        })
+    }
+
+    fn buffered_input(&mut self) -> Option<Input> {
+        if self.unread.as_ref().is_some_and(|unread| frames::is_close(unread)) {
+            return None;
+        }
+        self.read_unread()
+    }
+
+    fn pause_input(&mut self) {
+        self.reader.on_pause();
+    }
+
+    fn input_due(&self) -> Option<Instant> {
+        Some(self.reader.waiting_since()? + self.limits.message_max?)
+    }
+
+    fn control_frames_per_s_max(&self) -> Option<u64> {
+        self.limits.control_frames_per_s_max
+    }
+
+    /// If the socket were closed with unread bytes, the kernel would reset the connection and discard the Close frame.
+    async fn finish(&mut self) {
+        let _ = poll_fn(|cx| self.poll_flush(cx)).await;
+        let _ = poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx)).await;
+        poll_fn(|cx| self.poll_drain(cx)).await;
+    }
+}
+
+fn cause_of(fault: FrameFault) -> CloseCause {
+    match fault {
+        FrameFault::Protocol => CloseCause::ProtocolError,
+        FrameFault::TooBig => CloseCause::MessageTooBig,
+        FrameFault::TooManyFragments => CloseCause::TooManyFragments,
+        FrameFault::NotUtf8 => CloseCause::NotUtf8,
+    }
+}

@@ -1,0 +1,206 @@
+//! The backend's answer to `$connect`, and the response to the client.
+//!
+//! Headers of the answer say what the connection gets:
+//!
+//! | header | value |
+//! |---|---|
+//! | `Posthorn-User-Id` | the user |
+//! | `Posthorn-Groups` | names of groups between commas |
+//! | `Posthorn-Group` | the name of one group, which may contain commas; can be repeated |
+//! | `Posthorn-Tags` | `name=value` between commas |
+//! | `Posthorn-Role` | one role of a client of a hub; can be repeated |
+//! | `Posthorn-History-After` | positions between commas, after which the histories of its user and groups begin |
+//! | `Posthorn-History-Last` | the number of earlier messages from the other histories |
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::header::{HeaderName, HeaderValue};
+use posthorn_api_gateway::access_log::failure::Failure;
+use posthorn_api_gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
+use posthorn_api_gateway::event::ids::RequestId;
+use posthorn_api_gateway::route::error_frame::ErrorFrame;
+use posthorn_core::delivery::joining::{Grant, Incomplete};
+use posthorn_integration::cloud_event::STATE_HEADER;
+use posthorn_integration::{Answer, GROUP_HEADER, ROLE_HEADER, USER_HEADER};
+use posthorn_runtime::telemetry::Refused;
+use posthorn_types::connection::Verdict;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::message::history::Replay;
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::permissions::Permissions;
+use posthorn_types::message::tags::Tags;
+use serde_json::json;
+use tracing::info;
+
+use crate::backends::facts::set_connection_state;
+use crate::delivery::{ConnectionHandle, Joining, later};
+
+const GROUPS_HEADER: &str = "posthorn-groups";
+const AFTER_HEADER: &str = "posthorn-history-after";
+const LAST_HEADER: &str = "posthorn-history-last";
+const TAGS_HEADER: &str = "posthorn-tags";
+
+/// The outcome of `$connect`, and the response to the client.
+#[derive(Debug, Clone)]
+pub struct ConnectAnswer {
+    pub verdict: Verdict,
+    /// The selected subprotocol, one of those that the client offered.
+    pub subprotocol: Option<String>,
+    /// The user of the connection, if the backend named one.
+    pub user_id: Option<String>,
+    /// Groups that the backend has put the connection into.
+    pub groups: Vec<Arc<str>>,
+    replay: Replay,
+    /// Roles that replace those of the client's token.
+    pub roles: Option<Vec<String>>,
+    /// Tags: `name=value` between commas.
+    pub tags: Option<String>,
+    /// A text that the backend gets with later events.
+    pub state: Option<String>,
+    /// The backend's response, if it rejected the client.
+    pub headers: Vec<(String, String)>,
+    pub body: Bytes,
+    /// Set if the backend gave no response that could be passed on.
+    pub(super) failure: Option<Failure<'static>>,
+    pub label: Refused,
+}
+
+impl ConnectAnswer {
+    pub(super) fn accepted(subprotocol: Option<String>) -> ConnectAnswer {
+        let (verdict, headers, body) = (Verdict::Accepted, Vec::new(), Bytes::new());
+        let label = Refused::BackendFailed;
+        ConnectAnswer {
+            verdict,
+            subprotocol,
+            user_id: None,
+            groups: Vec::new(),
+            replay: Replay::default(),
+            roles: None,
+            tags: None,
+            state: None,
+            headers,
+            body,
+            failure: None,
+            label,
+        }
+    }
+
+    /// For a backend that gave no response to pass on. The client gets the same error as for a message.
+    pub(super) fn failed(
+        verdict: Verdict,
+        info: &ConnectionInfo,
+        request: RequestId,
+    ) -> ConnectAnswer {
+        let frame = match verdict.status() {
+            415 => ErrorFrame::UnsupportedMediaType(request),
+            504 => ErrorFrame::TimedOut(request),
+            _ => ErrorFrame::InternalServerError(request),
+        };
+        let content_type = "application/json; charset=UTF-8".to_owned();
+        ConnectAnswer {
+            verdict,
+            headers: vec![("Content-Type".to_owned(), content_type)],
+            body: frame.text(info.connection, None).into(),
+            failure: Some(frame.failure()),
+            ..ConnectAnswer::accepted(None)
+        }
+    }
+
+    /// Gives an accepted connection what the answer says. Returns once it has joined its user and its groups.
+    /// A connection that cannot follow all its histories is rejected, because it would miss messages without being told.
+    pub async fn apply(&mut self, joining: Joining) {
+        let handle = &joining.handle.clone();
+        let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
+        let (user, groups) = (self.user_id.clone(), self.groups.clone());
+        let grant = Grant { user, groups, replay: self.replay.clone() };
+        let joined = later(|then| joining.finish(grant, then)).await;
+        let lost = Incomplete { error: DeliverError::Unknown, is_fatal: true };
+        if let Err(Incomplete { error, is_fatal }) = joined.unwrap_or(Err(lost)) {
+            info!(%api, %connection, %error, "could not join all groups of a new connection");
+            if is_fatal {
+                let status = if error == DeliverError::TooManyGroups { 400 } else { 503 };
+                // The backend has accepted, so it gets `$disconnect`.
+                (self.verdict, self.label) = (Verdict::Unknown { status }, Refused::NotReady);
+                self.headers = vec![("Content-Type".to_owned(), "application/json".to_owned())];
+                self.body = json!({ "message": format!("Cannot follow all histories: {error}") })
+                    .to_string()
+                    .into();
+            }
+        }
+        add_tags(handle, self.tags.as_deref());
+        self.state.iter().for_each(|state| set_connection_state(handle, state));
+        let Some(roles) = &self.roles else { return };
+        // A client with an invalid role has no permissions.
+        let permissions = Permissions::from_roles(roles.iter().map(|role| &**role));
+        handle.with(|session, _| {
+            let Some(client) = session.profile.client_mut() else { return };
+            client.permissions = permissions.unwrap_or_else(|error| {
+                info!(%api, %connection, %error, "the answer to $connect has an invalid role");
+                Permissions::default()
+            });
+        });
+    }
+}
+
+/// Adds tags in the form of [`Tags::parse`].
+pub fn add_tags(handle: &Arc<ConnectionHandle>, text: Option<&str>) {
+    let Some(text) = text else { return };
+    let set = |tags: Tags| handle.with(|session, _| session.profile.set_tags(tags.iter()));
+    if let Err(error) = Tags::parse(text).and_then(set) {
+        let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
+        info!(%api, %connection, %error, "could not tag a connection");
+    }
+}
+
+/// Interprets the backend's response to `$connect`. Returns an error if the response is invalid.
+pub(super) fn authorize(answer: Answer, parts: &HandshakeParts) -> Result<ConnectAnswer, Verdict> {
+    let Answer { status, headers, body, .. } = answer;
+    if !(200..300).contains(&status) {
+        // A status below 200 would be taken for an interim response, or for a successful handshake.
+        let status = if status < 200 { 500 } else { status };
+        return Ok(ConnectAnswer {
+            verdict: Verdict::Refused { status },
+            headers: headers.into_iter().filter(is_passed_on).collect(),
+            body: body.map_or(Bytes::new(), |body| body.payload),
+            label: Refused::ByBackend,
+            ..ConnectAnswer::accepted(None)
+        });
+    }
+    let all = |name: &'static str| {
+        let found = headers.iter().filter(move |(other, _)| other.eq_ignore_ascii_case(name));
+        found.map(|(_, value)| value.as_str())
+    };
+    let header = |name| all(name).next();
+    let chosen = header(SUBPROTOCOL).map(str::to_owned);
+    if chosen.as_ref().is_some_and(|chosen| !parts.subprotocols.contains(chosen)) {
+        return Err(Verdict::Refused { status: 500 });
+    }
+    let groups = header(GROUPS_HEADER).into_iter().flat_map(|names| names.split(','));
+    let groups = groups.map(str::trim).chain(all(GROUP_HEADER)).filter(|name| !name.is_empty());
+    let roles: Vec<_> = all(ROLE_HEADER).map(str::to_owned).collect();
+    let after = Replay::parse_positions(header(AFTER_HEADER).unwrap_or_default()).ok();
+    let last = header(LAST_HEADER).map(|last| last.trim().parse()).transpose().ok();
+    let (after, last) = after.zip(last).ok_or(Verdict::Refused { status: 500 })?;
+    Ok(ConnectAnswer {
+        replay: Replay { after, last },
+        user_id: header(USER_HEADER).map(str::to_owned),
+        groups: groups.map(Arc::from).collect(),
+        // One empty header takes all roles.
+        roles: (!roles.is_empty()).then_some(roles),
+        tags: header(TAGS_HEADER).map(str::to_owned),
+        state: header(STATE_HEADER).map(str::to_owned),
+        ..ConnectAnswer::accepted(chosen.or_else(|| parts.subprotocol_default.clone()))
+    })
+}
+
+/// Drops hop-by-hop headers, headers that the broker sets itself, and invalid ones, which could split the response.
+fn is_passed_on((name, value): &(String, String)) -> bool {
+    let is_header = HeaderName::from_bytes(name.as_bytes()).is_ok()
+        && HeaderValue::from_bytes(value.as_bytes()).is_ok();
+    let ours =
+        ["connection", "content-length", "keep-alive", "transfer-encoding", "upgrade", "date"];
+    let is_websockets =
+        name.get(..14).is_some_and(|begin| begin.eq_ignore_ascii_case("sec-websocket-"));
+    is_header && !is_websockets && !ours.iter().any(|other| other.eq_ignore_ascii_case(name))
+}

@@ -1,0 +1,379 @@
+//! Calls `$disconnect` at least once for every connection whose `$connect` was answered. A node makes the calls for its
+//! own connections, and for connections of dead runs that it is responsible for.
+//!
+//! * The directory keeps a connection until its `$disconnect` call was answered. If this node dies first, another node
+//!   makes the call.
+//! * `$disconnect` is the last event of a connection: it waits until all messages of the client were handled.
+//! * [`Backlog`] decides when to make each call, how many at once, and when to give up.
+//! * If this node's configuration lacks the stage, the call is retried, as if the backend had not answered. A new
+//!   configuration may be about to arrive.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use posthorn_api_gateway::event::context::Origin;
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_base::ids::random;
+use posthorn_cluster::backlog::{Backlog, Call, Limits};
+use posthorn_cluster::directory::Context;
+use posthorn_cluster::orphan_scan::{OrphanScan, Part};
+use posthorn_cluster::placement;
+use posthorn_consensus::Consensus;
+use posthorn_core::delivery::owner_check::OwnerCheck;
+use posthorn_integration::Gate;
+use posthorn_routing::stages::Stages;
+use posthorn_routing::stages::count_limit::{CountLimit, CountPermit};
+use posthorn_runtime::telemetry::{Metrics, SpanKind, TraceSpan};
+use posthorn_types::connection::CloseCause;
+use posthorn_types::connection_info::{ConnectionInfo, ConnectionInfoError};
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::message::outcome::Answered;
+use posthorn_types::trace::TraceContext;
+use tokio::sync::Notify;
+use tracing::field::display;
+use tracing::{info, warn};
+
+use crate::backends::facts::{ClientFacts, next_origin};
+use crate::backends::gate::OwnerGate;
+use crate::backends::inbound::Inbound;
+use crate::delivery::ConnectionHandle;
+use crate::delivery::Delivery;
+
+/// Maximum number of pending calls. Each takes about 200 bytes here, and as much in every node's directory.
+const ENTRIES_MAX: usize = 1_000_000;
+/// How often to look for connections of dead runs that were left for later.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+pub struct DisconnectRetrier {
+    consensus: Consensus,
+    delivery: Arc<Delivery>,
+    inbound: Inbound,
+    metrics: Arc<Metrics>,
+    backlog: Mutex<Backlog<StageId, PendingCall>>,
+    /// Notified when there may be calls to make.
+    changed: Notify,
+    /// Number of this node's own connections that have ended and whose `$disconnect` call is pending.
+    own: CountLimit,
+}
+
+/// An API and a stage.
+type StageId = [Arc<str>; 2];
+
+/// A connection that has ended and whose `$disconnect` call is pending.
+struct PendingCall {
+    connection: ConnectionId,
+    /// The encoded connection info, as in the directory.
+    context: Context,
+    /// The value of the API key, which the directory does not store.
+    api_key: Option<Box<str>>,
+    cause: CloseCause,
+    /// Includes the run that is responsible for the call. No other run may make it.
+    origin: Origin,
+    /// After the failure of the connection's node, only the user is known.
+    hub: Option<Box<ClientFacts>>,
+    /// The span of the first call, to which later calls belong.
+    trace: OnceLock<TraceContext>,
+    /// None for a connection of a dead run.
+    own: Option<CountPermit>,
+}
+
+/// The result of one call.
+enum Attempt {
+    /// Answered, or not to be repeated.
+    Settled,
+    Unanswered,
+    /// This run is over, so another run is responsible for the call.
+    NotOurs,
+}
+
+/// A call in progress. It counts as failed if this is dropped before the call was settled.
+struct InProgress {
+    disconnects: Arc<DisconnectRetrier>,
+    call: Option<Call<StageId, PendingCall>>,
+}
+
+impl DisconnectRetrier {
+    pub fn new(
+        delivery: &Arc<Delivery>,
+        inbound: Inbound,
+        retry_max: Duration,
+    ) -> DisconnectRetrier {
+        let (consensus, metrics) = (delivery.host.consensus.clone(), delivery.host.metrics.clone());
+        let limits = Limits { age_max: retry_max, entries_max: ENTRIES_MAX };
+        let (delivery, backlog) = (delivery.clone(), Mutex::new(Backlog::new(limits)));
+        let (changed, own) = (Notify::new(), CountLimit::default());
+        DisconnectRetrier { consensus, delivery, inbound, metrics, backlog, changed, own }
+    }
+
+    /// Number of this node's own connections whose `$disconnect` call is pending.
+    pub fn of_own(&self) -> usize {
+        self.own.count() as usize
+    }
+
+    /// Queues the `$disconnect` call for a connection that has ended at this node, unless its standby has taken it over.
+    pub fn on_ended(self: &Arc<Self>, handle: &Arc<ConnectionHandle>, cause: CloseCause) {
+        let (disconnects, ended, own) = (self.clone(), handle.clone(), self.own.add());
+        let then = move |confirmed: Answered| {
+            // If the run is over, the successors of its connections make the calls.
+            if confirmed.is_ok() && disconnects.consensus.lease().run() == Some(ended.owner) {
+                disconnects.call_when_quiet(&ended, cause, own);
+            }
+        };
+        handle.with(|session, out| session.when_ended(Box::new(then), Ok(()), out));
+    }
+
+    fn call_when_quiet(
+        self: Arc<Self>,
+        handle: &Arc<ConnectionHandle>,
+        cause: CloseCause,
+        own: CountPermit,
+    ) {
+        let stages = self.delivery.host.stages.load();
+        if stages.of(&handle.info).is_some_and(|stage| stage.routes.disconnect().is_none()) {
+            return self.consensus.registrar().close(handle.owner, handle.info.connection);
+        }
+        let ended = handle.clone();
+        let call = move |_| self.push([self.pending_call(&ended, cause, own)]);
+        handle.with(|session, out| session.calls.when_quiet(Box::new(call), out));
+    }
+
+    /// Makes the calls when they are due. Never returns.
+    pub async fn call_all(self: Arc<DisconnectRetrier>) {
+        loop {
+            let (calls, given_up, due) = {
+                let mut backlog = self.backlog.lock();
+                let calls = backlog.begin_calls(Instant::now());
+                self.metrics.directory.disconnects.pending.set(backlog.pending() as f64);
+                (calls, backlog.take_given_up(), backlog.poll_timeout())
+            };
+            let stages = self.delivery.host.stages.load_full();
+            self.give_up(&stages, given_up);
+            for call in calls {
+                let in_progress = InProgress { disconnects: self.clone(), call: Some(call) };
+                tokio::spawn(in_progress.run(stages.clone()));
+            }
+            let timer = tokio::time::sleep_until(due.unwrap_or_else(Instant::now).into());
+            tokio::select! {
+                () = self.changed.notified() => (),
+                () = timer, if due.is_some() => (),
+            }
+        }
+    }
+
+    /// Queues the calls for connections of dead runs that this node is responsible for. Never returns.
+    pub async fn inherit(self: Arc<DisconnectRetrier>) {
+        let mut epoch = self.consensus.replica().watch_epoch();
+        let mut ready = self.consensus.watch_ready();
+        // This includes pending calls of this node's previous run.
+        let (mut successor, mut queued) = (None, BTreeSet::new());
+        // Only a join or an eviction gives this run further orphans.
+        let mut complete_at = None;
+        loop {
+            let now = *epoch.borrow_and_update();
+            if let Some(run) = self.consensus.may_act() {
+                if successor.replace(run) != Some(run) {
+                    (queued, complete_at) = (BTreeSet::new(), None);
+                }
+                // Scanning millions of entries would delay the other tasks of this thread.
+                let retrier = self.clone();
+                let scan = tokio::task::spawn_blocking(move || {
+                    let replica = retrier.consensus.replica();
+                    queued.retain(|id| replica.read(|directory| directory.entry(*id).is_some()));
+                    let is_complete =
+                        complete_at == Some(now) || retrier.inherit_as(run, &mut queued);
+                    (queued, is_complete.then_some(now))
+                });
+                // Without the set, calls are repeated, which backends must expect.
+                (queued, complete_at) = scan.await.unwrap_or_default();
+            }
+            tokio::select! {
+                _ = epoch.changed() => (),
+                _ = ready.changed() => (),
+                () = tokio::time::sleep(CHECK_INTERVAL) => (),
+            }
+        }
+    }
+
+    /// `queued` has the connections of dead runs that were queued earlier, and gets the new ones. False if some that
+    /// this run is responsible for were left for later.
+    fn inherit_as(&self, run: NodeRun, queued: &mut BTreeSet<ConnectionId>) -> bool {
+        let replica = self.consensus.replica();
+        let ours = |id| {
+            replica.read(|directory| {
+                let entry = directory.entry(id)?;
+                let is_ours = placement::successor(directory, id, entry.owner) == Some(run);
+                is_ours.then(|| (entry.context(), directory.holder(entry) == Some(run)))
+            })
+        };
+        let mut scan = OrphanScan::default();
+        let parts = std::iter::from_fn(|| replica.read(|directory| scan.next_part(directory)));
+        // The directory keeps the other connections until there is room.
+        let room = self.backlog.lock().room();
+        let (mut orphans, mut is_complete) = (Vec::new(), true);
+        for id in parts.flat_map(Part::orphans).filter(|id| !queued.contains(id)) {
+            let Some((context, is_standby)) = ours(id) else { continue };
+            // As the standby, this node continues the connection, unless it has lost the copy.
+            if orphans.len() >= room || (is_standby && self.delivery.copies.get(id).is_some()) {
+                is_complete = false;
+            } else if !is_standby || ours(id).is_some() {
+                // A standby looks again, because it also has no copy once it has taken the connection over.
+                let user = self.delivery.interest.early_joins.user(id);
+                orphans.push(PendingCall::of_orphan(id, context, user.as_deref(), run));
+            }
+        }
+        if !orphans.is_empty() {
+            info!(orphans = orphans.len(), %run, "calling $disconnect for connections of dead runs");
+            queued.extend(orphans.iter().map(|pending| pending.connection));
+            self.push(orphans);
+        }
+        is_complete
+    }
+
+    fn push(&self, entries: impl IntoIterator<Item = PendingCall>) {
+        let now = Instant::now();
+        let mut backlog = self.backlog.lock();
+        for pending in entries {
+            backlog.push(now, pending.stage(), pending);
+        }
+        drop(backlog);
+        self.changed.notify_one();
+    }
+
+    fn pending_call(
+        &self,
+        handle: &Arc<ConnectionHandle>,
+        cause: CloseCause,
+        own: CountPermit,
+    ) -> PendingCall {
+        let info = &handle.info;
+        let facts = handle.read(|session| ClientFacts::new(&session.profile, info));
+        PendingCall {
+            connection: info.connection,
+            context: info.encode().into(),
+            api_key: info.api_key.as_ref().and_then(|key| key.value.clone()),
+            cause,
+            origin: next_origin(handle),
+            hub: facts.add_to(info).then(|| Box::new(facts)),
+            trace: OnceLock::new(),
+            own: Some(own),
+        }
+    }
+
+    async fn attempt(&self, stages: &Stages, call: &Call<StageId, PendingCall>) -> Attempt {
+        let Call { pending, failures, .. } = call;
+        let check = OwnerCheck::of_ended(self.delivery.host.clone(), pending.origin.run);
+        let gate: Arc<dyn Gate> = Arc::new(OwnerGate(check));
+        if !gate.wait().await {
+            return Attempt::NotOurs;
+        }
+        let connection = pending.connection;
+        let info = match pending.info() {
+            Ok(info) => info,
+            // A later release wrote it. Retry, because this node may be upgraded next.
+            Err(error) => {
+                info!(%connection, %error, "cannot read a connection's context");
+                return Attempt::Unanswered;
+            }
+        };
+        let PendingCall { origin, cause, hub, trace, .. } = pending;
+        let mut span =
+            TraceSpan::begin(SpanKind::Internal, RouteKey::DISCONNECT, trace.get().copied());
+        if let Some(first) = span.context() {
+            // An error means that this is not the first call.
+            let _ = trace.set(first);
+        }
+        if let Some(span) = span.recording() {
+            span.set("posthorn.attempt", i64::from(*failures) + 1);
+        }
+        let call = (hub.as_deref(), *failures, span);
+        match self.inbound.disconnect(stages, &info, (*origin, &gate), cause, call).await {
+            Ok(()) => Attempt::Settled,
+            Err(error) => {
+                let trace = trace.get().filter(|trace| trace.is_sampled);
+                let trace = trace.map(|trace| display(trace.trace_id));
+                info!(api = %info.endpoint.api_id, %connection, trace, %error, "$disconnect was not answered");
+                Attempt::Unanswered
+            }
+        }
+    }
+
+    fn give_up(&self, known: &Stages, given_up: Vec<(StageId, PendingCall)>) {
+        let mut stages: BTreeMap<StageId, (usize, ConnectionId)> = BTreeMap::new();
+        for (stage, pending) in given_up {
+            known.on_given_up(&stage, pending.connection);
+            self.metrics.directory.disconnects.given_up.increment(1);
+            self.consensus.registrar().close(pending.origin.run, pending.connection);
+            stages.entry(stage).or_insert((0, pending.connection)).0 += 1;
+        }
+        for ([api, stage], (connections, first)) in stages {
+            warn!(%api, %stage, connections, %first, "gave up calling $disconnect");
+        }
+    }
+}
+
+impl InProgress {
+    async fn run(mut self, stages: Arc<Stages>) {
+        let Some(call) = &self.call else { return };
+        match self.disconnects.attempt(&stages, call).await {
+            Attempt::Settled => {
+                let (run, disconnects) = (call.pending.origin.run, &self.disconnects);
+                disconnects.consensus.registrar().close(run, call.pending.connection);
+                if call.pending.own.is_none() {
+                    disconnects.metrics.directory.disconnects.orphans_settled.increment(1);
+                }
+                self.end();
+            }
+            Attempt::NotOurs => self.end(),
+            Attempt::Unanswered => (),
+        }
+    }
+
+    fn end(&mut self) {
+        if let Some(call) = self.call.take() {
+            self.disconnects.backlog.lock().on_answered(&call.backend);
+        }
+    }
+}
+
+impl Drop for InProgress {
+    fn drop(&mut self) {
+        if let Some(call) = self.call.take() {
+            let [chance] = random();
+            self.disconnects.backlog.lock().on_failed(Instant::now(), chance, call);
+        }
+        self.disconnects.changed.notify_one();
+    }
+}
+
+impl PendingCall {
+    /// `user` is the one from `$connect`, if the context may lack it.
+    fn of_orphan(
+        connection: ConnectionId,
+        context: Context,
+        user: Option<&str>,
+        run: NodeRun,
+    ) -> PendingCall {
+        let (cause, origin) = (CloseCause::Lost, Origin { run, sequence: 1 });
+        let stored = ConnectionInfo::decode_with_user(connection, &context).ok();
+        let user = user.or(stored.and_then(|(_, user)| user));
+        let hub = user.map(|user| Box::new(ClientFacts::of_user(user)));
+        let trace = OnceLock::new();
+        PendingCall { connection, context, api_key: None, cause, origin, hub, trace, own: None }
+    }
+
+    /// The names are empty if the context cannot be read.
+    fn stage(&self) -> StageId {
+        let (api, stage) = ConnectionInfo::peek_stage(&self.context).unwrap_or_default();
+        [api.into(), stage.into()]
+    }
+
+    fn info(&self) -> Result<ConnectionInfo, ConnectionInfoError> {
+        let mut info = ConnectionInfo::decode(self.connection, &self.context)?;
+        if let Some(key) = &mut info.api_key {
+            key.value.clone_from(&self.api_key);
+        }
+        Ok(info)
+    }
+}

@@ -1,0 +1,111 @@
+//! The messages of a client that are being handled, and their order.
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::route::error_frame::ErrorFrame;
+use posthorn_runtime::telemetry::RouteMetrics;
+use posthorn_types::connection::message::{Message, Volume};
+use posthorn_types::message::content::Content;
+use posthorn_types::message::outcome::Outcome;
+use posthorn_types::message::post::Body;
+use tokio::sync::oneshot;
+
+use crate::delivery::ConnectionHandle;
+
+/// A message of the client that is being handled. It counts as handled when this is dropped, whatever the outcome.
+pub struct InFlight {
+    pub handle: Arc<ConnectionHandle>,
+    pub message: Message,
+    /// The name and the content of the client's event, if its protocol has events.
+    pub event: Option<Box<(Box<str>, Content)>>,
+    /// Set if the client's protocol has its own way to answer.
+    pub ticket: Option<Box<dyn Ticket>>,
+    /// The client did not send it.
+    pub(super) is_notification: bool,
+    /// The charge against the client's limit. `message` may be replaced by a part of it.
+    volume: Volume,
+}
+
+/// Answers one request in the client's protocol. If it is dropped before, it answers with an error.
+pub trait Ticket: Send + Sync {
+    /// `reply` has the backend's status. An error if the client misses the reply.
+    fn on_replied(&self, reply: (u16, Option<Body>), metrics: &RouteMetrics) -> Outcome;
+
+    fn on_failed(&self, error: ErrorFrame);
+}
+
+/// A message's place in the order in which the connection's messages are handled. Dropping it lets the next one begin.
+pub struct Turn {
+    handle: Arc<ConnectionHandle>,
+    /// Set while earlier turns have not ended.
+    begun: Option<oneshot::Receiver<()>>,
+}
+
+impl InFlight {
+    /// The client sent a message.
+    pub fn new(handle: &Arc<ConnectionHandle>, message: Message) -> InFlight {
+        handle.with(|session, _| session.calls.begin());
+        let (handle, volume) = (handle.clone(), Volume::of(&message));
+        InFlight { handle, message, event: None, ticket: None, is_notification: false, volume }
+    }
+
+    /// A backend must be notified.
+    pub(super) fn notification(handle: &Arc<ConnectionHandle>, message: Message) -> InFlight {
+        let mut in_flight = InFlight::new(handle, message);
+        (in_flight.is_notification, in_flight.volume) = (true, Volume::default());
+        in_flight
+    }
+
+    /// Queues behind the turns taken before.
+    pub fn take_turn(&self) -> Turn {
+        let mut begun = None;
+        self.handle.with(|session, _| {
+            session.calls.take_turn(|| {
+                let (begin, receiver) = oneshot::channel();
+                begun = Some(receiver);
+                // The node may have stopped.
+                Box::new(|_| _ = begin.send(()))
+            });
+        });
+        Turn { handle: self.handle.clone(), begun }
+    }
+
+    pub(super) fn on_replied(&self, reply: (u16, Option<Body>), metrics: &RouteMetrics) -> Outcome {
+        match &self.ticket {
+            Some(ticket) => ticket.on_replied(reply, metrics),
+            None => send_reply(&self.handle, reply.1, metrics),
+        }
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.ticket = None;
+        self.handle.with(|session, out| session.calls.end(self.volume, out));
+    }
+}
+
+impl Turn {
+    /// Returns once the previous turn has ended.
+    pub async fn begin(&mut self) {
+        if let Some(begun) = self.begun.take() {
+            let _ = begun.await;
+        }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.handle.with(|session, out| session.calls.end_turn(out));
+    }
+}
+
+/// Sends a reply as an ordinary message. A client that does not read misses it: this is an error.
+pub fn send_reply(
+    handle: &Arc<ConnectionHandle>,
+    reply: Option<Body>,
+    metrics: &RouteMetrics,
+) -> Outcome {
+    let Some(body) = reply else { return Ok(()) };
+    handle.reply(body).inspect(|()| metrics.messages_sent.increment(1))
+}

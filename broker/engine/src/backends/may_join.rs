@@ -1,0 +1,145 @@
+//! Asks a backend whether a client may join a group: the route `$mayJoin`.
+//!
+//! The call takes its turn among the client's messages, unless the route is concurrent. Only a status of 2xx is a yes.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_api_gateway::event::context::Origin;
+use posthorn_api_gateway::event::ids::MessageId;
+use posthorn_api_gateway::event::proxy::{Event, MessageEvent};
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_base::ids::{random, request};
+use posthorn_core::delivery::client_joins::Consent;
+use posthorn_core::delivery::owner_check::OwnerCheck;
+use posthorn_integration::{Answer, CallError, Gate};
+use posthorn_routing::stages::request_record::RequestRecord;
+use posthorn_routing::stages::{Route, Stage};
+use posthorn_session::consents::{Consents, JoinId};
+use posthorn_types::connection::message::Message;
+use posthorn_types::message::presence_role::PresenceRole;
+use serde_json::json;
+
+use crate::backends::facts::{ClientFacts, next_origin};
+use crate::backends::gate::OwnerGate;
+use crate::backends::in_flight::{InFlight, Turn};
+use crate::backends::inbound::{begin_span, log_failure, show_handled};
+use crate::delivery::ConnectionHandle;
+
+const PRESENCE_HEADER: &str = "posthorn-presence";
+
+/// A join that waits for its consent. It can be cancelled until this is dropped.
+pub struct Question {
+    handle: Arc<ConnectionHandle>,
+    stage: Arc<Stage>,
+    route: Route,
+    body: Message,
+    id: JoinId,
+    origin: Origin,
+    gate: Arc<dyn Gate>,
+    turn: Option<Turn>,
+}
+
+/// Why a client may not join.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoConsent {
+    Refused,
+    Cancelled,
+    /// The client may ask again, as after `Failed`.
+    Throttled,
+    Failed,
+}
+
+impl Question {
+    /// `None` if the connection's client cannot join groups by itself.
+    pub fn new(
+        (stage, route): (&Arc<Stage>, &Route),
+        in_flight: &InFlight,
+        group: &Arc<str>,
+    ) -> Option<Question> {
+        let handle = in_flight.handle.clone();
+        Some(Question {
+            id: with_consents(&handle, |consents| consents.ask(group))?,
+            stage: stage.clone(),
+            route: route.clone(),
+            body: Message::text(json!({ "group": group }).to_string()),
+            origin: next_origin(&handle),
+            gate: Arc::new(OwnerGate(OwnerCheck::of_call(&handle))),
+            turn: (!route.is_concurrent).then(|| in_flight.take_turn()),
+            handle,
+        })
+    }
+
+    /// Keep the question until the consent is used.
+    pub async fn ask(&mut self) -> Result<Consent, NoConsent> {
+        if let Some(turn) = &mut self.turn {
+            turn.begin().await;
+        }
+        if with_consents(&self.handle, |consents| consents.is_waiting(self.id)) != Some(true) {
+            return Err(NoConsent::Cancelled);
+        }
+        if !self.gate.wait().await {
+            return Err(NoConsent::Failed);
+        }
+        // Boxed to save memory while the question waits for its turn.
+        match Box::pin(self.call()).await {
+            (200..300, role) => Ok(Consent { join: self.id, role }),
+            (429, _) => Err(NoConsent::Throttled),
+            (status @ 400..500, _) if status != 408 => Err(NoConsent::Refused),
+            _ => Err(NoConsent::Failed),
+        }
+    }
+
+    async fn call(&self) -> (u16, Option<PresenceRole>) {
+        let Question { handle, stage, route, .. } = self;
+        let (info, span, started) = (&handle.info, begin_span(), Instant::now());
+        let request = request(span.context());
+        let client = handle.read(|session| ClientFacts::new(&session.profile, info));
+        let event = Event::Message(MessageEvent {
+            info,
+            request,
+            route_key: RouteKey::MAY_JOIN,
+            message_id: MessageId::from_random(random(), info.connection),
+            message: &self.body,
+            stage_variables: &stage.identity.variables,
+            origin: Some(self.origin),
+            shows_origin: stage.has_legacy_events,
+            hub: client.for_event(),
+        });
+        route.metrics.messages_received.increment(1);
+        let mut record = RequestRecord::of(stage, &event).with_span(span);
+        let called =
+            record.call(route, &event, &self.gate).await.and_then(|answer| decision(&answer));
+        let (status, role) = called.unwrap_or_else(|error| {
+            log_failure(info, Some(RouteKey::MAY_JOIN), request, &error);
+            (error.status().max(500), None)
+        });
+        record.end(status, None);
+        let reported = (status >= 300).then_some((status, "No consent"));
+        show_handled(handle, Some(RouteKey::MAY_JOIN), reported, Some(started));
+        (status, role)
+    }
+}
+
+impl Drop for Question {
+    fn drop(&mut self) {
+        with_consents(&self.handle, |consents| consents.end(self.id));
+    }
+}
+
+/// A misspelled role is an error, because the default might show more than the backend meant.
+fn decision(answer: &Answer) -> Result<(u16, Option<PresenceRole>), CallError> {
+    let header = answer.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(PRESENCE_HEADER));
+    let role = header.map(|(_, name)| {
+        let rule = "Posthorn-Presence must be member, observer, observed or none";
+        PresenceRole::named(name).ok_or_else(|| CallError::BadAnswer(rule.to_owned()))
+    });
+    Ok((answer.status, role.transpose()?))
+}
+
+fn with_consents<T>(
+    handle: &Arc<ConnectionHandle>,
+    call: impl FnOnce(&mut Consents) -> T,
+) -> Option<T> {
+    handle.with(|session, _| session.profile.consents_mut().map(call))
+}

@@ -1,0 +1,30 @@
+//! Tells backends that a client has connected, or has joined or left a group: the routes `$connected`, `$joined` and `$left`.
+//!
+//! The calls of one connection are made in order, together with those for its messages. They are not repeated.
+
+use std::sync::Arc;
+
+use posthorn_routing::stages::Stages;
+use posthorn_types::connection::message::Message;
+use serde_json::json;
+
+use crate::backends::in_flight::InFlight;
+use crate::backends::inbound::Inbound;
+use crate::delivery::ConnectionHandle;
+
+impl Inbound {
+    /// `key` is one of [`RouteKey::NOTIFICATIONS`](posthorn_api_gateway::route::table::RouteKey::NOTIFICATIONS).
+    pub fn notify(
+        self: &Arc<Inbound>,
+        stages: &Stages,
+        handle: &Arc<ConnectionHandle>,
+        key: &str,
+        group: Option<&str>,
+    ) {
+        let Some(stage) = stages.of(&handle.info) else { return };
+        let Some(route) = stage.routes.notification(key) else { return };
+        let body = group.map_or_else(|| json!({}), |group| json!({ "group": group }));
+        let in_flight = InFlight::notification(handle, Message::text(body.to_string()));
+        self.call(stage, key, route, in_flight);
+    }
+}

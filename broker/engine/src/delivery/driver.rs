@@ -1,0 +1,347 @@
+//! Gives the core's delivery this node's clock, log, fabric and tasks. It makes no decisions.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use bytes::Bytes;
+use posthorn_base::batch::Batches;
+use posthorn_base::clock::boot_now;
+use posthorn_base::draining::Draining;
+use posthorn_cluster::directory::Directory;
+use posthorn_cluster::liveness::BootTime;
+use posthorn_cluster::update_batcher::{Change, ChangeNumber};
+use posthorn_cluster::zones::Zones;
+use posthorn_consensus::Consensus;
+use posthorn_core::delivery::handle::Handle;
+use posthorn_core::delivery::host::{Event, Host, Known, LeaseStatus, Responder, Then};
+use posthorn_core::delivery::request::{Broadcast, Lost, PeerReply, PeerRequest, ReplyHandler};
+use posthorn_fabric::{Fabric, LANES, PostError, PostRefused};
+use posthorn_routing::stages::Stages;
+use posthorn_runtime::load::Load;
+use posthorn_runtime::telemetry::{Metrics, Posted};
+use posthorn_session::Accepted;
+use posthorn_session::outgoing::Outgoing;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::message::command::ConnectionRequest;
+use posthorn_types::message::history::Rule;
+use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::topic::Topic;
+use tokio::sync::mpsc;
+use tracing::info;
+
+use crate::delivery::pacer::{Pacer, Recipients};
+use crate::delivery::wire::{answers, records};
+use crate::delivery::{trace, wire};
+use crate::sessions::Attachment;
+use crate::sessions::tail::{MessagePreview, TailEventKind};
+
+/// How much publishers are slowed when the queues of clients are full, or memory is short.
+const FULL_DELAY: Duration = Duration::from_secs(4);
+
+pub struct Driver {
+    pub consensus: Consensus,
+    pub fabric: Fabric,
+    pub stages: ArcSwap<Stages>,
+    pub draining: Draining,
+    pub load: Arc<Load>,
+    pub metrics: Arc<Metrics>,
+    /// Called with a connection that is open and the name of a group, when it has joined (true) or left.
+    pub on_group: OnceLock<Box<OnGroup>>,
+    pacer: Arc<Pacer<Driver>>,
+    /// Bounded by the number of copies.
+    taken_over: mpsc::UnboundedSender<Arc<Handle<Driver>>>,
+    runtime: Batches,
+}
+
+type OnGroup = dyn Fn(&Arc<Handle<Driver>>, &str, bool) + Send + Sync;
+
+impl Driver {
+    /// The receiver gets the connections that this node takes over.
+    pub fn new(
+        (consensus, fabric): (Consensus, Fabric),
+        stages: Stages,
+        (load, metrics): (Arc<Load>, Arc<Metrics>),
+    ) -> (Driver, mpsc::UnboundedReceiver<Arc<Handle<Driver>>>) {
+        let (taken_over, receiver) = mpsc::unbounded_channel();
+        let driver = Driver {
+            consensus,
+            fabric,
+            stages: ArcSwap::from_pointee(stages),
+            draining: Draining::default(),
+            load,
+            metrics,
+            on_group: OnceLock::new(),
+            pacer: Arc::default(),
+            taken_over,
+            runtime: Batches::current(),
+        };
+        (driver, receiver)
+    }
+
+    /// Frames with the same `lane` arrive in order.
+    fn send_frame(
+        &self,
+        to: NodeRun,
+        lane: u64,
+        frame: Bytes,
+        timeout: Duration,
+        then: impl Then<Result<Bytes, Lost>>,
+    ) {
+        let Some(peer) = self.consensus.peer(to) else { return then(Err(Lost::NotSent)) };
+        let reply = |outcome: Result<Bytes, PostError>| {
+            then(outcome.map_err(|error| match error {
+                PostError::Refused(PostRefused::LaneFull) => Lost::Busy,
+                PostError::Refused(_) => Lost::Refused,
+                PostError::NotSent => Lost::NotSent,
+                PostError::Unknown => Lost::Unknown,
+            }));
+        };
+        self.fabric.post(&peer, (to.incarnation, lane), frame, reply, timeout);
+    }
+
+    fn forward(
+        &self,
+        to: NodeRun,
+        lane: u64,
+        request: &ConnectionRequest,
+        timeout: Duration,
+        handler: impl ReplyHandler,
+    ) {
+        let (connection, post) = (request.connection, request.command.post());
+        let mut span = trace::begin_forwarding(post, to.node);
+        // Only messages are counted.
+        let counted = post.map(|_| (self.metrics.clone(), Instant::now()));
+        let frame = wire::encode_request(to, request, &span);
+        self.send_frame(to, lane, frame, timeout, move |answer| {
+            let answered = answer.map_err(|lost| handler.explain(lost));
+            let answered = answered.and_then(|answer| answers::decode_answer(connection, answer));
+            if let Some((metrics, started)) = counted {
+                metrics.posts.forwarded.at(label(&answered)).increment(1);
+                metrics.posts.forward_seconds.at(label(&answered)).record(started.elapsed());
+            }
+            trace::end(&mut span, &answered);
+            handler.on_reply(Ok(PeerReply::Connection(answered)));
+        });
+    }
+
+    fn broadcast(
+        &self,
+        to: NodeRun,
+        lane: u64,
+        broadcast: &Broadcast,
+        timeout: Duration,
+        handler: impl ReplyHandler,
+    ) {
+        let mut span = trace::begin_forwarding(broadcast.request.command.post(), to.node);
+        let frame = wire::encode_broadcast(to, broadcast, &span);
+        self.send_frame(to, lane, frame, timeout, move |answer| {
+            let answer = answer.map(|answer| answers::decode_reached(to, &answer));
+            let reached = answer.as_ref().ok().and_then(|reached| reached.as_ref().ok());
+            trace::end_publishing(&mut span, reached.unwrap_or(&Reached::unknown_node()));
+            drop(span);
+            handler.on_reply(answer.map(PeerReply::Broadcast));
+        });
+    }
+
+    fn on_queued(
+        handle: &Handle<Driver>,
+        outgoing: &Outgoing<'_>,
+        outcome: Result<Accepted, DeliverError>,
+    ) -> Option<Responder> {
+        match outcome {
+            Ok(Accepted { is_repeated: true, .. }) => (),
+            Ok(_) => handle.attachment.metrics.unrouted.messages_sent.increment(1),
+            Err(why) => handle.attachment.tails.show(|with_payload| TailEventKind::Refused {
+                message: MessagePreview::of(&outgoing.post.body.plain(), with_payload),
+                why,
+            }),
+        }
+        let is_traced = outgoing.topic.is_none() && outgoing.post.trace.is_some();
+        is_traced.then(|| trace::on_queued(outgoing.post, &handle.info, outcome))?
+    }
+}
+
+impl Host for Driver {
+    type Attachment = Attachment;
+    type Recipients = Recipients<Driver>;
+    const LANES: u64 = LANES as u64;
+
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn boot_time(&self) -> BootTime {
+        boot_now()
+    }
+
+    fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static) {
+        match delay.is_zero() {
+            true => self.runtime.spawn(async { then() }),
+            false => self.runtime.spawn(async move {
+                tokio::time::sleep(delay).await;
+                then();
+            }),
+        }
+    }
+
+    fn lease_status(&self) -> LeaseStatus {
+        self.consensus.lease().status()
+    }
+
+    fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {
+        self.consensus.replica().read(read)
+    }
+
+    fn zones(&self) -> Arc<Zones> {
+        self.consensus.zones()
+    }
+
+    fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
+        self.consensus.registrar().change(run, change)
+    }
+
+    fn when_committed(&self, run: NodeRun, change: Option<ChangeNumber>, then: impl Then<bool>) {
+        let committed = self.consensus.registrar().committed(run, change);
+        self.runtime.spawn(async { then(committed.await) });
+    }
+
+    fn synchronize(&self, timeout: Option<Duration>, then: impl Then<Known>) {
+        self.metrics.publishes.synchronizations.increment(1);
+        let consensus = self.consensus.clone();
+        self.runtime.spawn(async move {
+            let knows_runs = async {
+                tokio::time::sleep(timeout?).await;
+                consensus.runs_barrier().await.ok()
+            };
+            then(tokio::select! {
+                passed = consensus.barrier() => passed.map_or(Known::Nothing, |()| Known::Everything),
+                Some(()) = knows_runs => Known::Runs,
+            });
+        });
+    }
+
+    fn send(
+        &self,
+        to: NodeRun,
+        lane: u64,
+        request: PeerRequest<'_>,
+        timeout: Duration,
+        handler: impl ReplyHandler,
+    ) {
+        let (frame, decode): (_, fn(Bytes) -> Result<PeerReply, Lost>) = match request {
+            PeerRequest::Connection(request) => {
+                return self.forward(to, lane, &request, timeout, handler);
+            }
+            PeerRequest::Broadcast(broadcast) => {
+                return self.broadcast(to, lane, &broadcast, timeout, handler);
+            }
+            PeerRequest::Watch(request) => (wire::encode_watch_request(to, &request), |answer| {
+                Ok(PeerReply::Watch(answers::decode_outcome(&answer)))
+            }),
+            PeerRequest::Records(from, all) => {
+                (records::encode_records(to, from, &all), |answer| {
+                    records::decode_refused(&answer).map(PeerReply::Records).ok_or(Lost::Unknown)
+                })
+            }
+            PeerRequest::Flush(from) => (wire::encode_flush(to, from), |answer| {
+                Ok(PeerReply::Flush(answers::decode_outcome(&answer).is_ok()))
+            }),
+            PeerRequest::Rpc(rpc) => {
+                (wire::encode_question(to, rpc), |answer| Ok(PeerReply::Rpc(answer)))
+            }
+            PeerRequest::Probe => {
+                let consensus = self.consensus.clone();
+                return self.runtime.spawn(async move {
+                    let reply = consensus.reaches(to, timeout).await.then_some(PeerReply::Probe);
+                    handler.on_reply(reply.ok_or(Lost::Unknown));
+                });
+            }
+        };
+        self.send_frame(to, lane, frame, timeout, move |answer| {
+            handler.on_reply(answer.and_then(decode));
+        });
+    }
+
+    fn history(&self, topic: &Topic) -> Option<Rule> {
+        self.stages.load().named(&topic.api, &topic.stage)?.topics.history(&topic.audience)
+    }
+
+    fn wake(&self, handle: &Arc<Handle<Driver>>, recipients: Option<&mut Recipients<Driver>>) {
+        match recipients {
+            Some(recipients) => recipients.add(handle),
+            None => handle.attachment.waker.wake(),
+        }
+    }
+
+    fn wake_recipients(
+        &self,
+        topic: &Topic,
+        recipients: Recipients<Driver>,
+        fullness: f64,
+    ) -> Duration {
+        let fullness = if self.load.is_short_of_memory() { 1.0 } else { fullness };
+        let busy = self.load.delay() + FULL_DELAY.mul_f64(fullness * fullness);
+        self.pacer.wake(&topic.api, recipients) + busy
+    }
+
+    fn attach_copy(&self, info: &ConnectionInfo) -> Option<Attachment> {
+        let stages = self.stages.load();
+        let stage = stages.of(info).filter(|_| self.draining.phase().is_none())?;
+        Some(Attachment::new(stage.metrics.clone(), true))
+    }
+
+    // A fan-out calls this for each member.
+    #[inline]
+    fn on_event(&self, event: Event<'_, Driver>) {
+        match event {
+            // The receiver lives as long as the node.
+            Event::TakenOver(handle) => _ = self.taken_over.send(handle),
+            Event::Group { handle, group, has_joined } => {
+                self.on_group
+                    .get()
+                    .into_iter()
+                    .for_each(|notify| notify(handle, group, has_joined));
+            }
+            Event::Queued { handle, outgoing, outcome, observer } => {
+                *observer = Driver::on_queued(handle, outgoing, outcome);
+            }
+            Event::FanOut { request, observer } => *observer = trace::begin_publishing(request),
+            Event::Protected(true) => self.metrics.edge.protected.increment(1),
+            Event::Protected(false) => self.metrics.edge.protected.decrement(1),
+            Event::Unprotected(count) => self.metrics.edge.unprotected.set(count as f64),
+            Event::Copies(count) => self.metrics.edge.copies.set(count as f64),
+            Event::Histories { count, bytes, unprotected } => {
+                self.metrics.publishes.histories.set(count as f64);
+                self.metrics.publishes.history_bytes.set(bytes as f64);
+                self.metrics.publishes.histories_unprotected.set(unprotected as f64);
+            }
+            Event::KeyBytes(bytes) => self.metrics.publishes.key_bytes.set(bytes as f64),
+            Event::KeysDropped(kind, keys) => {
+                self.metrics.publishes.keys_dropped.at(kind.into()).increment(keys);
+            }
+            Event::Trimmed => self.metrics.publishes.history_trims.increment(1),
+            Event::Missed(gap) => self.metrics.publishes.history_gaps.at(gap.into()).increment(1),
+            Event::Orphans(run, connections) => {
+                info!(connections, %run, "taking over connections of dead runs");
+            }
+        }
+    }
+}
+
+/// The label of an outcome in metrics.
+pub fn label<T>(outcome: &Result<T, DeliverError>) -> Posted {
+    match outcome.as_ref().map_err(|error| *error) {
+        Ok(_) => Posted::Ok,
+        Err(DeliverError::Gone) => Posted::Gone,
+        Err(DeliverError::TooSlow) => Posted::TooSlow,
+        Err(DeliverError::KeyReused) => Posted::KeyReused,
+        Err(DeliverError::BUSY | DeliverError::Overloaded) => Posted::Busy,
+        Err(DeliverError::Unavailable(_)) => Posted::Unavailable,
+        // No message for one connection has the first two outcomes.
+        Err(DeliverError::TooManyGroups | DeliverError::History(_) | DeliverError::Unknown) => {
+            Posted::Unknown
+        }
+    }
+}

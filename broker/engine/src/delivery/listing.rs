@@ -1,0 +1,60 @@
+//! Lists connections from this node's replica of the directory.
+//!
+//! A page is built from a snapshot, on a blocking thread, and only a few at a time. So listing does not slow down the
+//! delivery of messages.
+
+use std::time::Instant;
+
+use posthorn_auth::scope::Scope;
+use posthorn_cluster::listing::{self, Filter, Limits, Page, Position};
+use posthorn_consensus::Consensus;
+use posthorn_types::message::outcome::{DeliverError, Unavailable};
+use tokio::sync::Semaphore;
+
+/// Pages built at the same time. Further requests wait.
+const PAGES_AT_ONCE: usize = 2;
+/// Maximum number of entries examined for a page, which takes some hundredths of a second.
+const LOOKS_MAX: usize = 50_000;
+/// Maximum size of a page. The default limit of gRPC clients is 4 MiB.
+const BYTES_MAX: usize = 1024 * 1024;
+
+pub struct Listings {
+    consensus: Consensus,
+    places: Semaphore,
+}
+
+/// A request for a page.
+pub struct Wanted {
+    pub filter: Filter,
+    /// Only connections in this scope are listed.
+    pub scope: Scope,
+    pub from: Position,
+    pub connections_max: usize,
+    /// Whether the page must include everything committed before the request.
+    pub is_linearizable: bool,
+}
+
+impl Listings {
+    pub fn new(consensus: Consensus) -> Listings {
+        Listings { consensus, places: Semaphore::new(PAGES_AT_ONCE) }
+    }
+
+    pub async fn page(&self, wanted: Wanted, deadline: Instant) -> Result<Page, DeliverError> {
+        let place = tokio::time::timeout_at(deadline.into(), self.places.acquire()).await;
+        let Ok(Ok(_place)) = place else {
+            return Err(DeliverError::Unavailable(Unavailable::Busy));
+        };
+        if wanted.is_linearizable && self.consensus.barrier().await.is_err() {
+            return Err(DeliverError::Unavailable(Unavailable::NoQuorum));
+        }
+        let view = self.consensus.replica().read(Clone::clone);
+        let Wanted { filter, scope, from, connections_max, is_linearizable: _ } = wanted;
+        let limits = Limits { connections_max, bytes_max: BYTES_MAX, looks_max: LOOKS_MAX };
+        let take = move || {
+            let is_visible = |api: &str, stage: &str| scope.covers_stage(api, stage);
+            listing::page(&view, &filter, from, limits, is_visible)
+        };
+        let taken = tokio::task::spawn_blocking(take).await;
+        taken.map_err(|_| DeliverError::Unavailable(Unavailable::Busy))
+    }
+}

@@ -1,0 +1,211 @@
+//! Tells the members of a group which users are online, if their stage and their role say so.
+//!
+//! The members at this node share one watch of the group. Each gets the whole list when it joins and when that changes, so a page
+//! has nothing to merge.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_session::profile::Profile;
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::notice::Notice;
+use posthorn_types::message::presence_role::PresenceRole;
+use posthorn_types::message::topic::{Audience, Topic};
+use tokio::sync::Notify;
+use tracing::warn;
+
+use crate::delivery::presence::{Presence, Share, WATCHES_MAX};
+use crate::delivery::{ConnectionHandle, Delivery};
+
+const USERS_MAX: usize = 1000;
+const USER_BYTES_MAX: usize = 32 * 1024;
+/// Changes within a pause share one notice. It grows with what the last notice has cost.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_PER_BYTE: Duration = Duration::from_nanos(50);
+const PAUSE_PER_MEMBER: Duration = Duration::from_micros(10);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+pub struct Online {
+    delivery: Arc<Delivery>,
+    presence: Arc<Presence>,
+    groups: Mutex<HashMap<Topic, Group>>,
+}
+
+#[derive(Default)]
+struct Group {
+    /// Members that have not got the list yet.
+    new: HashSet<ConnectionId>,
+    joined: Arc<Notify>,
+}
+
+impl Online {
+    pub fn new(delivery: &Arc<Delivery>, presence: &Arc<Presence>) -> Arc<Online> {
+        Arc::new(Online {
+            delivery: delivery.clone(),
+            presence: presence.clone(),
+            groups: Mutex::default(),
+        })
+    }
+
+    /// The stages have changed, and may name other groups.
+    pub fn on_reloaded(self: &Arc<Online>) {
+        self.groups.lock().values().for_each(|group| group.joined.notify_one());
+        if self.delivery.host.stages.load().all().any(|stage| !stage.topics.is_empty()) {
+            let is_shown = |handle: &Arc<ConnectionHandle>| {
+                handle.read(|own| own.profile.is_visible && !own.is_copy())
+            };
+            self.delivery
+                .registry
+                .iter()
+                .filter(is_shown)
+                .for_each(|handle| self.on_shown(&handle));
+        }
+    }
+
+    /// A connection has opened, or has moved to this node.
+    pub fn on_shown(self: &Arc<Online>, handle: &ConnectionHandle) {
+        if self
+            .delivery
+            .host
+            .stages
+            .load()
+            .of(&handle.info)
+            .is_some_and(|own| !own.topics.is_empty())
+        {
+            let groups = handle.read(|session| session.profile.groups().clone());
+            groups.iter().for_each(|group| self.on_joined(handle, group));
+        }
+    }
+
+    /// The members of the group may be locked.
+    pub fn on_joined(self: &Arc<Online>, handle: &ConnectionHandle, group: &str) {
+        let stages = self.delivery.host.stages.load();
+        let default = stages.of(&handle.info).and_then(|own| own.topics.presence(group));
+        if default.is_some() && handle.read(|session| gets_list(&session.profile, group, default)) {
+            let mut groups = self.groups.lock();
+            let group = groups
+                .entry(handle.topic(Audience::Group(group.into())))
+                .or_insert_with_key(|topic| {
+                    let group = Group::default();
+                    tokio::spawn(self.clone().serve(topic.clone(), group.joined.clone()));
+                    group
+                });
+            group.new.insert(handle.info.connection);
+            group.joined.notify_one();
+        }
+    }
+
+    async fn serve(self: Arc<Online>, topic: Topic, joined: Arc<Notify>) {
+        let Some(place) = self.wait_for_place(&topic).await else { return };
+        while self.follow(&topic, &place, &joined).await.is_none() {
+            self.take_new(&topic);
+            if self.has_ended(&topic) {
+                return;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Meanwhile each member is told once that it gets no list. `None` if the group has no members at this node any more.
+    async fn wait_for_place(&self, topic: &Topic) -> Option<Arc<CountPermit>> {
+        let reserve = || self.presence.reserve(Share::Clients(topic.api.clone()));
+        let mut place = reserve();
+        if place.is_err() {
+            let (api, stage, watches_max) = (&topic.api, &topic.stage, WATCHES_MAX);
+            warn!(%api, %stage, watches_max, "a group gets no list of who is online: this node watches too many groups");
+        }
+        while place.is_err() {
+            let new = self.take_new(topic);
+            if self.has_ended(topic) {
+                return None;
+            }
+            if !new.is_empty() {
+                let is_reader = self.readers_of(topic);
+                let is_due = |id, profile: &Profile| new.contains(&id) && is_reader(profile);
+                self.delivery.local.notify(topic, Notice::OnlineUnknown, is_due);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+            place = reserve();
+        }
+        place.ok()
+    }
+
+    /// Runs until the group has no members at this node. `None` if the watch fails before.
+    async fn follow(&self, topic: &Topic, place: &Arc<CountPermit>, joined: &Notify) -> Option<()> {
+        let mut watch = self.presence.watch(topic.clone(), place.clone()).await.ok()?;
+        let mut shown = None;
+        loop {
+            tokio::select! {
+                news = watch.next() => drop(news.ok()?),
+                () = joined.notified() => (),
+                // A member that has moved away is no news.
+                () = tokio::time::sleep(RETRY_PAUSE * 30) => (),
+            }
+            let new = self.take_new(topic);
+            if self.has_ended(topic) {
+                return Some(());
+            }
+            let Some(members) = watch.members() else { continue };
+            let mut pause = PAUSE_MIN + PAUSE_PER_MEMBER * members.len() as u32;
+            let listed = members.into_iter().filter(|member| !member.is_unlisted);
+            let all: BTreeSet<_> = listed.filter_map(|member| member.user).collect();
+            let (count, mut bytes) = (all.len(), 0);
+            let fits = |user: &Arc<str>| {
+                bytes += user.len();
+                bytes <= USER_BYTES_MAX
+            };
+            let users: Vec<_> = all.into_iter().take(USERS_MAX).take_while(fits).collect();
+            let has_changed = shown.replace((users.clone(), count)) != Some((users.clone(), count));
+            let is_reader = self.readers_of(topic);
+            self.delivery.local.notify(
+                topic,
+                Notice::Online { users: &users, count },
+                |id, profile| {
+                    let is_due = (has_changed || new.contains(&id)) && is_reader(profile);
+                    pause += PAUSE_PER_BYTE * if is_due { bytes as u32 } else { 0 };
+                    is_due
+                },
+            );
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    fn take_new(&self, topic: &Topic) -> HashSet<ConnectionId> {
+        self.groups.lock().get_mut(topic).map(|group| mem::take(&mut group.new)).unwrap_or_default()
+    }
+
+    /// The role of members for which no backend has named one. `None` if the group has no list.
+    fn default_role(&self, topic: &Topic) -> Option<PresenceRole> {
+        let Audience::Group(name) = &topic.audience else { return None };
+        self.delivery.host.stages.load().named(&topic.api, &topic.stage)?.topics.presence(name)
+    }
+
+    /// Tells the members that get the list from the others.
+    fn readers_of<'t>(&self, topic: &'t Topic) -> impl Fn(&Profile) -> bool + use<'t> {
+        let default = self.default_role(topic);
+        move |profile| matches!(&topic.audience, Audience::Group(name) if gets_list(profile, name, default))
+    }
+
+    /// Forgets the group, unless its stage still names it, and a member here gets the list or has just joined.
+    fn has_ended(&self, topic: &Topic) -> bool {
+        if self.default_role(topic).is_none() {
+            self.groups.lock().remove(topic);
+            return true;
+        }
+        if self.delivery.members.has_any(topic, self.readers_of(topic)) {
+            return false;
+        }
+        let mut groups = self.groups.lock();
+        groups.get(topic).is_some_and(|group| group.new.is_empty())
+            && groups.remove(topic).is_some()
+    }
+}
+
+fn gets_list(profile: &Profile, group: &str, default: Option<PresenceRole>) -> bool {
+    let role = default.map(|default| profile.presence_role(group).unwrap_or(default));
+    profile.encoding().is_some() && role.is_some_and(PresenceRole::gets_list)
+}

@@ -1,0 +1,76 @@
+//! Admits watches of members, and lets tasks wait for their news. The core's [`Watches`] decide everything else.
+
+use std::sync::Arc;
+
+use posthorn_core::delivery::watches::{MemberNews, Unread, Watch, Watches};
+use posthorn_routing::stages::count_limit::{CountPermit, Shares};
+use posthorn_types::message::member_view::Member;
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::topic::Topic;
+use tokio::sync::Notify;
+
+use crate::delivery::driver::Driver;
+use crate::delivery::{Delivery, later};
+
+/// Maximum number of watches at this node, for each [`Share`].
+pub(super) const WATCHES_MAX: u64 = 4096;
+
+pub struct Presence {
+    watches: Arc<Watches<Driver>>,
+    shares: Shares<Share>,
+}
+
+/// Watchers that share a limit.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub enum Share {
+    /// The clients of an API.
+    Clients(Arc<str>),
+    /// The backends of an API. `None` for all APIs that do not exist.
+    Backends(Option<Arc<str>>),
+}
+
+/// A watch of a topic. Ends when dropped.
+pub struct MemberWatch {
+    watch: Watch<Driver>,
+    changed: Arc<Notify>,
+    _place: Arc<CountPermit>,
+}
+
+impl Presence {
+    pub fn new(delivery: &Arc<Delivery>) -> Arc<Presence> {
+        Arc::new(Presence { watches: delivery.watches.clone(), shares: Shares::default() })
+    }
+
+    /// Reserves the place for a watch.
+    pub fn reserve(&self, share: Share) -> Result<Arc<CountPermit>, DeliverError> {
+        self.shares.enter(share, Some(WATCHES_MAX)).map(Arc::new).ok_or(DeliverError::BUSY)
+    }
+
+    pub async fn watch(
+        &self,
+        topic: Topic,
+        place: Arc<CountPermit>,
+    ) -> Result<MemberWatch, DeliverError> {
+        let changed = Arc::new(Notify::new());
+        let own = changed.clone();
+        let begun = later(|then| self.watches.begin(topic, move || own.notify_one(), then));
+        let watch = begun.await.ok_or(DeliverError::NO_QUORUM)??;
+        Ok(MemberWatch { watch, changed, _place: place })
+    }
+}
+
+impl MemberWatch {
+    pub async fn next(&mut self) -> Result<MemberNews, Unread> {
+        loop {
+            if let Some(news) = self.watch.take()? {
+                return Ok(news);
+            }
+            self.changed.notified().await;
+        }
+    }
+
+    /// All members that are known now. `None` before the first news.
+    pub fn members(&self) -> Option<Vec<Member>> {
+        self.watch.members()
+    }
+}

@@ -1,0 +1,343 @@
+//! Pushes overload back to publishers: each API has a [`PublishWindow`], and publishes wait for room in it.
+//!
+//! A call of a backend waits briefly, and is then rejected. Streams and clients are slowed instead: they are not read while
+//! their publishes wait. Those of clients also wait for the end of a pause, and then pass the [`OwnerCheck`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use posthorn_cluster::directory::Directory;
+use posthorn_consensus::Consensus;
+use posthorn_core::delivery::host::BoxThen;
+use posthorn_core::delivery::owner_check::OwnerCheck;
+use posthorn_routing::stages::request_record::set_connection;
+use posthorn_runtime::load::Load;
+use posthorn_runtime::telemetry::{GaugeGuard, SpanKind, TraceSpan};
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::limits::publish_window::{PublishWindow, Ticket, WINDOW, cost};
+use posthorn_types::limits::topic_sizes::TopicSizes;
+use posthorn_types::message::command::{AudienceRequest, Command};
+use posthorn_types::message::content::Content;
+use posthorn_types::message::outcome::{Answered, DeliverError, Reached};
+use posthorn_types::message::post::{Body, Post};
+use posthorn_types::message::topic::{Audience, TopicId};
+use tokio::sync::{Notify, oneshot};
+
+use crate::delivery::ConnectionHandle;
+use crate::delivery::Delivery;
+use crate::delivery::trace;
+
+/// How long a call of a backend waits for room.
+const CALL_WAIT_MAX: Duration = Duration::from_secs(1);
+/// A publisher that waits longer is slowed noticeably.
+const NOTICEABLE: Duration = Duration::from_millis(250);
+/// How often to look for room, and for publishes that are late.
+const ROOM_INTERVAL: Duration = Duration::from_millis(5);
+const LATE_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum time to publish a client's message, once it has begun. It outlasts a pause of the default length.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(65);
+/// A client may have this many publishes waiting, however many others wait. Its socket is no longer read before that.
+const CLIENT_ALLOWANCE: usize = 1024;
+
+type AudienceResponder = BoxThen<Result<Reached, DeliverError>>;
+
+pub struct Publishers {
+    delivery: Arc<Delivery>,
+    consensus: Consensus,
+    load: Arc<Load>,
+    state: Mutex<State>,
+    answered: Notify,
+}
+
+/// Where a request for a topic comes from.
+pub enum Publisher {
+    Call {
+        deadline: Instant,
+    },
+    /// `waiting` is dropped when the stream may send its next request.
+    Stream {
+        deadline: Instant,
+        waiting: oneshot::Sender<()>,
+    },
+    /// Streams do not move with a connection. So their ends are published even after it has moved.
+    Client {
+        sender: Arc<ConnectionHandle>,
+        ends_stream: bool,
+    },
+}
+
+#[derive(Default)]
+struct State {
+    sizes: TopicSizes,
+    /// By API.
+    windows: HashMap<Arc<str>, PublishWindow<Sender, (Publish, GaugeGuard)>>,
+}
+
+/// Senders take turns. Backends have one turn for each topic, which keeps its order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Sender {
+    Backends(TopicId),
+    Client(ConnectionId),
+}
+
+struct Publish {
+    request: AudienceRequest,
+    topic: TopicId,
+    payload_bytes: usize,
+    publisher: Publisher,
+    received_at: Instant,
+    respond: AudienceResponder,
+}
+
+impl Publishers {
+    pub fn new(delivery: &Arc<Delivery>) -> Arc<Publishers> {
+        let (consensus, load) = (delivery.host.consensus.clone(), delivery.host.load.clone());
+        let (delivery, state, answered) = (delivery.clone(), Mutex::default(), Notify::new());
+        Arc::new(Publishers { delivery, consensus, load, state, answered })
+    }
+
+    /// Publishes a message of a client to a group.
+    pub fn publish_from(
+        self: &Arc<Publishers>,
+        sender: &Arc<ConnectionHandle>,
+        group: Arc<str>,
+        content: Content,
+        no_echo: bool,
+        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
+    ) {
+        let publisher = Publisher::Client { sender: sender.clone(), ends_stream: false };
+        self.publish_as((sender, publisher), group, content, no_echo, respond);
+    }
+
+    /// The same, for the message that ends a stream of the client.
+    pub fn end_stream_of(
+        self: &Arc<Publishers>,
+        sender: &Arc<ConnectionHandle>,
+        group: Arc<str>,
+        content: Content,
+        no_echo: bool,
+        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
+    ) {
+        let publisher = Publisher::Client { sender: sender.clone(), ends_stream: true };
+        self.publish_as((sender, publisher), group, content, no_echo, respond);
+    }
+
+    fn publish_as(
+        self: &Arc<Publishers>,
+        (sender, publisher): (&ConnectionHandle, Publisher),
+        group: Arc<str>,
+        content: Content,
+        no_echo: bool,
+        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
+    ) {
+        let mut span = TraceSpan::begin(SpanKind::Server, "publish", None);
+        if let Some(span) = span.recording() {
+            set_connection(span, &sender.info);
+        }
+        let request = AudienceRequest {
+            topic: sender.topic(Audience::Group(group)),
+            except: no_echo.then_some(sender.info.connection).into_iter().collect(),
+            filter: None,
+            taken_over_after: None,
+            command: Command::Post(Post {
+                from_user: sender.user_id(),
+                trace: span.context().map(Box::new),
+                ..Post::from(Body::Typed(content))
+            }),
+        };
+        let respond = move |reached: Result<Reached, DeliverError>| {
+            // Members at a node that did not answer may stay connected without the message.
+            let reached = reached.and_then(Reached::whole);
+            trace::end(&mut span, &reached);
+            drop(span);
+            respond(reached);
+        };
+        self.send(request, publisher, Box::new(respond));
+    }
+
+    /// Sends a request to all connections of its topic, when it is its turn.
+    pub fn send(
+        self: &Arc<Publishers>,
+        request: AudienceRequest,
+        publisher: Publisher,
+        respond: AudienceResponder,
+    ) {
+        let Some(post) = request.command.post() else {
+            return self.delivery.publisher.send(request, publisher.deadline(), None, respond);
+        };
+        let (topic, payload_bytes, now) = (request.topic.id(), post.body.bytes(), Instant::now());
+        let (sender, allowance) = match &publisher {
+            Publisher::Client { sender, .. } => {
+                (Sender::Client(sender.info.connection), CLIENT_ALLOWANCE)
+            }
+            Publisher::Call { .. } | Publisher::Stream { .. } => (Sender::Backends(topic), 0),
+        };
+        let api = request.topic.api.clone();
+        let publish =
+            Publish { request, topic, payload_bytes, publisher, received_at: now, respond };
+        let is_paused = self.is_paused();
+        let mut state = self.state.lock();
+        let is_full = state.windows.get_mut(&api).is_some_and(|window| !window.has_room(now));
+        // A topic of unknown size must not pass as a small one.
+        let waits = is_full && !state.sizes.knows(topic) && !publish.is_for_user();
+        let cost = if waits { Some(WINDOW) } else { self.cost_of(&mut state.sizes, now, &publish) };
+        if !state.windows.contains_key(&api) {
+            // Callers may name any API.
+            state.windows.retain(|_, window| !window.is_idle(now));
+        }
+        let window = state.windows.entry(api.clone()).or_default();
+        if !is_paused && window.admits(now, sender, cost) {
+            let charge = cost.map(|cost| window.charge(now, cost));
+            drop(state);
+            return self.begin(publish, charge);
+        }
+        let is_first = !window.has_queues();
+        let queued = window.wait(
+            sender,
+            allowance,
+            (publish, GaugeGuard::new(&self.load.metrics.publishes_waiting)),
+        );
+        drop(state);
+        match queued {
+            Ok(()) if is_first => drop(tokio::spawn(self.clone().serve(api))),
+            Ok(()) => (),
+            Err((publish, _)) => self.reject(publish),
+        }
+    }
+
+    /// Begins the publishes of an API that wait, until there are none.
+    async fn serve(self: Arc<Publishers>, api: Arc<str>) {
+        let mut checked_at = Instant::now();
+        loop {
+            let (answered, now, is_paused) =
+                (self.answered.notified(), Instant::now(), self.is_paused());
+            let (mut late, mut next) = (Vec::new(), None);
+            let is_done = {
+                let State { sizes, windows } = &mut *self.state.lock();
+                let Some(window) = windows.get_mut(&api) else { return };
+                if now >= checked_at + LATE_INTERVAL {
+                    checked_at = now;
+                    late = window
+                        .take_late(..=Sender::Backends(TopicId(u64::MAX)), |(publish, _)| {
+                            publish.is_late(now)
+                        });
+                }
+                if !is_paused && let Some((publish, _)) = window.take_next(now) {
+                    let cost = self.cost_of(sizes, now, &publish);
+                    next = Some((publish, cost.map(|cost| window.charge(now, cost))));
+                }
+                !window.has_queues()
+            };
+            late.into_iter().for_each(|(publish, _)| self.reject(publish));
+            match next {
+                Some((publish, charge)) => {
+                    if charge.is_some() && now > publish.received_at + NOTICEABLE {
+                        self.load.on_publisher_slowed();
+                    }
+                    self.begin(publish, charge);
+                    tokio::task::yield_now().await;
+                }
+                None if is_done => return,
+                None => drop(tokio::time::timeout(ROOM_INTERVAL, answered).await),
+            }
+        }
+    }
+
+    fn cost_of(&self, sizes: &mut TopicSizes, now: Instant, publish: &Publish) -> Option<u64> {
+        let cost = |members| cost(members, publish.payload_bytes, self.load.is_behind());
+        match sizes.estimate(now, publish.topic) {
+            Some(members) => cost(members),
+            None if publish.is_for_user() => cost(1),
+            // A few may begin before the size is known.
+            None => {
+                cost(self.consensus.replica().read(Directory::len)).map(|cost| cost.min(WINDOW / 8))
+            }
+        }
+    }
+
+    fn begin(self: &Arc<Publishers>, publish: Publish, charge: Option<Ticket>) {
+        let Publish { request, topic, payload_bytes, publisher, respond, received_at } = publish;
+        let (publishers, api) = (self.clone(), request.topic.api.clone());
+        let respond = move |reached: Result<Reached, DeliverError>| {
+            let (mut state, now) = (publishers.state.lock(), Instant::now());
+            let Reached { members_seen, busy, .. } =
+                *reached.as_ref().unwrap_or(&Reached::default());
+            if reached.as_ref().is_ok_and(|reached| reached.nodes_unknown == 0) {
+                state.sizes.on_reached(now, topic, members_seen);
+            }
+            if let Some(cost) = cost(members_seen, payload_bytes, charge.is_some()) {
+                let window = state.windows.entry(api).or_default();
+                let ticket = charge.unwrap_or_else(|| window.charge(now, cost));
+                window.on_answered(now, ticket, cost, busy);
+                publishers.answered.notify_waiters();
+            }
+            drop(state);
+            publishers.delivery.host.metrics.publishes.on_published(&reached, now - received_at);
+            respond(reached);
+        };
+        match publisher {
+            Publisher::Client { sender, ends_stream } => {
+                let (delivery, owner) = (self.delivery.clone(), sender.owner);
+                let publish = move |permitted: Answered| match permitted {
+                    Err(error) if !(error == DeliverError::MOVED && ends_stream) => {
+                        respond(Err(error));
+                    }
+                    _ => {
+                        // The wait for the permit may have lasted a whole pause.
+                        let deadline = Instant::now() + PUBLISH_TIMEOUT;
+                        delivery.publisher.send(request, deadline, Some(owner), Box::new(respond));
+                    }
+                };
+                OwnerCheck::in_order(&sender, Box::new(publish));
+            }
+            Publisher::Call { deadline } | Publisher::Stream { deadline, .. } => {
+                self.delivery.publisher.send(request, deadline, None, Box::new(respond));
+            }
+        }
+    }
+
+    fn reject(&self, publish: Publish) {
+        let refusal =
+            Err(if self.is_paused() { DeliverError::NO_QUORUM } else { DeliverError::Overloaded });
+        if refusal == Err(DeliverError::Overloaded) {
+            self.load.on_publisher_slowed();
+            self.load.metrics.publishes_refused.increment(1);
+        }
+        self.delivery.host.metrics.publishes.on_published(&refusal, publish.received_at.elapsed());
+        (publish.respond)(refusal);
+    }
+
+    fn is_paused(&self) -> bool {
+        let lease = self.consensus.lease();
+        lease.is_paused() && !lease.serves_without_quorum()
+    }
+}
+
+impl Publisher {
+    /// When the outcome of a request that begins now must be known.
+    pub fn deadline(&self) -> Instant {
+        match self {
+            Publisher::Call { deadline } | Publisher::Stream { deadline, .. } => *deadline,
+            Publisher::Client { .. } => Instant::now() + PUBLISH_TIMEOUT,
+        }
+    }
+}
+
+impl Publish {
+    fn is_for_user(&self) -> bool {
+        matches!(self.request.topic.audience, Audience::User(_))
+    }
+
+    /// Half of a backend's time is left for the delivery.
+    fn is_late(&self, now: Instant) -> bool {
+        let half = |deadline: Instant| (deadline - self.received_at) / 2;
+        let wait_max = match self.publisher {
+            Publisher::Call { deadline } => half(deadline).min(CALL_WAIT_MAX),
+            Publisher::Stream { deadline, .. } => half(deadline),
+            Publisher::Client { .. } => return false,
+        };
+        now > self.received_at + wait_max
+    }
+}

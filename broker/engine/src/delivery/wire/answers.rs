@@ -1,0 +1,243 @@
+//! How nodes encode their answers to requests of other nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use posthorn_proto::cluster::v1 as wire;
+use posthorn_proto::cluster::v1::owner_reply::Outcome;
+use posthorn_proto::v1;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use posthorn_types::message::member_page::MemberPage;
+use posthorn_types::message::outcome::{
+    CommandResult, DeliverError, Details, Reached, SessionDetails, Unavailable,
+};
+use prost::Message as _;
+
+use super::{decode_id, decode_run, encode_id, encode_run};
+
+pub fn encode_reached(reached: &Reached) -> Bytes {
+    let Reached {
+        accepted,
+        rejected,
+        closed,
+        nodes_unknown,
+        members,
+        members_seen,
+        busy,
+        standbys,
+        is_incomplete,
+        copies,
+        position: _,
+        answered: _,
+    } = reached;
+    let copies = copies
+        .iter()
+        .map(|(owner, count)| wire::Copies { owner: Some(encode_run(*owner)), count: *count });
+    if *nodes_unknown > 0 {
+        return encode_answer(&Err(DeliverError::Unknown));
+    }
+    let (members, end) = members.parts();
+    let members = members.map(|(id, user)| wire::Member {
+        connection_id: encode_id(Some(id)),
+        user_id: user.map(str::to_owned),
+    });
+    let reply = wire::OwnerReply {
+        accepted: *accepted,
+        rejected: *rejected,
+        closed: *closed,
+        is_incomplete: *is_incomplete,
+        takeovers: standbys.first().map(|(_, takeovers)| *takeovers),
+        members: members.collect(),
+        members_end: encode_id(end),
+        members_seen: *members_seen,
+        busy_ms: busy.as_millis() as u32,
+        copies: copies.collect(),
+        ..Default::default()
+    };
+    reply.encode_to_vec().into()
+}
+
+/// An error if the node did not apply the request.
+pub fn decode_reached(run: NodeRun, answer: &Bytes) -> Result<Reached, DeliverError> {
+    let answer = wire::OwnerReply::decode(&answer[..]).map_err(|_| DeliverError::Unknown)?;
+    match Outcome::try_from(answer.outcome) {
+        Ok(Outcome::Ok) => reached_of(run, answer).ok_or(DeliverError::Unknown),
+        Ok(Outcome::Fenced) => Err(DeliverError::FENCED),
+        Ok(Outcome::KeyReused) => Err(DeliverError::KeyReused),
+        _ => Err(DeliverError::Unknown),
+    }
+}
+
+fn reached_of(run: NodeRun, answer: wire::OwnerReply) -> Option<Reached> {
+    let wire::OwnerReply { accepted, rejected, closed, members, members_end, takeovers, .. } =
+        answer;
+    let members = members.into_iter().map(|wire::Member { connection_id, user_id }| {
+        let connection = ConnectionId::try_from(&*connection_id).ok()?;
+        Some((connection, user_id.map(Box::from)))
+    });
+    let members = members.collect::<Option<Vec<_>>>()?;
+    let members = MemberPage::from_parts(members, decode_id(&members_end).ok()?);
+    let members_seen = answer.members_seen.max(accepted);
+    let busy = Duration::from_millis(answer.busy_ms.into());
+    let standbys = takeovers.map(|takeovers| (run, takeovers)).into_iter().collect();
+    Some(Reached {
+        accepted,
+        rejected,
+        closed,
+        nodes_unknown: 0,
+        members,
+        members_seen,
+        busy,
+        standbys,
+        is_incomplete: answer.is_incomplete,
+        copies: answer
+            .copies
+            .iter()
+            .map(|own| Some((decode_run(own.owner).ok()?, own.count)))
+            .collect::<Option<_>>()?,
+        ..Reached::default()
+    })
+}
+
+pub fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> Bytes {
+    let (outcome, connection) = match answered {
+        // The most frequent answer is encoded as an empty message.
+        Ok(CommandResult::Done) => return Bytes::new(),
+        Ok(CommandResult::LacksPermission) => {
+            let reply = wire::OwnerReply { lacks_permission: true, ..Default::default() };
+            return reply.encode_to_vec().into();
+        }
+        Ok(CommandResult::Found { info, details }) => {
+            (Outcome::Ok, Some(encode_details(details, info)))
+        }
+        Err(DeliverError::Gone) => (Outcome::Gone, None),
+        Err(DeliverError::TooSlow) => (Outcome::TooSlow, None),
+        Err(DeliverError::KeyReused) => (Outcome::KeyReused, None),
+        Err(DeliverError::TooManyGroups) => (Outcome::TooManyGroups, None),
+        Err(DeliverError::Unavailable(Unavailable::Busy) | DeliverError::Overloaded) => {
+            (Outcome::Busy, None)
+        }
+        // A join has been made, but has no position yet.
+        Err(DeliverError::NO_HOME | DeliverError::History(_)) => (Outcome::Unknown, None),
+        // Only `Fenced` can come from an owner. The other two mean that the owner was not reached.
+        Err(DeliverError::Unavailable(
+            Unavailable::Fenced | Unavailable::OwnerUnreachable | Unavailable::NoQuorum,
+        )) => (Outcome::Fenced, None),
+        Err(DeliverError::Unknown) => (Outcome::Unknown, None),
+    };
+    wire::OwnerReply { outcome: outcome.into(), connection, ..Default::default() }
+        .encode_to_vec()
+        .into()
+}
+
+/// Whether a request that has no other result succeeded.
+pub fn decode_outcome(answer: &Bytes) -> Result<(), DeliverError> {
+    let answer = wire::OwnerReply::decode(&answer[..]).map_err(|_| DeliverError::Unknown)?;
+    match answer.outcome() {
+        Outcome::Ok => Ok(()),
+        Outcome::Gone => Err(DeliverError::Gone),
+        _ => Err(DeliverError::Unknown),
+    }
+}
+
+pub fn malformed_answer() -> Bytes {
+    let answer = wire::OwnerReply { outcome: Outcome::Malformed.into(), ..Default::default() };
+    answer.encode_to_vec().into()
+}
+
+pub fn decode_answer(
+    connection_id: ConnectionId,
+    answer: Bytes,
+) -> Result<CommandResult, DeliverError> {
+    // If the answer is unreadable, the request has arrived but its outcome is unknown.
+    let answer = wire::OwnerReply::decode(answer).map_err(|_| DeliverError::Unknown)?;
+    // The same applies to outcomes that only later releases know.
+    let outcome = Outcome::try_from(answer.outcome).map_err(|_| DeliverError::Unknown)?;
+    match outcome {
+        Outcome::Ok => Ok(match answer.connection {
+            None if answer.lacks_permission => CommandResult::LacksPermission,
+            None => CommandResult::Done,
+            Some(details) => CommandResult::Found {
+                info: ConnectionInfo::decode(connection_id, &details.context)
+                    .map(Arc::new)
+                    .map_err(|_| DeliverError::Unknown)?,
+                details: Box::new(decode_details(details)),
+            },
+        }),
+        Outcome::Gone => Err(DeliverError::Gone),
+        Outcome::TooSlow => Err(DeliverError::TooSlow),
+        Outcome::KeyReused => Err(DeliverError::KeyReused),
+        Outcome::TooManyGroups => Err(DeliverError::TooManyGroups),
+        Outcome::Fenced => Err(DeliverError::Unavailable(Unavailable::Fenced)),
+        Outcome::Busy => Err(DeliverError::Unavailable(Unavailable::Busy)),
+        // The nodes disagree: the owner does not know yet that this node joined, or this node does not know yet that it
+        // was removed.
+        Outcome::NotAMember => Err(DeliverError::Unavailable(Unavailable::OwnerUnreachable)),
+        Outcome::Unknown | Outcome::Malformed => Err(DeliverError::Unknown),
+    }
+}
+
+fn encode_details(details: &Details, info: &ConnectionInfo) -> wire::ConnectionDetails {
+    wire::ConnectionDetails {
+        context: info.encode().into(),
+        last_active_at_ms: details.last_active_at_ms.cast_signed(),
+        user_id: details.user_id.clone(),
+        groups: details.groups.clone(),
+        session: details.session.map(encode_session),
+    }
+}
+
+fn decode_details(details: wire::ConnectionDetails) -> Details {
+    let wire::ConnectionDetails { last_active_at_ms, user_id, groups, session, .. } = details;
+    let session = session.map(|session| SessionDetails {
+        away: session.away_ms.map(Duration::from_millis),
+        unacknowledged: session.unacknowledged_messages as usize,
+        standby: session.standby_node_id.map(NodeId),
+    });
+    Details { last_active_at_ms: last_active_at_ms.cast_unsigned(), user_id, groups, session }
+}
+
+pub fn encode_session(
+    SessionDetails { away, unacknowledged, standby }: SessionDetails,
+) -> v1::Session {
+    v1::Session {
+        away_ms: away.map(|away| u64::try_from(away.as_millis()).unwrap_or(u64::MAX)),
+        unacknowledged_messages: u32::try_from(unacknowledged).unwrap_or(u32::MAX),
+        standby_node_id: standby.map(|NodeId(node)| node),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoded_outcomes_decode_to_equal_values() {
+        let connection = ConnectionId::from_random([7; ConnectionId::BYTES]);
+        for error in [
+            DeliverError::Gone,
+            DeliverError::TooSlow,
+            DeliverError::KeyReused,
+            DeliverError::TooManyGroups,
+            DeliverError::Unavailable(Unavailable::Fenced),
+            DeliverError::Unavailable(Unavailable::Busy),
+            DeliverError::Unknown,
+        ] {
+            let answer = decode_answer(connection, encode_answer(&Err(error)));
+            assert_eq!(answer.err(), Some(error));
+        }
+        assert!(matches!(
+            decode_answer(connection, encode_answer(&Ok(CommandResult::Done))),
+            Ok(CommandResult::Done)
+        ));
+    }
+
+    #[test]
+    fn an_outcome_of_a_later_release_is_unknown() {
+        let connection = ConnectionId::from_random([7; ConnectionId::BYTES]);
+        let answer = wire::OwnerReply { outcome: 99, ..Default::default() }.encode_to_vec();
+        assert_eq!(decode_answer(connection, answer.into()).err(), Some(DeliverError::Unknown));
+    }
+}

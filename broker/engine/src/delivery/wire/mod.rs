@@ -1,0 +1,530 @@
+//! How nodes encode requests to connections of other nodes.
+
+pub mod answers;
+#[doc(hidden)]
+pub mod fuzz;
+pub mod records;
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use posthorn_core::delivery::request::{Broadcast, WatchRequest, Watcher};
+use posthorn_proto::cluster::v1 as wire;
+use posthorn_proto::cluster::v1::audience_request::{
+    Audience as WireAudience, Command as TopicCommand,
+};
+use posthorn_proto::cluster::v1::owner_request::Command as WireCommand;
+use posthorn_proto::cluster::v1::permission_command::{
+    Action as WireAction, Permission as WirePermission,
+};
+use posthorn_proto::cluster::v1::post_command::Payload;
+use posthorn_runtime::telemetry::TraceSpan;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use posthorn_types::message::command::Change::{
+    self, AddToGroups, Close, RemoveFromGroups, SetTags,
+};
+use posthorn_types::message::command::{
+    AudienceRequest, Command, ConnectionRequest, PermissionCommand, TagChanges,
+};
+use posthorn_types::message::content::Metadata;
+use posthorn_types::message::content::{Content, DataType};
+use posthorn_types::message::group_state::GroupState;
+use posthorn_types::message::history::{Mark, Replay};
+use posthorn_types::message::member_page::MemberPage;
+use posthorn_types::message::member_view::{Member, MemberEvent, MemberUpdate};
+use posthorn_types::message::permissions::{Permission, PermissionAction};
+use posthorn_types::message::post::{Body, Post};
+use posthorn_types::message::topic::{Audience, Topic};
+use posthorn_types::trace::TraceContext;
+use prost::Message as _;
+use records::{
+    decode_position, decode_publication, decode_records, encode_position, encode_publication,
+};
+
+use crate::delivery::trace;
+
+/// A request from another node.
+pub type PeerRequest = posthorn_core::delivery::request::PeerRequest<'static>;
+
+/// A peer sent a request that no version of Posthorn sends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("malformed request from a peer")]
+pub struct Malformed;
+
+pub(super) fn encode_request(
+    owner: NodeRun,
+    request: &ConnectionRequest,
+    span: &TraceSpan,
+) -> Bytes {
+    let command = match &request.command {
+        Command::Post(post) => WireCommand::Post(encode_post(post)),
+        Command::Get | Command::List { .. } => WireCommand::Get(wire::GetCommand {}),
+        Command::Change(change) => match change {
+            AddToGroups(groups, replay) => WireCommand::AddToGroups(encode_join(groups, replay)),
+            RemoveFromGroups(groups) => WireCommand::RemoveFromGroups(encode_groups(groups)),
+            SetTags(tags) => WireCommand::SetTags(encode_tags(tags)),
+            Close(frame) => WireCommand::Close(encode_close(frame)),
+            Change::Permission(command) => WireCommand::Permission(encode_permission(command)),
+        },
+    };
+    let owner = Some(encode_run(owner));
+    let connection_id = Bytes::copy_from_slice(request.connection.as_bytes());
+    let (command, trace) = (Some(command), trace::encode(span));
+    let request = wire::OwnerRequest { owner, connection_id, command, publication: None, trace };
+    request.encode_to_vec().into()
+}
+
+/// The request without the run that it is for: see [`encode_broadcast`].
+fn encode_audience_request(request: &AudienceRequest) -> Bytes {
+    let AudienceRequest { topic, except, filter, command, taken_over_after } = request;
+    let command = match command {
+        Command::Post(Post { body, from_user, progress, time_to_live, .. }) => {
+            let content = body.content();
+            Some(TopicCommand::Publish(wire::PublishCommand {
+                payload: content.payload.clone(),
+                data_type: encode_data_type(Some(content.data_type)).into(),
+                metadata: encode_metadata(&content.metadata),
+                from_user: from_user.as_ref().map(ToString::to_string),
+                progress: encode_progress(*progress),
+                ttl_s: encode_ttl(*time_to_live),
+                stream: content.stream.as_ref().map(ToString::to_string),
+                event: content.event.as_ref().map(ToString::to_string),
+                position: content.mark.map(|mark| encode_position(mark.position)),
+                is_last: content.mark.is_some_and(|mark| mark.is_last),
+            }))
+        }
+        Command::Change(AddToGroups(names, replay)) => {
+            Some(TopicCommand::AddToGroups(encode_join(names, replay)))
+        }
+        Command::Change(RemoveFromGroups(names)) => {
+            Some(TopicCommand::RemoveFromGroups(encode_groups(names)))
+        }
+        Command::Change(SetTags(tags)) => Some(TopicCommand::SetTags(encode_tags(tags))),
+        Command::Change(Close(frame)) => Some(TopicCommand::Close(encode_close(frame))),
+        // No API changes the permissions of an audience.
+        Command::Get | Command::Change(Change::Permission(_)) => None,
+        Command::List { after, members_max } => Some(TopicCommand::List(wire::ListCommand {
+            after: encode_id(*after),
+            members_max: *members_max as u32,
+        })),
+    };
+    let request = wire::AudienceRequest {
+        except: except.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect(),
+        filter: filter.as_ref().map_or(String::new(), ToString::to_string),
+        command,
+        taken_over_after: *taken_over_after,
+        ..encode_topic(topic)
+    };
+    let command = Some(WireCommand::Audience(request));
+    wire::OwnerRequest { command, ..Default::default() }.encode_to_vec().into()
+}
+
+fn encode_topic(Topic { api, stage, audience }: &Topic) -> wire::AudienceRequest {
+    let audience = match audience {
+        Audience::Everyone => None,
+        Audience::User(user) => Some(WireAudience::UserId(user.to_string())),
+        Audience::Group(group) => Some(WireAudience::Group(group.to_string())),
+    };
+    let (api_id, stage) = (api.to_string(), stage.to_string());
+    wire::AudienceRequest { api_id, stage, audience, ..Default::default() }
+}
+
+pub(super) fn encode_watch_request(to: NodeRun, request: &WatchRequest) -> Bytes {
+    let command = match request {
+        WatchRequest::Watch { topic, watcher, ends } => WireCommand::Watch(wire::WatchCommand {
+            topic: Some(encode_topic(topic)),
+            watcher: Some(encode_run(watcher.run)),
+            watch: watcher.watch,
+            ends: *ends,
+        }),
+        WatchRequest::Update { watch, run, update } => {
+            let MemberUpdate { number, begins, is_complete, events, moved } = update;
+            let event = |event: &MemberEvent| {
+                let member = event.member();
+                let connection_id = encode_id(Some(member.connection));
+                let user_id = member.user.as_ref().map(ToString::to_string);
+                let state = member.state.as_ref().map(|state| wire::GroupState {
+                    texts: state.texts.clone().unwrap_or_default(),
+                    is_cleared: state.texts.is_none(),
+                    updated_at_ms: state.updated_at_ms,
+                });
+                let has_left = matches!(event, MemberEvent::Left(_));
+                wire::MemberEvent {
+                    member: Some(wire::Member { connection_id, user_id }),
+                    has_left,
+                    state,
+                    is_unlisted: member.is_unlisted,
+                }
+            };
+            WireCommand::Members(wire::MemberUpdate {
+                watch: *watch,
+                run: Some(encode_run(*run)),
+                number: *number,
+                begins: *begins,
+                is_complete: *is_complete,
+                events: events.iter().map(event).collect(),
+                moved: moved.iter().map(|id| encode_id(Some(*id))).collect(),
+            })
+        }
+    };
+    let (owner, command) = (Some(encode_run(to)), Some(command));
+    wire::OwnerRequest { owner, command, ..Default::default() }.encode_to_vec().into()
+}
+
+fn decode_watch(watch: wire::WatchCommand) -> Result<WatchRequest, Malformed> {
+    let topic = decode_audience_request(watch.topic.ok_or(Malformed)?, None)?.topic;
+    let run = decode_run(watch.watcher)?;
+    Ok(WatchRequest::Watch {
+        topic,
+        watcher: Watcher { run, watch: watch.watch },
+        ends: watch.ends,
+    })
+}
+
+fn decode_members(update: wire::MemberUpdate) -> Result<WatchRequest, Malformed> {
+    let wire::MemberUpdate { watch, run, number, begins, is_complete, events, moved } = update;
+    let event = |wire::MemberEvent { member, has_left, state, is_unlisted }| {
+        let wire::Member { connection_id, user_id } = member.ok_or(Malformed)?;
+        let connection = ConnectionId::try_from(&*connection_id).map_err(|_| Malformed)?;
+        let state = state.map(|wire::GroupState { texts, is_cleared, updated_at_ms }| {
+            Arc::new(GroupState { texts: (!is_cleared).then_some(texts), updated_at_ms })
+        });
+        let member = Member { connection, user: user_id.map(Arc::from), state, is_unlisted };
+        Ok(if has_left { MemberEvent::Left(member) } else { MemberEvent::Joined(member) })
+    };
+    let events = events.into_iter().map(event).collect::<Result<_, _>>()?;
+    let moved = moved.iter().map(|id| ConnectionId::try_from(&**id).map_err(|_| Malformed));
+    let moved = moved.collect::<Result<_, _>>()?;
+    let update = MemberUpdate { number, begins, is_complete, events, moved };
+    Ok(WatchRequest::Update { watch, run: decode_run(run)?, update })
+}
+
+fn encode_run(run: NodeRun) -> wire::NodeRun {
+    wire::NodeRun { node: run.node.0, incarnation: run.incarnation }
+}
+
+fn decode_run(run: Option<wire::NodeRun>) -> Result<NodeRun, Malformed> {
+    let wire::NodeRun { node, incarnation } = run.ok_or(Malformed)?;
+    Ok(NodeRun { node: NodeId(node), incarnation })
+}
+
+/// Asks a run for everything that it has published to `asker`.
+pub(super) fn encode_flush(run: NodeRun, asker: NodeRun) -> Bytes {
+    let (owner, command) = (Some(encode_run(run)), Some(WireCommand::Flush(encode_run(asker))));
+    wire::OwnerRequest { owner, command, ..Default::default() }.encode_to_vec().into()
+}
+
+pub(super) fn encode_question(run: NodeRun, question: Bytes) -> Bytes {
+    let (owner, command) = (Some(encode_run(run)), Some(WireCommand::Question(question)));
+    wire::OwnerRequest { owner, command, ..Default::default() }.encode_to_vec().into()
+}
+
+/// Adds the run, the message's number and the span to an encoded request. Protocol buffers may be concatenated.
+pub(super) fn encode_broadcast(owner: NodeRun, broadcast: &Broadcast, span: &TraceSpan) -> Bytes {
+    let encoded = broadcast.encoded.get_or_init(|| encode_audience_request(&broadcast.request));
+    let publication = broadcast.publication.map(encode_publication);
+    let (owner, trace) = (Some(encode_run(owner)), trace::encode(span));
+    let owner = wire::OwnerRequest { owner, publication, trace, ..Default::default() };
+    let mut frame = Vec::with_capacity(owner.encoded_len() + encoded.len());
+    // A vector has room for everything.
+    let _ = owner.encode(&mut frame);
+    frame.extend_from_slice(encoded);
+    frame.into()
+}
+
+pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed> {
+    let request = wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?;
+    let owner = decode_run(request.owner)?;
+    let trace = trace::decode(request.trace);
+    let change = Command::Change;
+    let command = match request.command.ok_or(Malformed)? {
+        WireCommand::Post(post) => {
+            let trace = trace.map(Box::new);
+            Command::Post(Post { trace, ..decode_post(post)? })
+        }
+        WireCommand::Get(wire::GetCommand {}) => Command::Get,
+        WireCommand::AddToGroups(groups) => change(decode_join(groups)),
+        WireCommand::RemoveFromGroups(groups) => change(RemoveFromGroups(decode_groups(groups))),
+        WireCommand::SetTags(tags) => change(SetTags(decode_tags(tags))),
+        WireCommand::Close(close) => change(Close(decode_close(close)?)),
+        WireCommand::Permission(command) => change(Change::Permission(decode_permission(command)?)),
+        WireCommand::Audience(audience) => {
+            let publication = request.publication.map(|id| decode_publication(id).ok_or(Malformed));
+            let (publication, encoded) = (publication.transpose()?, OnceLock::new());
+            let request = decode_audience_request(audience, trace)?;
+            let broadcast = Broadcast { request, publication, encoded };
+            return Ok((owner, PeerRequest::Broadcast(Cow::Owned(broadcast))));
+        }
+        WireCommand::Records(records) => {
+            let (from, records) = decode_records(records).ok_or(Malformed)?;
+            return Ok((owner, PeerRequest::Records(from, records)));
+        }
+        WireCommand::Flush(asker) => {
+            return Ok((owner, PeerRequest::Flush(decode_run(Some(asker))?)));
+        }
+        WireCommand::Question(question) => return Ok((owner, PeerRequest::Rpc(question))),
+        WireCommand::Watch(watch) => {
+            return Ok((owner, PeerRequest::Watch(Cow::Owned(decode_watch(watch)?))));
+        }
+        WireCommand::Members(update) => {
+            return Ok((owner, PeerRequest::Watch(Cow::Owned(decode_members(update)?))));
+        }
+    };
+    let connection = ConnectionId::try_from(&*request.connection_id).map_err(|_| Malformed)?;
+    Ok((owner, PeerRequest::Connection(Cow::Owned(ConnectionRequest { connection, command }))))
+}
+
+fn decode_audience_request(
+    request: wire::AudienceRequest,
+    trace: Option<TraceContext>,
+) -> Result<AudienceRequest, Malformed> {
+    let audience = match request.audience {
+        None => Audience::Everyone,
+        Some(WireAudience::UserId(user)) => Audience::User(user.into()),
+        Some(WireAudience::Group(group)) => Audience::Group(group.into()),
+    };
+    let change = Command::Change;
+    let command = match request.command {
+        None => Command::Get,
+        Some(TopicCommand::Publish(publish)) => {
+            let data_type = decode_data_type(publish.data_type()).ok_or(Malformed)?;
+            let content = Content::new(data_type, publish.payload)
+                .with_metadata(decode_metadata(publish.metadata))
+                .with_event(publish.event)
+                .with_time_to_live(publish.ttl_s);
+            let mark = publish
+                .position
+                .map(|own| Mark { position: decode_position(own), is_last: publish.is_last });
+            let content = Content { stream: publish.stream.map(Arc::from), mark, ..content };
+            Command::Post(Post {
+                from_user: publish.from_user.map(Box::from),
+                progress: decode_progress(publish.progress)?,
+                trace: trace.map(Box::new),
+                ..Post::from(Body::Typed(content))
+            })
+        }
+        Some(TopicCommand::AddToGroups(groups)) => change(decode_join(groups)),
+        Some(TopicCommand::RemoveFromGroups(groups)) => {
+            change(RemoveFromGroups(decode_groups(groups)))
+        }
+        Some(TopicCommand::SetTags(tags)) => change(SetTags(decode_tags(tags))),
+        Some(TopicCommand::Close(close)) => change(Close(decode_close(close)?)),
+        Some(TopicCommand::List(wire::ListCommand { after, members_max })) => {
+            let members_max = (members_max as usize).min(MemberPage::MEMBERS_MAX);
+            Command::List { after: decode_id(&after)?, members_max }
+        }
+    };
+    let except = request.except.iter().map(|id| ConnectionId::try_from(&**id));
+    let except = except.collect::<Result<_, _>>().map_err(|_| Malformed)?;
+    let topic = Topic { api: request.api_id.into(), stage: request.stage.into(), audience };
+    let filter = Some(&*request.filter).filter(|filter| !filter.is_empty());
+    let filter = filter.map(str::parse).transpose().map_err(|_| Malformed)?;
+    Ok(AudienceRequest {
+        topic,
+        except,
+        filter,
+        command,
+        taken_over_after: request.taken_over_after,
+    })
+}
+
+fn encode_post(post: &Post) -> wire::PostCommand {
+    let Post { body, progress, idempotency_key, time_to_live, .. } = post;
+    let Message { kind, payload, .. } = body.plain();
+    let (data_type, metadata, event) = match body {
+        Body::Typed(content) => {
+            (Some(content.data_type), encode_metadata(&content.metadata), content.event.as_deref())
+        }
+        Body::Unchecked(_, data_type) => (*data_type, BTreeMap::new(), None),
+        Body::Encoded(_) => (None, BTreeMap::new(), None),
+    };
+    wire::PostCommand {
+        payload: Some(match kind {
+            MessageKind::Text => Payload::Text(payload),
+            MessageKind::Binary => Payload::Binary(payload),
+        }),
+        data_type: encode_data_type(data_type).into(),
+        metadata,
+        event: event.map(str::to_owned),
+        progress: encode_progress(*progress),
+        idempotency_key: idempotency_key
+            .map(|key| Bytes::copy_from_slice(key.as_bytes()))
+            .unwrap_or_default(),
+        ttl_s: encode_ttl(*time_to_live),
+    }
+}
+
+/// Whole seconds. 0 is no limit.
+fn encode_ttl(time_to_live: Option<Duration>) -> u32 {
+    time_to_live.map_or(0, |time_to_live| time_to_live.as_secs() as u32)
+}
+
+fn encode_progress(progress: Progress) -> u32 {
+    match progress {
+        Progress::Accepted => 0,
+        Progress::Written => 1,
+        Progress::Answered => 2,
+    }
+}
+
+fn decode_progress(progress: u32) -> Result<Progress, Malformed> {
+    match progress {
+        0 => Ok(Progress::Accepted),
+        1 => Ok(Progress::Written),
+        2 => Ok(Progress::Answered),
+        _ => Err(Malformed),
+    }
+}
+
+fn encode_data_type(data_type: Option<DataType>) -> wire::DataType {
+    match data_type {
+        None => wire::DataType::Unspecified,
+        Some(DataType::Text) => wire::DataType::Text,
+        Some(DataType::Json) => wire::DataType::Json,
+        Some(DataType::Binary) => wire::DataType::Binary,
+        Some(DataType::Protobuf) => wire::DataType::Protobuf,
+    }
+}
+
+fn decode_data_type(data_type: wire::DataType) -> Option<DataType> {
+    match data_type {
+        wire::DataType::Unspecified => None,
+        wire::DataType::Text => Some(DataType::Text),
+        wire::DataType::Json => Some(DataType::Json),
+        wire::DataType::Binary => Some(DataType::Binary),
+        wire::DataType::Protobuf => Some(DataType::Protobuf),
+    }
+}
+
+fn decode_post(post: wire::PostCommand) -> Result<Post, Malformed> {
+    let data_type = decode_data_type(post.data_type());
+    let message = match post.payload.ok_or(Malformed)? {
+        Payload::Text(payload) => Message::new(MessageKind::Text, payload),
+        Payload::Binary(payload) => Message::new(MessageKind::Binary, payload),
+    };
+    let progress = decode_progress(post.progress)?;
+    let idempotency_key = match &*post.idempotency_key {
+        [] => None,
+        key => Some(IdempotencyKey::try_from(key).map_err(|_| Malformed)?),
+    };
+    let time_to_live = (post.ttl_s > 0).then(|| Duration::from_secs(post.ttl_s.into()));
+    let mut body = Body::Unchecked(message, data_type);
+    if !post.metadata.is_empty() || post.event.is_some() {
+        let content = body.content().into_owned().with_event(post.event);
+        body = Body::Typed(content.with_metadata(decode_metadata(post.metadata)));
+    }
+    Ok(Post { progress, idempotency_key, time_to_live, ..Post::from(body) })
+}
+
+fn encode_metadata(metadata: &Metadata) -> BTreeMap<String, String> {
+    metadata.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect()
+}
+
+fn decode_metadata(metadata: BTreeMap<String, String>) -> Metadata {
+    metadata.into_iter().map(|(key, value)| (key.into(), value.into())).collect()
+}
+
+fn encode_close(frame: &CloseFrame) -> wire::CloseCommand {
+    wire::CloseCommand { code: frame.code.into(), reason: frame.reason.to_string() }
+}
+
+fn decode_close(
+    wire::CloseCommand { code, reason }: wire::CloseCommand,
+) -> Result<CloseFrame, Malformed> {
+    let code = u16::try_from(code).map_err(|_| Malformed)?;
+    Ok(CloseFrame { code, reason: reason.into() })
+}
+
+fn encode_groups(groups: &[Arc<str>]) -> wire::GroupNames {
+    wire::GroupNames {
+        names: groups.iter().map(ToString::to_string).collect(),
+        ..Default::default()
+    }
+}
+
+fn encode_join(groups: &[Arc<str>], Replay { after, last }: &Replay) -> wire::GroupNames {
+    let after = after.iter().copied().map(encode_position).collect();
+    wire::GroupNames { after, last: *last, ..encode_groups(groups) }
+}
+
+fn decode_join(groups: wire::GroupNames) -> Change {
+    let replay = Replay {
+        after: groups.after.iter().copied().map(decode_position).collect(),
+        last: groups.last,
+    };
+    AddToGroups(decode_groups(groups), replay)
+}
+
+fn decode_groups(groups: wire::GroupNames) -> Vec<Arc<str>> {
+    groups.names.into_iter().map(Arc::from).collect()
+}
+
+fn encode_tags(tags: &TagChanges) -> wire::TagChanges {
+    let tags = tags.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+    wire::TagChanges { tags: tags.collect() }
+}
+
+fn decode_tags(changes: wire::TagChanges) -> TagChanges {
+    changes.tags.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
+}
+
+fn encode_permission(command: &PermissionCommand) -> wire::PermissionCommand {
+    let action = match command.action {
+        PermissionAction::Check => WireAction::Check,
+        PermissionAction::Grant => WireAction::Grant,
+        PermissionAction::Revoke => WireAction::Revoke,
+    };
+    let permission = match command.permission {
+        Permission::JoinLeaveGroup => WirePermission::JoinLeaveGroup,
+        Permission::SendToGroup => WirePermission::SendToGroup,
+    };
+    let (action, permission) = (action.into(), permission.into());
+    wire::PermissionCommand { action, permission, group: command.group.to_string() }
+}
+
+fn decode_permission(command: wire::PermissionCommand) -> Result<PermissionCommand, Malformed> {
+    let action = match WireAction::try_from(command.action).map_err(|_| Malformed)? {
+        WireAction::Check => PermissionAction::Check,
+        WireAction::Grant => PermissionAction::Grant,
+        WireAction::Revoke => PermissionAction::Revoke,
+    };
+    let permission = match WirePermission::try_from(command.permission).map_err(|_| Malformed)? {
+        WirePermission::JoinLeaveGroup => Permission::JoinLeaveGroup,
+        WirePermission::SendToGroup => Permission::SendToGroup,
+    };
+    Ok(PermissionCommand { action, permission, group: command.group.into() })
+}
+
+/// None is encoded as nothing.
+pub(super) fn encode_id(id: Option<ConnectionId>) -> Bytes {
+    id.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default()
+}
+
+pub(super) fn decode_id(id: &[u8]) -> Result<Option<ConnectionId>, Malformed> {
+    let id = Some(id).filter(|id| !id.is_empty());
+    id.map(ConnectionId::try_from).transpose().map_err(|_| Malformed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_for_one_connection_keeps_its_type_and_metadata() {
+        let metadata = decode_metadata([("key".to_owned(), "value".to_owned())].into());
+        let content = Content::new(DataType::Text, "1").with_metadata(metadata);
+        let command = Command::Post(Body::Typed(content.clone()).into());
+        let request = ConnectionRequest { connection: ConnectionId::from_random([1; 16]), command };
+        let owner = NodeRun { node: NodeId(1), incarnation: 1 };
+        let decoded = decode_request(encode_request(owner, &request, &TraceSpan::default()));
+        let Ok((_, PeerRequest::Connection(request))) = decoded else { panic!("not a request") };
+        assert_eq!(*request.command.post().unwrap().body.content(), content);
+    }
+}

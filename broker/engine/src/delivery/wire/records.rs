@@ -1,0 +1,305 @@
+//! How nodes encode the records for a standby.
+
+use std::num::NonZeroU32;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use posthorn_proto::cluster::v1 as wire;
+use posthorn_proto::cluster::v1::owner_request::Command as WireCommand;
+use posthorn_proto::cluster::v1::standby_record::Record as WireRecord;
+use posthorn_session::record::{CopyRecord, MessageRecord, Numbered, Record, Refused};
+use posthorn_session::unanswered::{ClientRequest, RequestState};
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection::recent::{Fingerprint, IdempotencyKey};
+use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
+use posthorn_types::message::frame::SharedFrame;
+use posthorn_types::message::history::Position;
+use posthorn_types::message::publication::PublicationId;
+use posthorn_types::message::topic::TopicId;
+use prost::Message as _;
+
+/// The request to a standby. Without records, it only shows that it has arrived.
+pub fn encode_records(standby: NodeRun, owner: NodeRun, records: &[Numbered]) -> Bytes {
+    let (now, mut last_payload) = (Instant::now(), Bytes::new());
+    let records = records.iter().map(|Numbered { connection, number, record }| {
+        let (mut permit_ms, mut request) = (None, None);
+        let record = match record {
+            Record::Permit(duration) => {
+                permit_ms = Some(duration.as_micros().div_ceil(1000) as u64);
+                WireRecord::Acknowledged(0)
+            }
+            Record::Request(own, state) => {
+                request = Some(encode_request(own, state));
+                WireRecord::Acknowledged(0)
+            }
+            Record::Copy(copy) => WireRecord::Copy(encode_copy(copy)),
+            Record::Message(message) => {
+                WireRecord::Message(encode_message(now, message, &mut last_payload))
+            }
+            Record::Acknowledged(number) => WireRecord::Acknowledged(*number),
+            Record::Succeeded(ack_id) => WireRecord::Succeeded(*ack_id),
+            Record::State(state) => WireRecord::State(state.clone()),
+            Record::HandOver => WireRecord::HandOver(wire::Empty {}),
+            Record::End => WireRecord::End(wire::Empty {}),
+        };
+        let connection_id = Bytes::copy_from_slice(connection.as_bytes());
+        wire::StandbyRecord {
+            connection_id,
+            number: *number,
+            record: Some(record),
+            permit_ms,
+            request,
+        }
+    });
+    let records =
+        wire::StandbyRecords { owner: Some(encode_run(owner)), records: records.collect() };
+    let request = wire::OwnerRequest {
+        owner: Some(encode_run(standby)),
+        command: Some(WireCommand::Records(records)),
+        ..Default::default()
+    };
+    request.encode_to_vec().into()
+}
+
+/// Returns the owner and its records. `None` if they are malformed.
+pub fn decode_records(records: wire::StandbyRecords) -> Option<(NodeRun, Vec<Numbered>)> {
+    let (now, mut last_payload) = (Instant::now(), Bytes::new());
+    let owner = decode_run(records.owner)?;
+    let records = records.records.into_iter().map(|record| {
+        let wire::StandbyRecord { connection_id, number, record, permit_ms, request } = record;
+        let connection = ConnectionId::try_from(&*connection_id).ok()?;
+        let record = match record? {
+            WireRecord::Copy(copy) => Record::Copy(Box::new(decode_copy(copy)?)),
+            WireRecord::Message(message) => {
+                Record::Message(Box::new(decode_message(now, message, &mut last_payload)?))
+            }
+            WireRecord::Acknowledged(number) => match (permit_ms, request) {
+                (Some(ms), _) => Record::Permit(Duration::from_millis(ms)),
+                (None, Some(request)) => decode_request(request),
+                (None, None) => Record::Acknowledged(number),
+            },
+            WireRecord::Succeeded(ack_id) => Record::Succeeded(ack_id),
+            WireRecord::State(state) => Record::State(state),
+            WireRecord::HandOver(wire::Empty {}) => Record::HandOver,
+            WireRecord::End(wire::Empty {}) => Record::End,
+        };
+        Some(Numbered { connection, number, record })
+    });
+    Some((owner, records.collect::<Option<_>>()?))
+}
+
+pub fn encode_refused(refused: &Refused) -> Bytes {
+    let refused = refused.iter().map(|(connection, number)| wire::RefusedRecord {
+        connection_id: Bytes::copy_from_slice(connection.as_bytes()),
+        number: *number,
+    });
+    wire::StandbyReply { refused: refused.collect() }.encode_to_vec().into()
+}
+
+pub fn decode_refused(answer: &Bytes) -> Option<Refused> {
+    let refused = wire::StandbyReply::decode(&answer[..]).ok()?.refused.into_iter();
+    let refused = refused.map(|wire::RefusedRecord { connection_id, number }| {
+        Some((ConnectionId::try_from(&*connection_id).ok()?, number))
+    });
+    refused.collect()
+}
+
+pub fn encode_publication(id: PublicationId) -> wire::PublicationId {
+    let PublicationId { publisher, topic: TopicId(topic), number, key } = id;
+    wire::PublicationId { publisher: Some(encode_run(publisher)), topic, number, key }
+}
+
+pub fn decode_publication(id: wire::PublicationId) -> Option<PublicationId> {
+    let wire::PublicationId { publisher, topic, number, key } = id;
+    Some(PublicationId { publisher: decode_run(publisher)?, topic: TopicId(topic), number, key })
+}
+
+pub fn encode_position(
+    Position { topic: TopicId(topic), epoch, offset }: Position,
+) -> wire::Position {
+    wire::Position { topic, epoch, offset }
+}
+
+pub fn decode_position(wire::Position { topic, epoch, offset }: wire::Position) -> Position {
+    Position { topic: TopicId(topic), epoch, offset }
+}
+
+fn encode_run(run: NodeRun) -> wire::NodeRun {
+    wire::NodeRun { node: run.node.0, incarnation: run.incarnation }
+}
+
+fn decode_run(run: Option<wire::NodeRun>) -> Option<NodeRun> {
+    run.map(|wire::NodeRun { node, incarnation }| NodeRun { node: NodeId(node), incarnation })
+}
+
+fn encode_request(request: &ClientRequest, state: &RequestState) -> wire::RequestRecord {
+    let (name, number) = match request {
+        ClientRequest::Numbered(number) => (None, *number),
+        ClientRequest::Named(name) => (Some(name.to_string()), 0),
+    };
+    let answer = match state {
+        RequestState::Kept(answer) => Some(answer),
+        RequestState::Open | RequestState::Written => None,
+    };
+    wire::RequestRecord {
+        name,
+        number,
+        is_written: *state == RequestState::Written,
+        answer: answer.map(|answer| answer.payload.clone()),
+        is_text: answer.is_some_and(|answer| answer.kind == MessageKind::Text),
+    }
+}
+
+fn decode_request(record: wire::RequestRecord) -> Record {
+    let wire::RequestRecord { name, number, is_written, answer, is_text } = record;
+    let request =
+        name.map_or(ClientRequest::Numbered(number), |name| ClientRequest::Named(name.into()));
+    let kind = if is_text { MessageKind::Text } else { MessageKind::Binary };
+    let state = match answer {
+        _ if is_written => RequestState::Written,
+        // Copied, so that it does not keep the other records in memory.
+        Some(answer) => RequestState::Kept(Message::new(kind, Bytes::copy_from_slice(&answer))),
+        None => RequestState::Open,
+    };
+    Record::Request(request, state)
+}
+
+fn encode_copy(copy: &CopyRecord) -> wire::CopyRecord {
+    let CopyRecord { context, state, last, received, published_keys, keys } = copy;
+    let published = |(key, age): &(u64, Duration)| wire::PublishedKey {
+        key: *key,
+        age_ms: age.as_millis() as u64,
+    };
+    let keys = keys.iter().map(|(key, fingerprint, age)| encode_key(key, *fingerprint, *age));
+    wire::CopyRecord {
+        context: context.clone(),
+        state: state.clone(),
+        last: *last,
+        received: received.iter().copied().map(encode_publication).collect(),
+        keys: keys.collect(),
+        published_keys: published_keys.iter().map(published).collect(),
+    }
+}
+
+fn decode_copy(copy: wire::CopyRecord) -> Option<CopyRecord> {
+    let wire::CopyRecord { context, state, last, received, keys, published_keys } = copy;
+    let published_keys =
+        published_keys.iter().map(|own| (own.key, Duration::from_millis(own.age_ms))).collect();
+    let keys = keys.iter().map(decode_key);
+    let received = received.into_iter().map(decode_publication).collect::<Option<_>>()?;
+    Some(CopyRecord {
+        context,
+        state,
+        last,
+        received,
+        published_keys,
+        keys: keys.collect::<Option<_>>()?,
+    })
+}
+
+fn encode_key(key: &IdempotencyKey, fingerprint: Fingerprint, age: Duration) -> wire::UsedKey {
+    wire::UsedKey {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        fingerprint: fingerprint.message,
+        age_ms: age.as_millis() as u64,
+        details: fingerprint.details.map_or(0, NonZeroU32::get),
+    }
+}
+
+fn decode_key(used: &wire::UsedKey) -> Option<(IdempotencyKey, Fingerprint, Duration)> {
+    let key = IdempotencyKey::try_from(&*used.key).ok()?;
+    let (message, details) = (used.fingerprint, NonZeroU32::new(used.details));
+    Some((key, Fingerprint { message, details }, Duration::from_millis(used.age_ms)))
+}
+
+/// A message to many connections is sent once.
+fn encode_message(
+    now: Instant,
+    message: &MessageRecord,
+    last_payload: &mut Bytes,
+) -> wire::MessageRecord {
+    let MessageRecord { number, frame, expires_at, publication, key, position } = message;
+    let Message { kind, payload, .. } = frame.message();
+    let identity = |payload: &Bytes| (payload.as_ptr(), payload.len());
+    let repeats_payload = !payload.is_empty() && identity(payload) == identity(last_payload);
+    last_payload.clone_from(payload);
+    let expires_in = expires_at.map(|expires_at| expires_at.saturating_duration_since(now));
+    wire::MessageRecord {
+        number: *number,
+        payload: if repeats_payload { Bytes::new() } else { payload.clone() },
+        repeats_payload,
+        is_text: *kind == MessageKind::Text,
+        fields_at: frame.fields_at() as u32,
+        expires_in_ms: expires_in.map(|expires_in| expires_in.as_millis() as u64),
+        publication: publication.map(encode_publication),
+        position: position.map(encode_position),
+        key: key.map(|(key, fingerprint)| encode_key(&key, fingerprint, Duration::ZERO)),
+    }
+}
+
+fn decode_message(
+    now: Instant,
+    message: wire::MessageRecord,
+    last_payload: &mut Bytes,
+) -> Option<MessageRecord> {
+    if !message.repeats_payload {
+        *last_payload = message.payload;
+    }
+    let kind = if message.is_text { MessageKind::Text } else { MessageKind::Binary };
+    let frame = Message::new(kind, last_payload.clone());
+    let publication = message.publication.map(|id| decode_publication(id).ok_or(()));
+    let key =
+        message.key.map(|used| decode_key(&used).map(|(key, print, _)| (key, print)).ok_or(()));
+    Some(MessageRecord {
+        number: message.number,
+        frame: SharedFrame::new(frame, message.fields_at as usize)?,
+        expires_at: message.expires_in_ms.map(|expires_in| now + Duration::from_millis(expires_in)),
+        publication: publication.transpose().ok()?,
+        key: key.transpose().ok()?,
+        position: message.position.map(decode_position),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_session::encodings::web_pubsub::downstream::shared;
+    use posthorn_session::encodings::web_pubsub::subprotocol::Encoding;
+    use posthorn_types::message::content::{Content, DataType};
+    use posthorn_types::message::post::Source;
+
+    use super::*;
+
+    #[test]
+    fn a_message_to_many_connections_is_sent_once() {
+        let content = Content::new(DataType::Text, "x".repeat(1000));
+        let frame = shared(Encoding::Json, Source::Server, &content);
+        let run = NodeRun { node: NodeId(1), incarnation: 2 };
+        let publication =
+            Some(PublicationId { publisher: run, topic: TopicId(3), number: 4, key: Some(5) });
+        let record = |number| Numbered {
+            connection: ConnectionId::from_random([number; 16]),
+            number: number.into(),
+            record: Record::Message(Box::new(MessageRecord {
+                number: 7,
+                frame: frame.clone(),
+                expires_at: None,
+                publication,
+                key: None,
+                position: None,
+            })),
+        };
+        let records: Vec<_> = (0..10).map(record).collect();
+        let encoded = encode_records(run, run, &records);
+        assert!(encoded.len() < 2000, "{} bytes", encoded.len());
+        let request = wire::OwnerRequest::decode(encoded).expect("it is valid");
+        let Some(WireCommand::Records(records)) = request.command else { panic!("no records") };
+        let (owner, records) = decode_records(records).expect("it is valid");
+        assert_eq!((owner, records.len()), (run, 10));
+        for (place, Numbered { connection, number, record }) in records.iter().enumerate() {
+            assert_eq!(*connection, ConnectionId::from_random([place as u8; 16]));
+            let Record::Message(message) = record else { panic!("not a message") };
+            assert_eq!((&message.frame, *number), (&frame, place as u64));
+            assert_eq!(message.publication, publication);
+        }
+    }
+}

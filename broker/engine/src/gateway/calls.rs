@@ -1,0 +1,214 @@
+//! The calls of backends and operators for single connections, which may be at any node.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_auth::scope::Scope;
+use posthorn_auth::throttle::Throttled;
+use posthorn_cluster::listing::Page;
+use posthorn_cluster::placement::{self, Located};
+use posthorn_core::delivery::host::Responder;
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::message::command::{Change, Command, ConnectionRequest, PermissionCommand};
+use posthorn_types::message::outcome::{
+    Answered, CommandResult, DeliverError, Details, Outcome, Reached,
+};
+use posthorn_types::message::post::Post;
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::delivery::Delivery;
+use crate::delivery::driver::label;
+use crate::delivery::listing::{Listings, Wanted};
+use crate::sessions::tail::{NoTail, TAILS_MAX, Tail};
+
+#[derive(Debug, Clone)]
+pub struct Found {
+    pub info: Arc<ConnectionInfo>,
+    pub details: Box<Details>,
+    pub owner: NodeRun,
+}
+
+/// Posts to connections, and reads, lists and closes them.
+pub struct Calls {
+    delivery: Arc<Delivery>,
+    listings: Listings,
+    /// For `tail` observers of this node's connections.
+    tail_permits: Arc<Semaphore>,
+}
+
+impl Calls {
+    pub(super) fn new(delivery: &Arc<Delivery>) -> Calls {
+        Calls {
+            delivery: delivery.clone(),
+            listings: Listings::new(delivery.host.consensus.clone()),
+            tail_permits: Arc::new(Semaphore::new(TAILS_MAX)),
+        }
+    }
+
+    /// Takes a token from the account's rate limit for a call of the management API.
+    pub fn charge_call(&self) -> Result<(), Throttled> {
+        self.delivery
+            .host
+            .stages
+            .load_full()
+            .account()
+            .map_or(Ok(()), |account| account.take(Instant::now()))
+    }
+
+    /// Sends a message to a client, and waits for the outcome.
+    pub async fn post(
+        &self,
+        id: ConnectionId,
+        scope: Scope,
+        post: Post,
+        deadline: Instant,
+    ) -> Outcome {
+        let request = ConnectionRequest { connection: id, command: Command::Post(post) };
+        let answered = self.ask(request, scope, deadline).await;
+        self.delivery.host.metrics.posts.outcomes.at(label(&answered)).increment(1);
+        answered.map(|_| ())
+    }
+
+    /// Sends a message to a client, and calls `respond` with the outcome. Messages are delivered in the order of the
+    /// calls.
+    pub fn post_then(
+        &self,
+        id: ConnectionId,
+        scope: Scope,
+        post: Post,
+        deadline: Instant,
+        respond: impl FnOnce(Outcome) + Send + 'static,
+    ) {
+        let may_wait = post.progress != Progress::Accepted;
+        let request = ConnectionRequest { connection: id, command: Command::Post(post) };
+        let metrics = self.delivery.host.metrics.clone();
+        let responder: Responder = Box::new(move |answered| {
+            metrics.posts.outcomes.at(label(&answered)).increment(1);
+            respond(answered.map(|_| ()));
+        });
+        if may_wait {
+            // The owner answers after the client has, which may never happen.
+            let asked = self.ask(request, scope, deadline);
+            tokio::spawn(async move { responder(asked.await) });
+        } else {
+            self.delivery.posts.send(request, scope, deadline, responder);
+        }
+    }
+
+    pub async fn get(
+        &self,
+        id: ConnectionId,
+        scope: Scope,
+        deadline: Instant,
+    ) -> Result<Found, DeliverError> {
+        let answered = self
+            .ask(ConnectionRequest { connection: id, command: Command::Get }, scope, deadline)
+            .await?;
+        let located = self
+            .delivery
+            .host
+            .consensus
+            .replica()
+            .read(|directory| placement::locate(directory, id));
+        match (answered, located) {
+            (CommandResult::Found { info, details }, Located::At(owner)) => {
+                Ok(Found { info, details, owner })
+            }
+            (CommandResult::Found { info, details }, _) => {
+                // The connection belongs to this node. Its entry has not reached the local replica yet.
+                let handle = self.delivery.registry.get(id).ok_or(DeliverError::Gone)?;
+                Ok(Found { info, details, owner: handle.owner })
+            }
+            (CommandResult::Done | CommandResult::LacksPermission, _) => Err(DeliverError::Unknown),
+        }
+    }
+
+    pub async fn close(
+        &self,
+        id: ConnectionId,
+        scope: Scope,
+        frame: CloseFrame,
+        deadline: Instant,
+    ) -> Outcome {
+        let request =
+            ConnectionRequest { connection: id, command: Command::Change(Change::Close(frame)) };
+        self.ask(request, scope, deadline).await.map(|_| ())
+    }
+
+    /// Checks or changes what a client may do with a group. Returns whether it has the permission afterwards.
+    pub async fn permission(
+        &self,
+        id: ConnectionId,
+        scope: Scope,
+        command: PermissionCommand,
+        deadline: Instant,
+    ) -> Result<bool, DeliverError> {
+        let command = Command::Change(Change::Permission(command));
+        let request = ConnectionRequest { connection: id, command };
+        let answered = self.ask(request, scope, deadline).await?;
+        Ok(!matches!(answered, CommandResult::LacksPermission))
+    }
+
+    /// Sends a command to one connection, and calls `respond` with whether it reached it.
+    pub fn send_to_connection(
+        &self,
+        id: ConnectionId,
+        scope: Scope,
+        command: Command,
+        deadline: Instant,
+        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
+    ) {
+        let request = ConnectionRequest { connection: id, command };
+        let responder: Responder = Box::new(|outcome| {
+            respond(match outcome {
+                Err(
+                    error @ (DeliverError::Unavailable(_)
+                    | DeliverError::Unknown
+                    | DeliverError::TooManyGroups),
+                ) => Err(error),
+                outcome => {
+                    let mut reached = Reached::default();
+                    reached.count(outcome.map(drop));
+                    Ok(reached)
+                }
+            });
+        });
+        self.delivery.posts.send(request, scope, deadline, responder);
+    }
+
+    /// Sends a request at once, and returns a future with the outcome, which resolves at the deadline at the latest.
+    fn ask(
+        &self,
+        request: ConnectionRequest,
+        scope: Scope,
+        deadline: Instant,
+    ) -> impl Future<Output = Answered> + Send + use<> {
+        let (connection, delivery) = (request.connection, self.delivery.clone());
+        let (sender, mut answered) = oneshot::channel();
+        delivery.posts.send(request, scope, deadline, Box::new(|answer| drop(sender.send(answer))));
+        async move {
+            if let Ok(answer) = tokio::time::timeout_at(deadline.into(), &mut answered).await {
+                return answer.unwrap_or(Err(DeliverError::Unknown));
+            }
+            // A request that is still queued was not sent, and gets that outcome now.
+            delivery.posts.withdraw_late(connection);
+            answered.try_recv().unwrap_or(Err(DeliverError::Unknown))
+        }
+    }
+
+    /// Lists connections, including those whose `$connect` call is in progress.
+    pub async fn list(&self, wanted: Wanted, deadline: Instant) -> Result<Page, DeliverError> {
+        self.listings.page(wanted, deadline).await
+    }
+
+    /// Starts to observe a connection of this node.
+    pub fn tail(&self, id: ConnectionId, with_payloads: bool) -> Result<Arc<Tail>, NoTail> {
+        let permit = self.tail_permits.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| NoTail::TooMany)?;
+        let handle = self.delivery.registry.get(id).ok_or(NoTail::Gone)?;
+        handle.attachment.tails.attach(with_payloads, permit)
+    }
+}

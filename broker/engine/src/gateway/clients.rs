@@ -1,0 +1,191 @@
+//! The life of a connection, for the edge: from its opening until it ends or moves.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_types::connection::CloseCause;
+use posthorn_types::connection::message::Message;
+use posthorn_types::ids::ConnectionId;
+use tokio::sync::{Mutex, mpsc};
+use tracing::info;
+
+use crate::backends::disconnects::DisconnectRetrier;
+use crate::backends::in_flight::InFlight;
+use crate::backends::inbound::Inbound;
+use crate::backends::protocols::Protocols;
+use crate::delivery::online::Online;
+use crate::delivery::{ConnectionHandle, Delivery, later};
+use crate::sessions::tail::TailEventKind;
+
+/// Time between two checks whether all connections have ended.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The open connections of this node.
+pub struct Clients {
+    delivery: Arc<Delivery>,
+    inbound: Arc<Inbound>,
+    protocols: Arc<Protocols>,
+    online: Arc<Online>,
+    disconnects: Arc<DisconnectRetrier>,
+    /// Connections that this node has taken over.
+    taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
+}
+
+impl Clients {
+    pub(super) fn new(
+        delivery: &Arc<Delivery>,
+        inbound: &Arc<Inbound>,
+        protocols: &Arc<Protocols>,
+        online: &Arc<Online>,
+        disconnects: &Arc<DisconnectRetrier>,
+        taken_over: mpsc::UnboundedReceiver<Arc<ConnectionHandle>>,
+    ) -> Clients {
+        Clients {
+            delivery: delivery.clone(),
+            inbound: inbound.clone(),
+            protocols: protocols.clone(),
+            online: online.clone(),
+            disconnects: disconnects.clone(),
+            taken_over: Mutex::new(taken_over),
+        }
+    }
+
+    /// The handshake is answered with status 101. Returns the first message for the client, if its protocol has one.
+    pub fn on_opened(&self, handle: &Arc<ConnectionHandle>) -> Option<Message> {
+        self.delivery.members.show(handle);
+        self.online.on_shown(handle);
+        self.protect_if_wanted(handle);
+        self.inbound.notify(
+            &self.delivery.host.stages.load_full(),
+            handle,
+            RouteKey::CONNECTED,
+            None,
+        );
+        self.delivery.host.metrics.edge.opened.increment(1);
+        self.delivery.host.metrics.edge.connections.increment(1);
+        self.protocols.of(handle)?.greeting(handle)
+    }
+
+    /// The client has returned to its connection with another socket. Queues what it has missed.
+    pub fn on_recovered(&self, handle: &Arc<ConnectionHandle>, now: Instant) {
+        handle.attachment.tails.show(|_| TailEventKind::Recovered);
+        handle.with(|session, _| session.resume(now));
+        self.protocols.of(handle).into_iter().for_each(|own| own.on_recovered(handle));
+        self.delivery.host.metrics.edge.recovered.increment(1);
+    }
+
+    /// Passes a client's message to its protocol, or to its route.
+    pub fn dispatch(&self, handle: &Arc<ConnectionHandle>, message: Message) {
+        self.delivery.host.metrics.edge.messages_received.increment(1);
+        let stages = self.delivery.host.stages.load();
+        let in_flight = InFlight::new(handle, message);
+        match self.protocols.of(handle) {
+            Some(protocol) => protocol.on_message(&stages, in_flight),
+            None => self.inbound.dispatch(&stages, in_flight),
+        }
+    }
+
+    /// A connection of this node has ended. Calls `$disconnect` if a cause is given, then removes the connection from
+    /// the directory.
+    pub fn retire(&self, handle: &Arc<ConnectionHandle>, disconnect: Option<CloseCause>) {
+        self.let_go(handle);
+        handle.attachment.tails.end(disconnect.as_ref());
+        match disconnect {
+            Some(cause) => self.disconnects.on_ended(handle, cause),
+            None => {
+                self.delivery.host.consensus.registrar().close(handle.owner, handle.info.connection)
+            }
+        }
+    }
+
+    /// An open connection has ended.
+    pub fn on_closed(&self, cause: &CloseCause) {
+        self.delivery.host.metrics.edge.connections.decrement(1);
+        self.delivery.host.metrics.edge.closed.at(cause.into()).increment(1);
+    }
+
+    /// The connection has ended or moved. It may be called again.
+    pub fn let_go(&self, handle: &Arc<ConnectionHandle>) {
+        self.delivery.local.end(handle);
+        self.protocols.of(handle).into_iter().for_each(|own| own.on_ended(handle));
+        // A client that waits for the connection looks for it again.
+        drop(handle.attachment.take_recovery_request());
+    }
+
+    /// Gives a connection whose client has no socket to another node. Returns false if no other node can take it.
+    pub async fn hand_over(&self, handle: &Arc<ConnectionHandle>) -> bool {
+        let has_moved = later(|then| self.delivery.standbys.hand_over(handle, then)).await;
+        if has_moved != Some(true) {
+            let (api, connection) = (&handle.info.endpoint.api_id, handle.info.connection);
+            info!(%api, %connection, "no other node could continue a connection");
+        }
+        has_moved == Some(true)
+    }
+
+    /// The next connection that this node has taken over, and its place in the stage. Only one task may call this.
+    pub async fn taken_over(&self) -> Option<(Arc<ConnectionHandle>, Option<CountPermit>)> {
+        let handle = self.taken_over.lock().await.recv().await?;
+        self.delivery.host.metrics.edge.taken_over.increment(1);
+        self.delivery.host.metrics.edge.connections.increment(1);
+        self.protocols.on_taken_over(&handle);
+        self.online.on_shown(&handle);
+        self.protect_if_wanted(&handle);
+        // It is not a new client, so the limit does not apply.
+        let place = self
+            .delivery
+            .host
+            .stages
+            .load_full()
+            .of(&handle.info)
+            .and_then(|stage| stage.connections.enter(None));
+        Some((handle, place))
+    }
+
+    /// Begins to give the connection a standby if its stage says so.
+    fn protect_if_wanted(&self, handle: &Arc<ConnectionHandle>) {
+        if self
+            .delivery
+            .host
+            .stages
+            .load_full()
+            .of(&handle.info)
+            .is_some_and(|stage| stage.connection_copies > 1)
+        {
+            self.delivery.standbys.keep_standby(handle);
+        }
+    }
+
+    /// Starts to close all connections of this node.
+    pub fn close_all(&self, cause: &CloseCause) {
+        self.delivery.registry.iter().for_each(|handle| _ = handle.close(cause.clone()));
+    }
+
+    /// Closes a connection of this node, which is drained. Returns false if it has ended or is already closing.
+    pub fn drain(&self, id: ConnectionId, cause: CloseCause) -> bool {
+        self.delivery
+            .registry
+            .get(id)
+            .is_some_and(|handle| self.delivery.standbys.drain(handle, cause))
+    }
+
+    /// Closes all connections of this node, and waits until they have ended or `time_max` has passed. Returns how many
+    /// are left.
+    pub async fn close_all_within(&self, time_max: Duration, cause: &CloseCause) -> usize {
+        self.close_all(cause);
+        let ended = async {
+            while self.delivery.connections() > 0 {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        // The remaining connections are counted in either case.
+        let _ = tokio::time::timeout(time_max, ended).await;
+        self.delivery.connections()
+    }
+
+    /// The connections of this node, in no particular order.
+    pub fn connection_ids(&self) -> Vec<ConnectionId> {
+        self.delivery.registry.iter().map(|handle| handle.info.connection).collect()
+    }
+}

@@ -1,0 +1,115 @@
+//! Sends clients with a second copy away from a node that may be cut off.
+//!
+//! A paused node that reaches few others cannot tell whether the cluster is down or has evicted it. In the second case, standbys
+//! have taken its connections over and wait for their clients, but not for as long as a pause may last. So the node closes these
+//! sockets and keeps the connections: each client continues at its standby, or here when the pause ends.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::join_all;
+use posthorn_session::Session;
+use posthorn_types::connection::CloseCause;
+use posthorn_types::ids::NodeRun;
+use tracing::warn;
+
+use crate::delivery::{ConnectionHandle, Delivery};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const REACH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Knows the standbys that this node cannot reach.
+pub struct CutOff {
+    delivery: Arc<Delivery>,
+    /// Empty, except in a long pause.
+    unreachable_standbys: ArcSwap<BTreeSet<NodeRun>>,
+}
+
+impl CutOff {
+    pub(super) fn new(delivery: &Arc<Delivery>) -> CutOff {
+        CutOff { delivery: delivery.clone(), unreachable_standbys: ArcSwap::default() }
+    }
+
+    /// Acts in each pause that lasts longer than `after`. Never returns.
+    pub async fn fail_over(self: Arc<CutOff>, after: Duration) {
+        let mut ready = self.delivery.host.consensus.watch_ready();
+        while ready.wait_for(|is_ready| !is_ready).await.is_ok() {
+            // Tasks that have stopped reading now read on, to answer Pings.
+            for handle in self.delivery.registry.iter() {
+                if handle.read(|session| session.calls.in_flight()) > 0 {
+                    handle.attachment.waker.wake();
+                }
+            }
+            let sending_away = async {
+                tokio::time::sleep(after).await;
+                loop {
+                    self.send_away().await;
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = sending_away => (),
+                _ = ready.wait_for(|is_ready| *is_ready) => (),
+            }
+            self.unreachable_standbys.store(Arc::default());
+        }
+    }
+
+    /// Whether the client should look for its connection at another node.
+    pub fn is_cut_off(&self, handle: &ConnectionHandle) -> bool {
+        let unreachable = self.unreachable_standbys.load();
+        self.standby_of(handle).is_some_and(|standby| unreachable.contains(&standby))
+    }
+
+    async fn send_away(&self) {
+        let registry = &self.delivery.registry;
+        let standbys = registry.iter().filter_map(|handle| self.standby_of(&handle)).collect();
+        // A standby that answers would also report an eviction.
+        let mut unreachable = self.unreachable(standbys).await;
+        if !unreachable.is_empty() && self.reaches_half().await {
+            unreachable.clear();
+        }
+        let unreachable = Arc::new(unreachable);
+        if !unreachable.is_subset(&self.unreachable_standbys.swap(unreachable.clone())) {
+            warn!(
+                standbys = unreachable.len(),
+                "sending clients to standbys that this node cannot reach"
+            );
+        }
+        for handle in registry.iter() {
+            if self.is_cut_off(&handle) && !handle.read(Session::is_suspended) {
+                handle.close(CloseCause::CutOff);
+            }
+        }
+    }
+
+    /// If so, the silent nodes are the ones that are cut off or down, and clients would find no standby.
+    async fn reaches_half(&self) -> bool {
+        let others: BTreeSet<_> = self.delivery.host.consensus.replica().read(|directory| {
+            let runs = directory.current_runs().map(|(run, _)| run);
+            runs.filter(|run| run.node != self.delivery.host.consensus.node()).collect()
+        });
+        let count = others.len();
+        2 * self.unreachable(others).await.len() <= count
+    }
+
+    async fn unreachable(&self, runs: BTreeSet<NodeRun>) -> BTreeSet<NodeRun> {
+        let probe = async |run| {
+            (!self.delivery.host.consensus.reaches(run, REACH_TIMEOUT).await).then_some(run)
+        };
+        join_all(runs.into_iter().map(probe)).await.into_iter().flatten().collect()
+    }
+
+    fn standby_of(&self, handle: &ConnectionHandle) -> Option<NodeRun> {
+        if !handle.read(Session::had_standby) {
+            return None;
+        }
+        // The replica may not know a new standby yet, and the connection forgets one that does not answer.
+        let id = handle.info.connection;
+        let named =
+            self.delivery.host.consensus.replica().read(|directory| directory.entry(id)?.standby);
+        named.or_else(|| handle.read(Session::standby))
+    }
+}

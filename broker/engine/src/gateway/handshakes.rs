@@ -1,0 +1,169 @@
+//! The steps of a handshake, from its admission until `$connect` has answered.
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_cluster::drain::Phase;
+use posthorn_cluster::update_batcher::Change;
+use posthorn_core::delivery::joining::NewConnection;
+use posthorn_routing::auth::clients::Accepted;
+use posthorn_routing::auth::hubs::{HubClient, HubRequest};
+use posthorn_routing::auth::refusal::Rejection;
+use posthorn_routing::stages::{Stage, request_record};
+use posthorn_session::profile::Wishes;
+use posthorn_types::connection::Verdict;
+use posthorn_types::connection_info::{ConnectionInfo, TAGS};
+use posthorn_types::ids::NodeRun;
+
+use crate::backends::connect_answer::{ConnectAnswer, add_tags};
+use crate::backends::inbound::Inbound;
+use crate::backends::protocols::Protocols;
+use crate::delivery::{ConnectionHandle, Delivery, Joining, later};
+use crate::sessions::Attachment;
+
+/// Whether a handshake may continue.
+pub enum Admission {
+    Admitted(Admitted),
+    UnknownStage,
+    /// This node cannot register connections at the moment.
+    NotReady,
+    /// This node is draining and accepts no new connections.
+    Draining,
+}
+
+/// The stage and the node run for a handshake that may continue.
+pub struct Admitted {
+    pub stage: Arc<Stage>,
+    pub owner: NodeRun,
+}
+
+/// Opens connections for the edge.
+pub struct Handshakes {
+    delivery: Arc<Delivery>,
+    inbound: Arc<Inbound>,
+    protocols: Arc<Protocols>,
+}
+
+impl Handshakes {
+    pub(super) fn new(
+        delivery: &Arc<Delivery>,
+        inbound: &Arc<Inbound>,
+        protocols: &Arc<Protocols>,
+    ) -> Handshakes {
+        Handshakes {
+            delivery: delivery.clone(),
+            inbound: inbound.clone(),
+            protocols: protocols.clone(),
+        }
+    }
+
+    /// Finds the stage of a handshake. `hub` is the name in the path of a hub's client.
+    pub fn admit(&self, host: &str, path: &str, hub: Option<&str>, is_sse: bool) -> Admission {
+        let stages = self.delivery.host.stages.load_full();
+        let stage = match hub {
+            Some(hub) => stages.for_hub_client(hub).filter(|_| !is_sse),
+            None => stages.for_plain_client(host, path, is_sse),
+        };
+        let Some(stage) = stage else { return Admission::UnknownStage };
+        if self.delivery.host.draining.phase() >= Some(Phase::Closing) {
+            return Admission::Draining;
+        }
+        match self.delivery.host.consensus.lease().held() {
+            Some(owner) => Admission::Admitted(Admitted { stage: stage.clone(), owner }),
+            None => Admission::NotReady,
+        }
+    }
+
+    /// Authorizes a client's handshake. Credentials for the broker itself are removed from `parts`.
+    pub fn authorize<'a>(
+        &self,
+        stage: &'a Stage,
+        info: &'a ConnectionInfo,
+        parts: &'a mut HandshakeParts,
+        hub: Option<&'a str>,
+    ) -> impl Future<Output = Result<Accepted, Rejection>> + Send + use<'a> {
+        let (stages, cluster_id) = (
+            self.delivery.host.stages.load_full(),
+            hub.and_then(|_| self.delivery.host.consensus.cluster_id()),
+        );
+        async move {
+            let hub = hub.map(|name| HubRequest { name, keys: &stages.hub_keys, cluster_id });
+            let authorized = stage.clients.authorize(info, parts, hub).await;
+            authorized.inspect_err(|rejection| request_record::rejection(stage, info, rejection))
+        }
+    }
+
+    /// Creates the handle of a new connection. From now on, this node accepts messages for it. `groups` are those of
+    /// its token.
+    pub fn begin(
+        &self,
+        (info, owner): (ConnectionInfo, NodeRun),
+        stage: &Stage,
+        (client, wishes): (Option<HubClient>, Wishes),
+        groups: &[Arc<str>],
+    ) -> Joining {
+        // The client must get nothing of groups that the answer to `$connect` may replace.
+        let groups = if replaces_groups(stage) { &[] } else { groups }.iter().cloned();
+        let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
+        let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
+        let client = client.and_then(|client| self.protocols.open(&client, &attachment));
+        let connection = NewConnection { info, owner, client, wishes, attachment };
+        let joining = self.delivery.commands.open(connection, groups);
+        add_tags(&joining.handle, joining.handle.info.context(TAGS));
+        joining
+    }
+
+    /// Adds a connection to the directory. Returns true once that and its groups are committed and publishers know of them, and
+    /// false if they never will be.
+    pub fn register(
+        &self,
+        handle: &Arc<ConnectionHandle>,
+    ) -> impl Future<Output = bool> + Send + 'static {
+        let (registrar, delivery, run) =
+            (self.delivery.host.consensus.registrar(), self.delivery.clone(), handle.owner);
+        let change = registrar
+            .change(run, Change::Opened(handle.info.connection, handle.info.encode().into()));
+        let committed = registrar.committed(run, change);
+        async move {
+            committed.await
+                && later(|then| delivery.interest.leases.announce(run, change.unwrap_or(0), then))
+                    .await
+                    .is_some()
+        }
+    }
+
+    /// Calls `$connect`, and adds the connection to the user and the groups that the backend answers.
+    pub fn call_connect(
+        &self,
+        stage: Arc<Stage>,
+        joining: Joining,
+        parts: HandshakeParts,
+    ) -> impl Future<Output = ConnectAnswer> + Send + 'static {
+        let handle = joining.handle.clone();
+        let of_token = if replaces_groups(&stage) { parts.groups.clone() } else { Vec::new() };
+        let connected = self.inbound.connect(stage, handle.clone(), parts);
+        // Boxed, because the handshake keeps the future.
+        let connected = Box::pin(connected);
+        async move {
+            let mut answer = connected.await;
+            if answer.verdict == Verdict::Accepted {
+                if answer.groups.is_empty() {
+                    answer.groups = of_token;
+                }
+                answer.apply(joining).await;
+            }
+            handle.read(|session| {
+                if let Some(client) = session.profile.client().filter(|own| own.protocol.is_some())
+                {
+                    answer.subprotocol = Some(client.subprotocol.to_string());
+                }
+            });
+            answer
+        }
+    }
+}
+
+/// Whether the groups in the answer to `$connect` replace those of the token. Otherwise they are added.
+fn replaces_groups(stage: &Stage) -> bool {
+    stage.routes.connect().is_some_and(|route| route.integration.is_webhook())
+}

@@ -1,0 +1,272 @@
+//! Puts delivery, backends and protocols together. The client listener, the APIs and other nodes enter here.
+
+pub mod balancer;
+mod calls;
+pub mod clients;
+mod cut_off;
+pub mod handshakes;
+mod peers;
+pub mod returning;
+mod topics;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_base::draining::Draining;
+use posthorn_base::striped_sum::StripedSum;
+use posthorn_cluster::drain::Phase;
+use posthorn_config::node::{EdgeSettings, SlowClients};
+use posthorn_consensus::{Consensus, LeaseState};
+use posthorn_core::delivery::Settings;
+use posthorn_fabric::Fabric;
+use posthorn_routing::stages::Stages;
+use posthorn_runtime::load::Load;
+use posthorn_runtime::telemetry::Metrics;
+use posthorn_session::budget::{Budget, BudgetLimits};
+use posthorn_session::resend::ResendLimits;
+use posthorn_types::connection::outbox::OutboxLimits;
+use tokio::sync::mpsc;
+
+use crate::backends::disconnects::DisconnectRetrier;
+use crate::backends::inbound::Inbound;
+use crate::backends::protocols::Protocols;
+use crate::delivery::driver::Driver;
+use crate::delivery::online::Online;
+use crate::delivery::presence::Presence;
+use crate::delivery::publishers::Publishers;
+use crate::delivery::{self, Delivery};
+pub use crate::gateway::calls::{Calls, Found};
+pub use crate::gateway::clients::Clients;
+pub use crate::gateway::cut_off::CutOff;
+pub use crate::gateway::handshakes::Handshakes;
+pub use crate::gateway::peers::PeerService;
+pub use crate::gateway::returning::ReturningClients;
+pub use crate::gateway::topics::Topics;
+use crate::web_pubsub::WebPubSub;
+
+/// Relayed clients that wait to be accepted. Further ones are disconnected, and try again.
+const RELAYED_MAX: usize = 1024;
+
+/// The components that the listeners call, and the state of the node as a whole. No component calls another one, or this type.
+pub struct Gateway {
+    pub publishers: Arc<Publishers>,
+    pub calls: Calls,
+    pub topics: Topics,
+    pub handshakes: Handshakes,
+    pub clients: Clients,
+    pub returning: ReturningClients,
+    pub cut_off: Arc<CutOff>,
+    pub peers: Arc<PeerService>,
+    delivery: Arc<Delivery>,
+    online: Arc<Online>,
+    inbound: Arc<Inbound>,
+    disconnects: Arc<DisconnectRetrier>,
+    consensus: Consensus,
+}
+
+/// Limits enforced by the gateway.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// Larger replies to a client's message are not sent. The client gets an error instead.
+    pub reply_bytes_max: usize,
+    /// The same for clients that speak a hub's protocol.
+    pub hub_reply_bytes_max: usize,
+    /// How long a failing `$disconnect` call is repeated.
+    pub disconnect_retry_max: Duration,
+    /// Maximum time for a standby to confirm a message.
+    pub standby_timeout: Duration,
+    pub history_bytes_max: u64,
+    pub key_bytes_max: u64,
+}
+
+impl Gateway {
+    pub fn new(
+        consensus: Consensus,
+        fabric: Fabric,
+        stages: Stages,
+        edge: &EdgeSettings,
+        limits: Limits,
+        observers: (Arc<Load>, Arc<Metrics>),
+    ) -> Arc<Gateway> {
+        let Limits {
+            reply_bytes_max,
+            hub_reply_bytes_max,
+            disconnect_retry_max,
+            standby_timeout,
+            history_bytes_max,
+            key_bytes_max,
+        } = limits;
+        let (driver, taken_over) = Driver::new((consensus.clone(), fabric), stages, observers);
+        let settings = Settings {
+            node: consensus.node(),
+            disk: consensus.disk(),
+            standby_timeout,
+            history_bytes_max,
+            key_bytes_max,
+            find_protocol: posthorn_session::encodings::named,
+        };
+        let delivery = Delivery::new(Arc::new(driver), budget(edge), settings);
+        let (publishers, presence) = (Publishers::new(&delivery), Presence::new(&delivery));
+        let inbound = Arc::new(Inbound::new(reply_bytes_max, hub_reply_bytes_max));
+        let disconnects =
+            DisconnectRetrier::new(&delivery, Inbound::clone(&inbound), disconnect_retry_max);
+        let (relay, relayed) = mpsc::channel(RELAYED_MAX);
+        let online = Online::new(&delivery, &presence);
+        let hubs = WebPubSub::new(&delivery, (&publishers, &presence, &online), &inbound);
+        let protocols = Arc::new(Protocols(vec![Box::new(hubs)]));
+        let disconnects = Arc::new(disconnects);
+        let gateway = Arc::new(Gateway {
+            publishers,
+            calls: Calls::new(&delivery),
+            topics: Topics::new(&delivery, presence),
+            handshakes: Handshakes::new(&delivery, &inbound, &protocols),
+            clients: Clients::new(
+                &delivery,
+                &inbound,
+                &protocols,
+                &online,
+                &disconnects,
+                taken_over,
+            ),
+            returning: ReturningClients::new(&delivery, relayed),
+            cut_off: Arc::new(CutOff::new(&delivery)),
+            peers: Arc::new(PeerService::new(&delivery, relay)),
+            delivery,
+            online,
+            inbound,
+            disconnects,
+            consensus,
+        });
+        gateway.notify_of_members();
+        gateway
+    }
+
+    /// Calls `$joined` and `$left` from now on.
+    fn notify_of_members(self: &Arc<Gateway>) {
+        let weak = Arc::downgrade(self);
+        self.delivery.host.on_group.get_or_init(|| {
+            Box::new(move |handle, group, has_joined| {
+                let key = if has_joined { RouteKey::JOINED } else { RouteKey::LEFT };
+                if let Some(gateway) = weak.upgrade() {
+                    gateway.inbound.notify(&gateway.stages(), handle, key, Some(group));
+                    if has_joined {
+                        gateway.online.on_joined(handle, group);
+                    }
+                }
+            })
+        });
+    }
+
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.delivery.host.metrics
+    }
+
+    pub fn load(&self) -> &Arc<Load> {
+        &self.delivery.host.load
+    }
+
+    pub fn lease(&self) -> &LeaseState {
+        self.consensus.lease()
+    }
+
+    /// Waits until the access logs are written, or a timeout has passed.
+    pub async fn flush_access_logs(&self) {
+        let metrics = self.metrics().clone();
+        // The flush has its own timeout.
+        let _ = tokio::task::spawn_blocking(move || metrics.access_logs.flush()).await;
+    }
+
+    /// Calls `report` now and at each change with whether clients should connect to this node. Never returns.
+    pub async fn on_readiness<F: Future<Output = ()>>(&self, mut report: impl FnMut(bool) -> F) {
+        let (mut ready, mut draining) = (self.consensus.watch_ready(), self.draining().watch());
+        loop {
+            let is_ready = *ready.borrow_and_update() && draining.borrow_and_update().is_none();
+            report(is_ready).await;
+            // Both senders live as long as this node.
+            tokio::select! {
+                _ = ready.changed() => (),
+                _ = draining.changed() => (),
+            }
+        }
+    }
+
+    /// The state of this node's drain.
+    pub fn draining(&self) -> &Draining {
+        &self.delivery.host.draining
+    }
+
+    pub fn stages(&self) -> Arc<Stages> {
+        self.delivery.host.stages.load_full()
+    }
+
+    /// Replaces all stages, including those of open connections.
+    pub fn set_stages(&self, stages: Stages) {
+        self.delivery.host.stages.store(Arc::new(stages));
+        self.online.on_reloaded();
+    }
+
+    /// Number of connections of this node, including those that are opening or closing.
+    pub fn connections(&self) -> usize {
+        self.delivery.connections()
+    }
+
+    /// Updates the gauge of bytes in outbound queues.
+    pub fn measure_outboxes(&self) {
+        self.metrics().edge.outbox_bytes.set(self.delivery.budget.bytes() as f64);
+    }
+
+    /// Calls `$disconnect` for connections that have ended. Never returns.
+    pub async fn call_disconnects(self: Arc<Gateway>) {
+        self.disconnects.clone().call_all().await;
+    }
+
+    /// Handles evictions of other runs: takes over their `$disconnect` calls, and fails requests that wait for them.
+    /// Never returns.
+    pub async fn follow_evictions(self: Arc<Gateway>) {
+        let delivery = delivery::follow_evictions(self.delivery.clone());
+        tokio::join!(self.disconnects.clone().inherit(), delivery);
+    }
+
+    /// Call this again and again during a drain. Returns how much other nodes still have to take.
+    pub fn hand_over_histories(&self) -> usize {
+        self.delivery.partitions.hand_over()
+    }
+
+    /// Number of this node's own connections that have ended and whose `$disconnect` call is not finished.
+    pub fn disconnects_under_way(&self) -> usize {
+        self.disconnects.of_own()
+    }
+
+    /// Whether this node is drained, and its connections must move or end.
+    pub fn is_leaving(&self) -> bool {
+        self.draining().phase() >= Some(Phase::Closing)
+    }
+
+    /// Whether load balancers should send new clients to this node.
+    pub fn is_ready(&self) -> bool {
+        self.draining().phase().is_none() && self.consensus.not_ready().is_none()
+    }
+
+    /// `None` before this node belongs to a cluster.
+    pub fn cluster_id(&self) -> Option<[u8; 16]> {
+        self.consensus.cluster_id()
+    }
+}
+
+fn budget(settings: &EdgeSettings) -> Arc<Budget> {
+    let limits = BudgetLimits {
+        outbox: OutboxLimits {
+            bytes_max: settings.outbox_bytes_max as usize,
+            messages_max: settings.outbox_messages_max as usize,
+        },
+        protocol_outbox_bytes_max: settings.for_hubs().outbox_bytes_max as usize,
+        closes_slow_clients: settings.slow_clients == SlowClients::Close,
+        unacknowledged: ResendLimits {
+            messages_max: settings.unacknowledged_messages_max as usize,
+            bytes_max: settings.unacknowledged_bytes_max as usize,
+        },
+        bytes_max: settings.outboxes_bytes_max.0,
+    };
+    Budget::new(limits, StripedSum::default())
+}

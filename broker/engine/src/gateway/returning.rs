@@ -1,0 +1,127 @@
+//! Finds the connection of a client that returns with another socket.
+//!
+//! The connection stays at its owner. If the client returns to another node, that node relays its bytes. If the owner does not
+//! answer, its standby takes the connection over.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use posthorn_auth::scope::Scope;
+use posthorn_base::clock::epoch_ms;
+use posthorn_core::delivery::Location;
+use posthorn_fabric::PeerStream;
+use posthorn_session::encodings::web_pubsub::reconnection_token;
+use posthorn_types::connection_info::Endpoint;
+use posthorn_types::ids::{ConnectionId, NodeRun};
+use tokio::sync::{Mutex, mpsc};
+
+use crate::delivery::{ConnectionHandle, Delivery, later};
+
+/// Maximum time to reach another node.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Where the connection of a returning client is.
+pub enum Whereabouts {
+    Here(Arc<ConnectionHandle>),
+    At {
+        owner: NodeRun,
+        standby: Option<NodeRun>,
+    },
+    /// It has ended, or belongs to another hub.
+    Gone,
+    /// This node cannot find out at the moment.
+    Unknown,
+}
+
+/// Serves clients that return to their connections.
+pub struct ReturningClients {
+    delivery: Arc<Delivery>,
+    /// Clients that other nodes relay to this one.
+    relayed: Mutex<mpsc::Receiver<PeerStream>>,
+}
+
+impl ReturningClients {
+    pub(super) fn new(
+        delivery: &Arc<Delivery>,
+        relayed: mpsc::Receiver<PeerStream>,
+    ) -> ReturningClients {
+        ReturningClients { delivery: delivery.clone(), relayed: Mutex::new(relayed) }
+    }
+
+    /// Whether a client may continue a connection. `token` is absent if a node of release 0.2 relays it and has checked it.
+    pub fn may_return(&self, handle: &ConnectionHandle, token: Option<&str>) -> bool {
+        let Endpoint { api_id, stage, .. } = &*handle.info.endpoint;
+        let may_connect = |principal: &str| {
+            self.delivery.host.stages.load_full().hub_keys.may_connect(principal, api_id, stage)
+        };
+        handle.read(|session| {
+            let Some(client) = session.profile.client() else { return false };
+            let Some(issued) = &client.reconnection_token else { return false };
+            token.is_none_or(|token| reconnection_token::is_same(token, issued))
+                && client.principal.as_deref().is_none_or(may_connect)
+                && !client.login.as_ref().is_some_and(|login| login.has_ended(epoch_ms()))
+        })
+    }
+
+    /// Takes a connection over for a client that returns, if this node has a copy and the client may have it.
+    pub async fn take_over(&self, id: ConnectionId, token: Option<&str>) {
+        if self.delivery.copies.get(id).is_some_and(|copy| self.may_return(&copy, token)) {
+            later(|then| self.delivery.copies.take_over(id, then)).await;
+        }
+    }
+
+    /// Synchronizes the replica first, unless the connection is here or, if `replica_may_do`, the replica knows where it is.
+    pub async fn find(&self, id: ConnectionId, scope: &Scope, replica_may_do: bool) -> Whereabouts {
+        match self.find_now(id, scope) {
+            Some(found @ Whereabouts::Here(_)) => return found,
+            Some(found @ Whereabouts::At { .. }) if replica_may_do => return found,
+            // It may have moved since this replica was synchronized.
+            Some(_) | None => (),
+        }
+        match self.delivery.host.consensus.barrier().await {
+            Ok(()) => self.find_now(id, scope).unwrap_or(Whereabouts::Gone),
+            Err(_) => Whereabouts::Unknown,
+        }
+    }
+
+    /// `None` if this replica does not know the connection. It may be behind.
+    fn find_now(&self, id: ConnectionId, scope: &Scope) -> Option<Whereabouts> {
+        Some(match self.delivery.posts.find(id, scope) {
+            Location::Here(handle) if !handle.has_moved() => Whereabouts::Here(handle),
+            Location::At { owner, standby } => Whereabouts::At { owner, standby },
+            // An earlier run of this node was the owner.
+            Location::Moving { owner, standby: standby @ Some(run) } if !self.is_own(run) => {
+                Whereabouts::At { owner, standby }
+            }
+            Location::Here(_) | Location::Moving { .. } => Whereabouts::Unknown,
+            Location::Foreign => Whereabouts::Gone,
+            Location::Nowhere => return None,
+        })
+    }
+
+    /// Whether this node may still decide about a connection that it had.
+    pub fn may_act_for(&self, handle: &ConnectionHandle) -> bool {
+        self.delivery.host.consensus.lease().held() == Some(handle.owner)
+    }
+
+    /// Whether a run is that of this node.
+    pub fn is_own(&self, run: NodeRun) -> bool {
+        self.delivery.host.consensus.known_run() == Some(run)
+    }
+
+    /// Opens a stream to another node for the bytes of a client. `None` if the node cannot be reached.
+    pub async fn relay_to(&self, run: NodeRun) -> Option<PeerStream> {
+        let peer = self
+            .delivery
+            .host
+            .consensus
+            .peer(run)
+            .filter(|peer| peer.disk != self.delivery.host.consensus.disk())?;
+        self.delivery.host.fabric.open_client(&peer, RELAY_TIMEOUT).await.ok()
+    }
+
+    /// Takes the next client that another node relays. Only one task may call this.
+    pub async fn relayed(&self) -> Option<PeerStream> {
+        self.relayed.lock().await.recv().await
+    }
+}

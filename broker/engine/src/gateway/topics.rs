@@ -1,0 +1,88 @@
+//! The calls for histories and for lists of groups, and the check that a stage exists.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_core::delivery::group_query::{GroupQuery, GroupSize};
+use posthorn_core::delivery::host::Host as _;
+use posthorn_session::reading::Page;
+use posthorn_types::message::history::Start;
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::topic::{Audience, Topic};
+
+use crate::delivery::presence::{MemberWatch, Presence, Share};
+use crate::delivery::{Delivery, later};
+
+/// Reads the members and histories of groups, users and stages.
+pub struct Topics {
+    delivery: Arc<Delivery>,
+    presence: Arc<Presence>,
+}
+
+impl Topics {
+    pub(super) fn new(delivery: &Arc<Delivery>, presence: Arc<Presence>) -> Topics {
+        Topics { delivery: delivery.clone(), presence }
+    }
+
+    /// While definitions change, a stage may have connections although this node does not know it.
+    pub fn has_stage(&self, api: &str, stage: &str) -> bool {
+        self.delivery.host.stages.load().named(api, stage).is_some() || {
+            let all = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
+            self.delivery
+                .host
+                .consensus
+                .replica()
+                .read(|directory| directory.runs_with(all.id()).next().is_some())
+        }
+    }
+
+    pub fn has_history(&self, topic: &Topic) -> bool {
+        self.delivery.host.history(topic).is_some()
+    }
+
+    pub fn is_history_behind(&self, topic: &Topic) -> bool {
+        self.delivery.history.is_behind(topic)
+    }
+
+    /// Shows operators that a backend has published to a stage that does not exist.
+    pub fn on_misdirected(&self, api: &str, stage: &str) {
+        self.delivery.host.metrics.publishes.on_unknown_stage();
+        self.delivery.host.stages.load_full().on_misdirected(api, stage);
+    }
+
+    /// Blocks while it looks at all topics of this node.
+    pub fn count_groups(&self, query: &GroupQuery<'_>) -> BTreeMap<Arc<str>, GroupSize> {
+        self.delivery.count_groups(query)
+    }
+
+    pub async fn read_history(
+        &self,
+        topic: Topic,
+        (start, messages_max): (Start, u32),
+        deadline: Instant,
+    ) -> Result<Page, DeliverError> {
+        let read = |then| self.delivery.history.read(topic, start, messages_max, deadline, then);
+        until(deadline, later(read)).await
+    }
+
+    pub async fn delete_history(&self, topic: Topic, deadline: Instant) -> Outcome {
+        until(deadline, later(|then| self.delivery.history.delete(topic, deadline, then))).await
+    }
+
+    /// Shows the connections of a topic, and then every change.
+    pub async fn watch_members(&self, topic: Topic) -> Result<MemberWatch, DeliverError> {
+        let api = Some(topic.api.clone())
+            .filter(|api| self.delivery.host.stages.load_full().has_api(api));
+        let place = self.presence.reserve(Share::Backends(api))?;
+        self.presence.watch(topic, place).await
+    }
+}
+
+async fn until<T>(
+    deadline: Instant,
+    outcome: impl Future<Output = Option<Result<T, DeliverError>>>,
+) -> Result<T, DeliverError> {
+    let outcome = tokio::time::timeout_at(deadline.into(), outcome).await;
+    outcome.ok().flatten().unwrap_or(Err(DeliverError::Unknown))
+}

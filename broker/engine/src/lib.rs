@@ -1,0 +1,8 @@
+//! Moves messages between the connections of a node, backends and other nodes.
+
+pub mod backends;
+pub mod delivery;
+pub mod gateway;
+pub mod operator;
+pub mod sessions;
+mod web_pubsub;

@@ -1,0 +1,155 @@
+//! The latest failed requests of clients, at all nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use posthorn_api_gateway::failures as core;
+use posthorn_api_gateway::failures::{ERRORS_MAX, LATEST_MAX};
+use posthorn_fabric::Peer;
+use posthorn_proto::cluster::v1::Method;
+use posthorn_proto::v1::{
+    FailedRequest, Failure, FailureReason, ListFailuresRequest, ListFailuresResponse,
+};
+use posthorn_types::ids::NodeId;
+use prost::Message as _;
+
+use crate::operator::Operator;
+
+/// How long other nodes may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// With [`LATEST_MAX`] requests each, they have less than the 4 MiB that gRPC clients accept by default.
+const FAILURES_MAX: usize = 1000;
+
+impl Operator {
+    /// Nodes that do not answer are named, and do not delay the others beyond a timeout.
+    pub async fn failures(&self, filter: &ListFailuresRequest) -> ListFailuresResponse {
+        let peers = self.nodes();
+        let answers = peers.values().map(|peer| async move {
+            match peer.node == self.consensus.node() {
+                true => Ok(self.own_failures()),
+                false => self.failures_of(peer).await.ok_or(peer.node),
+            }
+        });
+        let (mut failures, mut missing) = (Vec::new(), Vec::new());
+        for answer in join_all(answers).await {
+            match answer {
+                Ok(answer) => failures.extend(answer.failures),
+                Err(NodeId(node)) => missing.push(node),
+            }
+        }
+        let failures = failures.into_iter().filter_map(|failure| matching(failure, filter));
+        ListFailuresResponse { failures: joined(failures), missing_node_ids: missing }
+    }
+
+    /// `None` if the node does not answer, or if its release does not know the request.
+    async fn failures_of(&self, peer: &Peer) -> Option<ListFailuresResponse> {
+        let method = Method::Failures as u8;
+        let answer = self.fabric.call(peer, method, Bytes::new(), ANSWER_TIMEOUT).await;
+        ListFailuresResponse::decode(answer.ok()?).ok()
+    }
+
+    pub(super) fn own_failures(&self) -> ListFailuresResponse {
+        let node = self.consensus.node();
+        let stages = self.gateway.stages();
+        let failures = stages.failures.lock();
+        let failures = failures.iter().map(|(kind, failures)| failure_of(node, kind, failures));
+        ListFailuresResponse { failures: failures.collect(), missing_node_ids: Vec::new() }
+    }
+}
+
+/// Joins the failures of the same kind at several nodes. The latest come first.
+fn joined(failures: impl Iterator<Item = Failure>) -> Vec<Failure> {
+    let mut kinds: BTreeMap<_, Failure> = BTreeMap::new();
+    for failure in failures {
+        let Failure { api_id, stage, route, integration_id, reason, status, .. } = failure.clone();
+        let kind = (api_id, stage, route, integration_id, reason, status);
+        let Some(known) = kinds.get_mut(&kind) else {
+            kinds.insert(kind, failure);
+            continue;
+        };
+        known.count += failure.count;
+        known.first_at_ms = known.first_at_ms.min(failure.first_at_ms);
+        known.requests.extend(failure.requests);
+        known.requests.sort_by_key(|request| std::cmp::Reverse(request.at_ms));
+        known.requests.truncate(LATEST_MAX);
+        known.requests.iter_mut().skip(ERRORS_MAX).for_each(|request| request.error.clear());
+    }
+    let mut failures: Vec<_> = kinds.into_values().collect();
+    let last = |failure: &Failure| failure.requests.first().map(|request| request.at_ms);
+    failures.sort_by_key(|failure| std::cmp::Reverse(last(failure)));
+    failures.truncate(FAILURES_MAX);
+    failures
+}
+
+/// The part of a failure that matches a filter.
+fn matching(mut failure: Failure, filter: &ListFailuresRequest) -> Option<Failure> {
+    let ListFailuresRequest { api_id, stage, route, text } = filter;
+    let is_wanted = |wanted: &str, value: &str| wanted.is_empty() || wanted == value;
+    if !is_wanted(api_id, &failure.api_id)
+        || !is_wanted(stage, &failure.stage)
+        || !is_wanted(route, failure.route.as_deref().unwrap_or_default())
+    {
+        return None;
+    }
+    let text = text.to_lowercase();
+    let has_text = |value: &str| value.to_lowercase().contains(&text);
+    let reason = failure.reason().as_str_name().trim_start_matches("FAILURE_REASON_");
+    if !has_text(&failure.integration_id) && !has_text(reason) {
+        failure.requests.retain(|one| {
+            [&one.connection_id, &one.request_id, &one.error].into_iter().any(|own| has_text(own))
+        });
+    }
+    (!failure.requests.is_empty()).then_some(failure)
+}
+
+fn failure_of(
+    NodeId(node_id): NodeId,
+    kind: &core::FailureKind,
+    failures: &core::Failures,
+) -> Failure {
+    let (reason, status) = reason_of(kind.reason);
+    let requests = failures.latest.iter().rev().map(|request| FailedRequest {
+        at_ms: request.at_ms.cast_signed(),
+        node_id,
+        connection_id: request.connection.map_or_else(String::new, |id| id.to_string()),
+        request_id: request.request.map_or_else(String::new, |id| id.to_string()),
+        duration_ms: request.duration_ms,
+        error: request.error.to_string(),
+    });
+    Failure {
+        api_id: kind.api.to_string(),
+        stage: kind.stage.to_string(),
+        route: kind.route.as_deref().map(str::to_owned),
+        integration_id: kind.integration.as_deref().unwrap_or_default().to_owned(),
+        reason: reason.into(),
+        status: status.into(),
+        count: failures.count,
+        first_at_ms: failures.first_at_ms.cast_signed(),
+        requests: requests.collect(),
+    }
+}
+
+/// The reason, and the backend's status or 0.
+fn reason_of(reason: core::FailureReason) -> (FailureReason, u16) {
+    let reason = match reason {
+        core::FailureReason::Status(status) => return (FailureReason::ErrorStatus, status),
+        core::FailureReason::TimedOut => FailureReason::TimedOut,
+        core::FailureReason::Unreachable => FailureReason::Unreachable,
+        core::FailureReason::Interrupted => FailureReason::Interrupted,
+        core::FailureReason::FunctionError => FailureReason::FunctionError,
+        core::FailureReason::InvalidResponse => FailureReason::InvalidResponse,
+        core::FailureReason::QueueFull => FailureReason::QueueFull,
+        core::FailureReason::NotMapped => FailureReason::NotMapped,
+        core::FailureReason::Authorizer => FailureReason::Authorizer,
+        core::FailureReason::GivenUp => FailureReason::GivenUp,
+        core::FailureReason::NoRoute => FailureReason::NoRoute,
+        core::FailureReason::InvalidMessage => FailureReason::InvalidMessage,
+        core::FailureReason::Throttled => FailureReason::Throttled,
+        core::FailureReason::UnknownStage => FailureReason::UnknownStage,
+        core::FailureReason::Credentials => FailureReason::Credentials,
+        core::FailureReason::InvalidParameter => FailureReason::InvalidParameter,
+    };
+    (reason, 0)
+}

@@ -1,0 +1,149 @@
+//! Operators' requests to the cluster, through any node. Each kind of request has its own file.
+//!
+//! The node that receives a request asks the other nodes over the fabric. This module also answers
+//! such control calls, and passes those for `consensus` on.
+
+mod drain;
+mod failures;
+mod groups;
+mod remove;
+mod reserve;
+mod status;
+mod survey;
+mod tail;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use posthorn_consensus::{Consensus, NOT_A_MEMBER, NotReady};
+use posthorn_fabric::{ControlService, Fabric, PeerIdentity, Refusal, UploadReader};
+use posthorn_proto::cluster::v1::Method;
+use posthorn_proto::v1::MessageCounts;
+use posthorn_types::ids::{ClusterName, NodeId};
+use prost::Message as _;
+use tokio::sync::Semaphore;
+use tracing::info;
+
+use crate::gateway::Gateway;
+use crate::operator::tail::AllWatched;
+pub use crate::operator::tail::{TailError, TailSubscriber};
+use crate::sessions::tail::TAILS_MAX;
+
+/// Answers operators' requests, and the control calls that other nodes send on behalf of operators.
+pub struct Operator {
+    cluster: ClusterName,
+    consensus: Consensus,
+    gateway: Arc<Gateway>,
+    fabric: Fabric,
+    started_at: Instant,
+    /// The latest last.
+    recent_messages: Mutex<VecDeque<MessageCounts>>,
+    /// Limits the tails that operators started through this node, including those of connections on
+    /// other nodes.
+    subscribers: Arc<Semaphore>,
+    /// Tails that other nodes started here, by their numbers.
+    watched: AllWatched,
+    /// Handles all other control calls.
+    control: Arc<dyn ControlService>,
+}
+
+/// Why an operator's request failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OperatorError {
+    #[error("the node's release does not support this request")]
+    NotOffered,
+    #[error("there is no node {0}")]
+    UnknownNode(NodeId),
+    /// Certainly not done.
+    #[error("node {0} cannot be reached: {1}")]
+    Unreachable(NodeId, String),
+    /// Possibly done.
+    #[error("node {0} did not answer: {1}")]
+    Unknown(NodeId, String),
+    #[error("removing node {0} would lose the quorum")]
+    Indispensable(NodeId),
+    #[error("the request had no effect: {0}")]
+    NoLeader(String),
+}
+
+impl Operator {
+    pub fn new(
+        cluster: ClusterName,
+        consensus: Consensus,
+        gateway: Arc<Gateway>,
+        fabric: Fabric,
+        control: Arc<dyn ControlService>,
+    ) -> Arc<Operator> {
+        let started_at = Instant::now();
+        Arc::new(Operator {
+            cluster,
+            consensus,
+            gateway,
+            fabric,
+            started_at,
+            recent_messages: Mutex::default(),
+            subscribers: Arc::new(Semaphore::new(TAILS_MAX)),
+            watched: AllWatched::default(),
+            control,
+        })
+    }
+
+    /// Returns once this node has stopped serving.
+    pub fn leaving(&self) -> impl Future<Output = ()> + use<> {
+        let draining = self.gateway.draining().clone();
+        async move { draining.leaving().await }
+    }
+
+    /// Updates the metrics that are computed only when they are read.
+    pub fn measure(&self) {
+        self.gateway.measure_outboxes();
+    }
+
+    /// None while this node can register connections and is not draining.
+    pub fn not_ready(&self) -> Option<NotReady> {
+        let draining = self.gateway.draining().phase().map(|_| NotReady::Draining);
+        draining.or_else(|| self.consensus.not_ready())
+    }
+}
+
+impl ControlService for Operator {
+    fn call(
+        &self,
+        from: PeerIdentity,
+        method: u8,
+        request: Bytes,
+        body: Option<UploadReader>,
+    ) -> BoxFuture<'_, Result<Bytes, Refusal>> {
+        match Method::try_from(i32::from(method)) {
+            Ok(Method::Status) => Box::pin(async { Ok(self.own_status().encode_to_vec().into()) }),
+            Ok(Method::Drain) => {
+                info!(asked_by = %from.node, "draining this node for an operator");
+                self.gateway.draining().begin();
+                Box::pin(async { Ok(Bytes::new()) })
+            }
+            Ok(Method::Tail) => Box::pin(self.answer_tail(from.node, request)),
+            Ok(Method::Failures) => {
+                Box::pin(async { Ok(self.own_failures().encode_to_vec().into()) })
+            }
+            Ok(Method::Groups) => {
+                Box::pin(async { Ok(self.own_groups(request).await.encode_to_vec().into()) })
+            }
+            Ok(_) | Err(_) => self.control.call(from, method, request, body),
+        }
+    }
+}
+
+impl OperatorError {
+    /// Converts another node's refusal.
+    fn refused(node: NodeId, refusal: &Refusal) -> OperatorError {
+        match refusal.code {
+            NOT_A_MEMBER => OperatorError::Unreachable(node, refusal.message.clone()),
+            // The node's release does not know the request.
+            _ => OperatorError::NotOffered,
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Shuts a node down before its disk is full, while it can still write.
+//!
+//! The same cause may fill all nodes' disks. So a node keeps running if the others would have no
+//! quorum without it: losing the quorum is certain to stop the cluster, but the disk may never
+//! become full.
+
+use std::path::Path;
+use std::time::Duration;
+
+use posthorn_consensus::free_bytes;
+use posthorn_proto::v1::Cluster;
+use tracing::{error, warn};
+
+use crate::operator::Operator;
+
+/// Random, so that nodes check at different times. Otherwise all of them could shut down at once.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3);
+
+impl Operator {
+    /// Resolves with the reason once the disk has too little free space and the other nodes have a
+    /// quorum without this one.
+    pub async fn disk_is_low(&self, data_dir: &Path, bytes_min: u64) -> String {
+        let mut is_logged = false;
+        loop {
+            tokio::time::sleep(look_interval()).await;
+            let free = match free_bytes(data_dir) {
+                Ok(free) => free,
+                Err(error) => {
+                    warn!(%error, "cannot determine the free space of the data directory's disk");
+                    continue;
+                }
+            };
+            let is_low = free < bytes_min;
+            self.gateway.metrics().storage.disk_is_low.set(f64::from(u8::from(is_low)));
+            if !is_low {
+                is_logged = false;
+                continue;
+            }
+            let dir = data_dir.display();
+            let why = format!(
+                "the disk of {dir} is nearly full: {free} bytes are free, but \
+                 node.disk_free_bytes_min is {bytes_min}"
+            );
+            if can_do_without(self.consensus.node().0, &self.survey().await) {
+                error!("{why}: shutting down this node");
+                return why;
+            }
+            if !std::mem::replace(&mut is_logged, true) {
+                error!(
+                    "{why}: this node keeps running, because the others have no quorum without it"
+                );
+            }
+        }
+    }
+}
+
+/// Whether the other nodes that are ready form a quorum.
+fn can_do_without(node: u32, cluster: &Cluster) -> bool {
+    let voters: Vec<_> = cluster.members.iter().filter(|member| member.is_voter).collect();
+    let is_ready =
+        |id: u32| cluster.nodes.iter().any(|other| other.node_id == id && other.is_ready);
+    let others = voters.iter().filter(|voter| voter.node_id != node && is_ready(voter.node_id));
+    others.count() > voters.len() / 2
+}
+
+fn look_interval() -> Duration {
+    // Without random numbers, the checks are merely not spread.
+    let permille = u32::try_from(getrandom::u64().unwrap_or_default() % 1001).unwrap_or_default();
+    CHECK_INTERVAL_MIN + (CHECK_INTERVAL_MAX - CHECK_INTERVAL_MIN) * permille / 1000
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_proto::v1::{NodeStatus, RaftMember};
+
+    use super::*;
+
+    #[test]
+    fn a_node_may_stop_only_if_a_quorum_of_the_others_is_ready() {
+        let cluster = |voters: u32, ready: &[u32]| Cluster {
+            members: (0..voters + 1)
+                .map(|node_id| RaftMember { node_id, is_voter: node_id < voters, ..<_>::default() })
+                .collect(),
+            nodes: (0..voters + 1)
+                .map(|node_id| NodeStatus {
+                    node_id,
+                    is_ready: ready.contains(&node_id),
+                    ..<_>::default()
+                })
+                .collect(),
+            ..<_>::default()
+        };
+        assert!(can_do_without(0, &cluster(3, &[0, 1, 2])));
+        assert!(!can_do_without(0, &cluster(3, &[0, 1, 3])), "node 3 is a learner");
+        assert!(can_do_without(3, &cluster(3, &[0, 1])), "node 3 is a learner");
+        assert!(!can_do_without(0, &cluster(1, &[0])));
+        assert!(can_do_without(4, &cluster(5, &[0, 1, 2, 4])));
+        assert!(!can_do_without(4, &cluster(5, &[0, 1, 4])));
+    }
+}

@@ -1,0 +1,101 @@
+//! This node's own status.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use posthorn_base::draining::Progress;
+use posthorn_cluster::drain::Phase;
+use posthorn_consensus::NotReady;
+use posthorn_proto::v1::{Drain, DrainPhase, MessageCounts, NodeState, NodeStatus};
+use posthorn_runtime::load::grid;
+
+use crate::operator::Operator;
+
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+/// Five minutes.
+const COUNTS_MAX: usize = 150;
+
+impl Operator {
+    /// Never returns.
+    pub async fn count_messages(self: Arc<Operator>) {
+        let (metrics, mut before) = (&self.gateway.metrics().edge, (0, 0));
+        loop {
+            grid::tick(COUNT_INTERVAL).await;
+            let now = (metrics.messages_received.total(), metrics.messages_sent.total());
+            let mut recent = self.recent_messages.lock();
+            if recent.len() == COUNTS_MAX {
+                recent.pop_front();
+            }
+            recent.push_back(MessageCounts { received: now.0 - before.0, sent: now.1 - before.1 });
+            before = now;
+        }
+    }
+
+    pub(super) fn own_status(&self) -> NodeStatus {
+        let raft = self.consensus.raft_status();
+        let not_ready = self.not_ready();
+        let run = self.consensus.lease().run();
+        let versions = self.fabric.identity().versions;
+        let metrics = &self.gateway.metrics().edge;
+        let uptime_ms = self.started_at.elapsed().as_millis();
+        NodeStatus {
+            node_id: self.consensus.node().0,
+            // Filled in by the node that asked, which knows the address.
+            address: String::new(),
+            state: state_of(not_ready).into(),
+            is_ready: not_ready.is_none(),
+            not_ready_because: not_ready.map_or_else(String::new, |why| why.to_string()),
+            incarnation: run.map_or(0, |run| run.incarnation),
+            raft_id: raft.raft_id,
+            term: raft.term,
+            leader_node_id: raft.leader.map(|node| node.0),
+            is_leading: raft.is_leading,
+            applied_index: raft.applied_index,
+            committed_index: raft.committed_index,
+            // Filled in by the node that asked, which also knows the leader's index.
+            lag: None,
+            last_log_index: raft.last_log_index,
+            purged_index: raft.purged_index,
+            snapshot_index: raft.snapshot_index,
+            connections: self.gateway.connections() as u64,
+            disconnects_under_way: self.gateway.disconnects_under_way() as u64,
+            software: self.fabric.software().to_owned(),
+            protocol_version_min: versions.min,
+            protocol_version_max: versions.max,
+            uptime_ms: u64::try_from(uptime_ms).unwrap_or(u64::MAX),
+            drain: self.gateway.draining().progress().map(drain_of),
+            messages_received: metrics.messages_received.total(),
+            is_overloaded: self.gateway.load().is_overloaded(),
+            messages_sent: metrics.messages_sent.total(),
+            recent_messages: self.recent_messages.lock().iter().copied().collect(),
+        }
+    }
+}
+
+fn state_of(not_ready: Option<NotReady>) -> NodeState {
+    match not_ready {
+        Some(NotReady::Fenced) => NodeState::Fenced,
+        Some(NotReady::Draining) => NodeState::Draining,
+        Some(NotReady::Paused) => NodeState::Paused,
+        None => NodeState::Serving,
+        Some(
+            NotReady::NoCluster | NotReady::NoLeader | NotReady::Joining | NotReady::NotAdmitted,
+        ) => NodeState::Joining,
+    }
+}
+
+fn drain_of(progress: Progress) -> Drain {
+    let Progress { phase, left, ends_by } = progress;
+    let phase = match phase {
+        Phase::Announced => DrainPhase::Announced,
+        Phase::Closing => DrainPhase::Closing,
+        Phase::Settling => DrainPhase::Settling,
+        Phase::Leaving => DrainPhase::Leaving,
+    };
+    Drain {
+        phase: phase.into(),
+        connections_left: left.connections as u64,
+        disconnects_left: left.unsettled as u64,
+        ends_within_ms: ends_by.saturating_duration_since(Instant::now()).as_millis() as u64,
+    }
+}

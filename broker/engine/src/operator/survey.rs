@@ -1,0 +1,183 @@
+//! The status of the whole cluster: this node's replica, and the status that each node reports.
+//!
+//! Nodes that do not answer are shown as unreachable, and do not delay the others beyond a timeout.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use posthorn_consensus::RaftStatus;
+use posthorn_fabric::{CallError, Peer};
+use posthorn_proto::cluster::v1::Method;
+use posthorn_proto::v1::{Cluster, NodeState, NodeStatus, RaftMember, Run};
+use posthorn_types::ids::{DiskId, NodeId, NodeRun};
+use prost::Message as _;
+
+use crate::operator::{Operator, OperatorError};
+
+/// How long other nodes may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A run according to this node's replica.
+struct Known {
+    run: NodeRun,
+    disk: DiskId,
+    fabric_address: Arc<str>,
+    is_current: bool,
+    connections: u64,
+}
+
+impl Operator {
+    pub async fn survey(&self) -> Cluster {
+        let raft = self.consensus.raft_status();
+        let runs = self.known_runs();
+        let peers = self.all_nodes(&raft, &runs);
+        let mut nodes = join_all(peers.values().map(|peer| self.status_of(peer))).await;
+        let leader = leader_of(&nodes);
+        let committed = leader.and_then(|leader| leader.committed_index);
+        let leader_node_id = leader.map(|leader| leader.node_id);
+        for node in &mut nodes {
+            node.lag = committed
+                .zip(node.applied_index)
+                .map(|(committed, applied)| committed.saturating_sub(applied));
+        }
+        let is_current = |known: &&Known| known.is_current;
+        let sum = |runs: &[&Known]| runs.iter().map(|known| known.connections).sum();
+        let (current, over): (Vec<_>, Vec<_>) = runs.iter().partition(is_current);
+        Cluster {
+            cluster_id: self.consensus.cluster_id().map_or_else(String::new, hex),
+            name: self.cluster.to_string(),
+            asked_node_id: self.consensus.node().0,
+            leader_node_id,
+            term: nodes.iter().map(|node| node.term).max().unwrap_or_default(),
+            connections: sum(&current),
+            orphans: sum(&over),
+            debts: sum(&over),
+            members: raft.members.iter().map(member_of).collect(),
+            runs: runs.iter().map(|known| run_of(known, &nodes)).collect(),
+            nodes,
+        }
+    }
+
+    /// All nodes that are members or have a current run, and this one.
+    pub(super) fn nodes(&self) -> BTreeMap<NodeId, Peer> {
+        self.all_nodes(&self.consensus.raft_status(), &self.known_runs())
+    }
+
+    fn all_nodes(&self, raft: &RaftStatus, runs: &[Known]) -> BTreeMap<NodeId, Peer> {
+        let mut peers = peers_of(raft, runs);
+        let node = self.consensus.node();
+        let own = Peer { node, disk: DiskId(raft.raft_id), address: "".into() };
+        peers.entry(node).or_insert(own);
+        peers
+    }
+
+    /// The address of a node, according to this node's replica.
+    pub(super) fn peer(&self, node: NodeId) -> Result<Peer, OperatorError> {
+        let mut peers = peers_of(&self.consensus.raft_status(), &self.known_runs());
+        peers.remove(&node).ok_or(OperatorError::UnknownNode(node))
+    }
+
+    fn known_runs(&self) -> Vec<Known> {
+        self.consensus.replica().read(|directory| {
+            let header = directory.header();
+            let known = header.runs.into_iter().map(|(run, known)| Known {
+                run,
+                disk: known.disk,
+                fabric_address: known.fabric_address,
+                is_current: known.evicted_at.is_none(),
+                connections: directory.connections_of(run),
+            });
+            known.collect()
+        })
+    }
+
+    /// The status that a node reports.
+    async fn status_of(&self, peer: &Peer) -> NodeStatus {
+        match peer.node == self.consensus.node() {
+            true => NodeStatus { address: peer.address.to_string(), ..self.own_status() },
+            false => self.ask(peer).await,
+        }
+    }
+
+    async fn ask(&self, peer: &Peer) -> NodeStatus {
+        let method = Method::Status as u8;
+        let answer = self.fabric.call(peer, method, Bytes::new(), ANSWER_TIMEOUT).await;
+        let said = answer.map_err(|error| why(&error)).and_then(|answer| {
+            NodeStatus::decode(answer).map_err(|error| format!("its reply is malformed: {error}"))
+        });
+        let (node_id, address) = (peer.node.0, peer.address.to_string());
+        match said {
+            Ok(status) => NodeStatus { node_id, address, ..status },
+            Err(why) => NodeStatus {
+                node_id,
+                address,
+                state: NodeState::Unreachable.into(),
+                not_ready_because: why,
+                ..NodeStatus::default()
+            },
+        }
+    }
+}
+
+/// The address of each node that is a member or has a current run. A run's address is preferred,
+/// because a member's may be older.
+fn peers_of(raft: &RaftStatus, runs: &[Known]) -> BTreeMap<NodeId, Peer> {
+    let members = raft.members.iter().map(|member| {
+        let (disk, address) = (DiskId(member.raft_id), member.fabric_address.clone());
+        Peer { node: member.node, disk, address }
+    });
+    let current = runs.iter().filter(|known| known.is_current).map(|known| {
+        let Known { run, disk, fabric_address, .. } = known;
+        Peer { node: run.node, disk: *disk, address: fabric_address.clone() }
+    });
+    members.chain(current).map(|peer| (peer.node, peer)).collect()
+}
+
+/// Why a node's status is missing.
+fn why(error: &CallError) -> String {
+    match error {
+        CallError::Unreachable(error) => format!("it cannot be reached: {error}"),
+        CallError::Unknown(error) => format!("it does not answer: {error}"),
+        CallError::Refused(refusal) => format!("it rejected the request: {}", refusal.message),
+        CallError::TooLarge(_) => error.to_string(),
+    }
+}
+
+/// The leader with the latest term, among the nodes that report to lead.
+fn leader_of(nodes: &[NodeStatus]) -> Option<&NodeStatus> {
+    nodes.iter().filter(|node| node.is_leading).max_by_key(|node| node.term)
+}
+
+fn member_of(member: &posthorn_consensus::MemberStatus) -> RaftMember {
+    RaftMember {
+        raft_id: member.raft_id,
+        node_id: member.node.0,
+        address: member.fabric_address.to_string(),
+        is_voter: member.is_voter,
+    }
+}
+
+/// The state of a current run is the one that its node reports.
+fn run_of(known: &Known, nodes: &[NodeStatus]) -> Run {
+    let Known { run, fabric_address, is_current, connections, .. } = known;
+    let node = nodes.iter().find(|node| node.node_id == run.node.0);
+    let state = match (is_current, node) {
+        (false, _) => NodeState::Gone,
+        (true, Some(node)) => node.state(),
+        (true, None) => NodeState::Unreachable,
+    };
+    Run {
+        node_id: run.node.0,
+        incarnation: run.incarnation,
+        state: state.into(),
+        connections: *connections,
+        address: fabric_address.to_string(),
+    }
+}
+
+fn hex(id: [u8; 16]) -> String {
+    id.iter().map(|byte| format!("{byte:02x}")).collect()
+}

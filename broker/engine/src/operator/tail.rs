@@ -1,0 +1,293 @@
+//! Streams the events of one connection to an operator, whichever node owns it. The owner queues
+//! the events, and the operator's node polls them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use posthorn_auth::scope::Scope;
+use posthorn_fabric::{CallError, Peer, Refusal};
+use posthorn_proto::cluster::v1::tail_answer::Outcome;
+use posthorn_proto::cluster::v1::{Method, TailAnswer, TailCall};
+use posthorn_proto::v1::{TailEvent, TailResponse};
+use posthorn_runtime::telemetry::{Closed, Label as _};
+use posthorn_types::connection::close::CloseFrame;
+use posthorn_types::connection::message::MessageKind;
+use posthorn_types::ids::{ConnectionId, NodeId};
+use posthorn_types::message::outcome::DeliverError;
+use prost::Message as _;
+use tokio::sync::OwnedSemaphorePermit;
+use tracing::info;
+
+use crate::operator::{Operator, OperatorError};
+use crate::sessions::tail::{Event, MessagePreview, NoTail, Tail, TailEventKind};
+
+/// How long finding the connection may take.
+const FIND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the owner waits for events before it returns an empty answer.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Size of the events in one answer.
+const BATCH_BYTES: usize = 64 * 1024;
+/// A tail that was not polled for this long is dropped. Longer than a caller may leave a stream
+/// unread.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(90);
+
+/// Why a connection cannot be observed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum TailError {
+    #[error(transparent)]
+    NotFound(DeliverError),
+    #[error("the node already serves the maximum number of tails")]
+    TooMany,
+    #[error(transparent)]
+    Owner(OperatorError),
+}
+
+/// A running observation of a connection. Ends when dropped.
+pub struct TailSubscriber {
+    source: Source,
+    /// A slot at the node that the operator asked.
+    _place: OwnedSemaphorePermit,
+}
+
+enum Source {
+    Here(Arc<Tail>),
+    There(Remote),
+}
+
+/// An observation on another node, identified by the number that the owner assigned.
+struct Remote {
+    operator: Arc<Operator>,
+    peer: Peer,
+    number: u64,
+    is_over: bool,
+}
+
+/// An observation that another node started here.
+pub(super) struct Watched {
+    tail: Arc<Tail>,
+    asked_at: Instant,
+}
+
+pub(super) type AllWatched = Arc<Mutex<BTreeMap<u64, Watched>>>;
+
+impl Operator {
+    /// Starts to observe an open connection.
+    pub async fn tail(
+        self: &Arc<Operator>,
+        id: ConnectionId,
+        with_payloads: bool,
+    ) -> Result<TailSubscriber, TailError> {
+        let place = self.subscribers.clone().try_acquire_owned();
+        let place = place.map_err(|_| TailError::TooMany)?;
+        let deadline = Instant::now() + FIND_TIMEOUT;
+        let found = self.gateway.calls.get(id, Scope::everyone(), deadline).await;
+        let owner = found.map_err(TailError::NotFound)?.owner;
+        let source = if owner.node == self.consensus.node() {
+            Source::Here(self.gateway.calls.tail(id, with_payloads)?)
+        } else {
+            let peer = self.peer(owner.node).map_err(TailError::Owner)?;
+            let id = Bytes::copy_from_slice(id.as_bytes());
+            let call = TailCall { connection_id: id, with_payloads, ..TailCall::default() };
+            let begun = self.ask_owner(&peer, &call).await?;
+            let operator = self.clone();
+            Source::There(Remote { operator, peer, number: begun.number, is_over: false })
+        };
+        Ok(TailSubscriber { source, _place: place })
+    }
+
+    async fn ask_owner(&self, peer: &Peer, call: &TailCall) -> Result<TailAnswer, TailError> {
+        let (method, request) = (Method::Tail as u8, call.encode_to_vec().into());
+        let node = peer.node;
+        let answer = self.fabric.call(peer, method, request, ANSWER_TIMEOUT).await;
+        let answer = answer.map_err(|error| match error {
+            CallError::Refused(refusal) => OperatorError::refused(node, &refusal),
+            CallError::Unreachable(_) | CallError::Unknown(_) | CallError::TooLarge(_) => {
+                OperatorError::Unreachable(node, error.to_string())
+            }
+        });
+        let answer = answer.and_then(|answer| {
+            let nonsense = |error| OperatorError::Unreachable(node, format!("{error}"));
+            TailAnswer::decode(answer).map_err(nonsense)
+        });
+        let answer = answer.map_err(TailError::Owner)?;
+        match answer.outcome() {
+            Outcome::Unspecified => Ok(answer),
+            Outcome::Gone => Err(TailError::NotFound(DeliverError::Gone)),
+            Outcome::TooMany => Err(TailError::TooMany),
+        }
+    }
+
+    /// Answers another node that observes a connection here for an operator.
+    pub(super) async fn answer_tail(&self, from: NodeId, request: Bytes) -> Result<Bytes, Refusal> {
+        let malformed = |_| Refusal { code: 0, message: "malformed request".to_owned() };
+        let call = TailCall::decode(request).map_err(malformed)?;
+        let answer = match (call.number, call.is_last) {
+            (0, _) => self.begin_tail(from, &call),
+            (number, true) => {
+                self.watched.lock().remove(&number);
+                TailAnswer::default()
+            }
+            (number, false) => self.go_on(number).await,
+        };
+        Ok(answer.encode_to_vec().into())
+    }
+
+    fn begin_tail(&self, from: NodeId, call: &TailCall) -> TailAnswer {
+        let refused =
+            |outcome: Outcome| TailAnswer { outcome: outcome.into(), ..Default::default() };
+        let Ok(id) = ConnectionId::try_from(&*call.connection_id) else {
+            return refused(Outcome::Gone);
+        };
+        let tail = match self.gateway.calls.tail(id, call.with_payloads) {
+            Ok(tail) => tail,
+            Err(NoTail::Gone) => return refused(Outcome::Gone),
+            Err(NoTail::TooMany) => return refused(Outcome::TooMany),
+        };
+        let payloads = call.with_payloads;
+        info!(asked_by = %from, connection = %id, payloads, "an operator started to tail a connection");
+        // Random, so that the number matches no other observation, even after a restart of this
+        // node.
+        let Ok(number) = getrandom::u64().map(|number| number.max(1)) else {
+            return refused(Outcome::TooMany);
+        };
+        self.watched.lock().insert(number, Watched { tail, asked_at: Instant::now() });
+        tokio::spawn(forget(self.watched.clone(), number));
+        TailAnswer { number, ..TailAnswer::default() }
+    }
+
+    async fn go_on(&self, number: u64) -> TailAnswer {
+        let tail = self.watched.lock().get_mut(&number).map(|watched| {
+            watched.asked_at = Instant::now();
+            watched.tail.clone()
+        });
+        // The observation belonged to an earlier run of this node, or was dropped.
+        let Some(tail) = tail else {
+            return TailAnswer { outcome: Outcome::Gone.into(), ..TailAnswer::default() };
+        };
+        let waited = tokio::time::timeout(WAIT_MAX, tail.next(BATCH_BYTES)).await;
+        let events = waited.unwrap_or_default().into_iter().map(shown).collect();
+        let is_over = tail.is_over();
+        if is_over {
+            self.watched.lock().remove(&number);
+        }
+        TailAnswer { number, events, is_over, ..TailAnswer::default() }
+    }
+}
+
+/// Drops an observation once it is no longer polled.
+async fn forget(watched: AllWatched, number: u64) {
+    loop {
+        tokio::time::sleep(FORGOTTEN_AFTER).await;
+        let mut watched = watched.lock();
+        let Some(one) = watched.get(&number) else { return };
+        if one.asked_at.elapsed() >= FORGOTTEN_AFTER {
+            watched.remove(&number);
+            return;
+        }
+    }
+}
+
+impl TailSubscriber {
+    /// Waits for the next events. Returns none once the connection has ended and all events were
+    /// returned.
+    pub async fn next(&mut self) -> Result<Vec<TailResponse>, TailError> {
+        match &mut self.source {
+            Source::Here(tail) => Ok(tail.next(BATCH_BYTES).await.into_iter().map(shown).collect()),
+            Source::There(remote) => remote.next().await,
+        }
+    }
+}
+
+impl Remote {
+    async fn next(&mut self) -> Result<Vec<TailResponse>, TailError> {
+        while !self.is_over {
+            let call = TailCall { number: self.number, ..TailCall::default() };
+            let TailAnswer { events, is_over, .. } =
+                self.operator.ask_owner(&self.peer, &call).await?;
+            self.is_over = is_over;
+            if !events.is_empty() {
+                return Ok(events);
+            }
+        }
+        Ok(Vec::new())
+    }
+}
+
+impl Drop for Remote {
+    /// Ends the observation at the owner, which would otherwise notice only after a timeout.
+    fn drop(&mut self) {
+        if self.is_over {
+            return;
+        }
+        let (operator, peer) = (self.operator.clone(), self.peer.clone());
+        let call = TailCall { number: self.number, is_last: true, ..TailCall::default() };
+        tokio::spawn(async move { operator.ask_owner(&peer, &call).await });
+    }
+}
+
+impl From<NoTail> for TailError {
+    fn from(error: NoTail) -> TailError {
+        match error {
+            NoTail::Gone => TailError::NotFound(DeliverError::Gone),
+            NoTail::TooMany => TailError::TooMany,
+        }
+    }
+}
+
+/// Converts an event for callers.
+fn shown((lost, Event { at_ms, what }): (u64, Event)) -> TailResponse {
+    let shown = |event: TailEvent| TailResponse {
+        at_ms: at_ms.cast_signed(),
+        lost,
+        event: event.into(),
+        ..TailResponse::default()
+    };
+    let with_message =
+        |event, MessagePreview { kind, bytes, payload }: MessagePreview| TailResponse {
+            bytes: bytes as u64,
+            is_binary: kind == MessageKind::Binary,
+            payload: payload.unwrap_or_default(),
+            ..shown(event)
+        };
+    let with_frame = |event, frame: Option<CloseFrame>| {
+        let (code, reason) =
+            frame.map_or((1005, String::new()), |frame| (frame.code, frame.reason.to_string()));
+        TailResponse { close_code: code.into(), close_reason: reason, ..shown(event) }
+    };
+    match what {
+        TailEventKind::Began => shown(TailEvent::Began),
+        TailEventKind::Received { message, route } => TailResponse {
+            route: route.map(String::from),
+            ..with_message(TailEvent::Received, message)
+        },
+        TailEventKind::Handled { route, status, error, latency } => TailResponse {
+            route: route.map(String::from),
+            status: status.into(),
+            error: error.map(String::from).unwrap_or_default(),
+            latency_us: u64::try_from(latency.as_micros()).unwrap_or(u64::MAX),
+            ..shown(TailEvent::Handled)
+        },
+        TailEventKind::Sent(message) => with_message(TailEvent::Sent, message),
+        TailEventKind::Refused { message, why } => {
+            TailResponse { error: why.to_string(), ..with_message(TailEvent::Refused, message) }
+        }
+        TailEventKind::PingReceived => shown(TailEvent::PingReceived),
+        TailEventKind::PongReceived => shown(TailEvent::PongReceived),
+        TailEventKind::PingSent => shown(TailEvent::PingSent),
+        TailEventKind::CloseReceived(frame) => with_frame(TailEvent::CloseReceived, frame),
+        TailEventKind::CloseSent(frame) => with_frame(TailEvent::CloseSent, Some(frame)),
+        TailEventKind::Suspended => shown(TailEvent::Suspended),
+        TailEventKind::Recovered => shown(TailEvent::Recovered),
+        TailEventKind::Ended(None) => shown(TailEvent::Ended),
+        TailEventKind::Ended(Some(cause)) => TailResponse {
+            cause: Closed::from(&cause).name().to_owned(),
+            close_code: cause.code().into(),
+            close_reason: cause.reason().to_owned(),
+            ..shown(TailEvent::Ended)
+        },
+    }
+}

@@ -1,0 +1,57 @@
+//! This node's own part of each session: what the core does not need to decide anything.
+
+pub mod recovery;
+pub mod tail;
+mod task_waker;
+
+use std::any::Any;
+use std::sync::{Arc, OnceLock};
+
+use posthorn_runtime::telemetry::StageMetrics;
+
+use crate::sessions::recovery::{RELEASE_MAX, Recovery, RecoveryRequest, Released};
+use crate::sessions::tail::TailSubscribers;
+use crate::sessions::task_waker::TaskWaker;
+
+pub type ProtocolState = Box<dyn Any + Send + Sync>;
+
+pub struct Attachment {
+    /// Metrics of the connection's stage.
+    pub metrics: Arc<StageMetrics>,
+    pub waker: TaskWaker,
+    /// Observers of the connection.
+    pub tails: TailSubscribers,
+    /// Set if the client can return.
+    pub recovery: Option<Box<Recovery>>,
+    /// Belongs to the module of the client's protocol. It does not move with the connection.
+    pub protocol_state: OnceLock<ProtocolState>,
+}
+
+impl Attachment {
+    pub fn new(metrics: Arc<StageMetrics>, is_reliable: bool) -> Attachment {
+        Attachment {
+            metrics,
+            waker: TaskWaker::default(),
+            tails: TailSubscribers::default(),
+            recovery: is_reliable.then(Box::default),
+            protocol_state: OnceLock::new(),
+        }
+    }
+
+    pub fn has_recovery_request(&self) -> bool {
+        self.recovery.as_ref().is_some_and(|request| request.lock().is_some())
+    }
+
+    pub fn take_recovery_request(&self) -> Option<RecoveryRequest> {
+        self.recovery.as_ref()?.lock().take()
+    }
+
+    /// Asks the task that has the connection to release it, because the client has returned. `None` if it does not.
+    pub async fn recover(&self) -> Option<Released> {
+        let (request, released) = tokio::sync::oneshot::channel();
+        // A client that returns twice gets its connection at the later socket.
+        *self.recovery.as_ref()?.lock() = Some(request);
+        self.waker.wake();
+        tokio::time::timeout(RELEASE_MAX, released).await.ok()?.ok()
+    }
+}

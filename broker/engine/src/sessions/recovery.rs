@@ -1,0 +1,24 @@
+//! The connection of a client that has lost its socket, on its way to the task of the client's next socket.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_types::connection::Connection;
+use tokio::sync::oneshot;
+
+/// Maximum time for a connection's task to release it.
+pub const RELEASE_MAX: Duration = Duration::from_secs(3);
+
+/// Has a request while a client waits for its connection.
+pub type Recovery = Mutex<Option<RecoveryRequest>>;
+
+/// Asks the task that has the connection to release it.
+pub type RecoveryRequest = oneshot::Sender<Released>;
+
+/// A connection without a socket.
+pub struct Released {
+    pub machine: Connection,
+    /// Its place in the stage.
+    pub place: Option<CountPermit>,
+}

@@ -1,0 +1,287 @@
+//! Shows the events of a connection to observers (`posthorn tail`). The connection never waits for them.
+//!
+//! Without observers, this costs 24 bytes per connection, and a check of an atomic flag per event.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use posthorn_base::clock::epoch_ms;
+use posthorn_types::connection::feed::Feed;
+use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection::{CloseCause, CloseFrame};
+use posthorn_types::message::outcome::DeliverError;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
+
+/// Maximum number of observers at one node.
+pub const TAILS_MAX: usize = 32;
+/// Longer payloads are truncated.
+const PAYLOAD_BYTES_MAX: usize = 4096;
+/// Approximate size of an event without its texts.
+const EVENT_BYTES: usize = 64;
+
+/// An event of a connection.
+#[derive(Debug, Clone)]
+pub struct Event {
+    /// Milliseconds since 1970-01-01 UTC.
+    pub at_ms: u64,
+    pub what: TailEventKind,
+}
+
+#[derive(Debug, Clone)]
+pub enum TailEventKind {
+    /// The observer has started.
+    Began,
+    /// The client sent a message. `route` is the matching route, if any.
+    Received {
+        message: MessagePreview,
+        route: Option<Box<str>>,
+    },
+    /// A client's message was handled, with this status. `error` is the message that the client received, if it failed.
+    Handled {
+        route: Option<Box<str>>,
+        status: u16,
+        error: Option<Box<str>>,
+        latency: Duration,
+    },
+    /// A message was written to the client's socket.
+    Sent(MessagePreview),
+    /// A message for the client was rejected.
+    Refused {
+        message: MessagePreview,
+        why: DeliverError,
+    },
+    PingReceived,
+    PongReceived,
+    PingSent,
+    CloseReceived(Option<CloseFrame>),
+    CloseSent(CloseFrame),
+    /// The client has lost its socket, and may return.
+    Suspended,
+    Recovered,
+    /// The connection has ended. `None` if it was never open.
+    Ended(Option<CloseCause>),
+}
+
+/// A message as observers see it.
+#[derive(Debug, Clone)]
+pub struct MessagePreview {
+    pub kind: MessageKind,
+    /// Size of the whole payload.
+    pub bytes: usize,
+    /// The beginning of the payload, if the observer asked for payloads.
+    pub payload: Option<Bytes>,
+}
+
+/// Why a connection cannot be observed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoTail {
+    /// The connection has ended.
+    Gone,
+    /// This node already has the maximum number of observers.
+    TooMany,
+}
+
+/// The observers of one connection.
+#[derive(Default)]
+pub struct TailSubscribers {
+    /// Whether there are observers. Read without the lock.
+    is_on: AtomicBool,
+    /// Whether the connection has ended. Only used with the lock.
+    is_over: AtomicBool,
+    #[expect(clippy::box_collection, reason = "most connections have no observers")]
+    tails: Mutex<Option<Box<Vec<Weak<Tail>>>>>,
+}
+
+/// An observer's queue of events. Drop it to stop observing.
+pub struct Tail {
+    with_payloads: bool,
+    feed: Mutex<Feed<Event>>,
+    changed: Notify,
+    _place: OwnedSemaphorePermit,
+}
+
+impl TailSubscribers {
+    pub fn attach(
+        &self,
+        with_payloads: bool,
+        place: OwnedSemaphorePermit,
+    ) -> Result<Arc<Tail>, NoTail> {
+        let tail =
+            Tail { with_payloads, feed: Mutex::default(), changed: Notify::new(), _place: place };
+        let tail = Arc::new(tail);
+        let mut tails = self.tails.lock();
+        if self.is_over.load(Ordering::Relaxed) {
+            return Err(NoTail::Gone);
+        }
+        let tails = tails.get_or_insert_default();
+        tails.retain(|other| other.strong_count() > 0);
+        tails.push(Arc::downgrade(&tail));
+        tail.show(Event::now(TailEventKind::Began));
+        self.is_on.store(true, Ordering::Relaxed);
+        Ok(tail)
+    }
+
+    /// Whether there are observers. If not, events need not be created.
+    pub fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::Relaxed)
+    }
+
+    /// Sends an event to all observers. `make` gets whether to include payloads.
+    pub fn show(&self, make: impl Fn(bool) -> TailEventKind) {
+        if !self.is_on() {
+            return;
+        }
+        let mut shared = self.tails.lock();
+        let Some(tails) = &mut *shared else { return };
+        tails.retain(|tail| {
+            let tail = tail.upgrade();
+            tail.inspect(|tail| tail.show(Event::now(make(tail.with_payloads)))).is_some()
+        });
+        if tails.is_empty() {
+            *shared = None;
+            self.is_on.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Sends the last event to all observers.
+    pub fn end(&self, cause: Option<&CloseCause>) {
+        let mut shared = self.tails.lock();
+        self.is_over.store(true, Ordering::Relaxed);
+        self.is_on.store(false, Ordering::Relaxed);
+        let Some(tails) = shared.take() else { return };
+        drop(shared);
+        for tail in tails.iter().filter_map(Weak::upgrade) {
+            let event = Event::now(TailEventKind::Ended(cause.cloned()));
+            let bytes = event.bytes();
+            tail.feed.lock().end(event, bytes);
+            tail.changed.notify_one();
+        }
+    }
+}
+
+impl Tail {
+    fn show(&self, event: Event) {
+        let bytes = event.bytes();
+        self.feed.lock().push(event, bytes);
+        self.changed.notify_one();
+    }
+
+    /// Whether all events were taken, including the last one.
+    pub fn is_over(&self) -> bool {
+        self.feed.lock().is_over()
+    }
+
+    /// Waits for events, and takes about `bytes_max` of them. Each comes with the number of events lost before it.
+    /// Returns nothing once the last event was taken. Only one task may wait at a time.
+    pub async fn next(&self, bytes_max: usize) -> Vec<(u64, Event)> {
+        loop {
+            {
+                let mut feed = self.feed.lock();
+                if !feed.is_empty() || feed.is_over() {
+                    return feed.take(bytes_max);
+                }
+            }
+            self.changed.notified().await;
+        }
+    }
+}
+
+impl Event {
+    fn now(what: TailEventKind) -> Event {
+        Event { at_ms: epoch_ms(), what }
+    }
+
+    fn bytes(&self) -> usize {
+        let text = |text: &Option<Box<str>>| text.as_ref().map_or(0, |text| text.len());
+        let shown = |preview: &MessagePreview| preview.payload.as_ref().map_or(0, Bytes::len);
+        let more = match &self.what {
+            TailEventKind::Received { message, route } => shown(message) + text(route),
+            TailEventKind::Handled { route, error, .. } => text(route) + text(error),
+            TailEventKind::Sent(message) | TailEventKind::Refused { message, .. } => shown(message),
+            TailEventKind::CloseSent(frame) | TailEventKind::CloseReceived(Some(frame)) => {
+                frame.reason.len()
+            }
+            TailEventKind::Ended(_)
+            | TailEventKind::CloseReceived(None)
+            | TailEventKind::Began
+            | TailEventKind::PingReceived
+            | TailEventKind::PongReceived
+            | TailEventKind::PingSent
+            | TailEventKind::Suspended
+            | TailEventKind::Recovered => 0,
+        };
+        EVENT_BYTES + more
+    }
+}
+
+impl MessagePreview {
+    pub fn of(message: &Message, with_payload: bool) -> MessagePreview {
+        let bytes = message.payload.len();
+        let shown = || {
+            // Copied, so that an event does not keep a larger buffer in memory.
+            Bytes::copy_from_slice(&message.payload[..bytes.min(PAYLOAD_BYTES_MAX)])
+        };
+        MessagePreview { kind: message.kind, bytes, payload: with_payload.then(shown) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::Semaphore;
+
+    use super::*;
+
+    #[test]
+    fn a_connection_without_observers_needs_little_memory() {
+        assert!(size_of::<TailSubscribers>() <= 40, "{}", size_of::<TailSubscribers>());
+        let tails = TailSubscribers::default();
+        tails.show(|_| unreachable!("there are no observers"));
+    }
+
+    #[tokio::test]
+    async fn an_observer_that_leaves_releases_its_permit() {
+        let places = Arc::new(Semaphore::new(2));
+        let place = || places.clone().try_acquire_owned().expect("there are permits left");
+        let tails = TailSubscribers::default();
+        let (blind, seeing) = (tails.attach(false, place()), tails.attach(true, place()));
+        let (blind, seeing) =
+            (blind.expect("the connection is open"), seeing.expect("the connection is open"));
+        let message = Message::text("x".repeat(PAYLOAD_BYTES_MAX + 1));
+        tails.show(|with_payload| TailEventKind::Sent(MessagePreview::of(&message, with_payload)));
+        for (tail, shown) in [(&blind, None), (&seeing, Some(PAYLOAD_BYTES_MAX))] {
+            let events = tail.next(usize::MAX).await;
+            let [(0, began), (0, sent)] = &events[..] else { panic!("{events:?}") };
+            assert!(matches!(began.what, TailEventKind::Began));
+            let TailEventKind::Sent(MessagePreview { bytes, payload, .. }) = &sent.what else {
+                panic!("{sent:?}")
+            };
+            assert_eq!(*bytes, PAYLOAD_BYTES_MAX + 1);
+            assert_eq!(payload.as_ref().map(Bytes::len), shown);
+        }
+        drop((blind, seeing));
+        assert_eq!(places.available_permits(), 2);
+        tails.show(|_| unreachable!("there are no observers"));
+        assert!(!tails.is_on());
+    }
+
+    #[tokio::test]
+    async fn the_end_is_the_last_event_and_no_observer_can_start_after_it() {
+        let places = Arc::new(Semaphore::new(2));
+        let place = || places.clone().try_acquire_owned().expect("there are permits left");
+        let tails = TailSubscribers::default();
+        let tail = tails.attach(false, place()).expect("the connection is open");
+        tails.end(Some(&CloseCause::Idle));
+        tails.show(|_| TailEventKind::PingSent);
+        let events = tail.next(usize::MAX).await;
+        let [_, (0, Event { what: TailEventKind::Ended(Some(CloseCause::Idle)), .. })] =
+            &events[..]
+        else {
+            panic!("{events:?}")
+        };
+        assert!(tail.is_over() && tail.next(1).await.is_empty());
+        assert_eq!(tails.attach(false, place()).err(), Some(NoTail::Gone));
+    }
+}

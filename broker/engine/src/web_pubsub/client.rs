@@ -1,0 +1,180 @@
+//! The state of a hub's client that stays at this node, and the answers to its requests.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use posthorn_api_gateway::route::error_frame::ErrorFrame;
+use posthorn_runtime::telemetry::RouteMetrics;
+use posthorn_session::Queued;
+use posthorn_session::acks::PendingAcks;
+use posthorn_session::encodings::web_pubsub::downstream::{AckError, ServerFrame, requests};
+use posthorn_session::encodings::web_pubsub::streams::Streams;
+use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
+use posthorn_session::unanswered::ClientRequest;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::outbox::Progress;
+use posthorn_types::message::outcome::Outcome;
+use posthorn_types::message::permissions::Permission;
+use posthorn_types::message::post::Body;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::backends::in_flight::{Ticket, send_reply};
+use crate::delivery::ConnectionHandle;
+
+/// How a client uses groups.
+pub(crate) enum Mode {
+    Hub(Hub),
+    /// It has no subprotocol, and each of its messages is sent to a group.
+    Sender {
+        group: Arc<str>,
+        no_echo: bool,
+    },
+}
+
+/// A client with a subprotocol.
+pub(crate) struct Hub {
+    pub(super) subprotocol: Subprotocol,
+    pub(super) streams: Mutex<Streams>,
+    pub(super) stream_timer: Mutex<Option<AbortOnDropHandle<()>>>,
+    pending_acks: Mutex<PendingAcks>,
+}
+
+/// The answer that a client expects to a request. Dropping it before that is sent answers with an error.
+pub(super) struct Ack {
+    handle: Arc<ConnectionHandle>,
+    ack_id: Option<u64>,
+    /// Set if the client expects the reply in a response to its invocation.
+    invocation_id: Option<Box<str>>,
+    /// Then the client may use the ID again.
+    is_sent: AtomicBool,
+}
+
+impl Mode {
+    pub(super) fn of(handle: &ConnectionHandle) -> Option<&Mode> {
+        handle.attachment.protocol_state.get()?.downcast_ref()
+    }
+}
+
+impl Hub {
+    pub(super) fn new(subprotocol: Subprotocol) -> Hub {
+        let (streams, stream_timer, pending_acks) = Default::default();
+        Hub { subprotocol, streams, stream_timer, pending_acks }
+    }
+}
+
+pub(super) fn hub_of(handle: &ConnectionHandle) -> Option<&Hub> {
+    let Mode::Hub(hub) = Mode::of(handle)? else { return None };
+    Some(hub)
+}
+
+pub(super) fn may(handle: &ConnectionHandle, permission: Permission, group: &str) -> bool {
+    handle.read(|session| session.profile.may(permission, group))
+}
+
+pub(super) fn send_frame(handle: &Arc<ConnectionHandle>, frame: ServerFrame<'_>) {
+    if let Some(hub) = hub_of(handle) {
+        // A client that does not read misses it.
+        let _ = handle.tell(frame.encode(hub.subprotocol.encoding()));
+    }
+}
+
+impl Ack {
+    /// `None` if the request repeats one that has succeeded or is in progress. It then needs no other answer.
+    pub(super) fn begin(
+        handle: &Arc<ConnectionHandle>,
+        hub: &Hub,
+        ack_id: Option<u64>,
+    ) -> Option<Ack> {
+        if ack_id.is_some_and(|ack_id| !hub.pending_acks.lock().begin(ack_id)) {
+            return None;
+        }
+        let (handle, is_sent) = (handle.clone(), AtomicBool::new(false));
+        let ack = Ack { handle, ack_id, invocation_id: None, is_sent };
+        let has_succeeded = |id| {
+            ack.handle.read(|own| own.profile.client().is_some_and(|own| own.acks.contains(id)))
+        };
+        if ack_id.is_some_and(has_succeeded) {
+            ack.send(Err(AckError::Duplicate));
+            return None;
+        }
+        if let Some(ack_id) = ack_id {
+            ack.handle.with(|own, out| own.on_request(&ClientRequest::Numbered(ack_id), out));
+        }
+        Some(ack)
+    }
+
+    /// The client expects the reply in a response to its invocation.
+    pub(super) fn set_invocation(&mut self, id: Box<str>) {
+        self.handle.with(|own, out| own.on_request(&ClientRequest::Named(id.clone()), out));
+        self.invocation_id = Some(id);
+    }
+
+    fn respond(&self, id: &str, response: Message) -> Outcome {
+        self.handle.with(|own, out| own.answer(&ClientRequest::Named(id.into()), response, out))
+    }
+
+    /// Tells the client the result of its request, if it asked for one. Only the first call counts.
+    pub(super) fn send(&self, result: Result<(), AckError>) {
+        self.send_behind(result, false);
+    }
+
+    /// `follows_reply`: the acknowledgement must not overtake a reply, which may wait for the standby.
+    fn send_behind(&self, result: Result<(), AckError>, follows_reply: bool) {
+        let handle = &self.handle;
+        if self.is_sent.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        if let (Some(id), Err(error)) = (&self.invocation_id, result) {
+            // A client that cannot return and does not read misses it.
+            let _ = self.respond(id, requests::invoke_response(id, Err(error)));
+        }
+        let (Some(ack_id), Some(hub)) = (self.ack_id, hub_of(handle)) else { return };
+        if result.is_ok() {
+            handle.with(|session, out| session.on_succeeded(ack_id, out));
+        }
+        let repeats = hub.pending_acks.lock().end(ack_id);
+        let frame = ServerFrame::Ack { ack_id, result }.encode(hub.subprotocol.encoding());
+        let send = move |handle: &Arc<ConnectionHandle>| {
+            let _ =
+                handle.with(|own, out| own.answer(&ClientRequest::Numbered(ack_id), frame, out));
+            let result = result.and(Err(AckError::Duplicate));
+            (0..repeats).for_each(|_| send_frame(handle, ServerFrame::Ack { ack_id, result }));
+        };
+        if !follows_reply || !handle.read(|session| session.had_standby()) {
+            return send(handle);
+        }
+        let own = handle.clone();
+        handle.with(|session, out| {
+            session.wait(Queued::Held, Progress::Accepted, Box::new(move |_| send(&own)), out);
+        });
+    }
+}
+
+impl Ticket for Ack {
+    /// The client gets the reply before the acknowledgement, or with the response to its invocation.
+    fn on_replied(&self, (status, reply): (u16, Option<Body>), metrics: &RouteMetrics) -> Outcome {
+        let Some(id) = &self.invocation_id else {
+            let has_reply = reply.is_some();
+            let replied = send_reply(&self.handle, reply, metrics);
+            self.send_behind(Ok(()), has_reply);
+            return replied;
+        };
+        let content = reply.as_ref().map(Body::content);
+        self.is_sent.store(true, Ordering::Release);
+        self.respond(id, requests::invoke_response(id, Ok((status, content.as_deref()))))
+    }
+
+    fn on_failed(&self, error: ErrorFrame) {
+        self.send(Err(match error {
+            ErrorFrame::TooManyRequests(_) => AckError::TooManyRequests,
+            _ => AckError::InternalServerError,
+        }));
+    }
+}
+
+impl Drop for Ack {
+    fn drop(&mut self) {
+        self.send(Err(AckError::InternalServerError));
+    }
+}

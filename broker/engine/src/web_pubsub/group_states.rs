@@ -1,0 +1,235 @@
+//! Sends the states of a group's members to the clients of this node that subscribe to them.
+//!
+//! All clients that subscribe to one group share a watch of its members. It ends with the last of them. A client gets nothing
+//! while it could not subscribe, for example after it was removed from the group.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use posthorn_core::delivery::watches::MemberNews;
+use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_session::encodings::web_pubsub::downstream::group_state;
+use posthorn_session::profile::Client;
+use posthorn_types::connection::{CloseCause, CloseFrame};
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::member_view::MemberEvent;
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::permissions::Permission::JoinLeaveGroup;
+use posthorn_types::message::topic::{Audience, Topic};
+use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::delivery::presence::{MemberWatch, Presence, Share};
+use crate::delivery::{ConnectionHandle, Delivery};
+
+/// Maximum number of groups to whose states one client subscribes.
+const SUBSCRIPTIONS_MAX: usize = 100;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct GroupStates {
+    delivery: Arc<Delivery>,
+    presence: Arc<Presence>,
+    by_topic: Mutex<HashMap<Topic, Subscribers>>,
+}
+
+struct Subscribers {
+    clients: HashMap<ConnectionId, Subscriber>,
+    changed: Arc<Notify>,
+    _task: AbortOnDropHandle<()>,
+}
+
+struct Subscriber {
+    handle: Arc<ConnectionHandle>,
+    /// Whether the client gets the states of all members next.
+    needs_all: bool,
+}
+
+impl GroupStates {
+    pub(super) fn new(delivery: Arc<Delivery>, presence: Arc<Presence>) -> GroupStates {
+        GroupStates { delivery, presence, by_topic: Mutex::default() }
+    }
+
+    /// States name their users, so they are not for members that get no list of who is online.
+    pub(super) fn may_see(&self, handle: &ConnectionHandle, group: &str) -> bool {
+        let stages = self.delivery.host.stages.load();
+        let default = stages.of(&handle.info).and_then(|stage| stage.topics.presence(group));
+        handle.read(|session| {
+            let profile = &session.profile;
+            (profile.groups().contains(group) || profile.may(JoinLeaveGroup, group))
+                && profile.presence_role(group).or(default).is_none_or(|role| role.gets_list())
+        })
+    }
+
+    /// The client gets the states of all members, and then every change. Before that, `acknowledge` is called.
+    pub(super) fn subscribe(
+        self: &Arc<GroupStates>,
+        handle: &Arc<ConnectionHandle>,
+        group: Arc<str>,
+        acknowledge: impl FnOnce(),
+    ) -> Result<(), DeliverError> {
+        let topic = handle.topic(Audience::Group(group.clone()));
+        let mut by_topic = self.by_topic.lock();
+        let subscribers = match by_topic.entry(topic.clone()) {
+            Entry::Occupied(subscribers) => {
+                add_subscription(handle, group)?;
+                subscribers.into_mut()
+            }
+            Entry::Vacant(vacant) => {
+                let place = self.presence.reserve(Share::Clients(topic.api.clone()))?;
+                add_subscription(handle, group)?;
+                let changed = Arc::new(Notify::new());
+                let task = tokio::spawn(self.clone().follow(topic, place, changed.clone()));
+                let _task = AbortOnDropHandle::new(task);
+                vacant.insert(Subscribers { clients: HashMap::new(), changed, _task })
+            }
+        };
+        acknowledge();
+        let subscriber = Subscriber { handle: handle.clone(), needs_all: true };
+        subscribers.clients.insert(handle.info.connection, subscriber);
+        subscribers.changed.notify_one();
+        Ok(())
+    }
+
+    pub(super) fn unsubscribe(&self, handle: &Arc<ConnectionHandle>, group: &str) {
+        let remove = |client: &mut Client| client.subscriptions.remove(group);
+        // `client_mut` sends the profile to the standby.
+        let has = |client: &Client| client.subscriptions.contains(group);
+        if handle.read(|session| session.profile.client().is_some_and(has))
+            && handle.with(|session, _| session.profile.client_mut().is_some_and(remove))
+        {
+            self.remove(handle, group.into());
+        }
+    }
+
+    /// The connection has ended.
+    pub(super) fn unsubscribe_all(&self, handle: &ConnectionHandle) {
+        subscriptions(handle).into_iter().for_each(|group| self.remove(handle, group));
+    }
+
+    /// This node has taken the connection over, with its subscriptions.
+    pub(super) fn on_taken_over(self: &Arc<GroupStates>, handle: &Arc<ConnectionHandle>) {
+        for group in subscriptions(handle) {
+            if self.subscribe(handle, group, || ()).is_err() {
+                // The client opens a new connection, and then learns that it cannot subscribe.
+                let frame = CloseFrame { code: 1008, reason: "Too many subscriptions".into() };
+                handle.close(CloseCause::InvalidFrame(frame.into()));
+            }
+        }
+    }
+
+    /// The client has returned, and has missed changes.
+    pub(super) fn on_recovered(&self, handle: &ConnectionHandle) {
+        for group in subscriptions(handle) {
+            let mut by_topic = self.by_topic.lock();
+            let subscribers = by_topic.get_mut(&handle.topic(Audience::Group(group)));
+            let Some(subscribers) = subscribers else { continue };
+            let client = subscribers.clients.get_mut(&handle.info.connection);
+            client.into_iter().for_each(|client| client.needs_all = true);
+            subscribers.changed.notify_one();
+        }
+    }
+
+    fn remove(&self, handle: &ConnectionHandle, group: Arc<str>) {
+        let topic = handle.topic(Audience::Group(group));
+        let mut by_topic = self.by_topic.lock();
+        let Some(subscribers) = by_topic.get_mut(&topic) else { return };
+        // This node may have lost the connection and taken it over again.
+        let id = handle.info.connection;
+        if subscribers.clients.get(&id).is_some_and(|own| std::ptr::eq(&*own.handle, handle)) {
+            subscribers.clients.remove(&id);
+        }
+        if subscribers.clients.is_empty() {
+            by_topic.remove(&topic);
+        }
+    }
+
+    /// Runs until no client subscribes to the group.
+    async fn follow(
+        self: Arc<GroupStates>,
+        topic: Topic,
+        place: Arc<CountPermit>,
+        changed: Arc<Notify>,
+    ) {
+        loop {
+            if let Ok(mut watch) = self.presence.watch(topic.clone(), place.clone()).await {
+                let mut is_behind = false;
+                // The watch ends if this node has not kept up with the changes.
+                while let Some(events) = next(&mut watch, &changed, is_behind).await {
+                    is_behind = self.send(&topic, &watch, &events);
+                }
+            }
+            self.for_each(&topic, |client| client.needs_all = true);
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns whether a client with a socket had no room.
+    fn send(&self, topic: &Topic, watch: &MemberWatch, events: &[MemberEvent]) -> bool {
+        let Audience::Group(group) = &topic.audience else { return false };
+        let mut is_behind = false;
+        let update = group_state::update(group, events);
+        // It may contain changes that follow later, too. Their repetition is harmless.
+        let mut all = None;
+        let snapshot = || watch.members().map(|members| group_state::snapshot(group, &members));
+        self.for_each(topic, |client| {
+            if !self.may_see(&client.handle, group) {
+                client.needs_all = true;
+                return;
+            }
+            let message = match client.needs_all {
+                true => all.get_or_insert_with(snapshot),
+                false => &update,
+            };
+            if let Some(message) = message.clone() {
+                // A client that was not reached gets all states later.
+                let sent = client.handle.tell(message);
+                client.needs_all = sent.is_err();
+                is_behind |= sent.is_err_and(|error| error != DeliverError::Gone);
+            }
+        });
+        is_behind
+    }
+
+    fn for_each(&self, topic: &Topic, visit: impl FnMut(&mut Subscriber)) {
+        let mut by_topic = self.by_topic.lock();
+        let subscribers = by_topic.get_mut(topic).into_iter();
+        subscribers.flat_map(|subscribers| subscribers.clients.values_mut()).for_each(visit);
+    }
+}
+
+fn subscriptions(handle: &ConnectionHandle) -> BTreeSet<Arc<str>> {
+    let of = |client: &Client| client.subscriptions.clone();
+    handle.read(|session| session.profile.client().map(of)).unwrap_or_default()
+}
+
+fn add_subscription(handle: &Arc<ConnectionHandle>, group: Arc<str>) -> Result<(), DeliverError> {
+    handle.with(|session, _| {
+        let is_over = session.is_over();
+        let client = session.profile.client_mut().filter(|_| !is_over).ok_or(DeliverError::Gone)?;
+        if client.subscriptions.len() >= SUBSCRIPTIONS_MAX && !client.subscriptions.contains(&group)
+        {
+            return Err(DeliverError::TooManyGroups);
+        }
+        client.subscriptions.insert(group);
+        Ok(())
+    })
+}
+
+/// Waits for changes of the members or of the subscribed clients, or to try a client again. `None` if changes were lost.
+async fn next(
+    watch: &mut MemberWatch,
+    changed: &Notify,
+    is_behind: bool,
+) -> Option<Vec<MemberEvent>> {
+    tokio::select! {
+        news = watch.next() => match news.ok()? {
+            MemberNews::All(_) => Some(Vec::new()),
+            MemberNews::Changes(events) => Some(events),
+        },
+        () = changed.notified() => Some(Vec::new()),
+        () = tokio::time::sleep(RETRY_PAUSE), if is_behind => Some(Vec::new()),
+    }
+}

@@ -1,0 +1,157 @@
+//! Lets clients join and leave groups: by their roles, or with their backend's consent.
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::failures::FailureReason;
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_core::delivery::client_joins::{ClientJoin, Consent, JoinError};
+use posthorn_routing::stages::Stage;
+use posthorn_session::encodings::web_pubsub::downstream::AckError;
+use posthorn_session::profile::Client;
+use posthorn_types::message::command::Change;
+use posthorn_types::message::outcome::{Answered, DeliverError};
+use posthorn_types::message::permissions::Permission::JoinLeaveGroup;
+
+use crate::backends::in_flight::InFlight;
+use crate::backends::inbound::is_granted;
+use crate::backends::may_join::{NoConsent, Question};
+use crate::delivery::Delivery;
+use crate::delivery::online::Online;
+use crate::web_pubsub::client::{Ack, may};
+
+#[derive(Clone)]
+pub(super) struct Joins {
+    pub(super) delivery: Arc<Delivery>,
+    pub(super) online: Arc<Online>,
+}
+
+impl Joins {
+    /// `stage` is `None` if it was removed from the configuration.
+    pub(super) fn join(
+        &self,
+        stage: Option<&Arc<Stage>>,
+        (ack, in_flight): (Ack, InFlight),
+        join: ClientJoin,
+    ) {
+        let handle = &in_flight.handle;
+        let has_role = may(handle, JoinLeaveGroup, &join.group);
+        let asked = stage.and_then(|stage| Some((stage, stage.routes.may_join()?)));
+        if !has_role && asked.is_none() {
+            return ack.send(Err(AckError::Forbidden));
+        }
+        if !join.has_valid_position(handle) {
+            let (reason, error) = (FailureReason::InvalidParameter, AckError::ForeignPosition);
+            if let Some(stage) = stage {
+                stage.on_rejected(&handle.info, "joinGroup", reason, &error.to_string());
+            }
+            return ack.send(Err(error));
+        }
+        let Some((stage, route)) = asked.filter(|_| !has_role) else {
+            return self.perform(stage, (ack, in_flight), join, None);
+        };
+        if !is_granted(handle, None, route.limiter.as_ref()) {
+            return ack.send(Err(AckError::TooManyRequests));
+        }
+        let Some(mut question) = Question::new((stage, route), &in_flight, &join.group) else {
+            return;
+        };
+        let (joins, stage) = (self.clone(), stage.clone());
+        tokio::spawn(async move {
+            let error = match question.ask().await {
+                Ok(consent) => {
+                    return joins.perform(Some(&stage), (ack, in_flight), join, Some(consent));
+                }
+                Err(NoConsent::Refused) => return joins.refuse((ack, in_flight), join.group),
+                Err(NoConsent::Cancelled) => AckError::JoinCancelled,
+                Err(NoConsent::Throttled) => AckError::TooManyRequests,
+                Err(NoConsent::Failed) => AckError::InternalServerError,
+            };
+            ack.send(Err(error));
+            drop((question, in_flight));
+        });
+    }
+
+    fn perform(
+        &self,
+        stage: Option<&Arc<Stage>>,
+        (ack, in_flight): (Ack, InFlight),
+        join: ClientJoin,
+        consent: Option<Consent>,
+    ) {
+        let (handle, in_flight) = (in_flight.handle.clone(), Arc::new(in_flight));
+        let (group, held) = (join.group.clone(), in_flight.clone());
+        let was_member = handle.read(|session| session.profile.groups().contains(&group));
+        let commands = &self.delivery.commands;
+        join.perform(commands, &handle, consent, move |joined: Result<(), JoinError>| {
+            ack.send(joined.map_err(|error| match error {
+                JoinError::Cancelled => AckError::JoinCancelled,
+                JoinError::Failed(DeliverError::TooManyGroups) => AckError::TooManyGroups,
+                JoinError::Failed(DeliverError::History(_)) => AckError::NotForHistory,
+                JoinError::Failed(_) => AckError::InternalServerError,
+            }));
+            drop((ack, held));
+        });
+        if was_member && consent.is_some() {
+            // It may have become an observer.
+            self.online.on_joined(&handle, &group);
+        }
+        wait_for_notifications(stage, in_flight);
+    }
+
+    /// The backend's answer also replaces an earlier consent, of which the client may never have heard.
+    fn refuse(&self, (ack, in_flight): (Ack, InFlight), group: Arc<str>) {
+        let handle = in_flight.handle.clone();
+        let is_given = |client: &Client| client.consents.is_given(&group);
+        if !handle.read(|session| session.profile.client().is_some_and(is_given)) {
+            return ack.send(Err(AckError::JoinRefused));
+        }
+        let answer = Box::new(move |left: Answered| {
+            ack.send(Err(left.map_or(AckError::InternalServerError, |_| AckError::JoinRefused)));
+            drop((ack, in_flight));
+        });
+        self.delivery.commands.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
+    }
+
+    /// Without a role, a client cannot leave a group that its credentials or a backend have put it into.
+    pub(super) fn leave(
+        &self,
+        stage: Option<&Arc<Stage>>,
+        (ack, in_flight): (Ack, InFlight),
+        group: Arc<str>,
+    ) {
+        let (handle, in_flight) = (in_flight.handle.clone(), Arc::new(in_flight));
+        let may_ask = stage.is_some_and(|stage| stage.routes.may_join().is_some());
+        let may_leave = handle.with(|session, _| {
+            let profile = &mut session.profile;
+            let is_own = profile.consents_mut().is_some_and(|consents| {
+                consents.cancel(|own| *own == *group);
+                consents.is_given(&group)
+            });
+            is_own
+                || profile.may(JoinLeaveGroup, &group)
+                || may_ask && !profile.groups().contains(&group)
+        });
+        if !may_leave {
+            return ack.send(Err(AckError::Forbidden));
+        }
+        let held = in_flight.clone();
+        let answer = Box::new(move |left: Answered| {
+            ack.send(left.map(drop).map_err(|_| AckError::InternalServerError));
+            drop((ack, held));
+        });
+        self.delivery.commands.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
+        wait_for_notifications(stage, in_flight);
+    }
+}
+
+/// Keeps a request in flight until the backend has been told, so that a client cannot cause calls faster than they are made.
+fn wait_for_notifications(stage: Option<&Arc<Stage>>, in_flight: Arc<InFlight>) {
+    let keys = [RouteKey::JOINED, RouteKey::LEFT];
+    if stage.is_some_and(|own| keys.iter().any(|key| own.routes.notification(key).is_some())) {
+        let mut turn = in_flight.take_turn();
+        tokio::spawn(async move {
+            turn.begin().await;
+            drop((turn, in_flight));
+        });
+    }
+}

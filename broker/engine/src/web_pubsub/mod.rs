@@ -1,0 +1,125 @@
+//! Serves the clients of hubs: translates their requests into commands, and answers in their subprotocol.
+
+mod client;
+mod group_states;
+mod joins;
+mod refresh;
+mod requests;
+mod streams;
+
+use std::sync::Arc;
+
+use posthorn_base::clock::epoch_ms;
+use posthorn_routing::auth::hubs::HubClient;
+use posthorn_routing::stages::Stages;
+use posthorn_session::encodings::web_pubsub::downstream::ServerFrame;
+use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
+use posthorn_session::profile::Client;
+use posthorn_types::connection::message::Message;
+
+use crate::backends::in_flight::InFlight;
+use crate::backends::inbound::Inbound;
+use crate::backends::protocols::ClientProtocol;
+use crate::delivery::online::Online;
+use crate::delivery::presence::Presence;
+use crate::delivery::publishers::Publishers;
+use crate::delivery::{ConnectionHandle, Delivery};
+use crate::sessions::ProtocolState;
+use crate::web_pubsub::client::{Hub, Mode, hub_of};
+use crate::web_pubsub::group_states::GroupStates;
+use crate::web_pubsub::joins::Joins;
+use crate::web_pubsub::requests::Requests;
+use crate::web_pubsub::streams::GroupStreams;
+
+pub(crate) struct WebPubSub(Requests);
+
+impl WebPubSub {
+    pub(crate) fn new(
+        delivery: &Arc<Delivery>,
+        (publishers, presence, online): (&Arc<Publishers>, &Arc<Presence>, &Arc<Online>),
+        inbound: &Arc<Inbound>,
+    ) -> WebPubSub {
+        WebPubSub(Requests {
+            delivery: delivery.clone(),
+            publishers: publishers.clone(),
+            inbound: inbound.clone(),
+            joins: Joins { delivery: delivery.clone(), online: online.clone() },
+            states: Arc::new(GroupStates::new(delivery.clone(), presence.clone())),
+            streams: GroupStreams { publishers: publishers.clone() },
+        })
+    }
+}
+
+impl ClientProtocol for WebPubSub {
+    /// `None` if the client cannot use groups by itself.
+    fn open(&self, client: &HubClient) -> Option<(Client, ProtocolState)> {
+        let own = Client {
+            permissions: client.permissions.clone(),
+            reconnection_token: client.reconnection_token.clone(),
+            principal: client.principal.clone(),
+            login: client.login.clone(),
+            shows_joins: client.shows_joins,
+            ..Client::default()
+        };
+        if let Some((protocol, subprotocol)) = client.protocol.clone() {
+            let (mode, protocol) = (Mode::Hub(Hub::new(protocol)), Some(protocol.as_protocol()));
+            return Some((Client { protocol, subprotocol, ..own }, Box::new(mode)));
+        }
+        let (group, no_echo) = client.sends_to_group.clone()?;
+        Some((own, Box::new(Mode::Sender { group: group.into(), no_echo })))
+    }
+
+    fn adopt(&self, handle: &ConnectionHandle) -> Option<ProtocolState> {
+        let name = handle.read(|session| session.profile.protocol().map(|own| own.name()))?;
+        Some(Box::new(Mode::Hub(Hub::new(Subprotocol::named(name)?))))
+    }
+
+    fn has_made(&self, state: &ProtocolState) -> bool {
+        state.is::<Mode>()
+    }
+
+    fn greeting(&self, handle: &ConnectionHandle) -> Option<Message> {
+        let (hub, id) = (hub_of(handle)?, handle.info.connection.to_string());
+        handle.read(|session| {
+            let frame = ServerFrame::Connected {
+                connection_id: &id,
+                user_id: session.profile.user(&handle.info),
+                reconnection_token: session.profile.client()?.reconnection_token.as_deref(),
+                expires_in_ms: session.profile.login().map(|login| login.left_ms(epoch_ms())),
+            };
+            Some(frame.encode(hub.subprotocol.encoding()))
+        })
+    }
+
+    fn on_message(&self, stages: &Stages, in_flight: InFlight) {
+        let handle = in_flight.handle.clone();
+        match Mode::of(&handle) {
+            Some(Mode::Hub(hub)) => self.0.on_message(stages, hub, in_flight),
+            Some(Mode::Sender { group, no_echo }) => {
+                self.0.on_raw_message(stages, (group, *no_echo), in_flight);
+            }
+            None => (),
+        }
+    }
+
+    fn on_recovered(&self, handle: &Arc<ConnectionHandle>) {
+        if hub_of(handle).is_some_and(|hub| !hub.streams.lock().is_empty())
+            && let Some(message) = self.greeting(handle)
+        {
+            // The libraries continue their streams when they get it. If it is lost, the client returns again.
+            let _ = handle.tell(message);
+        }
+        self.0.states.on_recovered(handle);
+    }
+
+    fn on_taken_over(&self, handle: &Arc<ConnectionHandle>) {
+        self.0.states.on_taken_over(handle);
+    }
+
+    fn on_ended(&self, handle: &Arc<ConnectionHandle>) {
+        if hub_of(handle).is_some() {
+            self.0.streams.end_all(handle);
+            self.0.states.unsubscribe_all(handle);
+        }
+    }
+}

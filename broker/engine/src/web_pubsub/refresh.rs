@@ -1,0 +1,61 @@
+//! Replaces the token of a connection that ends with its token.
+//!
+//! The client is told of a success only once the new expiry holds at any node that continues the connection.
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::failures::FailureReason;
+use posthorn_base::clock::epoch_ms;
+use posthorn_routing::stages::{Stage, Stages};
+use posthorn_session::encodings::web_pubsub::downstream::refresh::{RefreshError, answer};
+use posthorn_session::login::Login;
+use posthorn_types::connection::message::Message;
+use posthorn_types::message::outcome::Answered;
+
+use crate::backends::in_flight::InFlight;
+use crate::backends::inbound::{is_granted, show_received};
+use crate::delivery::{ConnectionHandle, later};
+
+pub(super) fn refresh(stages: &Stages, in_flight: InFlight, token: Box<str>) {
+    let handle = &in_flight.handle;
+    show_received(handle, &Message::text(r#"{"type":"refreshToken"}"#), None);
+    let Some(login) = handle.read(|session| session.profile.login().cloned()) else {
+        return tell(handle, Ok(None));
+    };
+    let Some(stage) = stages.of(&handle.info).cloned() else {
+        return tell(handle, Err(RefreshError::Unavailable));
+    };
+    if !is_granted(handle, stages.account(), stage.group_limiter.as_ref()) {
+        return tell(handle, Err(RefreshError::TooManyRequests));
+    }
+    tokio::spawn(async move {
+        let handle = &in_flight.handle;
+        let refreshed = replace(handle, &stage, (&token, &login)).await;
+        if let Err(RefreshError::Invalid(error)) = &refreshed {
+            stage.on_rejected(&handle.info, "refreshToken", FailureReason::Credentials, error);
+        }
+        tell(handle, refreshed.map(|login| Some(login.left_ms(epoch_ms()))));
+    });
+}
+
+async fn replace(
+    handle: &Arc<ConnectionHandle>,
+    stage: &Stage,
+    token: (&str, &Login),
+) -> Result<Login, RefreshError> {
+    let later_login = stage.clients.refresh(token, epoch_ms() / 1000).await?;
+    let login = handle.with(|session, _| {
+        let login = session.profile.client_mut().and_then(|client| client.login.as_mut());
+        let login = login.ok_or(RefreshError::Unavailable)?;
+        login.refresh(&later_login)?;
+        Ok::<_, RefreshError>(login.clone())
+    })?;
+    let confirmed: Option<Answered> =
+        later(|then| handle.with(|session, out| session.confirm(then, out))).await;
+    confirmed.and_then(Result::ok).map(|_| login).ok_or(RefreshError::Unavailable)
+}
+
+/// A client that has lost its socket misses the answer, and asks again.
+fn tell(handle: &Arc<ConnectionHandle>, result: Result<Option<u64>, RefreshError>) {
+    let _ = handle.tell(answer(result));
+}

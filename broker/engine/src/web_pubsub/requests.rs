@@ -1,0 +1,256 @@
+//! Performs the requests of clients whose subprotocol has groups.
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::failures::FailureReason;
+use posthorn_api_gateway::route::error_frame::ErrorFrame;
+use posthorn_base::clock::epoch_ms;
+use posthorn_base::ids::request;
+use posthorn_core::delivery::client_joins::ClientJoin;
+use posthorn_core::delivery::host::Responder;
+use posthorn_core::delivery::members::StateError;
+use posthorn_routing::stages::Stages;
+use posthorn_session::encodings::web_pubsub::downstream::{AckError, ServerFrame};
+use posthorn_session::encodings::web_pubsub::upstream::{
+    ClientFrame, FrameError, StateRequest, StreamRequest,
+};
+use posthorn_types::connection::{CloseCause, CloseFrame};
+use posthorn_types::message::content::Content;
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::permissions::Permission::SendToGroup;
+use posthorn_types::message::post::Body;
+
+use crate::backends::in_flight::InFlight;
+use crate::backends::inbound::{Inbound, is_granted, reply_error, show_received};
+use crate::delivery::publishers::Publishers;
+use crate::delivery::{ConnectionHandle, Delivery};
+use crate::web_pubsub::client::{Ack, Hub, hub_of, may, send_frame};
+use crate::web_pubsub::group_states::GroupStates;
+use crate::web_pubsub::joins::Joins;
+use crate::web_pubsub::refresh::refresh;
+use crate::web_pubsub::streams::GroupStreams;
+
+pub(super) struct Requests {
+    pub(super) delivery: Arc<Delivery>,
+    pub(super) publishers: Arc<Publishers>,
+    pub(super) inbound: Arc<Inbound>,
+    pub(super) joins: Joins,
+    pub(super) states: Arc<GroupStates>,
+    pub(super) streams: GroupStreams,
+}
+
+impl Requests {
+    /// Performs a request. The client's next request is read at once, up to the limit of unanswered messages.
+    pub(super) fn on_message(&self, stages: &Stages, hub: &Hub, in_flight: InFlight) {
+        let handle = &in_flight.handle;
+        let frame = match ClientFrame::parse(hub.subprotocol.encoding(), &in_flight.message) {
+            Ok(frame) => frame,
+            Err(error) => return on_invalid_frame(stages, handle, error),
+        };
+        // The others are shown with their route, or without their token.
+        if !matches!(
+            frame,
+            ClientFrame::Event { .. } | ClientFrame::Invoke { .. } | ClientFrame::RefreshToken(_)
+        ) {
+            show_received(handle, &in_flight.message, None);
+        }
+        let Some(ack) = Ack::begin(handle, hub, ack_id_of(&frame)) else { return };
+        if is_for_group(&frame) && !is_within_rate(stages, handle) {
+            return match frame {
+                ClientFrame::Stream { stream_id, .. } => {
+                    self.streams.refuse(in_flight, &stream_id, AckError::TooManyRequests);
+                }
+                _ => ack.send(Err(AckError::TooManyRequests)),
+            };
+        }
+        self.perform(stages, (ack, in_flight), frame);
+    }
+
+    fn perform(&self, stages: &Stages, (mut ack, in_flight): (Ack, InFlight), frame: ClientFrame) {
+        let handle = in_flight.handle.clone();
+        match frame {
+            ClientFrame::Ping => send_frame(&handle, ServerFrame::Pong),
+            ClientFrame::SequenceAck { sequence_id } => {
+                handle.with(|session, out| session.on_acknowledged(sequence_id, out));
+            }
+            ClientFrame::RefreshToken(token) => refresh(stages, in_flight, token),
+            ClientFrame::JoinGroup { group, replay, .. } => {
+                let join = ClientJoin { group: group.into(), replay };
+                self.joins.join(stages.of(&handle.info), (ack, in_flight), join);
+            }
+            ClientFrame::LeaveGroup { group, .. } => {
+                self.joins.leave(stages.of(&handle.info), (ack, in_flight), group.into());
+            }
+            ClientFrame::SendToGroup { group, .. } if !may(&handle, SendToGroup, &group) => {
+                ack.send(Err(AckError::Forbidden));
+            }
+            ClientFrame::SendToGroup { group, content, no_echo, .. } => {
+                let answer = answer((ack, in_flight));
+                self.publishers.publish_from(&handle, group.into(), content, no_echo, answer);
+            }
+            ClientFrame::Invoke { invocation_id, event, content } => {
+                ack.set_invocation(invocation_id);
+                self.dispatch(stages, (ack, in_flight), (event, content));
+            }
+            // The client ignores the reply.
+            ClientFrame::CancelInvocation => (),
+            ClientFrame::Stream { stream_id, request } => {
+                self.on_stream(in_flight, stream_id, request);
+            }
+            ClientFrame::GroupState { group, request, .. } => {
+                self.on_group_state((ack, in_flight), &group, request);
+            }
+            ClientFrame::Event { event, content, .. } => {
+                self.dispatch(stages, (ack, in_flight), (event, content));
+            }
+        }
+    }
+
+    fn dispatch(&self, stages: &Stages, request: (Ack, InFlight), event: (Box<str>, Content)) {
+        let (ack, mut in_flight) = request;
+        in_flight.message = event.1.plain();
+        in_flight.event = Some(Box::new(event));
+        in_flight.ticket = Some(Box::new(ack));
+        self.inbound.dispatch(stages, in_flight);
+    }
+
+    fn on_stream(&self, in_flight: InFlight, id: Box<str>, request: StreamRequest) {
+        let handle = in_flight.handle.clone();
+        let open = hub_of(&handle).and_then(|hub| hub.streams.lock().group(&id));
+        if open.is_some_and(|group| !may(&handle, SendToGroup, &group)) {
+            return self.streams.refuse(in_flight, &id, AckError::Forbidden);
+        }
+        match request {
+            StreamRequest::Open { group, .. } if !may(&handle, SendToGroup, &group) => {
+                self.streams.refuse(in_flight, &id, AckError::Forbidden);
+            }
+            StreamRequest::Open { group, no_echo, pause_max } => {
+                self.streams.open(&handle, &id, (group.into(), no_echo), pause_max);
+            }
+            StreamRequest::Piece(piece) => self.streams.on_piece(in_flight, id, piece),
+            StreamRequest::End(error) => {
+                self.streams.end(&handle, &id, error.as_ref(), Some(in_flight));
+            }
+        }
+    }
+
+    fn on_group_state(
+        &self,
+        (ack, in_flight): (Ack, InFlight),
+        group: &str,
+        request: StateRequest,
+    ) {
+        let handle = in_flight.handle.clone();
+        let changed = match request {
+            StateRequest::Set(texts) => {
+                let set = self.delivery.members.set_state(&handle, epoch_ms(), group, texts);
+                set.map_err(|error| match error {
+                    StateError::NotMember => AckError::Forbidden,
+                    StateError::TooLong => AckError::InternalServerError,
+                })
+            }
+            StateRequest::Subscribe if !self.states.may_see(&handle, group) => {
+                Err(AckError::Forbidden)
+            }
+            // The acknowledgement must precede the states, so it cannot wait for the standby.
+            StateRequest::Subscribe => {
+                result_of(self.states.subscribe(&handle, group.into(), || ack.send(Ok(()))))
+            }
+            StateRequest::Unsubscribe => {
+                self.states.unsubscribe(&handle, group);
+                Ok(())
+            }
+        };
+        if changed.is_err() {
+            return ack.send(changed);
+        }
+        let answer: Responder = Box::new(answer((ack, in_flight)));
+        handle.with(|session, out| session.confirm(answer, out));
+    }
+
+    /// Sends a message of a client without a subprotocol to its group.
+    pub(super) fn on_raw_message(
+        &self,
+        stages: &Stages,
+        (group, no_echo): (&Arc<str>, bool),
+        in_flight: InFlight,
+    ) {
+        let handle = in_flight.handle.clone();
+        if !may(&handle, SendToGroup, group) {
+            return close(&handle, 1008, "the client has no permission to send to the group");
+        }
+        if !is_within_rate(stages, &handle) {
+            let frame = ErrorFrame::TooManyRequests(request(None).id);
+            return reply_error(&in_flight, &handle.attachment.metrics.unrouted, frame);
+        }
+        let content = Body::Unchecked(in_flight.message.clone(), None).content().into_owned();
+        self.publishers.publish_from(&handle, group.clone(), content, no_echo, |_| drop(in_flight));
+    }
+}
+
+/// Acknowledges a request with its outcome. Until then, it is in flight.
+fn answer<T, F>(request: (Ack, F)) -> impl FnOnce(Result<T, DeliverError>) + use<T, F> {
+    move |outcome| {
+        request.0.send(result_of(outcome.map(drop)));
+        drop(request);
+    }
+}
+
+fn on_invalid_frame(stages: &Stages, handle: &Arc<ConnectionHandle>, error: FrameError) {
+    let text = error.to_string();
+    if let Some(stage) = stages.of(&handle.info).filter(|_| error == FrameError::Position) {
+        stage.on_rejected(&handle.info, "joinGroup", FailureReason::InvalidParameter, &text);
+    }
+    close(handle, error.close_code(), &text);
+}
+
+fn close(handle: &Arc<ConnectionHandle>, code: u16, reason: &str) {
+    handle.close(CloseCause::InvalidFrame(Arc::new(CloseFrame { code, reason: reason.into() })));
+}
+
+/// Takes a token for a request that has no route.
+fn is_within_rate(stages: &Stages, handle: &Arc<ConnectionHandle>) -> bool {
+    let limiter = stages.of(&handle.info).and_then(|stage| stage.group_limiter.as_ref());
+    is_granted(handle, stages.account(), limiter)
+}
+
+fn is_for_group(frame: &ClientFrame) -> bool {
+    match frame {
+        ClientFrame::JoinGroup { .. }
+        | ClientFrame::LeaveGroup { .. }
+        | ClientFrame::SendToGroup { .. }
+        | ClientFrame::GroupState { .. }
+        | ClientFrame::Stream { .. } => true,
+        // Events have the limits of their routes.
+        ClientFrame::Event { .. }
+        | ClientFrame::Invoke { .. }
+        | ClientFrame::CancelInvocation
+        | ClientFrame::SequenceAck { .. }
+        | ClientFrame::RefreshToken(_)
+        | ClientFrame::Ping => false,
+    }
+}
+
+fn ack_id_of(frame: &ClientFrame) -> Option<u64> {
+    match frame {
+        ClientFrame::JoinGroup { ack_id, .. }
+        | ClientFrame::LeaveGroup { ack_id, .. }
+        | ClientFrame::SendToGroup { ack_id, .. }
+        | ClientFrame::GroupState { ack_id, .. }
+        | ClientFrame::Event { ack_id, .. } => *ack_id,
+        ClientFrame::SequenceAck { .. }
+        | ClientFrame::Ping
+        | ClientFrame::RefreshToken(_)
+        | ClientFrame::Invoke { .. }
+        | ClientFrame::CancelInvocation
+        | ClientFrame::Stream { .. } => None,
+    }
+}
+
+fn result_of(outcome: Result<(), DeliverError>) -> Result<(), AckError> {
+    outcome.map_err(|error| match error {
+        // The libraries repeat a request after other errors.
+        DeliverError::History(_) => AckError::NotForHistory,
+        _ => AckError::InternalServerError,
+    })
+}

@@ -1,0 +1,154 @@
+//! Streams: long messages that clients send to groups in pieces, such as the output of a language model.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use posthorn_session::encodings::web_pubsub::downstream::AckError;
+use posthorn_session::encodings::web_pubsub::downstream::requests::{
+    self, StreamError, USER_ERROR,
+};
+use posthorn_session::encodings::web_pubsub::streams::{Piece, Stream, TooMany};
+use posthorn_types::connection::message::Message;
+use posthorn_types::message::content::{Content, DataType};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::backends::in_flight::InFlight;
+use crate::delivery::ConnectionHandle;
+use crate::delivery::publishers::Publishers;
+use crate::web_pubsub::client::hub_of;
+
+#[derive(Clone)]
+pub(super) struct GroupStreams {
+    pub(super) publishers: Arc<Publishers>,
+}
+
+impl GroupStreams {
+    /// Rejects a request for a stream. If the stream is open, it ends.
+    pub(super) fn refuse(&self, request: InFlight, id: &str, error: AckError) {
+        let (handle, error) =
+            (request.handle.clone(), StreamError::new(error.name(), &error.to_string()));
+        match hub_of(&handle).and_then(|hub| hub.streams.lock().group(id)) {
+            Some(_) => self.end(&handle, id, Some(&error), Some(request)),
+            None => send(&handle, requests::stream_closed(id, Some(&error))),
+        }
+    }
+
+    pub(super) fn open(
+        &self,
+        handle: &Arc<ConnectionHandle>,
+        id: &str,
+        group: (Arc<str>, bool),
+        pause_max: Duration,
+    ) {
+        let Some(hub) = hub_of(handle) else { return };
+        let (now, mut streams) = (Instant::now(), hub.streams.lock());
+        let is_new = streams.group(id).is_none();
+        let answer = match streams.open(now, id, group, pause_max) {
+            Ok(next) => {
+                if is_new {
+                    let timer = tokio::spawn(self.clone().end_after_pauses(Arc::downgrade(handle)));
+                    *hub.stream_timer.lock() = Some(AbortOnDropHandle::new(timer));
+                }
+                requests::stream_ack(id, next)
+            }
+            Err(TooMany) => {
+                let error = StreamError::new("BadRequest", "the client has too many open streams");
+                requests::stream_closed(id, Some(&error))
+            }
+        };
+        send(handle, answer);
+    }
+
+    pub(super) fn on_piece(
+        &self,
+        in_flight: InFlight,
+        id: Box<str>,
+        piece: Option<(u64, Content)>,
+    ) {
+        let handle = in_flight.handle.clone();
+        let Some(hub) = hub_of(&handle) else { return };
+        let number = piece.as_ref().map(|(number, _)| *number);
+        let decided = hub.streams.lock().on_piece(Instant::now(), &id, number);
+        match (decided, piece) {
+            (Piece::Publish(stream), Some((number, content))) => {
+                let content = content.with_stream(requests::piece(&id, number));
+                let streams = self.clone();
+                let respond = move |reached: Result<_, _>| {
+                    let handle = &in_flight.handle;
+                    if reached.is_err() {
+                        let error = "a piece could not be published";
+                        let error = StreamError::new("InternalServerError", error);
+                        return streams.end(handle, &id, Some(&error), None);
+                    }
+                    let Some(hub) = hub_of(handle) else { return };
+                    // Locked while sending: clients accept only numbers that grow.
+                    let mut streams = hub.streams.lock();
+                    if let Some(next) = streams.on_published(&id, number) {
+                        send(handle, requests::stream_ack(&id, next));
+                    }
+                };
+                let Stream { group, no_echo, .. } = stream;
+                self.publishers.publish_from(&handle, group, content, no_echo, respond);
+            }
+            (Piece::Missing(next), _) => send(&handle, requests::stream_nack(&id, next)),
+            (Piece::Repeated(next), _) => send(&handle, requests::stream_ack(&id, next)),
+            (Piece::Unknown, _) => send(&handle, requests::stream_closed(&id, Some(&not_found()))),
+            (Piece::KeptOpen | Piece::Publish(_), _) => (),
+        }
+    }
+
+    /// Tells the members and the client that a stream has ended. The client's `request` is in flight until then.
+    pub(super) fn end(
+        &self,
+        handle: &Arc<ConnectionHandle>,
+        id: &str,
+        error: Option<&StreamError>,
+        request: Option<InFlight>,
+    ) {
+        let Some(hub) = hub_of(handle) else { return };
+        let ended = hub.streams.lock().end(id);
+        let answer = match ended {
+            None => requests::stream_closed(id, Some(&not_found())),
+            Some(Stream { group, no_echo, next, .. }) => {
+                let end = requests::end_of_stream(id, next, error);
+                let content = Content::new(DataType::Text, "").with_stream(end);
+                self.publishers.end_stream_of(handle, group, content, no_echo, |_| drop(request));
+                requests::stream_closed(id, error.filter(|error| error.name != USER_ERROR))
+            }
+        };
+        send(handle, answer);
+    }
+
+    /// The connection has ended.
+    pub(super) fn end_all(&self, handle: &Arc<ConnectionHandle>) {
+        let ids = hub_of(handle).map_or(Vec::new(), |hub| hub.streams.lock().ids());
+        for id in ids {
+            let error = StreamError::new("Cancelled", "the sender has left");
+            self.end(handle, &id, Some(&error), None);
+        }
+    }
+
+    /// Ends the streams of a client that pause for too long. A new stream replaces this task.
+    async fn end_after_pauses(self, handle: Weak<ConnectionHandle>) {
+        while let Some(handle) = handle.upgrade() {
+            let next = hub_of(&handle).and_then(|hub| hub.streams.lock().next_to_end());
+            let Some((ends_at, id)) = next else { return };
+            if ends_at <= Instant::now() {
+                let error = StreamError::new("IdleTimeout", "the sender has paused for too long");
+                self.end(&handle, &id, Some(&error), None);
+            } else {
+                drop(handle);
+                tokio::time::sleep_until(ends_at.into()).await;
+            }
+        }
+    }
+}
+
+fn not_found() -> StreamError {
+    StreamError::new("StreamNotFound", "there is no such stream")
+}
+
+fn send(handle: &Arc<ConnectionHandle>, message: Message) {
+    // A client that has lost its socket continues where the next answer says.
+    let _ = handle.tell(message);
+}

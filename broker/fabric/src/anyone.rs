@@ -1,0 +1,77 @@
+//! Calls every node that a DNS name resolves to. This is how a node that knows no other node finds
+//! the cluster.
+//!
+//! A name may resolve to many nodes: a headless Service resolves to every pod. Each node is called on
+//! a separate connection, which is closed after the response.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use posthorn_runtime::telemetry::{Label as _, Purpose};
+use quinn::Endpoint;
+use tokio::time::{Instant, timeout_at};
+
+use super::accept::holder_of;
+use super::common::Common;
+use super::control::{self, CallError};
+use super::hello::{PeerIdentity, Rejection};
+use super::link::{DialError, connect, introduce, resolve};
+use super::wire::CloseCode;
+
+/// Addresses called per name. Further ones are ignored.
+const ADDRESSES_MAX: usize = 64;
+const ASKED_AT_ONCE: usize = 8;
+
+/// A response, and the node that sent it.
+pub type PeerAnswer = (PeerIdentity, Bytes);
+
+/// Leaves out addresses that do not answer, and this node itself.
+pub(super) async fn ask(
+    common: &Common,
+    endpoint: &Endpoint,
+    name: &str,
+    question: (u8, Bytes),
+    deadline: Instant,
+) -> Result<Vec<PeerAnswer>, DialError> {
+    let addresses = match timeout_at(deadline, resolve(common, name, ADDRESSES_MAX)).await {
+        Ok(addresses) => addresses?,
+        Err(_) => return Err(DialError::Deadline),
+    };
+    let ask = |address| {
+        let asked = ask_one(common, endpoint, address, question.clone(), deadline);
+        async move {
+            match timeout_at(deadline, asked).await {
+                Ok(Ok(outcomes)) => Some(outcomes),
+                Ok(Err(error)) => {
+                    tracing::debug!(%address, %error, "no node answers at this address");
+                    None
+                }
+                Err(_) => None,
+            }
+        }
+    };
+    let asked = stream::iter(addresses).map(ask).buffer_unordered(ASKED_AT_ONCE);
+    let outcomes = asked
+        .filter_map(|outcomes| async { outcomes.filter(|(who, _)| who.process != common.process) });
+    Ok(outcomes.collect().await)
+}
+
+async fn ask_one(
+    common: &Common,
+    endpoint: &Endpoint,
+    address: SocketAddr,
+    question: (u8, Bytes),
+    deadline: Instant,
+) -> Result<PeerAnswer, CallError> {
+    let name = common.settings.cluster.to_string();
+    let connection = connect(common, endpoint, Purpose::Control, false, address, &name).await?;
+    let node = holder_of(&connection, &common.tls_identity()).map_err(|cause| {
+        let reason = cause.name().replace('_', " ");
+        DialError::Refused(Rejection { cause, reason })
+    })?;
+    let established = introduce(common, connection, node).await?;
+    let answer = control::call_on(common, &established.connection, question, deadline).await;
+    established.connection.close(CloseCode::Done.into(), b"");
+    Ok((established.peer, answer?))
+}

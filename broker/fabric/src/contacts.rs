@@ -1,0 +1,73 @@
+//! The addresses at which peers were last seen.
+//!
+//! A connected peer has proved its identity by its certificate, so the address of the connection is more
+//! reliable than DNS, whose answers may be cached and out of date. Still, the address is only a
+//! candidate: it is dialed in addition to the configured one, and the certificate is checked again.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use parking_lot::Mutex;
+use posthorn_types::ids::{DiskId, NodeId};
+use tokio::sync::watch;
+
+use super::hello::PeerIdentity;
+
+/// Above this number, contacts that no link watches are dropped.
+const CONTACTS_MAX: usize = 4096;
+
+/// The process that last introduced itself for a data directory, and its address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Contact {
+    pub(super) process: u64,
+    pub(super) address: SocketAddr,
+}
+
+/// Keyed by node and data directory, so that a replaced node and its successor are never confused.
+#[derive(Default)]
+pub(super) struct Contacts(Mutex<BTreeMap<(NodeId, DiskId), watch::Sender<Option<Contact>>>>);
+
+impl Contacts {
+    /// Records the address of a peer that has introduced itself.
+    pub(super) fn on_met(&self, peer: &PeerIdentity, address: SocketAddr) {
+        let contact = Some(Contact { process: peer.process, address });
+        let mut contacts = self.0.lock();
+        if contacts.len() >= CONTACTS_MAX {
+            contacts.retain(|_, contact| contact.receiver_count() > 0);
+        }
+        let known = contacts.entry((peer.node, peer.disk)).or_default();
+        known.send_if_modified(|known| std::mem::replace(known, contact) != contact);
+    }
+
+    /// The receiver is notified when another process of the peer is seen, or the same process at another
+    /// address.
+    pub(super) fn watch(&self, node: NodeId, disk: DiskId) -> watch::Receiver<Option<Contact>> {
+        self.0.lock().entry((node, disk)).or_default().subscribe()
+    }
+
+    /// All addresses at which a node was seen, for any data directory.
+    pub(super) fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
+        let contacts = self.0.lock();
+        let of_node = contacts.range((node, DiskId(0))..=(node, DiskId(u64::MAX)));
+        of_node.filter_map(|(_, contact)| contact.borrow().map(|known| known.address)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PROTOCOL_VERSIONS;
+
+    #[test]
+    fn unwatched_contacts_are_dropped_at_the_limit() {
+        let contacts = Contacts::default();
+        let watched = contacts.watch(NodeId(1), DiskId(0));
+        for disk in 0..2 * CONTACTS_MAX as u64 {
+            let (node, disk) = (NodeId(1), DiskId(disk));
+            let peer = PeerIdentity { node, disk, process: 7, versions: PROTOCOL_VERSIONS };
+            contacts.on_met(&peer, ([127, 0, 0, 1], 7946).into());
+        }
+        assert!(contacts.0.lock().len() <= CONTACTS_MAX);
+        assert!(watched.borrow().is_some_and(|contact| contact.process == 7));
+    }
+}

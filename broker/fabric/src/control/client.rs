@@ -1,0 +1,156 @@
+//! The caller's side.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use posthorn_runtime::telemetry::Direction;
+use quinn::Connection;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::super::after;
+use super::super::common::Common;
+use super::super::link::{DialError, Link};
+use super::super::usage::InUse;
+use super::{
+    CALL, CallError, REFUSAL, REFUSAL_BYTES_MAX, REPLY, Receiving, Refusal, Sending, StreamError,
+    UPLOAD, with_length,
+};
+
+/// Uploads have a lower priority than calls on the same connection, which include heartbeats.
+const UPLOAD_PRIORITY: i32 = -1;
+
+/// An upload in progress. If it is dropped before `finish`, the service sees it as cut off, never
+/// as complete.
+pub struct Upload {
+    send: Sending,
+    recv: Receiving,
+    patience: Duration,
+    response_bytes_max: usize,
+    _in_use: InUse,
+}
+
+pub(crate) async fn call(
+    common: &Common,
+    link: &Link,
+    address: &Arc<str>,
+    (method, request): (u8, Bytes),
+    deadline: Instant,
+) -> Result<Bytes, CallError> {
+    let _in_use = link.keep_open();
+    let established = link.connection(address, deadline).await?;
+    call_on(common, &established.connection, (method, request), deadline).await
+}
+
+pub(crate) async fn call_on(
+    common: &Common,
+    connection: &Connection,
+    (method, request): (u8, Bytes),
+    deadline: Instant,
+) -> Result<Bytes, CallError> {
+    let (send, mut recv) = open(common, connection, (CALL, method, request), deadline).await?;
+    send.finish();
+    let response = recv.reply(common.settings.limits.call_bytes_max);
+    match timeout_at(deadline, response).await {
+        Ok(response) => response,
+        Err(_) => Err(CallError::Unknown("no response before the deadline".to_owned())),
+    }
+}
+
+pub(crate) async fn open_upload(
+    common: &Common,
+    link: &Link,
+    address: &Arc<str>,
+    (method, header): (u8, Bytes),
+    patience: Duration,
+) -> Result<Upload, CallError> {
+    let (deadline, _in_use) = (after(patience), link.keep_open());
+    let connection = link.connection(address, deadline).await?.connection;
+    let (send, recv) = open(common, &connection, (UPLOAD, method, header), deadline).await?;
+    let response_bytes_max = common.settings.limits.call_bytes_max;
+    Ok(Upload { send, recv, patience, response_bytes_max, _in_use })
+}
+
+async fn open(
+    common: &Common,
+    connection: &Connection,
+    (kind, method, body): (u8, u8, Bytes),
+    deadline: Instant,
+) -> Result<(Sending, Receiving), CallError> {
+    if body.len() > common.settings.limits.call_bytes_max {
+        return Err(CallError::TooLarge(body.len()));
+    }
+    let (send, recv) = match timeout_at(deadline, connection.open_bi()).await {
+        Ok(Ok(streams)) => streams,
+        Ok(Err(error)) => return Err(DialError::Lost(error.to_string()).into()),
+        Err(_) => return Err(DialError::Deadline.into()),
+    };
+    if kind == UPLOAD {
+        // Fails only on a closed stream, and this one was just opened.
+        let _ = send.set_priority(UPLOAD_PRIORITY);
+    }
+    common.metrics.calls.at(Direction::Sent).increment(1);
+    let mut header = BytesMut::with_capacity(6);
+    header.put_u8(kind);
+    header.put_u8(method);
+    with_length(&mut header, body.len());
+    let mut send = Sending::new(send);
+    match timeout_at(deadline, send.write(&mut [header.freeze(), body])).await {
+        Ok(Ok(())) => Ok((send, Receiving(recv))),
+        Ok(Err(error)) => Err(CallError::Unknown(error.to_string())),
+        Err(_) => Err(CallError::Unknown(
+            "the request was not sent completely before the deadline".to_owned(),
+        )),
+    }
+}
+
+impl Upload {
+    /// Waits until there is room to send, at most for the `patience` of the upload.
+    ///
+    /// A service may reject an upload before its end. The error is then its refusal.
+    pub async fn write(&mut self, piece: Bytes) -> Result<(), CallError> {
+        match timeout(self.patience, self.send.write(&mut [piece])).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(self.refusal_or(error.to_string()).await),
+            Err(_) => Err(CallError::Unknown("send buffer full until the deadline".to_owned())),
+        }
+    }
+
+    /// Ends the body and waits for the response, at most for the `patience` of the upload.
+    pub async fn finish(self) -> Result<Bytes, CallError> {
+        let Upload { send, mut recv, patience, response_bytes_max, _in_use } = self;
+        send.finish();
+        match timeout(patience, recv.reply(response_bytes_max)).await {
+            Ok(response) => response,
+            Err(_) => Err(CallError::Unknown("no response before the deadline".to_owned())),
+        }
+    }
+
+    async fn refusal_or(&mut self, error: String) -> CallError {
+        match timeout(self.patience, self.recv.reply(self.response_bytes_max)).await {
+            Ok(Err(CallError::Refused(refusal))) => CallError::Refused(refusal),
+            Ok(Ok(_) | Err(_)) | Err(_) => CallError::Unknown(error),
+        }
+    }
+}
+
+impl Receiving {
+    async fn reply(&mut self, response_bytes_max: usize) -> Result<Bytes, CallError> {
+        let unknown = |error: StreamError| CallError::Unknown(error.to_string());
+        let [status] = self.exact().await.map_err(unknown)?;
+        match status {
+            REPLY => {
+                let length = self.length(response_bytes_max).await.map_err(unknown)?;
+                self.body(length).await.map_err(unknown)
+            }
+            REFUSAL => {
+                let code = u32::from_be_bytes(self.exact().await.map_err(unknown)?);
+                let length = self.length(REFUSAL_BYTES_MAX).await.map_err(unknown)?;
+                let message = self.body(length).await.map_err(unknown)?;
+                let message = String::from_utf8_lossy(&message).into_owned();
+                Err(CallError::Refused(Refusal { code, message }))
+            }
+            _ => Err(unknown(StreamError::UnknownKind)),
+        }
+    }
+}

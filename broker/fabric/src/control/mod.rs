@@ -1,0 +1,179 @@
+//! Control calls, each on a separate stream. A call has a request and a response. An upload is a
+//! call whose request has a body of unlimited length.
+//!
+//! ```text
+//!   call      1 | method u8 | length u32 | request                       -> reply
+//!   upload    2 | method u8 | length u32 | header | body to the end      -> reply
+//!   reply     0 | length u32 | response
+//!   refusal   1 | code u32 | length u32 | message
+//! ```
+//!
+//! Invariants:
+//!
+//! * A length is checked before memory is allocated for it.
+//! * An abandoned stream is reset, so that the peer never takes a truncated request or body for a
+//!   complete one.
+
+mod client;
+mod server;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+pub use client::Upload;
+pub(super) use client::{call, call_on, open_upload};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use quinn::{ReadError, RecvStream, SendStream, WriteError};
+pub(super) use server::serve;
+pub use server::{UploadCut, UploadReader};
+
+use super::hello::PeerIdentity;
+use super::link::DialError;
+use super::wire::CloseCode;
+
+const CALL: u8 = 1;
+const UPLOAD: u8 = 2;
+const REPLY: u8 = 0;
+const REFUSAL: u8 = 1;
+
+/// Maximum length of a refusal's message. Longer messages are truncated.
+const REFUSAL_BYTES_MAX: usize = 1024;
+
+/// Memory allocated in advance for announced bytes that have not arrived.
+const ROOM_BYTES: usize = 64 * 1024;
+
+/// Handles calls from peers.
+pub trait ControlService: Send + Sync + 'static {
+    /// Runs to completion even if the caller has stopped waiting.
+    ///
+    /// An upload has a `body`, and its header is the request. The body is received only as fast as the
+    /// service reads it.
+    fn call(
+        &self,
+        from: PeerIdentity,
+        method: u8,
+        request: Bytes,
+        body: Option<UploadReader>,
+    ) -> BoxFuture<'_, Result<Bytes, Refusal>>;
+}
+
+/// The service rejected the call. The code is defined by the service.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("refused ({code}): {message}")]
+pub struct Refusal {
+    pub code: u32,
+    pub message: String,
+}
+
+/// Why a call failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum CallError {
+    /// Not delivered.
+    #[error("unreachable: {0}")]
+    Unreachable(#[from] DialError),
+    /// May have been delivered: the connection was lost or the deadline passed after something was
+    /// sent.
+    #[error("may have been delivered: {0}")]
+    Unknown(String),
+    /// Delivered, and rejected by the service.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The request or header exceeds the size limit. Not sent.
+    #[error("the request of {0} bytes exceeds `call_bytes_max`")]
+    TooLarge(usize),
+}
+
+/// The stream ended, or its contents were invalid.
+#[derive(Debug, Clone, thiserror::Error)]
+enum StreamError {
+    #[error("the stream ended early")]
+    Ended,
+    #[error("{0}")]
+    Lost(#[from] ReadError),
+    #[error("the announced length of {0} bytes exceeds the limit")]
+    TooLong(usize),
+    #[error("unknown stream type: neither a call nor an upload")]
+    UnknownKind,
+}
+
+/// Resets the stream when dropped, unless it was finished. Otherwise quinn would finish it.
+struct Sending(Option<SendStream>);
+
+/// If dropped before the end of the stream, asks the peer to stop sending.
+struct Receiving(RecvStream);
+
+impl Sending {
+    fn new(send: SendStream) -> Sending {
+        Sending(Some(send))
+    }
+
+    async fn write(&mut self, pieces: &mut [Bytes]) -> Result<(), WriteError> {
+        match &mut self.0 {
+            Some(send) => send.write_all_chunks(pieces).await,
+            None => Err(WriteError::ClosedStream),
+        }
+    }
+
+    fn finish(mut self) {
+        if let Some(mut send) = self.0.take() {
+            // Fails if the peer has stopped the stream and does not need the rest.
+            let _ = send.finish();
+        }
+    }
+}
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        if let Some(send) = &mut self.0 {
+            // The stream may have ended already, so ignore errors.
+            let _ = send.reset(CloseCode::Done.into());
+        }
+    }
+}
+
+impl Receiving {
+    async fn exact<const N: usize>(&mut self) -> Result<[u8; N], StreamError> {
+        let mut bytes = [0; N];
+        let mut filled = 0;
+        while filled < N {
+            match self.0.read(&mut bytes[filled..]).await? {
+                Some(count) => filled += count,
+                None => return Err(StreamError::Ended),
+            }
+        }
+        Ok(bytes)
+    }
+
+    async fn length(&mut self, length_max: usize) -> Result<usize, StreamError> {
+        let length = u32::from_be_bytes(self.exact().await?) as usize;
+        if length > length_max {
+            return Err(StreamError::TooLong(length));
+        }
+        Ok(length)
+    }
+
+    /// Allocates memory as bytes arrive, so that announcing a large length costs little.
+    async fn body(&mut self, length: usize) -> Result<Bytes, StreamError> {
+        let mut body = BytesMut::with_capacity(length.min(ROOM_BYTES));
+        while body.len() < length {
+            let missing = length - body.len();
+            match self.0.read_chunk(missing, true).await? {
+                Some(chunk) => body.extend_from_slice(&chunk.bytes),
+                None => return Err(StreamError::Ended),
+            }
+        }
+        Ok(body.freeze())
+    }
+}
+
+impl Drop for Receiving {
+    /// Reads the end of the stream if it has arrived. Otherwise quinn would ask the peer to stop, which takes a packet and its
+    /// acknowledgment for each call.
+    fn drop(&mut self) {
+        let _ = self.0.read_chunk(1, true).now_or_never();
+    }
+}
+
+fn with_length(buffer: &mut BytesMut, length: usize) {
+    // All callers have checked a limit below 2^32.
+    buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+}

@@ -1,0 +1,172 @@
+//! A certificate authority for development and tests. Its key is not stored: to add a node, create
+//! a new authority.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use posthorn_runtime::tls::FileError;
+use posthorn_types::ids::{ClusterName, NodeId};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+
+use super::tls::TlsFiles;
+
+/// Only the owner can read a node's key: anyone who has it can impersonate the node.
+const KEY_MODE: u32 = 0o600;
+
+/// Issues the certificates of one cluster's nodes.
+pub struct DevAuthority {
+    cluster: ClusterName,
+    certificate: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+/// A node's certificate and key, in PEM.
+pub struct NodeCertificate {
+    pub certificate: String,
+    pub key: String,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum DevAuthorityError {
+    #[error(transparent)]
+    Certificate(#[from] rcgen::Error),
+    #[error("{}: {error}", file.display())]
+    Unwritable { file: PathBuf, error: io::Error },
+    #[error("{}: {error}", file.display())]
+    Unreadable { file: PathBuf, error: io::Error },
+    #[error("{}: {error}", file.display())]
+    NotAKey { file: PathBuf, error: rcgen::Error },
+    #[error("{}: {error}", file.display())]
+    NotARecord { file: PathBuf, error: serde_json::Error },
+    #[error("cannot read random numbers from the system: {0}")]
+    Random(#[from] getrandom::Error),
+    #[error("node {0} has no valid certificate of this authority: there is nothing to revoke")]
+    NothingToRevoke(NodeId),
+    #[error(transparent)]
+    NotAnIdentity(#[from] FileError),
+    #[error("{}: not the certificate of cluster {cluster} for the key {}", file.display(), key_file.display())]
+    NotOfKey { file: PathBuf, key_file: PathBuf, cluster: ClusterName },
+}
+
+impl DevAuthority {
+    pub fn new(cluster: &ClusterName) -> Result<DevAuthority, DevAuthorityError> {
+        let params = DevAuthority::params(cluster);
+        let key = KeyPair::generate()?;
+        let certificate = params.self_signed(&key)?.pem();
+        Ok(DevAuthority::of(cluster, certificate, params, key))
+    }
+
+    /// An authority with an existing certificate and key. `params` are those of the certificate.
+    pub(super) fn of(
+        cluster: &ClusterName,
+        certificate: String,
+        params: CertificateParams,
+        key: KeyPair,
+    ) -> DevAuthority {
+        DevAuthority { cluster: cluster.clone(), certificate, issuer: Issuer::new(params, key) }
+    }
+
+    /// The contents of the authority's certificate, except its validity period.
+    pub(super) fn params(cluster: &ClusterName) -> CertificateParams {
+        let mut params = CertificateParams::default();
+        let subject = format!("Posthorn authority of {cluster}");
+        params.distinguished_name.push(DnType::CommonName, subject);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params
+    }
+
+    /// The authority's certificate, in PEM.
+    pub fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
+    pub(super) fn issuer(&self) -> &Issuer<'static, KeyPair> {
+        &self.issuer
+    }
+
+    pub fn node(&self, node: NodeId) -> Result<NodeCertificate, DevAuthorityError> {
+        self.sign(self.node_params(node)?)
+    }
+
+    pub(super) fn node_params(&self, node: NodeId) -> Result<CertificateParams, DevAuthorityError> {
+        let name = self.cluster.node_name(node);
+        let mut params = CertificateParams::new(vec![name.clone()])?;
+        params.distinguished_name.push(DnType::CommonName, name);
+        Ok(params)
+    }
+
+    /// Writes the authority's certificate and a node's certificate and key to the directory.
+    /// Creates the directory if it is missing, and replaces existing files.
+    pub fn write(&self, directory: &Path, node: NodeId) -> Result<TlsFiles, DevAuthorityError> {
+        self.write_identity(directory, node, &self.node(node)?)
+    }
+
+    /// Writes the certificate and key of a listener with these host names and IP addresses to the directory.
+    pub fn write_listener(
+        &self,
+        directory: &Path,
+        names: Vec<String>,
+    ) -> Result<(), DevAuthorityError> {
+        let NodeCertificate { certificate, key } = self.sign(CertificateParams::new(names)?)?;
+        let (cert_file, key_file) = (directory.join("edge.pem"), directory.join("edge.key"));
+        fs::write(&cert_file, certificate)
+            .map_err(|error| DevAuthorityError::Unwritable { file: cert_file, error })?;
+        write_key(&key_file, &key)
+            .map_err(|error| DevAuthorityError::Unwritable { file: key_file, error })
+    }
+
+    pub(super) fn write_identity(
+        &self,
+        directory: &Path,
+        node: NodeId,
+        tls_identity: &NodeCertificate,
+    ) -> Result<TlsFiles, DevAuthorityError> {
+        let NodeCertificate { certificate, key } = tls_identity;
+        let files = TlsFiles {
+            ca_file: directory.join("ca.pem"),
+            cert_file: directory.join(format!("node-{node}.pem")),
+            key_file: directory.join(format!("node-{node}.key")),
+            crl_file: None,
+        };
+        let unwritable =
+            |file: &Path, error| DevAuthorityError::Unwritable { file: file.to_owned(), error };
+        fs::create_dir_all(directory).map_err(|error| unwritable(directory, error))?;
+        for (file, text) in [(&files.ca_file, &self.certificate), (&files.cert_file, certificate)] {
+            fs::write(file, text).map_err(|error| unwritable(file, error))?;
+        }
+        write_key(&files.key_file, key).map_err(|error| unwritable(&files.key_file, error))?;
+        Ok(files)
+    }
+
+    pub(super) fn sign(
+        &self,
+        mut params: CertificateParams,
+    ) -> Result<NodeCertificate, DevAuthorityError> {
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        // Each node is both a client and a server.
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let key = KeyPair::generate()?;
+        let certificate = params.signed_by(&key, &self.issuer)?.pem();
+        Ok(NodeCertificate { certificate, key: key.serialize_pem() })
+    }
+}
+
+/// Sets the mode when creating the file, so that others can never read the key.
+pub(super) fn write_key(file: &Path, key: &str) -> io::Result<()> {
+    match fs::remove_file(file) {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(KEY_MODE).open(file)?;
+    file.write_all(key.as_bytes())?;
+    file.sync_all()
+}

@@ -1,0 +1,219 @@
+//! The QUIC endpoints and their configuration.
+
+use std::fmt;
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use posthorn_runtime::telemetry::Purpose;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::{
+    AsyncTimer, AsyncUdpSocket, ClientConfig, Endpoint, EndpointConfig, IdleTimeout, Runtime,
+    ServerConfig, TokioRuntime, TransportConfig, VarInt,
+};
+use tokio::time::{Sleep, sleep_until};
+
+use super::common::{Common, Tasks};
+use super::planes::{self, Ids, Plane};
+use super::settings::FabricSettings;
+use super::socket::ForwardingSocket;
+use super::udp::Udp;
+use super::usage::QUIET;
+
+/// Limits on incoming connections that are not yet handled, and on their buffered bytes. Further
+/// ones are refused.
+const INCOMING_MAX: usize = 256;
+const INCOMING_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// Flow control: how much a peer may send before we read it, per stream and per connection.
+const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
+
+/// The same for a client whose bytes are relayed. All clients together have no limit but this, so that a slow one does
+/// not delay the others.
+const CLIENT_WINDOW_BYTES: u32 = 64 * 1024;
+
+/// Bytes buffered until the peer has acknowledged them. Kept small for posts, which should wait in
+/// their lanes instead: once they are in this buffer, they cannot be withdrawn.
+const POSTS_SEND_BYTES: u64 = 2 * 1024 * 1024;
+const CONTROL_SEND_BYTES: u64 = 4 * 1024 * 1024;
+const CLIENTS_SEND_BYTES: u64 = 64 * 1024 * 1024;
+
+/// The round-trip time that is assumed before one is measured. The first packet is repeated after three times as long, and
+/// an unfinished connection takes nine times as long to close. QUIC's default is for the internet.
+const INITIAL_RTT: Duration = Duration::from_millis(50);
+
+/// Streams that a peer may open before it has introduced itself.
+const STRANGERS_STREAMS: u32 = 1;
+
+/// The node's endpoints (see `planes`).
+#[derive(Clone)]
+pub(super) struct Endpoints {
+    pub(super) control: Endpoint,
+    pub(super) data: Endpoint,
+}
+
+/// Runs the tasks that quinn spawns in their plane, and tracks them, so that closing the fabric waits for them too.
+struct TrackedRuntime {
+    tasks: Tasks,
+    plane: Plane,
+}
+
+/// Tokio's own timer wakes its thread at the old time after it was postponed, as QUIC's is by every acknowledgement.
+#[derive(Debug)]
+struct QuietTimer(Pin<Box<Sleep>>);
+
+impl Endpoints {
+    /// Must be called inside the runtime of the workers.
+    pub(super) fn bind(
+        common: &Common,
+        crypto: QuicServerConfig,
+        reset_seed: &[u8; 32],
+    ) -> io::Result<Endpoints> {
+        let (control, data) = planes::bind(common.settings.listen)?;
+        let data = match data {
+            Ok(data) => Udp::new(data, true)?,
+            Err(error) => {
+                tracing::info!(%error, "the workers get no UDP socket: Raft's thread receives for them");
+                Udp::new(control.try_clone()?, false)?
+            }
+        };
+        let server = server_config(&common.settings, Plane::Control, crypto);
+        let endpoint = |plane, udp| {
+            let (config, id_key) = endpoint_config(plane, reset_seed);
+            let (routes, metrics) = (common.routes.clone(), common.metrics.clone());
+            let control_ids = Ids::new(Plane::Control, id_key);
+            let socket = Arc::new(ForwardingSocket::new(udp, plane, control_ids, routes, metrics)?);
+            let runtime = Arc::new(TrackedRuntime { tasks: common.tasks.clone(), plane });
+            Endpoint::new_with_abstract_socket(config, Some(server.clone()), socket, runtime)
+        };
+        let _entered = common.tasks.control_plane.enter();
+        let control = endpoint(Plane::Control, Udp::new(control, true)?)?;
+        Ok(Endpoints { control, data: endpoint(Plane::Data, data)? })
+    }
+
+    pub(super) fn of(&self, plane: Plane) -> &Endpoint {
+        match plane {
+            Plane::Control => &self.control,
+            Plane::Data => &self.data,
+        }
+    }
+}
+
+pub(super) fn server_config(
+    settings: &FabricSettings,
+    plane: Plane,
+    crypto: QuicServerConfig,
+) -> ServerConfig {
+    // The shorter timeout of both ends applies, so the dialer decides whether a connection for data is quiet.
+    let mut transport = transport(settings, Purpose::Posts, plane == Plane::Data);
+    transport.max_concurrent_bidi_streams(STRANGERS_STREAMS.into());
+    let mut config = ServerConfig::with_crypto(Arc::new(crypto));
+    config
+        .transport_config(Arc::new(transport))
+        .max_incoming(INCOMING_MAX)
+        .incoming_buffer_size_total(INCOMING_BYTES_MAX);
+    // Tokens would let a peer skip address validation later. Connections are few, so this is not
+    // worth it.
+    config.validation_token.sent(0);
+    config
+}
+
+pub(super) fn client_config(
+    settings: &FabricSettings,
+    purpose: Purpose,
+    is_quiet: bool,
+    crypto: QuicClientConfig,
+) -> ClientConfig {
+    let mut transport = transport(settings, purpose, is_quiet);
+    // Only the dialer opens streams.
+    transport
+        .max_concurrent_bidi_streams(0_u32.into())
+        .keep_alive_interval(Some(settings.keep_alive * if is_quiet { QUIET } else { 1 }));
+    let mut config = ClientConfig::new(Arc::new(crypto));
+    config.transport_config(Arc::new(transport));
+    config.initial_dst_cid_provider(Arc::new(move || Plane::of(purpose).first_id()));
+    config
+}
+
+fn transport(settings: &FabricSettings, purpose: Purpose, is_quiet: bool) -> TransportConfig {
+    let idle = settings.idle_timeout * if is_quiet { QUIET } else { 1 };
+    let idle = IdleTimeout::try_from(idle).unwrap_or(VarInt::MAX.into());
+    let send_bytes = match purpose {
+        Purpose::Control => CONTROL_SEND_BYTES,
+        Purpose::Posts => POSTS_SEND_BYTES,
+        Purpose::Clients => CLIENTS_SEND_BYTES,
+    };
+    let (stream_window, connection_window) = match purpose {
+        Purpose::Control | Purpose::Posts => {
+            (STREAM_WINDOW_BYTES.into(), CONNECTION_WINDOW_BYTES.into())
+        }
+        Purpose::Clients => (CLIENT_WINDOW_BYTES.into(), VarInt::MAX),
+    };
+    let mut transport = TransportConfig::default();
+    transport
+        .initial_rtt(INITIAL_RTT)
+        .max_concurrent_uni_streams(0_u32.into())
+        .max_idle_timeout(Some(idle))
+        .stream_receive_window(stream_window)
+        .receive_window(connection_window)
+        .send_window(send_bytes)
+        .datagram_receive_buffer_size(None);
+    transport
+}
+
+/// A killed process cannot close its connections. The node's next process derives the same key for
+/// stateless resets (RFC 9000, 10.3), so it can reset the old connections at once. Otherwise
+/// peers would have to wait for the idle timeout.
+/// Also returns the key of the connection IDs.
+fn endpoint_config(plane: Plane, reset_seed: &[u8; 32]) -> (EndpointConfig, u64) {
+    let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, reset_seed);
+    let cid_seed = ring::hmac::sign(&reset_key, b"posthorn connection ids");
+    let mut cid_key = [0; 8];
+    cid_key.copy_from_slice(&cid_seed.as_ref()[..8]);
+    let cid_key = u64::from_le_bytes(cid_key);
+    let mut config = EndpointConfig::new(Arc::new(reset_key));
+    config.cid_generator(move || Box::new(Ids::new(plane, cid_key)));
+    (config, cid_key)
+}
+
+impl Runtime for TrackedRuntime {
+    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        match self.plane {
+            Plane::Control => Box::pin(QuietTimer(Box::pin(sleep_until(at.into())))),
+            // Postponing is cheaper for a connection that is busy.
+            Plane::Data => TokioRuntime.new_timer(at),
+        }
+    }
+
+    fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        self.tasks.spawn(self.plane, future);
+    }
+
+    fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        TokioRuntime.wrap_udp_socket(socket)
+    }
+
+    fn now(&self) -> Instant {
+        TokioRuntime.now()
+    }
+}
+
+impl AsyncTimer for QuietTimer {
+    fn reset(mut self: Pin<&mut Self>, at: Instant) {
+        self.0.set(sleep_until(at.into()));
+    }
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        Future::poll(self.0.as_mut(), cx)
+    }
+}
+
+impl fmt::Debug for TrackedRuntime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TrackedRuntime").finish_non_exhaustive()
+    }
+}

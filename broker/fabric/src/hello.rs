@@ -1,0 +1,272 @@
+//! The introduction on each new connection: both sides exchange their identity, protocol versions
+//! and cluster ID.
+//!
+//! Both sides apply the same rules, so both know the reason when they are incompatible.
+//!
+//! Once a node knows that the cluster uses a protocol version, it no longer offers earlier ones. A
+//! peer that does not support that version is rejected before it receives a message that it cannot
+//! decode.
+
+use std::fmt;
+use std::str::FromStr;
+
+use posthorn_proto::cluster::v1::Hello;
+use posthorn_runtime::telemetry::RefusalCause;
+use posthorn_types::ids::{DiskId, NodeId};
+
+/// The ID of a cluster: random, fixed when the cluster was created.
+pub type ClusterId = [u8; 16];
+
+/// Maximum length of a release's name. Longer names are truncated.
+const SOFTWARE_CHARS_MAX: usize = 64;
+
+/// The protocol versions that this release supports.
+pub const PROTOCOL_VERSIONS: ProtocolVersions = ProtocolVersions { min: 1, max: 3 };
+
+/// A range of protocol versions, both ends included.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProtocolVersions {
+    pub min: u32,
+    pub max: u32,
+}
+
+/// The identity of a peer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerIdentity {
+    pub node: NodeId,
+    /// The data directory that its process holds. A node that was replaced has another one.
+    pub disk: DiskId,
+    /// Random, new for each process.
+    pub process: u64,
+    /// The protocol versions that it supports.
+    pub versions: ProtocolVersions,
+}
+
+/// The data that this node sends in its introduction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Introduction {
+    pub(super) identity: PeerIdentity,
+    pub(super) cluster: Option<ClusterId>,
+    pub(super) generation: u32,
+    pub(super) software: String,
+}
+
+/// The result of an introduction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Agreed {
+    pub(super) version: u32,
+    pub(super) peer: PeerIdentity,
+    pub(super) cluster: Option<ClusterId>,
+    pub(super) software: String,
+}
+
+impl ProtocolVersions {
+    /// The highest version that both support.
+    fn in_common(self, other: ProtocolVersions) -> Option<u32> {
+        let highest = self.max.min(other.max);
+        (highest >= self.min.max(other.min)).then_some(highest)
+    }
+}
+
+impl fmt::Display for ProtocolVersions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} to {}", self.min, self.max)
+    }
+}
+
+impl FromStr for ProtocolVersions {
+    type Err = NotVersions;
+
+    fn from_str(text: &str) -> Result<ProtocolVersions, NotVersions> {
+        let (min, max) = text.split_once("..").ok_or(NotVersions)?;
+        let (Ok(min), Ok(max)) = (min.parse(), max.parse()) else { return Err(NotVersions) };
+        if min == 0 || min > max {
+            return Err(NotVersions);
+        }
+        Ok(ProtocolVersions { min, max })
+    }
+}
+
+/// Not of the form `1..2`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected a range of protocol versions, for example 1..2")]
+pub struct NotVersions;
+
+/// Why a peer was rejected: the cause for metrics, the reason for people.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct Rejection {
+    pub cause: RefusalCause,
+    pub reason: String,
+}
+
+impl Introduction {
+    pub(super) fn to_hello(&self) -> Hello {
+        Hello {
+            version_min: self.identity.versions.min,
+            version_max: self.identity.versions.max,
+            node: self.identity.node.0,
+            process: self.identity.process,
+            cluster_id: self.cluster.map(|id| id.to_vec()).unwrap_or_default().into(),
+            software: self.software.chars().take(SOFTWARE_CHARS_MAX).collect(),
+            disk: self.identity.disk.0,
+            generation: self.generation,
+        }
+    }
+
+    /// Checks the introduction of a peer against ours. `certified` is the node that its certificate
+    /// names.
+    pub(super) fn negotiate(&self, hello: Hello, certified: NodeId) -> Result<Agreed, Rejection> {
+        let Hello {
+            version_min,
+            version_max,
+            node,
+            process,
+            cluster_id,
+            software,
+            disk,
+            generation,
+        } = hello;
+        let ours = self.identity.versions;
+        let theirs = ProtocolVersions { min: version_min, max: version_max };
+        let Some(version) = ours.in_common(theirs) else {
+            let reason = format!(
+                "no common protocol version: node {} supports {ours}, node {certified} supports \
+                 {theirs}",
+                self.identity.node
+            );
+            return Err(Rejection { cause: RefusalCause::Version, reason });
+        };
+        if NodeId(node) != certified {
+            let reason = format!(
+                "the introduction says node {node}, but the certificate says node {certified}"
+            );
+            return Err(Rejection { cause: RefusalCause::AnotherNode, reason });
+        }
+        if generation != self.generation {
+            let reason = format!(
+                "`cluster.generation` is {} at node {}, but {generation} at node {certified}",
+                self.generation, self.identity.node
+            );
+            return Err(Rejection { cause: RefusalCause::AnotherGeneration, reason });
+        }
+        let Some(cluster) = parse_cluster(&cluster_id) else {
+            let reason = format!("invalid cluster ID: expected 16 bytes, got {}", cluster_id.len());
+            return Err(Rejection { cause: RefusalCause::MalformedHello, reason });
+        };
+        if are_apart(self.cluster, cluster) {
+            let reason = format!("node {certified} belongs to another cluster");
+            return Err(Rejection { cause: RefusalCause::AnotherCluster, reason });
+        }
+        // Release 0.1 offers version 1, too. But it would drop topics and standbys from the log.
+        if disk == 0 {
+            let reason = format!(
+                "node {certified} runs release 0.1, which cannot share a cluster with later ones: \
+                 stop all nodes, then start all with the new release and their data directories \
+                 (see \"Coming from 0.1\" in docs/upgrading.md)"
+            );
+            return Err(Rejection { cause: RefusalCause::Version, reason });
+        }
+        let software = software.chars().take(SOFTWARE_CHARS_MAX).collect();
+        let disk = DiskId(disk);
+        let peer = PeerIdentity { node: certified, disk, process, versions: theirs };
+        Ok(Agreed { version, peer, cluster, software })
+    }
+}
+
+/// Whether both belong to a cluster, and not to the same one.
+pub(super) fn are_apart(one: Option<ClusterId>, other: Option<ClusterId>) -> bool {
+    matches!((one, other), (Some(one), Some(other)) if one != other)
+}
+
+fn parse_cluster(bytes: &[u8]) -> Option<Option<ClusterId>> {
+    if bytes.is_empty() {
+        return Some(None);
+    }
+    bytes.try_into().ok().map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_highest_common_version_is_used() {
+        let own = introduction(2, 4);
+        for (min, max, agreed) in [(1, 2, 2), (1, 3, 3), (3, 9, 4), (4, 4, 4)] {
+            let negotiated =
+                own.negotiate(Hello { version_min: min, version_max: max, ..hello() }, NODE);
+            assert_eq!(negotiated.map(|agreed| agreed.version), Ok(agreed), "{min} to {max}");
+        }
+        for (min, max) in [(1, 1), (5, 9), (4, 3), (0, 0)] {
+            let negotiated =
+                own.negotiate(Hello { version_min: min, version_max: max, ..hello() }, NODE);
+            assert_eq!(cause(negotiated), Some(RefusalCause::Version), "{min} to {max}");
+        }
+    }
+
+    #[test]
+    fn both_sides_report_the_same_version_ranges() {
+        let (old, new) = (introduction(1, 1), introduction(2, 3));
+        let reason = |negotiated: Result<Agreed, Rejection>| negotiated.unwrap_err().reason;
+        let by_old =
+            reason(old.negotiate(Hello { version_min: 2, version_max: 3, ..hello() }, NODE));
+        let by_new =
+            reason(new.negotiate(Hello { version_min: 1, version_max: 1, ..hello() }, NODE));
+        assert_eq!(
+            by_old,
+            "no common protocol version: node 1 supports 1 to 1, node 2 supports 2 to 3"
+        );
+        assert_eq!(
+            by_new,
+            "no common protocol version: node 1 supports 2 to 3, node 2 supports 1 to 1"
+        );
+    }
+
+    #[test]
+    fn an_introduction_must_match_the_certificate() {
+        let negotiated = introduction(1, 1).negotiate(Hello { node: 3, ..hello() }, NODE);
+        assert_eq!(cause(negotiated), Some(RefusalCause::AnotherNode));
+    }
+
+    #[test]
+    fn a_node_is_rejected_only_if_it_belongs_to_another_cluster() {
+        let of = |cluster| Introduction { cluster, ..introduction(1, 1) };
+        let from = |id: &[u8]| Hello { cluster_id: id.to_vec().into(), ..hello() };
+        assert_eq!(cause(of(None).negotiate(from(&[7; 16]), NODE)), None);
+        assert_eq!(cause(of(Some([7; 16])).negotiate(from(&[]), NODE)), None);
+        assert_eq!(cause(of(Some([7; 16])).negotiate(from(&[7; 16]), NODE)), None);
+        assert_eq!(
+            cause(of(Some([8; 16])).negotiate(from(&[7; 16]), NODE)),
+            Some(RefusalCause::AnotherCluster)
+        );
+        assert_eq!(
+            cause(of(None).negotiate(from(&[7; 15]), NODE)),
+            Some(RefusalCause::MalformedHello)
+        );
+    }
+
+    const NODE: NodeId = NodeId(2);
+
+    fn introduction(min: u32, max: u32) -> Introduction {
+        Introduction {
+            identity: PeerIdentity {
+                node: NodeId(1),
+                disk: DiskId(1),
+                process: 11,
+                versions: ProtocolVersions { min, max },
+            },
+            cluster: None,
+            generation: 0,
+            software: "posthorn".into(),
+        }
+    }
+
+    fn hello() -> Hello {
+        Hello { version_min: 1, version_max: 1, node: 2, process: 22, disk: 2, ..Hello::default() }
+    }
+
+    fn cause(negotiated: Result<Agreed, Rejection>) -> Option<RefusalCause> {
+        negotiated.err().map(|turned| turned.cause)
+    }
+}

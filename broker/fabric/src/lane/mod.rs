@@ -1,0 +1,102 @@
+//! A lane delivers frames to one peer in order, even when connections are lost.
+//!
+//! ```text
+//!            post                                        on_frame
+//!   callers ------> queue -> window ==== frames ====> receiver -----> service
+//!           <------            ^  <===== answers ====    ^    <------
+//!           outcome            |                         |     reply
+//!                         SenderLane               ReceiverLane
+//! ```
+//!
+//! Within a session, the sender numbers its frames and the receiver its answers, both from 1
+//! without gaps. Answers are numbered in the order in which they were given. Each side keeps what
+//! the other has not acknowledged.
+//!
+//! If a connection is lost and both processes survive, each side reports on the next connection how
+//! far it got and continues from there. So a lost connection alone never loses, duplicates or
+//! reorders frames. If the receiver no longer knows the session, all frames that were sent and not
+//! answered have an unknown outcome.
+//!
+//! This module is pure: no sockets, clock or randomness.
+
+mod receiver;
+mod record;
+mod sender;
+#[cfg(test)]
+mod simulation;
+
+use bytes::Bytes;
+pub(super) use receiver::{ReceiverLane, UNREPORTED_BYTES_MAX};
+pub(super) use record::{Record, RecordDecoder};
+pub(super) use sender::{Held, SenderLane};
+
+/// The number of lanes to each peer. Part of the protocol: it must be the same on all nodes.
+pub const LANES: usize = 4;
+
+/// A session starts with the lane's first frame. A new one starts if either process restarts or has
+/// forgotten the lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Session {
+    pub(super) process: u64,
+    pub(super) number: u64,
+}
+
+/// The limits of a receiver, which its sender must respect. Nodes may be configured differently,
+/// for example while a change is being rolled out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Terms {
+    /// Frames sent whose answers the sender has not received.
+    pub(super) unanswered_max: u64,
+    pub(super) frame_bytes_max: usize,
+}
+
+/// How much of a lane may be in flight.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Window {
+    /// Frames sent whose answers were not received. At the limit, later frames wait in the queue.
+    pub(super) unanswered_max: u64,
+    /// Bytes of frames that the receiver has not acknowledged. At the limit, later frames wait in
+    /// the queue. One frame may always be sent, whatever its size.
+    pub(super) unreceived_bytes_max: usize,
+}
+
+/// How the receiving service answered a frame.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Answer {
+    Given(Bytes),
+    /// The service dropped the reply without answering.
+    Abandoned,
+}
+
+/// The outcome of a frame that was not answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PostError {
+    /// Not sent: the post was rejected at once.
+    #[error("{0}")]
+    Refused(#[from] PostRefused),
+    /// Not delivered, and never will be.
+    #[error("not sent")]
+    NotSent,
+    /// May have been delivered, or may still be.
+    #[error("may have been delivered")]
+    Unknown,
+}
+
+/// Why a post was rejected at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PostRefused {
+    /// The limit on frames or bytes held for this peer is reached.
+    #[error("the peer's lanes are full")]
+    LaneFull,
+    #[error("the frame of {0} bytes exceeds `frame_bytes_max`")]
+    TooLarge(usize),
+    #[error("the limit of peers is reached")]
+    TooManyPeers,
+    #[error("the fabric is closed")]
+    Closed,
+}
+
+/// The peer violated the protocol. The session is over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the peer violated the protocol of the lane: {0}")]
+pub(super) struct LaneBroken(pub(super) &'static str);

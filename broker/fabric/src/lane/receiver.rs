@@ -1,0 +1,241 @@
+//! The receiver's side of a lane, for one session.
+//!
+//! Invariants:
+//!
+//! * Frames are delivered in the order of their sequence numbers, without gaps, and exactly once.
+//! * An answer is kept until the sender has acknowledged it. Each newly attached stream carries all
+//!   kept answers, in the order in which they were given.
+//! * The number of frames received minus answers acknowledged never exceeds the window. This also
+//!   bounds the kept answers.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::{Answer, LaneBroken, Record};
+
+/// Answers acknowledge frames. If answers are slow, the receiver sends a separate acknowledgment
+/// after this many frames or bytes, so that the sender can free them. Part of the protocol: the
+/// sender's window must be larger.
+const UNREPORTED_FRAMES_MAX: u64 = 256;
+pub(crate) const UNREPORTED_BYTES_MAX: usize = 256 * 1024;
+
+#[derive(Debug)]
+pub(crate) struct ReceiverLane {
+    unanswered_max: u64,
+    is_attached: bool,
+    received: u64,
+    /// The last frame acknowledged to the sender, and the bytes received since.
+    received_reported: u64,
+    unreported_bytes: usize,
+    /// How many answers the sender has acknowledged.
+    seen: u64,
+    /// The answers after `seen`. Bounded by the window.
+    kept: VecDeque<(u64, Answer)>,
+    /// How many of the kept answers were written to the current stream.
+    written: usize,
+}
+
+impl ReceiverLane {
+    pub(crate) fn new(unanswered_max: u64) -> ReceiverLane {
+        ReceiverLane {
+            unanswered_max,
+            is_attached: false,
+            received: 0,
+            received_reported: 0,
+            unreported_bytes: 0,
+            seen: 0,
+            kept: VecDeque::new(),
+            written: 0,
+        }
+    }
+
+    /// Attaches a new stream. Returns the last frame received, which must be reported to the sender
+    /// first.
+    pub(crate) fn on_attached(&mut self, seen: u64) -> Result<u64, LaneBroken> {
+        self.on_seen(seen)?;
+        self.written = 0;
+        self.is_attached = true;
+        self.outcomes();
+        Ok(self.received)
+    }
+
+    pub(crate) fn on_detached(&mut self) {
+        self.is_attached = false;
+    }
+
+    /// Returns the frame to deliver if the record is a frame.
+    pub(crate) fn on_record(&mut self, record: Record) -> Result<Option<(u64, Bytes)>, LaneBroken> {
+        match record {
+            Record::Frame { sequence, body } => {
+                if sequence != self.received + 1 {
+                    return Err(LaneBroken("frame out of sequence"));
+                }
+                if self.received - self.seen >= self.unanswered_max {
+                    return Err(LaneBroken("frame exceeds the window"));
+                }
+                self.received = sequence;
+                self.unreported_bytes += body.len();
+                Ok(Some((sequence, body)))
+            }
+            Record::Seen(seen) => self.on_seen(seen).map(|()| None),
+            Record::Answer { .. } | Record::Received(_) => {
+                Err(LaneBroken("record in wrong direction"))
+            }
+        }
+    }
+
+    /// Records the service's answer to a delivered frame. Call it once for each.
+    pub(crate) fn on_answer(&mut self, sequence: u64, answer: Answer) {
+        debug_assert!(sequence <= self.received);
+        self.kept.push_back((sequence, answer));
+    }
+
+    pub(crate) fn poll_transmit(&mut self) -> Option<Record> {
+        if !self.is_attached {
+            return None;
+        }
+        if let Some((sequence, answer)) = self.kept.get(self.written) {
+            let record = Record::Answer { sequence: *sequence, answer: answer.clone() };
+            // An answer also acknowledges all frames up to its own.
+            self.received_reported = self.received_reported.max(*sequence);
+            if self.received_reported == self.received {
+                self.unreported_bytes = 0;
+            }
+            self.written += 1;
+            return Some(record);
+        }
+        let unreported = self.received - self.received_reported;
+        if unreported >= UNREPORTED_FRAMES_MAX || self.unreported_bytes >= UNREPORTED_BYTES_MAX {
+            self.outcomes();
+            return Some(Record::Received(self.received));
+        }
+        None
+    }
+
+    fn on_seen(&mut self, seen: u64) -> Result<(), LaneBroken> {
+        let newly = seen.checked_sub(self.seen).and_then(|newly| usize::try_from(newly).ok());
+        let Some(newly) = newly.filter(|newly| *newly <= self.kept.len()) else {
+            return Err(LaneBroken("invalid number of acknowledged answers"));
+        };
+        self.kept.drain(..newly);
+        self.written = self.written.saturating_sub(newly);
+        self.seen = seen;
+        Ok(())
+    }
+
+    fn outcomes(&mut self) {
+        self.received_reported = self.received;
+        self.unreported_bytes = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UNANSWERED_MAX: u64 = 3;
+
+    #[test]
+    fn frames_are_delivered_only_in_sequence() {
+        let mut lane = attached();
+        assert_eq!(lane.on_record(frame(1)), Ok(Some((1, body(1)))));
+        assert_eq!(lane.on_record(frame(1)), Err(LaneBroken("frame out of sequence")));
+        assert_eq!(lane.on_record(frame(3)), Err(LaneBroken("frame out of sequence")));
+        assert_eq!(lane.on_record(frame(2)), Ok(Some((2, body(2)))));
+    }
+
+    #[test]
+    fn unacknowledged_answers_are_repeated_on_the_next_stream() {
+        let mut lane = attached();
+        for sequence in 1..=3 {
+            lane.on_record(frame(sequence)).unwrap();
+        }
+        lane.on_answer(2, Answer::Given(body(2)));
+        lane.on_answer(1, Answer::Abandoned);
+        assert_eq!(drain(&mut lane), [given(2), abandoned(1)]);
+
+        lane.on_detached();
+        lane.on_answer(3, Answer::Given(body(3)));
+        assert_eq!(drain(&mut lane), []);
+
+        assert_eq!(lane.on_attached(1), Ok(3));
+        assert_eq!(drain(&mut lane), [abandoned(1), given(3)]);
+        assert_eq!(lane.on_record(Record::Seen(3)), Ok(None));
+        assert_eq!(lane.on_attached(3), Ok(3));
+        assert_eq!(drain(&mut lane), []);
+    }
+
+    #[test]
+    fn a_frame_beyond_the_window_is_rejected() {
+        let mut lane = attached();
+        for sequence in 1..=UNANSWERED_MAX {
+            lane.on_record(frame(sequence)).unwrap();
+        }
+        lane.on_answer(1, Answer::Abandoned);
+        assert_eq!(lane.on_record(frame(4)), Err(LaneBroken("frame exceeds the window")));
+        assert_eq!(lane.on_record(Record::Seen(1)), Ok(None));
+        assert_eq!(lane.on_record(frame(4)), Ok(Some((4, body(4)))));
+    }
+
+    #[test]
+    fn an_invalid_number_of_acknowledged_answers_is_rejected() {
+        let mut lane = attached();
+        lane.on_record(frame(1)).unwrap();
+        let broken = LaneBroken("invalid number of acknowledged answers");
+        assert_eq!(lane.on_record(Record::Seen(1)), Err(broken));
+        lane.on_answer(1, Answer::Abandoned);
+        assert_eq!(lane.on_attached(1), Ok(1));
+        assert_eq!(lane.on_attached(0), Err(broken));
+    }
+
+    #[test]
+    fn a_record_in_the_wrong_direction_is_rejected() {
+        let broken = Err(LaneBroken("record in wrong direction"));
+        assert_eq!(attached().on_record(Record::Received(1)), broken);
+        assert_eq!(attached().on_record(abandoned(1)), broken);
+    }
+
+    #[test]
+    fn frames_are_acknowledged_separately_if_answers_are_slow() {
+        let mut lane = ReceiverLane::new(1 << 20);
+        assert_eq!(lane.on_attached(0), Ok(0));
+        for sequence in 1..UNREPORTED_FRAMES_MAX {
+            lane.on_record(frame(sequence)).unwrap();
+        }
+        assert_eq!(drain(&mut lane), []);
+        lane.on_record(frame(UNREPORTED_FRAMES_MAX)).unwrap();
+        assert_eq!(drain(&mut lane), [Record::Received(UNREPORTED_FRAMES_MAX)]);
+
+        let sequence = UNREPORTED_FRAMES_MAX + 1;
+        let large = Bytes::from(vec![0; UNREPORTED_BYTES_MAX]);
+        lane.on_record(Record::Frame { sequence, body: large }).unwrap();
+        assert_eq!(drain(&mut lane), [Record::Received(sequence)]);
+    }
+
+    fn attached() -> ReceiverLane {
+        let mut lane = ReceiverLane::new(UNANSWERED_MAX);
+        assert_eq!(lane.on_attached(0), Ok(0));
+        lane
+    }
+
+    fn drain(lane: &mut ReceiverLane) -> Vec<Record> {
+        std::iter::from_fn(|| lane.poll_transmit()).collect()
+    }
+
+    fn frame(sequence: u64) -> Record {
+        Record::Frame { sequence, body: body(sequence) }
+    }
+
+    fn given(sequence: u64) -> Record {
+        Record::Answer { sequence, answer: Answer::Given(body(sequence)) }
+    }
+
+    fn abandoned(sequence: u64) -> Record {
+        Record::Answer { sequence, answer: Answer::Abandoned }
+    }
+
+    fn body(sequence: u64) -> Bytes {
+        Bytes::from(format!("body {sequence}"))
+    }
+}

@@ -1,0 +1,518 @@
+//! The sender's side of a lane.
+//!
+//! ```text
+//!   posted -> Queued --poll_transmit--> Sent --received--> body freed --answered--> reported
+//!               |                         |
+//!            deadline: NotSent         deadline: Unknown, and the frame stays
+//! ```
+//!
+//! Invariants:
+//!
+//! * `received <= written <= sent` while attached. They count the frames that the receiver has,
+//!   that were written to this stream, and that were written to any stream.
+//! * Every posted frame gets exactly one outcome: its answer, `NotSent` or `Unknown`.
+//! * A frame reported as `NotSent` was never written to a stream.
+//! * A frame once written to a stream is written to each later stream until the receiver has it,
+//!   even if its caller no longer waits. Otherwise the sequence would have a gap.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::{Answer, LaneBroken, PostError, Record, Session, Terms, Window};
+
+/// Minimum time between two searches for passed deadlines, since each search visits all frames.
+const DEADLINE_RESOLUTION: Duration = Duration::from_millis(5);
+
+/// `T` identifies the caller that gets the outcome.
+#[derive(Debug)]
+pub(crate) struct SenderLane<T> {
+    window: Window,
+    session: Option<Session>,
+    /// The receiver's limits, known once attached.
+    terms: Terms,
+    is_attached: bool,
+    /// Frames never written to a stream. Bounded by the callers.
+    queue: VecDeque<Queued<T>>,
+    queue_bytes: usize,
+    /// The frames after `received` up to `sent`. Bounded by the window.
+    unreceived: VecDeque<Bytes>,
+    unreceived_bytes: usize,
+    /// The callers that wait for an answer to a sent frame. Bounded by the window.
+    unanswered: BTreeMap<u64, Unanswered<T>>,
+    sent: u64,
+    written: u64,
+    received: u64,
+    /// How many answers we have received, and how many we have acknowledged.
+    seen: u64,
+    seen_reported: u64,
+    /// A lower bound of all deadlines.
+    earliest: Option<Instant>,
+    looked_at: Option<Instant>,
+    outcomes: VecDeque<(T, Result<Bytes, PostError>)>,
+}
+
+#[derive(Debug)]
+struct Queued<T> {
+    frame: Bytes,
+    deadline: Instant,
+    responder: T,
+}
+
+#[derive(Debug)]
+struct Unanswered<T> {
+    deadline: Instant,
+    responder: T,
+}
+
+/// How much a lane holds of the frames posted to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Held {
+    pub(crate) frames: usize,
+    pub(crate) bytes: usize,
+}
+
+impl<T> SenderLane<T> {
+    pub(crate) fn new(window: Window) -> SenderLane<T> {
+        SenderLane {
+            window,
+            session: None,
+            terms: Terms { unanswered_max: 0, frame_bytes_max: 0 },
+            is_attached: false,
+            queue: VecDeque::new(),
+            queue_bytes: 0,
+            unreceived: VecDeque::new(),
+            unreceived_bytes: 0,
+            unanswered: BTreeMap::new(),
+            sent: 0,
+            written: 0,
+            received: 0,
+            seen: 0,
+            seen_reported: 0,
+            earliest: None,
+            looked_at: None,
+            outcomes: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn session(&self) -> Option<Session> {
+        self.session
+    }
+
+    /// How many answers of the session we have received, to report when attaching.
+    pub(crate) fn seen(&self) -> u64 {
+        self.seen
+    }
+
+    /// Whether no frame or answer is outstanding, so that the lane needs no stream.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.outstanding() == 0
+    }
+
+    pub(crate) fn held(&self) -> Held {
+        // The outstanding frames are bounded by the window, which is far below 2^32.
+        let outstanding = usize::try_from(self.outstanding()).unwrap_or(usize::MAX);
+        Held {
+            frames: self.queue.len() + outstanding,
+            bytes: self.queue_bytes + self.unreceived_bytes,
+        }
+    }
+
+    pub(crate) fn post(&mut self, frame: Bytes, deadline: Instant, responder: T) {
+        self.queue_bytes += frame.len();
+        self.earliest = Some(self.earliest.map_or(deadline, |earliest| earliest.min(deadline)));
+        self.queue.push_back(Queued { frame, deadline, responder });
+    }
+
+    /// Attaches a new stream, after the receiver has reported its session and how many frames it
+    /// has.
+    pub(crate) fn on_attached(
+        &mut self,
+        session: Session,
+        received: u64,
+        terms: Terms,
+    ) -> Result<(), LaneBroken> {
+        if self.session != Some(session) {
+            if self.session.is_some() {
+                self.lose_session();
+            }
+            self.session = Some(session);
+        }
+        if received < self.received || received > self.sent {
+            return Err(LaneBroken("invalid number of received frames"));
+        }
+        self.terms =
+            Terms { unanswered_max: terms.unanswered_max.min(self.window.unanswered_max), ..terms };
+        self.release(received);
+        self.written = received;
+        self.seen_reported = self.seen;
+        self.is_attached = true;
+        Ok(())
+    }
+
+    pub(crate) fn on_detached(&mut self) {
+        self.is_attached = false;
+    }
+
+    pub(crate) fn on_record(&mut self, record: Record) -> Result<(), LaneBroken> {
+        match record {
+            Record::Answer { sequence, answer } => self.on_answer(sequence, answer),
+            Record::Received(sequence) => {
+                if sequence > self.written {
+                    return Err(LaneBroken("acknowledged a frame that was not sent"));
+                }
+                self.release(sequence);
+                Ok(())
+            }
+            Record::Frame { .. } | Record::Seen(_) => Err(LaneBroken("record in wrong direction")),
+        }
+    }
+
+    /// Ends the session: the receiver is another process, has forgotten the session, violated the
+    /// protocol or was away for too long.
+    ///
+    /// Queued frames are not sent in the next session. The caller decides whether to post them
+    /// again.
+    pub(crate) fn lose_session(&mut self) {
+        for Unanswered { responder, deadline: _ } in
+            std::mem::take(&mut self.unanswered).into_values()
+        {
+            self.outcomes.push_back((responder, Err(PostError::Unknown)));
+        }
+        for Queued { responder, frame: _, deadline: _ } in std::mem::take(&mut self.queue) {
+            self.outcomes.push_back((responder, Err(PostError::NotSent)));
+        }
+        self.unreceived = VecDeque::new();
+        (self.queue_bytes, self.unreceived_bytes) = (0, 0);
+        (self.sent, self.written, self.received) = (0, 0, 0);
+        (self.seen, self.seen_reported) = (0, 0);
+        self.earliest = None;
+        self.session = None;
+        self.is_attached = false;
+    }
+
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        if self.poll_timeout().is_none_or(|timeout| now < timeout) {
+            return;
+        }
+        self.looked_at = Some(now);
+        for (_, Unanswered { responder, deadline: _ }) in
+            self.unanswered.extract_if(.., |_, unanswered| unanswered.deadline <= now)
+        {
+            self.outcomes.push_back((responder, Err(PostError::Unknown)));
+        }
+        if self.queue.iter().any(|queued| queued.deadline <= now) {
+            self.drop_late(now);
+        }
+        let sent = self.unanswered.values().map(|unanswered| unanswered.deadline);
+        self.earliest = sent.chain(self.queue.iter().map(|queued| queued.deadline)).min();
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let earliest = self.earliest?;
+        Some(self.looked_at.map_or(earliest, |at| earliest.max(at + DEADLINE_RESOLUTION)))
+    }
+
+    /// Returns the next record for the stream. A returned frame counts as sent, even if the stream
+    /// ends before it is written.
+    pub(crate) fn poll_transmit(&mut self) -> Option<Record> {
+        if !self.is_attached {
+            return None;
+        }
+        self.drop_large();
+        let has_frame = self.written < self.sent || self.may_send();
+        // The receiver enforces the window by the answers we acknowledged, so acknowledge before
+        // the next frame.
+        let unreported = self.seen - self.seen_reported;
+        if (has_frame && unreported > 0) || unreported >= (self.terms.unanswered_max / 4).max(1) {
+            self.seen_reported = self.seen;
+            return Some(Record::Seen(self.seen));
+        }
+        if !has_frame {
+            return None;
+        }
+        if self.written == self.sent {
+            self.take_from_queue();
+        }
+        self.written += 1;
+        let index = usize::try_from(self.written - self.received - 1).ok()?;
+        let body = self.unreceived.get(index)?.clone();
+        Some(Record::Frame { sequence: self.written, body })
+    }
+
+    /// Returns the next caller and its outcome.
+    pub(crate) fn poll_outcome(&mut self) -> Option<(T, Result<Bytes, PostError>)> {
+        self.outcomes.pop_front()
+    }
+
+    fn outstanding(&self) -> u64 {
+        self.sent - self.seen
+    }
+
+    fn may_send(&self) -> bool {
+        let Some(next) = self.queue.front() else { return false };
+        let bytes = self.unreceived_bytes + next.frame.len();
+        self.outstanding() < self.terms.unanswered_max
+            && (self.unreceived.is_empty() || bytes <= self.window.unreceived_bytes_max)
+    }
+
+    /// Drops queued frames that exceed the receiver's limit: it would end the session because of
+    /// them.
+    fn drop_large(&mut self) {
+        let bytes_max = self.terms.frame_bytes_max;
+        while let Some(large) = self.queue.pop_front_if(|next| next.frame.len() > bytes_max) {
+            self.queue_bytes -= large.frame.len();
+            self.outcomes.push_back((large.responder, Err(PostError::NotSent)));
+        }
+    }
+
+    fn take_from_queue(&mut self) {
+        let Some(Queued { frame, deadline, responder }) = self.queue.pop_front() else { return };
+        self.queue_bytes -= frame.len();
+        self.sent += 1;
+        self.unreceived_bytes += frame.len();
+        self.unreceived.push_back(frame);
+        self.unanswered.insert(self.sent, Unanswered { deadline, responder });
+    }
+
+    fn on_answer(&mut self, sequence: u64, answer: Answer) -> Result<(), LaneBroken> {
+        if sequence > self.written || self.seen >= self.written {
+            return Err(LaneBroken("answered a frame that was not sent"));
+        }
+        self.seen += 1;
+        // Frames arrive in order: an answer implies that the receiver has all earlier frames.
+        self.release(sequence);
+        // If the deadline has passed, the caller got its outcome then.
+        if let Some(Unanswered { responder, deadline: _ }) = self.unanswered.remove(&sequence) {
+            let outcome = match answer {
+                Answer::Given(body) => Ok(body),
+                Answer::Abandoned => Err(PostError::Unknown),
+            };
+            self.outcomes.push_back((responder, outcome));
+        }
+        Ok(())
+    }
+
+    /// Frees the frames that the receiver has.
+    fn release(&mut self, received: u64) {
+        while self.received < received {
+            self.received += 1;
+            if let Some(frame) = self.unreceived.pop_front() {
+                self.unreceived_bytes -= frame.len();
+            }
+        }
+    }
+
+    fn drop_late(&mut self, now: Instant) {
+        for queued in std::mem::take(&mut self.queue) {
+            if now < queued.deadline {
+                self.queue.push_back(queued);
+                continue;
+            }
+            self.queue_bytes -= queued.frame.len();
+            self.outcomes.push_back((queued.responder, Err(PostError::NotSent)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WINDOW: Window = Window { unanswered_max: 3, unreceived_bytes_max: 20 };
+    const SESSION: Session = Session { process: 7, number: 1 };
+    const TERMS: Terms = Terms { unanswered_max: 9, frame_bytes_max: 100 };
+
+    type Outcome = (u32, Result<Bytes, PostError>);
+
+    #[test]
+    fn frames_wait_for_a_stream_and_are_sent_in_order() {
+        let mut scenario = Scenario::new();
+        scenario.post(1, 9);
+        scenario.post(2, 9);
+        assert_eq!(scenario.sent(), []);
+        scenario.lane.on_attached(SESSION, 0, TERMS).unwrap();
+        assert_eq!(scenario.sent(), [frame(1, 1), frame(2, 2)]);
+        scenario.lane.on_record(given(2)).unwrap();
+        scenario.lane.on_record(given(1)).unwrap();
+        assert_eq!(scenario.outcomes(), [(2, Ok(body(2))), (1, Ok(body(1)))]);
+        assert!(scenario.lane.is_idle());
+        assert_eq!(scenario.lane.held(), Held::default());
+    }
+
+    #[test]
+    fn frames_beyond_the_window_wait_until_answers_are_acknowledged() {
+        let mut scenario = Scenario::attached();
+        for post in 1..=5 {
+            scenario.post(post, 9);
+        }
+        assert_eq!(scenario.sent(), [frame(1, 1), frame(2, 2), frame(3, 3)]);
+        scenario.lane.on_record(given(2)).unwrap();
+        assert_eq!(scenario.sent(), [Record::Seen(1), frame(4, 4)]);
+        assert_eq!(scenario.lane.held(), Held { frames: 4, bytes: 18 });
+    }
+
+    #[test]
+    fn a_large_frame_waits_until_the_previous_one_was_received() {
+        let mut scenario = Scenario::attached();
+        let large = Bytes::from(vec![0; 100]);
+        for post in 1..=2 {
+            scenario.lane.post(large.clone(), scenario.at(9), post);
+        }
+        let sent = |sequence| Record::Frame { sequence, body: large.clone() };
+        assert_eq!(scenario.sent(), [sent(1)]);
+        scenario.lane.on_record(Record::Received(1)).unwrap();
+        assert_eq!(scenario.sent(), [sent(2)]);
+    }
+
+    #[test]
+    fn a_resumed_session_repeats_only_frames_that_were_not_received() {
+        let mut scenario = Scenario::attached();
+        for post in 1..=4 {
+            scenario.post(post, 9);
+        }
+        assert_eq!(scenario.sent(), [frame(1, 1), frame(2, 2), frame(3, 3)]);
+        scenario.lane.on_detached();
+        assert_eq!(scenario.sent(), []);
+        scenario.lane.on_attached(SESSION, 1, TERMS).unwrap();
+        assert_eq!(scenario.sent(), [frame(2, 2), frame(3, 3)]);
+        scenario.lane.on_record(given(1)).unwrap();
+        assert_eq!(scenario.sent(), [Record::Seen(1), frame(4, 4)]);
+        assert_eq!(scenario.outcomes(), [(1, Ok(body(1)))]);
+    }
+
+    #[test]
+    fn a_restart_of_the_receiver_makes_the_outcome_of_sent_frames_unknown() {
+        let mut scenario = Scenario::attached();
+        for post in 1..=4 {
+            scenario.post(post, 9);
+        }
+        assert_eq!(scenario.sent().len(), 3);
+        scenario.lane.on_detached();
+        scenario.lane.on_attached(Session { process: 8, number: 1 }, 0, TERMS).unwrap();
+        let unknown = |post| (post, Err(PostError::Unknown));
+        assert_eq!(
+            scenario.outcomes(),
+            [unknown(1), unknown(2), unknown(3), (4, Err(PostError::NotSent))]
+        );
+        scenario.post(5, 9);
+        assert_eq!(scenario.sent(), [frame(1, 5)]);
+    }
+
+    #[test]
+    fn the_outcome_at_the_deadline_depends_on_whether_the_frame_was_sent() {
+        let mut scenario = Scenario::attached();
+        for post in 1..=3 {
+            scenario.post(post, 2);
+        }
+        assert_eq!(scenario.sent().len(), 3);
+        scenario.post(4, 2);
+        scenario.post(5, 3);
+        assert_eq!(scenario.lane.poll_timeout(), Some(scenario.at(2)));
+
+        scenario.lane.handle_timeout(scenario.at(1));
+        assert_eq!(scenario.outcomes(), []);
+        scenario.lane.handle_timeout(scenario.at(2));
+        let unknown = |post| (post, Err(PostError::Unknown));
+        assert_eq!(
+            scenario.outcomes(),
+            [unknown(1), unknown(2), unknown(3), (4, Err(PostError::NotSent))]
+        );
+        assert_eq!(scenario.lane.poll_timeout(), Some(scenario.at(3)));
+
+        // The frames are still sent before the next one, although their callers no longer wait.
+        scenario.lane.on_detached();
+        scenario.lane.on_attached(SESSION, 2, TERMS).unwrap();
+        assert_eq!(scenario.sent(), [frame(3, 3)]);
+        scenario.lane.on_record(given(1)).unwrap();
+        assert_eq!(scenario.sent(), [Record::Seen(1), frame(4, 5)]);
+        assert_eq!(scenario.outcomes(), []);
+    }
+
+    #[test]
+    fn an_abandoned_frame_has_an_unknown_outcome() {
+        let mut scenario = Scenario::attached();
+        scenario.post(1, 9);
+        assert_eq!(scenario.sent().len(), 1);
+        let abandoned = Record::Answer { sequence: 1, answer: Answer::Abandoned };
+        scenario.lane.on_record(abandoned).unwrap();
+        assert_eq!(scenario.outcomes(), [(1, Err(PostError::Unknown))]);
+    }
+
+    #[test]
+    fn the_receivers_limits_apply_if_they_are_lower() {
+        let mut scenario = Scenario::new();
+        for post in 1..=2 {
+            scenario.post(post, 9);
+        }
+        scenario.lane.post(Bytes::from(vec![0; 9]), scenario.at(9), 3);
+        scenario.post(4, 9);
+        let narrow = Terms { unanswered_max: 1, frame_bytes_max: 8 };
+        scenario.lane.on_attached(SESSION, 0, narrow).unwrap();
+        assert_eq!(scenario.sent(), [frame(1, 1)]);
+        scenario.lane.on_record(given(1)).unwrap();
+        assert_eq!(scenario.sent(), [Record::Seen(1), frame(2, 2)]);
+        scenario.lane.on_record(given(2)).unwrap();
+        assert_eq!(scenario.sent(), [Record::Seen(2), frame(3, 4)]);
+        let outcomes = [(1, Ok(body(1))), (3, Err(PostError::NotSent)), (2, Ok(body(2)))];
+        assert_eq!(scenario.outcomes(), outcomes);
+    }
+
+    #[test]
+    fn invalid_records_from_the_receiver_are_rejected() {
+        for lie in [Record::Received(2), given(2), Record::Seen(1), frame(1, 1)] {
+            let mut scenario = Scenario::attached();
+            scenario.post(1, 9);
+            assert_eq!(scenario.sent().len(), 1);
+            assert!(scenario.lane.on_record(lie.clone()).is_err(), "{lie:?}");
+        }
+        let mut scenario = Scenario::attached();
+        assert!(scenario.lane.on_attached(SESSION, 1, TERMS).is_err());
+    }
+
+    struct Scenario {
+        lane: SenderLane<u32>,
+        start: Instant,
+    }
+
+    impl Scenario {
+        fn new() -> Scenario {
+            Scenario { lane: SenderLane::new(WINDOW), start: Instant::now() }
+        }
+
+        fn attached() -> Scenario {
+            let mut scenario = Scenario::new();
+            scenario.lane.on_attached(SESSION, 0, TERMS).unwrap();
+            scenario
+        }
+
+        fn post(&mut self, post: u32, deadline_s: u64) {
+            self.lane.post(body(u64::from(post)), self.at(deadline_s), post);
+        }
+
+        fn at(&self, second: u64) -> Instant {
+            self.start + Duration::from_secs(second)
+        }
+
+        fn sent(&mut self) -> Vec<Record> {
+            std::iter::from_fn(|| self.lane.poll_transmit()).collect()
+        }
+
+        fn outcomes(&mut self) -> Vec<Outcome> {
+            std::iter::from_fn(|| self.lane.poll_outcome()).collect()
+        }
+    }
+
+    fn frame(sequence: u64, post: u64) -> Record {
+        Record::Frame { sequence, body: body(post) }
+    }
+
+    fn given(sequence: u64) -> Record {
+        Record::Answer { sequence, answer: Answer::Given(body(sequence)) }
+    }
+
+    fn body(post: u64) -> Bytes {
+        Bytes::from(format!("body {post}"))
+    }
+}

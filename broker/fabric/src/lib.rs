@@ -1,0 +1,427 @@
+//! QUIC connections between nodes, all on one UDP port per node.
+//!
+//! The fabric transports opaque bytes and knows neither the directory nor raft. It is the only module that
+//! uses quinn.
+//!
+//! ```text
+//!            call, open_upload                             ControlService
+//!   Fabric ---------------------> Link (control) =====> acceptor ----------->
+//!      |      post                                                PostService
+//!      +------------> 4 lanes --> Link (posts)   =====> sessions ----------->
+//! ```
+//!
+//! Invariants:
+//!
+//! * The certificate identifies the peer. Both sides check it on each connection.
+//! * Each peer has one connection for control calls and one for posts, so that bulk traffic never delays a
+//!   heartbeat. They also have separate sockets and threads (see `planes`).
+//! * A call fails with `Unreachable` only if nothing was sent. A post fails with `NotSent` only if it will
+//!   never be delivered.
+//! * A lost connection alone never loses, duplicates or reorders posts (see `lane`).
+//! * If the link between two nodes breaks, their connections continue through a third node (see `socket`).
+//! * The fabric reconnects by itself, but never repeats a call or a post without the caller's knowledge.
+
+mod accept;
+mod anyone;
+mod authority;
+mod common;
+mod contacts;
+mod control;
+mod dev_ca;
+mod endpoint;
+mod envelope;
+#[doc(hidden)]
+pub mod fuzz;
+mod hello;
+mod issued;
+mod lane;
+mod link;
+mod names;
+mod peering;
+mod planes;
+mod posts;
+mod refusals;
+mod revocations;
+mod settings;
+mod socket;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod traffic;
+mod udp;
+mod usage;
+mod wire;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use accept::Acceptor;
+pub use anyone::PeerAnswer;
+pub use authority::Authority;
+use bytes::Bytes;
+use common::Common;
+pub use control::{CallError, ControlService, Refusal, Upload, UploadCut, UploadReader};
+pub use dev_ca::{DevAuthority, DevAuthorityError, NodeCertificate};
+use endpoint::Endpoints;
+use hello::are_apart;
+pub use hello::{
+    ClusterId, NotVersions, PROTOCOL_VERSIONS, PeerIdentity, ProtocolVersions, Rejection,
+};
+pub use lane::{LANES, PostError, PostRefused};
+pub use link::DialError;
+use link::Link;
+use parking_lot::{Mutex, RwLock};
+use planes::Plane;
+use posthorn_runtime::telemetry::{FabricMetrics, Purpose};
+use posthorn_types::ids::{DiskId, NodeId};
+use posts::{Lanes, Sessions};
+pub use posts::{PeerStream, PostService, Reply};
+pub use settings::{FabricLimits, FabricLimitsError, FabricSettings};
+pub use tls::{TlsError, TlsFiles};
+use tls::{TlsIdentity, TlsSetupError, Verdict};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+use wire::CloseCode;
+
+/// How long `close` waits until peers have been notified.
+const CLOSING_MAX: Duration = Duration::from_secs(3);
+
+/// Upper bound for deadlines set by callers.
+const DEADLINE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The address of a peer: the process that holds this data directory, and no other process of the node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Peer {
+    pub node: NodeId,
+    pub disk: DiskId,
+    /// `host:port`. Resolved at each dial. The address where the peer was last seen is dialed as well.
+    pub address: Arc<str>,
+}
+
+/// A handle to the fabric. Clones share the same fabric, which runs until it is closed.
+#[derive(Clone)]
+pub struct Fabric {
+    common: Arc<Common>,
+    local: SocketAddr,
+    /// None once the fabric is closed. Then only its tasks still hold handles.
+    endpoints: Arc<Mutex<Option<Endpoints>>>,
+    /// Bounded by `peers_max`. When the map is full, peers without a connection and pending posts are
+    /// removed.
+    peers: Arc<RwLock<BTreeMap<(NodeId, DiskId), Arc<PeerTasks>>>>,
+}
+
+struct PeerTasks {
+    control: Link,
+    clients: Link,
+    lanes: Lanes,
+}
+
+/// Why the fabric cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum FabricError {
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("limits: {0}")]
+    Limits(#[from] FabricLimitsError),
+    #[error("cannot listen on {listen}: {error}")]
+    Listen { listen: SocketAddr, error: io::Error },
+    #[error("cannot read random numbers from the system: {0}")]
+    Random(getrandom::Error),
+    #[error("cannot set up TLS: {0}")]
+    Setup(String),
+}
+
+impl Fabric {
+    /// Binds the socket and reads the certificate files. Incoming connections are accepted once `serve` is
+    /// called. Must be called inside a Tokio runtime.
+    pub fn bind(settings: FabricSettings, metrics: FabricMetrics) -> Result<Fabric, FabricError> {
+        settings.check()?;
+        let tls_identity = TlsIdentity::load(&settings.files, &settings.cluster, settings.node)?;
+        let crypto = tls_identity.server_config(Verdict::default())?;
+        let reset_seed = tls_identity.reset_seed;
+        let common = Arc::new(Common::new(settings, metrics, getrandom::u64()?, tls_identity));
+        let listen = common.settings.listen;
+        let cannot = |error| FabricError::Listen { listen, error };
+        let endpoints = Endpoints::bind(&common, crypto, &reset_seed).map_err(cannot)?;
+        let local = endpoints.control.local_addr().map_err(cannot)?;
+        let endpoints = Arc::new(Mutex::new(Some(endpoints)));
+        Ok(Fabric { common, local, endpoints, peers: Arc::default() })
+    }
+
+    /// Starts accepting connections. Call it once.
+    pub fn serve(
+        &self,
+        control: Arc<dyn ControlService>,
+        posts: Arc<dyn PostService>,
+    ) -> Result<(), FabricError> {
+        let Some(endpoints) = self.endpoints.lock().clone() else { return Ok(()) };
+        let sessions = Sessions::new(&self.common, posts.clone(), getrandom::u64()?);
+        let acceptor = Arc::new(Acceptor::new(&self.common, control, posts, sessions));
+        for plane in [Plane::Control, Plane::Data] {
+            let endpoint = endpoints.of(plane).clone();
+            self.common.tasks.spawn(plane, acceptor.clone().run(plane, endpoint));
+        }
+        Ok(())
+    }
+
+    pub fn local_address(&self) -> SocketAddr {
+        self.local
+    }
+
+    /// The identity that this node presents to peers.
+    pub fn identity(&self) -> PeerIdentity {
+        self.common.identity()
+    }
+
+    /// Sets the data directory that this process holds. Call it once, before `serve` and before the first
+    /// call to a peer.
+    pub fn set_disk(&self, disk: DiskId) {
+        let is_first = self.common.disk.set(disk).is_ok();
+        debug_assert!(is_first, "a process holds one data directory");
+    }
+
+    /// The addresses at which this process has seen a node.
+    pub fn met_at(&self, node: NodeId) -> Vec<SocketAddr> {
+        self.common.contacts.addresses(node)
+    }
+
+    /// From now on, accepts only peers that belong to this cluster or to none yet. Closes connections to
+    /// nodes that are known to belong to another cluster.
+    pub fn set_cluster_id(&self, id: ClusterId) {
+        self.common.routes.set_cluster(&id);
+        let before = self.common.cluster.send_replace(Some(id));
+        debug_assert!(!are_apart(before, Some(id)), "a node does not change its cluster");
+    }
+
+    /// None while this node belongs to no cluster.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        *self.common.cluster.borrow()
+    }
+
+    /// The release of this process, as sent to peers.
+    pub fn software(&self) -> &str {
+        &self.common.settings.software
+    }
+
+    /// Records that the cluster uses this protocol version. Peers that do not support it are rejected from
+    /// now on.
+    pub fn use_version(&self, version: u32) {
+        self.common.version.send_if_modified(|used| {
+            let is_later = version > *used;
+            *used = version.max(*used);
+            is_later
+        });
+    }
+
+    /// The nodes that were rejected, or rejected us, because of an incompatible protocol version or another
+    /// cluster ID.
+    pub fn watch_refusals(&self) -> watch::Receiver<BTreeMap<NodeId, Rejection>> {
+        self.common.refusals.subscribe()
+    }
+
+    /// All files that the node's certificate, key, authorities and revocation lists are read from.
+    pub fn certificate_files(&self) -> Vec<PathBuf> {
+        let TlsFiles { ca_file, cert_file, key_file, crl_file } = &self.common.settings.files;
+        [ca_file, cert_file, key_file].into_iter().chain(crl_file).cloned().collect()
+    }
+
+    /// When the first certificate expires, authorities included, in seconds since 1970. None if no
+    /// certificate ever expires.
+    pub fn certificates_expire_at_s(&self) -> Option<u64> {
+        self.common.tls_identity().expires_at_s
+    }
+
+    /// Reads the certificate files again, for new connections. Existing connections stay open unless the
+    /// peer's certificate has been revoked. If a file is invalid, the previous certificates stay in use.
+    /// Reads files, so it may block for a moment.
+    pub fn reload(&self) -> Result<(), TlsError> {
+        let FabricSettings { files, cluster, node, .. } = &self.common.settings;
+        let tls_identity = TlsIdentity::load(files, cluster, *node)?;
+        self.common.tls_identity.send_replace(Arc::new(tls_identity));
+        Ok(())
+    }
+
+    /// Calls a peer and waits for the response until the deadline.
+    pub async fn call(
+        &self,
+        peer: &Peer,
+        method: u8,
+        request: Bytes,
+        deadline: Duration,
+    ) -> Result<Bytes, CallError> {
+        let deadline = after(deadline);
+        let tasks = self.tasks(peer)?;
+        let question = (method, request);
+        control::call(&self.common, &tasks.control, &peer.address, question, deadline).await
+    }
+
+    /// Calls every node of this cluster that a name (`host:port`) resolves to, except this node. Returns the
+    /// responses that arrived before the deadline.
+    pub async fn ask_all_at(
+        &self,
+        name: &str,
+        method: u8,
+        request: Bytes,
+        deadline: Duration,
+    ) -> Result<Vec<PeerAnswer>, DialError> {
+        let Some(endpoints) = self.endpoints.lock().clone() else { return Err(DialError::Closed) };
+        anyone::ask(&self.common, &endpoints.control, name, (method, request), after(deadline))
+            .await
+    }
+
+    /// Begins a call whose body is sent in pieces. `patience` limits each step, including this one.
+    pub async fn open_upload(
+        &self,
+        peer: &Peer,
+        method: u8,
+        header: Bytes,
+        patience: Duration,
+    ) -> Result<Upload, CallError> {
+        let tasks = self.tasks(peer)?;
+        let question = (method, header);
+        control::open_upload(&self.common, &tasks.control, &peer.address, question, patience).await
+    }
+
+    /// Posts a frame. Frames with the same order key reach the peer's service in the order of these calls.
+    ///
+    /// Never waits. `reply` gets exactly one result, at most a few milliseconds after the deadline. While the peer is
+    /// unreachable, frames wait in its lanes until their deadlines. The first frame for a later incarnation of the peer
+    /// gives up all frames for earlier ones.
+    pub fn post(
+        &self,
+        peer: &Peer,
+        (incarnation, order_key): (u32, u64),
+        frame: Bytes,
+        reply: impl FnOnce(Result<Bytes, PostError>) + Send + 'static,
+        deadline: Duration,
+    ) {
+        let bytes = frame.len();
+        if bytes > self.common.settings.limits.frame_bytes_max {
+            return reply(Err(PostRefused::TooLarge(bytes).into()));
+        }
+        let tasks = match self.tasks(peer) {
+            Ok(tasks) => tasks,
+            Err(DialError::TooManyPeers) => return reply(Err(PostRefused::TooManyPeers.into())),
+            Err(_) => return reply(Err(PostRefused::Closed.into())),
+        };
+        let to = (&peer.address, incarnation, order_key);
+        if let Err((refused, reply)) = tasks.lanes.post(to, frame, Box::new(reply), after(deadline))
+        {
+            if refused == PostRefused::LaneFull {
+                self.common.metrics.lanes_full.increment(1);
+            }
+            reply(Err(refused.into()));
+        }
+    }
+
+    /// Opens a stream to a peer, for the bytes of a client whose connection the peer owns.
+    pub async fn open_client(
+        &self,
+        peer: &Peer,
+        deadline: Duration,
+    ) -> Result<PeerStream, DialError> {
+        let (tasks, deadline) = (self.tasks(peer)?, after(deadline));
+        let established = tasks.clients.connection(&peer.address, deadline).await?;
+        match timeout_at(deadline, established.connection.open_bi()).await {
+            Ok(Ok((send, recv))) => Ok(tokio::io::join(recv, send)),
+            Ok(Err(error)) => Err(DialError::Lost(error.to_string())),
+            Err(_) => Err(DialError::Deadline),
+        }
+    }
+
+    /// Gives up an incarnation of a node: its unanswered posts fail at once. Later posts are sent as usual.
+    pub fn give_up(&self, node: NodeId, disk: DiskId, incarnation: u32) {
+        if let Some(tasks) = self.peers.read().get(&(node, disk)) {
+            tasks.lanes.give_up(incarnation);
+        }
+    }
+
+    /// Drops all connections with a node, in both directions. They are dialed again when needed, and lanes
+    /// resume.
+    pub fn drop_connections(&self, node: NodeId) {
+        // Sending fails only if there is no connection to drop.
+        let _ = self.common.dropped.send(node);
+    }
+
+    /// Returns once no peer has a lane to this node any more: each peer has either given up this node
+    /// ([`Fabric::give_up`]) or is gone. Until then, posts from peers are still answered.
+    pub async fn given_up(&self) {
+        self.common.lanes_served.close();
+        self.common.lanes_served.wait().await;
+    }
+
+    /// Closes all connections and the socket, and ends all tasks. Unanswered posts get their result before
+    /// this returns.
+    pub async fn close(&self) {
+        let endpoints = self.endpoints.lock().take();
+        // Cancel before removing the peers, so that no task for a peer starts afterwards.
+        self.common.closing.cancel();
+        // The tasks of the lanes end once no sender is left.
+        self.peers.write().clear();
+        for endpoint in endpoints.into_iter().flat_map(|both| [both.data, both.control]) {
+            endpoint.close(CloseCode::Done.into(), b"closed");
+        }
+        self.common.tasks.running.close();
+        if timeout(CLOSING_MAX, self.common.tasks.running.wait()).await.is_err() {
+            tracing::warn!(
+                tasks = self.common.tasks.running.len(),
+                "some tasks of the fabric did not end in time"
+            );
+        }
+    }
+
+    fn tasks(&self, peer: &Peer) -> Result<Arc<PeerTasks>, DialError> {
+        let key = (peer.node, peer.disk);
+        if let Some(tasks) = self.peers.read().get(&key) {
+            return Ok(tasks.clone());
+        }
+        let Some(endpoints) = self.endpoints.lock().clone() else { return Err(DialError::Closed) };
+        let mut peers = self.peers.write();
+        if let Some(tasks) = peers.get(&key) {
+            return Ok(tasks.clone());
+        }
+        if self.common.closing.is_cancelled() {
+            return Err(DialError::Closed);
+        }
+        if peers.len() >= self.common.settings.limits.peers_max {
+            peers.retain(|_, tasks| !tasks.is_idle());
+        }
+        if peers.len() >= self.common.settings.limits.peers_max {
+            return Err(DialError::TooManyPeers);
+        }
+        let control = Link::start(&self.common, &endpoints, peer, Purpose::Control);
+        let clients = Link::start(&self.common, &endpoints, peer, Purpose::Clients);
+        let posts = Link::start(&self.common, &endpoints, peer, Purpose::Posts);
+        let lanes = Lanes::start(&self.common, &posts, peer.node, &peer.address);
+        let tasks = Arc::new(PeerTasks { control, clients, lanes });
+        peers.insert(key, tasks.clone());
+        Ok(tasks)
+    }
+}
+
+impl PeerTasks {
+    /// Whether the peer has neither a connection nor pending posts.
+    fn is_idle(&self) -> bool {
+        !self.control.is_up() && !self.clients.is_up() && self.lanes.are_empty()
+    }
+}
+
+fn after(deadline: Duration) -> Instant {
+    Instant::now() + deadline.min(DEADLINE_MAX)
+}
+
+impl From<getrandom::Error> for FabricError {
+    fn from(error: getrandom::Error) -> FabricError {
+        FabricError::Random(error)
+    }
+}
+
+impl From<TlsSetupError> for FabricError {
+    fn from(error: TlsSetupError) -> FabricError {
+        FabricError::Setup(error.to_string())
+    }
+}

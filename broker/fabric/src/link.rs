@@ -1,0 +1,505 @@
+//! A link is our connection to one peer for one purpose. One task owns the connection, dials it on demand
+//! and publishes its state.
+//!
+//! ```text
+//!   Down --wanted--> dialing --> Up --lost or unused--> Down
+//!     ^                 |
+//!     |              Failed: callers get the error at once
+//!     +---- pause ------+
+//! ```
+//!
+//! A peer that restarts connects to us, perhaps from another address. The link then closes its connection
+//! to the peer's earlier process, restarts a dial in progress, or ends its pause.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{FutureExt as _, select_ok};
+use posthorn_runtime::telemetry::{GaugeGuard, Label as _, Purpose, RefusalCause};
+use posthorn_types::ids::{DiskId, NodeId};
+use quinn::{ConnectError, Connection, ConnectionError, Endpoint};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use super::Peer;
+use super::common::Common;
+use super::contacts::Contact;
+use super::endpoint::{self, Endpoints};
+use super::hello::Rejection;
+use super::peering::{Established, IntroductionError, Watch, introduce_as_dialer};
+use super::planes::Plane;
+use super::tls::{TlsSetupError, Verdict};
+use super::traffic::Traffic;
+use super::usage::{InUse, OpenLink, QUIET, Users, UsersHandle, expire_soon, unanswered};
+use super::wire::CloseCode;
+
+/// Pause after a failure, and after a connection that lasted for less than `PAUSE_MAX`.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Addresses tried per name. Further ones are ignored.
+const ADDRESSES_MAX: usize = 4;
+
+/// How long the address where the peer was last seen is tried alone.
+const HEAD_START: Duration = Duration::from_millis(100);
+
+/// Why there is no connection. Nothing was sent.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum DialError {
+    /// The peer's address is invalid, or its name cannot be resolved at the moment.
+    #[error("cannot resolve the address: {0}")]
+    Unresolved(String),
+    /// No answer in time.
+    #[error("the peer did not answer")]
+    TimedOut,
+    /// A process of the same node answered, but it holds another data directory.
+    #[error("the node was replaced: a process with another data directory answered")]
+    Replaced,
+    /// We rejected the peer.
+    #[error("rejected the peer: {0}")]
+    Refused(Rejection),
+    /// The peer rejected us. The cause is None if the close code does not say it.
+    #[error("the peer rejected this node: {1}")]
+    RefusedByPeer(Option<RefusalCause>, String),
+    #[error("connection lost while connecting: {0}")]
+    Lost(String),
+    /// The caller's deadline passed first.
+    #[error("not connected before the deadline")]
+    Deadline,
+    /// The limit `peers_max` is reached.
+    #[error("the limit of peers is reached")]
+    TooManyPeers,
+    /// This fabric is closed.
+    #[error("the fabric is closed")]
+    Closed,
+}
+
+/// A handle to a link, to request its connection.
+#[derive(Clone)]
+pub(super) struct Link {
+    /// Requests to connect, each with the peer's address. Holds one request, which serves all callers.
+    wanted: mpsc::Sender<Arc<str>>,
+    state: watch::Receiver<LinkState>,
+    users: UsersHandle,
+}
+
+enum LinkState {
+    Down,
+    Up(Established),
+    /// No further attempt is made before `until`.
+    Failed {
+        error: DialError,
+        until: Instant,
+    },
+}
+
+struct LinkTask {
+    common: Arc<Common>,
+    endpoint: Endpoint,
+    node: NodeId,
+    disk: DiskId,
+    /// Where the peer was last seen.
+    contact: watch::Receiver<Option<Contact>>,
+    purpose: Purpose,
+    wanted: mpsc::Receiver<Arc<str>>,
+    state: watch::Sender<LinkState>,
+    users: Users,
+    /// Of the connection that is dialed or open.
+    is_quiet: bool,
+    /// Consecutive failures.
+    failures: u32,
+}
+
+impl Link {
+    pub(super) fn start(
+        common: &Arc<Common>,
+        endpoints: &Endpoints,
+        &Peer { node, disk, .. }: &Peer,
+        purpose: Purpose,
+    ) -> Link {
+        let (wanted, wishes) = mpsc::channel(1);
+        let (publisher, state) = watch::channel(LinkState::Down);
+        let task = LinkTask {
+            common: common.clone(),
+            endpoint: endpoints.of(Plane::of(purpose)).clone(),
+            node,
+            disk,
+            contact: common.contacts.watch(node, disk),
+            purpose,
+            wanted: wishes,
+            state: publisher,
+            users: Users::default(),
+            is_quiet: false,
+            failures: 0,
+        };
+        let users = task.users.handle();
+        let closing = common.closing.clone();
+        common.tasks.spawn(Plane::of(purpose), async move {
+            closing.run_until_cancelled(task.run()).await;
+        });
+        Link { wanted, state, users }
+    }
+
+    /// Call this before [`Link::connection`], and keep the result while an answer is outstanding.
+    pub(super) fn keep_open(&self) -> InUse {
+        self.users.add()
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        matches!(&*self.state.borrow(), LinkState::Up(_))
+    }
+
+    /// Returns the connection, and dials if necessary. Fails at once during the pause after a failure.
+    pub(super) async fn connection(
+        &self,
+        address: &Arc<str>,
+        deadline: Instant,
+    ) -> Result<Established, DialError> {
+        let mut state = self.state.clone();
+        loop {
+            match &*state.borrow_and_update() {
+                LinkState::Up(up) if up.connection.close_reason().is_none() => {
+                    return Ok(up.clone());
+                }
+                LinkState::Failed { error, until } if Instant::now() < *until => {
+                    return Err(error.clone());
+                }
+                LinkState::Up(_) | LinkState::Failed { .. } | LinkState::Down => {}
+            }
+            match self.wanted.try_send(address.clone()) {
+                Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => {}
+                Err(mpsc::error::TrySendError::Closed(_)) => return Err(DialError::Closed),
+            }
+            match timeout_at(deadline, state.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return Err(DialError::Closed),
+                Err(_) => return Err(DialError::Deadline),
+            }
+        }
+    }
+}
+
+impl LinkTask {
+    async fn run(mut self) {
+        while let Some(address) = self.wanted.recv().await {
+            self.is_quiet = self.common.open_links.is_next_quiet(self.purpose);
+            match self.dial(&address).await {
+                Ok(established) => self.hold(established).await,
+                Err(error) => self.fail(error).await,
+            }
+        }
+    }
+
+    async fn hold(&mut self, established: Established) {
+        let since = Instant::now();
+        let _open = GaugeGuard::new(self.common.metrics.connections.at(self.purpose));
+        self.common.metrics.dialed.at(self.purpose).increment(1);
+        let connection = established.connection.clone();
+        let process = established.peer.process;
+        tracing::info!(node = %self.node, purpose = self.purpose.name(), "connected to a peer");
+        let mut watch = Watch::new(&self.common, &established);
+        let common = self.common.clone();
+        let mut traffic = Traffic::new(&connection, &common.metrics);
+        let open = common.open_links.add(self.purpose, (self.node, self.disk));
+        self.state.send_replace(LinkState::Up(established));
+        let unused_max = common.settings.unused_max * if self.is_quiet { QUIET } else { 1 };
+        let error = tokio::select! {
+            error = connection.closed() => error.to_string(),
+            code = watch.verdict() => {
+                connection.close(code.into(), b"");
+                "closed".to_owned()
+            }
+            () = restarted(&mut self.contact, process) => {
+                connection.close(CloseCode::Done.into(), b"");
+                "the peer restarted".to_owned()
+            }
+            () = unanswered(&connection, common.settings.idle_timeout), if self.is_quiet => {
+                connection.close(CloseCode::Done.into(), b"");
+                "timed out".to_owned()
+            }
+            () = retire(&open, &connection, &common, unused_max, &self.users, &self.state) => {
+                connection.close(CloseCode::Done.into(), b"unused");
+                tracing::debug!(node = %self.node, purpose = self.purpose.name(), "closed an unused connection");
+                self.failures = 0;
+                // A caller whose request is dropped here is woken, and asks again.
+                while self.wanted.try_recv().is_ok() {}
+                self.state.send_replace(LinkState::Down);
+                return;
+            }
+            never = traffic.count() => match never {},
+        };
+        tracing::info!(node = %self.node, purpose = self.purpose.name(), error, "lost the connection to a peer");
+        // Drop requests made while the connection was up. Those callers ask again.
+        while self.wanted.try_recv().is_ok() {}
+        if since.elapsed() < PAUSE_MAX {
+            return self.pause(DialError::Lost(error)).await;
+        }
+        self.failures = 0;
+        self.state.send_replace(LinkState::Down);
+    }
+
+    async fn fail(&mut self, error: DialError) {
+        let (node, purpose) = (self.node, self.purpose.name());
+        // A peer may be away for days: warn of the first failure only. Its return is logged as well.
+        if self.failures == 0 {
+            tracing::warn!(%node, purpose, %error, "cannot connect to a peer");
+        } else {
+            tracing::debug!(%node, purpose, %error, "still cannot connect to a peer");
+        }
+        self.common.metrics.dials_failed.increment(1);
+        if let DialError::Refused(away) = &error {
+            self.common.metrics.refused.at(away.cause).increment(1);
+        }
+        self.pause(error).await;
+    }
+
+    async fn pause(&mut self, error: DialError) {
+        let until = Instant::now() + pause(self.failures, chance());
+        self.failures = self.failures.saturating_add(1);
+        self.state.send_replace(LinkState::Failed { error, until });
+        tokio::select! {
+            () = sleep_until(until) => {}
+            Ok(()) = self.contact.changed() => {
+                self.failures = 0;
+                self.state.send_replace(LinkState::Down);
+            }
+        }
+    }
+
+    async fn dial(&mut self, address: &str) -> Result<Established, DialError> {
+        loop {
+            let contact = *self.contact.borrow_and_update();
+            let mut moved = self.contact.clone();
+            tokio::select! {
+                // A successful dial changes the contact as well, so check the dial first.
+                biased;
+                dialed = self.dial_all(contact, address) => return dialed,
+                Ok(()) = moved.changed() => {}
+            }
+        }
+    }
+
+    /// Dials the address where the peer was last seen, and shortly afterwards the addresses that its name
+    /// resolves to. Returns the first connection that reaches the peer.
+    async fn dial_all(
+        &self,
+        contact: Option<Contact>,
+        address: &str,
+    ) -> Result<Established, DialError> {
+        let Some(Contact { address: met_at, .. }) = contact else {
+            return self.dial_name(address).await;
+        };
+        let met = self.dial_for(self.common.settings.dial_timeout, met_at);
+        let named = async {
+            sleep(HEAD_START).await;
+            self.dial_name(address).await
+        };
+        select_ok([met.boxed(), named.boxed()]).await.map(|(established, _)| established)
+    }
+
+    async fn dial_name(&self, address: &str) -> Result<Established, DialError> {
+        let patience = self.common.settings.dial_timeout;
+        let addresses = match timeout(patience, resolve(&self.common, address, ADDRESSES_MAX)).await
+        {
+            Ok(addresses) => addresses?,
+            Err(_) => return Err(DialError::TimedOut),
+        };
+        // Divide the time, so that one silent address does not use it up.
+        let share = patience / u32::try_from(addresses.len()).unwrap_or(1).max(1);
+        let mut last = DialError::Unresolved(
+            "the name has no IPv4 address, and the fabric listens on IPv4 only".to_owned(),
+        );
+        for address in addresses {
+            match self.dial_for(share, address).await {
+                Ok(established) => return Ok(established),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    async fn dial_for(
+        &self,
+        patience: Duration,
+        address: SocketAddr,
+    ) -> Result<Established, DialError> {
+        timeout(patience, self.dial_one(address)).await.unwrap_or(Err(DialError::TimedOut))
+    }
+
+    async fn dial_one(&self, address: SocketAddr) -> Result<Established, DialError> {
+        let name = self.common.settings.cluster.node_name(self.node);
+        let connection =
+            connect(&self.common, &self.endpoint, self.purpose, self.is_quiet, address, &name)
+                .await?;
+        let established = introduce(&self.common, connection, self.node).await?;
+        if established.peer.disk != self.disk {
+            established.connection.close(CloseCode::Done.into(), b"another data directory");
+            return Err(DialError::Replaced);
+        }
+        Ok(established)
+    }
+}
+
+/// Returns when the connection is not needed, and no caller can get it any more.
+async fn retire(
+    open: &OpenLink<'_>,
+    connection: &Connection,
+    common: &Common,
+    unused_max: Duration,
+    users: &Users,
+    state: &watch::Sender<LinkState>,
+) {
+    // Under the lock of the state: a caller is either counted already, or finds the link down.
+    let take_down = |state: &mut LinkState| {
+        let is_unused = users.are_none();
+        if is_unused {
+            *state = LinkState::Down;
+        }
+        is_unused
+    };
+    loop {
+        open.spare(connection, unused_max).await;
+        if !expire_soon(common.tls_identity().expires_at_s) && state.send_if_modified(take_down) {
+            return;
+        }
+    }
+}
+
+/// Returns when another process of the peer has been seen.
+async fn restarted(contact: &mut watch::Receiver<Option<Contact>>, process: u64) {
+    let is_other = |contact: &Option<Contact>| contact.is_some_and(|met| met.process != process);
+    if contact.wait_for(is_other).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Resolves a name. Leaves out addresses that our socket cannot reach.
+pub(super) async fn resolve(
+    common: &Common,
+    address: &str,
+    addresses_max: usize,
+) -> Result<Vec<SocketAddr>, DialError> {
+    let is_v6 = common.settings.listen.is_ipv6();
+    let found = tokio::net::lookup_host(address)
+        .await
+        .map_err(|error| DialError::Unresolved(error.to_string()))?;
+    Ok(found.filter(|found| is_v6 || found.is_ipv4()).take(addresses_max).collect())
+}
+
+/// Connects and checks that the peer's certificate is valid for the name: that of one node, or that of the
+/// cluster for any of its nodes.
+pub(super) async fn connect(
+    common: &Common,
+    endpoint: &Endpoint,
+    purpose: Purpose,
+    is_quiet: bool,
+    address: SocketAddr,
+    name: &str,
+) -> Result<Connection, DialError> {
+    let verdict = Verdict::default();
+    let crypto = common.tls_identity().client_config(purpose, verdict.clone())?;
+    let config = endpoint::client_config(&common.settings, purpose, is_quiet, crypto);
+    common.routes.add(address);
+    let connecting = endpoint.connect_with(config, address, name)?;
+    connecting.await.map_err(|error| from_handshake(&error, verdict.get().copied()))
+}
+
+pub(super) async fn introduce(
+    common: &Common,
+    connection: Connection,
+    node: NodeId,
+) -> Result<Established, DialError> {
+    let introduced = introduce_as_dialer(common, connection, node).await;
+    let introduced = introduced.map_err(from_introduction);
+    if let Err(DialError::RefusedByPeer(Some(cause), reason)) = &introduced {
+        let away = Rejection { cause: *cause, reason: reason.clone() };
+        common.refusals.on_refused(node, &away);
+    }
+    introduced
+}
+
+impl From<ConnectError> for DialError {
+    fn from(error: ConnectError) -> DialError {
+        match error {
+            ConnectError::EndpointStopping => DialError::Closed,
+            error => DialError::Lost(error.to_string()),
+        }
+    }
+}
+
+impl From<TlsSetupError> for DialError {
+    fn from(error: TlsSetupError) -> DialError {
+        DialError::Lost(error.to_string())
+    }
+}
+
+fn from_handshake(error: &ConnectionError, verdict: Option<RefusalCause>) -> DialError {
+    if let Some(cause) = verdict {
+        return DialError::Refused(Rejection { cause, reason: cause.name().replace('_', " ") });
+    }
+    from_connection(error)
+}
+
+fn from_introduction(error: IntroductionError) -> DialError {
+    if let Some(lost) = error.connection_error() {
+        return from_connection(lost);
+    }
+    match error {
+        IntroductionError::Refused(away) => DialError::Refused(away),
+        IntroductionError::Lost(lost) => DialError::Lost(lost.to_string()),
+    }
+}
+
+fn from_connection(error: &ConnectionError) -> DialError {
+    match error {
+        ConnectionError::TimedOut => DialError::TimedOut,
+        ConnectionError::LocallyClosed => DialError::Closed,
+        // Sent by the peer's TLS: it rejected our certificate.
+        ConnectionError::ConnectionClosed(close) => {
+            DialError::RefusedByPeer(None, close.to_string())
+        }
+        ConnectionError::ApplicationClosed(close) => {
+            let is = |code: CloseCode| close.error_code == code.into();
+            let cause = match () {
+                () if is(CloseCode::RefusedVersion) => Some(RefusalCause::Version),
+                () if is(CloseCode::RefusedCluster) => Some(RefusalCause::AnotherCluster),
+                () if is(CloseCode::Refused) => None,
+                () => return DialError::Lost(error.to_string()),
+            };
+            let reason = String::from_utf8_lossy(&close.reason).into_owned();
+            DialError::RefusedByPeer(cause, reason)
+        }
+        ConnectionError::TransportError(_)
+        | ConnectionError::VersionMismatch
+        | ConnectionError::Reset
+        | ConnectionError::CidsExhausted => DialError::Lost(error.to_string()),
+    }
+}
+
+/// The pause doubles with each failure, up to a maximum. Jitter shortens it by up to half, so that nodes
+/// that failed together do not retry together.
+fn pause(failures: u32, chance: u64) -> Duration {
+    let whole = PAUSE_MIN.saturating_mul(1 << failures.min(16)).min(PAUSE_MAX);
+    let permille = u32::try_from(chance % 501).unwrap_or(0);
+    whole * (500 + permille) / 1000
+}
+
+/// Without random numbers, pauses have no jitter.
+fn chance() -> u64 {
+    getrandom::u64().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_double_up_to_a_maximum_and_jitter_shortens_them() {
+        for (failures, longest_ms) in [(0, 25), (1, 50), (5, 800), (6, 1000), (u32::MAX, 1000)] {
+            let longest = Duration::from_millis(longest_ms);
+            assert_eq!(pause(failures, 500), longest);
+            assert_eq!(pause(failures, 0), longest / 2);
+        }
+    }
+}

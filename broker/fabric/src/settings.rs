@@ -1,0 +1,205 @@
+//! Settings and limits of the fabric.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use posthorn_types::ids::{ClusterName, NodeId};
+use tokio::runtime::Handle;
+
+use super::hello::{PROTOCOL_VERSIONS, ProtocolVersions};
+use super::lane::{UNREPORTED_BYTES_MAX, Window};
+use super::tls::TlsFiles;
+
+#[derive(Debug, Clone)]
+pub struct FabricSettings {
+    /// The UDP address for all traffic between nodes.
+    pub listen: SocketAddr,
+    pub node: NodeId,
+    pub cluster: ClusterName,
+    pub files: TlsFiles,
+    /// The name of our release, for people.
+    pub software: String,
+    pub versions: ProtocolVersions,
+    /// How often the dialer of an idle connection sends a keep-alive.
+    pub keep_alive: Duration,
+    /// A connection is lost if nothing was received for this long.
+    pub idle_timeout: Duration,
+    /// In a large cluster, a connection is closed if it has carried nothing for this long, or up to twice as long.
+    pub unused_max: Duration,
+    /// Maximum time from the first packet to the peer's introduction.
+    pub dial_timeout: Duration,
+    /// A lane without a connection is forgotten after this time. Frames that were sent on it and
+    /// not answered then have an unknown outcome. Must be much longer than the lease of a run:
+    /// after this time, only the run shows whether a peer that resumes was away.
+    pub lane_forgotten_after: Duration,
+    pub limits: FabricLimits,
+    /// Peers with another number are rejected.
+    pub generation: u32,
+    /// The runtime for control calls and their connections. Posts stay in the runtime that binds the fabric. None: that one.
+    pub control_plane: Option<Handle>,
+}
+
+#[derive(Debug, Clone)]
+pub struct FabricLimits {
+    /// Concurrent handshakes. Further connections are refused. Once a quarter is in use, peers must
+    /// prove their address first.
+    pub handshakes_max: usize,
+    /// Accepted connections. Further ones are refused.
+    pub connections_max: usize,
+    /// Peers that we connect to. Further ones are unreachable.
+    pub peers_max: usize,
+    /// Concurrent calls and uploads per connection. Further ones wait.
+    pub streams_max: u32,
+    /// Size of a request, an upload's header or a response. Larger ones are rejected.
+    pub call_bytes_max: usize,
+    /// Total size of the requests held for one connection. Further requests are read once earlier
+    /// ones have been answered.
+    pub call_bytes_held_max: usize,
+    /// Size of a posted frame. Larger ones are rejected. A frame that exceeds the peer's limit is
+    /// not sent.
+    pub frame_bytes_max: usize,
+    /// Size of the answer to a post. A larger answer is dropped, and the outcome of the post is
+    /// unknown. The smaller limit of both sides applies.
+    pub answer_bytes_max: usize,
+    /// Frames held for a peer in all its lanes, either waiting or unanswered. Further posts are
+    /// rejected.
+    pub lane_frames_max: usize,
+    /// Bytes of frames held for a peer, either waiting or not yet acknowledged. Further posts are
+    /// rejected.
+    pub lane_bytes_max: usize,
+    /// Unanswered frames per lane. Further frames wait. The smaller limit of both sides applies.
+    pub lane_unanswered_max: u64,
+    /// Bytes of frames sent on a lane and not yet acknowledged. Further frames wait.
+    pub lane_unreceived_bytes_max: usize,
+}
+
+/// The limits contradict each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum FabricLimitsError {
+    #[error("{0} must be at least 1")]
+    Zero(&'static str),
+    #[error("{0} must be at most {1}")]
+    TooLarge(&'static str, usize),
+    #[error("call_bytes_held_max must be at least call_bytes_max")]
+    CallOverHeld,
+    #[error("lane_bytes_max must be at least frame_bytes_max")]
+    FrameOverLane,
+    #[error("lane_unreceived_bytes_max must be at least frame_bytes_max + {0}")]
+    FrameOverWindow(usize),
+    #[error("keep_alive must be less than half of idle_timeout, and neither may be zero")]
+    KeepAlive,
+}
+
+impl FabricSettings {
+    pub fn new(
+        listen: SocketAddr,
+        node: NodeId,
+        cluster: ClusterName,
+        files: TlsFiles,
+    ) -> FabricSettings {
+        FabricSettings {
+            listen,
+            node,
+            cluster,
+            files,
+            software: concat!("posthorn ", env!("CARGO_PKG_VERSION")).to_owned(),
+            versions: PROTOCOL_VERSIONS,
+            keep_alive: Duration::from_secs(1),
+            idle_timeout: Duration::from_secs(5),
+            unused_max: Duration::from_secs(10),
+            dial_timeout: Duration::from_secs(2),
+            lane_forgotten_after: Duration::from_secs(60),
+            limits: FabricLimits::default(),
+            generation: 0,
+            control_plane: None,
+        }
+    }
+
+    pub(super) fn check(&self) -> Result<(), FabricLimitsError> {
+        let is_alive = !self.keep_alive.is_zero() && self.keep_alive * 2 < self.idle_timeout;
+        if !is_alive {
+            return Err(FabricLimitsError::KeepAlive);
+        }
+        self.limits.check()
+    }
+
+    pub(super) fn window(&self) -> Window {
+        Window {
+            unanswered_max: self.limits.lane_unanswered_max,
+            unreceived_bytes_max: self.limits.lane_unreceived_bytes_max,
+        }
+    }
+}
+
+impl FabricLimits {
+    fn check(&self) -> Result<(), FabricLimitsError> {
+        let FabricLimits {
+            handshakes_max,
+            connections_max,
+            peers_max,
+            streams_max,
+            call_bytes_max,
+            call_bytes_held_max,
+            frame_bytes_max,
+            answer_bytes_max,
+            lane_frames_max,
+            lane_bytes_max,
+            lane_unanswered_max,
+            lane_unreceived_bytes_max,
+        } = self.clone();
+        let whole = [
+            ("handshakes_max", handshakes_max, 1 << 16),
+            ("connections_max", connections_max, 1 << 20),
+            ("peers_max", peers_max, 1 << 20),
+            ("streams_max", streams_max as usize, 1 << 16),
+            ("call_bytes_max", call_bytes_max, 1 << 28),
+            ("call_bytes_held_max", call_bytes_held_max, 1 << 31),
+            ("frame_bytes_max", frame_bytes_max, 1 << 28),
+            ("answer_bytes_max", answer_bytes_max, 1 << 28),
+            ("lane_frames_max", lane_frames_max, 1 << 28),
+            ("lane_bytes_max", lane_bytes_max, 1 << 40),
+            ("lane_unreceived_bytes_max", lane_unreceived_bytes_max, 1 << 40),
+            ("lane_unanswered_max", usize::try_from(lane_unanswered_max).unwrap_or(0), 1 << 24),
+        ];
+        for (name, value, max) in whole {
+            if value == 0 {
+                return Err(FabricLimitsError::Zero(name));
+            }
+            if value > max {
+                return Err(FabricLimitsError::TooLarge(name, max));
+            }
+        }
+        if call_bytes_held_max < call_bytes_max {
+            return Err(FabricLimitsError::CallOverHeld);
+        }
+        if lane_bytes_max < frame_bytes_max {
+            return Err(FabricLimitsError::FrameOverLane);
+        }
+        // The receiver may delay an acknowledgment for UNREPORTED_BYTES_MAX: there must be room for one
+        // more frame.
+        if lane_unreceived_bytes_max < frame_bytes_max + UNREPORTED_BYTES_MAX {
+            return Err(FabricLimitsError::FrameOverWindow(UNREPORTED_BYTES_MAX));
+        }
+        Ok(())
+    }
+}
+
+impl Default for FabricLimits {
+    fn default() -> FabricLimits {
+        FabricLimits {
+            handshakes_max: 64,
+            connections_max: 1024,
+            peers_max: 1024,
+            streams_max: 256,
+            call_bytes_max: 8 * 1024 * 1024,
+            call_bytes_held_max: 64 * 1024 * 1024,
+            // A message of 1 MiB may take six times as much in JSON.
+            frame_bytes_max: 7 * 1024 * 1024,
+            answer_bytes_max: 1024 * 1024,
+            lane_frames_max: 64 * 1024,
+            lane_bytes_max: 64 * 1024 * 1024,
+            lane_unanswered_max: 4096,
+            lane_unreceived_bytes_max: 8 * 1024 * 1024,
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The UDP socket below QUIC. It sends copies of datagrams through a third node while a link is broken, and carries those of
+//! other nodes. `Paths` in the core decides.
+//!
+//! QUIC sees a copy as a datagram from the peer itself. So connections survive the break, and a carrier cannot read them.
+//!
+//! Each endpoint has such a socket (see `planes`). One that receives a datagram of the other hands it over.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
+use posthorn_cluster::paths::{Copies, Paths};
+use posthorn_runtime::telemetry::FabricMetrics;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+
+use super::envelope::{Envelope, EnvelopeKey, is_envelope};
+use super::hello::ClusterId;
+use super::planes::{Ids, Plane};
+use super::udp::Udp;
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// Datagrams that wait in an [`Inbox`]. Further ones are lost, and QUIC repeats them.
+const INBOX_MAX: usize = 4096;
+/// The most that an endpoint accepts.
+const DATAGRAM_BYTES_MAX: usize = 1472;
+
+/// The peers and the key, which the fabric shares with its socket.
+#[derive(Default)]
+pub(super) struct Routes {
+    paths: Mutex<Paths<SocketAddr>>,
+    /// Without a cluster, there are only direct links.
+    key: OnceLock<EnvelopeKey>,
+    /// By [`Plane`].
+    inboxes: [Inbox; 2],
+}
+
+/// The datagrams for an endpoint that were unpacked or handed over. Its socket is read only while there are none.
+#[derive(Default)]
+struct Inbox {
+    datagrams: Mutex<VecDeque<(RecvMeta, Vec<u8>)>>,
+    reader: AtomicWaker,
+}
+
+pub(super) struct ForwardingSocket {
+    inner: Arc<Udp>,
+    plane: Plane,
+    control_ids: Ids,
+    is_v6: bool,
+    routes: Arc<Routes>,
+    /// When broken links were last reported, and their peers.
+    reported: Mutex<(Instant, BTreeSet<SocketAddr>)>,
+    metrics: FabricMetrics,
+}
+
+impl Routes {
+    pub(super) fn set_cluster(&self, cluster: &ClusterId) {
+        self.key.get_or_init(|| EnvelopeKey::new(cluster));
+    }
+
+    /// A node has this address, or is dialed at it.
+    pub(super) fn add(&self, address: SocketAddr) {
+        self.paths.lock().add(Instant::now(), canonical(address));
+    }
+}
+
+impl ForwardingSocket {
+    pub(super) fn new(
+        inner: Arc<Udp>,
+        plane: Plane,
+        control_ids: Ids,
+        routes: Arc<Routes>,
+        metrics: FabricMetrics,
+    ) -> io::Result<ForwardingSocket> {
+        let is_v6 = inner.socket().local_addr()?.is_ipv6();
+        let reported = Mutex::new((Instant::now(), BTreeSet::new()));
+        Ok(ForwardingSocket { inner, plane, control_ids, is_v6, routes, reported, metrics })
+    }
+
+    fn send_copies(&self, transmit: &Transmit<'_>, copies: &Copies<SocketAddr>) {
+        let Some(key) = self.routes.key.get() else { return };
+        let (address, asks_for) = (canonical(transmit.destination), copies.asks_for);
+        let size = transmit.segment_size.unwrap_or(usize::MAX);
+        for datagram in transmit.contents.chunks(size) {
+            let sealed = key.seal(&Envelope { is_carried: false, address, asks_for, datagram });
+            for carrier in &copies.carriers {
+                self.send(*carrier, transmit.src_ip, &sealed);
+            }
+        }
+    }
+
+    fn send(&self, to: SocketAddr, src_ip: Option<IpAddr>, contents: &[u8]) {
+        let destination = self.native(to);
+        let transmit = Transmit { destination, ecn: None, contents, segment_size: None, src_ip };
+        // If the socket's buffer is full, the datagram is lost, and QUIC repeats it.
+        let _ = self.inner.send(&transmit);
+    }
+
+    /// The kernel may have joined several datagrams of one sender. Those for this endpoint stay in the buffer.
+    fn take_others(&self, now: Instant, buffer: &mut [u8], meta: &mut RecvMeta) {
+        let mut kept = 0;
+        for start in (0..meta.len).step_by(meta.stride.max(1)) {
+            let range = start..meta.len.min(start + meta.stride);
+            if is_envelope(&buffer[range.clone()]) {
+                self.on_envelope(now, &buffer[range], meta);
+                continue;
+            }
+            let planes = Plane::of_datagram(&buffer[range.clone()], &self.control_ids);
+            for other in planes.iter().filter(|plane| **plane != self.plane) {
+                self.pass_to(*other, &buffer[range.clone()], meta);
+            }
+            if !planes.contains(&self.plane) {
+                continue;
+            }
+            if kept < start {
+                buffer.copy_within(range.clone(), kept);
+            }
+            kept += range.len();
+        }
+        meta.len = kept;
+    }
+
+    fn on_envelope(&self, now: Instant, sealed: &[u8], meta: &RecvMeta) {
+        let Some(key) = self.routes.key.get() else { return };
+        let Some(envelope) = key.open(sealed) else { return };
+        let (Envelope { address, asks_for, datagram, .. }, sender) =
+            (envelope, canonical(meta.addr));
+        if !envelope.is_carried {
+            self.metrics.paths.datagrams_carried.increment(1);
+            let carried = Envelope { is_carried: true, address: sender, ..envelope };
+            return self.send(address, None, &key.seal(&carried));
+        }
+        self.routes.paths.lock().on_copy(now, address, sender, asks_for);
+        let meta = RecvMeta { addr: self.native(address), ecn: None, ..*meta };
+        for plane in Plane::of_datagram(datagram, &self.control_ids) {
+            self.pass_to(*plane, datagram, &meta);
+        }
+    }
+
+    fn pass_to(&self, plane: Plane, datagram: &[u8], meta: &RecvMeta) {
+        self.metrics.paths.datagrams_handed_over.increment((plane != self.plane).into());
+        let (inbox, len) = (&self.routes.inboxes[plane as usize], datagram.len());
+        let mut datagrams = inbox.datagrams.lock();
+        if datagrams.len() < INBOX_MAX && len <= DATAGRAM_BYTES_MAX {
+            datagrams.push_back((RecvMeta { len, stride: len, ..*meta }, datagram.to_vec()));
+        }
+        drop(datagrams);
+        inbox.reader.wake();
+    }
+
+    fn report(&self, now: Instant) {
+        let (at, before) = &mut *self.reported.lock();
+        if now < *at + REPORT_INTERVAL {
+            return;
+        }
+        let indirect: BTreeSet<_> = self.routes.paths.lock().indirect(now).collect();
+        for peer in indirect.difference(before) {
+            tracing::warn!(%peer, "the link from a peer is broken; using a third node");
+        }
+        for peer in before.difference(&indirect) {
+            tracing::info!(%peer, "no longer using a third node for a peer");
+        }
+        self.metrics.paths.links_broken.set(indirect.len() as f64);
+        (*at, *before) = (now, indirect);
+    }
+
+    /// A socket for IPv6 has mapped addresses for IPv4.
+    fn native(&self, address: SocketAddr) -> SocketAddr {
+        match address.ip() {
+            IpAddr::V4(ip) if self.is_v6 => (ip.to_ipv6_mapped(), address.port()).into(),
+            _ => address,
+        }
+    }
+}
+
+impl AsyncUdpSocket for ForwardingSocket {
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        self.inner.send(transmit)?;
+        let now = Instant::now();
+        let copies = self.routes.paths.lock().on_sent(now, canonical(transmit.destination));
+        if let Some(copies) = copies {
+            self.send_copies(transmit, &copies);
+        }
+        if self.plane == Plane::Control {
+            self.report(now);
+        }
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        metas: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let (inbox, mut count) = (&self.routes.inboxes[self.plane as usize], 0);
+        inbox.reader.register(cx.waker());
+        while count < buffers.len().min(metas.len())
+            && let Some((meta, datagram)) = inbox.datagrams.lock().pop_front()
+        {
+            buffers[count][..meta.len].copy_from_slice(&datagram);
+            metas[count] = meta;
+            count += 1;
+        }
+        if count > 0 {
+            return Poll::Ready(Ok(count));
+        }
+        let (count, now) = (ready!(self.inner.poll_recv(cx, buffers, metas))?, Instant::now());
+        for (buffer, meta) in buffers.iter_mut().zip(&mut metas[..count]) {
+            self.routes.paths.lock().on_received(now, canonical(meta.addr));
+            self.take_others(now, buffer, meta);
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        self.inner.clone().room()
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.inner.socket().local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.inner.state.max_gso_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.inner.state.gro_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.inner.state.may_fragment()
+    }
+}
+
+impl fmt::Debug for ForwardingSocket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}

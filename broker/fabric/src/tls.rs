@@ -1,0 +1,377 @@
+//! Mutual TLS between nodes: our certificate, the trusted authorities, and the verification of
+//! peers.
+//!
+//! Invariants:
+//!
+//! * TLS 1.3 only. Both sides present a certificate. Early data and session resumption are disabled,
+//!   so that each connection verifies the certificates again.
+//! * The dialer reaches exactly the node that it addressed, or any node if it addressed the cluster
+//!   by name. The acceptor learns the peer's node ID from the certificate alone.
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use posthorn_runtime::telemetry::{Label as _, Purpose, RefusalCause};
+use posthorn_runtime::tls::{FileError, first_expiry, read_chain, read_key, read_roots};
+use posthorn_types::ids::{ClusterName, NodeId};
+use quinn::Connection;
+use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
+use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::TLS13;
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme,
+};
+
+use super::names::{cluster_name, holder, server_name};
+use super::revocations::Revocations;
+
+/// The files with a node's certificate and key, in PEM. They may be replaced while the node runs.
+#[derive(Debug, Clone)]
+pub struct TlsFiles {
+    /// The trusted authorities. They sign the certificates of all nodes.
+    pub ca_file: PathBuf,
+    /// The node's certificate, followed by intermediate certificates.
+    pub cert_file: PathBuf,
+    pub key_file: PathBuf,
+    /// Certificate revocation lists, if any.
+    pub crl_file: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    /// Whether a node could start with them.
+    pub fn check(&self, cluster: &ClusterName, node: NodeId) -> Result<(), TlsError> {
+        TlsIdentity::load(self, cluster, node).map(drop)
+    }
+}
+
+/// An invalid certificate, key or revocation list, with its file.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("{}: the certificate must name {expected} and no other node", file.display())]
+    AnotherNode { file: PathBuf, expected: String },
+    #[error("{}: not signed by an authority of {}: {error}", file.display(), ca_file.display())]
+    NotOfAuthority { file: PathBuf, ca_file: PathBuf, error: rustls::Error },
+    #[error("{}: {error}", ca_file.display())]
+    BadAuthority { ca_file: PathBuf, error: rustls::server::VerifierBuilderError },
+}
+
+/// A node's certificate, key and trusted authorities, loaded and verified.
+#[derive(Debug, Clone)]
+pub(super) struct TlsIdentity {
+    cluster: ClusterName,
+    provider: Arc<CryptoProvider>,
+    own: Arc<SingleCertAndKey>,
+    roots: Arc<RootCertStore>,
+    of_clients: Arc<dyn ClientCertVerifier>,
+    revocations: Arc<Revocations>,
+    /// Derived from the key: secret, and the same for each process of the node.
+    pub(super) reset_seed: [u8; 32],
+    /// When the first certificate expires, authorities included, in seconds since 1970.
+    pub(super) expires_at_s: Option<u64>,
+}
+
+/// The certificate chain that the peer presented, its own certificate first.
+pub(super) fn peer_chain(
+    connection: &Connection,
+) -> Result<Vec<CertificateDer<'static>>, RefusalCause> {
+    let chain = connection.peer_identity().ok_or(RefusalCause::NoCertificate)?;
+    let chain = chain.downcast().map_err(|_| RefusalCause::FailedHandshake)?;
+    Ok(*chain)
+}
+
+/// Where the verifier stores why it rejected a peer: TLS itself reports only an alert.
+pub(super) type Verdict = Arc<OnceLock<RefusalCause>>;
+
+impl TlsIdentity {
+    /// Reads the files, so it may block for a moment.
+    pub(super) fn load(
+        files: &TlsFiles,
+        cluster: &ClusterName,
+        node: NodeId,
+    ) -> Result<TlsIdentity, TlsError> {
+        let TlsFiles { ca_file, cert_file, key_file, crl_file } = files;
+        let provider = Arc::new(ring::default_provider());
+        let roots = Arc::new(read_roots(ca_file)?);
+        let chain = read_chain(cert_file)?;
+        let expiries = [first_expiry(&chain), first_expiry(&read_chain(ca_file)?)];
+        let key = read_key(key_file)?;
+        let reset_seed = seed_of(&key);
+        let unusable = |error| FileError::Unusable { file: key_file.clone(), error };
+        let own = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(unusable)?;
+
+        let bad_authority = |error| TlsError::BadAuthority { ca_file: ca_file.clone(), error };
+        let of_clients =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
+                .build()
+                .map_err(bad_authority)?;
+        let revocations = crl_file.as_deref().map(Revocations::read).transpose()?;
+        let revocations = revocations.unwrap_or_default();
+        if revocations.is_revoked(&chain) {
+            let file = cert_file.display();
+            tracing::error!(%file, "this node's certificate is revoked, so other nodes reject it: issue a new one");
+        }
+        let tls_identity = TlsIdentity {
+            cluster: cluster.clone(),
+            provider,
+            own: Arc::new(SingleCertAndKey::from(own)),
+            roots,
+            of_clients,
+            revocations: Arc::new(revocations),
+            reset_seed,
+            expires_at_s: expiries.into_iter().flatten().min(),
+        };
+        tls_identity.check_own(files, node, &chain)?;
+        Ok(tls_identity)
+    }
+
+    /// The configuration for dialing one node, once. If the peer is rejected, `verdict` holds the
+    /// cause.
+    pub(super) fn client_config(
+        &self,
+        purpose: Purpose,
+        verdict: Verdict,
+    ) -> Result<QuicClientConfig, TlsSetupError> {
+        let verifier = Verifier { tls_identity: self.clone(), verdict };
+        let mut config = rustls::ClientConfig::builder_with_provider(self.provider.clone())
+            .with_protocol_versions(&[&TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
+            .with_client_cert_resolver(self.own.clone());
+        config.alpn_protocols = vec![crate::wire::alpn(purpose).to_vec()];
+        config.resumption = Resumption::disabled();
+        Ok(QuicClientConfig::try_from(config)?)
+    }
+
+    /// The configuration for accepting one connection.
+    pub(super) fn server_config(
+        &self,
+        verdict: Verdict,
+    ) -> Result<QuicServerConfig, TlsSetupError> {
+        let verifier = Verifier { tls_identity: self.clone(), verdict };
+        let mut config = rustls::ServerConfig::builder_with_provider(self.provider.clone())
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(Arc::new(verifier))
+            .with_cert_resolver(self.own.clone());
+        config.alpn_protocols =
+            Purpose::ALL.iter().map(|purpose| crate::wire::alpn(*purpose).to_vec()).collect();
+        config.send_tls13_tickets = 0;
+        Ok(QuicServerConfig::try_from(config)?)
+    }
+
+    /// The node of our cluster that the certificate belongs to.
+    pub(super) fn holder(&self, certificate: &CertificateDer<'_>) -> Result<NodeId, RefusalCause> {
+        holder(&self.cluster, certificate)
+    }
+
+    /// Whether any certificate of the chain is revoked.
+    pub(super) fn is_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
+        self.revocations.is_revoked(chain)
+    }
+
+    /// Verifies our own certificate as peers will, so that the operator learns of mistakes at
+    /// startup.
+    fn check_own(
+        &self,
+        files: &TlsFiles,
+        node: NodeId,
+        chain: &[CertificateDer<'static>],
+    ) -> Result<(), TlsError> {
+        let TlsFiles { ca_file, cert_file, .. } = files;
+        let Some((own, between)) = chain.split_first() else {
+            return Err(FileError::NoCertificate { file: cert_file.clone() }.into());
+        };
+        if holder(&self.cluster, own) != Ok(node) {
+            let expected = self.cluster.node_name(node);
+            return Err(TlsError::AnotherNode { file: cert_file.clone(), expected });
+        }
+        let not_of_authority = |error| TlsError::NotOfAuthority {
+            file: cert_file.clone(),
+            ca_file: ca_file.clone(),
+            error,
+        };
+        let now = UnixTime::now();
+        self.check_server_chain(own, between, now).map_err(not_of_authority)?;
+        self.of_clients.verify_client_cert(own, between, now).map_err(not_of_authority)?;
+        Ok(())
+    }
+
+    fn check_server_chain(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let own = ParsedCertificate::try_from(own)?;
+        verify_server_cert_signed_by_trust_anchor(&own, &self.roots, between, now, algorithms)
+    }
+}
+
+/// The TLS libraries rejected our configuration. This is always a bug.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum TlsSetupError {
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+    #[error(transparent)]
+    Quic(#[from] NoInitialCipherSuite),
+}
+
+/// Verifies the chain with the libraries' own verifiers, then the node's name and revocation.
+#[derive(Debug)]
+struct Verifier {
+    tls_identity: TlsIdentity,
+    verdict: Verdict,
+}
+
+impl Verifier {
+    fn refuse(&self, cause: RefusalCause) -> rustls::Error {
+        // Only the first cause is kept.
+        let _ = self.verdict.set(cause);
+        CertificateError::ApplicationVerificationFailure.into()
+    }
+
+    fn check_revocation(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+    ) -> Result<(), rustls::Error> {
+        if !self.tls_identity.is_revoked(std::slice::from_ref(own))
+            && !self.tls_identity.is_revoked(between)
+        {
+            return Ok(());
+        }
+        let _ = self.verdict.set(RefusalCause::RevokedCertificate);
+        Err(CertificateError::Revoked.into())
+    }
+
+    fn refuse_chain(&self, error: rustls::Error) -> rustls::Error {
+        let cause = match &error {
+            rustls::Error::InvalidCertificate(
+                CertificateError::Expired
+                | CertificateError::ExpiredContext { .. }
+                | CertificateError::NotValidYet
+                | CertificateError::NotValidYetContext { .. },
+            ) => RefusalCause::ExpiredCertificate,
+            _ => RefusalCause::UntrustedCertificate,
+        };
+        let _ = self.verdict.set(cause);
+        error
+    }
+
+    fn check_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &self.tls_identity.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signature, algorithms)
+            .map_err(|error| self.refuse_chain(error))
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        addressed: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.tls_identity
+            .check_server_chain(own, between, now)
+            .map_err(|error| self.refuse_chain(error))?;
+        self.check_revocation(own, between)?;
+        let cluster = &self.tls_identity.cluster;
+        let node = holder(cluster, own).map_err(|cause| self.refuse(cause))?;
+        let is_addressed = [server_name(cluster, node), cluster_name(cluster)]
+            .iter()
+            .any(|name| name.as_ref() == Ok(addressed));
+        is_addressed
+            .then(ServerCertVerified::assertion)
+            .ok_or_else(|| self.refuse(RefusalCause::AnotherNode))
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(self.refuse(RefusalCause::FailedHandshake))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.check_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.tls_identity.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+impl ClientCertVerifier for Verifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        // A node has only one certificate, so hints are useless.
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        let valid = self
+            .tls_identity
+            .of_clients
+            .verify_client_cert(own, between, now)
+            .map_err(|error| self.refuse_chain(error))?;
+        self.check_revocation(own, between)?;
+        holder(&self.tls_identity.cluster, own).map_err(|cause| self.refuse(cause))?;
+        Ok(valid)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(self.refuse(RefusalCause::FailedHandshake))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.check_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.tls_identity.of_clients.supported_verify_schemes()
+    }
+}
+
+fn seed_of(key: &PrivateKeyDer<'_>) -> [u8; 32] {
+    let hidden = ::ring::hmac::Key::new(::ring::hmac::HMAC_SHA256, key.secret_der());
+    let mut seed = [0; 32];
+    seed.copy_from_slice(::ring::hmac::sign(&hidden, b"posthorn stateless reset").as_ref());
+    seed
+}

@@ -1,0 +1,88 @@
+//! The framing of introductions: a length of two bytes, followed by a protocol buffer.
+
+use bytes::{BufMut as _, BytesMut};
+use posthorn_runtime::telemetry::{Label as _, Purpose};
+use prost::Message;
+use quinn::{ReadExactError, RecvStream, SendStream, VarInt, WriteError};
+
+/// Maximum size of an introduction. Larger ones are rejected before they are read.
+const MESSAGE_BYTES_MAX: usize = 1024;
+
+/// Why we closed a connection or a stream, as sent to the peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CloseCode {
+    /// We are shutting down, or no longer need it.
+    Done = 0,
+    /// We rejected the peer. The close reason has the details.
+    Refused = 1,
+    /// Rejected: no common protocol version.
+    RefusedVersion = 5,
+    /// Rejected: the peer belongs to another cluster.
+    RefusedCluster = 6,
+    /// The peer violated the protocol.
+    Broken = 2,
+    /// Replaced by a later one.
+    Superseded = 3,
+    /// Closed on request, by `Fabric::drop_connections`.
+    Dropped = 4,
+}
+
+/// The protocol name in the TLS handshake (ALPN, RFC 7301).
+pub(super) const fn alpn(purpose: Purpose) -> &'static [u8] {
+    match purpose {
+        Purpose::Control => b"posthorn-control/1",
+        Purpose::Posts => b"posthorn-posts/1",
+        Purpose::Clients => b"posthorn-clients/1",
+    }
+}
+
+pub(super) fn purpose_of(name: &[u8]) -> Option<Purpose> {
+    Purpose::ALL.iter().copied().find(|purpose| alpn(*purpose) == name)
+}
+
+/// Why no message was received or sent.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum MessageError {
+    #[error("the stream was lost: {0}")]
+    Lost(#[from] ReadExactError),
+    #[error("the stream was lost: {0}")]
+    Unwritten(#[from] WriteError),
+    #[error("message too long: {0} bytes, at most {MESSAGE_BYTES_MAX} are allowed")]
+    TooLong(usize),
+    #[error("malformed message: {0}")]
+    Malformed(#[from] prost::DecodeError),
+}
+
+impl From<CloseCode> for VarInt {
+    fn from(code: CloseCode) -> VarInt {
+        VarInt::from_u32(code as u32)
+    }
+}
+
+pub(super) async fn write_message(
+    send: &mut SendStream,
+    message: &impl Message,
+) -> Result<(), MessageError> {
+    let mut buffer = BytesMut::new();
+    let length = message.encoded_len();
+    let Some(short) = u16::try_from(length).ok().filter(|_| length <= MESSAGE_BYTES_MAX) else {
+        return Err(MessageError::TooLong(length));
+    };
+    buffer.put_u16(short);
+    buffer.extend_from_slice(&message.encode_to_vec());
+    Ok(send.write_all(&buffer).await?)
+}
+
+pub(super) async fn read_message<M: Message + Default>(
+    recv: &mut RecvStream,
+) -> Result<M, MessageError> {
+    let mut length = [0; 2];
+    recv.read_exact(&mut length).await?;
+    let length = usize::from(u16::from_be_bytes(length));
+    if length > MESSAGE_BYTES_MAX {
+        return Err(MessageError::TooLong(length));
+    }
+    let mut message = vec![0; length];
+    recv.read_exact(&mut message).await?;
+    Ok(M::decode(message.as_slice())?)
+}

@@ -1,0 +1,463 @@
+//! Creates API definitions from resources. Each resource belongs to an API, an integration or a route.
+//!
+//! Invariant: settings of API Gateway that Posthorn rejects are omitted, with a note that says why it
+//! matters.
+
+use std::collections::BTreeMap;
+
+use posthorn_api_gateway::access_log::{Format, FormatError};
+use serde_json::{Map, Value, json};
+
+use crate::functions::text_of;
+use crate::gaps::reason;
+use crate::{Converted, ImportError, Kind, Note, Notes, Resource};
+
+const CONNECT: &str = "$connect";
+const DISCONNECT: &str = "$disconnect";
+const DEFAULT: &str = "$default";
+/// Default limits of an AWS account. They apply if only one of the two limits is set.
+const RATE_DEFAULT: u32 = 10_000;
+const BURST_DEFAULT: u32 = 5_000;
+/// Descriptive properties. If their value is unknown, they are omitted without a note.
+const PROSE: &[&str] = &["description", "name", "operation_name"];
+
+pub(super) struct DefinitionBuilder<'a> {
+    resources: &'a [Resource],
+    notes: Vec<Note>,
+    errors: Vec<Note>,
+}
+
+pub(super) fn convert(resources: &[Resource], notes: Notes) -> Result<Converted, ImportError> {
+    let mut builder = DefinitionBuilder { resources, notes: notes.warnings, errors: notes.errors };
+    let (mut apis, mut domain_names) = (Map::new(), BTreeMap::<String, Vec<Value>>::new());
+    for api in resources.iter().filter(|resource| resource.kind == Kind::Api) {
+        match builder
+            .need(api, "protocol_type")
+            .is_some_and(|kind| kind.eq_ignore_ascii_case("WEBSOCKET"))
+        {
+            true => drop(apis.insert(api.key.clone(), builder.api(api))),
+            false => builder.note(api, "protocol_type", "only WebSocket APIs are converted"),
+        }
+    }
+    builder.note_orphans();
+    if apis.is_empty() && builder.errors.is_empty() {
+        return Err(ImportError::NoApi(builder.notes));
+    }
+    for mapping in resources.iter().filter(|resource| resource.kind == Kind::ApiMapping) {
+        if let Some((name, mapping)) = builder.api_mapping(mapping, &apis) {
+            domain_names.entry(name).or_default().push(mapping);
+        }
+    }
+    let DefinitionBuilder { notes: warnings, errors, .. } = builder;
+    if !errors.is_empty() {
+        return Err(ImportError::Unresolved([errors, notes.causes].concat()));
+    }
+    let mut definition = json!({ "apis": apis });
+    if !domain_names.is_empty() {
+        let names = domain_names.into_iter();
+        let names = names.map(|(name, mappings)| (name, json!({ "api_mappings": mappings })));
+        definition["domain_names"] = Value::Object(names.collect());
+    }
+    Ok(Converted { definition, notes: warnings })
+}
+
+impl<'a> DefinitionBuilder<'a> {
+    pub(super) fn note(&mut self, resource: &Resource, property: &str, text: impl Into<String>) {
+        self.notes.push(Note::new(&resource.address, property, text));
+    }
+
+    /// The resources whose `property` contains the ID of this one.
+    pub(super) fn below(
+        &self,
+        kind: Kind,
+        property: &'static str,
+        parent: &'a Resource,
+    ) -> impl Iterator<Item = &'a Resource> + use<'a> {
+        let resources = self.resources.iter().filter(move |resource| resource.kind == kind);
+        resources.filter(move |resource| resource.text(property) == Some(&parent.id))
+    }
+
+    /// Copies the properties that have the same name in the definition.
+    pub(super) fn carry(&mut self, resource: &Resource, names: &[&str]) -> Map<String, Value> {
+        let mut carried = Map::new();
+        for name in names {
+            let Some(value) = resource.properties.get(*name) else { continue };
+            let is_dynamic = value.to_string().contains("{{resolve:");
+            match reason(value)
+                .or(is_dynamic.then_some("`{{resolve:…}}` is not known: write its value"))
+            {
+                None => drop(carried.insert((*name).to_owned(), typed(name, value))),
+                Some(_) if PROSE.contains(name) => (),
+                Some(why) => self.errors.push(Note::new(&resource.address, name, why)),
+            }
+        }
+        carried
+    }
+
+    /// A required text. If it is missing, this is recorded and the result is None.
+    pub(super) fn need(&mut self, resource: &Resource, name: &str) -> Option<String> {
+        let value = self.carry(resource, &[name]).remove(name);
+        if value.is_none() && !resource.properties.contains_key(name) {
+            self.errors.push(Note::new(&resource.address, name, "is missing"));
+        }
+        value.map(|value| text_of(&value))
+    }
+
+    fn api(&mut self, api: &'a Resource) -> Value {
+        let mut definition = self.carry(
+            api,
+            &[
+                "api_key_selection_expression",
+                "description",
+                "disable_execute_api_endpoint",
+                "disable_schema_validation",
+                "name",
+                "route_selection_expression",
+            ],
+        );
+        let models = self.models(api);
+        let (routes, answered) = self.routes(api, &models);
+        let integrations: Vec<_> = self.below(Kind::Integration, "api_id", api).collect();
+        let integrations = integrations.into_iter().map(|integration| {
+            let is_answered = answered.contains(&&*integration.key);
+            (integration.key.clone(), self.integration(integration, is_answered))
+        });
+        let integrations: Map<_, _> = integrations.collect();
+        let authorizers: Vec<_> = self.below(Kind::Authorizer, "api_id", api).collect();
+        let authorizers = authorizers
+            .into_iter()
+            .map(|authorizer| (authorizer.key.clone(), self.authorizer(authorizer)));
+        let authorizers: Map<_, _> = authorizers.collect();
+        let stages = self.stages(api, &routes);
+        for (name, members) in [
+            ("authorizers", authorizers),
+            ("integrations", integrations),
+            ("models", models),
+            ("routes", routes),
+        ] {
+            if !members.is_empty() {
+                definition.insert(name.to_owned(), members.into());
+            }
+        }
+        definition.insert("stages".to_owned(), stages.into());
+        definition.into()
+    }
+
+    fn models(&mut self, api: &'a Resource) -> Map<String, Value> {
+        let models: Vec<_> = self.below(Kind::Model, "api_id", api).collect();
+        let mut definitions = Map::new();
+        for model in models {
+            let Some(name) = self.need(model, "name") else { continue };
+            let mut definition = self.carry(model, &["description", "schema"]);
+            // Terraform stores the schema as text.
+            let schema = definition.get("schema").and_then(Value::as_str);
+            if let Some(schema) = schema.and_then(|text| serde_json::from_str(text).ok()) {
+                definition.insert("schema".to_owned(), schema);
+            }
+            definitions.insert(name, definition.into());
+        }
+        definitions
+    }
+
+    /// Also returns the keys of the integrations whose replies are sent to clients.
+    fn routes(
+        &mut self,
+        api: &'a Resource,
+        models: &Map<String, Value>,
+    ) -> (Map<String, Value>, Vec<&'a str>) {
+        let routes: Vec<_> = self.below(Kind::Route, "api_id", api).collect();
+        let (mut definitions, mut answered) = (Map::new(), Vec::new());
+        for route in routes {
+            let Some(key) = self.need(route, "route_key") else { continue };
+            let integration = self.target(route);
+            let is_message = key != CONNECT && key != DISCONNECT;
+            if integration.is_none() && is_message {
+                self.note(route, "target", "is omitted: it has no integration");
+                continue;
+            }
+            let mut definition = match &*key {
+                CONNECT => self.connect(route),
+                DISCONNECT => self.carry(route, &["operation_name"]),
+                _ => self.message_route(route, models),
+            };
+            let responses = self.below(Kind::RouteResponse, "route_id", route).count();
+            let expression = "route_response_selection_expression";
+            let is_two_way = is_message && responses > 0;
+            if is_two_way {
+                definition.insert(expression.to_owned(), DEFAULT.into());
+            } else if is_message && route.properties.contains_key(expression) {
+                let text = "is omitted: the route has no route response, so its clients get no replies. Add it if they should";
+                self.note(route, expression, text);
+            }
+            if let Some(integration) = integration {
+                definition
+                    .insert("target".into(), format!("integrations/{}", integration.key).into());
+                if is_two_way || key == CONNECT {
+                    answered.push(&*integration.key);
+                }
+            }
+            if definitions.insert(key, definition.into()).is_some() {
+                let text = "another route of this API has the same key";
+                self.errors.push(Note::new(&route.address, "route_key", text));
+            }
+        }
+        (definitions, answered)
+    }
+
+    fn target(&mut self, route: &Resource) -> Option<&'a Resource> {
+        let target = self.carry(route, &["target"]).remove("target")?;
+        let id = target.as_str().and_then(|target| target.strip_prefix("integrations/"));
+        let mut integrations = self.resources.iter().filter(|one| one.kind == Kind::Integration);
+        let found = integrations
+            .find(|one| Some(&*one.id) == id && one.text("api_id") == route.text("api_id"));
+        if found.is_none() {
+            let text = "is not an integration of this API in this file";
+            self.errors.push(Note::new(&route.address, "target", text));
+        }
+        found
+    }
+
+    fn connect(&mut self, route: &Resource) -> Map<String, Value> {
+        let names =
+            ["api_key_required", "authorization_type", "operation_name", "request_parameters"];
+        let mut definition = self.carry(route, &names);
+        if let Some(Value::Object(parameters)) = definition.get_mut("request_parameters") {
+            // Some templates contain only the boolean.
+            for required in parameters.values_mut().filter(|value| !value.is_object()) {
+                *required = json!({ "required": typed("required", required) });
+            }
+        }
+        if definition.get("api_key_required") == Some(&json!(true)) {
+            let text = "add `api_keys` and `usage_plans` to the nodes' configuration";
+            self.note(route, "api_key_required", text);
+        }
+        match route.text("authorization_type") {
+            Some("AWS_IAM") => {
+                let text = "add `principals` with access keys to the nodes' configuration";
+                self.note(route, "authorization_type", text);
+            }
+            Some("CUSTOM" | "JWT") => {
+                definition.extend(self.carry(route, &["authorization_scopes"]));
+                if let Some(id) = self.need(route, "authorizer_id") {
+                    definition.insert("authorizer_id".to_owned(), self.authorizer_key(route, &id));
+                }
+            }
+            Some(_) | None => (),
+        }
+        definition
+    }
+
+    fn authorizer_key(&mut self, route: &Resource, id: &str) -> Value {
+        let mut authorizers = self.resources.iter().filter(|one| one.kind == Kind::Authorizer);
+        let found = authorizers.find(|one| one.id == id);
+        if found.is_none() {
+            let text = "this authorizer is not in the file: without it, everyone could connect";
+            self.errors.push(Note::new(&route.address, "authorizer_id", text));
+        }
+        found.map_or(Value::Null, |authorizer| authorizer.key.as_str().into())
+    }
+
+    fn message_route(
+        &mut self,
+        route: &Resource,
+        models: &Map<String, Value>,
+    ) -> Map<String, Value> {
+        let names = ["model_selection_expression", "operation_name", "request_models"];
+        let mut definition = self.carry(route, &names);
+        let Some(Value::Object(request_models)) = definition.get_mut("request_models") else {
+            definition.shift_remove("model_selection_expression");
+            return definition;
+        };
+        // Models are referred to by name, but some templates use the resource's ID.
+        for model in request_models.values_mut().filter(|name| !models.contains_key(&text_of(name)))
+        {
+            let named = self.resources.iter().find(|one| Some(&*one.id) == model.as_str());
+            if let Some(name) = named.and_then(|one| one.text("name")) {
+                *model = name.into();
+            }
+        }
+        definition
+    }
+
+    fn stages(&mut self, api: &'a Resource, routes: &Map<String, Value>) -> Map<String, Value> {
+        let stages: Vec<_> = self.below(Kind::Stage, "api_id", api).collect();
+        let mut definitions = Map::new();
+        for stage in stages {
+            if let Some(name) = self.need(stage, "stage_name") {
+                definitions.insert(name, self.stage(stage, routes).into());
+            }
+        }
+        let deployments: Vec<_> = self.below(Kind::Deployment, "api_id", api).collect();
+        for deployment in deployments {
+            // The deployment creates a stage of this name.
+            if let Some(name) = self.carry(deployment, &["stage_name"]).remove("stage_name") {
+                definitions.entry(text_of(&name)).or_insert(json!({}));
+            }
+        }
+        if definitions.is_empty() {
+            self.note(api, "", "has no stage in this file: the stage `prod` was added");
+            definitions.insert("prod".to_owned(), json!({}));
+        }
+        definitions
+    }
+
+    fn stage(&mut self, stage: &Resource, routes: &Map<String, Value>) -> Map<String, Value> {
+        let mut definition = self.carry(stage, &["description", "stage_variables"]);
+        let settings = self.carry(stage, &["default_route_settings", "route_settings"]);
+        if let Some(limits) = settings.get("default_route_settings").and_then(limits) {
+            definition.insert("default_route_settings".to_owned(), limits);
+        }
+        if let Some(Value::Object(by_route)) = settings.get("route_settings") {
+            let is_known =
+                |key: &str| key != DISCONNECT && (key == CONNECT || routes.contains_key(key));
+            let by_route = by_route.iter().filter(|(key, _)| is_known(key));
+            let by_route = by_route.filter_map(|(key, value)| Some((key.clone(), limits(value)?)));
+            let by_route: Map<_, _> = by_route.collect();
+            if !by_route.is_empty() {
+                definition.insert("route_settings".to_owned(), by_route.into());
+            }
+        }
+        if let Some(log) = stage.properties.get("access_log_settings") {
+            definition.extend(self.access_log(stage, log.get("format").unwrap_or(log)));
+        }
+        definition
+    }
+
+    fn access_log(&mut self, stage: &Resource, format: &Value) -> Option<(String, Value)> {
+        let name = "access_log_settings";
+        let parsed = match reason(format) {
+            Some(why) => Err(why.to_owned()),
+            None => {
+                let replaced = |filler| without_unknown_variables(text_of(format), filler);
+                replaced("-").or_else(|_| replaced("null")).map_err(|error| error.to_string())
+            }
+        };
+        let parsed = parsed.inspect_err(|why| self.note(stage, name, format!("is omitted: {why}")));
+        let (format, unknown) = parsed.ok()?;
+        if !unknown.is_empty() {
+            self.note(
+                stage,
+                name,
+                format!("these variables have no value: {}", unknown.join(", ")),
+            );
+        }
+        self.note(
+            stage,
+            name,
+            "the access log is written to standard output instead of CloudWatch",
+        );
+        Some((name.to_owned(), json!({ "destination": "stdout", "format": format })))
+    }
+
+    fn api_mapping(
+        &mut self,
+        mapping: &Resource,
+        apis: &Map<String, Value>,
+    ) -> Option<(String, Value)> {
+        let id = mapping.text("api_id")?;
+        let api = self.resources.iter().find(|one| one.kind == Kind::Api && one.id == id)?;
+        let stages = apis.get(&api.key)?["stages"].as_object()?;
+        let (name, stage) = (self.need(mapping, "domain_name")?, self.need(mapping, "stage")?);
+        if !stages.contains_key(&stage) {
+            self.note(mapping, "stage", format!("is omitted: the API has no stage `{stage}`"));
+            return None;
+        }
+        let mut definition = self.carry(mapping, &["api_mapping_key"]);
+        definition.insert("api_id".to_owned(), api.key.clone().into());
+        definition.insert("stage".to_owned(), stage.into());
+        let text = format!("point `{name}` to the nodes, and add its certificate to `edge.tls`");
+        self.note(mapping, "domain_name", text);
+        Some((name, definition.into()))
+    }
+
+    /// Adds a note for each resource whose API is not in the file, because it is omitted. It is an error if only its route or
+    /// integration is missing.
+    fn note_orphans(&mut self) {
+        let resources = self.resources;
+        let is_known = |id| resources.iter().any(|one| one.kind == Kind::Api && one.id == id);
+        for resource in resources.iter().filter(|one| one.kind != Kind::Api) {
+            // An unknown API may be one of this file, so that is an error.
+            let id =
+                resource.text("api_id").filter(|_| !self.carry(resource, &["api_id"]).is_empty());
+            if id.is_some_and(|id| !is_known(id)) {
+                let text = "is omitted: its API is not in this file";
+                self.notes.push(Note::new(&resource.address, "api_id", text));
+                continue;
+            }
+            let (name, kind) = match resource.kind {
+                Kind::RouteResponse => ("route_id", Kind::Route),
+                Kind::IntegrationResponse => ("integration_id", Kind::Integration),
+                _ => continue,
+            };
+            if let Some(id) = self.need(resource, name)
+                && !resources.iter().any(|one| one.kind == kind && one.id == id)
+            {
+                self.errors.push(Note::new(&resource.address, name, "is not in this file"));
+            }
+        }
+    }
+}
+
+/// Replaces the variables that an access log does not have. Also returns their names.
+fn without_unknown_variables(
+    mut format: String,
+    filler: &str,
+) -> Result<(String, Vec<Box<str>>), FormatError> {
+    let mut unknown = Vec::new();
+    loop {
+        match Format::parse(&format) {
+            Ok(_) => return Ok((format, unknown)),
+            Err(FormatError::UnknownVariable(name)) => {
+                // It may also be the beginning of a longer name.
+                let is_whole = |at: &usize| {
+                    let mut rest = format[at + name.len()..].trim_start_matches('.').chars();
+                    !rest.next().is_some_and(|next| next.is_alphanumeric() || next == '_')
+                };
+                let at = format.match_indices(&*name).map(|(at, _)| at).find(is_whole);
+                let Some(at) = at else { return Err(FormatError::UnknownVariable(name)) };
+                format.replace_range(at..at + name.len(), filler);
+                unknown.push(name);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// The rate and burst limits of a route's settings: both or neither.
+fn limits(settings: &Value) -> Option<Value> {
+    let (rate, burst) =
+        (settings.get("throttling_rate_limit"), settings.get("throttling_burst_limit"));
+    if rate.is_none() && burst.is_none() {
+        return None;
+    }
+    let or = |limit: Option<&Value>, default: u32| limit.cloned().unwrap_or(default.into());
+    Some(json!({
+        "throttling_rate_limit": or(rate, RATE_DEFAULT),
+        "throttling_burst_limit": or(burst, BURST_DEFAULT),
+    }))
+}
+
+/// CloudFormation accepts text for numbers and booleans, and vice versa.
+fn typed(name: &str, value: &Value) -> Value {
+    match (name, value) {
+        ("schema", schema) => schema.clone(),
+        ("request_templates" | "response_templates" | "stage_variables", Value::Object(texts)) => {
+            texts.iter().map(|(name, text)| (name.clone(), typed("", text))).collect()
+        }
+        (_, Value::Object(members)) => {
+            members.iter().map(|(name, value)| (name.clone(), typed(name, value))).collect()
+        }
+        (_, Value::Array(items)) => items.iter().map(|item| typed("", item)).collect(),
+        (
+            "api_key_required"
+            | "disable_execute_api_endpoint"
+            | "disable_schema_validation"
+            | "required",
+            value,
+        ) => json!(matches!(&*text_of(value).to_ascii_lowercase(), "true" | "yes" | "on")),
+        ("timeout_in_millis" | "throttling_burst_limit" | "throttling_rate_limit", value) => {
+            serde_json::from_str(&text_of(value)).unwrap_or(value.clone())
+        }
+        (_, value) => text_of(value).into(),
+    }
+}

@@ -1,0 +1,175 @@
+//! Converts integrations and authorizers.
+
+use serde_json::{Map, Value, json};
+
+use crate::definition::DefinitionBuilder;
+use crate::gaps::reason;
+use crate::{Kind, Resource};
+
+/// API Gateway's URI of a Lambda function contains the function's ARN between these texts.
+const INVOCATION_BEGIN: &str = ":lambda:path/2015-03-31/functions/";
+const INVOCATION_END: &str = "/invocations";
+/// Headers of Lambda's Invoke API that a definition may set.
+const INVOKE_HEADERS: &[&str] = &[
+    "integration.request.header.x-amz-client-context",
+    "integration.request.header.x-amz-durable-execution-name",
+    "integration.request.header.x-amz-invocation-type",
+    "integration.request.header.x-amz-log-type",
+    "integration.request.header.x-amz-tenant-id",
+];
+const TEMPLATES: &[&str] =
+    &["passthrough_behavior", "request_templates", "template_selection_expression"];
+
+impl<'a> DefinitionBuilder<'a> {
+    /// `is_answered`: whether clients receive the integration's reply.
+    pub(super) fn integration(&mut self, integration: &'a Resource, is_answered: bool) -> Value {
+        let kind = integration.text("integration_type").unwrap_or_default();
+        let uri = integration.text("integration_uri").unwrap_or_default();
+        let function = match kind {
+            "AWS" => function_of(uri),
+            "AWS_PROXY" => Some(function_of(uri).unwrap_or_else(|| uri.to_owned())),
+            _ => None,
+        };
+        let mut names = vec!["description", "integration_type", "timeout_in_millis"];
+        if kind != "MOCK" {
+            names.extend(["integration_uri", "request_parameters"]);
+        }
+        if kind != "MOCK" && function.is_none() {
+            names.push("integration_method");
+        }
+        if matches!(kind, "AWS" | "HTTP" | "HTTP_PROXY") {
+            names.push("content_handling_strategy");
+        }
+        let is_custom = matches!(kind, "AWS" | "HTTP" | "MOCK");
+        if is_custom {
+            names.extend(TEMPLATES);
+        }
+        let resource = match &function {
+            Some(function) => &with_uri(integration, "integration_uri", function),
+            None => integration,
+        };
+        let mut definition = self.carry(resource, &names);
+        if !definition.contains_key("request_templates") {
+            definition.shift_remove("template_selection_expression");
+            if kind == "MOCK" {
+                definition.shift_remove("passthrough_behavior");
+            }
+        }
+        if function.is_some() {
+            self.keep_invoke_headers(integration, &mut definition);
+        }
+        self.note_absent(integration, uri);
+        if is_custom {
+            self.add_responses(integration, is_answered, &mut definition);
+        }
+        definition.into()
+    }
+
+    pub(super) fn authorizer(&mut self, authorizer: &Resource) -> Value {
+        let uri = authorizer.text("authorizer_uri").unwrap_or_default();
+        let resource = match function_of(uri) {
+            Some(function) => &with_uri(authorizer, "authorizer_uri", &function),
+            None => authorizer,
+        };
+        let names = ["authorizer_type", "authorizer_uri", "identity_source", "jwt_configuration"];
+        let mut definition = self.carry(resource, &names);
+        if let Some(source) = definition.get_mut("identity_source").filter(|one| one.is_string()) {
+            *source = json!([source.take()]);
+        }
+        definition.into()
+    }
+
+    fn keep_invoke_headers(&mut self, integration: &Resource, definition: &mut Map<String, Value>) {
+        let Some(Value::Object(parameters)) = definition.get_mut("request_parameters") else {
+            return;
+        };
+        let before = parameters.len();
+        parameters.retain(|name, _| INVOKE_HEADERS.contains(&&*name.to_ascii_lowercase()));
+        let (after, is_empty) = (parameters.len(), parameters.is_empty());
+        if is_empty {
+            definition.shift_remove("request_parameters");
+        }
+        if after < before {
+            let text = "parameters that Lambda's Invoke API does not support are omitted";
+            self.note(integration, "request_parameters", text);
+        }
+    }
+
+    fn note_absent(&mut self, integration: &Resource, uri: &str) {
+        let is_private = integration.text("connection_type") == Some("VPC_LINK")
+            || integration.properties.contains_key("connection_id");
+        if is_private {
+            let text = format!(
+                "VPC links are not supported: nodes must reach {uri} from their own network"
+            );
+            self.note(integration, "connection_type", text);
+        }
+        if integration.properties.contains_key("credentials_arn") {
+            let text = "nodes do not assume this role: they sign with their own credentials, which need \
+                        its permissions";
+            self.note(integration, "credentials_arn", text);
+        }
+    }
+
+    fn add_responses(
+        &mut self,
+        integration: &'a Resource,
+        is_answered: bool,
+        definition: &mut Map<String, Value>,
+    ) {
+        let responses: Vec<_> =
+            self.below(Kind::IntegrationResponse, "integration_id", integration).collect();
+        let names = [
+            "content_handling_strategy",
+            "response_parameters",
+            "response_templates",
+            "template_selection_expression",
+        ];
+        let responses = responses.into_iter().filter_map(|response| {
+            let key = self.need(response, "integration_response_key")?;
+            Some((key, self.carry(response, &names).into()))
+        });
+        let mut responses: Map<String, Value> = responses.collect();
+        let is_mock = definition.get("integration_type") == Some(&json!("MOCK"));
+        let has_templates = definition.contains_key("request_templates");
+        if is_mock && !has_templates && !responses.is_empty() {
+            let template = json!({ "$default": "{\"statusCode\": 200}" });
+            definition.insert("request_templates".to_owned(), template);
+            let text =
+                "a mock needs a template that returns a status: one that returns 200 was added";
+            self.note(integration, "request_templates", text);
+        }
+        if responses.is_empty() && is_answered && (!is_mock || has_templates) {
+            responses.insert("$default".to_owned(), json!({}));
+            let text = "clients receive its reply, which requires an integration response: $default was \
+                        added, which passes the reply on";
+            self.note(integration, "integration_responses", text);
+        }
+        if !responses.is_empty() {
+            definition.insert("integration_responses".to_owned(), responses.into());
+        }
+    }
+}
+
+/// The function in an ARN of API Gateway. If the account is unknown, only the function's name is
+/// used: nodes call functions in their own account and region.
+fn function_of(uri: &str) -> Option<String> {
+    let function = match uri.split_once(INVOCATION_BEGIN) {
+        Some((_, function)) => function.strip_suffix(INVOCATION_END)?,
+        None => Some(uri).filter(|uri| uri.contains(":lambda:"))?,
+    };
+    let name = function.split_once(":function:").map_or(function, |(_, name)| name);
+    let account = function.split_once(":function:").and_then(|(place, _)| place.rsplit(':').next());
+    // An account that is written out may be another one.
+    let is_own = account.is_none_or(|account| !account.bytes().all(|byte| byte.is_ascii_digit()));
+    let is_partial = is_own && reason(&function.into()).is_some();
+    Some(if is_partial { name } else { function }.to_owned())
+}
+
+fn with_uri(resource: &Resource, name: &str, uri: &str) -> Resource {
+    let mut properties = resource.properties.clone();
+    properties.insert(name.to_owned(), uri.into());
+    let Resource { address, kind, id, key, .. } = resource;
+    let (address, id, key) = (address.clone(), id.clone(), key.clone());
+    Resource { address, kind: *kind, id, key, properties }
+}

@@ -1,0 +1,277 @@
+//! Converts APIs of API Gateway to API definitions. The input is CloudFormation templates, or the output of
+//! `terraform show -json` or `pulumi stack export`.
+//!
+//! All describe the same resources with the same names. `cloudformation`, `terraform` and `pulumi` convert them
+//! to a common form, `Resource`. `definition` creates API definitions from these. This module does no
+//! I/O.
+
+mod cloudformation;
+mod definition;
+mod functions;
+mod gaps;
+mod integration;
+mod pulumi;
+mod references;
+mod serverless;
+mod source;
+mod terraform;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use posthorn_base::text_file;
+use serde_json::{Map, Value};
+
+/// Values of references, by the text of the reference: parameters, and values that only the deployed stack
+/// knows.
+pub type Parameters = BTreeMap<String, String>;
+
+/// A file to convert.
+pub struct File {
+    pub name: String,
+    pub text: String,
+    pub given: Parameters,
+}
+
+/// A parsed file.
+struct Document {
+    /// None if it is the only one.
+    name: Option<String>,
+    content: Value,
+    given: Parameters,
+}
+
+#[derive(Debug)]
+pub struct Converted {
+    /// An API definition file: `apis` and `domain_names`.
+    pub definition: Value,
+    /// Settings that were not converted, or that require further steps.
+    pub notes: Vec<Note>,
+}
+
+/// A message about a property of a resource.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Note {
+    /// The resource's name in the file: a logical ID, or an address of Terraform.
+    pub resource: String,
+    /// In snake case. Empty if it is about the whole resource.
+    pub property: String,
+    pub text: String,
+}
+
+/// With an error, there is no definition.
+#[derive(Default)]
+struct Notes {
+    warnings: Vec<Note>,
+    errors: Vec<Note>,
+    /// Possible causes of errors. Without an error, they do not matter.
+    causes: Vec<Note>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    /// The file with this index has no known format.
+    #[error("{why}")]
+    Unreadable { index: usize, why: String },
+    #[error("has no WebSocket API (AWS::ApiGatewayV2::Api with the protocol type WEBSOCKET)")]
+    NoApi(Vec<Note>),
+    /// The definition needs values that the file does not contain.
+    #[error("lacks values that the definition needs")]
+    Unresolved(Vec<Note>),
+}
+
+/// A resource of API Gateway.
+#[derive(Debug)]
+struct Resource {
+    /// Its name in the file.
+    address: String,
+    kind: Kind,
+    /// The ID by which other resources refer to it.
+    id: String,
+    /// Its key in the definition.
+    key: String,
+    /// Properties by their names in snake case, as in API definitions.
+    properties: Map<String, Value>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Api,
+    ApiMapping,
+    Authorizer,
+    Deployment,
+    DomainName,
+    Integration,
+    IntegrationResponse,
+    Model,
+    Route,
+    RouteResponse,
+    Stage,
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.property.is_empty() { "" } else { ": " };
+        write!(f, "{}{separator}{}: {}", self.resource, self.property, self.text)
+    }
+}
+
+impl Note {
+    fn new(resource: &str, property: &str, text: impl Into<String>) -> Note {
+        Note { resource: resource.to_owned(), property: property.to_owned(), text: text.into() }
+    }
+}
+
+impl Kind {
+    /// The kind for a type's name in snake case.
+    fn named(name: &str) -> Option<Kind> {
+        Some(match name {
+            "api" => Kind::Api,
+            "api_mapping" => Kind::ApiMapping,
+            "authorizer" => Kind::Authorizer,
+            "deployment" => Kind::Deployment,
+            "domain_name" => Kind::DomainName,
+            "integration" => Kind::Integration,
+            "integration_response" => Kind::IntegrationResponse,
+            "model" => Kind::Model,
+            "route" => Kind::Route,
+            "route_response" => Kind::RouteResponse,
+            "stage" => Kind::Stage,
+            _ => return None,
+        })
+    }
+}
+
+impl Resource {
+    fn text(&self, property: &str) -> Option<&str> {
+        self.properties.get(property).and_then(Value::as_str)
+    }
+}
+
+impl Document {
+    /// The name of one of its resources in notes.
+    fn address(&self, name: &str) -> String {
+        self.name.as_ref().map_or_else(|| name.to_owned(), |file| format!("{file}: {name}"))
+    }
+}
+
+/// Converts files that describe APIs together.
+pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
+    let documents = files.iter().enumerate().map(|(index, File { name, text, given })| {
+        let mut content = read(text).map_err(|why| ImportError::Unreadable { index, why })?;
+        serverless::expand(&mut content);
+        Ok(Document {
+            name: (files.len() > 1).then(|| name.clone()),
+            content,
+            given: given.clone(),
+        })
+    });
+    let documents = documents.collect::<Result<Vec<_>, ImportError>>()?;
+    let (templates, others): (Vec<_>, Vec<_>) =
+        documents.iter().partition(|one| is_template(&one.content));
+    let mut notes = Notes::default();
+    let mut resources = cloudformation::resources(&templates, &mut notes);
+    for document in others {
+        let Document { content, given, .. } = document;
+        let found = match values_of_terraform(content) {
+            Some(values) => terraform::resources(content, values, given, &mut notes),
+            None => pulumi::resources(resources_of_pulumi(content).unwrap_or_default()),
+        };
+        resources.extend(
+            found
+                .into_iter()
+                .map(|one| Resource { address: document.address(&one.address), ..one }),
+        );
+    }
+    let (mut taken, mut apis) = (BTreeMap::<Kind, BTreeSet<String>>::new(), BTreeSet::new());
+    for resource in &mut resources {
+        resource.key = unique_key(&resource.key, taken.entry(resource.kind).or_default());
+        if resource.kind == Kind::Api && !apis.insert(resource.id.clone()) {
+            let text = "another file has an API with the same ID: import them separately";
+            notes.errors.push(Note::new(&resource.address, "", text));
+        }
+    }
+    definition::convert(&resources, notes)
+}
+
+fn read(text: &str) -> Result<Value, String> {
+    let why = match source::read(text) {
+        Ok(Value::Null) => "is empty, or has only comments".to_owned(),
+        Ok(own) if is_template(&own) || values_of_terraform(&own).is_some() || resources_of_pulumi(&own).is_some() => return Ok(own),
+        Ok(_) => "is neither a CloudFormation template nor the output of `terraform show -json` or `pulumi stack export`: \
+                  it has no `Resources`, `values`, `planned_values` or `deployment`"
+            .to_owned(),
+        Err(error) => format!("is neither JSON nor YAML: {error}"),
+    };
+    Err(text_file::false_space(text).map_or(why.clone(), |hint| format!("{why}; {hint}")))
+}
+
+fn is_template(content: &Value) -> bool {
+    content["Resources"].is_object()
+}
+
+fn values_of_terraform(content: &Value) -> Option<&Value> {
+    content.get("planned_values").or(content.get("values"))
+}
+
+/// Also finds them in the file in which Pulumi keeps a stack.
+fn resources_of_pulumi(content: &Value) -> Option<&[Value]> {
+    let places = [&content["deployment"], &content["checkpoint"]["latest"], &content["latest"]];
+    let stack = places.into_iter().find(|place| place.is_object())?;
+    Some(stack["resources"].as_array().map_or(&[], Vec::as_slice))
+}
+
+/// Adds a suffix if the key is taken, and takes the result.
+fn unique_key(key: &str, taken: &mut BTreeSet<String>) -> String {
+    let mut key = key.to_owned();
+    while !taken.insert(key.clone()) {
+        key.push_str("-2");
+    }
+    key
+}
+
+/// Reads the output of `aws cloudformation describe-stack-resources` for a deployed stack: the names of its
+/// resources, its region and its account.
+pub fn parameters_of_stack(text: &str) -> Result<Parameters, String> {
+    let document: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let resources = document.get("StackResources").or(document.get("StackResourceSummaries"));
+    let resources = resources.and_then(Value::as_array);
+    let resources =
+        resources.ok_or("is not the output of `aws cloudformation describe-stack-resources`")?;
+    let mut parameters = Parameters::new();
+    for resource in resources {
+        let text = |name: &str| resource[name].as_str();
+        if let (Some(id), Some(name)) = (text("LogicalResourceId"), text("PhysicalResourceId")) {
+            parameters.insert(id.to_owned(), name.to_owned());
+        }
+        // arn:aws:cloudformation:eu-west-1:123456789012:stack/chat/…
+        let stack: Vec<_> = text("StackId").unwrap_or_default().split([':', '/']).collect();
+        if let ["arn", partition, "cloudformation", region, account, "stack", name, ..] = stack[..]
+        {
+            for (parameter, value) in [
+                ("AWS::Partition", partition),
+                ("AWS::Region", region),
+                ("AWS::AccountId", account),
+                ("AWS::StackName", name),
+            ] {
+                parameters.insert(parameter.to_owned(), value.to_owned());
+            }
+        }
+    }
+    Ok(parameters)
+}
+
+/// `IntegrationUri` becomes `integration_uri`.
+fn snake_case(name: &str) -> String {
+    let mut snake = String::with_capacity(name.len() + 4);
+    for letter in name.chars() {
+        if letter.is_ascii_uppercase() && !snake.is_empty() {
+            snake.push('_');
+        }
+        snake.push(letter.to_ascii_lowercase());
+    }
+    snake
+}

@@ -1,0 +1,70 @@
+//! Reads the resources in the output of `pulumi stack export`.
+//!
+//! Pulumi's provider for AWS is built on Terraform's. So the properties are those of Terraform, in camel case.
+
+use serde_json::{Map, Value, json};
+
+use crate::gaps::gap;
+use crate::terraform::{BLOCKS, key_of, normalized};
+use crate::{Kind, Resource, snake_case};
+
+const API_GATEWAY: &str = "aws:apigatewayv2/";
+/// Pulumi marks an object that stands for a secret with this key.
+const SIGNATURE: &str = "4dabf18193072939515e22adb298388d";
+
+/// `exported` are the resources of the stack.
+pub(super) fn resources(exported: &[Value]) -> Vec<Resource> {
+    // Others wait for their deletion, or belong to another stack.
+    let own = exported.iter().filter(|one| one["delete"] != true && one["external"] != true);
+    own.filter_map(resource).collect()
+}
+
+fn resource(exported: &Value) -> Option<Resource> {
+    // aws:apigatewayv2/routeResponse:RouteResponse
+    let (_, name) = exported["type"].as_str()?.strip_prefix(API_GATEWAY)?.split_once(':')?;
+    let kind = Kind::named(&snake_case(name))?;
+    let address = exported["urn"].as_str()?.rsplit("::").next()?.to_owned();
+    let members = ["inputs", "outputs"].into_iter().filter_map(|part| exported[part].as_object());
+    let properties = members.flatten().map(|(name, value)| as_in_terraform(name, revealed(value)));
+    let properties = normalized(kind, properties.collect());
+    let id = exported["id"].as_str().unwrap_or(&address).to_owned();
+    Some(Resource { key: key_of(&address), address, kind, id, properties })
+}
+
+fn as_in_terraform(name: &str, value: Value) -> (String, Value) {
+    let block = |block: &Value| {
+        let members = block.as_object().into_iter().flatten();
+        let name =
+            |name: &str| if name == "audiences" { "audience".to_owned() } else { snake_case(name) };
+        members.map(|(own, value)| (name(own), value.clone())).collect::<Value>()
+    };
+    let name = snake_case(name);
+    match (name.as_str(), &value) {
+        ("request_parameters", Value::Array(items)) => {
+            ("request_parameter".to_owned(), items.iter().map(block).collect())
+        }
+        ("route_settings", Value::Array(items)) => (name, items.iter().map(block).collect()),
+        (own, Value::Object(_)) if BLOCKS.contains(&own) => (name, json!([block(&value)])),
+        _ => (name, value),
+    }
+}
+
+/// Replaces secrets by their values, and removes Pulumi's lists of defaults.
+fn revealed(value: &Value) -> Value {
+    match value {
+        Value::Object(members) if members.contains_key(SIGNATURE) => {
+            let plain =
+                value["plaintext"].as_str().and_then(|text| serde_json::from_str(text).ok());
+            plain.unwrap_or_else(|| gap("is a secret: export the stack with --show-secrets"))
+        }
+        Value::Object(members) => {
+            let members = members.iter().filter(|(name, _)| *name != "__defaults");
+            members
+                .map(|(name, value)| (name.clone(), revealed(value)))
+                .collect::<Map<_, _>>()
+                .into()
+        }
+        Value::Array(items) => items.iter().map(revealed).collect(),
+        plain => plain.clone(),
+    }
+}

@@ -1,0 +1,184 @@
+//! Reads the resources of a Terraform state or plan, from the output of `terraform show -json`.
+//!
+//! A state contains every value. A plan lacks those that are known only after `apply`. Such a value is found by following
+//! its [references](super::references), or it becomes a gap.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value, json};
+
+use crate::gaps::{gap, reason, unknown};
+use crate::references::{API_GATEWAY, Plan, Shown};
+use crate::{Kind, Note, Notes, Parameters, Resource};
+
+/// Properties that refer to other resources.
+const REFERENCES: &[&str] = &[
+    "api_id",
+    "authorizer_id",
+    "authorizer_uri",
+    "domain_name",
+    "integration_id",
+    "integration_uri",
+    "route_id",
+    "stage",
+    "target",
+];
+/// Properties that are also unknown if they are not set, because AWS has a default for them.
+const DEFAULTED: &[&str] = &["logging_level", "timeout_milliseconds"];
+/// Blocks that occur at most once.
+pub(super) const BLOCKS: &[&str] =
+    &["access_log_settings", "default_route_settings", "jwt_configuration"];
+
+struct Reader<'a> {
+    plan: &'a Plan<'a>,
+    /// For each address, the tree of its properties in which unknown ones are true.
+    unknowns: BTreeMap<&'a str, &'a Value>,
+    given: &'a Parameters,
+}
+
+/// `values` is the part of the document with the resources.
+pub(super) fn resources(
+    document: &Value,
+    values: &Value,
+    given: &Parameters,
+    notes: &mut Notes,
+) -> Vec<Resource> {
+    let plan = Plan::new(values, &document["configuration"], given);
+    let changes = document["resource_changes"].as_array().into_iter().flatten();
+    let unknowns = changes.filter_map(|change| {
+        Some((change["address"].as_str()?, &change["change"]["after_unknown"]))
+    });
+    let reader = Reader { plan: &plan, unknowns: unknowns.collect(), given };
+    plan.resources.iter().filter_map(|shown| reader.resource(shown, notes)).collect()
+}
+
+impl Reader<'_> {
+    fn resource(&self, shown: &Shown<'_>, notes: &mut Notes) -> Option<Resource> {
+        let kind = Kind::named(shown.text("type").strip_prefix(API_GATEWAY)?)?;
+        let mut properties = shown.values().as_object()?.clone();
+        let address = shown.text("address").to_owned();
+        let expressions = self.plan.written(shown).and_then(|own| own["expressions"].as_object());
+        for (name, expression) in expressions.into_iter().flatten() {
+            let is_reference = REFERENCES.contains(&&**name);
+            let is_unknown = match self.unknowns.get(&*address) {
+                Some(unknowns) => is_unknown(name, &unknowns[name], expression),
+                None => is_reference && properties.get(name).is_none_or(Value::is_null),
+            };
+            if !is_unknown {
+                continue;
+            }
+            let parameter = format!("{address}.{name}");
+            let found = match self.given.get(&parameter) {
+                Some(text) if text.starts_with(['{', '[']) => serde_json::from_str(text).ok(),
+                Some(text) => Some(text.as_str().into()),
+                None if is_reference => self.reference(shown, name, expression, notes),
+                None => None,
+            };
+            let value = found.unwrap_or_else(|| {
+                let why = reason(&unknown(&parameter)).unwrap_or_default().to_owned();
+                gap(&format!("{why}, or import the state after `terraform apply`"))
+            });
+            properties.insert(name.clone(), value);
+        }
+        let (id, properties) = (shown.id().to_owned(), normalized(kind, properties));
+        Some(Resource { key: key_of(&address), address, kind, id, properties })
+    }
+
+    fn reference(
+        &self,
+        shown: &Shown<'_>,
+        name: &str,
+        expression: &Value,
+        notes: &mut Notes,
+    ) -> Option<Value> {
+        let found = self.plan.resolve(shown, expression)?;
+        if let Some(doubt) = found.doubt {
+            let text = format!("a plan does not show {doubt}: `{}`", found.text);
+            notes.warnings.push(Note::new(shown.text("address"), name, text));
+        }
+        let prefix = if name == "target" { "integrations/" } else { "" };
+        Some(format!("{prefix}{}", found.text).into())
+    }
+}
+
+/// Whether a value that the configuration sets, and that Posthorn uses, is unknown. It may be a part of a block.
+fn is_unknown(name: &str, unknown: &Value, expression: &Value) -> bool {
+    if DEFAULTED.contains(&name) || name == "destination_arn" {
+        return false;
+    }
+    // A block has an expression for each of its members. A list or a map has one for all.
+    let part = |member| if expression["references"].is_array() { expression } else { member };
+    match unknown {
+        Value::Object(members) => {
+            members.iter().any(|(name, one)| is_unknown(name, one, part(&expression[name])))
+        }
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .any(|(index, one)| is_unknown("", one, part(&expression[index]))),
+        _ => *unknown == true && expression["references"].is_array(),
+    }
+}
+
+/// `module.chat.aws_apigatewayv2_api.this[0]` becomes `chat-this-0`.
+pub(super) fn key_of(address: &str) -> String {
+    let steps = address.split('.').filter(|step| *step != "module" && !step.starts_with("aws_"));
+    let steps: Vec<_> = steps.collect();
+    let is_letter = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let words = steps.join(".");
+    let words = words.split(|letter| !is_letter(letter)).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("-")
+}
+
+/// Converts blocks, which Terraform stores as lists, and removes empty and zero values, which were not set.
+pub(super) fn normalized(kind: Kind, mut properties: Map<String, Value>) -> Map<String, Value> {
+    properties.retain(|_, value| match value {
+        Value::Null => false,
+        Value::String(text) => !text.is_empty(),
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(members) => !members.is_empty(),
+        Value::Bool(_) | Value::Number(_) => true,
+    });
+    for (from, to) in [
+        ("identity_sources", "identity_source"),
+        ("timeout_milliseconds", "timeout_in_millis"),
+        ("name", if kind == Kind::Stage { "stage_name" } else { "name" }),
+    ] {
+        if let Some(value) = properties.remove(from) {
+            properties.insert(to.to_owned(), value);
+        }
+    }
+    for block in BLOCKS.iter().copied() {
+        if let Some(Value::Array(items)) = properties.get_mut(block)
+            && let Some(first) = items.first_mut()
+        {
+            let first = first.take();
+            properties.insert(block.to_owned(), without_zeros(first));
+        }
+    }
+    for (from, to, key) in [
+        ("request_parameter", "request_parameters", "request_parameter_key"),
+        ("route_settings", "route_settings", "route_key"),
+    ] {
+        let value = properties.remove(from);
+        if let Some(Value::Array(items)) = value {
+            let members = items.into_iter().filter_map(|mut item| {
+                let key = item.as_object_mut()?.remove(key)?;
+                Some((key.as_str()?.to_owned(), without_zeros(item)))
+            });
+            properties.insert(to.to_owned(), Value::Object(members.collect()));
+        } else if let Some(value) = value {
+            properties.insert(to.to_owned(), value);
+        }
+    }
+    properties
+}
+
+/// Removes limits of zero, because Terraform stores them for limits that were not set. A stage with a real
+/// limit of zero would reject all clients.
+fn without_zeros(mut block: Value) -> Value {
+    if let Value::Object(members) = &mut block {
+        members.retain(|_, value| *value != json!(0) && *value != json!(0.0) && !value.is_null());
+    }
+    block
+}

@@ -1,0 +1,109 @@
+//! Calls a REQUEST authorizer, which decides whether a client may connect.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::Request;
+use metrics::Gauge;
+use posthorn_api_gateway::event::proxy::AuthorizerEvent;
+use posthorn_auth::authorizer::{AuthorizerAnswer, UNAUTHORIZED};
+use posthorn_auth::identity_source::IdentitySource;
+use posthorn_config::api::{AuthorizerSettings, AuthorizerTarget, ConcurrencyLimits};
+use serde::Deserialize;
+
+use crate::call_trace::{CallTrace, end_http};
+use crate::caller::Caller;
+use crate::http_client::USER_AGENT;
+use crate::lambda::Invoked;
+use crate::places::ConcurrencyLimiter;
+use crate::{CallError, Clients, within};
+
+pub struct Authorizer {
+    target: AuthorizerTarget,
+    timeout: Option<Duration>,
+    limiter: ConcurrencyLimiter,
+    /// Values that a request must have before the authorizer is called.
+    pub identity_sources: Vec<IdentitySource>,
+    clients: Clients,
+}
+
+/// The reason why an authorizer returned no policy.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthorizerError {
+    /// The authorizer explicitly rejected the client.
+    #[error("unauthorized")]
+    Unauthorized,
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl Authorizer {
+    pub fn new(settings: &AuthorizerSettings, clients: &Clients) -> Authorizer {
+        let AuthorizerSettings { target, timeout, identity_sources } = settings.clone();
+        // The edge already limits the number of handshakes.
+        let limiter = ConcurrencyLimiter::new(ConcurrencyLimits::default(), Gauge::noop());
+        Authorizer { target, timeout, limiter, identity_sources, clients: clients.clone() }
+    }
+
+    pub async fn ask(
+        &self,
+        event: &AuthorizerEvent<'_>,
+    ) -> Result<AuthorizerAnswer, AuthorizerError> {
+        let asked = async {
+            let _permit = self.limiter.take().await.map_err(|error| failed(&error))?;
+            match &self.target {
+                AuthorizerTarget::Lambda(function) => {
+                    let payload = event.to_json().into();
+                    let caller = Caller { trace: event.into(), gate: None };
+                    let invoked = self.clients.aws.invoke(function, payload, &[], caller).await;
+                    match invoked.map_err(|error| failed(&error))? {
+                        Invoked::Returned(answer) => Ok(answer),
+                        Invoked::FunctionError(error) => Err(thrown(&error)),
+                    }
+                }
+                AuthorizerTarget::Http(uri) => {
+                    let mut request = Request::post(uri.clone())
+                        .header("content-type", "application/json")
+                        .header("user-agent", USER_AGENT)
+                        .body(Full::new(Bytes::from(event.to_json())))
+                        .map_err(|error| AuthorizerError::Failed(error.to_string()))?;
+                    let span = CallTrace::from(event).begin_http(&mut request, false);
+                    let answered = self.clients.http.send(request, None).await;
+                    end_http(span, &answered);
+                    let answer = answered.map_err(|error| failed(&error))?;
+                    match answer.status {
+                        200 => Ok(answer.body),
+                        401 => Err(AuthorizerError::Unauthorized),
+                        status => Err(AuthorizerError::Failed(format!(
+                            "the authorizer answered with status {status}"
+                        ))),
+                    }
+                }
+            }
+        };
+        let answer = within(self.timeout, asked).await.map_err(|timeout| {
+            AuthorizerError::Failed(CallError::TimedOut(timeout).to_string())
+        })??;
+        AuthorizerAnswer::parse(&answer).map_err(|error| AuthorizerError::Failed(error.to_string()))
+    }
+}
+
+fn failed(error: &CallError) -> AuthorizerError {
+    AuthorizerError::Failed(error.to_string())
+}
+
+/// A Lambda function rejects a client by failing with a specific message.
+fn thrown(error: &[u8]) -> AuthorizerError {
+    #[derive(Deserialize)]
+    struct Thrown {
+        #[serde(rename = "errorMessage")]
+        error_message: Option<String>,
+    }
+    let thrown = serde_json::from_slice::<Thrown>(error).ok();
+    match thrown.and_then(|thrown| thrown.error_message) {
+        Some(message) if message == UNAUTHORIZED => AuthorizerError::Unauthorized,
+        Some(message) => AuthorizerError::Failed(format!("the function failed: {message}")),
+        None => AuthorizerError::Failed("the function failed".to_owned()),
+    }
+}

@@ -1,0 +1,123 @@
+//! Calls AWS APIs or compatible servers. Requests are signed if there are credentials.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::{Method, Request, Uri};
+use posthorn_api_gateway::mapping::parameters::Mapped;
+use posthorn_api_gateway::mapping::service::{ServiceUri, is_host_of_aws};
+use posthorn_auth::sigv4::{self, Scope};
+use posthorn_base::clock::epoch_ms;
+use posthorn_config::aws::{AwsSettings, Credentials};
+
+use crate::aws_role::Role;
+use crate::call_trace::end_http;
+use crate::caller::Caller;
+use crate::egress::EgressPolicy;
+use crate::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
+use crate::{CallError, not_mapped};
+
+#[derive(Clone)]
+pub struct AwsClient {
+    http: HttpClient,
+    role: Arc<Role>,
+    pub(super) settings: Arc<AwsSettings>,
+}
+
+/// A request to an AWS API.
+pub(super) struct AwsRequest<'a> {
+    pub scope: Scope<'a>,
+    pub method: &'a Method,
+    pub uri: Uri,
+    /// Without `host`. All headers are signed.
+    pub headers: Vec<(&'a str, &'a str)>,
+    pub body: Bytes,
+    pub caller: Caller<'a>,
+}
+
+impl AwsClient {
+    pub(super) fn new(
+        http: HttpClient,
+        settings: Arc<AwsSettings>,
+        egress: &EgressPolicy,
+    ) -> AwsClient {
+        AwsClient { http, role: Arc::new(Role::new(settings.region.clone(), egress)), settings }
+    }
+
+    pub(super) async fn send(&self, request: AwsRequest<'_>) -> Result<HttpAnswer, CallError> {
+        let refused = |error: &dyn fmt::Display| CallError::NotCalled(error.to_string());
+        let caller = request.caller;
+        let keys = self.settings.credentials.as_ref().map(Credentials::as_signer);
+        // Local emulators need no credentials, and looking for some takes seconds.
+        let needs_role = keys.is_none()
+            && (self.settings.names_role || request.uri.host().is_some_and(is_host_of_aws));
+        let of_role = if needs_role { self.role.credentials().await } else { None };
+        let of_role = of_role.as_ref().map(|own| sigv4::Credentials {
+            access_key_id: own.access_key_id(),
+            secret_access_key: own.secret_access_key(),
+            session_token: own.session_token(),
+        });
+        let signed = AwsClient::signed(request, keys.or(of_role).as_ref());
+        let mut request = signed.map_err(|error| refused(&error))?;
+        let span = caller.trace.begin_http(&mut request, true);
+        let answered = self.http.send(request, caller.gate).await;
+        end_http(span, &answered);
+        answered
+    }
+
+    fn signed(
+        request: AwsRequest<'_>,
+        credentials: Option<&sigv4::Credentials<'_>>,
+    ) -> hyper::http::Result<Request<Full<Bytes>>> {
+        let AwsRequest { scope, method, uri, headers, body, caller: _ } = request;
+        let host = uri.authority().map_or("", |authority| authority.as_str());
+        let mut headers: Vec<_> =
+            headers.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
+        headers.push(("host", host.as_bytes()));
+        let mut signature = Vec::new();
+        if let Some(credentials) = credentials {
+            let signed = sigv4::Request {
+                method: method.as_str(),
+                path: uri.path(),
+                query: uri.query().unwrap_or_default(),
+                headers: &headers,
+                body: &body,
+            };
+            signature = sigv4::sign(&signed, credentials, &scope, epoch_ms());
+        }
+        let mut request =
+            Request::builder().method(method).uri(&uri).header("user-agent", USER_AGENT);
+        for (name, value) in headers {
+            request = request.header(name, value);
+        }
+        for (name, value) in signature {
+            request = request.header(name, value);
+        }
+        request.body(Full::new(body))
+    }
+
+    /// Calls a service other than Lambda, such as SQS or DynamoDB, with the output of a template.
+    pub(super) async fn call_service(
+        &self,
+        method: &Method,
+        address: &ServiceUri,
+        payload: Bytes,
+        mapped: &Mapped,
+        caller: Caller<'_>,
+    ) -> Result<HttpAnswer, CallError> {
+        let ServiceUri { service, region, uri, headers } = address;
+        let uri = uri.fill(&mapped.path, "", &mapped.query).map_err(not_mapped)?;
+        let headers = headers.iter().map(|(name, value)| (*name, &**value));
+        let request = AwsRequest {
+            scope: Scope { region, service: service.name },
+            method,
+            uri: uri.parse::<Uri>().map_err(not_mapped)?,
+            headers: with_defaults(headers, &mapped.headers),
+            body: payload,
+            caller,
+        };
+        self.send(request).await
+    }
+}

@@ -1,0 +1,196 @@
+//! Spreads the calls of a gRPC backend over several connections, and so over its pods.
+//!
+//! Each connection has a *turn*, which selects one of the backend's addresses. Behind a single address, a balancer selects the
+//! pod of each connection. Both ways find new pods, because a connection takes new calls only for a while.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use hyper::Uri;
+use parking_lot::Mutex;
+use posthorn_base::batch::OnCurrent;
+use tonic::transport::{Channel, Endpoint};
+use tower_service::Service;
+
+use crate::addresses::chance;
+use crate::egress::EgressPolicy;
+
+/// By default, servers end a connection that sends a ping more often than every five minutes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(6 * 60);
+const TURNS_MIN: usize = 8;
+const TURNS_MAX: usize = 32;
+/// A further connection is opened after this many calls, so that rare calls share one.
+const CALLS_PER_CONNECTION: u32 = 16;
+/// A connection takes calls for this time, or up to twice as long.
+const LIFETIME_MS: usize = 12_000;
+/// After this many failures in a row, a connection is given up, and its turn is avoided.
+const FAILURES_MAX: u32 = 3;
+const AVOIDED: Duration = Duration::from_secs(10);
+/// Calls that begin together use one connection, so that they share packets.
+const BURST: Duration = Duration::from_millis(1);
+const BURST_CALLS_MAX: u32 = 16;
+
+pub(super) struct Channels {
+    uri: Uri,
+    egress: EgressPolicy,
+    /// How many addresses the last connection has found.
+    addresses: Arc<AtomicUsize>,
+    /// Added to each turn, so that nodes begin with different addresses.
+    offset: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    open: BTreeMap<usize, Arc<Connection>>,
+    /// Turns, and until when.
+    avoided: BTreeMap<usize, Instant>,
+    /// Since a connection was last opened.
+    calls: u32,
+    /// A turn, when it was chosen, and its calls since then.
+    burst: Option<(usize, Instant, u32)>,
+}
+
+struct Connection {
+    channel: Channel,
+    ends_at: Instant,
+    in_progress: AtomicUsize,
+    failures: AtomicU32,
+}
+
+/// A call in progress. It counts as a failure of its connection unless [`Call::on_answered`] is called.
+pub(super) struct Call {
+    connection: Arc<Connection>,
+    is_answered: bool,
+}
+
+/// A connector that always connects to one URL.
+struct Dial<C>(C, Uri);
+
+impl Channels {
+    /// Connections are opened at their first call.
+    pub(super) fn new(uri: &Uri, egress: &EgressPolicy) -> Channels {
+        let (uri, egress, (addresses, state)) = (uri.clone(), egress.clone(), Default::default());
+        Channels { uri, egress, addresses, offset: chance() / 2, state }
+    }
+
+    /// Of two random connections, takes the one with fewer calls in progress.
+    pub(super) fn begin_call(&self) -> Call {
+        let (now, state) = (Instant::now(), &mut *self.state.lock());
+        state.close_worn(now);
+        state.calls = state.calls.saturating_add(1);
+        if (state.open.is_empty() || state.calls >= CALLS_PER_CONNECTION)
+            && let Some(turn) = state.free_turn(self.turns())
+        {
+            state.open.insert(turn, Arc::new(self.connect(now, turn)));
+            (state.calls, state.burst) = (0, Some((turn, now, 0)));
+        }
+        let connection = state.choose(now);
+        connection.in_progress.fetch_add(1, Ordering::Relaxed);
+        Call { connection, is_answered: false }
+    }
+
+    /// The same number for each address, as far as the open files allow.
+    fn turns(&self) -> usize {
+        let addresses = self.addresses.load(Ordering::Relaxed).max(1);
+        let turns_max = self.egress.idle_connections_max().clamp(1, TURNS_MAX);
+        TURNS_MIN.next_multiple_of(addresses).min(turns_max)
+    }
+
+    fn connect(&self, now: Instant, turn: usize) -> Connection {
+        let connector = self.egress.connector().with_turn(self.offset + turn, &self.addresses);
+        let https = self.egress.https().enable_http2().wrap_connector(connector);
+        // The connector does the TLS, so the channel must take it for plain text.
+        let endpoint = Endpoint::from_static("http://backend").origin(self.uri.clone());
+        let endpoint = endpoint.http2_keep_alive_interval(KEEPALIVE_INTERVAL).executor(OnCurrent);
+        Connection {
+            channel: endpoint.connect_with_connector_lazy(Dial(https, self.uri.clone())),
+            ends_at: now + Duration::from_millis((LIFETIME_MS + chance() % LIFETIME_MS) as u64),
+            in_progress: AtomicUsize::new(0),
+            failures: AtomicU32::new(0),
+        }
+    }
+}
+
+impl State {
+    /// Their calls in progress continue.
+    fn close_worn(&mut self, now: Instant) {
+        self.avoided.retain(|_, until| now < *until);
+        self.open.retain(|turn, connection| {
+            let has_failed = connection.failures.load(Ordering::Relaxed) >= FAILURES_MAX;
+            self.avoided.extend(has_failed.then_some((*turn, now + AVOIDED)));
+            !has_failed && now < connection.ends_at
+        });
+    }
+
+    /// Without an open connection, there always is one.
+    fn free_turn(&self, turns: usize) -> Option<usize> {
+        if self.open.len() >= turns {
+            return None;
+        }
+        let first = chance() % turns;
+        let is_free =
+            |turn: &usize| !self.open.contains_key(turn) && !self.avoided.contains_key(turn);
+        (first..turns).chain(0..first).find(is_free).or(self.open.is_empty().then_some(first))
+    }
+
+    fn choose(&mut self, now: Instant) -> Arc<Connection> {
+        if let Some((turn, since, calls)) = &mut self.burst
+            && now < *since + BURST
+            && *calls < BURST_CALLS_MAX
+            && let Some(connection) = self.open.get(turn)
+        {
+            *calls += 1;
+            return connection.clone();
+        }
+        let (open, chance): (Vec<_>, _) = (self.open.iter().collect(), chance());
+        let [one, other] = [chance, chance >> 16].map(|place| open[place % open.len()]);
+        let load = |connection: &Connection| connection.in_progress.load(Ordering::Relaxed);
+        let (turn, connection) = if load(one.1) <= load(other.1) { one } else { other };
+        self.burst = Some((*turn, now, 1));
+        connection.clone()
+    }
+}
+
+impl Call {
+    pub(super) fn channel(&self) -> Channel {
+        self.connection.channel.clone()
+    }
+
+    pub(super) fn on_answered(mut self) {
+        self.is_answered = true;
+    }
+
+    /// The connection takes no more calls.
+    pub(super) fn on_broken(self) {
+        self.connection.failures.store(FAILURES_MAX, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        let Connection { in_progress, failures, .. } = &*self.connection;
+        in_progress.fetch_sub(1, Ordering::Relaxed);
+        let next =
+            |count| (count < FAILURES_MAX).then_some(if self.is_answered { 0 } else { count + 1 });
+        // A connection that was given up stays so.
+        let _ = failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+    }
+}
+
+impl<C: Service<Uri>> Service<Uri> for Dial<C> {
+    type Response = C::Response;
+    type Error = C::Error;
+    type Future = C::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), C::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, _: Uri) -> C::Future {
+        self.0.call(self.1.clone())
+    }
+}

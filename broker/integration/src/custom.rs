@@ -1,0 +1,119 @@
+//! Custom integrations: templates convert the requests to a backend and its replies.
+
+use bytes::Bytes;
+use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::event::proxy::Event;
+use posthorn_api_gateway::mapping::custom::{CustomError, CustomMapping, Outgoing, mock_status};
+use posthorn_api_gateway::mapping::facts::Facts;
+use posthorn_config::api::CustomBackend;
+use posthorn_types::connection::message::Message;
+
+use crate::caller::Caller;
+use crate::lambda::{Invoked, excerpt};
+use crate::{Answer, CallError, Clients, not_mapped};
+
+/// Status of a failed Lambda function. A client gets it if the function handles `$connect`.
+const FAILED_STATUS: u16 = 502;
+
+struct Answered {
+    status: u16,
+    headers: Vec<(String, String)>,
+    body: Message,
+    /// Set if a function failed or an AWS service rejected the call. The definition may have a response for
+    /// this case.
+    failure: Option<CallError>,
+}
+
+pub(super) async fn call(
+    clients: &Clients,
+    backend: &CustomBackend,
+    mapping: &CustomMapping,
+    event: &Event<'_>,
+    caller: Caller<'_>,
+) -> Result<Answer, CallError> {
+    let facts = Facts::of(event);
+    let outgoing = mapping.request.outgoing(&facts, event.message());
+    let outgoing = outgoing.map_err(|error| not_sent(&error))?;
+    let answered = send(clients, backend, outgoing, caller).await?;
+    let Answered { status, headers, body, failure } = answered;
+    if let (Event::Disconnect(_), None) = (event, &failure) {
+        // The client has disconnected, so there is no reply.
+        return Ok(Answer::new(status, Vec::new(), None));
+    }
+    let fields = Fields::of_headers(headers.iter().map(|(name, value)| (&**name, &**value)));
+    let reply = match event {
+        Event::Disconnect(_) => None,
+        Event::Connect(_) | Event::Message(_) => mapping
+            .reply(&facts, status, &fields, &body)
+            .map_err(|error| CallError::BadAnswer(error.to_string()))?,
+    };
+    match (reply, failure) {
+        (None, Some(failure)) => Err(failure),
+        (None, None) => Ok(Answer::new(status, Vec::new(), None)),
+        (Some(reply), _) => {
+            let body = Some(reply.body).filter(|body| !body.payload.is_empty());
+            Ok(Answer { is_mapped: true, ..Answer::new(status, reply.headers, body) })
+        }
+    }
+}
+
+async fn send(
+    clients: &Clients,
+    backend: &CustomBackend,
+    outgoing: Outgoing,
+    caller: Caller<'_>,
+) -> Result<Answered, CallError> {
+    let Outgoing { body, is_templated, mapped } = outgoing;
+    match backend {
+        CustomBackend::Http(address) => {
+            let answer = clients.http_target(address).send_message(body, &mapped, caller).await?;
+            let (status, headers, body) = answer.into_unencoded_parts()?;
+            Ok(Answered { status, headers, body, failure: None })
+        }
+        CustomBackend::Lambda(function) => {
+            // The Invoke API accepts only JSON.
+            let payload = if body.payload.is_empty() { "{}".into() } else { body.payload };
+            let invoked = clients.aws.invoke(function, payload, &mapped.headers, caller).await?;
+            let (status, body, failure) = match invoked {
+                Invoked::Returned(body) => (200, body, None),
+                Invoked::FunctionError(body) => {
+                    let failure = format!("{} failed: {}", function.as_str(), excerpt(&body));
+                    (FAILED_STATUS, body, Some(CallError::FunctionError(failure)))
+                }
+            };
+            let body = Message::text(String::from_utf8_lossy(&body));
+            Ok(Answered { status, headers: Vec::new(), body, failure })
+        }
+        CustomBackend::Service { method, address } => {
+            // Without a template, the client's message would set the parameters of a form-encoded
+            // request.
+            let is_passed = is_templated || !address.service.takes_forms();
+            let payload = if is_passed { body.payload } else { Bytes::new() };
+            let answer =
+                clients.aws.call_service(method, address, payload, &mapped, caller).await?;
+            let failure = (answer.status >= 400).then(|| {
+                let (name, status) = (address.service.name, answer.status);
+                CallError::Failed(format!("{name}: {status}: {}", excerpt(&answer.body)))
+            });
+            let (status, headers, body) = answer.into_unencoded_parts()?;
+            Ok(Answered { status, headers, body, failure })
+        }
+        CustomBackend::Mock => {
+            let status = mock_status(&body).ok_or_else(|| {
+                not_mapped("the request template of the mock integration returned no statusCode")
+            })?;
+            let body = Message::text("");
+            Ok(Answered { status, headers: Vec::new(), body, failure: None })
+        }
+    }
+}
+
+fn not_sent(error: &CustomError) -> CallError {
+    match error {
+        CustomError::NoTemplate => CallError::NoTemplate,
+        CustomError::NoResponse
+        | CustomError::Render(_)
+        | CustomError::Map(_)
+        | CustomError::Content(_) => not_mapped(error),
+    }
+}

@@ -1,0 +1,382 @@
+//! Connects to integrations, authorizers and issuers of keys: directly or through a proxy, and only to allowed addresses. It
+//! checks the resolved address at each connection, so that a later change of DNS cannot bypass the check.
+
+use std::future::Future;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::Uri;
+use hyper_rustls::HttpsConnectorBuilder;
+use hyper_rustls::builderstates::WantsProtocols1;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::Intercept;
+use hyper_util::rt::TokioIo;
+use posthorn_config::egress::DeniedAddresses;
+use posthorn_runtime::tls::BackendTls;
+use rustls::ClientConfig;
+use tokio::net::TcpStream;
+use tower_service::Service;
+
+use crate::addresses::{Addresses, arrange, chance};
+use crate::forward_proxy::ForwardProxy;
+use crate::sockets::{Socket, Sockets};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A pod that has left may refuse a connection, or not answer. The next attempt begins with another address, or a balancer
+/// selects another pod for it.
+const ATTEMPTS_MAX: u32 = 4;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Interval of TCP's probes on a silent connection. After three without an answer, it counts as lost.
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The allowed addresses and the limit of connections. Clones share both.
+#[derive(Clone)]
+pub struct EgressPolicy {
+    rules: Arc<Rules>,
+    tls: Arc<ClientConfig>,
+    proxies: Arc<ForwardProxy>,
+}
+
+struct Rules {
+    denied: DeniedAddresses,
+    own_listeners: Vec<SocketAddr>,
+    sockets: Sockets,
+    addresses: Addresses,
+}
+
+/// Connects only to allowed addresses.
+#[derive(Clone)]
+pub(super) struct Connector {
+    egress: EgressPolicy,
+    look_up: LookUp,
+    /// Selects the first address to try, and gets the number of addresses. `None` for a random one.
+    turn: Option<(usize, Arc<AtomicUsize>)>,
+}
+
+/// Resolves a host to its addresses, each with the port.
+type LookUp = Arc<dyn Fn(String, u16) -> Pending<io::Result<Vec<SocketAddr>>> + Send + Sync>;
+type Pending<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0} is denied by integrations.denied_addresses")]
+struct Denied(SocketAddr);
+
+impl EgressPolicy {
+    /// `own_listeners` are the TCP addresses of this node. `connections_max` limits all open connections
+    /// together.
+    pub fn new(
+        denied: DeniedAddresses,
+        own_listeners: Vec<SocketAddr>,
+        connections_max: usize,
+    ) -> EgressPolicy {
+        let (sockets, addresses) = (Sockets::new(connections_max), Addresses::default());
+        let rules = Rules { denied, own_listeners, sockets, addresses };
+        EgressPolicy {
+            rules: Arc::new(rules),
+            tls: Arc::new(Arc::<BackendTls>::default().client_config()),
+            proxies: Arc::default(),
+        }
+    }
+
+    /// Adds TLS, and the proxies for it.
+    pub fn with(self, tls: &Arc<BackendTls>, proxies: ForwardProxy) -> EgressPolicy {
+        EgressPolicy { tls: Arc::new(tls.client_config()), proxies: Arc::new(proxies), ..self }
+    }
+
+    /// For the node's own credentials, which clouds serve at addresses that are denied to backends.
+    pub(super) fn unrestricted(&self, connections_max: usize) -> EgressPolicy {
+        let open = EgressPolicy::new(DeniedAddresses::none(), Vec::new(), connections_max);
+        EgressPolicy { rules: open.rules, ..self.clone() }
+    }
+
+    /// Adds TLS to a connector, for `https` URLs.
+    pub(super) fn https(&self) -> HttpsConnectorBuilder<WantsProtocols1> {
+        HttpsConnectorBuilder::new().with_tls_config((*self.tls).clone()).https_or_http()
+    }
+
+    /// The proxy for a URL, if there is one. It could not reach this machine's loopback addresses.
+    fn proxy_for(&self, uri: &Uri, host: &str) -> Option<Intercept> {
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        self.proxies.intercept(uri).filter(|_| uri.scheme_str() == Some("https") && !is_local)
+    }
+
+    /// Maximum number of idle connections to one host.
+    pub(super) fn idle_connections_max(&self) -> usize {
+        self.rules.sockets.idle_max()
+    }
+
+    pub(super) fn connector(&self) -> Connector {
+        let look_up: LookUp = Arc::new(|host, port| {
+            Box::pin(
+                async move { Ok(tokio::net::lookup_host((host, port)).await?.collect::<Vec<_>>()) },
+            )
+        });
+        Connector { egress: self.clone(), look_up, turn: None }
+    }
+
+    fn is_denied(&self, address: SocketAddr) -> bool {
+        let ip = address.ip().to_canonical();
+        let mut ips = [Some(ip), embedded_ipv4(ip)].into_iter().flatten();
+        ips.any(|ip| self.is_denied_at(ip, address.port()))
+    }
+
+    fn is_denied_at(&self, ip: IpAddr, port: u16) -> bool {
+        let Rules { denied, own_listeners, .. } = &*self.rules;
+        let is_own = |listener: &SocketAddr| {
+            listener.port() == port
+                && (listener.ip() == ip || listener.ip().is_unspecified() && is_of_this_host(ip))
+        };
+        denied.contains(ip) || denied.own_listeners && own_listeners.iter().any(is_own)
+    }
+
+    /// The addresses that are allowed. It is an error if there are none.
+    fn allowed(&self, addresses: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, Error> {
+        let first = addresses.first().copied().ok_or("the host has no address")?;
+        let allowed = addresses.into_iter().filter(|address| !self.is_denied(*address));
+        let allowed: Vec<_> = allowed.collect();
+        if allowed.is_empty() { Err(Denied(first).into()) } else { Ok(allowed) }
+    }
+}
+
+impl Default for EgressPolicy {
+    /// Denies the default addresses. The number of connections is unlimited.
+    fn default() -> EgressPolicy {
+        EgressPolicy::new(DeniedAddresses::default(), Vec::new(), usize::MAX)
+    }
+}
+
+/// The IPv4 address that is embedded in an IPv6 address: NAT64 (RFC 6052, RFC 8215) and 6to4 (RFC 3056).
+fn embedded_ipv4(ip: IpAddr) -> Option<IpAddr> {
+    let IpAddr::V6(ip) = ip else { return None };
+    let (high, low) = match ip.segments() {
+        [0x64, 0xff9b, 0, 0, 0, 0, high, low]
+        | [0x64, 0xff9b, 1, _, _, _, high, low]
+        | [0x2002, high, low, ..] => (high, low),
+        _ => return None,
+    };
+    Some(Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low)).into())
+}
+
+/// Only addresses of this host can be bound. Unspecified addresses also lead to this host.
+fn is_of_this_host(ip: IpAddr) -> bool {
+    ip.is_loopback() || std::net::UdpSocket::bind((ip, 0)).is_ok()
+}
+
+impl Connector {
+    pub(super) fn with_turn(self, turn: usize, addresses: &Arc<AtomicUsize>) -> Connector {
+        Connector { turn: Some((turn, addresses.clone())), ..self }
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Socket>;
+    type Error = Error;
+    type Future = Pending<Result<TokioIo<Socket>, Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let Connector { egress, look_up, turn } = self.clone();
+        Box::pin(async move {
+            let host = uri.host().ok_or("the URI has no host")?;
+            let host = host.trim_start_matches('[').trim_end_matches(']');
+            let is_https = uri.scheme_str() == Some("https");
+            let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+            let (name, Rules { sockets, addresses, .. }) =
+                (format!("{host}:{port}"), &*egress.rules);
+            let place = sockets.take(&name).await?;
+            let written = host.parse().ok().map(|ip| vec![SocketAddr::new(ip, port)]);
+            let stream = match (egress.proxy_for(&uri, host), written) {
+                (Some(proxy), written) => {
+                    // The proxy resolves names, so only it can restrict their addresses.
+                    written.map(|address| egress.allowed(address)).transpose()?;
+                    tunnel(&proxy, uri).await?
+                }
+                (None, written) => {
+                    let addresses = match written {
+                        Some(address) => address,
+                        None => addresses.find(&name, look_up(host.to_owned(), port)).await?,
+                    };
+                    let mut allowed = egress.allowed(addresses)?;
+                    let count =
+                        arrange(&mut allowed, turn.as_ref().map_or_else(chance, |own| own.0));
+                    turn.iter().for_each(|(_, found)| found.store(count, Ordering::Relaxed));
+                    connect(allowed, count, &uri).await?
+                }
+            };
+            Ok(TokioIo::new(Socket::new(stream, place)))
+        })
+    }
+}
+
+/// The first `preferred` addresses take turns.
+async fn connect(
+    mut addresses: Vec<SocketAddr>,
+    preferred: usize,
+    uri: &Uri,
+) -> Result<TcpStream, Error> {
+    let mut attempts = 0;
+    loop {
+        attempts += 1;
+        let mut connector = tcp(HttpConnector::new_with_resolver(Allowed(addresses.clone())));
+        // It would be divided by the number of addresses.
+        connector.set_connect_timeout(None);
+        match tokio::time::timeout(ATTEMPT_TIMEOUT, connector.call(uri.clone())).await {
+            Ok(Ok(stream)) => return Ok(stream.into_inner()),
+            _ if attempts < ATTEMPTS_MAX => addresses[..preferred].rotate_left(1),
+            Ok(Err(error)) => return Err(error.into()),
+            Err(_) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+        }
+    }
+}
+
+fn tcp<R>(mut http: HttpConnector<R>) -> HttpConnector<R> {
+    http.enforce_http(false);
+    http.set_nodelay(true);
+    http.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    http.set_keepalive(Some(PROBE_INTERVAL));
+    http.set_keepalive_interval(Some(PROBE_INTERVAL));
+    http.set_keepalive_retries(Some(3));
+    #[cfg(target_os = "linux")]
+    http.set_tcp_user_timeout(Some(4 * PROBE_INTERVAL));
+    http
+}
+
+/// Asks a proxy for a connection to the host of `uri`.
+async fn tunnel(proxy: &Intercept, uri: Uri) -> Result<TcpStream, Error> {
+    let address = proxy.uri();
+    if address.scheme_str() != Some("http") {
+        return Err(format!("the proxy {address} is not supported: use an http URL").into());
+    }
+    let mut tunnel = Tunnel::new(address.clone(), tcp(HttpConnector::new()));
+    if let Some(credentials) = proxy.basic_auth() {
+        tunnel = tunnel.with_auth(credentials.clone());
+    }
+    match tokio::time::timeout(2 * CONNECT_TIMEOUT, tunnel.call(uri)).await {
+        Ok(Ok(stream)) => Ok(stream.into_inner()),
+        Ok(Err(error)) => Err(format!("the proxy {address}: {error}").into()),
+        Err(_) => Err(format!("the proxy {address} does not answer").into()),
+    }
+}
+
+/// A resolver that returns the addresses that were already checked.
+#[derive(Clone)]
+struct Allowed(Vec<SocketAddr>);
+
+impl Service<Name> for Allowed {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = std::convert::Infallible;
+    type Future = std::future::Ready<Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Name) -> Self::Future {
+        std::future::ready(Ok(self.0.clone().into_iter()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_host_name_is_resolved_and_checked_at_each_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let good = listener.local_addr().expect("an address");
+        let ip = std::net::Ipv4Addr::new(127, 0, 0, 2);
+        let bad = SocketAddr::from((ip, good.port()));
+        let mapped = SocketAddr::from((ip.to_ipv6_mapped(), good.port()));
+        let turn = AtomicU32::new(0);
+        // Simulates DNS rebinding: the name resolves to another address each time.
+        let look_up: LookUp = Arc::new(move |host, port| {
+            assert_eq!((&*host, port), ("rebound.test", 80));
+            let addresses = match turn.fetch_add(1, Ordering::Relaxed) {
+                0 => vec![good],
+                1 => vec![bad],
+                2 => vec![mapped, bad],
+                3 => vec![bad, good],
+                _ => Vec::new(),
+            };
+            Box::pin(std::future::ready(Ok(addresses)))
+        });
+        let blocks = "127.0.0.2/32".parse().expect("a block");
+        let egress = EgressPolicy::new(blocks, Vec::new(), usize::MAX);
+        let mut connector = Connector { look_up, ..egress.connector() };
+        let mut dial = async || {
+            let uri = Uri::from_static("http://rebound.test/");
+            connector.call(uri).await.map(|_| ()).map_err(|error| error.to_string())
+        };
+        assert_eq!(dial().await, Ok(()));
+        let denied = |address: SocketAddr| Err(Denied(address).to_string());
+        assert_eq!(dial().await, denied(bad));
+        assert_eq!(dial().await, denied(mapped));
+        assert_eq!(dial().await, Ok(()), "one of its addresses is allowed");
+        assert_eq!(dial().await, Err("the host has no address".to_owned()));
+    }
+
+    #[test]
+    fn cloud_metadata_addresses_are_denied_by_default_in_every_notation() {
+        let egress = EgressPolicy::default();
+        let is_denied = |ip: &str| egress.is_denied((ip.parse::<IpAddr>().expect(ip), 80).into());
+        for denied in [
+            "169.254.169.254",
+            "::ffff:169.254.169.254",
+            "64:ff9b::169.254.169.254",
+            "64:ff9b:1::169.254.169.254",
+            "2002:a9fe:a9fe::1",
+            "fd00:ec2::254",
+            "fd00:ec2::23",
+            "fd20:ce::254",
+            "100.100.100.200",
+            "168.63.129.16",
+        ] {
+            assert!(is_denied(denied), "{denied}");
+        }
+        for allowed in ["100.100.100.201", "64:ff9b::192.0.2.1", "2002:c000:201::1", "fd00::1"] {
+            assert!(!is_denied(allowed), "{allowed}");
+        }
+    }
+
+    #[tokio::test]
+    async fn denied_addresses_apply_to_every_notation_of_an_address() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let everywhere = SocketAddr::from(([0, 0, 0, 0], port));
+        let mut denied: DeniedAddresses = "127.0.0.2/32".parse().expect("a block");
+        denied.own_listeners = true;
+        let egress = EgressPolicy::new(denied, vec![everywhere], usize::MAX);
+        for host in ["127.0.0.1", "[::ffff:127.0.0.1]", "[::1]", "localhost", "2130706433", "127.1"]
+        {
+            let uri = format!("http://{host}:{port}/").parse().expect("a valid URI");
+            let error = egress.connector().call(uri).await.expect_err(host).to_string();
+            assert!(
+                error.ends_with("is denied by integrations.denied_addresses"),
+                "{host}: {error}"
+            );
+        }
+        let other = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = format!("127.0.0.2:{}", other.local_addr().expect("an address").port());
+        let uri = format!("http://{address}/").parse().expect("a valid URI");
+        let error = egress.connector().call(uri).await.expect_err("it is denied").to_string();
+        assert_eq!(error, format!("{address} is denied by integrations.denied_addresses"));
+        let allowing = EgressPolicy::new(DeniedAddresses::none(), vec![everywhere], usize::MAX);
+        let uri = format!("http://127.0.0.1:{port}/").parse().expect("a valid URI");
+        allowing.connector().call(uri).await.expect("nothing is denied");
+    }
+}

@@ -1,0 +1,164 @@
+//! Keeps a request from being written unless this node may still make the call.
+//!
+//! A request waits for a place, credentials, a socket, and after a failure. So the check is where the waits end: in the
+//! HTTP client, and in the body of a gRPC request.
+
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use http_body_util::Full;
+use hyper::body::{Body, Frame, SizeHint};
+use posthorn_types::lease::Step;
+
+use crate::CallError;
+
+/// The check of one call.
+pub trait Gate: Send + Sync {
+    /// Waits until the call may begin. False if it never may.
+    fn wait(&self) -> BoxFuture<'_, bool>;
+
+    fn before_write(&self) -> Step;
+
+    /// Follows [`Step::Renew`].
+    fn renew(&self) -> BoxFuture<'static, ()>;
+}
+
+/// The body of an HTTP/1 request. It notes that a connection has taken the request, and so has begun to write it.
+pub(super) struct Outgoing {
+    body: Full<Bytes>,
+    is_taken: Arc<AtomicBool>,
+}
+
+/// Returns at a moment at which the request may be written.
+pub(super) async fn pass(gate: &dyn Gate) -> Result<(), CallError> {
+    loop {
+        match gate.before_write() {
+            Step::Write => return Ok(()),
+            Step::Renew => gate.renew().await,
+            Step::Withdraw => return Err(CallError::Withdrawn),
+        }
+    }
+}
+
+/// Sends an HTTP/1 request. The client hands a request to a connection only while its future is polled. So until then, each poll
+/// passes the gate.
+pub(super) async fn send<F: Future>(
+    gate: Option<&dyn Gate>,
+    body: Full<Bytes>,
+    begin: impl FnOnce(Outgoing) -> F,
+) -> Result<F::Output, CallError> {
+    let is_taken = Arc::new(AtomicBool::new(false));
+    let mut response = pin!(begin(Outgoing { body, is_taken: is_taken.clone() }));
+    let mut renewing: Option<BoxFuture<'static, ()>> = None;
+    std::future::poll_fn(|cx| {
+        while let Some(gate) = gate.filter(|_| !is_taken.load(Ordering::Acquire)) {
+            if let Some(renewed) = &mut renewing {
+                ready!(renewed.as_mut().poll(cx));
+                renewing = None;
+            }
+            match gate.before_write() {
+                Step::Write => break,
+                Step::Renew => renewing = Some(gate.renew()),
+                Step::Withdraw => return Poll::Ready(Err(CallError::Withdrawn)),
+            }
+        }
+        response.as_mut().poll(cx).map(Ok)
+    })
+    .await
+}
+
+impl Body for Outgoing {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    /// A connection asks this directly before it writes the head, also if the body is empty.
+    fn is_end_stream(&self) -> bool {
+        self.is_taken.store(true, Ordering::Release);
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use futures_util::FutureExt as _;
+    use hyper::Request;
+    use parking_lot::Mutex;
+    use posthorn_config::egress::DeniedAddresses;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::egress::EgressPolicy;
+    use crate::http_client::HttpClient;
+
+    /// Gives the step that a test has set. A renewal succeeds.
+    pub(crate) struct Switch(pub(crate) Mutex<Step>);
+
+    impl Gate for Switch {
+        fn wait(&self) -> BoxFuture<'_, bool> {
+            Box::pin(async { self.before_write() != Step::Withdraw })
+        }
+
+        fn before_write(&self) -> Step {
+            *self.0.lock()
+        }
+
+        fn renew(&self) -> BoxFuture<'static, ()> {
+            *self.0.lock() = Step::Write;
+            Box::pin(tokio::task::yield_now())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_is_checked_after_its_wait_for_a_socket_and_not_after_it_is_written() {
+        for (step, is_sent) in [(Step::Withdraw, false), (Step::Renew, true)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}/", listener.local_addr().unwrap());
+            let client = HttpClient::new(&EgressPolicy::new(DeniedAddresses::none(), vec![], 1));
+            let gates = [(); 2].map(|()| Switch(Mutex::new(Step::Write)));
+            let request = || Request::get(&url).body(Full::default()).unwrap();
+            let receive = async || {
+                let (mut socket, _) = listener.accept().await.unwrap();
+                assert!(socket.read(&mut [0; 1024]).await.unwrap() > 0);
+                socket
+            };
+            let respond = async |mut socket: tokio::net::TcpStream| {
+                let response = b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n";
+                socket.write_all(response).await.unwrap();
+            };
+            let mut first = pin!(client.send(request(), Some(&gates[0])));
+            let socket = tokio::select! {
+                socket = receive() => socket,
+                _ = &mut first => panic!("it has no response yet"),
+            };
+            let mut second = pin!(client.send(request(), Some(&gates[1])));
+            assert!(second.as_mut().now_or_never().is_none(), "the only socket is in use");
+            (*gates[0].0.lock(), *gates[1].0.lock()) = (Step::Withdraw, step);
+            respond(socket).await;
+            assert_eq!(first.await.unwrap().status, 204);
+            if is_sent {
+                let (second, ()) = tokio::join!(second, async { respond(receive().await).await });
+                assert_eq!((second.unwrap().status, *gates[1].0.lock()), (204, Step::Write));
+            } else {
+                assert!(matches!(second.await, Err(CallError::Withdrawn)));
+                assert!(listener.accept().now_or_never().is_none());
+            }
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! A backend that implements `posthorn.v1.IntegrationService`.
+
+use std::error::Error as _;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, stream};
+use h2::Reason;
+use hyper::Uri;
+use hyper::http::uri::PathAndQuery;
+use posthorn_api_gateway::event::proxy::Event;
+use posthorn_proto::v1::handle_event_request::Event as WireEvent;
+use posthorn_proto::v1::handle_event_response::Payload as Reply;
+use posthorn_proto::v1::message_event::Payload;
+use posthorn_proto::v1::{
+    AuthorizerContext, ConnectEvent, DisconnectEvent, EventContext, HandleEventRequest,
+    HandleEventResponse, Header, MessageEvent,
+};
+use posthorn_types::connection::message::{Message, MessageKind};
+use tokio::sync::oneshot;
+use tonic::transport::Channel;
+use tonic::{Code, Extensions, Status};
+use tonic_prost::ProstCodec;
+
+use crate::call_trace::CallTrace;
+use crate::channels::Channels;
+use crate::egress::EgressPolicy;
+use crate::gate::{self, Gate};
+use crate::{Answer, CallError};
+
+const ATTEMPTS_MAX: u32 = 3;
+const PATH: &str = "/posthorn.v1.IntegrationService/HandleEvent";
+/// The same as the maximum for other integrations.
+const ANSWER_BYTES_MAX: usize = 6 * 1024 * 1024;
+
+pub(super) struct Grpc {
+    channels: Channels,
+}
+
+type Answered = Result<tonic::Response<HandleEventResponse>, Status>;
+
+impl Grpc {
+    pub(super) fn new(uri: &Uri, egress: &EgressPolicy) -> Grpc {
+        Grpc { channels: Channels::new(uri, egress) }
+    }
+
+    pub(super) async fn call(
+        &self,
+        event: &Event<'_>,
+        gate: Arc<dyn Gate>,
+    ) -> Result<Answer, CallError> {
+        let mut request = tonic::Request::new(request_of(event));
+        let mut span = CallTrace::from(event).begin_grpc(&PATH[1..], &mut request);
+        let answered = self.send(request, gate).await?;
+        if let Some(span) = span.recording() {
+            let code = answered.as_ref().map_or_else(Status::code, |_| Code::Ok);
+            span.set("rpc.response.status_code", format!("{code:?}"));
+            match code {
+                Code::Ok => span.succeed(),
+                code => span.fail(code.description()),
+            }
+        }
+        drop(span);
+        answer_of(answered.map_err(|status| fault_of(&status))?.into_inner())
+    }
+
+    /// Tries another connection if the message has certainly not reached a handler.
+    async fn send(
+        &self,
+        request: tonic::Request<HandleEventRequest>,
+        gate: Arc<dyn Gate>,
+    ) -> Result<Answered, CallError> {
+        let ((metadata, _, message), mut attempts) = (request.into_parts(), 0);
+        loop {
+            attempts += 1;
+            gate::pass(&*gate).await?;
+            let call = self.channels.begin_call();
+            let request =
+                tonic::Request::from_parts(metadata.clone(), Extensions::new(), message.clone());
+            let (answered, is_taken) = send_once(call.channel(), request, gate.clone()).await?;
+            match &answered {
+                Err(status) if is_unhandled(status, is_taken) => {
+                    call.on_broken();
+                    if attempts < ATTEMPTS_MAX {
+                        continue;
+                    }
+                }
+                Err(status) if status.code() == Code::Unavailable || status.source().is_some() => {}
+                _ => call.on_answered(),
+            }
+            return Ok(answered);
+        }
+    }
+}
+
+/// The channel waits for its connection in a task of its own. So the message passes the gate when the connection asks for
+/// it. Without the message, a server does not call its handler. Also returns whether the connection has taken the message.
+async fn send_once(
+    channel: Channel,
+    request: tonic::Request<HandleEventRequest>,
+    gate: Arc<dyn Gate>,
+) -> Result<(Answered, bool), CallError> {
+    // Closing the receiver withdraws the message, also that of a call that has timed out.
+    let (tell, mut told) = oneshot::channel();
+    let request = request.map(|message| {
+        let passed = async move {
+            let passed = gate::pass(&*gate).await;
+            let has_passed = passed.is_ok();
+            (tell.send(passed).is_ok() && has_passed).then_some(message)
+        };
+        stream::once(passed).flat_map(stream::iter)
+    });
+    let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let path = PathAndQuery::from_static(PATH);
+    let answered = match client.ready().await {
+        Ok(()) => client.client_streaming(request, path, ProstCodec::default()).await,
+        Err(error) => Err(Status::from_error(error.into())),
+    };
+    told.close();
+    let is_taken = told.try_recv().ok().transpose()?.is_some();
+    Ok((answered, is_taken))
+}
+
+/// A status without a source is the server's answer. A server that shuts down names the streams that it has not begun.
+fn is_unhandled(status: &Status, is_taken: bool) -> bool {
+    let is_refused = |error: &h2::Error| {
+        let reason = if error.is_go_away() { Reason::NO_ERROR } else { Reason::REFUSED_STREAM };
+        error.is_remote() && error.reason() == Some(reason)
+    };
+    let mut causes = std::iter::successors(status.source(), |&error| error.source());
+    causes.any(|error| !is_taken || error.downcast_ref().is_some_and(is_refused))
+}
+
+fn request_of(event: &Event<'_>) -> HandleEventRequest {
+    let (route_key, wire) = match event {
+        Event::Connect(connect) => {
+            let headers = connect.handshake.integration_headers();
+            let header = |(name, value): (&str, &str)| Header {
+                name: name.to_owned(),
+                value: value.to_owned(),
+            };
+            let wire = ConnectEvent {
+                headers: headers.pairs().map(header).collect(),
+                query: connect.handshake.query.to_owned(),
+            };
+            ("$connect", WireEvent::Connect(wire))
+        }
+        Event::Message(message) => {
+            let payload = match message.message.kind {
+                MessageKind::Text => {
+                    Payload::Text(String::from_utf8_lossy(&message.message.payload).into_owned())
+                }
+                MessageKind::Binary => Payload::Binary(message.message.payload.clone()),
+            };
+            let wire = MessageEvent {
+                message_id: message.message_id.to_string(),
+                payload: Some(payload),
+                event: message.hub.event.map(|(name, _)| name.to_owned()).unwrap_or_default(),
+            };
+            (message.route_key, WireEvent::Message(wire))
+        }
+        Event::Disconnect(end) => {
+            let wire = DisconnectEvent {
+                status_code: end.status_code.into(),
+                reason: end.reason.to_owned(),
+            };
+            ("$disconnect", WireEvent::Disconnect(wire))
+        }
+    };
+    HandleEventRequest {
+        route_key: route_key.to_owned(),
+        context: Some(context(event)),
+        event: Some(wire),
+    }
+}
+
+fn context(event: &Event<'_>) -> EventContext {
+    let (info, request, origin) = (event.info(), event.request(), event.origin());
+    let authorizer = info.authorized.as_ref().map(|authorized| AuthorizerContext {
+        principal_id: authorized.principal_id.to_string(),
+        context: authorized
+            .context
+            .iter()
+            .map(|(key, value)| (key.to_string(), value.to_string()))
+            .collect(),
+    });
+    EventContext {
+        connection_id: info.connection.to_string(),
+        api_id: info.endpoint.api_id.to_string(),
+        stage: info.endpoint.stage.to_string(),
+        domain_name: info.endpoint.domain_name.to_string(),
+        source_ip: info.source_ip.to_string(),
+        user_agent: info.user_agent.as_deref().unwrap_or_default().to_owned(),
+        connected_at_ms: info.connected_at_ms,
+        request_id: request.id.to_string(),
+        requested_at_ms: request.at_ms,
+        stage_variables: event.stage_variables().clone(),
+        authorizer,
+        run: origin.map_or_else(String::new, |origin| origin.run.to_string()),
+        sequence: origin.map_or(0, |origin| origin.sequence),
+        user_id: event.client().user_id.unwrap_or_default().to_owned(),
+        tags: event.tags().iter().map(|(name, value)| (name.into(), value.into())).collect(),
+    }
+}
+
+fn answer_of(response: HandleEventResponse) -> Result<Answer, CallError> {
+    let HandleEventResponse { status, headers, payload } = response;
+    let status = match status {
+        0 => 200,
+        100..=599 => status as u16,
+        _ => return Err(CallError::BadAnswer(format!("{status} is not an HTTP status"))),
+    };
+    let body = payload.map(|payload| match payload {
+        Reply::Text(text) => Message::text(text),
+        Reply::Binary(bytes) => Message::binary(bytes),
+    });
+    let headers = headers.into_iter().map(|Header { name, value }| (name, value)).collect();
+    Ok(Answer::new(status, headers, body))
+}
+
+fn fault_of(status: &Status) -> CallError {
+    let text = format!("{:?}: {}", status.code(), status.message());
+    match status.code() {
+        // The server does not implement the method.
+        Code::Unimplemented => CallError::NotCalled(text),
+        _ => CallError::Failed(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::FutureExt as _;
+    use posthorn_config::egress::IntegrationsSettings;
+    use posthorn_proto::v1::integration_service_server::{
+        IntegrationService, IntegrationServiceServer,
+    };
+    use posthorn_runtime::tls::BackendTls;
+    use posthorn_types::lease::Step;
+    use tokio::net::TcpListener;
+    use tonic::transport::server::TcpIncoming;
+    use tonic::transport::{Identity, Server, ServerTlsConfig};
+
+    use super::*;
+    use crate::forward_proxy::ForwardProxy;
+    use crate::gate::tests::Switch;
+
+    struct Counter(Arc<AtomicUsize>);
+
+    #[tonic::async_trait]
+    impl IntegrationService for Counter {
+        async fn handle_event(
+            &self,
+            _: tonic::Request<HandleEventRequest>,
+        ) -> Result<tonic::Response<HandleEventResponse>, Status> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Ok(HandleEventResponse::default().into())
+        }
+    }
+
+    #[tokio::test]
+    async fn a_message_is_checked_after_its_wait_for_the_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let calls = Arc::new(AtomicUsize::new(0));
+        let served =
+            Server::builder().add_service(IntegrationServiceServer::new(Counter(calls.clone())));
+        tokio::spawn(served.serve_with_incoming(TcpIncoming::from(listener)));
+        for (step, expected) in [(Step::Withdraw, 0), (Step::Renew, 1)] {
+            let grpc = Grpc::new(&uri, &EgressPolicy::default());
+            let gate = Arc::new(Switch(Step::Write.into()));
+            let request = tonic::Request::new(HandleEventRequest::default());
+            let mut sent = std::pin::pin!(grpc.send(request, gate.clone()));
+            assert!(sent.as_mut().now_or_never().is_none(), "there is no connection yet");
+            *gate.0.lock() = step;
+            let is_withdrawn = matches!(sent.await, Err(CallError::Withdrawn));
+            assert_eq!((is_withdrawn, calls.load(Ordering::Relaxed)), (expected == 0, expected));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn servers_that_shut_down_under_load_cost_no_call() {
+        const CALLS: usize = 2000;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let uri = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let calls = Arc::new(AtomicUsize::new(0));
+        let handled = calls.clone();
+        tokio::spawn(async move {
+            loop {
+                let (sockets, mut accepted) = tokio::sync::mpsc::unbounded_channel();
+                let service = IntegrationServiceServer::new(Counter(handled.clone()));
+                // It shuts down when it gets no more sockets.
+                tokio::spawn(Server::builder().add_service(service).serve_with_incoming_shutdown(
+                    stream::poll_fn(move |cx| accepted.poll_recv(cx)),
+                    std::future::pending(),
+                ));
+                for _ in 0..4 {
+                    sockets.send(listener.accept().await.map(|(socket, _)| socket)).unwrap();
+                }
+                tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            }
+        });
+        let (grpc, gate) =
+            (Grpc::new(&uri, &EgressPolicy::default()), Arc::new(Switch(Step::Write.into())));
+        let call = async || {
+            let request = tonic::Request::new(HandleEventRequest::default());
+            grpc.send(request, gate.clone()).await.unwrap().unwrap();
+        };
+        stream::iter(0..CALLS).for_each_concurrent(8, |_| call()).await;
+        assert_eq!(calls.load(Ordering::Relaxed), CALLS);
+    }
+
+    #[tokio::test]
+    async fn backends_can_use_tls() {
+        let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let identity = Identity::from_pem(own.cert.pem(), own.signing_key.serialize_pem());
+        let server = Server::builder().tls_config(ServerTlsConfig::new().identity(identity));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let uri = format!("https://localhost:{}", listener.local_addr().unwrap().port());
+        let uri: Uri = uri.parse().unwrap();
+        let (_, health) = tonic_health::server::health_reporter();
+        let served = server.unwrap().add_service(health);
+        tokio::spawn(served.serve_with_incoming(TcpIncoming::from(listener)));
+        let code = async |ca_file| {
+            let settings = IntegrationsSettings { ca_file, ..IntegrationsSettings::default() };
+            let tls = BackendTls::load(&settings).unwrap();
+            let egress = EgressPolicy::default().with(&tls, ForwardProxy::default());
+            let (grpc, gate) = (Grpc::new(&uri, &egress), Arc::new(Switch(Step::Write.into())));
+            let request = tonic::Request::new(HandleEventRequest::default());
+            grpc.send(request, gate).await.unwrap().unwrap_err().code()
+        };
+        let trusted = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&trusted, own.cert.pem()).unwrap();
+        // The server has only another service.
+        assert_eq!(code(Some(trusted.path().to_owned())).await, Code::Unimplemented);
+        assert_eq!(code(None).await, Code::Unavailable);
+    }
+}

@@ -1,0 +1,166 @@
+//! Builds the requests of the integrations that call an HTTP server. Mapped parameters are added to each.
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::Request;
+use hyper::header::{HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use posthorn_api_gateway::event::context::Origin;
+use posthorn_api_gateway::event::proxy::Event;
+use posthorn_api_gateway::mapping::content::ContentHandling;
+use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
+use posthorn_config::api::{HttpAddress, HttpFormat};
+use posthorn_types::connection::message::{Message, MessageKind};
+
+use crate::call_trace::end_http;
+use crate::caller::Caller;
+use crate::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
+use crate::{Answer, CallError, map, not_mapped};
+
+/// Headers of the handshake that are not forwarded. They are hop-by-hop headers, describe a body that a
+/// handshake does not have, or would make an HTTP server reject the request as an incomplete WebSocket
+/// handshake.
+const NOT_PASSED_ON: &[&str] = &[
+    "connection",
+    "content-length",
+    "host",
+    "keep-alive",
+    "proxy-authorization",
+    "sec-websocket-extensions",
+    "sec-websocket-key",
+    "sec-websocket-version",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// An HTTP server's address, with placeholders for parameters.
+pub(super) struct HttpTarget<'a> {
+    pub client: &'a HttpClient,
+    pub address: &'a HttpAddress,
+}
+
+impl HttpTarget<'_> {
+    /// Calls an integration without templates.
+    ///
+    /// For `$connect`, the response's status decides whether the client is accepted. Otherwise, its body is
+    /// the reply to the client, unless it is empty.
+    pub(super) async fn call(
+        &self,
+        format: HttpFormat,
+        parameters: &RequestParameters,
+        event: &Event<'_>,
+        caller: Caller<'_>,
+    ) -> Result<Answer, CallError> {
+        let mapped = map(parameters, event)?;
+        let answer = match format {
+            HttpFormat::Event => self.send_event(event, &mapped, caller).await?,
+            HttpFormat::Proxy(handling) => self.pass_on(event, handling, &mapped, caller).await?,
+        };
+        if let Event::Connect(_) = event {
+            // The client receives the header `content-encoding`, and may have requested that encoding.
+            let (status, headers, body) = answer.into_parts();
+            return Ok(Answer::new(status, headers, Some(body)));
+        }
+        let (status, headers, body) = answer.into_unencoded_parts()?;
+        Ok(Answer::new(status, headers, Some(body).filter(|body| !body.payload.is_empty())))
+    }
+
+    async fn send_event(
+        &self,
+        event: &Event<'_>,
+        mapped: &Mapped,
+        caller: Caller<'_>,
+    ) -> Result<HttpAnswer, CallError> {
+        let origin = event.origin();
+        let origin = origin.map(|Origin { run, sequence }| [run.to_string(), sequence.to_string()]);
+        let mut headers = vec![("content-type", "application/json"), ("user-agent", USER_AGENT)];
+        if let Some([run, sequence]) = &origin {
+            headers.extend([("posthorn-run", &**run), ("posthorn-sequence", sequence)]);
+        }
+        let client = client_headers(event);
+        headers.extend(client.iter().map(|(name, value)| (*name, &**value)));
+        self.send(&headers, "", event.to_json().into(), mapped, caller).await
+    }
+
+    async fn pass_on(
+        &self,
+        event: &Event<'_>,
+        handling: Option<ContentHandling>,
+        mapped: &Mapped,
+        caller: Caller<'_>,
+    ) -> Result<HttpAnswer, CallError> {
+        let body = match (event, handling) {
+            (Event::Connect(connect), _) => {
+                let headers = connect.handshake.integration_headers();
+                let is_passed_on = |name: &str| {
+                    !NOT_PASSED_ON.iter().any(|other| other.eq_ignore_ascii_case(name))
+                };
+                let headers: Vec<_> =
+                    headers.pairs().filter(|(name, _)| is_passed_on(name)).collect();
+                let query = connect.handshake.query;
+                return self.send(&headers, query, Bytes::new(), mapped, caller).await;
+            }
+            (Event::Message(message), None) => message.message.clone(),
+            (Event::Message(message), Some(handling)) => {
+                handling.convert(message.message.clone()).map_err(not_mapped)?
+            }
+            (Event::Disconnect(_), _) => Message::text(""),
+        };
+        self.send_message(body, mapped, caller).await
+    }
+
+    /// Sends a message, with the content type for text or binary data.
+    pub(super) async fn send_message(
+        &self,
+        message: Message,
+        mapped: &Mapped,
+        caller: Caller<'_>,
+    ) -> Result<HttpAnswer, CallError> {
+        let content_type = match message.kind {
+            MessageKind::Text => "application/json",
+            MessageKind::Binary => "application/octet-stream",
+        };
+        let headers = [("content-type", content_type), ("user-agent", USER_AGENT)];
+        self.send(&headers, "", message.payload, mapped, caller).await
+    }
+
+    /// Mapped parameters replace `headers` and `query` of the same names.
+    pub(super) async fn send(
+        &self,
+        headers: &[(&str, &str)],
+        query: &str,
+        body: Bytes,
+        mapped: &Mapped,
+        caller: Caller<'_>,
+    ) -> Result<HttpAnswer, CallError> {
+        let HttpAddress { method, uri } = self.address;
+        let uri = uri.fill(&mapped.path, query, &mapped.query).map_err(not_mapped)?;
+        let mut request = Request::builder().method(method).uri(uri);
+        for (name, value) in with_defaults(headers.iter().copied(), &mapped.headers) {
+            let name = HeaderName::from_bytes(name.as_bytes());
+            let value = HeaderValue::from_bytes(value.as_bytes());
+            if let (Ok(name), Ok(value)) = (name, value) {
+                request = request.header(name, value);
+            }
+        }
+        let mut request = request.body(Full::new(body)).map_err(not_mapped)?;
+        let span = caller.trace.begin_http(&mut request, false);
+        let answered = self.client.send(request, caller.gate).await;
+        end_http(span, &answered);
+        answered
+    }
+}
+
+/// The connection's user and tags, and the name of a hub client's event.
+fn client_headers(event: &Event<'_>) -> Vec<(&'static str, String)> {
+    const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'+').add(b',').add(b'=');
+    let (client, tags) = (event.client(), event.tags());
+    let tag = |(name, value)| format!("{name}={}", utf8_percent_encode(value, ENCODED));
+    let tags = tags.iter().map(tag).collect::<Vec<_>>().join(",");
+    let user = utf8_percent_encode(client.user_id.unwrap_or_default(), ENCODED).to_string();
+    let name = client.event.map(|(name, _)| name.to_owned()).unwrap_or_default();
+    let headers = [("posthorn-user-id", user), ("posthorn-tags", tags), ("posthorn-event", name)];
+    headers.into_iter().filter(|(_, value)| !value.is_empty()).collect()
+}

@@ -1,0 +1,117 @@
+//! Calls Lambda functions with the Invoke API, at AWS or at a compatible server.
+//!
+//! Calls are signed if there are credentials. Local runtimes require none.
+
+use bytes::Bytes;
+use hyper::{Method, Uri};
+use posthorn_api_gateway::event::answer::Answer as ProxyAnswer;
+use posthorn_api_gateway::event::proxy::Event;
+use posthorn_api_gateway::mapping::parameters::RequestParameters;
+use posthorn_api_gateway::mapping::service::endpoint_of;
+use posthorn_auth::sigv4::Scope;
+use posthorn_config::api::FunctionName;
+
+use crate::aws::{AwsClient, AwsRequest};
+use crate::caller::Caller;
+use crate::http_client::with_defaults;
+use crate::{Answer, CallError, map};
+
+const SERVICE: &str = "lambda";
+/// Maximum length of a failed function's reply in the log.
+const ERROR_CHARS_MAX: usize = 300;
+
+/// The result of a function.
+pub(super) enum Invoked {
+    /// Empty if the function was invoked asynchronously.
+    Returned(Bytes),
+    /// The function ran and failed. The reply is usually an object with `errorMessage`.
+    FunctionError(Bytes),
+}
+
+impl AwsClient {
+    /// `headers` replace the default headers of the Invoke API.
+    pub(super) async fn invoke(
+        &self,
+        function: &FunctionName,
+        payload: Bytes,
+        headers: &[(String, String)],
+        caller: Caller<'_>,
+    ) -> Result<Invoked, CallError> {
+        let ours =
+            [("content-type", "application/json"), ("x-amz-invocation-type", "RequestResponse")];
+        let region = function.region().filter(|_| !self.settings.lambda_names_only);
+        let region = region.unwrap_or(&self.settings.region);
+        let request = AwsRequest {
+            scope: Scope { region, service: SERVICE },
+            method: &Method::POST,
+            uri: self.invocations_of(function, region)?,
+            headers: with_defaults(ours, headers),
+            body: payload,
+            caller,
+        };
+        let answer = self.send(request).await?;
+        match answer.status {
+            200 if answer.headers.contains_key("x-amz-function-error") => {
+                Ok(Invoked::FunctionError(answer.body))
+            }
+            200 | 202 | 204 => Ok(Invoked::Returned(answer.body)),
+            status => {
+                let text = format!("{}: {status}: {}", function.as_str(), excerpt(&answer.body));
+                // The call was rejected before the function ran.
+                let is_refusal = matches!(status, 400..=499);
+                Err(if is_refusal { CallError::NotCalled(text) } else { CallError::Failed(text) })
+            }
+        }
+    }
+
+    fn invocations_of(&self, function: &FunctionName, region: &str) -> Result<Uri, CallError> {
+        let endpoint = self.settings.lambda_endpoint.as_ref();
+        let endpoint = endpoint.map_or_else(|| endpoint_of(SERVICE, region), Uri::to_string);
+        let function = match self.settings.lambda_names_only {
+            true => function.name(),
+            false => function.as_str(),
+        };
+        let uri = format!(
+            "{}/2015-03-31/functions/{}/invocations",
+            endpoint.split('?').next().unwrap_or_default().trim_end_matches('/'),
+            function.replace(':', "%3A").replace('$', "%24")
+        );
+        uri.parse::<Uri>().map_err(|error| CallError::NotCalled(error.to_string()))
+    }
+
+    /// Sends the whole event to a function, which replies with a status, headers and a body.
+    /// The function's reply to `$disconnect` is ignored and not parsed.
+    pub(super) async fn call_proxy(
+        &self,
+        function: &FunctionName,
+        parameters: &RequestParameters,
+        event: &Event<'_>,
+        caller: Caller<'_>,
+    ) -> Result<Answer, CallError> {
+        let mapped = map(parameters, event)?;
+        let payload = event.to_json().into();
+        let invoked = self.invoke(function, payload, &mapped.headers, caller);
+        let function = function.as_str();
+        match invoked.await? {
+            Invoked::Returned(body) if matches!(event, Event::Disconnect(_)) || body.is_empty() => {
+                Ok(Answer::new(200, Vec::new(), None))
+            }
+            Invoked::Returned(body) => {
+                // The status of a reply to a message has no meaning: the function has returned, so the call
+                // succeeded.
+                let status = (!event.is_question()).then_some(200);
+                let answer = ProxyAnswer::parse(&body, status)
+                    .map_err(|error| CallError::BadAnswer(format!("{function}: {error}")))?;
+                let ProxyAnswer { status: answered, headers, body } = answer;
+                Ok(Answer::new(status.unwrap_or(answered), headers, body))
+            }
+            Invoked::FunctionError(error) => {
+                Err(CallError::FunctionError(format!("{function} failed: {}", excerpt(&error))))
+            }
+        }
+    }
+}
+
+pub(super) fn excerpt(body: &[u8]) -> String {
+    String::from_utf8_lossy(body).chars().take(ERROR_CHARS_MAX).collect()
+}

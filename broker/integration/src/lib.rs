@@ -1,0 +1,338 @@
+//! Calls the backends of routes.
+//!
+//! * Every call has a deadline and counts towards its integration's concurrency limit.
+//! * Every attempt passes the call's [`Gate`] directly before it is written.
+//! * This module repeats only the calls of webhooks. Callers repeat others, where necessary.
+
+mod addresses;
+mod authorizer;
+mod aws;
+mod aws_role;
+mod call_trace;
+mod caller;
+mod channels;
+pub mod cloud_event;
+mod custom;
+pub mod egress;
+pub mod forward_proxy;
+mod gate;
+mod grpc;
+mod http;
+mod http_client;
+pub mod key_sets;
+mod lambda;
+mod mock;
+mod places;
+mod sockets;
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use posthorn_api_gateway::event::proxy::Event;
+use posthorn_api_gateway::mapping::facts::Facts;
+use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
+use posthorn_config::api::{CustomBackend, HttpAddress, IntegrationKind, IntegrationSettings};
+use posthorn_config::aws::AwsSettings;
+use posthorn_runtime::telemetry::{Called, GaugeGuard, Metrics};
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::message::content::{DataType, Metadata};
+
+pub use crate::authorizer::{Authorizer, AuthorizerError};
+use crate::aws::AwsClient;
+use crate::caller::Caller;
+use crate::egress::EgressPolicy;
+pub use crate::gate::Gate;
+use crate::grpc::Grpc;
+use crate::http::HttpTarget;
+use crate::http_client::HttpClient;
+use crate::key_sets::KeySets;
+use crate::places::ConcurrencyLimiter;
+
+/// The clients that all integrations of a node share.
+#[derive(Clone)]
+pub struct Clients {
+    egress: EgressPolicy,
+    http: HttpClient,
+    aws: AwsClient,
+    key_sets: KeySets,
+}
+
+/// One integration of one API.
+pub struct Integration {
+    /// Its ID in the API definition.
+    pub id: Arc<str>,
+    kind: IntegrationKind,
+    clients: Clients,
+    /// The connections of a gRPC integration, from its first call on. Other kinds share those of `clients`.
+    grpc: OnceLock<Grpc>,
+    timeout: Option<Duration>,
+    limiter: ConcurrencyLimiter,
+    metrics: Arc<Metrics>,
+}
+
+/// The reply of an integration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Answer {
+    pub status: u16,
+    pub headers: Vec<(String, String)>,
+    /// None means that there is no body, and that the client receives nothing.
+    pub body: Option<Message>,
+    /// Whether an integration response created this reply for the client. Then the client receives it
+    /// whatever its status.
+    pub is_mapped: bool,
+    /// The type of the body, for clients whose subprotocol has types. If absent, text that is JSON is sent as JSON.
+    pub data_type: Option<DataType>,
+    /// For such clients, too.
+    pub metadata: Option<Metadata>,
+}
+
+/// Headers of the answer to `$connect`, which say what the connection gets.
+pub const USER_HEADER: &str = "posthorn-user-id";
+pub const GROUP_HEADER: &str = "posthorn-group";
+pub const ROLE_HEADER: &str = "posthorn-role";
+
+impl Answer {
+    fn new(status: u16, headers: Vec<(String, String)>, body: Option<Message>) -> Answer {
+        Answer { status, headers, body, is_mapped: false, data_type: None, metadata: None }
+    }
+}
+
+/// The reason why a call failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    /// Not called.
+    #[error("the concurrency limit is reached, and the queue is full")]
+    Overloaded,
+    /// Not called.
+    #[error("timed out after {} ms in the queue: the concurrency limit is reached", .0.as_millis())]
+    QueuedTooLong(Duration),
+    /// Not called.
+    #[error("{0}")]
+    NotCalled(String),
+    /// Not called, or not called again.
+    #[error("this node no longer has the connection")]
+    Withdrawn,
+    /// Not called: the event could not be converted to a request.
+    #[error("{0}")]
+    NotMapped(String),
+    /// Not called: the message matches no template, and the definition rejects such messages.
+    #[error("no request template matches this message")]
+    NoTemplate,
+    /// May have been called.
+    #[error("no answer within {} ms", .0.as_millis())]
+    TimedOut(Duration),
+    /// May have been called.
+    #[error("{0}")]
+    Failed(String),
+    /// Called: the function ran and failed.
+    #[error("{0}")]
+    FunctionError(String),
+    /// Called, and the backend reported an error.
+    #[error("the backend answered with status {0}")]
+    ErrorStatus(u16),
+    /// Called, but the reply is invalid.
+    #[error("{0}")]
+    BadAnswer(String),
+}
+
+impl Clients {
+    pub fn new(aws: Arc<AwsSettings>, egress: EgressPolicy) -> Clients {
+        let http = HttpClient::new(&egress);
+        let aws = AwsClient::new(http.clone(), aws, &egress);
+        let key_sets = KeySets::new(http.clone());
+        Clients { egress, http, aws, key_sets }
+    }
+
+    /// Shares connections and keys, but uses other AWS settings.
+    pub fn with_aws(&self, aws: Arc<AwsSettings>) -> Clients {
+        let Clients { egress, http, key_sets, .. } = self.clone();
+        Clients { aws: AwsClient::new(http.clone(), aws, &egress), egress, http, key_sets }
+    }
+
+    /// The public keys of token issuers.
+    pub fn key_sets(&self) -> &KeySets {
+        &self.key_sets
+    }
+
+    pub fn aws(&self) -> &AwsSettings {
+        &self.aws.settings
+    }
+
+    fn http_target<'a>(&'a self, address: &'a HttpAddress) -> HttpTarget<'a> {
+        HttpTarget { client: &self.http, address }
+    }
+}
+
+impl CallError {
+    /// The HTTP status for this error.
+    pub fn status(&self) -> u16 {
+        match self {
+            CallError::Overloaded | CallError::QueuedTooLong(_) | CallError::Withdrawn => 503,
+            CallError::NotCalled(_) | CallError::Failed(_) | CallError::FunctionError(_) => 502,
+            CallError::NotMapped(_) | CallError::ErrorStatus(_) | CallError::BadAnswer(_) => 500,
+            CallError::NoTemplate => 415,
+            CallError::TimedOut(_) => 504,
+        }
+    }
+
+    /// The reason for traces. It never quotes the client or the backend, and the log has the details.
+    pub fn summary(&self) -> String {
+        match self {
+            CallError::Overloaded
+            | CallError::QueuedTooLong(_)
+            | CallError::Withdrawn
+            | CallError::NoTemplate
+            | CallError::ErrorStatus(_)
+            | CallError::TimedOut(_) => self.to_string(),
+            CallError::NotCalled(_) => "the backend could not be called".to_owned(),
+            CallError::NotMapped(_) => "the event could not be converted to a request".to_owned(),
+            CallError::Failed(_) => "the call of the backend failed".to_owned(),
+            CallError::FunctionError(_) => "the function failed".to_owned(),
+            CallError::BadAnswer(_) => "the backend's answer is invalid".to_owned(),
+        }
+    }
+
+    fn label(&self) -> Called {
+        match self {
+            CallError::Overloaded => Called::Overloaded,
+            CallError::QueuedTooLong(_) => Called::QueuedTooLong,
+            CallError::TimedOut(_) => Called::TimedOut,
+            CallError::NotCalled(_)
+            | CallError::Withdrawn
+            | CallError::NotMapped(_)
+            | CallError::NoTemplate
+            | CallError::Failed(_)
+            | CallError::FunctionError(_)
+            | CallError::ErrorStatus(_)
+            | CallError::BadAnswer(_) => Called::Failed,
+        }
+    }
+}
+
+impl Integration {
+    pub fn new(
+        id: Arc<str>,
+        settings: &IntegrationSettings,
+        clients: &Clients,
+        metrics: Arc<Metrics>,
+    ) -> Integration {
+        let mut kind = settings.kind.clone();
+        // The node's settings may replace the endpoint of an AWS service.
+        if let IntegrationKind::Custom { backend: CustomBackend::Service { address, .. }, .. } =
+            &mut kind
+            && let Some(endpoint) = clients.aws().endpoints.get(address.service.name)
+        {
+            address.uri = address.uri.clone().below(&endpoint.to_string());
+        }
+        Integration {
+            id,
+            kind,
+            clients: clients.clone(),
+            grpc: OnceLock::new(),
+            timeout: settings.timeout,
+            limiter: ConcurrencyLimiter::new(settings.limits, metrics.integrations.waiting.clone()),
+            metrics,
+        }
+    }
+
+    /// Whether the integration replies without calling a backend.
+    pub fn is_mock(&self) -> bool {
+        matches!(
+            self.kind,
+            IntegrationKind::Mock { .. }
+                | IntegrationKind::Custom { backend: CustomBackend::Mock, .. }
+        )
+    }
+
+    /// Whether it calls a handler of Web PubSub's events.
+    pub fn is_webhook(&self) -> bool {
+        matches!(self.kind, IntegrationKind::CloudEvent { .. })
+    }
+
+    /// Whether it calls a Lambda function.
+    pub fn is_function(&self) -> bool {
+        self.kind.function().is_some()
+    }
+
+    /// The reply, if no backend has to be called.
+    pub fn answer_now(&self, info: &ConnectionInfo, message: Option<&Message>) -> Option<Answer> {
+        let IntegrationKind::Mock { response } = &self.kind else { return None };
+        Some(mock::answer(response, info, message))
+    }
+
+    /// A call that a pause interrupts waits for its end, and then begins again.
+    pub async fn call(&self, event: &Event<'_>, gate: &Arc<dyn Gate>) -> Result<Answer, CallError> {
+        if let Some(answer) = self.answer_now(event.info(), event.message()) {
+            return Ok(answer);
+        }
+        let started = Instant::now();
+        let in_flight = GaugeGuard::new(&self.metrics.integrations.in_flight);
+        let result = loop {
+            match within(self.timeout, self.call_in_turn(event, gate)).await {
+                Ok(Err(CallError::Withdrawn)) if gate.wait().await => (),
+                Ok(result) => break result,
+                Err(timeout) => break Err(CallError::TimedOut(timeout)),
+            }
+        };
+        drop(in_flight);
+        self.metrics.integrations.call_seconds.record(started.elapsed());
+        let label = result.as_ref().map_or_else(CallError::label, |_| Called::Answered);
+        self.metrics.integrations.calls.at(label).increment(1);
+        result
+    }
+
+    async fn call_in_turn(
+        &self,
+        event: &Event<'_>,
+        gate: &Arc<dyn Gate>,
+    ) -> Result<Answer, CallError> {
+        let _permit = self.limiter.take().await?;
+        let caller = Caller::new(event, &**gate);
+        let clients = &self.clients;
+        match &self.kind {
+            IntegrationKind::AwsProxy { function, parameters } => {
+                clients.aws.call_proxy(function, parameters, event, caller).await
+            }
+            IntegrationKind::CloudEvent { address, keys } => {
+                cloud_event::call(clients.http_target(address), keys, event, caller).await
+            }
+            IntegrationKind::Custom { backend, mapping } => {
+                custom::call(clients, backend, mapping, event, caller).await
+            }
+            IntegrationKind::Grpc { uri } => {
+                let grpc = self.grpc.get_or_init(|| Grpc::new(uri, &clients.egress));
+                grpc.call(event, gate.clone()).await
+            }
+            IntegrationKind::Http { address, parameters, format } => {
+                clients.http_target(address).call(*format, parameters, event, caller).await
+            }
+            IntegrationKind::Mock { response } => {
+                Ok(mock::answer(response, event.info(), event.message()))
+            }
+        }
+    }
+}
+
+/// Evaluates the parameters of a request for an event.
+fn map(parameters: &RequestParameters, event: &Event<'_>) -> Result<Mapped, CallError> {
+    if parameters.is_empty() {
+        return Ok(Mapped::default());
+    }
+    parameters.map(&Facts::of(event).source()).map_err(not_mapped)
+}
+
+fn not_mapped(error: impl std::fmt::Display) -> CallError {
+    CallError::NotMapped(error.to_string())
+}
+
+/// Waits for at most `timeout`, or without a limit. The error is the timeout that has passed.
+async fn within<T>(
+    timeout: Option<Duration>,
+    asked: impl Future<Output = T>,
+) -> Result<T, Duration> {
+    match timeout {
+        Some(timeout) => tokio::time::timeout(timeout, asked).await.map_err(|_| timeout),
+        None => Ok(asked.await),
+    }
+}

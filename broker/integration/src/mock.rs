@@ -1,0 +1,24 @@
+//! An integration that replies without calling a backend.
+
+use posthorn_config::api::MockResponse;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection_info::ConnectionInfo;
+
+use crate::Answer;
+
+pub(super) fn answer(
+    response: &MockResponse,
+    info: &ConnectionInfo,
+    message: Option<&Message>,
+) -> Answer {
+    let (status, body) = match response {
+        MockResponse::Static { status, body } => {
+            let fill_in = |body: &str| {
+                Message::text(body.replace("$context.connectionId", &info.connection.to_string()))
+            };
+            (*status, body.as_deref().map(fill_in))
+        }
+        MockResponse::Echo => (200, message.cloned()),
+    };
+    Answer::new(status, Vec::new(), body)
+}

@@ -1,0 +1,183 @@
+//! Limits the open connections to backends, for all integrations, authorizers and token issuers together.
+//!
+//! Invariants:
+//!
+//! * A connection holds its permit from before the DNS lookup until its socket is closed.
+//! * No host can use the last eighth of the permits, so that one slow backend leaves some for the others.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// How long a call waits for another connection to close.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// A connection for HTTP/1.1 is replaced once it has had one of these numbers of calls and ages. So calls reach new pods, and
+/// few of them wait for a handshake.
+const WORN: [(u32, Duration); 2] = [(100, Duration::from_secs(2)), (10, Duration::from_secs(15))];
+
+/// When a connection was opened, and its calls. Each response has this extension.
+#[derive(Clone)]
+pub(super) struct Wear(Instant, Arc<AtomicU32>);
+
+/// Issues the permits.
+pub(super) struct Sockets {
+    max: usize,
+    all: Arc<Semaphore>,
+    /// Hosts with connections, each with the permits that it can still take.
+    hosts: Mutex<BTreeMap<Box<str>, Weak<Semaphore>>>,
+}
+
+/// The permit for one connection.
+#[derive(Debug)]
+pub(super) struct Place {
+    _of_all: OwnedSemaphorePermit,
+    _of_host: OwnedSemaphorePermit,
+}
+
+/// A connection that releases its permit when it is closed.
+#[derive(Debug)]
+pub struct Socket {
+    stream: TcpStream,
+    _place: Place,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot connect to `{host}`: all {max} connections to backends are in use, or 7/8 of them by this host. \
+     Raise the limit of open files, or make the backends faster"
+)]
+pub(super) struct TooMany {
+    host: Box<str>,
+    max: usize,
+}
+
+impl Sockets {
+    pub(super) fn new(max: usize) -> Sockets {
+        let max = max.min(Semaphore::MAX_PERMITS);
+        Sockets { max, all: Arc::new(Semaphore::new(max)), hosts: Mutex::default() }
+    }
+
+    /// Maximum number of idle connections to keep for one host.
+    pub(super) fn idle_max(&self) -> usize {
+        self.max / 16
+    }
+
+    pub(super) async fn take(&self, host: &str) -> Result<Place, TooMany> {
+        let of_host = self.of_host(host);
+        let taken = async {
+            // In this order, so that a call that waits for a slow host holds no permit that others could
+            // use.
+            let of_host = of_host.acquire_owned().await.ok()?;
+            let of_all = self.all.clone().acquire_owned().await.ok()?;
+            Some(Place { _of_all: of_all, _of_host: of_host })
+        };
+        let taken = tokio::time::timeout(WAIT_MAX, taken).await.ok().flatten();
+        taken.ok_or_else(|| TooMany { host: host.into(), max: self.max })
+    }
+
+    fn of_host(&self, host: &str) -> Arc<Semaphore> {
+        let mut hosts = self.hosts.lock();
+        if let Some(places) = hosts.get(host).and_then(Weak::upgrade) {
+            return places;
+        }
+        hosts.retain(|_, places| places.strong_count() > 0);
+        let places = Arc::new(Semaphore::new(self.max - self.max / 8));
+        hosts.insert(host.into(), Arc::downgrade(&places));
+        places
+    }
+}
+
+impl Socket {
+    pub(super) fn new(stream: TcpStream, place: Place) -> Socket {
+        Socket { stream, _place: place }
+    }
+}
+
+impl Wear {
+    /// Counts a call. True if it should be the last.
+    pub(super) fn on_called(&self) -> bool {
+        let calls = self.1.fetch_add(1, Ordering::Relaxed) + 1;
+        WORN.iter().any(|(calls_min, age_min)| calls >= *calls_min && self.0.elapsed() >= *age_min)
+    }
+}
+
+impl Connection for Socket {
+    fn connected(&self) -> Connected {
+        Connected::new().extra(Wear(Instant::now(), Arc::default()))
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_host_cannot_use_all_connections() {
+        let sockets = Sockets::new(16);
+        // None means that the call has to wait.
+        let take = |host| sockets.take(host).now_or_never().map(|place| place.expect("a permit"));
+        let mut held: Vec<_> = (0..14).map(|_| take("slow.test")).collect();
+        assert!(held.iter().all(Option::is_some));
+        assert!(take("slow.test").is_none());
+        held.extend(["a.test", "b.test"].map(take));
+        assert!(held.iter().all(Option::is_some));
+        assert!(take("c.test").is_none());
+        held.clear();
+        assert!(take("slow.test").is_some());
+        assert!(take("c.test").is_some());
+        assert_eq!(sockets.hosts.lock().len(), 1, "hosts without connections are removed");
+    }
+}

@@ -1,0 +1,41 @@
+//! Validates API keys, and enforces their usage plans at this node.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_auth::usage_plan::{self, Refusal, Usage, UsagePlans};
+use posthorn_config::api::ApiKeySource;
+use posthorn_types::connection_info::ApiKey;
+
+/// The keys of one stage.
+pub struct ApiKeys {
+    pub source: ApiKeySource,
+    plans: Arc<UsagePlans>,
+    /// Held only briefly, and only used by handshakes.
+    usage: Arc<Mutex<Usage>>,
+    stage: usage_plan::Stage,
+}
+
+impl ApiKeys {
+    pub fn new(
+        source: ApiKeySource,
+        plans: Arc<UsagePlans>,
+        usage: Arc<Mutex<Usage>>,
+        api: &Arc<str>,
+        stage: &Arc<str>,
+    ) -> ApiKeys {
+        let stage = usage_plan::Stage { api: api.clone(), stage: stage.clone() };
+        ApiKeys { source, plans, usage, stage }
+    }
+
+    /// Validates a key, and charges its usage plan for one handshake.
+    pub(super) fn accept(&self, value: Option<&str>, now_ms: u64) -> Result<ApiKey, Refusal> {
+        let value = value.ok_or(Refusal::Forbidden)?;
+        let now = (Instant::now(), now_ms);
+        let mut usage = self.usage.lock();
+        let id = usage.admit(&self.plans, value, &self.stage, RouteKey::CONNECT, now)?;
+        Ok(ApiKey { id: (&*id).into(), value: Some(value.into()) })
+    }
+}

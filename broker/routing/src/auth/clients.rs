@@ -1,0 +1,430 @@
+//! Authorizes clients' handshakes, before the connection is registered or `$connect` is called.
+//!
+//! [`ClientPolicy::authorize`] runs all checks of a stage, the cheapest first.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_api_gateway::event::context::Request;
+use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_api_gateway::event::proxy::AuthorizerEvent;
+use posthorn_api_gateway::mapping::declared::RequiredParameters;
+use posthorn_auth::arn::INVOKE;
+use posthorn_auth::authorizer::AuthorizerAnswer;
+use posthorn_auth::identity_source::{IdentityFields, first_absent};
+use posthorn_auth::origin::OriginRules;
+use posthorn_auth::page::Page;
+use posthorn_auth::policy::PolicyContext;
+use posthorn_base::ids::{request, x_ray_id};
+use posthorn_config::api::{ApiKeySource, Authorization, HubAuthorization};
+use posthorn_config::principals::PrincipalSettings;
+use posthorn_integration::{Authorizer, AuthorizerError, Clients};
+use posthorn_runtime::telemetry::Refused;
+use posthorn_session::encodings::web_pubsub::downstream::refresh::RefreshError;
+use posthorn_session::login::{Changed, Login};
+use posthorn_types::connection_info::{ApiKey, Authorized, ConnectionInfo, Signer};
+use tracing::field::display;
+use tracing::info;
+
+use crate::auth::StageIdentity;
+use crate::auth::api_keys::ApiKeys;
+use crate::auth::hubs::{self, HubClient, HubRequest};
+use crate::auth::jwt::JwtAuthorizer;
+use crate::auth::refusal::{BROKEN, FORBIDDEN, Refusal, Rejection, UNAUTHORIZED};
+use crate::auth::sigv4::Signers;
+use crate::auth::throttles::Limiter;
+
+/// The rules by which a stage accepts clients.
+pub struct ClientPolicy {
+    pub stage: Arc<StageIdentity>,
+    /// Rate limit of the whole account.
+    pub account: Option<Limiter>,
+    /// Rate limit for handshakes.
+    pub handshakes: Option<Limiter>,
+    /// Web pages from which browsers may connect. `None` allows all.
+    pub allowed_origins: Option<OriginRules>,
+    /// Set if clients must send an API key.
+    pub api_keys: Option<ApiKeys>,
+    /// Parameters that a handshake must have.
+    pub required_parameters: Option<RequiredParameters>,
+    pub authorizer: ConnectAuthorizer,
+    /// Whether clients of the hub need no token.
+    pub allows_anonymous: bool,
+    pub hub_authorization: HubAuthorization,
+}
+
+/// How the clients of a stage are authorized.
+pub enum ConnectAuthorizer {
+    Open,
+    /// By a Lambda function or an HTTP server.
+    External(Box<Authorizer>),
+    /// By Signature Version 4, with a known access key.
+    Signed(Signers),
+    /// By a JSON Web Token.
+    Tokens(JwtAuthorizer),
+    /// By the first of these that accepts the client.
+    Any(Vec<ConnectAuthorizer>),
+}
+
+/// The result for an accepted client.
+#[derive(Default)]
+pub struct Accepted {
+    pub authorized: Option<Authorized>,
+    /// How long the authorizer took, if it was called.
+    pub authorizer_latency_ms: Option<u64>,
+    pub api_key: Option<ApiKey>,
+    pub signer: Option<Box<Signer>>,
+    /// Set for clients of a hub.
+    pub hub: Option<HubClient>,
+    /// Set if the connection ends with its token.
+    pub login: Option<Login>,
+    /// The API key that the authorizer returned.
+    usage_identifier_key: Option<Box<str>>,
+}
+
+const API_KEY: &str = "x-api-key";
+
+impl ConnectAuthorizer {
+    pub fn new(
+        authorization: &Authorization,
+        principals: &Arc<PrincipalSettings>,
+        clients: &Clients,
+    ) -> ConnectAuthorizer {
+        match authorization {
+            Authorization::None => ConnectAuthorizer::Open,
+            Authorization::Custom(settings) => {
+                ConnectAuthorizer::External(Box::new(Authorizer::new(settings, clients)))
+            }
+            Authorization::Iam => ConnectAuthorizer::Signed(Signers::new(principals.clone())),
+            Authorization::Jwt(settings) => {
+                ConnectAuthorizer::Tokens(JwtAuthorizer::new(settings, clients))
+            }
+            Authorization::Any(ways) => {
+                let ways = ways.iter().map(|way| ConnectAuthorizer::new(way, principals, clients));
+                ConnectAuthorizer::Any(ways.collect())
+            }
+        }
+    }
+}
+
+impl ClientPolicy {
+    /// Runs all checks for a handshake, the cheapest first. Credentials for the broker itself are removed from `parts`.
+    pub async fn authorize(
+        &self,
+        info: &ConnectionInfo,
+        parts: &mut HandshakeParts,
+        hub: Option<HubRequest<'_>>,
+    ) -> Result<Accepted, Rejection> {
+        let request = request(parts.trace);
+        let accepted = self.check_request(info, parts, request, hub).await;
+        accepted.map_err(|refusal| Rejection { request, refusal })
+    }
+
+    /// Counts a handshake against the rate limits of the account and of `$connect`.
+    pub fn check_rate(&self) -> Result<(), Refusal> {
+        let (account, handshakes) = (self.account.as_ref(), self.handshakes.as_ref());
+        if account.is_some() || handshakes.is_some() {
+            Limiter::take_both(account, handshakes, Instant::now())?;
+        }
+        Ok(())
+    }
+
+    /// Also applies to clients that return to their connections.
+    pub fn check_origin(&self, parts: &HandshakeParts) -> Result<(), Refusal> {
+        if self.allowed_origins.as_ref().is_some_and(|rules| !Page::of(parts).may_connect(rules)) {
+            let reason = Some("the page's origin is not in allowed_origins".to_owned());
+            return Err(Refusal { label: Refused::Origin, reason, ..FORBIDDEN });
+        }
+        Ok(())
+    }
+
+    async fn check_request(
+        &self,
+        info: &ConnectionInfo,
+        parts: &mut HandshakeParts,
+        request: Request,
+        hub: Option<HubRequest<'_>>,
+    ) -> Result<Accepted, Refusal> {
+        self.check_rate()?;
+        self.check_origin(parts)?;
+        let mut api_key = match &self.api_keys {
+            Some(keys) if keys.source == ApiKeySource::Header => {
+                Some(keys.accept(parts.header(API_KEY), request.at_ms)?)
+            }
+            Some(_) | None => None,
+        };
+        // Check this before the token is removed: it may be a required parameter.
+        let missing = self.missing_parameters(parts, request);
+        let accepted = match hub {
+            Some(hub)
+                if self.hub_authorization == HubAuthorization::Stage
+                    && !hub.keys.have_signed(parts) =>
+            {
+                Box::pin(self.check_hub_client(info, parts, request, hub)).await?
+            }
+            Some(hub) => {
+                let client = hub.keys.accept_client(
+                    (&self.stage, self.allows_anonymous),
+                    (hub.name, info.connection),
+                    parts,
+                    request.at_ms / 1000,
+                );
+                let (client, authorized) = client.inspect_err(|reason| {
+                    log_rejected_token(info, request, &reason);
+                })?;
+                Accepted { authorized, hub: Some(client), ..Accepted::default() }
+            }
+            // Boxed, because the call of an authorizer would take kilobytes before the client has sent anything.
+            None => Box::pin(self.check_credentials(info, parts, (request, None))).await?,
+        };
+        if let Some(names) = missing {
+            // The wording of API Gateway's REST APIs.
+            let message = format!("Missing required request parameters: [{names}]");
+            return Err(Refusal::bad_parameter(message));
+        }
+        if let Some(keys) = self.api_keys.as_ref().filter(|_| api_key.is_none()) {
+            api_key = Some(keys.accept(accepted.usage_identifier_key.as_deref(), request.at_ms)?);
+        }
+        Ok(Accepted { api_key, ..accepted })
+    }
+
+    fn missing_parameters(&self, parts: &HandshakeParts, request: Request) -> Option<String> {
+        let required = self.required_parameters.as_ref()?;
+        let (headers, trace_id) = (parts.headers(), x_ray_id(request.trace));
+        let handshake = parts.handshake(&headers, &trace_id);
+        required.missing(&handshake.authorizer_headers(), &handshake.query_fields())
+    }
+
+    /// Lets the stage's authorizers decide about a client of its hub. They find its token in the header `Authorization`.
+    async fn check_hub_client(
+        &self,
+        info: &ConnectionInfo,
+        parts: &mut HandshakeParts,
+        request: Request,
+        hub: HubRequest<'_>,
+    ) -> Result<Accepted, Refusal> {
+        let token = hubs::take_offered_token(parts).or_else(|| hubs::find_token(parts));
+        hubs::set_token_header(parts, token.as_deref());
+        let accepted = self.check_credentials(info, parts, (request, token.as_deref())).await?;
+        hubs::take_token(parts);
+        if matches!(self.authorizer, ConnectAuthorizer::Open) {
+            // Only `$connect` can check it.
+            hubs::set_token_header(parts, token.as_deref());
+        }
+        let client = hub.accept_authorized(info.connection, parts, accepted.authorized.as_ref());
+        let client = client.inspect_err(|reason| log_rejected_token(info, request, &reason))?;
+        Ok(Accepted {
+            hub: Some(HubClient { login: accepted.login.clone(), ..client }),
+            ..accepted
+        })
+    }
+
+    /// Verifies a later token of a client. The result is like its current `login`.
+    pub async fn refresh(
+        &self,
+        (token, login): (&str, &Login),
+        now_s: u64,
+    ) -> Result<Login, RefreshError> {
+        let authorizers = match &self.authorizer {
+            ConnectAuthorizer::Any(authorizers) => authorizers,
+            authorizer => std::slice::from_ref(authorizer),
+        };
+        // A reload may have removed the authorizer that accepted the client.
+        let mut errors = Vec::new();
+        for authorizer in authorizers {
+            let ConnectAuthorizer::Tokens(authorizer) = authorizer else { continue };
+            match authorizer.refresh(token, now_s).await {
+                Ok(later) if later.is_like(login) => return Ok(later),
+                Ok(_) => errors.push(Changed.into()),
+                Err(error) => errors.push(error),
+            }
+        }
+        let rank = |error: &RefreshError| match error {
+            RefreshError::Unavailable | RefreshError::TooManyRequests => 0,
+            RefreshError::Changed(_) => 1,
+            RefreshError::Invalid(_) => 2,
+        };
+        Err(errors.into_iter().min_by_key(rank).unwrap_or(Changed.into()))
+    }
+
+    /// `request` has the token of a hub's client, wherever it has sent it.
+    async fn check_credentials(
+        &self,
+        info: &ConnectionInfo,
+        parts: &mut HandshakeParts,
+        request: (Request, Option<&str>),
+    ) -> Result<Accepted, Refusal> {
+        let ConnectAuthorizer::Any(authorizers) = &self.authorizer else {
+            return self.ask_one(&self.authorizer, info, parts, request).await;
+        };
+        let mut refusal = UNAUTHORIZED;
+        for authorizer in authorizers {
+            // An authorizer may remove credentials that the next one needs.
+            let mut own_parts = parts.clone();
+            match self.ask_one(authorizer, info, &mut own_parts, request).await {
+                Ok(accepted) => {
+                    *parts = own_parts;
+                    return Ok(accepted);
+                }
+                // The highest status says most: 500 if an authorizer failed, 403 if it knows the client.
+                Err(other) if other.status >= refusal.status => refusal = other,
+                Err(_) => (),
+            }
+        }
+        Err(refusal)
+    }
+
+    async fn ask_one(
+        &self,
+        authorizer: &ConnectAuthorizer,
+        info: &ConnectionInfo,
+        parts: &mut HandshakeParts,
+        (request, hub_token): (Request, Option<&str>),
+    ) -> Result<Accepted, Refusal> {
+        match authorizer {
+            // The configuration allows no nesting.
+            ConnectAuthorizer::Any(_) => Err(UNAUTHORIZED),
+            ConnectAuthorizer::Open => Ok(Accepted::default()),
+            ConnectAuthorizer::External(authorizer) => {
+                ask(authorizer, &self.stage, info, request, parts).await
+            }
+            ConnectAuthorizer::Signed(signers) => {
+                let context = policy_context(info, parts, request);
+                let signer = signers.authorize(&self.stage, parts, &context)?;
+                Ok(Accepted { signer: Some(Box::new(signer)), ..Accepted::default() })
+            }
+            ConnectAuthorizer::Tokens(authorizer) => {
+                let (origins, now_s) = (self.allowed_origins.as_ref(), request.at_ms / 1000);
+                let claims = authorizer.authorize(parts, hub_token, origins, now_s).await;
+                let claims = claims.inspect_err(|reason| {
+                    log_rejected_token(info, request, &reason);
+                })?;
+                Ok(Accepted {
+                    authorized: Some(authorizer.context_of(&claims)),
+                    login: authorizer.login_of(&claims),
+                    ..Accepted::default()
+                })
+            }
+        }
+    }
+}
+
+/// Calls an authorizer, and evaluates the policy that it returns.
+async fn ask(
+    authorizer: &Authorizer,
+    stage: &StageIdentity,
+    info: &ConnectionInfo,
+    request: Request,
+    parts: &HandshakeParts,
+) -> Result<Accepted, Refusal> {
+    let (headers, trace_id) = (parts.headers(), x_ray_id(request.trace));
+    let (handshake, method_arn) =
+        (parts.handshake(&headers, &trace_id), stage.connect_arn(&stage.account_id));
+    let event = AuthorizerEvent {
+        info,
+        request,
+        method_arn: &method_arn,
+        handshake,
+        stage_variables: &stage.variables,
+    };
+    let started = Instant::now();
+    let answer = call(authorizer, &event).await?;
+    let context = policy_context(info, parts, request);
+    match answer.policy.evaluate(INVOKE, &method_arn, &context).refusal() {
+        None => Ok(Accepted {
+            authorized: Some(answer.authorized),
+            authorizer_latency_ms: Some(started.elapsed().as_millis() as u64),
+            usage_identifier_key: answer.usage_identifier_key,
+            ..Accepted::default()
+        }),
+        Some(message) => Err(Refusal { message: message.into(), ..FORBIDDEN }),
+    }
+}
+
+async fn call(
+    authorizer: &Authorizer,
+    event: &AuthorizerEvent<'_>,
+) -> Result<AuthorizerAnswer, Refusal> {
+    let (headers, query) = (event.handshake.authorizer_headers(), event.handshake.query_fields());
+    let fields = Sent { event, headers, query };
+    if let Some(source) = first_absent(&authorizer.identity_sources, &fields) {
+        let reason = Some(format!("the client did not send {source}"));
+        return Err(Refusal { reason, ..UNAUTHORIZED });
+    }
+    authorizer.ask(event).await.map_err(|error| match error {
+        AuthorizerError::Unauthorized => {
+            Refusal { reason: Some(error.to_string()), ..UNAUTHORIZED }
+        }
+        AuthorizerError::Failed(error) => {
+            let AuthorizerEvent { info, request, .. } = event;
+            let (api, connection) = (&info.endpoint.api_id, info.connection);
+            let (trace, request) = (request.trace_id().map(display), request.id);
+            info!(%api, %connection, %request, trace, %error, "the authorizer failed");
+            Refusal { reason: Some(error), ..BROKEN }
+        }
+    })
+}
+
+fn log_rejected_token(info: &ConnectionInfo, request: Request, reason: &dyn std::fmt::Display) {
+    let (api, connection) = (&info.endpoint.api_id, info.connection);
+    let (trace, request) = (request.trace_id().map(display), request.id);
+    info!(%api, %connection, %request, trace, %reason, "rejected a client's token");
+}
+
+fn policy_context<'a>(
+    info: &'a ConnectionInfo,
+    parts: &'a HandshakeParts,
+    request: Request,
+) -> PolicyContext<'a> {
+    PolicyContext {
+        source_ip: info.source_ip,
+        is_secure: parts.is_secure,
+        now_ms: request.at_ms,
+        user_agent: info.user_agent.as_deref(),
+        referer: parts.header("referer"),
+    }
+}
+
+/// The handshake's fields, for identity sources.
+struct Sent<'a> {
+    event: &'a AuthorizerEvent<'a>,
+    /// Including those that the node adds.
+    headers: Fields<'a>,
+    query: Fields<'a>,
+}
+
+impl IdentityFields for Sent<'_> {
+    fn header(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.headers.last_ignoring_case(name).map(Cow::Borrowed)
+    }
+
+    fn query(&self, name: &str) -> Option<Cow<'_, str>> {
+        let pairs = self.query.pairs().filter(|(other, _)| *other == name);
+        pairs.last().map(|(_, value)| Cow::Borrowed(value))
+    }
+
+    fn context(&self, name: &str) -> Option<Cow<'_, str>> {
+        let AuthorizerEvent { info, request, .. } = self.event;
+        let value = match name {
+            "apiId" => info.endpoint.api_id.to_string(),
+            "connectedAt" => info.connected_at_ms.to_string(),
+            "connectionId" => info.connection.to_string(),
+            "domainName" => info.endpoint.domain_name.to_string(),
+            "extendedRequestId" | "requestId" => request.id.to_string(),
+            "identity.sourceIp" => info.source_ip.to_string(),
+            "identity.userAgent" => info.user_agent.as_deref()?.to_owned(),
+            // Only the presence of a value matters.
+            "requestTime" | "requestTimeEpoch" => request.at_ms.to_string(),
+            "routeKey" => "$connect".to_owned(),
+            "stage" => info.endpoint.stage.to_string(),
+            _ => return None,
+        };
+        Some(value.into())
+    }
+
+    fn stage_variable(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.event.stage_variables.get(name).map(|value| value.as_str().into())
+    }
+}

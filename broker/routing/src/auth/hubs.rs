@@ -1,0 +1,342 @@
+//! Authorizes clients and callers of hubs, by tokens that are signed with an access key. Also describes the clients that a
+//! stage's authorizers have accepted.
+//!
+//! The token is removed from the handshake, so that it does not reach the `$connect` integration or a log.
+
+use std::sync::Arc;
+
+use percent_encoding::percent_decode_str;
+use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_auth::principal::{Principal, Verb, bearer_token};
+use posthorn_auth::token_source::TokenSource;
+use posthorn_config::principals::PrincipalSettings;
+use posthorn_session::encodings::web_pubsub::client_token::{
+    AccessError, AccessKey, ClientToken, verify_call,
+};
+use posthorn_session::encodings::web_pubsub::reconnection_token::{self, ReconnectionError};
+use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
+use posthorn_session::login::Login;
+use posthorn_session::protocol::Protocol as _;
+use posthorn_types::connection_info::{Authorized, ROLES};
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::names;
+use posthorn_types::message::permissions::{Permissions, RoleError};
+use serde_json::json;
+
+use crate::auth::{StageIdentity, jwt};
+
+/// The access keys of all principals.
+#[derive(Default)]
+pub struct HubKeys {
+    keys: Vec<AccessKey>,
+    /// The principal of each key.
+    principals: Vec<Arc<Principal>>,
+}
+
+/// A client's request to a hub.
+#[derive(Clone, Copy)]
+pub struct HubRequest<'r> {
+    /// As in the URL.
+    pub name: &'r str,
+    pub keys: &'r HubKeys,
+    pub cluster_id: Option<[u8; 16]>,
+}
+
+/// A client of a hub, after it was accepted.
+pub struct HubClient {
+    pub permissions: Permissions,
+    /// The principal whose key signed the token, or the first with a key if there is no token. `None` if the stage's
+    /// authorizers have accepted the client.
+    pub principal: Option<Arc<str>>,
+    /// Set if the connection ends with its token.
+    pub login: Option<Login>,
+    /// Whether it wants the notice `joined`.
+    pub shows_joins: bool,
+    /// The first subprotocol with groups that the client offers, and its name as the client wrote it.
+    pub protocol: Option<(Subprotocol, Box<str>)>,
+    /// With it, the client can recover its connection. Only for reliable subprotocols.
+    pub reconnection_token: Option<Box<str>>,
+    /// For clients without a subprotocol that send all their messages to a group: its name, and whether they do not want
+    /// their own messages back.
+    pub sends_to_group: Option<(String, bool)>,
+}
+
+impl Grant<'_> {
+    /// A year.
+    pub const MINUTES_MAX: u32 = 525_600;
+}
+
+impl HubClient {
+    /// It has no principal yet.
+    fn new(
+        parts: &HandshakeParts,
+        permissions: Permissions,
+        reconnection_token: impl FnOnce() -> String,
+    ) -> HubClient {
+        let protocol = |name: &String| Some((Subprotocol::named(name)?, name.as_str().into()));
+        let protocol = parts.subprotocols.iter().find_map(protocol);
+        let is_reliable = protocol.as_ref().is_some_and(|(one, _)| one.is_reliable());
+        HubClient {
+            permissions,
+            principal: None,
+            login: None,
+            shows_joins: parameter(&parts.query, "notices").is_some_and(|own| own == "joined"),
+            reconnection_token: is_reliable.then(|| reconnection_token().into()),
+            sends_to_group: raw_group(&parts.query).filter(|_| protocol.is_none()),
+            protocol,
+        }
+    }
+
+    pub fn is_reliable(&self) -> bool {
+        self.protocol.as_ref().is_some_and(|(protocol, _)| protocol.is_reliable())
+    }
+}
+
+/// How much a node without the connection knows about a reconnection token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Signature {
+    /// The cluster signed it, or a key that may connect clients to the hub.
+    Verified,
+    /// No current key signed it. Only the nodes that have the connection can tell whether an earlier one did.
+    Unverified,
+}
+
+/// The claims of a client's token.
+pub struct Grant<'a> {
+    pub user: Option<&'a str>,
+    pub groups: &'a [String],
+    pub roles: &'a [String],
+    pub minutes: u32,
+}
+
+/// Why no token was signed.
+#[derive(Debug, thiserror::Error)]
+pub enum GrantError {
+    #[error("no principal has `hub_keys` and the permission `connect` for this hub")]
+    NoKey,
+    #[error("{0}")]
+    Invalid(&'static str),
+}
+
+/// Why a client or a caller of a hub is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum HubError {
+    #[error("there is no access token")]
+    Missing,
+    #[error(transparent)]
+    Token(#[from] AccessError),
+    #[error(transparent)]
+    Role(#[from] RoleError),
+    #[error(transparent)]
+    Reconnection(#[from] ReconnectionError),
+    #[error("the principal of the access key lacks the permission for this hub")]
+    Denied,
+    #[error("this node has no secret for a reconnection token")]
+    NoSecret,
+}
+
+impl HubRequest<'_> {
+    /// Describes a client that the stage's authorizers have accepted.
+    pub(super) fn accept_authorized(
+        self,
+        connection: ConnectionId,
+        parts: &HandshakeParts,
+        authorized: Option<&Authorized>,
+    ) -> Result<HubClient, HubError> {
+        // The context has no lists.
+        let claims = parts.claims.iter().map(|(name, value)| (&**name, &**value));
+        let context = authorized.iter().flat_map(|own| &own.context);
+        let context = context.map(|(name, value)| (&**name, &**value));
+        let roles = claims.chain(context.filter(|_| parts.claims.is_empty()));
+        let roles = roles.filter(|(name, _)| *name == ROLES).flat_map(|(_, own)| own.split(','));
+        let permissions = Permissions::from_roles(roles.map(str::trim))?;
+        let (cluster_id, mut random) = (self.cluster_id.ok_or(HubError::NoSecret)?, [0; 8]);
+        getrandom::fill(&mut random).map_err(|_| HubError::NoSecret)?;
+        let create =
+            || reconnection_token::create_in_cluster((&cluster_id, random), self.name, connection);
+        Ok(HubClient::new(parts, permissions, create))
+    }
+}
+
+impl HubKeys {
+    pub fn new(settings: &PrincipalSettings) -> HubKeys {
+        let mut hub_keys = HubKeys::default();
+        for key in &settings.hub_keys {
+            let principal = settings.known.iter().find(|one| one.name == key.principal);
+            // The configuration has validated the keys.
+            if let (Some(principal), Ok(access_key)) = (principal, AccessKey::new(&key.secret)) {
+                hub_keys.keys.push(access_key);
+                hub_keys.principals.push(principal.clone());
+            }
+        }
+        hub_keys
+    }
+
+    /// Signs a client's token with the first key that may connect clients to a stage.
+    pub fn sign(
+        &self,
+        [api, stage]: [&str; 2],
+        grant: &Grant<'_>,
+        now_s: u64,
+    ) -> Result<String, GrantError> {
+        if grant.minutes > Grant::MINUTES_MAX {
+            return Err(GrantError::Invalid("minutes: must be at most 525,600"));
+        }
+        if !grant.groups.iter().all(|group| names::is_group(group)) {
+            return Err(GrantError::Invalid("groups: a name is blank or too long"));
+        }
+        if Permissions::from_roles(grant.roles.iter().map(|role| &**role)).is_err() {
+            return Err(GrantError::Invalid("roles: one is invalid, or there are too many"));
+        }
+        let key = self.principals.iter().position(|own| own.may(Verb::Connect, api, stage));
+        let key = key.ok_or(GrantError::NoKey)?;
+        let mut claims = json!({
+            "aud": format!("https://posthorn/client/hubs/{api}"),
+            "exp": now_s + u64::from(grant.minutes) * 60,
+            "role": grant.roles,
+            "webpubsub.group": grant.groups,
+        });
+        grant.user.into_iter().for_each(|user| claims["sub"] = json!(user));
+        Ok(self.keys[key].sign(&claims))
+    }
+
+    /// Authorizes a client, and replaces its token in the handshake with what that says. Also returns the token's claims.
+    pub fn accept_client(
+        &self,
+        (stage, allows_anonymous): (&StageIdentity, bool),
+        (hub, connection): (&str, ConnectionId),
+        parts: &mut HandshakeParts,
+        now_s: u64,
+    ) -> Result<(HubClient, Option<Authorized>), HubError> {
+        let may_connect =
+            |key: &usize| self.principals[*key].may(Verb::Connect, &stage.api_id, &stage.name);
+        let (key, permissions, authorized) = match take_token(parts) {
+            Some(token) => {
+                let token = ClientToken::verify(&token, &self.keys, "", hub, now_s)?;
+                let permissions = Permissions::from_roles(token.roles.iter().map(|role| &**role))?;
+                parts.groups = token.groups.into_iter().map(Arc::from).collect();
+                parts.claims = token.claims.pairs();
+                (Some(token.key).filter(may_connect), permissions, Some(token.claims.authorized()))
+            }
+            None if allows_anonymous => {
+                ((0..self.keys.len()).find(may_connect), Permissions::default(), None)
+            }
+            None => return Err(HubError::Missing),
+        };
+        let key = key.ok_or(HubError::Denied)?;
+        let create = || reconnection_token::create(&self.keys[key], hub, connection);
+        let principal = Some(self.principals[key].name.clone());
+        Ok((HubClient { principal, ..HubClient::new(parts, permissions, create) }, authorized))
+    }
+
+    /// Whether one of the keys has signed the client's token.
+    pub fn have_signed(&self, parts: &HandshakeParts) -> bool {
+        !self.keys.is_empty()
+            && find_token(parts).is_some_and(|token| ClientToken::is_signed_by(&token, &self.keys))
+    }
+
+    /// Checks the token of a client that wants to recover a connection of a stage.
+    pub fn accept_recovery(
+        &self,
+        stage: &StageIdentity,
+        (hub, connection): (&str, ConnectionId),
+        (token, cluster_id): (&str, Option<[u8; 16]>),
+    ) -> Result<Signature, HubError> {
+        let Some(key) = reconnection_token::signer(token, &self.keys, hub, connection)? else {
+            let key = cluster_id.as_ref().map(reconnection_token::cluster_key);
+            let signer = reconnection_token::signer(token, key.as_slice(), hub, connection)?;
+            return Ok(signer.map_or(Signature::Unverified, |_| Signature::Verified));
+        };
+        let may_connect = self.principals[key].may(Verb::Connect, &stage.api_id, &stage.name);
+        may_connect.then_some(Signature::Verified).ok_or(HubError::Denied)
+    }
+
+    /// Whether a principal has a key, and may connect clients to a stage.
+    pub fn may_connect(&self, principal: &str, api: &str, stage: &str) -> bool {
+        let mut principals = self.principals.iter();
+        principals.any(|one| *one.name == *principal && one.may(Verb::Connect, api, stage))
+    }
+
+    /// Returns the principal that signed the token of a call, and its key. `path` is percent-encoded.
+    pub fn accept_call(
+        &self,
+        token: &str,
+        path: &str,
+        now_s: u64,
+    ) -> Result<(&Arc<Principal>, &AccessKey), HubError> {
+        let key = verify_call(token, &self.keys, "", path, now_s)?;
+        Ok((&self.principals[key], &self.keys[key]))
+    }
+}
+
+/// The hub that a client's handshake is for. None if the path is that of a stage.
+pub fn hub_of(path: &str, query: &str) -> Option<String> {
+    let name = match path.strip_prefix("/client/hubs/") {
+        Some(name) => percent_decode_str(name).decode_utf8().ok()?.into_owned(),
+        None if matches!(path, "/client" | "/client/") => parameter(query, "hub")?,
+        None => return None,
+    };
+    names::is_hub(&name).then_some(name)
+}
+
+/// The ID and the token of a client that asks to recover a connection that has lost its socket.
+pub fn recovery_of(query: &str) -> Option<(String, String)> {
+    let id = parameter(query, "awps_connection_id").filter(|id| !id.is_empty())?;
+    Some((id, parameter(query, "awps_reconnection_token").unwrap_or_default()))
+}
+
+fn raw_group(query: &str) -> Option<(String, bool)> {
+    let mode = parameter(query, "webpubsub_mode")?;
+    let group = parameter(query, "group").filter(|group| names::is_group(group))?;
+    let no_echo =
+        parameter(query, "noEcho").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    mode.eq_ignore_ascii_case("sendToGroup").then_some((group, no_echo))
+}
+
+/// Names of parameters are case-insensitive.
+fn parameter(query: &str, name: &str) -> Option<String> {
+    let fields = Fields::of_query(query);
+    let found = fields.pairs().find(|(other, _)| other.eq_ignore_ascii_case(name));
+    found.map(|(_, value)| value.to_owned())
+}
+
+const TOKEN_PARAMETER: &str = "access_token";
+/// A client offers the subprotocol with this name, a dot, and its percent-encoded token.
+const TOKEN_SUBPROTOCOL: &str = "bearer";
+
+pub(super) fn find_token(parts: &HandshakeParts) -> Option<String> {
+    let in_header = || parts.header("authorization").and_then(bearer_token).map(str::to_owned);
+    let offered = || {
+        let source = TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into());
+        parts.subprotocols.iter().find_map(|own| source.token_in_subprotocol(own)).map(decode)
+    };
+    parameter(&parts.query, TOKEN_PARAMETER).or_else(in_header).or_else(offered)
+}
+
+/// Removes the token from all places where it can be.
+pub(super) fn take_token(parts: &mut HandshakeParts) -> Option<String> {
+    let token = find_token(parts);
+    let is_token = |pair: &&str| parameter(pair, TOKEN_PARAMETER).is_some();
+    let others: Vec<_> = parts.query.split('&').filter(|pair| !is_token(pair)).collect();
+    parts.query = others.join("&");
+    parts.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
+    take_offered_token(parts);
+    token
+}
+
+pub(super) fn take_offered_token(parts: &mut HandshakeParts) -> Option<String> {
+    jwt::take(&[TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into())], parts).as_deref().map(decode)
+}
+
+/// Replaces the header `Authorization`, which may be meant for a proxy.
+pub(super) fn set_token_header(parts: &mut HandshakeParts, token: Option<&str>) {
+    if let Some(token) = token.filter(|token| !token.contains(char::is_control)) {
+        parts.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
+        parts.headers.push(("Authorization".to_owned(), format!("Bearer {token}")));
+    }
+}
+
+fn decode(token: &str) -> String {
+    percent_decode_str(token).decode_utf8_lossy().into_owned()
+}

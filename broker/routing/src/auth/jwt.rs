@@ -1,0 +1,268 @@
+//! Authorizes clients by JSON Web Tokens.
+//!
+//! The token is removed from the handshake, so that it does not reach the `$connect` integration, the response or a
+//! log.
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
+use posthorn_auth::jwt::{Claims, Rules};
+use posthorn_auth::origin::OriginRules;
+use posthorn_auth::page::Page;
+use posthorn_auth::token_source::TokenSource;
+use posthorn_config::api::JwtAuthorizerSettings;
+use posthorn_integration::Clients;
+use posthorn_integration::key_sets::{IssuerKeys, NotVerified};
+use posthorn_session::encodings::web_pubsub::downstream::refresh::RefreshError;
+use posthorn_session::login::Login;
+use posthorn_types::connection_info::Authorized;
+use posthorn_types::message::names;
+
+/// Accepts clients with a valid token of one issuer.
+pub struct JwtAuthorizer {
+    token_sources: Vec<TokenSource>,
+    rules: Rules,
+    keys: Arc<IssuerKeys>,
+    closes_on_expiry: bool,
+    groups_claim: Option<String>,
+    kept_claims: Option<Vec<String>>,
+}
+
+/// Why a token was rejected. This is logged; most clients only get a status.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TokenRefused {
+    #[error("the client sent no token")]
+    Missing,
+    #[error("the token is in a cookie, but allowed_origins does not name the page's origin")]
+    ForeignCookie,
+    /// The handshake must fail: browsers reject a response without a subprotocol, and a subprotocol that contains the
+    /// token is never sent back.
+    #[error("the client offered no subprotocol besides the one that contains its token")]
+    NoSubprotocol,
+    #[error(transparent)]
+    NotVerified(#[from] NotVerified),
+}
+
+impl JwtAuthorizer {
+    pub(super) fn new(settings: &JwtAuthorizerSettings, clients: &Clients) -> JwtAuthorizer {
+        let JwtAuthorizerSettings {
+            token_sources,
+            jwt,
+            closes_on_expiry,
+            groups_claim,
+            kept_claims,
+        } = settings.clone();
+        let keys = clients.key_sets().of(&jwt.keys);
+        JwtAuthorizer {
+            token_sources,
+            rules: jwt.rules,
+            keys,
+            closes_on_expiry,
+            groups_claim,
+            kept_claims,
+        }
+    }
+
+    /// A hub's client need not send its token where `identity_source` says.
+    pub(super) async fn authorize(
+        &self,
+        parts: &mut HandshakeParts,
+        hub_token: Option<&str>,
+        origins: Option<&OriginRules>,
+        now_s: u64,
+    ) -> Result<Claims, TokenRefused> {
+        let offers_any = !parts.subprotocols.is_empty();
+        let cookies = self.token_sources.iter().filter(|one| matches!(one, TokenSource::Cookie(_)));
+        let is_foreign =
+            !Page::of(parts).may_use_cookies(origins) && take(cookies, parts).is_some();
+        let token = take(&self.token_sources, parts).or_else(|| hub_token.map(str::to_owned));
+        let token = token.ok_or(if is_foreign {
+            TokenRefused::ForeignCookie
+        } else {
+            TokenRefused::Missing
+        })?;
+        if offers_any && parts.subprotocols.is_empty() {
+            return Err(TokenRefused::NoSubprotocol);
+        }
+        let claims = self.keys.accept(&token, &self.rules, now_s).await?;
+        let groups = self.groups_claim.iter().flat_map(|name| claims.strings_at(name));
+        parts.groups = groups.filter(|name| names::is_group(name)).map(Arc::from).collect();
+        parts.claims = claims.pairs();
+        Ok(claims)
+    }
+
+    pub(super) fn context_of(&self, claims: &Claims) -> Authorized {
+        let mut authorized = claims.authorized();
+        if let Some(kept) = &self.kept_claims {
+            let is_kept =
+                |name: &str| name.starts_with("posthorn") || kept.iter().any(|own| own == name);
+            authorized.context.retain(|(name, _)| is_kept(name));
+        }
+        authorized
+    }
+
+    /// `None` if a connection may outlive its token.
+    pub(super) fn login_of(&self, claims: &Claims) -> Option<Login> {
+        self.closes_on_expiry.then(|| Login::new(claims, &self.rules, self.groups_claim.as_deref()))
+    }
+
+    /// Verifies a later token of a client.
+    pub(super) async fn refresh(&self, token: &str, now_s: u64) -> Result<Login, RefreshError> {
+        match self.keys.accept(token, &self.rules, now_s).await {
+            Ok(claims) => Ok(Login::new(&claims, &self.rules, self.groups_claim.as_deref())),
+            Err(NotVerified::NoKeys(_)) => Err(RefreshError::Unavailable),
+            Err(error) => Err(RefreshError::Invalid(error.to_string())),
+        }
+    }
+}
+
+/// Returns the first token found, and removes all tokens from the handshake.
+pub(super) fn take<'s>(
+    sources: impl IntoIterator<Item = &'s TokenSource>,
+    parts: &mut HandshakeParts,
+) -> Option<String> {
+    let mut token = None;
+    for source in sources {
+        let taken = match source {
+            TokenSource::Header(name) => take_header(name, parts),
+            TokenSource::Query(name) => take_parameter(name, parts),
+            TokenSource::Subprotocol(name) => take_subprotocol(source, name, parts),
+            TokenSource::Cookie(name) => take_cookie(name, parts),
+        };
+        token = token.or(taken);
+    }
+    token
+}
+
+fn take_header(name: &str, parts: &mut HandshakeParts) -> Option<String> {
+    let token = parts.header(name).and_then(TokenSource::token_in).map(str::to_owned);
+    parts.headers.retain(|(other, _)| !other.eq_ignore_ascii_case(name));
+    token
+}
+
+fn take_parameter(name: &str, parts: &mut HandshakeParts) -> Option<String> {
+    let fields = Fields::of_query(&parts.query);
+    let token = fields.last(name).and_then(TokenSource::token_in).map(str::to_owned);
+    let is_other = |pair: &&str| Fields::of_query(pair).all(name).is_empty();
+    let others: Vec<_> = parts.query.split('&').filter(is_other).collect();
+    parts.query = others.join("&");
+    token
+}
+
+/// A proxy for HTTP/2 may pass the cookies on in several headers.
+fn take_cookie(name: &str, parts: &mut HandshakeParts) -> Option<String> {
+    let mut token = None;
+    parts.headers.retain_mut(|(header, cookies)| {
+        if !header.eq_ignore_ascii_case("cookie") {
+            return true;
+        }
+        let mut others = Vec::new();
+        for cookie in cookies.split(';').map(str::trim) {
+            match cookie.split_once('=').filter(|(other, _)| *other == name) {
+                Some((_, value)) if token.is_none() => {
+                    token = TokenSource::token_in(value.trim_matches('"')).map(str::to_owned);
+                }
+                Some(_) => (),
+                None => others.push(cookie),
+            }
+        }
+        *cookies = others.join("; ");
+        !cookies.is_empty()
+    });
+    token
+}
+
+/// If the client also offers the source's name as a subprotocol, that becomes the default response: browsers require
+/// the server to select one.
+fn take_subprotocol(
+    source: &TokenSource,
+    name: &str,
+    parts: &mut HandshakeParts,
+) -> Option<String> {
+    let (tokens, others): (Vec<_>, Vec<_>) = std::mem::take(&mut parts.subprotocols)
+        .into_iter()
+        .partition(|offered| source.token_in_subprotocol(offered).is_some());
+    parts.subprotocols = others;
+    let token = tokens.first().and_then(|offered| source.token_in_subprotocol(offered))?;
+    if parts.subprotocols.iter().any(|other| other == name) {
+        parts.subprotocol_default = Some(name.to_owned());
+    }
+    let mut offered = Some(parts.subprotocols.join(", ")).filter(|others| !others.is_empty());
+    parts.headers = std::mem::take(&mut parts.headers)
+        .into_iter()
+        .filter_map(|(name, value)| match name.eq_ignore_ascii_case(SUBPROTOCOL) {
+            true => offered.take().map(|others| (name, others)),
+            false => Some((name, value)),
+        })
+        .collect();
+    Some(token.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_are_removed_from_the_handshake() {
+        let sources = [
+            "route.request.header.Authorization",
+            "route.request.querystring.access_token",
+            "route.request.subprotocol.bearer",
+        ];
+        let sources = sources.map(|text| text.parse().expect("a valid token source"));
+        let mut by_header = parts("a=1", &[("authorization", "Bearer t"), ("Host", "h")]);
+        assert_eq!(take(&sources, &mut by_header).as_deref(), Some("t"));
+        assert_eq!(by_header.headers, [("Host".to_owned(), "h".to_owned())]);
+
+        let mut by_query = parts("a=1&access%5Ftoken=t&b=2", &[]);
+        assert_eq!(take(&sources, &mut by_query).as_deref(), Some("t"));
+        assert_eq!(by_query.query, "a=1&b=2");
+
+        let offered = "chat, bearer.t, bearer";
+        let mut by_subprotocol = parts("", &[("Sec-WebSocket-Protocol", offered)]);
+        assert_eq!(take(&sources, &mut by_subprotocol).as_deref(), Some("t"));
+        assert_eq!(by_subprotocol.subprotocols, ["chat", "bearer"]);
+        assert_eq!(by_subprotocol.header("sec-websocket-protocol"), Some("chat, bearer"));
+        assert_eq!(by_subprotocol.subprotocol_default.as_deref(), Some("bearer"));
+
+        let mut alone = parts("", &[("Sec-WebSocket-Protocol", "bearer.t")]);
+        assert_eq!(take(&sources, &mut alone).as_deref(), Some("t"));
+        assert_eq!((alone.headers.len(), alone.subprotocol_default), (0, None));
+
+        let mut thrice = parts("access_token=q", &[("Authorization", "t")]);
+        assert_eq!(take(&sources, &mut thrice).as_deref(), Some("t"));
+        assert_eq!((thrice.headers.len(), &*thrice.query), (0, ""));
+        assert_eq!(take(&sources, &mut parts("a=1", &[("Host", "h")])), None);
+    }
+
+    #[test]
+    fn only_the_named_cookie_is_taken() {
+        let source = [TokenSource::Cookie("id".into())];
+        let cookies = [("Cookie", "a=id=1; my-id=2;id=; id=\"t\"; b"), ("cookie", "id=later")];
+        let mut parts = parts("", &cookies);
+        assert_eq!(take(&source, &mut parts).as_deref(), Some("t"));
+        assert_eq!(parts.headers, [("Cookie".to_owned(), "a=id=1; my-id=2; b".to_owned())]);
+        assert_eq!(take(&source, &mut parts), None);
+    }
+
+    fn parts(query: &str, headers: &[(&str, &str)]) -> HandshakeParts {
+        let offered = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(SUBPROTOCOL));
+        let offered = offered.map_or("", |(_, value)| value).split(", ");
+        let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+        HandshakeParts {
+            headers: headers.iter().map(own).collect(),
+            path: "/".to_owned(),
+            query: query.to_owned(),
+            subprotocols: offered.filter(|one| !one.is_empty()).map(str::to_owned).collect(),
+            subprotocol_default: None,
+            addresses: String::new(),
+            port: String::new(),
+            is_secure: false,
+            authorizer_latency_ms: None,
+            claims: Vec::new(),
+            groups: Vec::new(),
+            trace: None,
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Decides which clients may connect ([`clients`]) and which callers may use the API ([`callers`]), and limits how often.
+//!
+//! Other nodes are authorized by `consensus`, which knows the members.
+
+pub mod api_keys;
+pub mod callers;
+pub mod clients;
+pub mod hubs;
+mod jwt;
+pub mod refusal;
+mod sigv4;
+pub mod throttles;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_auth::arn::ApiArn;
+
+/// The names of a stage, as authorizers and policies see them.
+pub struct StageIdentity {
+    pub api_id: Arc<str>,
+    pub name: Arc<str>,
+    pub region: Arc<str>,
+    pub account_id: Arc<str>,
+    pub variables: BTreeMap<String, String>,
+}
+
+impl StageIdentity {
+    /// The ARN of the `$connect` route. `account` is the account ID to show in it.
+    fn connect_arn(&self, account: &str) -> String {
+        let arn = ApiArn { region: &self.region, account, api: &self.api_id };
+        arn.route(&self.name, RouteKey::CONNECT)
+    }
+}

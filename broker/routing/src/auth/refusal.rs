@@ -1,0 +1,183 @@
+//! The responses to clients whose handshake is rejected before `$connect`.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use posthorn_api_gateway::access_log::failure::ResponseType;
+use posthorn_api_gateway::event::context::Request;
+use posthorn_auth::jwt::ClaimsError;
+use posthorn_auth::sigv4::VerifyError;
+use posthorn_auth::throttle::Throttled;
+use posthorn_auth::usage_plan::Refusal as NoUse;
+use posthorn_integration::key_sets::NotVerified;
+use posthorn_runtime::telemetry::Refused;
+use posthorn_session::encodings::web_pubsub::client_token::AccessError;
+
+use crate::auth::hubs::HubError;
+use crate::auth::jwt::TokenRefused;
+use crate::auth::sigv4::NotPermitted;
+
+/// A rejected handshake, and its request.
+#[derive(Debug)]
+pub struct Rejection {
+    pub request: Request,
+    pub refusal: Refusal,
+}
+
+/// The response to a rejected client, and its label in metrics.
+#[derive(Debug)]
+pub struct Refusal {
+    pub status: u16,
+    pub message: Cow<'static, str>,
+    /// The reason for logs, if the client gets a less specific message.
+    pub reason: Option<String>,
+    /// The AWS exception name, if AWS rejects such clients with an exception.
+    pub exception: Option<&'static str>,
+    pub retry_after: Option<Duration>,
+    pub response_type: ResponseType,
+    pub label: Refused,
+}
+
+pub(super) const UNAUTHORIZED: Refusal = Refusal {
+    status: 401,
+    message: Cow::Borrowed("Unauthorized"),
+    reason: None,
+    exception: None,
+    retry_after: None,
+    response_type: ResponseType::Unauthorized,
+    label: Refused::Unauthorized,
+};
+pub(super) const FORBIDDEN: Refusal = Refusal {
+    status: 403,
+    message: Cow::Borrowed("Forbidden"),
+    response_type: ResponseType::AccessDenied,
+    ..UNAUTHORIZED
+};
+const NO_SUBPROTOCOL: Refusal = Refusal {
+    status: 400,
+    message: Cow::Borrowed(
+        "Offer another subprotocol besides the one that contains the token: the server selects that one",
+    ),
+    response_type: ResponseType::BadRequestParameters,
+    label: Refused::Parameters,
+    ..UNAUTHORIZED
+};
+/// If the authorizer fails, the client is rejected.
+pub(super) const BROKEN: Refusal = Refusal {
+    status: 500,
+    message: Cow::Borrowed("Internal server error"),
+    response_type: ResponseType::AuthorizerFailure,
+    ..UNAUTHORIZED
+};
+
+impl Refusal {
+    /// The client is told which part of its request is wrong.
+    pub fn bad_parameter(message: impl Into<Cow<'static, str>>) -> Refusal {
+        Refusal { message: message.into(), ..NO_SUBPROTOCOL }
+    }
+}
+
+impl From<Throttled> for Refusal {
+    fn from(Throttled { retry_after }: Throttled) -> Refusal {
+        Refusal {
+            status: 429,
+            message: "Too Many Requests".into(),
+            retry_after,
+            response_type: ResponseType::Throttled,
+            label: Refused::Throttled,
+            ..UNAUTHORIZED
+        }
+    }
+}
+
+/// Rejections by the key's usage plan. The two responses with status 429 use the messages of API Gateway's THROTTLED
+/// and QUOTA_EXCEEDED.
+impl From<NoUse> for Refusal {
+    fn from(refused: NoUse) -> Refusal {
+        match refused {
+            NoUse::Forbidden => Refusal { response_type: ResponseType::InvalidApiKey, ..FORBIDDEN },
+            NoUse::Throttled { retry_after } => Throttled { retry_after }.into(),
+            NoUse::QuotaExceeded => Refusal {
+                message: "Limit Exceeded".into(),
+                response_type: ResponseType::QuotaExceeded,
+                ..Throttled { retry_after: None }.into()
+            },
+        }
+    }
+}
+
+impl From<TokenRefused> for Refusal {
+    fn from(refused: TokenRefused) -> Refusal {
+        let refusal = match &refused {
+            TokenRefused::Missing
+            | TokenRefused::ForeignCookie
+            | TokenRefused::NotVerified(NotVerified::Token(_)) => UNAUTHORIZED,
+            TokenRefused::NotVerified(NotVerified::Claims(error)) => match error {
+                ClaimsError::Scope => FORBIDDEN,
+                ClaimsError::Issuer
+                | ClaimsError::Audience
+                | ClaimsError::NoExpiry
+                | ClaimsError::Expired
+                | ClaimsError::NotYetValid
+                | ClaimsError::IssuedInTheFuture => UNAUTHORIZED,
+            },
+            TokenRefused::NotVerified(NotVerified::NoKeys(_)) => BROKEN,
+            TokenRefused::NoSubprotocol => NO_SUBPROTOCOL,
+        };
+        Refusal { reason: Some(refused.to_string()), ..refusal }
+    }
+}
+
+impl From<HubError> for Refusal {
+    fn from(error: HubError) -> Refusal {
+        let refusal = match &error {
+            HubError::Token(AccessError::Group) | HubError::Role(_) => {
+                Refusal::bad_parameter(error.to_string())
+            }
+            HubError::NoSecret => BROKEN,
+            HubError::Missing
+            | HubError::Token(_)
+            | HubError::Reconnection(_)
+            | HubError::Denied => UNAUTHORIZED,
+        };
+        Refusal { reason: Some(error.to_string()), ..refusal }
+    }
+}
+
+/// The AWS exception whose response contains a `Message`.
+pub const ACCESS_DENIED: &str = "AccessDeniedException";
+
+impl From<NotPermitted> for Refusal {
+    fn from(refused: NotPermitted) -> Refusal {
+        let (exception, message, response_type) = match refused {
+            NotPermitted::Signature(error) => {
+                (error.exception(), error.to_string(), kind_of(&error))
+            }
+            NotPermitted::Denied(message) => (ACCESS_DENIED, message, ResponseType::AccessDenied),
+        };
+        Refusal { message: message.into(), exception: Some(exception), response_type, ..FORBIDDEN }
+    }
+}
+
+fn kind_of(error: &VerifyError) -> ResponseType {
+    match error {
+        VerifyError::Missing | VerifyError::Incomplete(_) => {
+            ResponseType::MissingAuthenticationToken
+        }
+        VerifyError::Expired { .. } | VerifyError::LifetimeOver { .. } => {
+            ResponseType::ExpiredToken
+        }
+        VerifyError::UnknownKey => ResponseType::AccessDenied,
+        VerifyError::TwoPlaces
+        | VerifyError::HostNotSigned
+        | VerifyError::NotYetCurrent { .. }
+        | VerifyError::WrongDay
+        | VerifyError::WrongRegion
+        | VerifyError::WrongService { .. }
+        | VerifyError::WrongTerminator
+        | VerifyError::WrongPayload
+        | VerifyError::UnsignedPayload
+        | VerifyError::SignedHeaderAbsent
+        | VerifyError::Mismatch => ResponseType::InvalidSignature,
+    }
+}

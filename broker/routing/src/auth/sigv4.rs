@@ -1,0 +1,117 @@
+//! Authorizes clients that sign their handshake with Signature Version 4, in headers or in the query of a presigned
+//! URL.
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_auth::arn::INVOKE;
+use posthorn_auth::policy::{Decision, PolicyContext};
+use posthorn_auth::principal::{Principal, Verb};
+use posthorn_auth::sigv4::{self, Expectation, UnsignedPayload, VerifyError};
+use posthorn_config::principals::PrincipalSettings;
+use posthorn_config::user::{UserSettings, account_of};
+use posthorn_types::connection_info::Signer;
+
+use crate::auth::StageIdentity;
+
+/// Verifies signatures with the access keys of the configured principals.
+pub struct Signers {
+    principals: Arc<PrincipalSettings>,
+}
+
+/// Why a signed handshake is rejected.
+pub(super) enum NotPermitted {
+    Signature(VerifyError),
+    /// The signature is valid, but the signer may not connect. Contains the message for the client.
+    Denied(String),
+}
+
+impl Signers {
+    pub(super) fn new(principals: Arc<PrincipalSettings>) -> Signers {
+        Signers { principals }
+    }
+
+    pub(super) fn authorize(
+        &self,
+        stage: &StageIdentity,
+        parts: &HandshakeParts,
+        policy_context: &PolicyContext<'_>,
+    ) -> Result<Signer, NotPermitted> {
+        let known = &self.principals.known;
+        let headers: Vec<_> =
+            parts.headers.iter().map(|(name, value)| (&**name, value.as_bytes())).collect();
+        let request = sigv4::Request {
+            method: "GET",
+            path: &parts.path,
+            query: &parts.query,
+            headers: &headers,
+            body: &[],
+        };
+        let expectation = Expectation {
+            service: "execute-api",
+            region: Some(&stage.region),
+            // A handshake has no body that could have been changed.
+            unsigned_payload: UnsignedPayload::Accepted,
+        };
+        let verified = sigv4::verify(&request, &expectation, policy_context.now_ms, |id| {
+            known.credentials(id)
+        });
+        let access_key = verified.map_err(NotPermitted::Signature)?.access_key_id;
+        let unknown = NotPermitted::Signature(VerifyError::UnknownKey);
+        let principal = known.with_access_key(&access_key).ok_or(unknown)?;
+        let user = self.principals.users.get(&principal.name);
+        let signer = signer_of(principal, user, stage, &access_key);
+        match self.decide(principal, user, stage, policy_context) {
+            Decision::Allowed => Ok(signer),
+            denied => Err(NotPermitted::Denied(denial(&signer, stage, denied))),
+        }
+    }
+
+    fn decide(
+        &self,
+        principal: &Principal,
+        user: Option<&UserSettings>,
+        stage: &StageIdentity,
+        policy_context: &PolicyContext<'_>,
+    ) -> Decision {
+        match user.and_then(|user| user.policy.as_ref()) {
+            Some(policy) => {
+                policy.evaluate(INVOKE, &stage.connect_arn(&stage.account_id), policy_context)
+            }
+            None if principal.may(Verb::Connect, &stage.api_id, &stage.name) => Decision::Allowed,
+            None => Decision::ImplicitlyDenied,
+        }
+    }
+}
+
+fn signer_of(
+    principal: &Principal,
+    user: Option<&UserSettings>,
+    stage: &StageIdentity,
+    access_key: &str,
+) -> Signer {
+    let name = &principal.name;
+    let arn = user.and_then(|user| user.arn.clone());
+    let arn =
+        arn.unwrap_or_else(|| format!("arn:aws:iam::{}:user/{name}", stage.account_id).into());
+    Signer {
+        account_id: account_of(&arn).unwrap_or(&stage.account_id).into(),
+        access_key: access_key.into(),
+        user: (&**name).into(),
+        user_arn: arn,
+    }
+}
+
+/// Uses the wording recorded from `@connections`, with the account ID masked in the same way.
+fn denial(signer: &Signer, stage: &StageIdentity, decision: Decision) -> String {
+    let account = &stage.account_id[stage.account_id.len().saturating_sub(4)..];
+    let arn = stage.connect_arn(&format!("********{account}"));
+    let why = match decision {
+        Decision::ExplicitlyDenied => "with an explicit deny in an identity-based policy",
+        Decision::ImplicitlyDenied | Decision::Allowed => {
+            "because no identity-based policy allows the execute-api:Invoke action"
+        }
+    };
+    let user = &signer.user_arn;
+    format!("User: {user} is not authorized to perform: {INVOKE} on resource: {arn} {why}")
+}

@@ -1,0 +1,475 @@
+//! The stages that this node serves, with their routes, integrations, limits and access logs.
+
+pub mod count_limit;
+pub mod request_record;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use posthorn_api_gateway::address::{Addresses, Target};
+use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureLog, FailureReason};
+use posthorn_api_gateway::model::RequestModels;
+use posthorn_api_gateway::route::table::{RouteKey, RouteTable};
+use posthorn_auth::principal::Verb;
+use posthorn_auth::usage_plan::{Usage, UsagePlans};
+use posthorn_base::clock;
+use posthorn_config::Config;
+use posthorn_config::api::{
+    AccessLogSettings, Api, BinaryMessages, ClientKind, HUB_STAGE, IntegrationSettings,
+    StageSettings, TopicRules,
+};
+use posthorn_config::aws::AwsSettings;
+use posthorn_config::principals::{HubKey, PrincipalSettings};
+use posthorn_integration::egress::EgressPolicy;
+use posthorn_integration::key_sets::KeySets;
+use posthorn_integration::{Clients, Integration};
+use posthorn_runtime::telemetry::{Destination, Metrics, RouteMetrics, StageMetrics};
+use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
+use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
+use posthorn_types::ids::ConnectionId;
+
+use crate::auth::StageIdentity;
+use crate::auth::api_keys::ApiKeys;
+use crate::auth::clients::{ClientPolicy, ConnectAuthorizer};
+use crate::auth::hubs::HubKeys;
+use crate::auth::throttles::{Limiter, Place, Throttles};
+use crate::stages::count_limit::CountLimit;
+use crate::stages::request_record::StageLog;
+
+/// No API or stage has a longer name.
+const NAME_BYTES_MAX: usize = 128;
+
+/// All stages of all APIs, built from one version of the configuration.
+pub struct Stages {
+    addresses: Arc<Addresses>,
+    /// Rate limit for all requests to this node.
+    account: Option<Limiter>,
+    by_api: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Arc<Stage>>>,
+    pub hub_keys: HubKeys,
+    /// The latest failed requests of all stages.
+    pub failures: Arc<Mutex<FailureLog>>,
+}
+
+/// State that survives a reload of the configuration: connections to backends, issuers' keys, and the usage of rate
+/// limits and quotas.
+pub struct ReloadState {
+    clients: Mutex<Clients>,
+    integrations: Mutex<BTreeMap<IntegrationPlace, Made>>,
+    /// Connections by API and stage.
+    populations: Mutex<BTreeMap<[Arc<str>; 2], CountLimit>>,
+    throttles: Throttles,
+    usage: Arc<Mutex<Usage>>,
+    failures: Arc<Mutex<FailureLog>>,
+}
+
+/// The API, the stage and the name of an integration.
+type IntegrationPlace = [Arc<str>; 3];
+
+/// An integration and the settings it was built from. The integration is dropped once no stage uses it.
+struct Made {
+    settings: IntegrationSettings,
+    integration: Weak<Integration>,
+}
+
+pub struct Stage {
+    pub identity: Arc<StageIdentity>,
+    pub routes: RouteTable<Route>,
+    pub clients: ClientPolicy,
+    pub accepts_plain_clients: bool,
+    accepts_hub_clients: bool,
+    pub accepts_sse_clients: bool,
+    pub topics: TopicRules,
+    /// Rate limit of the whole account.
+    pub account: Option<Limiter>,
+    /// Rate limit for the requests of hub clients for groups.
+    pub group_limiter: Option<Limiter>,
+    /// Connections to this stage at this node, including those that are opening.
+    pub connections: CountLimit,
+    pub connections_max: Option<u64>,
+    /// Number of nodes that have each connection that clients can return to.
+    pub connection_copies: u8,
+    /// Whether events have `requestContext.posthorn`, and no port in `domainName`.
+    pub has_legacy_events: bool,
+    pub binary_messages: BinaryMessages,
+    pub metrics: Arc<StageMetrics>,
+    pub access_log: Option<StageLog>,
+    failures: Arc<Mutex<FailureLog>>,
+    /// Where the last client connected.
+    last_endpoint: Mutex<Option<Arc<Endpoint>>>,
+}
+
+#[derive(Clone)]
+pub struct Route {
+    pub integration: Arc<Integration>,
+    pub metrics: Arc<RouteMetrics>,
+    /// Whether the integration's response is sent to the client.
+    pub is_two_way: bool,
+    /// Messages must match their model before the integration is called.
+    pub request_models: Option<RequestModels>,
+    /// Rate limit for messages.
+    pub limiter: Option<Limiter>,
+    /// Whether messages of one client are handled concurrently.
+    pub is_concurrent: bool,
+}
+
+impl ReloadState {
+    pub fn new(aws: Arc<AwsSettings>, egress: EgressPolicy) -> ReloadState {
+        ReloadState {
+            clients: Mutex::new(Clients::new(aws, egress)),
+            integrations: Mutex::default(),
+            populations: Mutex::default(),
+            throttles: Throttles::default(),
+            usage: Arc::default(),
+            failures: Arc::default(),
+        }
+    }
+
+    pub fn key_sets(&self) -> KeySets {
+        self.clients.lock().key_sets().clone()
+    }
+
+    /// Changed AWS settings replace all clients and integrations.
+    fn clients(&self, aws: &Arc<AwsSettings>) -> Clients {
+        let mut clients = self.clients.lock();
+        if *clients.aws() != **aws {
+            *clients = clients.with_aws(aws.clone());
+            self.integrations.lock().clear();
+        }
+        clients.clone()
+    }
+
+    fn population(&self, api: &Arc<str>, stage: &Arc<str>) -> CountLimit {
+        let mut populations = self.populations.lock();
+        populations.entry([api.clone(), stage.clone()]).or_default().clone()
+    }
+
+    /// Reuses an integration whose settings are unchanged, with its connections and its concurrency limit.
+    fn integration(
+        &self,
+        place: IntegrationPlace,
+        settings: &IntegrationSettings,
+        make: impl FnOnce() -> Integration,
+    ) -> Arc<Integration> {
+        let mut integrations = self.integrations.lock();
+        let made = integrations.get(&place).filter(|made| made.settings.is_same(settings));
+        if let Some(integration) = made.and_then(|made| made.integration.upgrade()) {
+            return integration;
+        }
+        let integration = Arc::new(make());
+        let made = Made { settings: settings.clone(), integration: Arc::downgrade(&integration) };
+        integrations.insert(place, made);
+        integration
+    }
+}
+
+impl Stages {
+    pub fn new(config: &Config, reload_state: &ReloadState, metrics: &Arc<Metrics>) -> Stages {
+        let ReloadState { throttles, usage, .. } = reload_state;
+        let account = config.account_throttle;
+        let account = account.map(|throttle| throttles.limiter(Place::Account, throttle));
+        let plans = Arc::new(config.usage_plans.clone());
+        usage.lock().retain(&plans);
+        let clients = &reload_state.clients(&config.aws);
+        let (account, plans, principals) = (&account, &plans, &config.principals);
+        let maker = StageBuilder { reload_state, clients, metrics, account, plans, principals };
+        let by_api = config.apis.iter().map(|api| (api.id.clone(), maker.stages_of(api)));
+        let by_api = by_api.collect();
+        throttles.forget_unused();
+        reload_state.integrations.lock().retain(|_, made| made.integration.strong_count() > 0);
+        reload_state.populations.lock().retain(|_, population| population.is_shared());
+        let hub_keys = HubKeys::new(principals);
+        Stages {
+            addresses: config.addresses.clone(),
+            account: account.clone(),
+            by_api,
+            hub_keys,
+            failures: reload_state.failures.clone(),
+        }
+    }
+
+    /// Rate limit of the whole account.
+    pub fn account(&self) -> Option<&Limiter> {
+        self.account.as_ref()
+    }
+
+    /// Finds the stage for a host and a path. Also returns the rest of the path, which is empty or starts with a slash.
+    pub fn resolve<'p>(&self, host: &str, path: &'p str) -> Option<(&Arc<Stage>, &'p str)> {
+        let (Target { api, stage }, rest) = self.addresses.resolve(host, path)?;
+        Some((self.by_api.get(&api)?.get(&stage)?, rest))
+    }
+
+    /// Finds the stage for a client at a stage's URL.
+    pub fn for_plain_client(&self, host: &str, path: &str, is_sse: bool) -> Option<&Arc<Stage>> {
+        let (stage, rest) = self.resolve(host, path)?;
+        // API Gateway, too, accepts one slash after the stage.
+        let accepts = if is_sse { stage.accepts_sse_clients } else { stage.accepts_plain_clients };
+        (matches!(rest, "" | "/") && accepts).then_some(stage)
+    }
+
+    /// Finds the stage for a client at a hub's URL.
+    pub fn for_hub_client(&self, hub: &str) -> Option<&Arc<Stage>> {
+        self.hub(hub).filter(|stage| stage.accepts_hub_clients)
+    }
+
+    /// Finds the stage of a hub. Its name is that of the API. Case matters only between APIs that differ in nothing else.
+    pub fn hub(&self, name: &str) -> Option<&Arc<Stage>> {
+        let similar = || self.by_api.iter().find(|(api, _)| api.eq_ignore_ascii_case(name));
+        let (_, stages) = self.by_api.get_key_value(name).or_else(similar)?;
+        match stages.len() {
+            1 => stages.values().next(),
+            _ => stages.get(HUB_STAGE),
+        }
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &Arc<Stage>> {
+        self.by_api.values().flat_map(BTreeMap::values)
+    }
+
+    pub fn has_api(&self, api: &str) -> bool {
+        self.by_api.contains_key(api)
+    }
+
+    /// Whether a `Host` header names this machine or a configured domain.
+    pub fn is_own_host(&self, host: &str) -> bool {
+        self.addresses.is_own_host(host)
+    }
+
+    /// The current version of an open connection's stage.
+    pub fn of(&self, info: &ConnectionInfo) -> Option<&Arc<Stage>> {
+        self.named(&info.endpoint.api_id, &info.endpoint.stage)
+    }
+
+    pub fn named(&self, api: &str, stage: &str) -> Option<&Arc<Stage>> {
+        self.by_api.get(api)?.get(stage)
+    }
+
+    /// A backend has published to a stage that does not exist.
+    pub fn on_misdirected(&self, api: &str, stage: &str) {
+        let [api, stage] =
+            [api, stage].map(|name| name[..name.floor_char_boundary(NAME_BYTES_MAX)].into());
+        let kind = FailureKind {
+            api,
+            stage,
+            route: None,
+            integration: None,
+            reason: FailureReason::UnknownStage,
+        };
+        let request = FailedRequest { at_ms: clock::epoch_ms(), ..FailedRequest::default() };
+        self.failures.lock().record(kind, request);
+    }
+
+    /// The `$disconnect` of a connection was not answered, and is not called again.
+    pub fn on_given_up(&self, [api, stage]: &[Arc<str>; 2], connection: ConnectionId) {
+        let kind = FailureKind {
+            api: api.clone(),
+            stage: stage.clone(),
+            route: Some(RouteKey::DISCONNECT.into()),
+            integration: None,
+            reason: FailureReason::GivenUp,
+        };
+        let at_ms = clock::epoch_ms();
+        let request =
+            FailedRequest { at_ms, connection: Some(connection), ..FailedRequest::default() };
+        self.failures.lock().record(kind, request);
+    }
+}
+
+/// Builds stages from the configuration.
+struct StageBuilder<'a> {
+    reload_state: &'a ReloadState,
+    clients: &'a Clients,
+    metrics: &'a Arc<Metrics>,
+    account: &'a Option<Limiter>,
+    plans: &'a Arc<UsagePlans>,
+    principals: &'a Arc<PrincipalSettings>,
+}
+
+impl StageBuilder<'_> {
+    fn stages_of(&self, api: &Api) -> BTreeMap<Arc<str>, Arc<Stage>> {
+        let stages = api.stages.iter();
+        stages.map(|(name, settings)| (name.clone(), self.stage(api, name, settings))).collect()
+    }
+
+    /// The access keys of the principals whose clients may connect to a stage.
+    fn hub_keys_of(&self, api: &str, stage: &str) -> Vec<AccessKey> {
+        let is_of_stage = |key: &&HubKey| {
+            let mut principals = self.principals.known.iter();
+            principals.any(|one| one.name == key.principal && one.may(Verb::Connect, api, stage))
+        };
+        let keys = self.principals.hub_keys.iter().filter(is_of_stage);
+        keys.filter_map(|key| AccessKey::new(&key.secret).ok()).collect()
+    }
+
+    fn limiter(
+        &self,
+        (api, stage): (&Arc<str>, &Arc<str>),
+        settings: &StageSettings,
+        key: &str,
+    ) -> Option<Limiter> {
+        let place = Place::Route { api: api.clone(), stage: stage.clone(), key: key.into() };
+        Some(self.reload_state.throttles.limiter(place, *settings.throttles.get(key)?))
+    }
+
+    fn policy(
+        &self,
+        api: &Api,
+        stage: Arc<StageIdentity>,
+        settings: &StageSettings,
+    ) -> ClientPolicy {
+        let (plans, usage) = (self.plans.clone(), self.reload_state.usage.clone());
+        let connect = api.routes.iter().find(|(key, _)| key.as_str() == RouteKey::CONNECT);
+        ClientPolicy {
+            allows_anonymous: settings.accepts(ClientKind::Anonymous),
+            hub_authorization: settings.hub_authorization,
+            account: self.account.clone(),
+            handshakes: self.limiter((&api.id, &stage.name), settings, RouteKey::CONNECT),
+            allowed_origins: settings.allowed_origins.clone(),
+            api_keys: settings
+                .api_key
+                .map(|source| ApiKeys::new(source, plans, usage, &api.id, &stage.name)),
+            required_parameters: connect.and_then(|(_, route)| route.required_parameters.clone()),
+            authorizer: ConnectAuthorizer::new(
+                &settings.authorization,
+                self.principals,
+                self.clients,
+            ),
+            stage,
+        }
+    }
+
+    fn stage(&self, api: &Api, name: &Arc<str>, settings: &StageSettings) -> Arc<Stage> {
+        let clients = self.clients;
+        let integrations = settings.integrations.iter().map(|(id, settings)| {
+            let place = [api.id.clone(), name.clone(), id.clone()];
+            let settings = &settings.with_keys(|| self.hub_keys_of(&api.id, name));
+            let make = || Integration::new(id.clone(), settings, clients, self.metrics.clone());
+            (id, self.reload_state.integration(place, settings, make))
+        });
+        let integrations: BTreeMap<_, _> = integrations.collect();
+        let stage_metrics = StageMetrics::new(&api.id, name);
+        let routes = api.routes.iter().filter_map(|(key, route)| {
+            let route = Route {
+                integration: integrations.get(&route.integration)?.clone(),
+                metrics: Arc::new(stage_metrics.route(key.as_str())),
+                is_two_way: route.is_two_way,
+                request_models: route.request_models.clone(),
+                limiter: self.limiter((&api.id, name), settings, key.as_str()),
+                is_concurrent: route.is_concurrent,
+            };
+            Some((key.clone(), route))
+        });
+        let routes: BTreeMap<RouteKey, Route> = routes.collect();
+        let identity = Arc::new(StageIdentity {
+            api_id: api.id.clone(),
+            name: name.clone(),
+            region: clients.aws().region.clone(),
+            account_id: clients.aws().account_id.clone(),
+            variables: settings.variables.clone(),
+        });
+        Arc::new(Stage {
+            identity: identity.clone(),
+            routes: RouteTable::new(api.route_selection_expression.clone(), routes),
+            clients: self.policy(api, identity, settings),
+            accepts_plain_clients: settings.accepts(ClientKind::Plain),
+            accepts_hub_clients: settings.accepts(ClientKind::Hub),
+            accepts_sse_clients: settings.accepts(ClientKind::Sse),
+            topics: settings.topics.clone(),
+            account: self.account.clone(),
+            group_limiter: settings.group_throttle.map(|throttle| {
+                self.reload_state
+                    .throttles
+                    .limiter(Place::Groups { api: api.id.clone(), stage: name.clone() }, throttle)
+            }),
+            connections: self.reload_state.population(&api.id, name),
+            connections_max: settings.connections_max,
+            connection_copies: settings.connection_copies,
+            has_legacy_events: settings.has_legacy_events,
+            binary_messages: settings.binary_messages,
+            metrics: Arc::new(stage_metrics),
+            access_log: settings.access_log.as_ref().map(|written| StageLog {
+                log: self.metrics.access_logs.open(&destination(written)),
+                format: written.format.clone(),
+            }),
+            failures: self.reload_state.failures.clone(),
+            last_endpoint: Mutex::default(),
+        })
+    }
+}
+
+impl Stage {
+    /// Most clients of a stage use the same host, so their connections share the result.
+    pub fn endpoint(&self, host: &str, domain_name: &str) -> Arc<Endpoint> {
+        let mut last = self.last_endpoint.lock();
+        last.take_if(|last| *last.host != *host || *last.domain_name != *domain_name);
+        let new = || {
+            let (api_id, stage) = (self.identity.api_id.clone(), self.identity.name.clone());
+            Arc::new(Endpoint { api_id, stage, domain_name: domain_name.into(), host: host.into() })
+        };
+        last.get_or_insert_with(new).clone()
+    }
+}
+
+fn destination(settings: &AccessLogSettings) -> Destination {
+    settings.file.clone().map_or(Destination::Stdout, Destination::File)
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_runtime::telemetry::Registry;
+
+    use super::*;
+
+    #[test]
+    fn an_integration_with_unchanged_settings_is_reused() {
+        let metrics = Arc::new(Metrics::new(&mut Registry::default()));
+        let first = config("eu-west-1", "a", "a");
+        let reload_state = ReloadState::new(first.aws.clone(), EgressPolicy::default());
+        let mut before = Stages::new(&first, &reload_state, &metrics);
+        for (region, one, two, kept) in [
+            ("eu-west-1", "a", "a", [true, true]),
+            ("eu-west-1", "b", "a", [false, true]),
+            ("eu-west-1", "b", "b", [true, false]),
+            ("us-east-1", "b", "b", [false, false]),
+        ] {
+            let after = Stages::new(&config(region, one, two), &reload_state, &metrics);
+            let is_kept = |key| Arc::ptr_eq(&integration(&before, key), &integration(&after, key));
+            assert_eq!(["one", "two"].map(is_kept), kept, "{region} {one} {two}");
+            before = after;
+        }
+        assert_eq!(reload_state.integrations.lock().len(), 2);
+    }
+
+    fn integration(stages: &Stages, key: &str) -> Arc<Integration> {
+        let message =
+            posthorn_types::connection::message::Message::text(format!("{{\"action\":\"{key}\"}}"));
+        match stages.by_api["chat"]["dev"].routes.select(&message) {
+            posthorn_api_gateway::route::table::Selected::Route { value, .. } => {
+                value.integration.clone()
+            }
+            _ => panic!("{key} is no route"),
+        }
+    }
+
+    fn config(region: &str, one: &str, two: &str) -> Config {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("node.yaml");
+        let text = format!(
+            "node: {{ id: 0, data_dir: data }}\n\
+             cluster: {{ name: test, initial_voters: [{{ id: 0, address: 'a:1' }}] }}\n\
+             fabric: {{ advertise: 'a:1', ca_file: a, cert_file: a, key_file: a }}\n\
+             edge: {{ listen: '127.0.0.1:0' }}\n\
+             api: {{ listen: '127.0.0.1:0' }}\n\
+             aws: {{ region: {region} }}\n\
+             apis:\n  chat:\n    route_selection_expression: $request.body.action\n    routes:\n      \
+             one: {{ target: integrations/one }}\n      two: {{ target: integrations/two }}\n    \
+             integrations:\n      \
+             one: {{ integration_type: HTTP_EVENT, integration_uri: 'http://one/{one}' }}\n      \
+             two:\n        integration_type: HTTP_EVENT\n        \
+             integration_uri: 'http://two/${{stageVariables.two}}'\n    \
+             stages: {{ dev: {{ stage_variables: {{ two: {two} }} }} }}\n"
+        );
+        std::fs::write(&path, text).expect("a file");
+        Config::load(&path).expect("the configuration is valid")
+    }
+}

@@ -1,0 +1,323 @@
+//! Counts clients' requests in metrics by route, writes them to the access log of their stage, keeps the latest failures,
+//! and describes spans.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_api_gateway::access_log::failure::{Failure, ResponseType};
+use posthorn_api_gateway::access_log::{Entry, EventType, Format, IntegrationCall};
+use posthorn_api_gateway::event::context::Request;
+use posthorn_api_gateway::event::ids::MessageId;
+use posthorn_api_gateway::event::proxy::Event;
+use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
+use posthorn_base::ids::request;
+use posthorn_integration::{Answer, CallError, Gate};
+use posthorn_runtime::telemetry::{AccessLog, Recording, TraceSpan};
+use posthorn_types::connection_info::ConnectionInfo;
+use tracing::{Instrument as _, debug_span};
+
+use crate::auth::refusal::{Refusal, Rejection};
+use crate::stages::{Route, Stage};
+
+pub struct StageLog {
+    pub log: Arc<AccessLog>,
+    pub format: Format,
+}
+
+/// A client's request, until its outcome is recorded.
+pub struct RequestRecord<'a> {
+    stage: &'a Stage,
+    info: &'a ConnectionInfo,
+    request: Request,
+    event_type: EventType,
+    route_key: Option<&'a str>,
+    validation_error: Option<&'a str>,
+    message_id: Option<MessageId>,
+    authorizer_error: Option<&'a str>,
+    authorizer_latency_ms: Option<u64>,
+    closed: Option<(u16, &'a str)>,
+    called: Option<Called>,
+    span: TraceSpan,
+}
+
+struct Called {
+    latency_ms: u64,
+    status: Option<u16>,
+    error: Option<String>,
+    failure: Option<FailureReason>,
+}
+
+impl<'a> RequestRecord<'a> {
+    pub fn new(
+        stage: &'a Stage,
+        info: &'a ConnectionInfo,
+        request: Request,
+        event_type: EventType,
+    ) -> RequestRecord<'a> {
+        RequestRecord {
+            stage,
+            info,
+            request,
+            event_type,
+            route_key: None,
+            validation_error: None,
+            message_id: None,
+            authorizer_error: None,
+            authorizer_latency_ms: None,
+            closed: None,
+            called: None,
+            span: TraceSpan::default(),
+        }
+    }
+
+    /// `None` if no route matches.
+    pub fn with_route(self, key: Option<&'a str>) -> RequestRecord<'a> {
+        RequestRecord { route_key: key, ..self }
+    }
+
+    /// Sets why a message does not match its model, or which parameters a handshake lacks.
+    pub fn with_validation_error(self, validation_error: Option<&'a str>) -> RequestRecord<'a> {
+        RequestRecord { validation_error, ..self }
+    }
+
+    /// Sets why the client's credentials were rejected.
+    pub fn with_authorizer_error(self, authorizer_error: Option<&'a str>) -> RequestRecord<'a> {
+        RequestRecord { authorizer_error, ..self }
+    }
+
+    /// Sets the span of the request. It ends with this record.
+    pub fn with_span(self, span: TraceSpan) -> RequestRecord<'a> {
+        RequestRecord { span, ..self }
+    }
+
+    pub fn of(stage: &'a Stage, event: &Event<'a>) -> RequestRecord<'a> {
+        match event {
+            Event::Connect(event) => RequestRecord {
+                route_key: Some("$connect"),
+                authorizer_latency_ms: event.authorizer_latency_ms,
+                ..RequestRecord::new(stage, event.info, event.request, EventType::Connect)
+            },
+            Event::Message(event) => RequestRecord {
+                route_key: Some(event.route_key),
+                message_id: Some(event.message_id),
+                ..RequestRecord::new(stage, event.info, event.request, EventType::Message)
+            },
+            Event::Disconnect(event) => RequestRecord {
+                route_key: Some("$disconnect"),
+                closed: Some((event.status_code, event.reason)),
+                ..RequestRecord::new(stage, event.info, event.request, EventType::Disconnect)
+            },
+        }
+    }
+
+    /// Calls the integration of the request's route, and records the result in metrics.
+    pub async fn call(
+        &mut self,
+        route: &Route,
+        event: &Event<'_>,
+        gate: &Arc<dyn Gate>,
+    ) -> Result<Answer, CallError> {
+        let started = Instant::now();
+        let (api, connection, request) =
+            (&self.info.endpoint.api_id, self.info.connection, self.request.id);
+        let span = debug_span!("call", %api, route = self.route_key, %connection, %request);
+        let called = route.integration.call(event, gate).instrument(span).await;
+        let latency = started.elapsed();
+        if !route.integration.is_mock() {
+            route.metrics.integration_latency.record(latency);
+        }
+        match &called {
+            Ok(Answer { status: 400.., .. }) => route.metrics.integration_errors.increment(1),
+            Ok(_) => (),
+            Err(CallError::NoTemplate) => route.metrics.client_errors.increment(1),
+            Err(_) => route.metrics.execution_errors.increment(1),
+        }
+        self.called = Some(Called {
+            latency_ms: u64::try_from(latency.as_millis()).unwrap_or(u64::MAX),
+            status: called.as_ref().ok().map(|answer| answer.status),
+            error: called.as_ref().err().map(ToString::to_string),
+            failure: failure_of(&called),
+        });
+        if let (Some(span), Err(error)) = (self.span.recording(), &called) {
+            span.fail(error.summary());
+        }
+        called
+    }
+
+    /// Writes the access log entry. `status` is what the client received, and `failure` the error if there was one.
+    pub fn end(mut self, status: u16, failure: Option<Failure<'_>>) {
+        self.describe_span(status, failure);
+        if status >= 400
+            && let Some(reason) = self.failure_reason(status, failure)
+        {
+            self.keep_failure(reason, failure);
+        }
+        let Some(StageLog { log, format }) = &self.stage.access_log else { return };
+        let integration = self.called.as_ref().map(|called| IntegrationCall {
+            latency_ms: called.latency_ms,
+            status: called.status,
+            error: called.error.as_deref(),
+        });
+        log.write(format.line(&Entry {
+            info: self.info,
+            request: self.request,
+            event_type: self.event_type,
+            route_key: self.route_key,
+            message_id: self.message_id,
+            status,
+            failure,
+            validation_error: self.validation_error,
+            authorizer_error: self.authorizer_error,
+            authorizer_latency_ms: self.authorizer_latency_ms,
+            integration,
+            closed: self.closed,
+        }));
+    }
+
+    /// `None` if nothing failed: a backend may reject a client.
+    fn failure_reason(&self, status: u16, failure: Option<Failure<'_>>) -> Option<FailureReason> {
+        if self.event_type == EventType::ConnectionApi {
+            return None;
+        }
+        if let Some(Called { failure, .. }) = &self.called {
+            let is_unusable = status >= 500;
+            return failure.or(is_unusable.then_some(FailureReason::InvalidResponse));
+        }
+        let response_type = failure?.response_type?;
+        if self.event_type == EventType::Connect {
+            return match (response_type, status) {
+                (ResponseType::AuthorizerFailure, _) => Some(FailureReason::Authorizer),
+                (_, 400) => Some(FailureReason::InvalidParameter),
+                (_, 401 | 403) => Some(FailureReason::Credentials),
+                _ => None,
+            };
+        }
+        Some(match response_type {
+            ResponseType::ResourceNotFound => FailureReason::NoRoute,
+            ResponseType::Throttled => FailureReason::Throttled,
+            ResponseType::IntegrationFailure => FailureReason::InvalidResponse,
+            _ => FailureReason::InvalidMessage,
+        })
+    }
+
+    fn keep_failure(&self, reason: FailureReason, failure: Option<Failure<'_>>) {
+        let is_clients =
+            matches!(reason, FailureReason::Credentials | FailureReason::InvalidParameter);
+        let route = self.route_key.and_then(|key| self.stage.routes.get(key));
+        let route = route.filter(|_| reason != FailureReason::Authorizer && !is_clients);
+        let kind = FailureKind {
+            api: self.info.endpoint.api_id.clone(),
+            stage: self.info.endpoint.stage.clone(),
+            route: self.route_key.map(Box::from),
+            integration: route.map(|route| route.integration.id.clone()),
+            reason,
+        };
+        let error = self
+            .called
+            .as_ref()
+            .and_then(|called| called.error.as_deref())
+            .or(self.authorizer_error)
+            .or(failure.filter(|_| is_clients).map(|failure| failure.message));
+        let request = FailedRequest {
+            error: excerpt(error.unwrap_or_default()),
+            at_ms: self.request.at_ms,
+            connection: Some(self.info.connection),
+            request: Some(self.request.id),
+            duration_ms: self.called.as_ref().map(|called| called.latency_ms),
+        };
+        self.stage.failures.lock().record(kind, request);
+    }
+}
+
+fn failure_of(called: &Result<Answer, CallError>) -> Option<FailureReason> {
+    Some(match called {
+        Ok(Answer { status: status @ (429 | 500..), .. }) => FailureReason::Status(*status),
+        Ok(_) => return None,
+        Err(CallError::Overloaded | CallError::QueuedTooLong(_)) => FailureReason::QueueFull,
+        Err(CallError::NotCalled(_)) => FailureReason::Unreachable,
+        Err(CallError::NotMapped(_)) => FailureReason::NotMapped,
+        Err(CallError::NoTemplate) => FailureReason::InvalidMessage,
+        Err(CallError::TimedOut(_)) => FailureReason::TimedOut,
+        Err(CallError::Failed(_) | CallError::Withdrawn) => FailureReason::Interrupted,
+        Err(CallError::FunctionError(_)) => FailureReason::FunctionError,
+        Err(CallError::ErrorStatus(status)) => FailureReason::Status(*status),
+        Err(CallError::BadAnswer(_)) => FailureReason::InvalidResponse,
+    })
+}
+
+impl RequestRecord<'_> {
+    fn describe_span(&mut self, status: u16, failure: Option<Failure<'_>>) {
+        let Some(span) = self.span.recording() else { return };
+        if let Some(key) = self.route_key {
+            if self.event_type == EventType::Message {
+                span.rename(format!("message {key}"));
+            }
+            span.set("posthorn.route", key.to_owned());
+        }
+        set_connection(span, self.info);
+        span.set("posthorn.request_id", self.request.id.to_string())
+            .set("posthorn.status", i64::from(status));
+        if let Some((code, _)) = self.closed {
+            span.set("posthorn.close_code", i64::from(code));
+        }
+        if !span.has_failed()
+            && let Some(Failure { message, .. }) = failure
+        {
+            span.fail(message.to_owned());
+        } else if !span.has_failed() && status >= 400 {
+            span.fail(format!("the backend answered with status {status}"));
+        }
+    }
+}
+
+/// Names a connection and its stage in a span.
+pub fn set_connection(span: &mut Recording, info: &ConnectionInfo) {
+    span.set("posthorn.api", info.endpoint.api_id.to_string())
+        .set("posthorn.stage", info.endpoint.stage.to_string())
+        .set("posthorn.connection_id", info.connection.to_string());
+}
+
+impl Stage {
+    /// Keeps the failure of a request that has no route. `kind` is its type in the client's protocol.
+    pub fn on_rejected(
+        &self,
+        info: &ConnectionInfo,
+        kind: &str,
+        reason: FailureReason,
+        error: &str,
+    ) {
+        let record = RequestRecord::new(self, info, request(None), EventType::Message);
+        let failure = Failure { message: error, response_type: None };
+        record.with_route(Some(kind)).keep_failure(reason, Some(failure));
+    }
+
+    /// Logs a call of the `@connections` API. `info` describes the caller.
+    pub fn log_call(
+        &self,
+        info: &ConnectionInfo,
+        request: Request,
+        route_key: &str,
+        (status, error): (u16, Option<&str>),
+        authorizer_error: Option<&str>,
+    ) {
+        let record = RequestRecord::new(self, info, request, EventType::ConnectionApi);
+        let record = record.with_route(Some(route_key)).with_authorizer_error(authorizer_error);
+        record.end(status, error.map(|message| Failure { message, response_type: None }));
+    }
+}
+
+/// Records a handshake that was rejected before any integration was called.
+pub fn rejection(stage: &Stage, info: &ConnectionInfo, rejection: &Rejection) {
+    let Rejection { request, refusal } = rejection;
+    let Refusal { status, message, reason, response_type, .. } = refusal;
+    if (400..500).contains(status) {
+        let connect = stage.routes.connect().map(|connect| &*connect.metrics);
+        connect.unwrap_or(&stage.metrics.unrouted).client_errors.increment(1);
+    }
+    let record = RequestRecord::new(stage, info, *request, EventType::Connect);
+    let lacks_parameters = *response_type == ResponseType::BadRequestParameters;
+    let validation_error = lacks_parameters.then_some(&**message);
+    let record = record.with_route(Some("$connect")).with_validation_error(validation_error);
+    let record = record.with_authorizer_error(reason.as_deref());
+    record.end(*status, Some(Failure { message, response_type: Some(*response_type) }));
+}

@@ -1,0 +1,160 @@
+//! The log: one line per event on standard error, as text or as JSON.
+
+use std::fmt::{self, Write as _};
+use std::io;
+
+use posthorn_config::node::{LogFormat, LogSettings};
+use tracing::Subscriber;
+use tracing::field::Field;
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::MakeExt as _;
+use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{Writer, debug_fn};
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+
+use crate::telemetry::log_limit::{LogIntervals, LogLimit};
+use crate::telemetry::log_targets::{PublicTargets, with_crates};
+
+#[derive(Debug, thiserror::Error)]
+pub enum LogError {
+    #[error("log.filter: {0}")]
+    Filter(#[from] tracing_subscriber::filter::ParseError),
+    #[error("the log was already started")]
+    Started(#[from] tracing_subscriber::util::TryInitError),
+    #[error("cannot start the log's thread: {0}")]
+    Thread(#[from] std::io::Error),
+}
+
+/// Starts the log of this process. Call this once. Drop the returned value when the process ends:
+/// this logs how many lines were omitted last.
+pub fn start_log(settings: &LogSettings) -> Result<LogIntervals, LogError> {
+    let filter = filter(&settings.filter)?;
+    let limit = LogLimit::default();
+    match settings.format {
+        LogFormat::Text => text(filter, standard_error).with(limit.clone()).try_init()?,
+        LogFormat::Json => json(filter, standard_error).with(limit.clone()).try_init()?,
+    }
+    Ok(limit.start()?)
+}
+
+/// Suppresses rustls's warnings, because other machines cause them, for example with an IP address
+/// as the server name. Otherwise anyone could fill the log. The configured filter, `written`, can
+/// enable them.
+fn filter(written: &str) -> Result<EnvFilter, tracing_subscriber::filter::ParseError> {
+    EnvFilter::try_new(format!("rustls=error,{}", with_crates(written)))
+}
+
+fn standard_error() -> StandardError {
+    StandardError(io::stderr())
+}
+
+/// Ignores errors. On an error, tracing-subscriber would panic in the task that logs, but a node
+/// must keep running when nothing reads its log.
+struct StandardError(io::Stderr);
+
+impl io::Write for StandardError {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        // There is no other place to report the error.
+        let _ = io::Write::write_all(&mut self.0, line);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn text<W>(filter: EnvFilter, output: W) -> impl Subscriber + Send + Sync
+where
+    W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
+{
+    let writer = PublicTargets { output, label: " " };
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
+    builder.with_ansi(false).fmt_fields(debug_fn(write_field).delimited(" ")).finish()
+}
+
+fn json<W>(filter: EnvFilter, output: W) -> impl Subscriber + Send + Sync
+where
+    W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
+{
+    let writer = PublicTargets { output, label: r#""target":""# };
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
+    builder.json().flatten_event(true).finish()
+}
+
+/// Escapes control characters, so that text from backends and clients cannot forge log lines or
+/// control a terminal.
+fn write_field(writer: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
+    match field.name() {
+        "message" => write!(Escaped(writer), "{value:?}"),
+        name => {
+            write!(writer, "{name}=")?;
+            write!(Escaped(writer), "{value:?}")
+        }
+    }
+}
+
+struct Escaped<'a, 'w>(&'a mut Writer<'w>);
+
+impl fmt::Write for Escaped<'_, '_> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        for piece in text.split_inclusive(char::is_control) {
+            match piece.chars().next_back().filter(|last| last.is_control()) {
+                Some(control) => {
+                    self.0.write_str(&piece[..piece.len() - control.len_utf8()])?;
+                    write!(self.0, "{}", control.escape_default())?;
+                }
+                None => self.0.write_str(piece)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Seek as _};
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn filters_and_lines_name_modules_without_their_crates() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let written = "warn,posthorn::fabric=debug,posthorn::fabric::lane=off,posthorn::tls=info";
+        let subscriber = json(filter(written).unwrap(), file.reopen().unwrap());
+        tracing::subscriber::with_default(subscriber, || {
+            tracing::debug!(target: "posthorn_fabric::link", "posthorn_fabric::link");
+            tracing::error!(target: "posthorn_fabric::lane", "hidden");
+            tracing::info!(target: "posthorn_runtime::tls", "shown");
+            tracing::info!(target: "posthorn_runtime::load", "hidden");
+        });
+        let log = std::fs::read_to_string(&file).unwrap();
+        let ends: Vec<_> =
+            log.lines().map(|line| line.split_once(r#""message":"#).unwrap().1).collect();
+        let expected = [
+            r#""posthorn_fabric::link","target":"posthorn::fabric::link"}"#,
+            r#""shown","target":"posthorn::tls"}"#,
+        ];
+        assert_eq!(ends, expected);
+    }
+
+    #[test]
+    fn text_from_backends_cannot_forge_log_lines() {
+        let file = Arc::new(tempfile::tempfile().unwrap());
+        let subscriber = text(filter("info").unwrap(), file.clone());
+        tracing::subscriber::with_default(subscriber, || {
+            let error = "boom\n2026-01-01T00:00:00Z  INFO posthorn: all is well\u{1b}[2J\u{9b}é";
+            tracing::warn!(api = "chat", %error, "an integration {}", "failed\r\n");
+            tracing::warn!(target: "rustls::msgs::handshake", "Illegal SNI extension");
+        });
+        let mut log = String::new();
+        (&*file).rewind().unwrap();
+        (&*file).read_to_string(&mut log).unwrap();
+        assert_eq!(log.lines().count(), 1, "{log}");
+        let expected = "WARN posthorn::telemetry::log::tests: an integration failed\\r\\n api=\"chat\" \
+            error=boom\\n2026-01-01T00:00:00Z  INFO posthorn: all is well\\u{1b}[2J\\u{9b}é\n";
+        assert!(log.ends_with(expected), "{log}");
+    }
+}

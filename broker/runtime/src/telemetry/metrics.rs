@@ -1,0 +1,581 @@
+//! Definitions of all metrics of the broker.
+
+use metrics::{Counter, Gauge, Histogram};
+use posthorn_types::connection::CloseCause;
+
+use crate::telemetry::access_log::AccessLogs;
+use crate::telemetry::apis;
+use crate::telemetry::fabric::FabricMetrics;
+use crate::telemetry::load::LoadMetrics;
+use crate::telemetry::log_limit;
+use crate::telemetry::publishes::PublishMetrics;
+use crate::telemetry::registry::{ByLabel, Registry, Values, label};
+use crate::telemetry::span_export::SpanMetrics;
+use crate::telemetry::storage::StorageMetrics;
+use crate::telemetry::striped_counter::StripedCounter;
+
+/// The handles of all series. The text next to each name is its help text in `/metrics`. Also holds
+/// the access logs, because they are needed in the same places.
+pub struct Metrics {
+    pub edge: EdgeMetrics,
+    pub api: ListenerMetrics,
+    pub admin: ListenerMetrics,
+    pub integrations: IntegrationMetrics,
+    pub posts: PostMetrics,
+    pub publishes: PublishMetrics,
+    pub directory: DirectoryMetrics,
+    pub drain: DrainMetrics,
+    pub load: LoadMetrics,
+    pub fabric: FabricMetrics,
+    pub storage: StorageMetrics,
+    pub access_logs: AccessLogs,
+    pub reloads: ReloadMetrics,
+    pub spans: SpanMetrics,
+}
+
+pub struct EdgeMetrics {
+    pub connections: Gauge,
+    pub opened: Counter,
+    pub closed: ByLabel<Closed, Counter>,
+    pub refused: ByLabel<Refused, Counter>,
+    pub messages_received: StripedCounter,
+    pub messages_sent: StripedCounter,
+    pub outbox_bytes: Gauge,
+    pub handshakes: Gauge,
+    pub handshake_seconds: Histogram,
+    pub crowded: Gauge,
+    pub suspended: Gauge,
+    pub recovered: Counter,
+    pub copies: Gauge,
+    pub protected: Gauge,
+    pub unprotected: Gauge,
+    pub taken_over: Counter,
+}
+
+/// One HTTP listener.
+#[derive(Clone)]
+pub struct ListenerMetrics {
+    pub connections: Gauge,
+    pub refused: ByLabel<ConnectionRefused, Counter>,
+}
+
+pub struct IntegrationMetrics {
+    pub calls: ByLabel<Called, Counter>,
+    pub call_seconds: Histogram,
+    pub in_flight: Gauge,
+    pub waiting: Gauge,
+}
+
+pub struct PostMetrics {
+    pub outcomes: ByLabel<Posted, Counter>,
+    pub forwarded: ByLabel<Posted, Counter>,
+    pub forward_seconds: ByLabel<Posted, Histogram>,
+}
+
+/// Metrics of `$disconnect` calls.
+pub struct DisconnectMetrics {
+    pub orphans_settled: Counter,
+    pub pending: Gauge,
+    pub given_up: Counter,
+}
+
+pub struct DirectoryMetrics {
+    pub entries: Gauge,
+    pub orphans: Gauge,
+    pub disconnects: DisconnectMetrics,
+    pub evictions: Counter,
+    pub membership_steps: ByLabel<MembershipStep, Counter>,
+    pub commit_seconds: Histogram,
+    pub update_changes: Histogram,
+    pub orphans_oldest_seconds: Gauge,
+    pub lag_entries: Gauge,
+    pub applied_index: Gauge,
+    pub log_entries: Gauge,
+    pub snapshot_index: Gauge,
+    pub term: Gauge,
+    pub leader_changes: Counter,
+    pub is_leader: Gauge,
+    pub is_ready: Gauge,
+    pub protocol_version: Gauge,
+}
+
+pub struct DrainMetrics {
+    pub phase: Gauge,
+    pub connections_left: Gauge,
+    pub closes: Counter,
+}
+
+pub struct ReloadMetrics {
+    pub definitions: ByLabel<Reloaded, Counter>,
+    pub definitions_invalid: Gauge,
+    pub certificates: ByLabel<Reloaded, Counter>,
+}
+
+label! {
+    /// How a connection ended.
+    Closed {
+        ByClient => "by_client",
+        ByBackend => "by_backend",
+        Idle => "idle",
+        Lifetime => "lifetime",
+        Unresponsive => "unresponsive",
+        TooSlow => "too_slow",
+        Lost => "lost",
+        ProtocolError => "protocol_error",
+        NotUtf8 => "not_utf8",
+        MessageTooBig => "message_too_big",
+        TooManyFragments => "too_many_fragments",
+        Unfinished => "unfinished",
+        TooManyControlFrames => "too_many_control_frames",
+        BinaryRefused => "binary_refused",
+        InvalidFrame => "invalid_frame",
+        Throttled => "throttled",
+        Expired => "expired",
+        Unacknowledged => "unacknowledged",
+        Drained => "drained",
+        Balance => "balance",
+        Fenced => "fenced",
+        Moved => "moved",
+    }
+}
+
+impl From<&CloseCause> for Closed {
+    fn from(cause: &CloseCause) -> Closed {
+        match cause {
+            CloseCause::ByClient(_) => Closed::ByClient,
+            CloseCause::ByBackend(_) => Closed::ByBackend,
+            CloseCause::Idle => Closed::Idle,
+            CloseCause::Lifetime => Closed::Lifetime,
+            CloseCause::Unresponsive => Closed::Unresponsive,
+            CloseCause::TooSlow => Closed::TooSlow,
+            CloseCause::Lost => Closed::Lost,
+            CloseCause::ProtocolError => Closed::ProtocolError,
+            CloseCause::NotUtf8 => Closed::NotUtf8,
+            CloseCause::MessageTooBig => Closed::MessageTooBig,
+            CloseCause::TooManyFragments => Closed::TooManyFragments,
+            CloseCause::Unfinished => Closed::Unfinished,
+            CloseCause::TooManyControlFrames => Closed::TooManyControlFrames,
+            CloseCause::BinaryRefused => Closed::BinaryRefused,
+            CloseCause::InvalidFrame(_) => Closed::InvalidFrame,
+            CloseCause::Throttled => Closed::Throttled,
+            CloseCause::Expired => Closed::Expired,
+            CloseCause::Unacknowledged => Closed::Unacknowledged,
+            CloseCause::Drained(_) => Closed::Drained,
+            CloseCause::Shed(_) => Closed::Balance,
+            CloseCause::CutOff | CloseCause::Fenced => Closed::Fenced,
+            CloseCause::Moved => Closed::Moved,
+        }
+    }
+}
+
+label! {
+    /// Why a handshake was not answered with 101.
+    Refused {
+        Malformed => "malformed",
+        NotWebSocket => "not_websocket",
+        UnknownStage => "unknown_stage",
+        Origin => "origin",
+        NotRecoverable => "not_recoverable",
+        Unauthorized => "unauthorized",
+        Parameters => "parameters",
+        Throttled => "throttled",
+        ByBackend => "by_backend",
+        BackendFailed => "backend_failed",
+        NotReady => "not_ready",
+        Draining => "draining",
+        Balance => "balance",
+        TooFast => "too_fast",
+        TooMany => "too_many",
+        TooManyHandshakes => "too_many_handshakes",
+        Memory => "memory",
+        Overloaded => "overloaded",
+        TooManyOfAddress => "too_many_of_address",
+        TooManyOfStage => "too_many_of_stage",
+        TimedOut => "timed_out",
+        Tls => "tls",
+        ClientLeft => "client_left",
+    }
+}
+
+label! {
+    /// Why a connection of an HTTP listener was closed without an authenticated call.
+    ConnectionRefused {
+        Full => "full",
+        Displaced => "displaced",
+        Unauthenticated => "unauthenticated",
+    }
+}
+
+label! {
+    /// The outcome of an integration call.
+    Called {
+        Answered => "answered",
+        Failed => "failed",
+        TimedOut => "timed_out",
+        Overloaded => "overloaded",
+        QueuedTooLong => "queued_too_long",
+    }
+}
+
+label! {
+    /// The outcome of a post.
+    Posted {
+        Ok => "ok",
+        Gone => "gone",
+        TooSlow => "too_slow",
+        KeyReused => "key_reused",
+        Busy => "busy",
+        Unavailable => "unavailable",
+        Unknown => "unknown",
+    }
+}
+
+label! {
+    /// The kind of a membership change.
+    MembershipStep {
+        Admit => "admit",
+        Move => "move",
+        Settle => "settle",
+        HandOver => "hand_over",
+        Promote => "promote",
+        Demote => "demote",
+        Replace => "replace",
+        Dismiss => "dismiss",
+    }
+}
+
+label! {
+    /// The outcome of a reload.
+    Reloaded {
+        Applied => "applied",
+        Refused => "refused",
+    }
+}
+
+impl Metrics {
+    /// Creates all handles. Install the recorder first; otherwise the handles record nothing.
+    pub fn new(registry: &mut Registry) -> Metrics {
+        apis::describe(registry.begin("APIs"));
+        log_limit::describe(registry.begin("Log"));
+        Metrics {
+            edge: EdgeMetrics::new(registry.begin("Clients")),
+            api: ListenerMetrics::of_api(registry.begin("Callers")),
+            admin: ListenerMetrics::of_admin(registry),
+            integrations: IntegrationMetrics::new(registry.begin("Integrations")),
+            posts: PostMetrics::new(registry.begin("Posts")),
+            publishes: PublishMetrics::new(registry.begin("Publishes and histories")),
+            directory: DirectoryMetrics::new(registry.begin("Directory and Raft")),
+            load: LoadMetrics::new(registry.begin("Pauses and overload")),
+            storage: StorageMetrics::new(registry.begin("Disk")),
+            fabric: FabricMetrics::new(registry.begin("Between nodes")),
+            drain: DrainMetrics::new(registry.begin("Shutdown")),
+            access_logs: AccessLogs::new(registry.begin("Access logs")),
+            reloads: ReloadMetrics::new(registry.begin("Reloads")),
+            spans: SpanMetrics::new(registry.begin("Traces")),
+        }
+    }
+}
+
+impl EdgeMetrics {
+    fn new(registry: &mut Registry) -> EdgeMetrics {
+        EdgeMetrics {
+            connections: registry
+                .gauge("posthorn_connections", "WebSocket connections open at this node."),
+            opened: registry.counter(
+                "posthorn_connections_opened_total",
+                "Handshakes that this node answered with 101.",
+            ),
+            closed: registry.counters(
+                "posthorn_connections_closed_total",
+                "cause",
+                "Connections of this node that ended, by cause.",
+            ),
+            refused: registry.counters(
+                "posthorn_handshakes_refused_total",
+                "cause",
+                "Handshakes that this node did not answer with 101, by cause.",
+            ),
+            messages_received: registry.striped_counter(
+                "posthorn_messages_received_total",
+                "Messages received from clients.",
+            ),
+            messages_sent: registry.striped_counter(
+                "posthorn_messages_sent_total",
+                "Messages written to clients' sockets.",
+            ),
+            outbox_bytes: registry.gauge(
+                "posthorn_outbox_bytes",
+                "Bytes of messages that wait to be written to clients' sockets, plus 64 bytes \
+                 per message.",
+            ),
+            handshakes: registry
+                .gauge("posthorn_handshakes", "Client handshakes in progress at this node."),
+            handshake_seconds: registry.seconds(
+                "posthorn_handshake_seconds",
+                "Time from a complete handshake request to its 101 response, including the \
+                 backend's time.",
+            ),
+            crowded: registry.gauge(
+                "posthorn_crowded",
+                "1 while this node sends clients to the others, because of `edge.balance`.",
+            ),
+            suspended: registry.gauge(
+                "posthorn_connections_suspended",
+                "Connections of this node whose clients have lost their sockets and may return.",
+            ),
+            recovered: registry.counter(
+                "posthorn_connections_recovered_total",
+                "Times that a client has returned to its connection at this node.",
+            ),
+            copies: registry.gauge(
+                "posthorn_connection_copies",
+                "Connections of other nodes of which this node has a copy.",
+            ),
+            protected: registry.gauge(
+                "posthorn_connections_protected",
+                "Connections of this node that continue at another node if this one fails.",
+            ),
+            unprotected: registry.gauge(
+                "posthorn_connections_unprotected",
+                "Connections of this node that should have a second copy, but have had none for a second or more.",
+            ),
+            taken_over: registry.counter(
+                "posthorn_connections_taken_over_total",
+                "Connections that this node has taken over from another node.",
+            ),
+        }
+    }
+}
+
+impl ListenerMetrics {
+    fn of_api(registry: &mut Registry) -> ListenerMetrics {
+        ListenerMetrics {
+            connections: registry
+                .gauge("posthorn_api_connections", "Connections to the API open at this node."),
+            refused: registry.counters(
+                "posthorn_api_connections_refused_total",
+                "cause",
+                "Connections to the API closed before a caller authenticated: `full` were \
+                 rejected because authenticated callers held all slots; `displaced` made room \
+                 for a newer connection; `unauthenticated` were open for too long.",
+            ),
+        }
+    }
+
+    fn of_admin(registry: &mut Registry) -> ListenerMetrics {
+        ListenerMetrics {
+            connections: registry.gauge(
+                "posthorn_admin_connections",
+                "Connections to the admin listener open at this node.",
+            ),
+            refused: registry.counters(
+                "posthorn_admin_connections_refused_total",
+                "cause",
+                "Connections to the admin listener that this node closed: `displaced` made room \
+                 for a newer connection; `unauthenticated` were open for too long, which is \
+                 harmless because Prometheus reconnects.",
+            ),
+        }
+    }
+}
+
+impl IntegrationMetrics {
+    fn new(registry: &mut Registry) -> IntegrationMetrics {
+        IntegrationMetrics {
+            calls: registry.counters(
+                "posthorn_integration_calls_total",
+                "outcome",
+                "Integration calls, by outcome.",
+            ),
+            call_seconds: registry
+                .seconds("posthorn_integration_call_seconds", "Duration of integration calls."),
+            in_flight: registry
+                .gauge("posthorn_integration_calls_in_flight", "Integration calls in progress."),
+            waiting: registry.gauge(
+                "posthorn_integration_calls_waiting",
+                "Integration calls that wait because the integration's concurrency limit is \
+                 reached.",
+            ),
+        }
+    }
+}
+
+impl PostMetrics {
+    fn new(registry: &mut Registry) -> PostMetrics {
+        PostMetrics {
+            outcomes: registry.counters(
+                "posthorn_posts_total",
+                "outcome",
+                "Posts that backends sent to this node, by the outcome reported to them.",
+            ),
+            forwarded: registry.counters(
+                "posthorn_posts_forwarded_total",
+                "outcome",
+                "Posts that this node forwarded to the node that owns the connection, by \
+                 outcome.",
+            ),
+            forward_seconds: registry.seconds_by(
+                "posthorn_posts_forward_seconds",
+                "outcome",
+                "Time from forwarding a post to learning its outcome, by outcome.",
+            ),
+        }
+    }
+}
+
+impl DisconnectMetrics {
+    fn new(registry: &mut Registry) -> DisconnectMetrics {
+        DisconnectMetrics {
+            orphans_settled: registry.counter(
+                "posthorn_orphans_settled_total",
+                "$disconnect calls that this node completed for connections of ended runs.",
+            ),
+            pending: registry.gauge(
+                "posthorn_disconnects_pending",
+                "$disconnect calls due at this node, including those in progress.",
+            ),
+            given_up: registry.counter(
+                "posthorn_disconnects_given_up_total",
+                "$disconnect calls abandoned because the backend did not answer for too long.",
+            ),
+        }
+    }
+}
+
+impl DirectoryMetrics {
+    fn new(registry: &mut Registry) -> DirectoryMetrics {
+        DirectoryMetrics {
+            entries: registry.gauge(
+                "posthorn_directory_entries",
+                "Connections of the whole cluster in this node's replica.",
+            ),
+            orphans: registry.gauge(
+                "posthorn_directory_orphans",
+                "Connections of ended runs whose $disconnect call is still due, in the whole \
+                 cluster.",
+            ),
+            disconnects: DisconnectMetrics::new(registry),
+            evictions: registry.counter(
+                "posthorn_evictions_total",
+                "Runs that this node evicted as leader because they stopped sending heartbeats.",
+            ),
+            membership_steps: membership_steps(registry),
+            commit_seconds: registry.seconds(
+                "posthorn_directory_commit_seconds",
+                "Time from proposing a directory update to its commit.",
+            ),
+            update_changes: registry.sizes(
+                "posthorn_directory_update_changes",
+                "Opened and closed connections per directory update.",
+            ),
+            orphans_oldest_seconds: registry.gauge(
+                "posthorn_directory_orphans_oldest_seconds",
+                "Time since this node first saw the oldest ended run that still has $disconnect \
+                 calls due.",
+            ),
+            lag_entries: registry.gauge(
+                "posthorn_directory_lag_entries",
+                "Committed log entries that this node's replica has not applied yet.",
+            ),
+            applied_index: registry.gauge(
+                "posthorn_raft_applied_index",
+                "The index of the last log entry that this node's replica applied.",
+            ),
+            log_entries: registry.gauge("posthorn_raft_log_entries", "Entries in this node's log."),
+            snapshot_index: registry.gauge(
+                "posthorn_raft_snapshot_index",
+                "The index of the last log entry in this node's newest snapshot.",
+            ),
+            term: registry.gauge("posthorn_raft_term", "This node's current Raft term."),
+            leader_changes: registry.counter(
+                "posthorn_raft_leader_changes_total",
+                "Leader changes that this node has seen.",
+            ),
+            is_leader: registry
+                .gauge("posthorn_raft_is_leader", "1 while this node is the leader."),
+            is_ready: registry.gauge(
+                "posthorn_ready",
+                "1 while this node is part of a quorum and can register connections.",
+            ),
+            protocol_version: registry.gauge(
+                "posthorn_protocol_version",
+                "The protocol version that the cluster uses, as far as this node knows.",
+            ),
+        }
+    }
+}
+
+impl DrainMetrics {
+    fn new(registry: &mut Registry) -> DrainMetrics {
+        DrainMetrics {
+            phase: registry.gauge(
+                "posthorn_drain_phase",
+                "0 while this node serves. During a drain: 1 while load balancers notice, 2 \
+                 while clients are closed, 3 while the last $disconnect calls complete, 4 while \
+                 the node leaves the cluster.",
+            ),
+            connections_left: registry.gauge(
+                "posthorn_drain_connections_left",
+                "Connections that are still open during a drain of this node.",
+            ),
+            closes: registry.counter(
+                "posthorn_drain_closes_total",
+                "Clients that this node asked to disconnect during a drain.",
+            ),
+        }
+    }
+}
+
+impl ReloadMetrics {
+    /// Records the certificates of a section of the configuration, and the outcome if this was a
+    /// reload. `expires_at_s` is the expiry of the certificates in use, or None if they never
+    /// expire.
+    pub fn on_certificates(
+        &self,
+        section: &'static str,
+        outcome: Option<Reloaded>,
+        expires_at_s: Option<u64>,
+    ) {
+        if let Some(outcome) = outcome {
+            self.certificates.at(outcome).increment(1);
+        }
+        let at_s = expires_at_s.map_or(f64::INFINITY, |at_s| at_s as f64);
+        metrics::gauge!(CERTIFICATES_EXPIRE, "section" => section).set(at_s);
+    }
+}
+
+fn membership_steps(registry: &mut Registry) -> ByLabel<MembershipStep, Counter> {
+    registry.counters(
+        "posthorn_membership_steps_total",
+        "step",
+        "Membership changes that this node made as leader, by kind.",
+    )
+}
+
+const CERTIFICATES_EXPIRE: &str = "posthorn_certificate_expiry_timestamp_seconds";
+
+impl ReloadMetrics {
+    fn new(registry: &mut Registry) -> ReloadMetrics {
+        registry.describe_gauges(
+            CERTIFICATES_EXPIRE,
+            vec![("section", Values::Closed(vec!["fabric", "edge.tls", "api.tls", "integrations"]))],
+            "When the first certificate of a section of the configuration expires, in seconds since 1970.",
+        );
+        ReloadMetrics {
+            definitions: registry.counters(
+                "posthorn_config_reloads_total",
+                "outcome",
+                "Reloads of changed configuration files, by outcome.",
+            ),
+            definitions_invalid: registry.gauge(
+                "posthorn_config_invalid",
+                "1 while the configuration's files are invalid and the node serves earlier definitions, otherwise 0.",
+            ),
+            certificates: registry.counters(
+                "posthorn_certificate_reloads_total",
+                "outcome",
+                "Reloads of changed certificate files, by outcome.",
+            ),
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! Metrics, logs and traces.
+
+mod access_log;
+mod apis;
+mod arithmetic;
+mod fabric;
+mod load;
+mod log;
+mod log_limit;
+mod log_targets;
+mod metrics;
+mod publishes;
+mod registry;
+mod span_export;
+mod spans;
+mod storage;
+mod striped_counter;
+
+pub use access_log::{AccessLog, AccessLogs, Destination};
+pub use apis::{RouteMetrics, StageMetrics};
+pub use arithmetic::{ARITHMETIC, Equation};
+pub use fabric::{Direction, FabricMetrics, Purpose, RefusalCause};
+pub use load::LoadMetrics;
+pub use log::{LogError, start_log};
+pub use log_limit::LogIntervals;
+pub use metrics::*;
+pub use registry::{ByLabel, Exporter, GaugeGuard, Label, Registry, Series, Values};
+pub use span_export::{SpanExportError, SpanMetrics, SpanSender};
+pub use spans::{
+    Recording, SpanKind, TRACEPARENT, TRACESTATE, TraceSpan, parse_client_traceparent,
+    parse_traceparent,
+};
+pub use storage::StorageMetrics;
+pub use striped_counter::StripedCounter;

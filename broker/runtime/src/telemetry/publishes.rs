@@ -1,0 +1,149 @@
+//! Metrics of publishes, histories and idempotency keys.
+
+use std::time::Duration;
+
+use metrics::{Counter, Gauge, Histogram};
+use posthorn_types::limits::key_budget::KeyKind;
+use posthorn_types::message::history::Gap;
+use posthorn_types::message::outcome::{DeliverError, Reached};
+
+use crate::telemetry::registry::{ByLabel, Registry, label};
+
+pub struct PublishMetrics {
+    outcomes: ByLabel<Published, Counter>,
+    seconds: Histogram,
+    reached: Counter,
+    pub synchronizations: Counter,
+    pub key_bytes: Gauge,
+    pub keys_dropped: ByLabel<Keyed, Counter>,
+    pub histories: Gauge,
+    pub history_bytes: Gauge,
+    pub histories_unprotected: Gauge,
+    pub history_trims: Counter,
+    pub history_gaps: ByLabel<Missed, Counter>,
+}
+
+label! {
+    /// The outcome of a publish.
+    Published {
+        Ok => "ok",
+        NoMembers => "no_members",
+        Partial => "partial",
+        UnknownStage => "unknown_stage",
+        Refused => "refused",
+        Busy => "busy",
+        Unavailable => "unavailable",
+        Unknown => "unknown",
+    }
+}
+
+label! {
+    /// Why a reader has missed messages.
+    Missed {
+        Expired => "expired",
+        Lost => "lost",
+    }
+}
+
+label! {
+    /// The use of an idempotency key.
+    Keyed {
+        Post => "post",
+        Publish => "publish",
+        Carried => "carried",
+    }
+}
+
+impl From<KeyKind> for Keyed {
+    fn from(kind: KeyKind) -> Keyed {
+        match kind {
+            KeyKind::Post => Keyed::Post,
+            KeyKind::Publish => Keyed::Publish,
+            KeyKind::Carried => Keyed::Carried,
+        }
+    }
+}
+
+impl From<Gap> for Missed {
+    fn from(gap: Gap) -> Missed {
+        match gap {
+            Gap::Expired => Missed::Expired,
+            Gap::Lost => Missed::Lost,
+        }
+    }
+}
+
+impl PublishMetrics {
+    pub(super) fn new(registry: &mut Registry) -> PublishMetrics {
+        PublishMetrics {
+            outcomes: registry.counters(
+                "posthorn_publishes_total",
+                "outcome",
+                "Publishes of backends and clients at this node, by outcome. With `partial`, members \
+                 rejected the message or a node did not answer.",
+            ),
+            seconds: registry.seconds(
+                "posthorn_publish_seconds",
+                "Time from a publish to its outcome, including the wait for its turn.",
+            ),
+            reached: registry.counter(
+                "posthorn_publish_recipients_total",
+                "Connections at any node that accepted the publishes at this node.",
+            ),
+            synchronizations: registry.counter(
+                "posthorn_synchronizations_total",
+                "Times that calls at this node have waited for the leader. A busy publisher needs \
+                 about five a second.",
+            ),
+            key_bytes: registry.gauge(
+                "posthorn_idempotency_key_bytes",
+                "Memory of idempotency keys that counts for `api.idempotency_keys_bytes_max`.",
+            ),
+            keys_dropped: registry.counters(
+                "posthorn_idempotency_keys_dropped_total",
+                "kind",
+                "Idempotency keys that were dropped before their two minutes for lack of room, or left \
+                 out of a connection's copy. A repetition may then arrive twice. `carried` are keys of \
+                 publishes, which matter only if a connection moves.",
+            ),
+            histories: registry
+                .gauge("posthorn_histories", "Histories of which this node has one of the copies."),
+            history_bytes: registry.gauge(
+                "posthorn_history_bytes",
+                "Memory of these histories. The limit is `history.bytes_max`.",
+            ),
+            histories_unprotected: registry.gauge(
+                "posthorn_histories_unprotected",
+                "Histories that only this node has, and that would be lost with it.",
+            ),
+            history_trims: registry.counter(
+                "posthorn_history_trims_total",
+                "Times that this node has shortened its largest histories for lack of memory.",
+            ),
+            history_gaps: registry.counters(
+                "posthorn_history_gaps_total",
+                "cause",
+                "Times that a client was told that it has missed messages of a history, by cause.",
+            ),
+        }
+    }
+
+    pub fn on_published(&self, total: &Result<Reached, DeliverError>, took: Duration) {
+        let outcome = match total {
+            Ok(reached) if reached.rejected > 0 || !reached.is_whole() => Published::Partial,
+            Ok(Reached { accepted: 0, position: None, .. }) => Published::NoMembers,
+            Ok(_) => Published::Ok,
+            Err(DeliverError::BUSY | DeliverError::Overloaded) => Published::Busy,
+            Err(DeliverError::Unavailable(_)) => Published::Unavailable,
+            Err(DeliverError::Unknown) => Published::Unknown,
+            Err(_) => Published::Refused,
+        };
+        self.outcomes.at(outcome).increment(1);
+        self.reached.increment(total.as_ref().map_or(0, |reached| reached.accepted));
+        self.seconds.record(took);
+    }
+
+    pub fn on_unknown_stage(&self) {
+        self.outcomes.at(Published::UnknownStage).increment(1);
+    }
+}

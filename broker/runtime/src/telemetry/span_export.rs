@@ -1,0 +1,255 @@
+//! Sends spans to a collector with the OpenTelemetry protocol.
+//!
+//! Requests never wait for the collector: spans that do not fit into the queue are dropped and counted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Uri;
+use hyper_rustls::HttpsConnectorBuilder;
+use metrics::Counter;
+use opentelemetry::trace::TracerProvider as _;
+use opentelemetry::{Context, KeyValue};
+use opentelemetry_http::hyper::HyperClient;
+use opentelemetry_otlp::tonic_types::metadata::MetadataMap;
+use opentelemetry_otlp::{
+    Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
+};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::trace::{
+    Sampler, SdkTracerProvider, Span, SpanData, SpanExporter as _, SpanProcessor,
+};
+use posthorn_config::traces::{TraceProtocol, TracingSettings};
+use posthorn_types::ids::{ClusterName, NodeId};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{ClientTlsConfig, Endpoint};
+use tracing::{info, warn};
+
+use crate::telemetry::registry::{ByLabel, Registry, label};
+use crate::telemetry::spans;
+
+/// Limit for spans that wait to be sent. Each has about 1 KiB.
+const SPANS_MAX: usize = 8192;
+/// Limit for one request to the collector.
+const BATCH_SPANS_MAX: usize = 512;
+/// How long the first span of a batch waits for others.
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time for one request to the collector, including its repetitions.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to send the last spans during shutdown.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub struct SpanMetrics {
+    exported: Counter,
+    dropped: ByLabel<SpanDropped, Counter>,
+}
+
+label! {
+    /// Why a span did not reach the collector.
+    SpanDropped {
+        QueueFull => "queue_full",
+        NotExported => "not_exported",
+    }
+}
+
+/// Sends the spans of this process.
+pub struct SpanSender {
+    spans: Receiver<SpanData>,
+    exporter: SpanExporter,
+    endpoint: Uri,
+    metrics: SpanMetrics,
+    /// True after an error was logged, until the collector accepts spans.
+    is_failing: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct SpanExportError(String);
+
+/// Receives each span when it ends.
+struct Queue {
+    spans: Sender<SpanData>,
+    metrics: SpanMetrics,
+}
+
+impl SpanMetrics {
+    pub(super) fn new(registry: &mut Registry) -> SpanMetrics {
+        SpanMetrics {
+            exported: registry
+                .counter("posthorn_spans_exported_total", "Spans that the collector accepted."),
+            dropped: registry.counters(
+                "posthorn_spans_dropped_total",
+                "cause",
+                "Spans that did not reach the collector: `queue_full` because it is too slow, \
+                 `not_exported` because it could not be reached or rejected them.",
+            ),
+        }
+    }
+}
+
+impl SpanSender {
+    /// Records the traces of this process from now on. One of `roots` must sign the collector's certificate.
+    pub fn start(
+        settings: &TracingSettings,
+        (cluster, node): (&ClusterName, NodeId),
+        roots: RootCertStore,
+        metrics: SpanMetrics,
+    ) -> Result<SpanSender, SpanExportError> {
+        let resource = resource_of(settings, cluster, node);
+        let mut exporter = exporter_of(settings, roots)?;
+        exporter.set_resource(&resource);
+        let (sender, spans) = mpsc::channel(SPANS_MAX);
+        let sampler = Sampler::TraceIdRatioBased(settings.sample_ratio);
+        let provider = SdkTracerProvider::builder()
+            .with_sampler(Sampler::ParentBased(Box::new(sampler)))
+            .with_resource(resource)
+            .with_span_processor(Queue { spans: sender, metrics: metrics.clone() })
+            .build();
+        spans::install(provider.tracer("posthorn"), settings.follow_clients);
+        let endpoint = settings.endpoint.clone();
+        Ok(SpanSender { spans, exporter, endpoint, metrics, is_failing: false })
+    }
+
+    /// Sends spans until `stop`, and then those that are left. The node does not wait longer for a collector that is away.
+    pub async fn run(mut self, stop: CancellationToken) {
+        let late = async {
+            stop.cancelled().await;
+            tokio::time::sleep(FLUSH_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = self.send_all(&stop) => (),
+            () = late => (),
+        }
+    }
+
+    async fn send_all(&mut self, stop: &CancellationToken) {
+        loop {
+            let mut batch = Vec::new();
+            let filled = async {
+                self.spans.recv_many(&mut batch, BATCH_SPANS_MAX).await;
+                let due = tokio::time::Instant::now() + BATCH_INTERVAL;
+                while let left @ 1.. = BATCH_SPANS_MAX - batch.len() {
+                    let more = self.spans.recv_many(&mut batch, left);
+                    if tokio::time::timeout_at(due, more).await.is_err() {
+                        return;
+                    }
+                }
+            };
+            if stop.run_until_cancelled(filled).await.is_none() {
+                while batch.len() < BATCH_SPANS_MAX
+                    && let Ok(span) = self.spans.try_recv()
+                {
+                    batch.push(span);
+                }
+                if batch.is_empty() {
+                    return;
+                }
+            }
+            self.export(batch).await;
+        }
+    }
+
+    async fn export(&mut self, batch: Vec<SpanData>) {
+        let (count, endpoint) = (batch.len() as u64, &self.endpoint);
+        match self.exporter.export(batch).await {
+            Ok(()) => {
+                if std::mem::take(&mut self.is_failing) {
+                    info!(%endpoint, "the collector accepts spans again");
+                }
+                self.metrics.exported.increment(count);
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut self.is_failing, true) {
+                    warn!(%endpoint, %error, "cannot send spans to the collector; dropping them");
+                }
+                self.metrics.dropped.at(SpanDropped::NotExported).increment(count);
+            }
+        }
+    }
+}
+
+fn resource_of(settings: &TracingSettings, cluster: &ClusterName, node: NodeId) -> Resource {
+    let attributes = settings.attributes.iter();
+    let attributes = attributes.map(|(key, value)| KeyValue::new(key.clone(), value.clone()));
+    Resource::builder_empty()
+        .with_service_name(settings.service_name.clone())
+        .with_attributes([
+            KeyValue::new("service.namespace", cluster.to_string()),
+            KeyValue::new("service.instance.id", format!("node-{node}")),
+            KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+        ])
+        .with_attributes(attributes)
+        .build()
+}
+
+fn exporter_of(
+    settings: &TracingSettings,
+    roots: RootCertStore,
+) -> Result<SpanExporter, SpanExportError> {
+    let failed = |error: &dyn std::fmt::Display| SpanExportError(error.to_string());
+    let exporter = match settings.protocol {
+        TraceProtocol::Grpc => {
+            let tls = ClientTlsConfig::new().trust_anchors(roots.roots);
+            let endpoint = Endpoint::from(settings.endpoint.clone()).timeout(EXPORT_TIMEOUT);
+            let endpoint = endpoint.tls_config(tls).map_err(|error| failed(&error))?;
+            SpanExporter::builder()
+                .with_tonic()
+                .with_protocol(Protocol::Grpc)
+                .with_channel(endpoint.connect_lazy())
+                .with_metadata(MetadataMap::from_headers(settings.headers.clone()))
+                .with_timeout(EXPORT_TIMEOUT)
+                .build()
+        }
+        TraceProtocol::Http => {
+            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let tls = ClientConfig::builder_with_provider(provider);
+            let tls = tls.with_safe_default_protocol_versions().map_err(|error| failed(&error))?;
+            let tls = tls.with_root_certificates(roots).with_no_client_auth();
+            let https = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
+            let headers = settings.headers.iter().filter_map(|(name, value)| {
+                Some((name.to_string(), value.to_str().ok()?.to_owned()))
+            });
+            SpanExporter::builder()
+                .with_http()
+                .with_http_client(HyperClient::new(
+                    https.enable_http1().build(),
+                    EXPORT_TIMEOUT,
+                    None,
+                ))
+                .with_endpoint(settings.endpoint.to_string())
+                .with_protocol(Protocol::HttpBinary)
+                .with_headers(headers.collect())
+                .with_timeout(EXPORT_TIMEOUT)
+                .build()
+        }
+    };
+    exporter.map_err(|error| failed(&error))
+}
+
+impl std::fmt::Debug for Queue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Queue")
+    }
+}
+
+impl SpanProcessor for Queue {
+    fn on_start(&self, _: &mut Span, _: &Context) {}
+
+    fn on_end(&self, span: SpanData) {
+        if self.spans.try_send(span).is_err() {
+            self.metrics.dropped.at(SpanDropped::QueueFull).increment(1);
+        }
+    }
+
+    fn force_flush(&self) -> OTelSdkResult {
+        Ok(())
+    }
+
+    fn shutdown_with_timeout(&self, _: Duration) -> OTelSdkResult {
+        Ok(())
+    }
+}

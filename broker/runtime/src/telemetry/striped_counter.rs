@@ -1,0 +1,105 @@
+//! A counter for what happens with every message.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use metrics::Counter;
+use parking_lot::Mutex;
+use posthorn_base::striped_sum::StripedSum;
+use posthorn_types::sum::Sum as _;
+
+static ALL: Mutex<Vec<Weak<Count>>> = Mutex::new(Vec::new());
+
+#[derive(Clone)]
+pub struct StripedCounter(Arc<Count>);
+
+struct Count {
+    sum: StripedSum,
+    series: Counter,
+    /// The part of the sum that the series already contains.
+    exported: AtomicU64,
+}
+
+impl StripedCounter {
+    /// Several counters may have the same series, which then contains their sum.
+    pub(super) fn new(series: Counter) -> StripedCounter {
+        let (sum, exported) = (StripedSum::default(), AtomicU64::new(0));
+        let count = Arc::new(Count { sum, series, exported });
+        ALL.lock().push(Arc::downgrade(&count));
+        StripedCounter(count)
+    }
+
+    pub fn increment(&self, by: u64) {
+        self.0.sum.add(by.cast_signed());
+    }
+
+    /// The sum since the counter was created.
+    pub fn total(&self) -> u64 {
+        self.0.total()
+    }
+}
+
+impl Count {
+    fn total(&self) -> u64 {
+        self.sum.total().cast_unsigned()
+    }
+
+    fn export(&self) {
+        let total = self.total();
+        let exported = self.exported.fetch_max(total, Ordering::Relaxed);
+        self.series.increment(total.saturating_sub(exported));
+    }
+}
+
+impl Drop for Count {
+    fn drop(&mut self) {
+        self.export();
+    }
+}
+
+/// Adds everything that was counted to the series, and frees counters that were dropped. To be called before the series are
+/// rendered.
+pub(super) fn export_all() {
+    ALL.lock().retain(|count| match count.upgrade() {
+        Some(count) => {
+            count.export();
+            true
+        }
+        None => false,
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use metrics_exporter_prometheus::PrometheusBuilder;
+
+    use super::*;
+
+    #[test]
+    fn the_series_has_the_sum_of_all_threads_and_of_all_counters() {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let series = || metrics::with_local_recorder(&recorder, || metrics::counter!("seen"));
+        let counter = StripedCounter::new(series());
+        let replaced = StripedCounter::new(series());
+        std::thread::scope(|scope| {
+            for _ in 0..16 {
+                scope.spawn(|| {
+                    counter.increment(1);
+                    replaced.increment(2);
+                });
+            }
+        });
+        let exported = || {
+            export_all();
+            recorder.handle().render().trim().rsplit('\n').next().map(str::to_owned)
+        };
+        assert_eq!(exported().as_deref(), Some("seen 48"));
+        counter.increment(1);
+        replaced.increment(1);
+        let count = Arc::downgrade(&replaced.0);
+        drop(replaced);
+        assert_eq!(exported().as_deref(), Some("seen 50"));
+        assert!(!ALL.lock().iter().any(|other| other.ptr_eq(&count)), "it is freed");
+        assert_eq!((exported().as_deref(), counter.total()), (Some("seen 50"), 17));
+    }
+}

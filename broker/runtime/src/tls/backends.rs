@@ -1,0 +1,107 @@
+//! TLS to backends: the authorities that a node trusts, and the certificate that it shows.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+use posthorn_config::egress::IntegrationsSettings;
+use rustls::client::{ResolvesClientCert, Resumption};
+use rustls::crypto::ring::default_provider;
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, RootCertStore, SignatureScheme};
+use tracing::warn;
+
+use crate::tls::files::{FileError, first_expiry, read_chain, read_key, read_roots};
+
+/// By default, it trusts no authority and has no certificate.
+#[derive(Debug)]
+pub struct BackendTls {
+    roots: Arc<RootCertStore>,
+    /// The files of the certificate and its key.
+    files: Option<(PathBuf, PathBuf)>,
+    certificate: ArcSwapOption<CertifiedKey>,
+}
+
+impl BackendTls {
+    pub fn load(settings: &IntegrationsSettings) -> Result<Arc<BackendTls>, FileError> {
+        let mut roots = public_roots();
+        roots.extend(roots_in_variable("AWS_CA_BUNDLE").roots);
+        if let Some(file) = &settings.ca_file {
+            roots.extend(read_roots(file)?.roots);
+        }
+        let files = settings.cert_file.clone().zip(settings.key_file.clone());
+        let tls = BackendTls { roots: Arc::new(roots), files, ..BackendTls::default() };
+        tls.reload()?;
+        Ok(Arc::new(tls))
+    }
+
+    pub fn client_config(self: &Arc<BackendTls>) -> ClientConfig {
+        let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("ring supports the default versions")
+            .with_root_certificates(self.roots.clone())
+            .with_client_cert_resolver(self.clone());
+        if self.files.is_some() {
+            // A session that is resumed keeps the certificate that it began with.
+            config.resumption = Resumption::disabled();
+        }
+        config
+    }
+
+    /// The files that [`BackendTls::reload`] reads.
+    pub fn files(&self) -> Vec<PathBuf> {
+        self.files.clone().into_iter().flat_map(<[PathBuf; 2]>::from).collect()
+    }
+
+    /// Reads the certificate for new connections. If it is invalid, nothing changes.
+    pub fn reload(&self) -> Result<(), FileError> {
+        let Some((cert_file, key_file)) = &self.files else { return Ok(()) };
+        let (chain, key) = (read_chain(cert_file)?, read_key(key_file)?);
+        let own = CertifiedKey::from_der(chain, key, &default_provider());
+        let own = own.map_err(|error| FileError::Unusable { file: key_file.clone(), error })?;
+        self.certificate.store(Some(Arc::new(own)));
+        Ok(())
+    }
+
+    /// When the certificate expires, in seconds since 1970.
+    pub fn expires_at_s(&self) -> Option<u64> {
+        first_expiry(&self.certificate.load_full()?.cert)
+    }
+}
+
+impl Default for BackendTls {
+    fn default() -> BackendTls {
+        let roots = Arc::new(RootCertStore::empty());
+        BackendTls { roots, files: None, certificate: ArcSwapOption::empty() }
+    }
+}
+
+impl ResolvesClientCert for BackendTls {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.certificate.load_full()
+    }
+
+    fn has_certs(&self) -> bool {
+        self.files.is_some()
+    }
+}
+
+/// Mozilla's authorities, for images that have none, and those of the system or of `SSL_CERT_FILE` and `SSL_CERT_DIR`.
+pub fn public_roots() -> RootCertStore {
+    let mut roots = roots_in_variable("SSL_CERT_FILE");
+    roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+}
+
+/// The variable may be meant for other programs, so an invalid file is no error.
+fn roots_in_variable(variable: &str) -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    let file = std::env::var_os(variable).filter(|file| !file.is_empty());
+    match file.map(|file| read_chain(Path::new(&file))) {
+        Some(Ok(certificates)) => _ = roots.add_parsable_certificates(certificates),
+        Some(Err(error)) => warn!(variable, %error, "cannot read certificate authorities"),
+        None => (),
+    }
+    roots
+}

@@ -1,0 +1,73 @@
+//! Selects the server's certificate by the name that a client requests.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use posthorn_config::tls::CertificateFiles;
+use rustls::crypto::CryptoProvider;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use webpki::EndEntityCert;
+
+use super::files::{FileError, first_expiry, read_chain, read_key};
+
+/// Certificates by the DNS names that they are valid for. A client that asks for another name, or
+/// for none, gets the first certificate: the client must verify the name itself.
+#[derive(Debug)]
+pub(super) struct Certificates {
+    default: Arc<CertifiedKey>,
+    /// Names in lower case, including the `*.` of wildcards.
+    by_name: BTreeMap<String, Arc<CertifiedKey>>,
+    /// When the first certificate expires, in seconds since 1970.
+    pub(super) expires_at_s: Option<u64>,
+}
+
+impl Certificates {
+    /// If two certificates have the same name, the earlier one is used. Returns None only if `pairs`
+    /// is empty.
+    pub(super) fn read(
+        pairs: &[CertificateFiles],
+        provider: &CryptoProvider,
+    ) -> Result<Option<Certificates>, FileError> {
+        let (mut default, mut by_name) = (None, BTreeMap::new());
+        let mut expires_at_s: Option<u64> = None;
+        for CertificateFiles { cert_file, key_file } in pairs {
+            let (chain, key) = (read_chain(cert_file)?, read_key(key_file)?);
+            let expiries = [expires_at_s, first_expiry(&chain)];
+            expires_at_s = expiries.into_iter().flatten().min();
+            let unusable = |file: &std::path::Path, error| {
+                let file = file.to_owned();
+                FileError::Unusable { file, error }
+            };
+            let certified = CertifiedKey::from_der(chain, key, provider)
+                .map_err(|error| unusable(key_file, error))?;
+            let certified = Arc::new(certified);
+            let own = certified.end_entity_cert().map_err(|error| unusable(cert_file, error))?;
+            // Cannot fail: rustls has parsed it already.
+            if let Ok(parsed) = EndEntityCert::try_from(own) {
+                for name in parsed.valid_dns_names() {
+                    let place = by_name.entry(name.to_ascii_lowercase());
+                    place.or_insert_with(|| certified.clone());
+                }
+            }
+            default.get_or_insert(certified);
+        }
+        Ok(default.map(|default| Certificates { default, by_name, expires_at_s }))
+    }
+
+    fn of_name(&self, name: &str) -> &Arc<CertifiedKey> {
+        let name = name.to_ascii_lowercase();
+        let by_wildcard = || {
+            let (_, parent) = name.split_once('.')?;
+            self.by_name.get(&format!("*.{parent}"))
+        };
+        self.by_name.get(&name).or_else(by_wildcard).unwrap_or(&self.default)
+    }
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let certified = hello.server_name().map_or(&self.default, |name| self.of_name(name));
+        Some(certified.clone())
+    }
+}

@@ -1,0 +1,111 @@
+//! Reads certificates and keys from PEM files.
+
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use posthorn_base::text_file;
+use rustls::RootCertStore;
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
+
+/// A key or a chain usually has a few KiB.
+pub const PEM_BYTES_MAX: u64 = 1024 * 1024;
+
+/// The mode bits of users who are neither the file's owner nor in its group.
+const OTHERS_MODE: u32 = 0o007;
+
+/// The end of the year 9999: the latest time that a certificate can name (RFC 5280, 4.1.2.5).
+const NEVER: Duration = Duration::from_secs(253_402_300_799);
+
+/// An invalid or unreadable file.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    #[error("{}: {error}", file.display())]
+    Unreadable { file: PathBuf, error: io::Error },
+    #[error("{}: larger than {PEM_BYTES_MAX} bytes", file.display())]
+    TooLarge { file: PathBuf },
+    #[error("{}: invalid PEM: {error}", file.display())]
+    NotPem { file: PathBuf, error: pem::Error },
+    #[error("{}: contains no PEM certificate", file.display())]
+    NoCertificate { file: PathBuf },
+    #[error("{}: contains no PEM certificate revocation list", file.display())]
+    NoRevocationList { file: PathBuf },
+    #[error("{}: {error}", file.display())]
+    Unusable { file: PathBuf, error: rustls::Error },
+}
+
+/// Reads a certificate and its intermediate certificates. Returns at least one.
+pub fn read_chain(file: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(&read(file)?)
+        .collect::<Result<_, _>>()
+        .map_err(|error| FileError::NotPem { file: file.to_owned(), error })?;
+    if chain.is_empty() {
+        return Err(FileError::NoCertificate { file: file.to_owned() });
+    }
+    Ok(chain)
+}
+
+/// Returns at least one list.
+pub fn read_revocation_lists(
+    file: &Path,
+) -> Result<Vec<CertificateRevocationListDer<'static>>, FileError> {
+    let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&read(file)?)
+        .collect::<Result<_, _>>()
+        .map_err(|error| FileError::NotPem { file: file.to_owned(), error })?;
+    if lists.is_empty() {
+        return Err(FileError::NoRevocationList { file: file.to_owned() });
+    }
+    Ok(lists)
+}
+
+pub fn read_key(file: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
+    let text = read(file)?;
+    warn_if_exposed(file);
+    PrivateKeyDer::from_pem_slice(&text)
+        .map_err(|error| FileError::NotPem { file: file.to_owned(), error })
+}
+
+/// When the first of these certificates expires, in seconds since 1970. None if none ever expires.
+pub fn first_expiry(certificates: &[CertificateDer<'_>]) -> Option<u64> {
+    let never = UnixTime::since_unix_epoch(NEVER);
+    let expiry = |certificate| {
+        // The verifier checks the validity period first, so this error reveals when it ends.
+        let usage = KeyUsage::server_auth();
+        let parsed = EndEntityCert::try_from(certificate).ok()?;
+        match parsed.verify_for_usage(&[], &[], &[], never, usage, None, None).err()? {
+            webpki::Error::CertExpired { not_after, .. } => Some(not_after.as_secs()),
+            _ => None,
+        }
+    };
+    certificates.iter().filter_map(expiry).min()
+}
+
+/// Reads the certificates of trusted authorities.
+pub fn read_roots(file: &Path) -> Result<RootCertStore, FileError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in read_chain(file)? {
+        roots
+            .add(certificate)
+            .map_err(|error| FileError::Unusable { file: file.to_owned(), error })?;
+    }
+    Ok(roots)
+}
+
+fn read(file: &Path) -> Result<Vec<u8>, FileError> {
+    let text = text_file::read_lossy(file, PEM_BYTES_MAX).map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => FileError::TooLarge { file: file.to_owned() },
+        _ => FileError::Unreadable { file: file.to_owned(), error },
+    })?;
+    Ok(text.into_bytes())
+}
+
+/// Only warn: some ways of mounting secrets cannot set a mode.
+fn warn_if_exposed(key_file: &Path) {
+    let mode = std::fs::metadata(key_file).map(|data| data.permissions().mode()).unwrap_or(0);
+    if mode & OTHERS_MODE != 0 {
+        tracing::warn!(file = %key_file.display(), "every user can read this private key: restrict its file mode");
+    }
+}

@@ -1,0 +1,129 @@
+//! TLS for listeners, with certificate files that can be reloaded.
+//!
+//! If a reload finds an invalid file, the previous certificates stay in use.
+
+mod backends;
+mod certificates;
+mod files;
+mod peer;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use posthorn_config::tls::{ClientCertificate, ClientTrust, TlsSettings};
+use rustls::crypto::ring;
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::{ServerConfig, version};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+pub use crate::tls::backends::{BackendTls, public_roots};
+use crate::tls::certificates::Certificates;
+pub use crate::tls::files::{
+    FileError, PEM_BYTES_MAX, first_expiry, read_chain, read_key, read_revocation_lists, read_roots,
+};
+pub use crate::tls::peer::client_names;
+pub use crate::tls::stream::TlsStream;
+
+/// The TLS configuration of one listener.
+pub struct ServerTls {
+    settings: TlsSettings,
+    /// The protocols offered by ALPN, in order of preference.
+    protocols: &'static [&'static str],
+    read: RwLock<Read>,
+}
+
+/// The result of reading the files.
+struct Read {
+    config: Arc<ServerConfig>,
+    expires_at_s: Option<u64>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("{}: {error}", file.display())]
+    BadAuthority { file: PathBuf, error: VerifierBuilderError },
+    /// The TLS library rejected our configuration. This is always a bug.
+    #[error(transparent)]
+    Setup(#[from] rustls::Error),
+    #[error("no certificate is configured")]
+    NoCertificate,
+}
+
+impl ServerTls {
+    /// Reads files, so it may block for a moment.
+    pub fn load(
+        settings: &TlsSettings,
+        protocols: &'static [&'static str],
+    ) -> Result<Arc<ServerTls>, TlsError> {
+        let read = RwLock::new(read(settings, protocols)?);
+        Ok(Arc::new(ServerTls { settings: settings.clone(), protocols, read }))
+    }
+
+    /// Performs the handshake with the latest certificates. If it fails, the client has received an alert.
+    pub async fn accept<S>(&self, stream: S) -> Result<TlsStream<S>, (io::Error, S)>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let config = self.read.read().config.clone();
+        TlsStream::accept(stream, config).await
+    }
+
+    /// When the first certificate expires, in seconds since 1970. None if none ever expires.
+    pub fn expires_at_s(&self) -> Option<u64> {
+        self.read.read().expires_at_s
+    }
+
+    /// All files that the configuration was read from.
+    pub fn files(&self) -> Vec<PathBuf> {
+        self.settings.files()
+    }
+
+    /// Reads the files again, for new connections.
+    pub fn reload(&self) -> Result<(), TlsError> {
+        let read = read(&self.settings, self.protocols)?;
+        *self.read.write() = read;
+        Ok(())
+    }
+}
+
+/// Whether the client begins with a TLS handshake. Does not consume any bytes.
+pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
+    const HANDSHAKE: u8 = 22;
+    let mut first = [0];
+    Ok(stream.peek(&mut first).await? == 1 && first == [HANDSHAKE])
+}
+
+fn read(settings: &TlsSettings, protocols: &[&str]) -> Result<Read, TlsError> {
+    let provider = Arc::new(ring::default_provider());
+    let certificates = Certificates::read(&settings.certificates(), &provider)?;
+    let certificates = Arc::new(certificates.ok_or(TlsError::NoCertificate)?);
+    let expires_at_s = certificates.expires_at_s;
+    let builder = ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&[&version::TLS13, &version::TLS12])?;
+    let builder = match &settings.clients {
+        None => builder.with_no_client_auth(),
+        Some(ClientTrust { ca_file, certificate }) => {
+            let roots = Arc::new(read_roots(ca_file)?);
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider);
+            let verifier = match certificate {
+                ClientCertificate::Required => verifier,
+                ClientCertificate::Optional => verifier.allow_unauthenticated(),
+            };
+            let verifier = verifier
+                .build()
+                .map_err(|error| TlsError::BadAuthority { file: ca_file.clone(), error })?;
+            builder.with_client_cert_verifier(verifier)
+        }
+    };
+    let mut config = builder.with_cert_resolver(certificates);
+    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+    Ok(Read { config: Arc::new(config), expires_at_s })
+}
