@@ -83,7 +83,8 @@ pub(super) async fn give_away(
     released: Released,
 ) -> Option<Released> {
     // The client would have to wait for its calls.
-    let is_quiet = handle.read(|session| session.calls.in_flight() == 0);
+    let is_quiet = handle.read(|session| session.calls.in_flight() == 0)
+        && edge.gateway.clients.is_movable(handle);
     let Some(taker) = client.taker.filter(|_| is_quiet) else { return Some(released) };
     let Released { machine, place } = released;
     let mut guard = ConnectionGuard::resumed(machine, edge.gateway.clone(), handle.clone());

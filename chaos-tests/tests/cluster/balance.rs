@@ -12,6 +12,7 @@ use posthorn_chaos::eventually;
 use posthorn_chaos::grpc::GrpcBackend;
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::reliable::{await_copies, publish, start_with};
+use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
 const CONNECTIONS: &str = "posthorn_connections";
@@ -91,6 +92,26 @@ async fn the_connection_of_a_reliable_client_follows_its_socket() {
             }
         }
         assert_eq!(backend.drain().await.len(), 1, "only $connect");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_keeps_its_open_stream_when_it_returns_at_another_node() {
+    let backend = Backend::start(|_| (200, String::new())).await;
+    let cluster = start_with(&backend, ", balance: {}", "").await;
+    cluster.await_latest_version(0).await;
+    let mut sender =
+        HubClient::with_claims(&cluster, 0, &json!({ "role": ["webpubsub.sendToGroup"] })).await;
+    let mut member = HubClient::connect(&cluster, 2).await;
+    sender
+        .send(&json!({ "type": "sendToGroup", "group": "room", "stream": { "streamId": "s" } }))
+        .await;
+    for (number, text) in [(1, "before"), (2, "after")] {
+        let part = json!({ "type": "streamData", "streamId": "s", "streamSequenceId": number, "dataType": "text", "data": text });
+        sender.send(&part).await;
+        assert_eq!(member.data().await, text);
+        while sender.next("streamAck").await["expectedSequenceId"] != number + 1 {}
+        sender.client = sender.attempt(&cluster, 1).await;
     }
 }
 

@@ -29,6 +29,9 @@ pub trait ClientProtocol: Send + Sync {
 
     fn on_message(&self, stages: &Stages, in_flight: InFlight);
 
+    /// False while the client would lose something if its connection moved to another node.
+    fn is_movable(&self, handle: &ConnectionHandle) -> bool;
+
     /// The client has returned.
     fn on_recovered(&self, handle: &Arc<ConnectionHandle>);
 

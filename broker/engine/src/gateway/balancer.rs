@@ -9,6 +9,7 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_cluster::balance::{Balance, Counts, Decision, Rules};
 use posthorn_config::balance::BalanceSettings;
 use posthorn_runtime::load::grid;
+use posthorn_session::Session;
 use posthorn_types::connection::{CloseCause, CloseFrame};
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use tracing::{info, warn};
@@ -33,10 +34,11 @@ pub struct Balancer {
     closes: AtomicU64,
 }
 
-/// The connections to close next, the oldest last.
+/// The connections to close next, the oldest last. Those that have moved here count as the youngest, so that
+/// the same clients are not closed again and again.
 #[derive(Default)]
 struct Oldest {
-    ids: Vec<(u64, ConnectionId)>,
+    ids: Vec<ConnectionId>,
     listed_at: Option<Instant>,
 }
 
@@ -127,19 +129,22 @@ impl Balancer {
             if count > 0 {
                 let latest =
                     epoch_ms().saturating_sub(self.settings.age_min_s.0.as_millis() as u64);
-                let all =
-                    registry.iter().map(|own| (own.info.connected_at_ms, own.info.connection));
-                oldest.ids.extend(all.filter(|(at, _)| *at <= latest));
-                oldest.ids.sort_unstable_by(|one, other| other.cmp(one));
+                let mut old: Vec<_> =
+                    registry.iter().filter(|own| own.info.connected_at_ms <= latest).collect();
+                old.sort_by_cached_key(|own| {
+                    (own.read(Session::takeover), own.info.connected_at_ms)
+                });
+                oldest.ids = old.iter().rev().map(|own| own.info.connection).collect();
                 oldest.listed_at = Some(Instant::now());
             }
         }
         while count > 0
-            && let Some((_, id)) = oldest.ids.pop()
+            && let Some(id) = oldest.ids.pop()
         {
             let Some(handle) = registry.get(id) else { continue };
             let has_socket = handle.read(|own| own.profile.is_visible && !own.is_suspended());
-            count -= u64::from(has_socket && handle.close(cause.clone()));
+            let is_movable = has_socket && self.gateway.clients.is_movable(&handle);
+            count -= u64::from(is_movable && handle.close(cause.clone()));
         }
     }
 }

@@ -114,6 +114,11 @@ impl Clients {
         drop(handle.attachment.take_recovery_request());
     }
 
+    /// False while a move would end a stream that the client sends.
+    pub fn is_movable(&self, handle: &ConnectionHandle) -> bool {
+        self.protocols.of(handle).is_none_or(|protocol| protocol.is_movable(handle))
+    }
+
     /// Gives a connection whose client has no socket to another node. Returns false if no other node can take it.
     pub async fn hand_over(&self, handle: &Arc<ConnectionHandle>) -> bool {
         let has_moved = later(|then| self.delivery.standbys.hand_over(handle, then)).await;

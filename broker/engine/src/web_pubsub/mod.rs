@@ -102,6 +102,10 @@ impl ClientProtocol for WebPubSub {
         }
     }
 
+    fn is_movable(&self, handle: &ConnectionHandle) -> bool {
+        hub_of(handle).is_none_or(|hub| hub.streams.lock().is_empty())
+    }
+
     fn on_recovered(&self, handle: &Arc<ConnectionHandle>) {
         if hub_of(handle).is_some_and(|hub| !hub.streams.lock().is_empty())
             && let Some(message) = self.greeting(handle)
