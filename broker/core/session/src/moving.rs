@@ -16,7 +16,7 @@ use posthorn_types::limits::key_budget::KeyKind;
 use posthorn_types::message::outcome::{DeliverError, Outcome, SessionDetails};
 
 use crate::budget::Budget;
-use crate::effects::Effects;
+use crate::effects::{Effects, ToStandby};
 use crate::permit::Permit;
 use crate::profile::{Client, CopiedProfile};
 use crate::protection::Protection;
@@ -128,6 +128,12 @@ impl<R> Session<R> {
         let requests = owner.unanswered.copy().map(|(own, state)| Record::Request(own, state));
         let records = [copy].into_iter().chain(messages).chain(requests).collect();
         owner.replication.get_or_insert_default().begin(standby, records, caller, out);
+    }
+
+    /// Lets a former standby drop its copy, which publishes would otherwise count as a member.
+    pub fn end_copy(&mut self, standby: NodeRun, out: &mut Effects<R>) {
+        let number = self.role.replication().and_then(|own| own.protection.closing_record());
+        out.records.extend(number.map(|number| ToStandby { standby, number, record: Record::End }));
     }
 
     pub fn on_standby(&mut self, event: StandbyEvent, out: &mut Effects<R>) {

@@ -174,6 +174,14 @@ impl<T> Protection<T> {
         Some(self.sent)
     }
 
+    /// Returns the number of a last record for the former standby. `None` unless the connection is alone.
+    pub fn closing_record(&mut self) -> Option<u64> {
+        self.is_alone().then(|| {
+            self.sent += 1;
+            self.sent
+        })
+    }
+
     /// The owner gives the connection away. Returns the number of the record that asks the standby to take over. `None` if the
     /// standby cannot.
     pub fn hand_over(&mut self) -> Option<u64> {

@@ -26,11 +26,14 @@ use crate::delivery::peers::Peers;
 use crate::delivery::settings::{RETRY_PAUSE, REVIEW_INTERVAL};
 use crate::delivery::standby::audit::StandbyAudit;
 use crate::delivery::standby::flush::Flushes;
+use crate::delivery::tally::Once;
 
 /// Lost standbys that are replaced at the same time.
 const CONCURRENT_MAX: usize = 256;
 /// How often this node tries to hand a connection over.
 const ATTEMPTS_MAX: u32 = 4;
+/// How long a returning client waits until all runs have answered.
+const ROLL_CALL_MAX: Duration = Duration::from_secs(1);
 
 /// The owner's side. [`Copies`](copies::Copies) is the standby's side.
 pub struct Standbys<H: Host> {
@@ -97,6 +100,26 @@ impl<H: Host> Standbys<H> {
     /// Gives a connection to the run at which its client has returned, by making that run its standby first.
     /// The client must have no socket. False if this node still has the connection.
     pub fn move_to(self: &Arc<Self>, handle: &Arc<Handle<H>>, to: NodeRun, then: BoxThen<bool>) {
+        if handle.read(|session| session.is_protected() && session.standby() == Some(to)) {
+            return self.copy_and_move(handle, to, then);
+        }
+        // A new copy needs an answer from every run. If one hangs, the client must neither wait for its eviction nor lose
+        // its standby meanwhile.
+        if self.peers.other_runs().into_iter().any(|run| self.peers.is_silent(run)) {
+            return then(false);
+        }
+        let (this, connection, then) = (self.clone(), handle.clone(), Once::new(then));
+        let late = then.share();
+        self.host
+            .after(ROLL_CALL_MAX, move || late.take().into_iter().for_each(|then| then(false)));
+        self.flushes.flush(Box::new(move |have_answered| match then.take() {
+            Some(then) if have_answered => this.copy_and_move(&connection, to, then),
+            Some(then) => then(false),
+            None => (),
+        }));
+    }
+
+    fn copy_and_move(self: &Arc<Self>, handle: &Arc<Handle<H>>, to: NodeRun, then: BoxThen<bool>) {
         let connection = handle.clone();
         let on_copied: BoxThen<bool> = Box::new(move |_| {
             if !connection.read(|session| session.is_protected() && session.standby() == Some(to)) {
@@ -109,12 +132,22 @@ impl<H: Host> Standbys<H> {
         });
         let (this, connection) = (self.clone(), handle.clone());
         let copy = move || this.try_standbys(&connection, vec![to], on_copied);
-        let Some(other) = handle.read(Session::standby).filter(|standby| *standby != to) else {
-            return copy();
+        match handle.read(Session::standby).filter(|standby| *standby != to) {
+            Some(other) => Self::dismiss(handle, other, copy),
+            None => copy(),
+        }
+    }
+
+    /// Gives up a standby that has not failed. It keeps its copy for as long as the directory names it.
+    fn dismiss(handle: &Arc<Handle<H>>, standby: NodeRun, then: impl FnOnce() + Send + 'static) {
+        let connection = handle.clone();
+        let on_removed = move |_| {
+            connection.with(|session, out| session.end_copy(standby, out));
+            then();
         };
         handle.with(|session, out| {
-            session.on_standby(StandbyEvent::Failed(other), out);
-            session.when_settled(Box::new(move |_| copy()), out);
+            session.on_standby(StandbyEvent::Failed(standby), out);
+            session.when_settled(Box::new(on_removed), out);
         });
     }
 
@@ -295,13 +328,7 @@ impl<H: Host> Standbys<H> {
             then(is_protected);
         });
         let connection = handle.clone();
-        handle.with(|session, out| {
-            session.on_standby(StandbyEvent::Failed(near), out);
-            session.when_settled(
-                Box::new(move |_| self.assign_standby(&connection, on_replaced)),
-                out,
-            );
-        });
+        Self::dismiss(handle, near, move || self.assign_standby(&connection, on_replaced));
     }
 
     pub(crate) fn len(&self) -> usize {
