@@ -6,7 +6,11 @@ use crate::eventually;
 use crate::hub_key::hub_token;
 use crate::management::{Management, Reply};
 use futures_util::future::join_all;
+use posthorn_core::auth::hash::Sha256;
 use serde_json::json;
+
+/// The bearer token of the hub's backend.
+pub const TOKEN: &str = "the-token-of-the-backend-of-reliable-clients";
 
 /// Three nodes with the hub `dev`.
 pub async fn start(backend: &Backend, edge: &str) -> Cluster {
@@ -18,7 +22,8 @@ pub async fn start_with(backend: &Backend, edge: &str, stage: &str) -> Cluster {
         "edge: {{ listen: \"{{ip}}:0\", compression: message{edge} }}\n\
          drain: {{ grace_s: 0, window_s: 1 }}\n\
          principals:\n  app:\n    permissions: ['dev/*/*']\n    \
-         hub_keys: [{{ key_file: hub.key }}]\n"
+         hub_keys: [{{ key_file: hub.key }}]\n    token_sha256: [{}]\n",
+        Sha256::of(TOKEN.as_bytes())
     );
     let apis = backend_api(&backend.url()).replace("dev: {}", &format!("dev: {{ {stage} }}"));
     let options = Options { apis, settings, ..Options::default() };

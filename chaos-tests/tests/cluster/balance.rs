@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options};
-use posthorn_chaos::eventually;
 use posthorn_chaos::grpc::GrpcBackend;
 use posthorn_chaos::hub_client::HubClient;
-use posthorn_chaos::reliable::{await_copies, publish, start_with};
+use posthorn_chaos::reliable::{TOKEN, await_copies, publish, start_with};
+use posthorn_chaos::{authorized, eventually, post};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -112,6 +112,34 @@ async fn a_client_keeps_its_open_stream_when_it_returns_at_another_node() {
         assert_eq!(member.data().await, text);
         while sender.next("streamAck").await["expectedSequenceId"] != number + 1 {}
         sender.client = sender.attempt(&cluster, 1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn posts_wait_for_a_connection_that_follows_its_client() {
+    let backend = Backend::start(|_| (200, String::new())).await;
+    let cluster = start_with(&backend, ", balance: {}", "").await;
+    cluster.await_latest_version(0).await;
+    let mut member = HubClient::connect(&cluster, 0).await;
+    let (mut api, request) = (cluster.grpc(2).await, post(&member.id, "hello"));
+    let posts = async {
+        loop {
+            let began = Instant::now();
+            if let Err(status) = api.post_to_connection(authorized(TOKEN, request.clone())).await {
+                // On a slow machine, a move may take longer than a post waits.
+                assert!(began.elapsed() > Duration::from_millis(400), "{status}");
+            }
+        }
+    };
+    let returns = async {
+        for node in [1, 2, 0, 2, 1, 0] {
+            member.client = member.attempt(&cluster, node).await;
+            assert_eq!(member.client.json().await["sequenceId"], 1);
+        }
+    };
+    tokio::select! {
+        () = returns => (),
+        () = posts => (),
     }
 }
 

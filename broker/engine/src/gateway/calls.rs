@@ -1,12 +1,13 @@
 //! The calls of backends and operators for single connections, which may be at any node.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::Throttled;
 use posthorn_cluster::listing::Page;
 use posthorn_cluster::placement::{self, Located};
+use posthorn_config::node::EdgeSettings;
 use posthorn_core::delivery::host::Responder;
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::connection::outbox::Progress;
@@ -24,6 +25,10 @@ use crate::delivery::driver::label;
 use crate::delivery::listing::{Listings, Wanted};
 use crate::sessions::tail::{NoTail, TAILS_MAX, Tail};
 
+/// How long a call waits for a connection that may be moving, and its first pause.
+const MOVE_MAX: Duration = Duration::from_secs(1);
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+
 #[derive(Debug, Clone)]
 pub struct Found {
     pub info: Arc<ConnectionInfo>,
@@ -34,15 +39,18 @@ pub struct Found {
 /// Posts to connections, and reads, lists and closes them.
 pub struct Calls {
     delivery: Arc<Delivery>,
+    /// With `edge.balance`, moves are routine, so backends should not notice them.
+    awaits_moves: bool,
     listings: Listings,
     /// For `tail` observers of this node's connections.
     tail_permits: Arc<Semaphore>,
 }
 
 impl Calls {
-    pub(super) fn new(delivery: &Arc<Delivery>) -> Calls {
+    pub(super) fn new(delivery: &Arc<Delivery>, edge: &EdgeSettings) -> Calls {
         Calls {
             delivery: delivery.clone(),
+            awaits_moves: edge.balance.is_some(),
             listings: Listings::new(delivery.host.consensus.clone()),
             tail_permits: Arc::new(Semaphore::new(TAILS_MAX)),
         }
@@ -91,7 +99,7 @@ impl Calls {
         });
         if may_wait {
             // The owner answers after the client has, which may never happen.
-            let asked = self.ask(request, scope, deadline);
+            let asked = self.ask_once(request, scope, deadline);
             tokio::spawn(async move { responder(asked.await) });
         } else {
             self.delivery.posts.send(request, scope, deadline, responder);
@@ -179,8 +187,27 @@ impl Calls {
         self.delivery.posts.send(request, scope, deadline, responder);
     }
 
+    /// Repeats a request that was not delivered because its connection moves. Only for callers that wait for the outcome,
+    /// because a later request could overtake it.
+    async fn ask(&self, request: ConnectionRequest, scope: Scope, deadline: Instant) -> Answered {
+        if !self.awaits_moves {
+            return self.ask_once(request, scope, deadline).await;
+        }
+        let (until, mut pause) = (deadline.min(Instant::now() + MOVE_MAX), FIRST_PAUSE);
+        loop {
+            match self.ask_once(request.clone(), scope.clone(), deadline).await {
+                // Other nodes report a move as `FENCED`. Leave the last attempt as much time as its pause.
+                Err(DeliverError::MOVED | DeliverError::FENCED)
+                    if Instant::now() + 2 * pause < until => {}
+                answered => return answered,
+            }
+            tokio::time::sleep(pause).await;
+            pause = (2 * pause).min(MOVE_MAX / 8);
+        }
+    }
+
     /// Sends a request at once, and returns a future with the outcome, which resolves at the deadline at the latest.
-    fn ask(
+    fn ask_once(
         &self,
         request: ConnectionRequest,
         scope: Scope,

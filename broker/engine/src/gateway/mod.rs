@@ -118,7 +118,7 @@ impl Gateway {
         let disconnects = Arc::new(disconnects);
         let gateway = Arc::new(Gateway {
             publishers,
-            calls: Calls::new(&delivery),
+            calls: Calls::new(&delivery, edge),
             topics: Topics::new(&delivery, presence),
             handshakes: Handshakes::new(&delivery, &inbound, &protocols),
             clients: Clients::new(

@@ -66,8 +66,10 @@ pub enum Unavailable {
     OwnerUnreachable,
     #[error("this node is not part of a quorum")]
     NoQuorum,
-    /// The owner's lease has expired.
-    #[error("the node that owns the connection has lost its lease")]
+    /// The owner's lease has expired. Between nodes, this also stands for [`DeliverError::MOVED`].
+    #[error(
+        "the node that owns the connection has lost its lease, or has just given the connection to another node"
+    )]
     Fenced,
     #[error("the nodes of the history cannot be reached, or not all nodes have been upgraded")]
     NoHome,
