@@ -14,10 +14,41 @@ const AGE_MAX: Duration = Duration::from_secs(120);
 /// How long a connection waits for DNS if it has earlier addresses.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 const HOSTS_MAX: usize = 1024;
+/// How long an address that did not answer is tried last.
+const AVOIDED: Duration = Duration::from_secs(30);
 
 /// The last answer of DNS for each host and port.
 #[derive(Default)]
 pub(super) struct Addresses(Mutex<BTreeMap<String, (Instant, Vec<SocketAddr>)>>);
+
+/// Addresses that did not answer a connection, and when. DNS may name a pod long after its host has failed.
+#[derive(Default)]
+pub(super) struct Silent(Mutex<BTreeMap<SocketAddr, Instant>>);
+
+impl Silent {
+    pub(super) fn insert(&self, address: SocketAddr, now: Instant) {
+        let mut silent = self.0.lock();
+        silent.retain(|_, at| now < *at + AVOIDED);
+        if silent.len() < HOSTS_MAX {
+            silent.insert(address, now);
+        }
+    }
+
+    pub(super) fn remove(&self, address: SocketAddr) {
+        self.0.lock().remove(&address);
+    }
+
+    /// Puts the silent addresses last. If the first was one, a random other takes its place, so that no pod gets all its calls.
+    pub(super) fn demote(&self, addresses: &mut [SocketAddr], now: Instant) {
+        let silent = self.0.lock();
+        let is_silent =
+            |address: &SocketAddr| silent.get(address).is_some_and(|at| now < *at + AVOIDED);
+        let turn = if addresses.first().is_some_and(is_silent) { chance() } else { 0 };
+        addresses.sort_by_key(is_silent);
+        let others = addresses.partition_point(|address| !is_silent(address));
+        addresses[..others].rotate_left(turn.checked_rem(others).unwrap_or(0));
+    }
+}
 
 impl Addresses {
     pub(super) async fn find(
@@ -75,6 +106,22 @@ mod tests {
         }
         assert_eq!(addresses.find("a:1", pending()).await.unwrap(), parse(["192.0.2.2:1"]));
         addresses.find("b:1", failure()).await.unwrap_err();
+    }
+
+    #[test]
+    fn an_address_that_did_not_answer_is_tried_last_for_a_while() {
+        let (silent, now) = (Silent::default(), Instant::now());
+        let all = parse(["192.0.2.1:1", "192.0.2.2:1", "192.0.2.3:1"]);
+        let order = |at| {
+            let mut addresses = all.clone();
+            silent.demote(&mut addresses, at);
+            addresses
+        };
+        all[..2].iter().for_each(|address| silent.insert(*address, now));
+        assert_eq!(order(now), [all[2], all[0], all[1]]);
+        assert_eq!(order(now + AVOIDED), all);
+        silent.insert(all[2], now);
+        assert_eq!(order(now), all);
     }
 
     #[test]

@@ -100,8 +100,17 @@ impl Channels {
         TURNS_MIN.next_multiple_of(addresses).min(turns_max)
     }
 
+    /// With more addresses than turns, fixed ones would leave the other pods idle.
+    fn address_of(&self, turn: usize) -> usize {
+        if self.addresses.load(Ordering::Relaxed) > self.turns() {
+            chance()
+        } else {
+            self.offset + turn
+        }
+    }
+
     fn connect(&self, now: Instant, turn: usize) -> Connection {
-        let connector = self.egress.connector().with_turn(self.offset + turn, &self.addresses);
+        let connector = self.egress.connector().with_turn(self.address_of(turn), &self.addresses);
         let https = self.egress.https().enable_http2().wrap_connector(connector);
         // The connector does the TLS, so the channel must take it for plain text.
         let endpoint = Endpoint::from_static("http://backend").origin(self.uri.clone());
@@ -192,5 +201,24 @@ impl<C: Service<Uri>> Service<Uri> for Dial<C> {
 
     fn call(&mut self, _: Uri) -> C::Future {
         self.0.call(self.1.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn connections_reach_all_addresses_however_many_there_are() {
+        let channels =
+            Channels::new(&Uri::from_static("http://backend.test"), &EgressPolicy::default());
+        for pods in [6, 32, 100] {
+            channels.addresses.store(pods, Ordering::Relaxed);
+            let turns = (0..channels.turns()).cycle().take(10_000);
+            let reached: BTreeSet<_> = turns.map(|turn| channels.address_of(turn) % pods).collect();
+            assert_eq!(reached.len(), pods);
+        }
     }
 }

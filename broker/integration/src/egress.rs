@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::Uri;
 use hyper_rustls::HttpsConnectorBuilder;
@@ -24,7 +24,7 @@ use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tower_service::Service;
 
-use crate::addresses::{Addresses, arrange, chance};
+use crate::addresses::{Addresses, Silent, arrange, chance};
 use crate::forward_proxy::ForwardProxy;
 use crate::sockets::{Socket, Sockets};
 
@@ -49,6 +49,7 @@ struct Rules {
     own_listeners: Vec<SocketAddr>,
     sockets: Sockets,
     addresses: Addresses,
+    silent: Silent,
 }
 
 /// Connects only to allowed addresses.
@@ -78,7 +79,7 @@ impl EgressPolicy {
         connections_max: usize,
     ) -> EgressPolicy {
         let (sockets, addresses) = (Sockets::new(connections_max), Addresses::default());
-        let rules = Rules { denied, own_listeners, sockets, addresses };
+        let rules = Rules { denied, own_listeners, sockets, silent: Silent::default(), addresses };
         EgressPolicy {
             rules: Arc::new(rules),
             tls: Arc::new(Arc::<BackendTls>::default().client_config()),
@@ -192,7 +193,7 @@ impl Service<Uri> for Connector {
             let host = host.trim_start_matches('[').trim_end_matches(']');
             let is_https = uri.scheme_str() == Some("https");
             let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-            let (name, Rules { sockets, addresses, .. }) =
+            let (name, Rules { sockets, addresses, silent, .. }) =
                 (format!("{host}:{port}"), &*egress.rules);
             let place = sockets.take(&name).await?;
             let written = host.parse().ok().map(|ip| vec![SocketAddr::new(ip, port)]);
@@ -211,7 +212,7 @@ impl Service<Uri> for Connector {
                     let count =
                         arrange(&mut allowed, turn.as_ref().map_or_else(chance, |own| own.0));
                     turn.iter().for_each(|(_, found)| found.store(count, Ordering::Relaxed));
-                    connect(allowed, count, &uri).await?
+                    connect(allowed, count, silent, &uri).await?
                 }
             };
             Ok(TokioIo::new(Socket::new(stream, place)))
@@ -223,16 +224,25 @@ impl Service<Uri> for Connector {
 async fn connect(
     mut addresses: Vec<SocketAddr>,
     preferred: usize,
+    silent: &Silent,
     uri: &Uri,
 ) -> Result<TcpStream, Error> {
     let mut attempts = 0;
     loop {
         attempts += 1;
+        silent.demote(&mut addresses[..preferred], Instant::now());
         let mut connector = tcp(HttpConnector::new_with_resolver(Allowed(addresses.clone())));
         // It would be divided by the number of addresses.
         connector.set_connect_timeout(None);
-        match tokio::time::timeout(ATTEMPT_TIMEOUT, connector.call(uri.clone())).await {
-            Ok(Ok(stream)) => return Ok(stream.into_inner()),
+        let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, connector.call(uri.clone())).await;
+        if attempt.is_err() {
+            silent.insert(addresses[0], Instant::now());
+        }
+        match attempt {
+            Ok(Ok(stream)) => {
+                silent.remove(stream.inner().peer_addr().unwrap_or(addresses[0]));
+                return Ok(stream.into_inner());
+            }
             _ if attempts < ATTEMPTS_MAX => addresses[..preferred].rotate_left(1),
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
