@@ -72,9 +72,7 @@ pub(super) fn read_text<T: DeserializeOwned>(
     let renamed = old_names::rename_settings(&mut tree);
     let overrides = overrides(environment);
     for (name, path, value) in &overrides {
-        let value =
-            serde_saphyr::from_str(value).unwrap_or_else(|_| Value::String(value.to_string()));
-        if let Err(rule) = put(&mut tree, path, value) {
+        if let Err(rule) = put(&mut tree, path, parse_variable(value)) {
             report(ConfigError::rule(Path::new("environment"), name, rule));
         }
     }
@@ -128,6 +126,19 @@ fn overrides(environment: &[(String, String)]) -> Vec<(&String, String, &String)
         }
     }
     overrides
+}
+
+/// A variable has YAML. But a line of text without quotes is taken whole, so `#` and `&` mean nothing in it.
+fn parse_variable(written: &str) -> Value {
+    let text = written.trim();
+    let is_plain =
+        !text.starts_with(['"', '\'']) && !text.starts_with("!!") && !text.contains('\n');
+    match serde_saphyr::from_str(written) {
+        Ok(Value::String(_)) if is_plain => text.into(),
+        Ok(Value::Null) if is_plain && text.starts_with(['#', '&']) => text.into(),
+        Ok(value) => value,
+        Err(_) => written.into(),
+    }
 }
 
 /// The text of the variable that overrides a setting.
@@ -327,7 +338,9 @@ mod tests {
         let expected = ["1.10", "007", "1.10", "007", "True", "0x1f", "x", "1.10"];
         assert_eq!(read(&[]).collect::<Vec<_>>(), expected);
         assert_eq!(read(&environment).next_back().as_deref(), Some("2.50"));
-        for value in ["fd00:1:2:3:9808::", "[fd00::1]", "a: b", "- a", "~"] {
+        for value in
+            ["fd00:1:2:3:9808::", "[fd00::1]", "a: b", "- a", "~", "Deploy #42", "&a b", "|"]
+        {
             let environment = [("POSTHORN_OTHER__F".to_owned(), value.to_owned())];
             assert_eq!(read(&environment).next_back().as_deref(), Some(value));
         }
