@@ -159,7 +159,7 @@ async fn a_large_token_gives_its_lists_to_the_backend_and_names_groups() {
     let apis = backend_api(&backend.url())
         .replace("$connect: {", "$connect: { authorization_type: JWT, authorizer_id: a,")
         + &format!(
-            "    authorizers: {{ a: {{ authorizer_type: JWT, groups_claim: realm.roles, kept_claims: [teams, realm], \
+            "    authorizers: {{ a: {{ authorizer_type: JWT, groups_claim: realm.roles, kept_claims: [teams, realm.roles], \
              identity_source: [route.request.header.Authorization], \
              jwt_configuration: {{ issuer: i, audience: [chat], jwks_uri: '{}' }} }} }}\n",
             issuer.url()

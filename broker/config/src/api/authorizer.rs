@@ -87,7 +87,7 @@ pub(super) struct RawAuthorizer {
     /// `realm_access.roles`.
     groups_claim: Option<String>,
     /// JWT only: the claims that become the authorizer's context, which every node stores for every connection. The user and
-    /// claims that begin with `posthorn` are always kept. Default: all.
+    /// claims that begin with `posthorn` are always kept. A path such as `realm.roles` keeps all of `realm`. Default: all.
     kept_claims: Option<Vec<String>>,
 }
 

@@ -95,8 +95,10 @@ impl JwtAuthorizer {
     pub(super) fn context_of(&self, claims: &Claims) -> Authorized {
         let mut authorized = claims.authorized();
         if let Some(kept) = &self.kept_claims {
-            let is_kept =
-                |name: &str| name.starts_with("posthorn") || kept.iter().any(|own| own == name);
+            let is_kept = |name: &str| {
+                name.starts_with("posthorn")
+                    || kept.iter().any(|own| own == name || own.split('.').next() == Some(name))
+            };
             authorized.context.retain(|(name, _)| is_kept(name));
         }
         authorized
