@@ -20,7 +20,7 @@ use crate::million::backend::Backend;
 use crate::million::costs::{Idle, Used};
 use crate::recovery::Posting;
 use crate::report::{Figure, Times, count, rate};
-use crate::usage::{process, resident_bytes};
+use crate::usage::{cpu_time, process, resident_bytes};
 use crate::users::Users;
 
 const VOTERS: [usize; 3] = [0, 1, 2];
@@ -33,10 +33,11 @@ const SMALL_ENTRIES: u64 = 100_000;
 const CLIENTS: u64 = 3000;
 /// For the costs of a call.
 const CONNECTS: u64 = 4000;
-const POSTS: usize = 30_000;
+const POSTS: usize = 100_000;
 const CONCURRENT: usize = 64;
 const INTERVAL: Duration = Duration::from_millis(100);
 const SETTLE_TIME: Duration = Duration::from_secs(3);
+const SETTLE_ROUNDS_MAX: u32 = 20;
 
 struct Bench {
     cluster: Cluster,
@@ -175,11 +176,25 @@ impl Bench {
         began.elapsed()
     }
 
+    /// Waits until the voters are nearly idle. A snapshot or a purge of the log would count as the cost of a call.
+    async fn settle(&self) {
+        let used = || -> Duration {
+            VOTERS.iter().map(|node| cpu_time(process(&self.cluster, *node))).sum()
+        };
+        for _ in 0..SETTLE_ROUNDS_MAX {
+            let before = used();
+            tokio::time::sleep(SETTLE_TIME).await;
+            if used() - before < SETTLE_TIME / 4 {
+                break;
+            }
+        }
+    }
+
     /// The voters' processor time for a connect and for a post.
     async fn costs(&self, entries: u64) -> Result<[Figure; 2], LoadError> {
         let leader = self.cluster.leader().await;
         let used = || Used::by(&self.cluster, &VOTERS, leader);
-        tokio::time::sleep(SETTLE_TIME).await;
+        self.settle().await;
         let before = used();
         let connects = stream::iter(0..CONNECTS).map(|number| self.connect(number));
         let clients: Vec<_> = connects.buffer_unordered(CONCURRENT).try_collect().await?;
@@ -193,7 +208,7 @@ impl Bench {
             readers.spawn(async move { while client.next().await.is_ok() {} });
         }
         let api = self.cluster.grpc(0).await;
-        tokio::time::sleep(SETTLE_TIME).await;
+        self.settle().await;
         let before = used();
         let posts = stream::iter(0..POSTS).map(|number| {
             let (mut api, request) = (api.clone(), post(&ids[number % ids.len()], "hello"));
