@@ -118,8 +118,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "evict-without-disconnect-calls",
         file: "broker/core/cluster/src/directory.rs",
-        old: "            evicted.topics = Topics::default();\n        }\n",
-        new: "evicted.topics = Topics::default();\nevicted.connections = 0;\n}\n\
+        old: "            evicted.topics = TopicSet::default();\n        }\n",
+        new: "evicted.topics = TopicSet::default();\nevicted.connections = 0;\n}\n\
               let own = self.entries().filter(|(_, entry)| entry.owner == run);\n\
               for id in own.map(|(id, _)| id).collect::<Vec<_>>() {\n\
               self.entries.remove(id);\n}\n",
@@ -135,8 +135,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "forget-the-nodes-of-groups",
         file: "broker/core/cluster/src/directory.rs",
-        old: "        topics.iter().for_each(|change| known.topics.change(*change));\n",
-        new: "",
+        old: "for change in topics {",
+        new: "for change in &topics[..0] {",
         caught_by: Test::Simulation,
     },
     Mutant {

@@ -42,6 +42,8 @@ pub(crate) struct Compaction {
 struct Limits {
     entries: u64,
     bytes: u64,
+    /// Of the last snapshot's size.
+    percent: u64,
 }
 
 impl Compaction {
@@ -122,12 +124,16 @@ impl Limits {
     /// `raft_id` is random. So the nodes write their snapshots at different times.
     fn new(settings: &ClusterSettings, raft_id: RaftId) -> Limits {
         let entries = settings.snapshot_entries;
-        Limits { entries: entries + raft_id % (entries / 2), bytes: settings.snapshot_bytes }
+        Limits {
+            entries: entries + raft_id % (entries / 2),
+            bytes: settings.snapshot_bytes,
+            percent: 100 + raft_id % 25,
+        }
     }
 
     fn exceeded(&self, entries: u64, bytes: u64, last_snapshot_bytes: u64) -> bool {
         let is_due = entries >= self.entries || bytes > self.bytes;
-        is_due && bytes + SMALL_SNAPSHOT_BYTES >= last_snapshot_bytes
+        is_due && bytes + SMALL_SNAPSHOT_BYTES >= last_snapshot_bytes * self.percent / 100
     }
 }
 

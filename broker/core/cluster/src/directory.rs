@@ -28,6 +28,7 @@ use super::homes::{Assignment, HomeChange, Homes, PartitionId};
 use super::orphan_scan::OrphanScan;
 use super::shard::Shard;
 pub use super::shard::{Context, Entry, StoredEntry};
+use super::topic_set::TopicSet;
 
 /// The protocol version that follows release 0.3. Use its features only while [`Directory::version`] is at least this.
 pub const VERSION_3: u32 = 3;
@@ -64,14 +65,7 @@ pub struct Run {
     /// The epoch that began when the run was evicted. `None` while it is current.
     pub evicted_at: Option<u64>,
     connections: u64,
-    topics: Topics,
-}
-
-/// The topics that a run has connections of. Cloning is cheap.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-struct Topics {
-    /// Empty until the first topic is added.
-    shards: Vec<Arc<BTreeSet<TopicId>>>,
+    topics: TopicSet,
 }
 
 /// A run has its first connection of a topic, or has none any more.
@@ -350,7 +344,7 @@ impl Directory {
         let mut directory =
             Directory { epoch, version, latest, removed, homes, ..Directory::default() };
         for (id, run) in runs {
-            let run = Run { connections: 0, topics: Topics::default(), ..run };
+            let run = Run { connections: 0, topics: TopicSet::default(), ..run };
             if directory.runs.insert(id, run).is_some() {
                 return Err(RestoreError::RunTwice(id));
             }
@@ -370,8 +364,7 @@ impl Directory {
     /// Adds topics to a run of a directory that is being restored.
     pub fn restore_topics(&mut self, run: NodeRun, topics: impl IntoIterator<Item = TopicId>) {
         if let Some(run) = self.runs.get_mut(&run) {
-            let added = |topic| TopicChange { topic, is_added: true };
-            topics.into_iter().for_each(|topic| run.topics.change(added(topic)));
+            topics.into_iter().for_each(|topic| run.topics.insert(topic));
         }
     }
 
@@ -403,7 +396,7 @@ impl Directory {
         self.epoch += 1;
         if let Some(evicted) = self.runs.get_mut(&run) {
             evicted.evicted_at = Some(self.epoch);
-            evicted.topics = Topics::default();
+            evicted.topics = TopicSet::default();
         }
         self.forget_if_settled(run);
     }
@@ -416,7 +409,12 @@ impl Directory {
             return Applied::Repeated;
         }
         known.updates = *number;
-        topics.iter().for_each(|change| known.topics.change(*change));
+        for change in topics {
+            match change.is_added {
+                true => known.topics.insert(change.topic),
+                false => known.topics.remove(change.topic),
+            }
+        }
         for (connection, context) in opened {
             let entry = Entry { owner: run, standby: None, context: context.clone() };
             known.connections += u64::from(self.entries.insert(*connection, &entry));
@@ -493,40 +491,17 @@ impl Run {
             joined_at,
             evicted_at: None,
             connections: 0,
-            topics: Topics::default(),
+            topics: TopicSet::default(),
         }
     }
 
     /// Its topics, in the same order on every replica.
     pub fn topics(&self) -> impl Iterator<Item = TopicId> {
-        self.topics.shards.iter().flat_map(|shard| shard.iter().copied())
+        self.topics.iter()
     }
 
     pub fn has_topic(&self, topic: TopicId) -> bool {
-        self.topics.shards.get(Topics::shard_of(topic)).is_some_and(|shard| shard.contains(&topic))
-    }
-}
-
-impl Topics {
-    const SHARDS: usize = 256;
-
-    fn shard_of(TopicId(hash): TopicId) -> usize {
-        hash as usize % Topics::SHARDS
-    }
-
-    fn change(&mut self, TopicChange { topic, is_added }: TopicChange) {
-        if self.shards.is_empty() {
-            self.shards = vec![Arc::default(); Topics::SHARDS];
-        }
-        let shard = Arc::make_mut(&mut self.shards[Topics::shard_of(topic)]);
-        match is_added {
-            true => shard.insert(topic),
-            false => shard.remove(&topic),
-        };
-        if shard.is_empty() && self.shards.iter().all(|shard| shard.is_empty()) {
-            // Replicas restored from a snapshot are equal to the others.
-            self.shards = Vec::new();
-        }
+        self.topics.contains(topic)
     }
 }
 

@@ -17,5 +17,6 @@ pub mod paths;
 pub mod placement;
 pub mod run_lifecycle;
 mod shard;
+mod topic_set;
 pub mod update_batcher;
 pub mod zones;

@@ -205,7 +205,9 @@ impl Snapshots {
         // Also needed if an earlier attempt failed after the rename.
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
         remove_others(dir, &path).map_err(failed)?;
-        *self.shared.current.lock() = Some(snapshot.clone());
+        let former = self.shared.current.lock().replace(snapshot.clone());
+        // Closing a large deleted file takes long, and Raft's thread needs the lock.
+        drop(former);
         self.show_bytes();
         Ok(())
     }

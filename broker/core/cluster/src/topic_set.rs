@@ -1,0 +1,104 @@
+//! The topics of one run. Each user is a topic, so there can be millions.
+//!
+//! Cloning is cheap. After that, a change copies the list of chunks once, and one small chunk. So a snapshot does not stall Raft.
+
+use std::sync::Arc;
+
+use posthorn_types::message::topic::TopicId;
+
+/// A larger chunk is divided.
+const TOPICS_MAX: usize = if cfg!(test) { 4 } else { 256 };
+
+/// Sorted chunks, none of them empty.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TopicSet(Arc<Vec<Chunk>>);
+
+#[derive(Debug, Clone)]
+struct Chunk {
+    /// Lower topics belong to an earlier chunk, if there is one.
+    lowest: TopicId,
+    topics: Arc<Vec<TopicId>>,
+}
+
+impl TopicSet {
+    pub(crate) fn contains(&self, topic: TopicId) -> bool {
+        let chunk = self.0.get(self.index_of(topic));
+        chunk.is_some_and(|chunk| chunk.topics.binary_search(&topic).is_ok())
+    }
+
+    /// In ascending order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = TopicId> {
+        self.0.iter().flat_map(|chunk| chunk.topics.iter().copied())
+    }
+
+    pub(crate) fn insert(&mut self, topic: TopicId) {
+        let (index, chunks) = (self.index_of(topic), Arc::make_mut(&mut self.0));
+        let Some(chunk) = chunks.get_mut(index) else {
+            return chunks.push(Chunk { lowest: topic, topics: Arc::new(vec![topic]) });
+        };
+        let Err(position) = chunk.topics.binary_search(&topic) else { return };
+        let topics = Arc::make_mut(&mut chunk.topics);
+        if topics.len() == topics.capacity() {
+            topics.reserve_exact(TOPICS_MAX / 8);
+        }
+        topics.insert(position, topic);
+        if topics.len() > TOPICS_MAX {
+            let upper = topics.split_off(TOPICS_MAX / 2);
+            topics.shrink_to_fit();
+            chunks.insert(index + 1, Chunk { lowest: upper[0], topics: Arc::new(upper) });
+        }
+    }
+
+    pub(crate) fn remove(&mut self, topic: TopicId) {
+        let (index, chunks) = (self.index_of(topic), Arc::make_mut(&mut self.0));
+        let Some(chunk) = chunks.get_mut(index) else { return };
+        let Ok(position) = chunk.topics.binary_search(&topic) else { return };
+        let topics = Arc::make_mut(&mut chunk.topics);
+        topics.remove(position);
+        if topics.is_empty() {
+            chunks.remove(index);
+        } else if topics.len() < topics.capacity() / 2 {
+            topics.shrink_to_fit();
+        }
+    }
+
+    fn index_of(&self, topic: TopicId) -> usize {
+        self.0.get(1..).map_or(0, |later| later.partition_point(|chunk| chunk.lowest <= topic))
+    }
+}
+
+impl PartialEq for TopicSet {
+    fn eq(&self, other: &TopicSet) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for TopicSet {}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::placement::mix;
+
+    #[test]
+    fn it_is_a_set_and_a_change_copies_one_chunk() {
+        let (mut set, mut model) = (TopicSet::default(), BTreeSet::new());
+        for step in 0..4000 {
+            let (topic, snapshot) = (TopicId(mix(step) % 100), set.clone());
+            // It fills and empties in turn.
+            let (is_added, was_there) = (step % 1000 < 300, model.remove(&topic));
+            if is_added {
+                model.insert(topic);
+                set.insert(topic);
+            } else {
+                set.remove(topic);
+            }
+            assert!(set.iter().eq(model.iter().copied()), "{step}");
+            assert_eq!((snapshot.contains(topic), set.contains(topic)), (was_there, is_added));
+            let copied = set.0.iter().filter(|chunk| Arc::strong_count(&chunk.topics) == 1);
+            assert!(copied.map(|chunk| chunk.topics.len()).sum::<usize>() <= TOPICS_MAX + 1);
+        }
+    }
+}
