@@ -319,9 +319,15 @@ impl Fleet {
             limit: "one at a time, each through another node".to_owned(),
         }];
         // The first round also opens the connections between the nodes.
-        for what in ["    of many at once", "    the same again"] {
+        // Few nodes put several posts into a packet. The last round shows the cost without that.
+        let many = |what| (what, CONCURRENT_POSTS, CONCURRENT);
+        for (what, count, concurrent) in [
+            many("    of many at once"),
+            many("    the same again"),
+            ("    one at a time", 2 * POSTS, 1),
+        ] {
             let before = self.used();
-            let posts = stream::iter(0..CONCURRENT_POSTS).map(|number| {
+            let posts = stream::iter(0..count).map(|number| {
                 let mut caller = callers[number % nodes].clone();
                 let request = post(&ids[number % ids.len()], "hello");
                 async move {
@@ -329,8 +335,8 @@ impl Fleet {
                         .await
                 }
             });
-            posts.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
-            figures.push(self.idle.cost(what, CONCURRENT_POSTS as u64, before, self.used()));
+            posts.buffer_unordered(concurrent).try_collect::<()>().await?;
+            figures.push(self.idle.cost(what, count as u64, before, self.used()));
         }
         Ok(figures)
     }
