@@ -9,7 +9,6 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_cluster::balance::{Balance, Counts, Decision, Rules};
 use posthorn_config::balance::BalanceSettings;
 use posthorn_runtime::load::grid;
-use posthorn_session::Session;
 use posthorn_types::connection::{CloseCause, CloseFrame};
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use tracing::{info, warn};
@@ -34,11 +33,10 @@ pub struct Balancer {
     closes: AtomicU64,
 }
 
-/// The connections to close next, the oldest last. Those that have moved here count as the youngest, so that
-/// the same clients are not closed again and again.
+/// The connections to close next, the oldest last.
 #[derive(Default)]
 struct Oldest {
-    ids: Vec<ConnectionId>,
+    ids: Vec<(u64, ConnectionId)>,
     listed_at: Option<Instant>,
 }
 
@@ -129,17 +127,15 @@ impl Balancer {
             if count > 0 {
                 let latest =
                     epoch_ms().saturating_sub(self.settings.age_min_s.0.as_millis() as u64);
-                let mut old: Vec<_> =
-                    registry.iter().filter(|own| own.info.connected_at_ms <= latest).collect();
-                old.sort_by_cached_key(|own| {
-                    (own.read(Session::takeover), own.info.connected_at_ms)
-                });
-                oldest.ids = old.iter().rev().map(|own| own.info.connection).collect();
+                let all =
+                    registry.iter().map(|own| (socket_opened_at_ms(&own), own.info.connection));
+                oldest.ids.extend(all.filter(|(at, _)| *at <= latest));
+                oldest.ids.sort_unstable_by(|one, other| other.cmp(one));
                 oldest.listed_at = Some(Instant::now());
             }
         }
         while count > 0
-            && let Some(id) = oldest.ids.pop()
+            && let Some((_, id)) = oldest.ids.pop()
         {
             let Some(handle) = registry.get(id) else { continue };
             let has_socket = handle.read(|own| own.profile.is_visible && !own.is_suspended());
@@ -152,4 +148,11 @@ impl Balancer {
 /// Gives a connection whose client has no socket to a run. False if this node still has it.
 pub async fn move_to(gateway: &Gateway, handle: &Arc<ConnectionHandle>, run: NodeRun) -> bool {
     later(|then| gateway.delivery.standbys.move_to(handle, run, then)).await == Some(true)
+}
+
+/// A connection keeps its age when it moves. Going by that would close the same clients again and again.
+fn socket_opened_at_ms(handle: &ConnectionHandle) -> u64 {
+    let recovery = handle.attachment.recovery.as_ref();
+    let returned_at_ms = recovery.map_or(0, |own| own.returned_at_ms.load(Ordering::Relaxed));
+    returned_at_ms.max(handle.info.connected_at_ms)
 }

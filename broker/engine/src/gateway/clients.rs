@@ -1,9 +1,11 @@
 //! The life of a connection, for the edge: from its opening until it ends or moves.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::route::table::RouteKey;
+use posthorn_base::clock::epoch_ms;
 use posthorn_routing::stages::count_limit::CountPermit;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
@@ -72,6 +74,9 @@ impl Clients {
     pub fn on_recovered(&self, handle: &Arc<ConnectionHandle>, now: Instant) {
         handle.attachment.tails.show(|_| TailEventKind::Recovered);
         handle.with(|session, _| session.resume(now));
+        if let Some(recovery) = &handle.attachment.recovery {
+            recovery.returned_at_ms.store(epoch_ms(), Ordering::Relaxed);
+        }
         self.protocols.of(handle).into_iter().for_each(|own| own.on_recovered(handle));
         self.delivery.host.metrics.edge.recovered.increment(1);
     }
@@ -95,7 +100,11 @@ impl Clients {
         match disconnect {
             Some(cause) => self.disconnects.on_ended(handle, cause),
             None => {
-                self.delivery.host.consensus.registrar().close(handle.owner, handle.info.connection)
+                self.delivery
+                    .host
+                    .consensus
+                    .registrar()
+                    .close(handle.owner, handle.info.connection);
             }
         }
     }

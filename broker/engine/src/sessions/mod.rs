@@ -39,18 +39,18 @@ impl Attachment {
     }
 
     pub fn has_recovery_request(&self) -> bool {
-        self.recovery.as_ref().is_some_and(|request| request.lock().is_some())
+        self.recovery.as_ref().is_some_and(|recovery| recovery.request.lock().is_some())
     }
 
     pub fn take_recovery_request(&self) -> Option<RecoveryRequest> {
-        self.recovery.as_ref()?.lock().take()
+        self.recovery.as_ref()?.request.lock().take()
     }
 
     /// Asks the task that has the connection to release it, because the client has returned. `None` if it does not.
     pub async fn recover(&self) -> Option<Released> {
         let (request, released) = tokio::sync::oneshot::channel();
         // A client that returns twice gets its connection at the later socket.
-        *self.recovery.as_ref()?.lock() = Some(request);
+        *self.recovery.as_ref()?.request.lock() = Some(request);
         self.waker.wake();
         tokio::time::timeout(RELEASE_MAX, released).await.ok()?.ok()
     }
