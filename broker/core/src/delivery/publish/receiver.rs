@@ -104,7 +104,7 @@ impl<H: Host> Receiver<H> {
         request: &AudienceRequest,
         then: BoxThen<Reached>,
     ) {
-        let (mut reached, mut changed) = (Reached::default(), Vec::new());
+        let (mut reached, mut pending) = (Reached::default(), Vec::new());
         let (takeovers, mut has_copies, mut has_lost) = (self.copies.takeovers(), false, false);
         self.local.members.for_each(&request.topic, |handle| {
             handle.read(|session| {
@@ -119,9 +119,9 @@ impl<H: Host> Receiver<H> {
                 }
                 let id = handle.info.connection;
                 match &request.command {
-                    // One that is over here may have moved.
-                    Command::Change(_) => changed.push(handle.clone()),
-                    _ if session.is_over() => (),
+                    Command::Change(_) => pending.push(handle.clone()),
+                    // Its standby may still take it over. Then the request is repeated.
+                    _ if session.is_over() => pending.push(handle.clone()),
                     Command::List { after, members_max } if Some(id) > *after => {
                         reached.members.add(id, session.profile.user(&handle.info), *members_max);
                     }
@@ -136,11 +136,11 @@ impl<H: Host> Receiver<H> {
         // A member may have come and gone again since this node was first asked.
         let has_passed_on = |after| has_lost || self.local.passed_on() > after;
         reached.is_incomplete = request.taken_over_after.is_some_and(has_passed_on);
-        self.clone().change_all(changed, request.command.clone(), Tally::new(reached, then));
+        self.clone().apply_to_each(pending, request.command.clone(), Tally::new(reached, then));
     }
 
-    /// Changes the members a slice at a time. Even the first slice waits for a later turn, because the request's topic may be locked.
-    fn change_all(
+    /// Applies the command a slice at a time. Even the first slice waits for a later turn, because the request's topic may be locked.
+    fn apply_to_each(
         self: Arc<Self>,
         mut handles: Vec<Arc<Handle<H>>>,
         command: Command,
@@ -160,7 +160,7 @@ impl<H: Host> Receiver<H> {
                 };
                 self.commands.apply(&handle, &command, Box::new(count));
             }
-            self.change_all(handles, command, tally);
+            self.apply_to_each(handles, command, tally);
         });
     }
 }
