@@ -172,18 +172,18 @@ impl World {
 
     /// Once all faults are over, a client that `$connect` accepts is connected, however much waits for it.
     pub(crate) fn assert_visitors_connect(&mut self) {
-        for id in (0..VISITORS_MAX).filter_map(|_| self.visit()).collect::<Vec<_>>() {
-            let is_opening = |world: &World| {
-                world.visitors.get(&id).is_some_and(|own| own.opened_after.is_none())
-            };
-            for _ in 0..HANDSHAKE_STEPS_MAX {
-                if !is_opening(self) {
-                    break;
-                }
-                self.step();
+        let mut unopened: Vec<_> = (0..VISITORS_MAX).filter_map(|_| self.visit()).collect();
+        for _ in 0..HANDSHAKE_STEPS_MAX {
+            if !unopened.iter().any(|id| self.visitors.contains_key(id)) {
+                break;
             }
+            self.step();
+            // After each step, because one whose position is lost is closed at once.
+            unopened.retain(|id| !self.clients.contains_key(id));
+        }
+        for id in unopened {
             let is_accepted = self.backend[&id].verdict == Some(Verdict::Accepted);
-            assert!(!is_accepted || self.clients.contains_key(&id), "{id} could not connect");
+            assert!(!is_accepted, "{id} could not connect");
         }
     }
 }
