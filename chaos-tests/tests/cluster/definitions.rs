@@ -113,6 +113,31 @@ async fn a_token_in_a_cookie_counts_only_for_named_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backend_gets_no_token_cookie_if_another_authorizer_admits_the_client() {
+    let (backend, key) = (Backend::start(|_| (200, String::new())).await, SigningKey::new("k"));
+    let issuer = Issuer::start(&[&key]).await;
+    let authorizer = |source| {
+        format!(
+            "{{ authorizer_type: JWT, identity_source: [route.request.{source}], \
+             jwt_configuration: {{ issuer: i, audience: [chat], jwks_uri: '{}' }} }}",
+            issuer.url()
+        )
+    };
+    let (a, b) = (authorizer("header.Authorization"), authorizer("cookie.login"));
+    let apis = backend_api(&backend.url())
+        .replace("$connect: {", "$connect: { authorization_type: ANY, authorizer_ids: [a, b],")
+        + &format!("    authorizers: {{ a: {a}, b: {b} }}\n");
+    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let token = key
+        .token(&json!({ "iss": "i", "aud": "chat", "sub": "ann", "exp": now_ms() / 1000 + 600 }));
+    let headers = [("authorization", &*token), ("cookie", "lang=de; login=secret")];
+    let opened = cluster.handshake("/dev", &headers).await;
+    assert!(opened.is_ok());
+    let event = backend.event_of("CONNECT").await.to_string();
+    assert!(event.contains("lang=de") && !event.contains("secret"), "{event}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_log_names_variables_that_the_node_cannot_use() {
     let apis = backend_api("greet").replace("HTTP_EVENT", "AWS_PROXY");
     let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });

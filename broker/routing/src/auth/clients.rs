@@ -179,6 +179,10 @@ impl ClientPolicy {
             // Boxed, because the call of an authorizer would take kilobytes before the client has sent anything.
             None => Box::pin(self.check_credentials(info, parts, (request, None))).await?,
         };
+        // Also if another credential has admitted the client: the backend cannot tell whether the page may use cookies.
+        for authorizer in self.token_authorizers() {
+            authorizer.remove_cookies(parts);
+        }
         if let Some(names) = missing {
             // The wording of API Gateway's REST APIs.
             let message = format!("Missing required request parameters: [{names}]");
@@ -188,6 +192,18 @@ impl ClientPolicy {
             api_key = Some(keys.accept(accepted.usage_identifier_key.as_deref(), request.at_ms)?);
         }
         Ok(Accepted { api_key, ..accepted })
+    }
+
+    fn token_authorizers(&self) -> Vec<&JwtAuthorizer> {
+        let authorizers = match &self.authorizer {
+            ConnectAuthorizer::Any(authorizers) => authorizers,
+            authorizer => std::slice::from_ref(authorizer),
+        };
+        let of_tokens = authorizers.iter().filter_map(|authorizer| match authorizer {
+            ConnectAuthorizer::Tokens(authorizer) => Some(authorizer),
+            _ => None,
+        });
+        of_tokens.collect()
     }
 
     fn missing_parameters(&self, parts: &HandshakeParts, request: Request) -> Option<String> {
@@ -227,14 +243,9 @@ impl ClientPolicy {
         (token, login): (&str, &Login),
         now_s: u64,
     ) -> Result<Login, RefreshError> {
-        let authorizers = match &self.authorizer {
-            ConnectAuthorizer::Any(authorizers) => authorizers,
-            authorizer => std::slice::from_ref(authorizer),
-        };
         // A reload may have removed the authorizer that accepted the client.
         let mut errors = Vec::new();
-        for authorizer in authorizers {
-            let ConnectAuthorizer::Tokens(authorizer) = authorizer else { continue };
+        for authorizer in self.token_authorizers() {
             match authorizer.refresh(token, now_s).await {
                 Ok(later) if later.is_like(login) => return Ok(later),
                 Ok(_) => errors.push(Changed.into()),

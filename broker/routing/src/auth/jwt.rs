@@ -73,9 +73,7 @@ impl JwtAuthorizer {
         now_s: u64,
     ) -> Result<Claims, TokenRefused> {
         let offers_any = !parts.subprotocols.is_empty();
-        let cookies = self.token_sources.iter().filter(|one| matches!(one, TokenSource::Cookie(_)));
-        let is_foreign =
-            !Page::of(parts).may_use_cookies(origins) && take(cookies, parts).is_some();
+        let is_foreign = !Page::of(parts).may_use_cookies(origins) && self.remove_cookies(parts);
         let token = take(&self.token_sources, parts).or_else(|| hub_token.map(str::to_owned));
         let token = token.ok_or(if is_foreign {
             TokenRefused::ForeignCookie
@@ -90,6 +88,12 @@ impl JwtAuthorizer {
         parts.groups = groups.filter(|name| names::is_group(name)).map(Arc::from).collect();
         parts.claims = claims.pairs();
         Ok(claims)
+    }
+
+    /// True if one of them had a token.
+    pub(super) fn remove_cookies(&self, parts: &mut HandshakeParts) -> bool {
+        let cookies = self.token_sources.iter().filter(|one| matches!(one, TokenSource::Cookie(_)));
+        take(cookies, parts).is_some()
     }
 
     pub(super) fn context_of(&self, claims: &Claims) -> Authorized {
