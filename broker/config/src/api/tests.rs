@@ -465,6 +465,11 @@ fn parts_that_nothing_selects_get_a_warning() {
                 .to_owned(),
             "request_parameters.integration.request.header.A",
         ),
+        (
+            "request_parameters: { integration.request.header.A: stageVariables.absent }"
+                .to_owned(),
+            "request_parameters.integration.request.header.A",
+        ),
     ] {
         let definition = format!(
             "    routes: {{ go: {{ target: integrations/x }} }}\n    \
@@ -476,6 +481,40 @@ fn parts_that_nothing_selects_get_a_warning() {
             keys.map(|key| key.trim_start_matches("apis.chat.integrations.x.")).collect();
         assert_eq!(keys.join(" "), expected, "{more}: {warnings:?}");
     }
+}
+
+#[test]
+fn what_needs_a_body_or_another_status_gets_a_warning() {
+    let warnings_of = |route: &str, more: &str| {
+        let definition = format!(
+            "    routes: {{ {route}: {{ target: integrations/x }} }}\n    \
+             integrations: {{ x: {{ {SERVER}, {more} }} }}\n    stages: {{ dev: {{}} }}\n"
+        );
+        load(&definition).unwrap()
+    };
+    for more in [
+        "request_parameters: { integration.request.header.A: route.request.body.a }",
+        "template_selection_expression: $request.body.a, request_templates: { a: x, $default: x }",
+    ] {
+        assert_eq!(warnings_of("go", more), [""; 0]);
+        for route in ["$connect", "$disconnect"] {
+            let warnings = warnings_of(route, more);
+            assert!(matches!(&warnings[..], [one] if one.contains("no body")), "{warnings:?}");
+        }
+    }
+    let warnings = warnings_of(
+        "$connect",
+        "integration_responses: { /2../: { response_templates: { '200': x, '404': x }, \
+         template_selection_expression: '${integration.response.statuscode}' } }",
+    );
+    assert!(matches!(&warnings[..], [one] if one.contains(".404: is never")), "{warnings:?}");
+}
+
+#[test]
+fn a_history_behind_a_wider_one_gets_a_warning() {
+    let history = "[{ groups: a }, { groups: '**' }, { users: b }, { groups: 'room-*' }]";
+    let warnings = load(&format!("    stages: {{ dev: {{ history: {history} }} }}\n")).unwrap();
+    assert!(matches!(&warnings[..], [one] if one.contains("history[3]: is never")), "{warnings:?}");
 }
 
 #[test]

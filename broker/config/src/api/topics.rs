@@ -88,6 +88,13 @@ impl RawStage {
 }
 
 impl RawHistory {
+    /// Whether this entry certainly matches every name that a later one matches.
+    pub(super) fn hides(&self, later: &RawHistory) -> bool {
+        [(&self.groups, &later.groups), (&self.users, &later.users)].into_iter().any(
+            |patterns| matches!(patterns, (Some(own), Some(other)) if own == "**" || own == other),
+        )
+    }
+
     fn rule(&self, place: &str) -> Result<Rule, Fault> {
         let limit = |key, written: Option<u32>, default, max| match written.unwrap_or(default) {
             value if (1..=max).contains(&value) => Ok(value),

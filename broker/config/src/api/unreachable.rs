@@ -36,6 +36,25 @@ pub(super) fn warnings(written: &RawApi, api: &Api) -> Vec<Fault> {
         }
         if !routes.is_empty() {
             found.extend(for_other_routes(&place, integration, &routes));
+            let has_no_body = |key: &str| key == RouteKey::CONNECT || key == RouteKey::DISCONNECT;
+            if routes.iter().all(|(key, _)| has_no_body(key)) {
+                found.extend(for_a_body(&place, integration));
+            }
+        }
+        for (name, source) in &integration.request_parameters {
+            let Some(variable) = source.strip_prefix("stageVariables.") else { continue };
+            if !written.stages.values().any(|stage| stage.stage_variables.contains_key(variable)) {
+                let rule = "never has a value: no stage has this variable";
+                found.push(Fault::new(format!("{place}.request_parameters.{name}"), rule));
+            }
+        }
+    }
+    for (name, stage) in &written.stages {
+        for (index, later) in stage.history.iter().enumerate() {
+            if stage.history[..index].iter().any(|earlier| earlier.hides(later)) {
+                let rule = "is never selected: an earlier entry matches all its names";
+                found.push(Fault::new(format!("stages.{name}.history[{index}]"), rule));
+            }
         }
     }
     for (id, authorizer) in &written.authorizers {
@@ -81,6 +100,19 @@ fn templates(place: &str, integration: &RawIntegration) -> Vec<Fault> {
         let selection =
             (response.template_selection_expression.as_deref(), Purpose::ResponseTemplate);
         found.extend(keys(&place, &response.response_templates, selection));
+        let by_status = selection.0.map(|text| text.trim_matches(['$', '{', '}']));
+        if by_status == Some("integration.response.statuscode") && !integration.is_function() {
+            let is_other = |status: &str| match key.parse() {
+                Ok(ResponseKey::Literal(literal)) => *status != *literal,
+                Ok(ResponseKey::Pattern(_, pattern)) => !pattern.is_match(status),
+                Ok(ResponseKey::Default) | Err(_) => false,
+            };
+            let statuses =
+                response.response_templates.keys().filter(|key| key.parse::<u16>().is_ok());
+            let rule = "is never selected: this response is for other statuses";
+            let fault = |status| Fault::new(format!("{place}.{status}"), rule);
+            found.extend(statuses.filter(|status| is_other(status)).map(fault));
+        }
     }
     found
 }
@@ -129,6 +161,28 @@ fn response_keys(place: &str, integration: &RawIntegration) -> Vec<Fault> {
             let rule = "is never selected: it matches no status that the other keys leave. Use a status, /PATTERN/ or $default";
             found.push(Fault::new(format!("{place}.integration_responses.{text}"), rule));
         }
+    }
+    found
+}
+
+/// What depends on the body of a message, in an integration that gets none.
+fn for_a_body(place: &str, integration: &RawIntegration) -> Vec<Fault> {
+    let mut found = Vec::new();
+    for (name, source) in &integration.request_parameters {
+        if source.starts_with("route.request.body") {
+            let rule = "never has a value: $connect and $disconnect have no body";
+            found.push(Fault::new(format!("{place}.request_parameters.{name}"), rule));
+        }
+    }
+    let selection = integration.template_selection_expression.as_deref().unwrap_or_default();
+    let is_one_part = !selection.trim_end_matches('}').contains('}');
+    if integration.is_custom()
+        && is_one_part
+        && selection.replace('{', "").starts_with("$request.body")
+    {
+        let keys = integration.request_templates.keys().filter(|key| unescaped(key) != "$default");
+        let rule = "is never selected: $connect and $disconnect have no body";
+        found.extend(keys.map(|key| Fault::new(format!("{place}.request_templates.{key}"), rule)));
     }
     found
 }
