@@ -72,6 +72,9 @@ fn resources_of(functions: Functions<'_>, template: &Document, notes: &mut Notes
             if let Some(text) = needs_processing(id, written) {
                 notes.errors.push(Note::new(address, "", text));
             }
+            if written["Type"].as_str().is_some_and(|kind| kind.contains('\u{a0}')) {
+                notes.errors.push(Note::new(address, "type", "has a no-break space (U+00A0)"));
+            }
             if matches!(
                 written["Type"].as_str(),
                 Some("AWS::CloudFormation::Stack" | "AWS::Serverless::Application")

@@ -99,15 +99,19 @@ impl<'a> Functions<'a> {
         if let Some(value) = self.own.given.get(name) {
             return value.as_str().into();
         }
-        let exported = self.all.iter().find_map(|own| {
+        let mut exported = self.all.iter().filter_map(|own| {
             let other = Functions { own, all: self.all };
             let (id, _, output) = other.exports().into_iter().find(|(_, own, _)| *own == *name)?;
             let place = format!("Outputs.{id}");
             Some(other.follow(&place, |why| gap(&why), || other.compute(&output["Value"])))
         });
-        exported.unwrap_or_else(|| {
-            gap(&format!("`{name}` is not known: add the template that exports it, or --parameter '{name}=VALUE'"))
-        })
+        match (exported.next(), exported.next()) {
+            (Some(value), None) => value,
+            (Some(_), Some(_)) => gap(&format!("two templates export `{name}`: leave one out")),
+            (None, _) => gap(&format!(
+                "`{name}` is not known: add the template that exports it, or --parameter '{name}=VALUE'"
+            )),
+        }
     }
 
     /// Evaluates all functions in a value. Null means `AWS::NoValue`: such members and items are removed.

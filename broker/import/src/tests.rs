@@ -427,3 +427,20 @@ fn an_export_of_pulumi_is_converted_with_its_blocks_and_secrets() {
     assert_eq!(api_of(&export("plaintext"), &[]), Ok(expected));
     assert!(api_of(&export("ciphertext"), &[]).unwrap_err().ends_with("--show-secrets"));
 }
+
+#[test]
+fn an_export_of_two_templates_and_a_no_break_space_in_a_type_are_errors() {
+    let file = |text: String| File { name: "file".to_owned(), text, given: Parameters::new() };
+    let errors = |texts: Vec<String>| {
+        let files: Vec<_> = texts.into_iter().map(file).collect();
+        format!("{:?}", super::convert(&files).err())
+    };
+    let exporter =
+        format!("{RESOURCES}Outputs: {{ Id: {{ Value: !Ref A, Export: {{ Name: id }} }} }}\n");
+    let importer = "Resources: { B: { Type: AWS::ApiGatewayV2::Route, \
+                    Properties: { ApiId: !ImportValue id, RouteKey: b } } }";
+    let twice = errors(vec![exporter.clone(), exporter, importer.to_owned()]);
+    assert!(twice.contains("two templates export `id`"), "{twice}");
+    let spaced = errors(vec![RESOURCES.replace("::Route", "::Route\u{a0}")]);
+    assert!(spaced.contains("no-break space"), "{spaced}");
+}
