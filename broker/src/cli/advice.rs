@@ -58,9 +58,11 @@ pub(super) fn of_api(is_encrypted: bool) -> &'static str {
 /// For a rejected handshake.
 pub(super) fn of_refusal(status: StatusCode) -> Option<&'static str> {
     Some(match status {
-        StatusCode::UNAUTHORIZED => "a credential is required, as a --header or in the URL",
+        StatusCode::UNAUTHORIZED => {
+            "a valid credential is required, as a --header or in the URL. `posthorn failures` shows rejected ones"
+        }
         StatusCode::FORBIDDEN => {
-            "check that the path belongs to a stage, such as /{api}/{stage}, and the authorizer, origin and API key"
+            "check that the path belongs to a stage, such as /{api}/{stage}, and its `clients`, authorizer, origins and API key"
         }
         StatusCode::UPGRADE_REQUIRED => "the WebSocket handshake is invalid: check each --header",
         StatusCode::TOO_MANY_REQUESTS => "a limit is reached: retry later",
