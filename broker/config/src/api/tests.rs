@@ -496,6 +496,7 @@ fn what_needs_a_body_or_another_status_gets_a_warning() {
         "request_parameters: { integration.request.header.A: route.request.body.a }",
         "template_selection_expression: $request.body.a, request_templates: { a: x, $default: x }",
     ] {
+        let more = &format!("{more}, integration_responses: {{ $default: {{}} }}");
         assert_eq!(warnings_of("go", more), [""; 0]);
         for route in ["$connect", "$disconnect"] {
             let warnings = warnings_of(route, more);

@@ -165,7 +165,7 @@ fn response_keys(place: &str, integration: &RawIntegration) -> Vec<Fault> {
     found
 }
 
-/// What depends on the body of a message, in an integration that gets none.
+/// Mappings and templates that read the body of a message, in an integration that gets none.
 fn for_a_body(place: &str, integration: &RawIntegration) -> Vec<Fault> {
     let mut found = Vec::new();
     for (name, source) in &integration.request_parameters {
