@@ -7,7 +7,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use posthorn_base::clock::epoch_ms;
-use posthorn_config::api::stage_paths;
+use posthorn_config::api::{ClientKind, stage_paths};
 use posthorn_config::{Config, ConfigErrors};
 use posthorn_fabric::{DevAuthority, DevAuthorityError};
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
@@ -178,6 +178,8 @@ impl Plan {
         if stages.is_empty() {
             return Err(DevError::NoStage(arguments.api_file.clone().unwrap_or_default()));
         }
+        let first = config.apis.iter().flat_map(|api| api.stages.values()).next();
+        let is_plain = first.is_some_and(|stage| stage.accepts(ClientKind::Plain));
         let (front, _relays) = self.open_front().await;
         let mut children = Vec::new();
         for node in &self.nodes {
@@ -195,9 +197,13 @@ impl Plan {
                 // The cluster remains useful even if standard output is closed.
                 let _ = match arguments.json {
                     true => print::json(&self.as_json(front, &stages, hub.as_deref())),
-                    false => {
-                        print::text(&self.describe((arguments, front), &stages, hub.as_deref()))
-                    }
+                    false => print::text(&self.describe(
+                        arguments,
+                        front,
+                        &stages,
+                        is_plain,
+                        hub.as_deref(),
+                    )),
                 };
                 self.watch(&mut children, &mut interrupts).await;
                 Ok(())
@@ -374,8 +380,10 @@ impl Plan {
 
     fn describe(
         &self,
-        (arguments, [any_edge, any_api]): (&DevArguments, [SocketAddr; 2]),
+        arguments: &DevArguments,
+        [any_edge, any_api]: [SocketAddr; 2],
         stages: &[String],
+        is_plain: bool,
         hub: Option<&str>,
     ) -> String {
         let mut text = String::from("posthorn: the cluster is ready\n\n");
@@ -409,6 +417,12 @@ impl Plan {
                  {\"action\":\"whoami\"} returns the connection's ID."
                 .to_owned(),
         };
+        let connect = match is_plain {
+            true => format!("posthorn connect ws://{edge}{stage}"),
+            false => {
+                format!("{stage} rejects plain WebSockets, because its `clients` lacks `plain`.")
+            }
+        };
         let folder = self.folder.display();
         let hub = hub.and_then(|hub| Some((hub, self.hub_access(any_edge, hub)?)));
         let hub = hub.map_or(String::new(), |(hub, [connection_string, client_url])| {
@@ -419,7 +433,7 @@ impl Plan {
         let _ = write!(
             text,
             "\n  {answered}\n\n  \
-             posthorn connect ws://{edge}{stage}\n  posthorn post --api {api} CONNECTION_ID MESSAGE\n{hub}\n  \
+             {connect}\n  posthorn post --api {api} CONNECTION_ID MESSAGE\n{hub}\n  \
              The same ports accept TLS (wss://, https://). Programs trust it with\n  \
              export AWS_CA_BUNDLE={folder}/ca.pem NODE_EXTRA_CA_CERTS={folder}/ca.pem\n\n  \
              Files are in {folder}. Ctrl-C shuts the cluster down. A second Ctrl-C kills it.\n",

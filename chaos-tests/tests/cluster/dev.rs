@@ -168,6 +168,29 @@ async fn an_api_file_is_served_with_and_without_tls_and_reloaded() {
     .await;
 }
 
+#[tokio::test]
+async fn a_plain_client_is_suggested_only_where_it_can_connect() {
+    let folder = TempDir::new().unwrap();
+    let file = folder.path().join("chat.yaml");
+    for (clients, is_suggested) in [("hub", false), ("hub, plain", true)] {
+        let api = format!(
+            "apis: {{ chat: {{ route_selection_expression: $request.body.action, \
+             stages: {{ prod: {{ clients: [{clients}] }} }} }} }}"
+        );
+        std::fs::write(&file, api).unwrap();
+        let mut command = Command::new(binary());
+        command.args(["dev", "--nodes", "1", "--ip", &own_ip().to_string(), "--api-file"]);
+        let mut dev = command.arg(&file).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+        let (mut output, mut banner) = (dev.stdout.take().unwrap(), Vec::new());
+        while !text(&banner).contains("Ctrl-C") {
+            assert_ne!(within("the banner", output.read_buf(&mut banner)).await.unwrap(), 0);
+        }
+        assert_eq!(text(&banner).contains("posthorn connect"), is_suggested, "{clients}");
+        signal(&dev, Signal::SIGINT);
+        within("the end", dev.wait()).await.unwrap();
+    }
+}
+
 /// A cluster that has reported that it is ready.
 async fn start() -> Child {
     let mut command = Command::new(binary());
