@@ -32,17 +32,18 @@ impl Client {
         Client::shake_hands(Stream::connect(edge, None).await?, edge, path, headers).await
     }
 
-    /// Connects as one of [`users`](crate::users), from this address of the machine. Linux is fast for some 14,000 connections between two
+    /// Like [`Client::open`], from this address of the machine. Linux is fast for some 14,000 connections between two
     /// addresses, and then has to search for free ports.
     pub async fn connect_from(
         source: Ipv4Addr,
         edge: SocketAddr,
-        header: &str,
+        path: &str,
+        headers: &str,
     ) -> io::Result<Client> {
         let socket = TcpSocket::new_v4()?;
         socket.bind(SocketAddr::from((source, 0)))?;
         let stream = Stream::over(socket.connect(edge).await?, None).await?;
-        Client::shake_hands(stream, edge, &format!("/{}", crate::users::APP), header).await
+        Client::shake_hands(stream, edge, path, headers).await
     }
 
     /// Like [`Client::open`], on a stream that is already connected.

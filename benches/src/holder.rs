@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use crate::LoadError;
 use crate::client::Client;
 use crate::sockets::Sockets;
-use crate::users::Users;
+use crate::users::{APP, Users};
 
 /// Handshakes at once.
 const OPENING_MAX: usize = 32;
@@ -27,6 +27,15 @@ const OPENING_MAX: usize = 32;
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(400)];
 /// The shortest `Retry-After`. Without it, rejected clients would take the processors that the nodes need to catch up.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+
+/// The clients that a process opens. The cluster must have their API.
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum Clients {
+    /// At the stage `dev`, without a token.
+    Plain,
+    /// Those of [`users`](crate::users).
+    Users,
+}
 
 /// The process, as seen by the one that started it.
 pub struct Holder {
@@ -48,6 +57,7 @@ struct Shared {
     attempts: AtomicUsize,
     opening: Semaphore,
     sockets: Sockets,
+    clients: Clients,
     users: Users,
     received: AtomicU64,
     ended: AtomicU64,
@@ -71,9 +81,17 @@ impl Held {
 
 impl Holder {
     /// Starts a process that opens connections, and opens them again if they are lost.
-    pub async fn start(connections: u64, edges: &[SocketAddr]) -> io::Result<Holder> {
+    pub async fn start(
+        connections: u64,
+        clients: Clients,
+        edges: &[SocketAddr],
+    ) -> io::Result<Holder> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["hold", "--connections", &connections.to_string()]);
+        command.args(match clients {
+            Clients::Plain => ["--clients", "plain"],
+            Clients::Users => ["--clients", "users"],
+        });
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn()?;
         let missing = || io::Error::other("the process has no pipes");
@@ -105,12 +123,13 @@ impl Holder {
 }
 
 /// Runs the process until its standard input ends.
-pub async fn run(connections: u64) -> Result<(), LoadError> {
+pub async fn run(connections: u64, clients: Clients) -> Result<(), LoadError> {
     let shared = Arc::new(Shared {
         edges: RwLock::default(),
         attempts: AtomicUsize::new(std::process::id() as usize),
         opening: Semaphore::new(OPENING_MAX),
         sockets: Sockets::new()?,
+        clients,
         users: Users::new(),
         received: AtomicU64::new(0),
         ended: AtomicU64::new(0),
@@ -159,8 +178,11 @@ async fn open(shared: Arc<Shared>) {
         };
         let opened = async {
             let _permit = shared.opening.acquire().await;
-            let header = shared.users.header(turn as u64);
-            let client = Client::connect_from(source, edge, &header).await;
+            let (path, header) = match shared.clients {
+                Clients::Plain => ("/dev".to_owned(), String::new()),
+                Clients::Users => (format!("/{APP}"), shared.users.header(turn as u64)),
+            };
+            let client = Client::connect_from(source, edge, &path, &header).await;
             if client.as_ref().is_err_and(|error| error.to_string().contains("Retry-After")) {
                 tokio::time::sleep(REFUSED_PAUSE).await;
             }

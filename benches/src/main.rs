@@ -35,6 +35,7 @@ use posthorn_chaos::cluster::{Cluster, Options};
 
 use crate::comparison::Comparison;
 use crate::comparison::floor::{self, FloorOptions};
+use crate::holder::Clients;
 use crate::report::{Figure, Report};
 
 /// An upper bound, also for slow machines.
@@ -55,6 +56,9 @@ struct Arguments {
     /// How many entries the scenario `entries` commits.
     #[arg(long, default_value_t = 10_000_000)]
     entries: u64,
+    /// The clients of `hold`.
+    #[arg(long, hide = true, value_enum, default_value_t = Clients::Plain)]
+    clients: Clients,
     /// The arguments of a node, for `serve`.
     #[arg(long, hide = true, required_if_eq("scenario", "serve"))]
     config: Option<PathBuf>,
@@ -125,7 +129,7 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let scenario = arguments.scenario;
     if scenario == Scenario::Hold {
-        let held = holder::run(arguments.connections).await;
+        let held = holder::run(arguments.connections, arguments.clients).await;
         return held.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if let (Scenario::Serve, Some(config)) = (scenario, &arguments.config) {

@@ -13,7 +13,7 @@ use tokio::time::{interval, sleep};
 
 use crate::LoadError;
 use crate::client::{Client, edge};
-use crate::holder::{Held, Holder};
+use crate::holder::{Clients, Held, Holder};
 use crate::report::{Figure, Times, count, rate};
 
 const NODES: usize = 3;
@@ -23,6 +23,7 @@ const CALLERS: usize = 256;
 const CAPACITY_TIME: Duration = Duration::from_secs(15);
 const STEP_TIME: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CONNECTING_MAX: Duration = Duration::from_secs(120);
 /// A message that has not arrived after this time is lost.
 const DELIVERY_MAX: Duration = Duration::from_secs(60);
 
@@ -58,9 +59,15 @@ impl Scene {
         (0..NODES).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
         cluster.bring_up(0..NODES).await;
         let edges: Vec<_> = (0..NODES).map(|node| edge(&cluster, node)).collect();
-        let mut holders =
-            try_join_all((0..NODES).map(|_| Holder::start(clients / NODES as u64, &edges))).await?;
+        let mut holders = try_join_all(
+            (0..NODES).map(|_| Holder::start(clients / NODES as u64, Clients::Plain, &edges)),
+        )
+        .await?;
+        let began = Instant::now();
         while Held::by(&mut holders, &edges).await?.open < clients {
+            if began.elapsed() > CONNECTING_MAX {
+                return Err(io::Error::other("the clients cannot connect"));
+            }
             sleep(POLL_INTERVAL).await;
         }
         Ok(Scene { cluster, edges, holders, clients, text: "x".repeat(bytes) })

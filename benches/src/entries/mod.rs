@@ -15,13 +15,13 @@ use tokio::task::JoinSet;
 
 use crate::LoadError;
 use crate::client::{Client, edge};
-use crate::holder::Holder;
+use crate::holder::{Clients, Holder};
 use crate::million::backend::Backend;
 use crate::million::costs::{Idle, Used};
 use crate::recovery::Posting;
 use crate::report::{Figure, Times, count, rate};
 use crate::usage::{cpu_time, process, resident_bytes};
-use crate::users::Users;
+use crate::users::{APP, Users};
 
 const VOTERS: [usize; 3] = [0, 1, 2];
 /// The two nodes that add entries, and the one that joins.
@@ -38,6 +38,8 @@ const CONCURRENT: usize = 64;
 const INTERVAL: Duration = Duration::from_millis(100);
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 const SETTLE_ROUNDS_MAX: u32 = 20;
+/// The clients that stay send nothing, and a run can take longer than the ten minutes after which such clients are closed.
+const EDGE: &str = "edge: { listen: \"{ip}:0\", idle_timeout_s: none }\n";
 
 struct Bench {
     cluster: Cluster,
@@ -51,7 +53,7 @@ pub async fn run(entries: u64, figures: &mut Vec<Figure>) -> Result<(), LoadErro
     let backend = Backend::start().await?;
     let mut bench = Bench::start(backend.api()).await?;
     let edges = VOTERS.map(|node| edge(&bench.cluster, node));
-    let mut holder = Holder::start(CLIENTS, &edges).await?;
+    let mut holder = Holder::start(CLIENTS, Clients::Users, &edges).await?;
     let all = entries.max(2 * SMALL_ENTRIES);
     bench.order(SMALL, &SMALL_ENTRIES.to_string())?;
     bench.until(async |own| own.entries().await >= SMALL_ENTRIES + CLIENTS).await;
@@ -123,7 +125,7 @@ fn add(figures: &mut Vec<Figure>, what: &str, time: Duration, limit: String) {
 
 impl Bench {
     async fn start(apis: String) -> io::Result<Bench> {
-        let options = Options { apis, nodes: NEW as u32 + 1, ..Options::default() };
+        let options = Options { apis, nodes: NEW as u32 + 1, settings: EDGE.to_owned() };
         let founding = Founding { voters: VOTERS.len(), keys: "  voters_max: 3\n".to_owned() };
         let mut cluster = Cluster::prepare_founded(options, founding);
         for node in [SMALL, LARGE] {
@@ -157,7 +159,8 @@ impl Bench {
 
     async fn connect(&self, number: u64) -> io::Result<Client> {
         let edge = edge(&self.cluster, VOTERS[number as usize % VOTERS.len()]);
-        Client::connect_from(Ipv4Addr::LOCALHOST, edge, &self.users.header(number)).await
+        let (path, header) = (format!("/{APP}"), self.users.header(number));
+        Client::connect_from(Ipv4Addr::LOCALHOST, edge, &path, &header).await
     }
 
     /// Connects a client now and then. Returns the time that has passed.

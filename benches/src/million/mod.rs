@@ -27,7 +27,7 @@ use self::costs::{Idle, Used};
 use crate::LoadError;
 use crate::client::edge;
 use crate::groups;
-use crate::holder::{Held, Holder};
+use crate::holder::{Clients, Held, Holder};
 use crate::report::{Figure, Times, count, rate};
 use crate::users::audience;
 
@@ -190,7 +190,8 @@ impl Fleet {
         loop {
             match call().await {
                 Err(status)
-                    if status.code() == Code::Unavailable && began.elapsed() < STALLED_MAX =>
+                    if matches!(status.code(), Code::Unavailable | Code::ResourceExhausted)
+                        && began.elapsed() < STALLED_MAX =>
                 {
                     self.repeated.set(self.repeated.get() + 1);
                     tokio::time::sleep(REPEAT_PAUSE).await;
@@ -227,7 +228,7 @@ impl Fleet {
         while left > 0 {
             let share = self.connections.div_ceil(PROCESSES_MIN);
             let share = share.min(CONNECTIONS_PER_PROCESS).min(left);
-            starts.push(Holder::start(share, &edges));
+            starts.push(Holder::start(share, Clients::Users, &edges));
             left -= share;
         }
         self.holders = try_join_all(starts).await?;
