@@ -205,7 +205,7 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "deliver-by-slot",
         file: "broker/core/src/delivery/local/registry.rs",
-        old: "self.shard(id).read().find(id.spread(), |handle| handle.info.connection == id)",
+        old: "self.shard(id).read().find(id.hash64(), |handle| handle.info.connection == id)",
         new: "self.shard(id).read().iter().next()",
         caught_by: Test::Row("kill-owner"),
     },
@@ -335,8 +335,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "accept-records-while-taking-over",
         file: "broker/core/session/src/standby.rs",
-        old: "|| self.is_taking_over ||",
-        new: "||",
+        old: "&& !self.is_taking_over &&",
+        new: "&&",
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -431,7 +431,7 @@ pub const ALL: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
-        name: "keep-readers-waiting-after-a-new-home",
+        name: "keep-readers-waiting-after-a-new-primary",
         file: "broker/core/src/delivery/history/readers.rs",
         old: "terms.keys().any(has_changed)",
         new: "false",
@@ -443,8 +443,8 @@ pub const ALL: &[Mutant] = &[
         old: "if before.as_deref() == Some(user) {\n            return None;",
         new: "if before.as_deref() == Some(user) {\n\
               let replay = Replay { after: Vec::new(), last: Some(0) };\n\
-              let wishes = posthorn_session::profile::Wishes { encoding: None, replay };\n\
-              handle.with(|session, _| session.profile.set_wishes(wishes));",
+              let options = posthorn_session::profile::ConnectOptions { encoding: None, replay };\n\
+              handle.with(|session, _| session.profile.set_options(options));",
         caught_by: Test::Simulation,
     },
     Mutant {

@@ -159,9 +159,10 @@ impl ConnectionService for Connections {
         let deadline = self.deadline(&request);
         let scope = self.authorize(&request, Verb::List)?;
         let caller = caller_of(&request)?;
-        let (wanted, sequel) = listing::parse(request.into_inner(), &self.gateway, &caller, scope)?;
+        let (wanted, next_page) =
+            listing::parse(request.into_inner(), &self.gateway, &caller, scope)?;
         let page = self.gateway.calls.list(wanted, deadline).await.map_err(ApiError::from)?;
-        Ok(Response::new(sequel.answer(&page)))
+        Ok(Response::new(next_page.answer(&page)))
     }
 
     async fn delete_connection(

@@ -38,7 +38,7 @@ use crate::hosts::{self, Hosts};
 use crate::hubs;
 use crate::listener::{Remote, Socket, without_needless_length};
 use crate::management::{self, Management};
-use crate::slot::Deposit;
+use crate::slot::PreAuthPermit;
 
 /// Minimum buffer size that hyper accepts.
 const BUFFER_BYTES_MIN: usize = 8192;
@@ -114,14 +114,14 @@ impl EdgeCalls {
         let service = service_fn(|mut request: hyper::Request<Incoming>| {
             // hyper may find a pipelined request in its buffer, whose body is still to be read.
             is_answered.store(false, Ordering::Relaxed);
-            let deposit = Arc::new(Deposit::new(held.lock().take()));
+            let permit = Arc::new(PreAuthPermit::new(held.lock().take()));
             request.extensions_mut().insert(remote);
-            request.extensions_mut().insert(deposit.clone());
+            request.extensions_mut().insert(permit.clone());
             let is_answered = &is_answered;
             Box::pin(async move {
                 let mut response = self.respond(request).await;
                 // While the node drains, callers must connect to another node.
-                let may_stay = deposit.is_returned() && self.gateway.draining().phase().is_none();
+                let may_stay = permit.is_released() && self.gateway.draining().phase().is_none();
                 match may_stay {
                     true => is_answered.store(true, Ordering::Relaxed),
                     false => {

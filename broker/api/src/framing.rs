@@ -66,7 +66,7 @@ impl LastRequest {
 pub(super) async fn read(State(bytes_max): State<usize>, request: Request, next: Next) -> Response {
     let (mut head, body) = request.into_parts();
     let encoding = head.headers.get(ENCODING);
-    let (has_encoding, is_gzip) = (encoding.is_some(), encoding.is_some_and(|own| own == "gzip"));
+    let (has_encoding, is_gzip) = (encoding.is_some(), encoding.is_some_and(|name| name == "gzip"));
     if is_gzip {
         head.headers.remove(ENCODING);
     }

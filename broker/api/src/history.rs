@@ -31,7 +31,8 @@ pub(super) async fn read(
     let topic = known_topic(gateway, (caller, Verb::Group), audience)?;
     let start = match start {
         Some(WireStart::After(text)) => {
-            let position = text.parse().ok().filter(|own: &Position| own.topic == topic.id());
+            let position =
+                text.parse().ok().filter(|position: &Position| position.topic == topic.id());
             Start::After(
                 position.ok_or(BadRequest::Invalid("after: not a position of this history"))?,
             )
@@ -73,7 +74,7 @@ pub(super) fn replay_of(
     groups: &[Arc<str>],
     (after, last): (&[String], Option<u32>),
 ) -> Result<Replay, BadRequest> {
-    let (api, stage) = audience.map_or(("", ""), |own| (&own.api_id, &own.stage));
+    let (api, stage) = audience.map_or(("", ""), |audience| (&audience.api_id, &audience.stage));
     let id = |group: &Arc<str>| {
         Topic { api: api.into(), stage: stage.into(), audience: Members::Group(group.clone()) }.id()
     };

@@ -13,6 +13,7 @@ mod guard;
 mod health;
 mod history;
 mod hosts;
+mod http_request;
 mod hubs;
 mod listener;
 mod listing;

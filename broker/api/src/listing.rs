@@ -2,7 +2,7 @@
 
 use posthorn_auth::scope::Scope;
 use posthorn_base::clock;
-use posthorn_cluster::listing::token::{Question, TokenKey};
+use posthorn_cluster::listing::token::{QueryHash, TokenKey};
 use posthorn_cluster::listing::{Filter, Listed, Page, Position};
 use posthorn_engine::delivery::listing::Wanted;
 use posthorn_engine::gateway::Gateway;
@@ -17,8 +17,8 @@ const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1000;
 
 /// The data for the next page's token.
-pub(super) struct Sequel {
-    question: Question,
+pub(super) struct NextPage {
+    query: QueryHash,
     key: TokenKey,
 }
 
@@ -28,7 +28,7 @@ pub(super) fn parse(
     gateway: &Gateway,
     caller: &Caller,
     scope: Scope,
-) -> Result<(Wanted, Sequel), ApiError> {
+) -> Result<(Wanted, NextPage), ApiError> {
     let cluster_id = gateway.cluster_id();
     let cluster_id = cluster_id.ok_or(DeliverError::Unavailable(Unavailable::NoQuorum))?;
     let key = TokenKey::of_cluster(&cluster_id);
@@ -36,18 +36,18 @@ pub(super) fn parse(
     let token = std::mem::take(&mut request.page_token);
     let is_linearizable = request.linearizable;
     let filter = filter_of(request)?;
-    let question = Question::new(caller.name(), &filter);
+    let query = QueryHash::new(caller.name(), &filter);
     let from = match &*token {
         "" => Position::FIRST,
-        token => key.open(token, question, clock::epoch_ms()).map_err(BadRequest::PageToken)?,
+        token => key.open(token, query, clock::epoch_ms()).map_err(BadRequest::PageToken)?,
     };
     let wanted = Wanted { filter, scope, from, connections_max, is_linearizable };
-    Ok((wanted, Sequel { question, key }))
+    Ok((wanted, NextPage { query, key }))
 }
 
-impl Sequel {
+impl NextPage {
     pub(super) fn answer(&self, page: &Page) -> ListConnectionsResponse {
-        let seal = |next| self.key.seal(self.question, next, clock::epoch_ms());
+        let seal = |next| self.key.seal(self.query, next, clock::epoch_ms());
         ListConnectionsResponse {
             connections: page.connections.iter().map(connection_of).collect(),
             next_page_token: page.next.map_or_else(String::new, seal),

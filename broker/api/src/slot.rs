@@ -65,15 +65,15 @@ impl Drop for Slot {
 
 /// Resources held for a request at the edge until its caller has authenticated. Authentication is
 /// reported only after the whole request was read.
-pub(super) struct Deposit(Mutex<Option<Box<dyn Send>>>);
+pub(super) struct PreAuthPermit(Mutex<Option<Box<dyn Send>>>);
 
-impl Deposit {
-    pub(super) fn new(held: impl Send + 'static) -> Deposit {
-        Deposit(Mutex::new(Some(Box::new(held))))
+impl PreAuthPermit {
+    pub(super) fn new(held: impl Send + 'static) -> PreAuthPermit {
+        PreAuthPermit(Mutex::new(Some(Box::new(held))))
     }
 
     /// Whether the caller has authenticated.
-    pub(super) fn is_returned(&self) -> bool {
+    pub(super) fn is_released(&self) -> bool {
         self.0.lock().is_none()
     }
 }
@@ -84,7 +84,9 @@ pub(super) fn on_authenticated(extensions: &Extensions) {
     if let Some(slot) = extensions.get::<Arc<Slot>>() {
         slot.on_authenticated();
     }
-    if let Some(Deposit(held)) = extensions.get::<Arc<Deposit>>().map(|deposit| &**deposit) {
+    if let Some(PreAuthPermit(held)) =
+        extensions.get::<Arc<PreAuthPermit>>().map(|permit| &**permit)
+    {
         drop(held.lock().take());
     }
 }

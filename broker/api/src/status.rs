@@ -224,7 +224,7 @@ fn reason_of(why: Unavailable) -> &'static str {
         Unavailable::OwnerUnreachable => "OWNER_UNREACHABLE",
         Unavailable::NoQuorum => "NO_QUORUM",
         Unavailable::Fenced => "FENCED",
-        Unavailable::NoHome => "HISTORY_UNREACHABLE",
+        Unavailable::NoPrimary => "HISTORY_UNREACHABLE",
         Unavailable::Busy => "BUSY",
     }
 }

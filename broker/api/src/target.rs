@@ -74,9 +74,10 @@ impl Target {
         caller: &Caller,
         audience: Option<Audience>,
     ) -> Result<Target, ApiError> {
-        let unknown =
-            audience.as_ref().filter(|own| !gateway.topics.has_stage(&own.api_id, &own.stage));
-        let unknown = unknown.map(|own| (own.api_id.clone(), own.stage.clone()));
+        let unknown = audience
+            .as_ref()
+            .filter(|audience| !gateway.topics.has_stage(&audience.api_id, &audience.stage));
+        let unknown = unknown.map(|audience| (audience.api_id.clone(), audience.stage.clone()));
         let target = Target::new(caller, Verb::Post, audience)?;
         let Some((api, stage)) = unknown else { return Ok(target) };
         gateway.topics.on_misdirected(&api, &stage);

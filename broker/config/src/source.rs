@@ -12,7 +12,7 @@ use serde_json::Value;
 use serde_path_to_error::Segment;
 
 use crate::error::{ConfigError, Fault};
-use crate::place::Places;
+use crate::locations::Locations;
 
 /// Larger than any sensible configuration. It prevents a wrong path from filling the memory.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -39,7 +39,7 @@ thread_local! {
 pub(super) fn placed(error: ConfigError) -> ConfigError {
     let ConfigError { file, place, key, rule } = error;
     let known = place.filter(|(line, _)| *line > 0);
-    let look_up = || Places::of(&text_of(&file).ok()?)?.line_and_column(&key);
+    let look_up = || Locations::of(&text_of(&file).ok()?)?.line_and_column(&key);
     let place = known.or_else(look_up);
     ConfigError { file, place, key, rule }
 }
@@ -76,9 +76,9 @@ pub(super) fn read_text<T: DeserializeOwned>(
             report(ConfigError::rule(Path::new("environment"), name, rule));
         }
     }
-    let places = LazyCell::new(|| Places::of(text));
+    let locations = LazyCell::new(|| Locations::of(text));
     let written = |steps: &[String]| {
-        let in_file = || places.as_ref()?.written(text, &key_of(steps));
+        let in_file = || locations.as_ref()?.written(text, &key_of(steps));
         variable_at(&overrides, steps).or_else(in_file).map(str::to_owned)
     };
     let origin = if overrides.is_empty() { "" } else { " (with environment variables applied)" };

@@ -1,11 +1,11 @@
 //! The limits of the clients' listener: sockets, handshakes, memory and the rate of new clients.
 //!
 //! They reject only new clients, and only its request shows what a socket is for. So a socket beyond the limits gets a short time to
-//! send it, in one of a few overflow places.
+//! send it, with one of a few overflow permits.
 //!
 //! Invariants:
 //!
-//! * Until its caller has authenticated, a socket holds a place among the handshakes or an overflow place.
+//! * Until its caller has authenticated, a socket holds a permit among the handshakes or an overflow permit.
 //! * All sockets together stay within the clients' share of the open files.
 
 use std::net::IpAddr;
@@ -23,15 +23,15 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 use crate::lingering_close;
-use crate::places::{Handshake, Places, Pool};
+use crate::permits::{Handshake, Permits, Pool};
 use crate::reply::Reply;
 
 /// Files that new clients never get. With few open files, it is a 16th of the clients' share.
 const RESERVE_MAX: u64 = 12 * 1024;
-/// The number of overflow places is `edge.handshakes_max`, within these bounds and the free files.
+/// The number of overflow permits is `edge.handshakes_max`, within these bounds and the free files.
 const OVERFLOW_MIN: u64 = 64;
 const OVERFLOW_MAX: u64 = 4096;
-/// Maximum time for a socket in an overflow place to send its request.
+/// Maximum time for a socket with an overflow permit to send its request.
 pub(super) const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a measurement of the memory is reused.
 const MEMORY_LOOK: Duration = Duration::from_millis(100);
@@ -40,7 +40,7 @@ pub(super) struct Admission {
     /// Open sockets of clients, including handshakes.
     sockets: Pool,
     handshakes: Pool,
-    /// For the handshakes of sockets that found no place in one of the two.
+    /// For the handshakes of sockets that found no permit in one of the two.
     overflow: Pool,
     /// Sockets of returning clients and backends that exceed the limits.
     extra: Pool,
@@ -48,7 +48,7 @@ pub(super) struct Admission {
     rate: Option<(Throttle, Mutex<TokenBucket>)>,
     memory: Option<Memory>,
     retry_after_max: Duration,
-    /// Sockets without any place that are closed gracefully. Closing one at once, with its request unread, may discard the
+    /// Sockets without any permit that are closed gracefully. Closing one at once, with its request unread, may discard the
     /// response.
     seen_out: Arc<Semaphore>,
 }
@@ -83,15 +83,15 @@ impl Admission {
         }
     }
 
-    /// Reserves places for a socket whose request is not known yet, or returns why there are none. The address of a trusted
+    /// Reserves permits for a socket whose request is not known yet, or returns why there are none. The address of a trusted
     /// proxy is not counted, because the request will name the client's.
-    pub(super) fn let_in(&self, address: IpAddr, proxies: &Proxies) -> Result<Places, Refused> {
+    pub(super) fn let_in(&self, address: IpAddr, proxies: &Proxies) -> Result<Permits, Refused> {
         let address = (!proxies.trust(address)).then_some(address);
         let socket = self.sockets.acquire(address);
         match socket.and_then(|socket| Ok((socket, self.handshakes.acquire(address)?))) {
             Ok((socket, handshake)) => {
                 let handshake = Some(Handshake::new(handshake, &self.gauge));
-                Ok(Places { socket: Some(socket), handshake, ..Places::default() })
+                Ok(Permits { socket: Some(socket), handshake, ..Permits::default() })
             }
             Err(exceeded) => self.overflow(address, exceeded),
         }
@@ -100,21 +100,21 @@ impl Admission {
     /// Applies the limits to a client whose request was read.
     pub(super) fn admit(
         &self,
-        places: &mut Places,
+        permits: &mut Permits,
         client: IpAddr,
         is_returning: bool,
     ) -> Result<(), Refused> {
         if is_returning {
-            self.admit_exempt(places, client)
+            self.admit_exempt(permits, client)
         } else {
-            self.admit_new(places, client)
+            self.admit_new(permits, client)
         }
     }
 
     /// The rate comes last, so that a client rejected for another reason does not use it up.
-    fn admit_new(&self, places: &mut Places, client: IpAddr) -> Result<(), Refused> {
-        places.exceeded.map_or(Ok(()), Err)?;
-        places.attribute(client)?;
+    fn admit_new(&self, permits: &mut Permits, client: IpAddr) -> Result<(), Refused> {
+        permits.exceeded.map_or(Ok(()), Err)?;
+        permits.attribute(client)?;
         if self.memory.as_ref().is_some_and(Memory::is_short) {
             return Err(Refused::Memory);
         }
@@ -122,22 +122,26 @@ impl Admission {
         bucket.lock().take(Instant::now(), *throttle).map_err(|_| Refused::TooFast)
     }
 
-    /// Makes room for a returning client or an API call. It fails only for lack of files or of overflow places.
-    pub(super) fn admit_exempt(&self, places: &mut Places, client: IpAddr) -> Result<(), Refused> {
-        if let Err(exceeded) = places.attribute(client) {
-            *places = self.overflow(Some(client), exceeded)?;
+    /// Makes room for a returning client or an API call. It fails only for lack of files or of overflow permits.
+    pub(super) fn admit_exempt(
+        &self,
+        permits: &mut Permits,
+        client: IpAddr,
+    ) -> Result<(), Refused> {
+        if let Err(exceeded) = permits.attribute(client) {
+            *permits = self.overflow(Some(client), exceeded)?;
         }
-        if places.exceeded.take().is_some() {
+        if permits.exceeded.take().is_some() {
             let socket = self.sockets.acquire(Some(client));
-            places.socket = Some(socket.or_else(|_| self.extra.acquire(Some(client)))?);
+            permits.socket = Some(socket.or_else(|_| self.extra.acquire(Some(client)))?);
         }
         Ok(())
     }
 
-    fn overflow(&self, address: Option<IpAddr>, exceeded: Refused) -> Result<Places, Refused> {
-        let place = self.overflow.acquire(address).map_err(|_| exceeded)?;
-        let handshake = Some(Handshake::new(place, &self.gauge));
-        Ok(Places { handshake, exceeded: Some(exceeded), ..Places::default() })
+    fn overflow(&self, address: Option<IpAddr>, exceeded: Refused) -> Result<Permits, Refused> {
+        let permit = self.overflow.acquire(address).map_err(|_| exceeded)?;
+        let handshake = Some(Handshake::new(permit, &self.gauge));
+        Ok(Permits { handshake, exceeded: Some(exceeded), ..Permits::default() })
     }
 
     /// A random delay for `Retry-After`, in whole seconds, so that clients that were rejected
@@ -170,11 +174,11 @@ impl Admission {
         );
         // The send buffer of a new socket has room for the response.
         let _ = stream.try_write(response.as_bytes());
-        if let Ok(place) = self.seen_out.clone().try_acquire_owned() {
+        if let Ok(permit) = self.seen_out.clone().try_acquire_owned() {
             tasks.spawn(async move {
                 let mut stream = stream;
                 lingering_close::end(&mut stream).await;
-                drop(place);
+                drop(permit);
             });
         }
     }
@@ -255,22 +259,22 @@ mod tests {
             let before = held.len();
             for host in 0..=255 {
                 let opened = enter(&admission, host, admit);
-                held.extend(opened.map(|places| Places { handshake: None, ..places }));
+                held.extend(opened.map(|permits| Permits { handshake: None, ..permits }));
             }
             held.len() - before
         };
         assert_eq!((fill(Admission::admit_new), fill(Admission::admit_exempt)), (150, 4));
-        // Probes still get a place, but silent sockets only these few.
+        // Probes still get a permit, but silent sockets only these few.
         let unread: Vec<_> =
             (0..=255).flat_map(|host| enter(&admission, host, |_, _, _| Ok(()))).collect();
         assert_eq!((unread.len(), admission.seen_out.available_permits()), (4, 2));
     }
 
-    type Admit = fn(&Admission, &mut Places, IpAddr) -> Result<(), Refused>;
+    type Admit = fn(&Admission, &mut Permits, IpAddr) -> Result<(), Refused>;
 
-    fn enter(admission: &Admission, host: u8, admit: Admit) -> Result<Places, Refused> {
+    fn enter(admission: &Admission, host: u8, admit: Admit) -> Result<Permits, Refused> {
         let address = [192, 0, 2, host].into();
-        let mut places = admission.let_in(address, &Proxies::default())?;
-        admit(admission, &mut places, address).map(|()| places)
+        let mut permits = admission.let_in(address, &Proxies::default())?;
+        admit(admission, &mut permits, address).map(|()| permits)
     }
 }

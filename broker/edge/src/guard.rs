@@ -44,13 +44,13 @@ impl ConnectionGuard {
         gateway: Arc<Gateway>,
         handle: Arc<ConnectionHandle>,
     ) -> ConnectionGuard {
-        handle.read(|own| follow_login(&mut machine, own.profile.login(), Instant::now()));
+        handle.read(|session| follow_login(&mut machine, session.profile.login(), Instant::now()));
         ConnectionGuard { machine, handle, gateway, is_open: true, is_released: false }
     }
 
     /// The machine's timer has fired. The client may have refreshed its token since it was set.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        self.handle.read(|own| follow_login(&mut self.machine, own.profile.login(), now));
+        self.handle.read(|session| follow_login(&mut self.machine, session.profile.login(), now));
         self.machine.handle_timeout(now);
     }
 
@@ -177,7 +177,7 @@ mod tests {
         Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn a_connection_whose_task_panics_gets_a_disconnect_call() {
@@ -193,15 +193,15 @@ mod tests {
         let edge = Edge::new(&config.edge, None, gateway.clone(), u64::MAX, None);
         let address = "127.0.0.1:1".parse().unwrap();
         let peer = Peer { address, local: address, is_secure: false, may_forward: true };
-        let places = edge.admission.let_in(address.ip(), &Proxies::default()).ok().unwrap();
+        let permits = edge.admission.let_in(address.ip(), &Proxies::default()).ok().unwrap();
         let (mut client, stream) = tokio::io::duplex(1024);
         let panics = Arc::new(AtomicBool::new(false));
         let has_bug = panics.clone();
         let stream = InspectReader::new(stream, move |_: &[u8]| {
             assert!(!has_bug.load(Ordering::Relaxed), "simulated bug");
         });
-        let deadline = tokio::time::Instant::now() + PATIENCE;
-        tokio::spawn(edge.open(stream, peer, deadline, TaskTracker::new(), places));
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        tokio::spawn(edge.open(stream, peer, deadline, TaskTracker::new(), permits));
         client.write_all(HANDSHAKE).await.unwrap();
         let mut answer = [0; 12];
         client.read_exact(&mut answer).await.unwrap();
@@ -211,7 +211,7 @@ mod tests {
 
         panics.store(true, Ordering::Relaxed);
         client.write_all(b"x").await.unwrap();
-        let call = tokio::time::timeout(PATIENCE, backend.accept()).await;
+        let call = tokio::time::timeout(TIMEOUT, backend.accept()).await;
         let (mut call, _) = call.expect("$disconnect is called").unwrap();
         let mut event = Vec::new();
         while !String::from_utf8_lossy(&event).contains(r#""eventType":"DISCONNECT""#) {
@@ -225,7 +225,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let forgotten = tokio::time::timeout(PATIENCE, forgotten).await;
+        let forgotten = tokio::time::timeout(TIMEOUT, forgotten).await;
         forgotten.expect("the entry is removed");
     }
 
@@ -259,8 +259,8 @@ mod tests {
             Limits {
                 reply_bytes_max: 1024,
                 hub_reply_bytes_max: 1024,
-                disconnect_retry_max: PATIENCE,
-                standby_timeout: PATIENCE,
+                disconnect_retry_max: TIMEOUT,
+                standby_timeout: TIMEOUT,
                 history_bytes_max: 0,
                 key_bytes_max: 0,
             },

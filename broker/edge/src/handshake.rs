@@ -12,25 +12,27 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_base::ids::request;
 use posthorn_engine::backends::connect_answer::ConnectAnswer;
 use posthorn_engine::delivery::Joining;
+use posthorn_engine::gateway::handshakes::AuthorizedClient;
 use posthorn_engine::gateway::handshakes::{Admission, Admitted};
 use posthorn_routing::auth::clients;
 use posthorn_routing::auth::hubs::{self, HubClient};
 use posthorn_routing::auth::refusal::{Refusal, Rejection};
 use posthorn_routing::stages::{Stage, request_record};
 use posthorn_runtime::telemetry::{Refused, TraceSpan};
-use posthorn_session::profile::Wishes;
+use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::compression::Agreement;
 use posthorn_types::connection::{Action, CloseCause, Connection};
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::ConnectionId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+use crate::connect_options::connect_options_of;
 use crate::event_stream::EventRequest;
 use crate::following::turn_away;
 use crate::guard::{ConnectionGuard, follow_login};
 use crate::http::{self, Client};
-use crate::places::Places;
-use crate::recovery::{Recovered, recover, refuse_recovery};
+use crate::permits::Permits;
+use crate::recovery::{ClientSocket, Recovered, recover, refuse_recovery};
 use crate::reply::{Reply, refuse};
 use crate::request::switching_protocols;
 use crate::request::{Head, Kind};
@@ -40,7 +42,6 @@ use crate::transport::compression::Compression;
 use crate::transport::events::{Events, OverTcp};
 use crate::transport::websocket::WebSocket;
 use crate::transport::{Output, Transport as _};
-use crate::wishes::wishes_of;
 use crate::{Edge, Peer, handshake_span};
 
 /// How much a client may send before the response. The rest stays in the socket.
@@ -64,8 +65,8 @@ enum Accepted<S> {
 struct Opening<S> {
     started_at: Instant,
     guard: ConnectionGuard,
-    /// The client's socket, and the places that it occupies. None once the client has disconnected.
-    client: Option<(S, Places)>,
+    /// The client's socket, and the permits that it occupies. None once the client has disconnected.
+    client: Option<(S, Permits)>,
     early: Vec<u8>,
     stage: Arc<Stage>,
     is_of_hub: bool,
@@ -88,13 +89,13 @@ pub(super) async fn open<S>(
     stream: S,
     peer: Peer,
     deadline: tokio::time::Instant,
-    places: Places,
+    permits: Permits,
 ) -> Option<Recovered<S>>
 where
     S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
 {
     // Boxed, so that each step takes memory only while it runs.
-    let accepted = Box::pin(accept(edge, stream, peer, deadline, places)).await?;
+    let accepted = Box::pin(accept(edge, stream, peer, deadline, permits)).await?;
     match accepted {
         Accepted::New(opening) => Box::pin(opening.run(edge)).await,
         Accepted::Returned(recovered) => Some(recovered),
@@ -107,13 +108,13 @@ async fn accept<S>(
     mut stream: S,
     peer: Peer,
     deadline: tokio::time::Instant,
-    mut places: Places,
+    mut permits: Permits,
 ) -> Option<Accepted<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (head, mut early) =
-        http::next_handshake(edge, &mut stream, peer, deadline, &mut places).await?;
+        http::next_handshake(edge, &mut stream, peer, deadline, &mut permits).await?;
     let started_at = Instant::now();
     let query = head.query.as_deref().unwrap_or_default();
     let hub = hubs::hub_of(&head.path, query);
@@ -123,16 +124,17 @@ where
         return reply.send(&mut stream).map(|()| None).await;
     }
     let returns_to = hub.as_ref().filter(|_| Returning::is_request(&head));
-    let placed = edge.admission.admit(&mut places, client.ip, returns_to.is_some());
+    let placed = edge.admission.admit(&mut permits, client.ip, returns_to.is_some());
     if let (Some(hub), Ok(())) = (returns_to, placed) {
-        let returned = accept_returning(edge, (stream, early), (head, client), hub, places);
+        let socket = ClientSocket { permits, stream, early };
+        let returned = accept_returning(edge, socket, head, client, hub);
         return Box::pin(returned).await.map(Accepted::Returned);
     }
     let admitted = match placed {
-        Ok(()) => admit(edge, (&head, &client), hub.as_deref(), &mut places).await,
+        Ok(()) => admit(edge, (&head, &client), hub.as_deref(), &mut permits).await,
         Err(label) => Err((label, edge.admission.too_many(label))),
     };
-    let (Admitted { stage, owner }, mut info, wishes) = match admitted {
+    let (Admitted { stage, owner }, mut info, options) = match admitted {
         Ok(admitted) => admitted,
         Err((label, reply)) => {
             return refuse(edge, &mut stream, label, adapt(events.as_ref(), reply))
@@ -162,12 +164,12 @@ where
             return refuse(edge, &mut stream, rejection.refusal.label, reply).map(|()| None).await;
         }
     };
-    let joining =
-        edge.gateway.handshakes.begin((info, owner), &stage, (client, wishes), &parts.groups);
+    let request = AuthorizedClient { hub_client: client, options, groups: &parts.groups };
+    let joining = edge.gateway.handshakes.begin(info, owner, &stage, request);
     let opening = Opening {
         started_at,
         guard: ConnectionGuard::new(machine, edge.gateway.clone(), joining.handle.clone()),
-        client: Some((stream, places)),
+        client: Some((stream, permits)),
         early,
         parts: Some((parts, joining)),
         stage,
@@ -203,10 +205,10 @@ fn apply_credentials(
 /// Authorizes a client that asks to recover a connection, and finds that.
 async fn accept_returning<S>(
     edge: &Edge,
-    (mut stream, early): (S, Vec<u8>),
-    (head, client): (Head, Client),
+    mut socket: ClientSocket<S>,
+    head: Head,
+    client: Client,
     hub: &str,
-    places: Places,
 ) -> Option<Recovered<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -214,11 +216,11 @@ where
     let mut returning = Returning::new(&head);
     let authorized = returning.authorize(&edge.gateway, hub, &parts(head, client));
     match authorized {
-        Ok(scope) => return recover(edge, stream, early, (returning, scope), places).await,
-        Err(Rejected::ForGood) => refuse_recovery(edge, stream, &returning).await,
+        Ok(scope) => return recover(edge, socket, returning, scope).await,
+        Err(Rejected::ForGood) => refuse_recovery(edge, socket.stream, &returning).await,
         Err(Rejected::ByPolicy(Refusal { status, message, retry_after, label, .. })) => {
             let reply = Reply::message(status, &message).with_retry_after(retry_after);
-            refuse(edge, &mut stream, label, reply).await;
+            refuse(edge, &mut socket.stream, label, reply).await;
         }
     }
     None
@@ -247,8 +249,8 @@ async fn admit(
     edge: &Edge,
     (head, client): (&Head, &Client),
     hub: Option<&str>,
-    places: &mut Places,
-) -> Result<(Admitted, ConnectionInfo, Wishes), (Refused, Reply)> {
+    permits: &mut Permits,
+) -> Result<(Admitted, ConnectionInfo, ConnectOptions), (Refused, Reply)> {
     let load = edge.gateway.load();
     if load.is_short_of_memory() {
         return Err((Refused::Memory, edge.admission.too_many(Refused::Memory)));
@@ -277,19 +279,19 @@ async fn admit(
     if edge.balancer.as_ref().is_some_and(|balancer| balancer.is_crowded()) {
         return Err((Refused::Balance, turn_away(edge)));
     }
-    places.stage = admitted.stage.connections.enter(admitted.stage.connections_max);
-    if places.stage.is_none() {
+    permits.stage = admitted.stage.connections.enter(admitted.stage.connections_max);
+    if permits.stage.is_none() {
         return Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage)));
     }
     let info = describe(head, &admitted.stage, client);
     let info =
         info.ok_or_else(|| (Refused::NotReady, Reply::message(503, "Service Unavailable")))?;
-    let wishes = wishes_of(head, &admitted.stage, hub.is_some()).map_err(|rule| {
+    let options = connect_options_of(head, &admitted.stage, hub.is_some()).map_err(|rule| {
         let rejection = Rejection { request: request(None), refusal: Refusal::bad_parameter(rule) };
         request_record::rejection(&admitted.stage, &info, &rejection);
         (Refused::Parameters, Reply::message(400, rule))
     })?;
-    Ok((admitted, info, wishes))
+    Ok((admitted, info, options))
 }
 
 /// Describes the new connection. None if the system has no random bits, because the connection's ID
@@ -392,7 +394,7 @@ where
                 self.guard.machine.on_verdict(now, verdict);
             }
             Event::Left => {
-                // This frees the client's places, even if a request to the backend is still in
+                // This frees the client's permits, even if a request to the backend is still in
                 // progress.
                 self.client = None;
                 self.guard.machine.on_ended(now, CloseCause::Lost);
@@ -442,7 +444,7 @@ where
     }
 
     async fn upgrade(mut self: Box<Self>, edge: &Edge) -> Option<Recovered<S>> {
-        let (mut stream, mut places) = self.client.take()?;
+        let (mut stream, mut permits) = self.client.take()?;
         let subprotocol = self.answer.take().and_then(|answer| answer.subprotocol);
         let (status, response) = match &self.events {
             Some(events) => (200, events.opening()),
@@ -457,11 +459,11 @@ where
         // If this fails, the session notices it when it reads.
         let _ = stream.write_all(&response).await;
         let _ = stream.flush().await;
-        places.handshake = None;
+        permits.handshake = None;
         edge.gateway.metrics().edge.handshake_seconds.record(self.started_at.elapsed());
         if let Some(events) = &self.events {
             let socket = Events::new(stream, events.framing, edge.events.connection.pong_max);
-            return Some(Recovered::Events(Box::new((Task::new(self.guard, socket), places))));
+            return Some(Recovered::Events(Box::new((Task::new(self.guard, socket), permits))));
         }
         let compression = self.agreement.map(Compression::new).unwrap_or_default();
         let mut socket = WebSocket::new(
@@ -473,6 +475,6 @@ where
         if let Some(first) = greeting {
             socket.queue(Output::Message(&first));
         }
-        Some(Recovered::Here(Box::new((Task::new(self.guard, socket), places))))
+        Some(Recovered::Here(Box::new((Task::new(self.guard, socket), permits))))
     }
 }

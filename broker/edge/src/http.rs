@@ -1,7 +1,7 @@
 //! Reads the requests of one connection: passes calls of the `@connections` API on, until a request
 //! asks for a WebSocket.
 //!
-//! A connection occupies these places:
+//! A connection occupies these permits:
 //!
 //! | while | sockets | handshakes |
 //! |---|---|---|
@@ -9,7 +9,7 @@
 //! | an authenticated call is answered, and while waiting for the next request | 1 | – |
 //! | a WebSocket is opened, also after calls | 1 | 1, like a new connection |
 //!
-//! Beyond the limits, `admission` has other places in their stead.
+//! Beyond the limits, `admission` has other permits in their stead.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use posthorn_runtime::telemetry::Refused;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use crate::places::Places;
+use crate::permits::Permits;
 use crate::reply::{Reply, refuse};
 use crate::request::{self, BadHead, CallHead, Head, Headers, Request};
 use crate::{Edge, Peer, library, lingering_close};
@@ -44,7 +44,7 @@ pub(super) async fn next_handshake<S>(
     stream: &mut S,
     peer: Peer,
     deadline: Instant,
-    places: &mut Places,
+    permits: &mut Permits,
 ) -> Option<(Head, Vec<u8>)>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -64,7 +64,7 @@ where
                     refuse_head(edge, stream, fault).await;
                     return None;
                 }
-                if has_called && let Err(label) = readmit(edge, peer, places) {
+                if has_called && let Err(label) = readmit(edge, peer, permits) {
                     refuse(edge, stream, label, edge.admission.too_many(label)).await;
                     return None;
                 }
@@ -72,7 +72,7 @@ where
             }
             // Boxed, so that the futures of handshakes stay small.
             Ok(Ok(Request::Call(call))) => {
-                Box::pin(answer(edge, stream, peer, call, places)).await?;
+                Box::pin(answer(edge, stream, peer, call, permits)).await?;
             }
             Ok(Ok(Request::Probe)) => {
                 // It does not tell strangers why.
@@ -94,7 +94,7 @@ where
                 return None;
             }
             Err(_) => {
-                match places.exceeded {
+                match permits.exceeded {
                     Some(label) => {
                         refuse(edge, stream, label, edge.admission.too_many(label)).await;
                     }
@@ -113,7 +113,7 @@ async fn answer<S>(
     stream: &mut S,
     peer: Peer,
     call: CallHead,
-    places: &mut Places,
+    permits: &mut Permits,
 ) -> Option<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -123,11 +123,11 @@ where
         return None;
     };
     let Client { ip, is_secure, .. } = client(&edge.proxies, &call.headers, peer);
-    if let Err(label) = edge.admission.admit_exempt(places, ip) {
+    if let Err(label) = edge.admission.admit_exempt(permits, ip) {
         refuse(edge, stream, label, edge.admission.too_many(label)).await;
         return None;
     }
-    let handshake = places.handshake.take();
+    let handshake = permits.handshake.take();
     if calls.answer(stream, &call.read, Remote { ip, is_secure }, handshake).await {
         return Some(());
     }
@@ -137,8 +137,8 @@ where
 
 /// Applies the limits for new connections to a handshake that follows API calls. A proxy may send
 /// it over a connection that it used for calls, and for another client.
-fn readmit(edge: &Edge, peer: Peer, places: &mut Places) -> Result<(), Refused> {
-    *places = edge.admission.let_in(peer.address.ip(), &edge.proxies)?;
+fn readmit(edge: &Edge, peer: Peer, permits: &mut Permits) -> Result<(), Refused> {
+    *permits = edge.admission.let_in(peer.address.ip(), &edge.proxies)?;
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 //! `@connections` API.
 
 mod admission;
+mod connect_options;
 mod event_stream;
 mod following;
 #[doc(hidden)]
@@ -13,7 +14,7 @@ mod http;
 mod library;
 mod limits;
 mod lingering_close;
-mod places;
+mod permits;
 mod proxy_protocol;
 mod recovery;
 mod reply;
@@ -22,7 +23,6 @@ mod returning;
 mod suspension;
 mod task;
 mod transport;
-mod wishes;
 
 use std::io;
 use std::net::SocketAddr;
@@ -50,7 +50,7 @@ use tracing::{Instrument as _, debug};
 use crate::admission::{Admission, OVERFLOW_TIMEOUT};
 use crate::guard::ConnectionGuard;
 use crate::limits::KindLimits;
-use crate::places::Places;
+use crate::permits::Permits;
 use crate::recovery::{Recovered, accept_relayed};
 use crate::request::HeadLimits;
 use crate::task::Task;
@@ -176,8 +176,8 @@ impl Edge {
     }
 
     fn accept(self: Arc<Edge>, stream: TcpStream, address: SocketAddr, tasks: &TaskTracker) {
-        let places = match self.admission.let_in(address.ip(), &self.proxies) {
-            Ok(places) => places,
+        let permits = match self.admission.let_in(address.ip(), &self.proxies) {
+            Ok(permits) => permits,
             Err(label) => {
                 self.gateway.metrics().edge.refused.at(label).increment(1);
                 // With TLS, a response would cost as much as accepting the connection.
@@ -190,17 +190,17 @@ impl Edge {
         let Ok(local) = stream.local_addr() else { return };
         // Messages are small, so do not delay them.
         let _ = stream.set_nodelay(true);
-        let timeout = places.exceeded.map_or(Duration::MAX, |_| OVERFLOW_TIMEOUT);
+        let timeout = permits.exceeded.map_or(Duration::MAX, |_| OVERFLOW_TIMEOUT);
         let deadline = Instant::now() + timeout.min(self.handshake_timeout);
         let peer = Peer { address, local, is_secure: false, may_forward: true };
         if !self.has_proxy_protocol || !self.proxies.trust(address.ip()) {
-            return self.begin(stream, peer, deadline, tasks, places);
+            return self.begin(stream, peer, deadline, tasks, permits);
         }
         let (mut stream, tracker) = (stream, tasks.clone());
         tasks.spawn(async move {
             let read = tokio::time::timeout_at(deadline, proxy_protocol::read(&mut stream, peer));
             match read.await.unwrap_or(Err(Refused::TimedOut)) {
-                Ok(peer) => self.begin(stream, peer, deadline, &tracker, places),
+                Ok(peer) => self.begin(stream, peer, deadline, &tracker, permits),
                 Err(label) => self.gateway.metrics().edge.refused.at(label).increment(1),
             }
         });
@@ -213,18 +213,18 @@ impl Edge {
         peer: Peer,
         deadline: Instant,
         tasks: &TaskTracker,
-        places: Places,
+        permits: Permits,
     ) {
         let tracker = tasks.clone();
         // Separate tasks, so that plain-text connections do not need the memory of TLS.
         match self.tls.clone() {
-            None => tasks.spawn(self.open(stream, peer, deadline, tracker, places)),
+            None => tasks.spawn(self.open(stream, peer, deadline, tracker, permits)),
             Some(tls) => tasks.spawn(async move {
                 if self.accepts_plain_text {
                     match tokio::time::timeout_at(deadline, begins_with_tls(&stream)).await {
                         Ok(Ok(true)) => (),
                         Ok(Ok(false)) => {
-                            return self.open(stream, peer, deadline, tracker, places).await;
+                            return self.open(stream, peer, deadline, tracker, permits).await;
                         }
                         Ok(Err(_)) | Err(_) => {
                             let refused = &self.gateway.metrics().edge.refused;
@@ -234,7 +234,7 @@ impl Edge {
                 }
                 if let Some(stream) = shake_hands(&self, &tls, stream, deadline).await {
                     let peer = Peer { is_secure: true, ..peer };
-                    self.open(stream, peer, deadline, tracker, places).await;
+                    self.open(stream, peer, deadline, tracker, permits).await;
                 }
             }),
         };
@@ -246,14 +246,14 @@ impl Edge {
         peer: Peer,
         deadline: Instant,
         tasks: TaskTracker,
-        places: Places,
+        permits: Permits,
     ) where
         S: AsyncRead + AsyncWrite + OverTcp + Unpin + Send + 'static,
     {
-        match handshake::open(&self, stream, peer, deadline, places).await {
+        match handshake::open(&self, stream, peer, deadline, permits).await {
             Some(Recovered::Here(opened)) => {
-                let (session, places) = *opened;
-                run(session, places, &tasks);
+                let (session, permits) = *opened;
+                run(session, permits, &tasks);
             }
             Some(Recovered::Events(opened)) => run(opened.0, opened.1, &tasks),
             Some(Recovered::Relayed(relay)) => drop(tasks.spawn(relay)),
@@ -265,17 +265,17 @@ impl Edge {
     fn accept_relayed(self: Arc<Edge>, stream: PeerStream, tasks: &TaskTracker) {
         let tracker = tasks.clone();
         tasks.spawn(async move {
-            if let Some((session, places)) = accept_relayed(&self, stream).await {
-                run(session, places, &tracker);
+            if let Some((session, permits)) = accept_relayed(&self, stream).await {
+                run(session, permits, &tracker);
             }
         });
     }
 }
 
 /// Runs a session in a new task, which frees the memory that the handshake needed.
-fn run<T: Transport>(session: Task<T>, places: Places, tasks: &TaskTracker) {
+fn run<T: Transport>(session: Task<T>, permits: Permits, tasks: &TaskTracker) {
     let span = session.span();
-    let run = until_end(session, places, tasks.clone());
+    let run = until_end(session, permits, tasks.clone());
     // A disabled span would also cost memory.
     match span.is_disabled() {
         true => tasks.spawn(run),
@@ -289,10 +289,10 @@ fn run<T: Transport>(session: Task<T>, places: Places, tasks: &TaskTracker) {
 /// arguments twice.
 fn until_end<T: Transport>(
     mut session: Task<T>,
-    places: Places,
+    permits: Permits,
     tasks: TaskTracker,
 ) -> impl Future<Output = ()> + Send {
-    let Places { socket, stage, handshake: _, exceeded: _ } = places;
+    let Permits { socket, stage, handshake: _, exceeded: _ } = permits;
     async move {
         if std::future::poll_fn(|cx| session.poll_end(cx)).await {
             tasks.spawn(suspension::wait(session.into_guard(), stage));

@@ -61,13 +61,13 @@ fn parse(header: &[u8], proxy: Peer) -> Option<Peer> {
         may_forward: true,
     };
     let unnamed = |is_secure| Peer { is_secure, may_forward: false, ..proxy };
-    let of_v4 = |own: v2::IPv4, is_secure| {
-        let destination = (own.destination_address.into(), own.destination_port);
-        peer((own.source_address.into(), own.source_port), destination, is_secure)
+    let of_v4 = |addresses: v2::IPv4, is_secure| {
+        let destination = (addresses.destination_address.into(), addresses.destination_port);
+        peer((addresses.source_address.into(), addresses.source_port), destination, is_secure)
     };
-    let of_v6 = |own: v2::IPv6, is_secure| {
-        let destination = (own.destination_address.into(), own.destination_port);
-        peer((own.source_address.into(), own.source_port), destination, is_secure)
+    let of_v6 = |addresses: v2::IPv6, is_secure| {
+        let destination = (addresses.destination_address.into(), addresses.destination_port);
+        peer((addresses.source_address.into(), addresses.source_port), destination, is_secure)
     };
     let is_line = header.is_ascii() && header.ends_with(b"\r\n");
     if !is_line && !header.starts_with(v2::PROTOCOL_PREFIX) {

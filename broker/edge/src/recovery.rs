@@ -27,7 +27,7 @@ use tracing::info;
 use crate::Edge;
 use crate::following::{self, Signal};
 use crate::guard::ConnectionGuard;
-use crate::places::Places;
+use crate::permits::Permits;
 use crate::reply::{Reply, refuse};
 use crate::request::switching_protocols;
 use crate::returning::Returning;
@@ -53,9 +53,9 @@ const RELAY_BYTES: usize = 4096;
 
 pub(super) enum Recovered<S> {
     /// This node owns the connection.
-    Here(Box<(Task<WebSocket<S>>, Places)>),
+    Here(Box<(Task<WebSocket<S>>, Permits)>),
     /// The same, for a new connection with server-sent events.
-    Events(Box<(Task<Events<S>>, Places)>),
+    Events(Box<(Task<Events<S>>, Permits)>),
     /// Relays the client's bytes until the client or the owner has closed the stream.
     Relayed(BoxFuture<'static, ()>),
 }
@@ -77,13 +77,20 @@ struct Answered {
     first: Vec<u8>,
 }
 
-/// Answers a client that asks to recover a connection of a hub. `early` contains what it sent after its request.
+/// The socket of a client whose request was read.
+pub(super) struct ClientSocket<S> {
+    pub(super) permits: Permits,
+    pub(super) stream: S,
+    /// The bytes that the client sent after its request.
+    pub(super) early: Vec<u8>,
+}
+
+/// Answers a client that asks to recover a connection of a hub.
 pub(super) async fn recover<S>(
     edge: &Edge,
-    mut stream: S,
-    early: Vec<u8>,
-    (mut client, scope): (Returning, Scope),
-    mut places: Places,
+    ClientSocket { mut stream, early, mut permits }: ClientSocket<S>,
+    mut client: Returning,
+    scope: Scope,
 ) -> Option<Recovered<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -106,7 +113,8 @@ where
             }
             Whereabouts::Here(handle) => match release(edge, &client, &handle).await {
                 Ok(released) => {
-                    let attached = attach(edge, stream, early, &client, (handle, released), places);
+                    let socket = ClientSocket { permits, stream, early };
+                    let attached = attach(edge, socket, &client, handle, released);
                     return Some(Recovered::Here(Box::new(attached.await)));
                 }
                 Err(Unreleased::Over) => {
@@ -120,8 +128,10 @@ where
                 if let Some(mut answered) = reach(edge, &client, &early, (owner, standby)).await {
                     match following::read_signal(&mut answered.stream, &mut answered.first).await {
                         Signal::None => {
-                            places.handshake = None;
-                            return Some(Recovered::Relayed(relay(edge, stream, answered, places)));
+                            permits.handshake = None;
+                            return Some(Recovered::Relayed(relay(
+                                edge, stream, answered, permits,
+                            )));
                         }
                         Signal::Deferred => return following::defer(edge, &mut stream).await,
                         Signal::Moved => {
@@ -150,8 +160,9 @@ async fn release(
     client: &Returning,
     handle: &Arc<ConnectionHandle>,
 ) -> Result<Released, Unreleased> {
-    let own = handle.read(|session| session.profile.protocol().filter(|own| own.is_reliable()));
-    if !own.is_some_and(|own| own.name().eq_ignore_ascii_case(&client.subprotocol)) {
+    let own =
+        handle.read(|session| session.profile.protocol().filter(|protocol| protocol.is_reliable()));
+    if !own.is_some_and(|protocol| protocol.name().eq_ignore_ascii_case(&client.subprotocol)) {
         return Err(Unreleased::Over);
     }
     if !edge.gateway.returning.may_return(handle, client.token.as_deref()) {
@@ -188,17 +199,16 @@ async fn release(
 /// Continues a connection of this node with a new socket.
 async fn attach<S>(
     edge: &Edge,
-    mut stream: S,
-    early: Vec<u8>,
+    ClientSocket { mut stream, early, mut permits }: ClientSocket<S>,
     client: &Returning,
-    (handle, Released { mut machine, place }): (Arc<ConnectionHandle>, Released),
-    mut places: Places,
-) -> (Task<WebSocket<S>>, Places)
+    handle: Arc<ConnectionHandle>,
+    Released { mut machine, place }: Released,
+) -> (Task<WebSocket<S>>, Permits)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    places.stage = place;
-    places.handshake = None;
+    permits.stage = place;
+    permits.handshake = None;
     let now = Instant::now();
     machine.on_resumed(now);
     let guard = ConnectionGuard::resumed(machine, edge.gateway.clone(), handle.clone());
@@ -210,7 +220,7 @@ where
     edge.gateway.clients.on_recovered(&handle, now);
     let compression = agreement.map(Compression::new).unwrap_or_default();
     let socket = WebSocket::new(stream, early, edge.hubs.socket.clone(), compression);
-    (Task::new(guard, socket), places)
+    (Task::new(guard, socket), permits)
 }
 
 /// Continues a connection of this node for a client that another node relays. If the connection is not here any more, the
@@ -218,7 +228,7 @@ where
 pub(super) async fn accept_relayed(
     edge: &Edge,
     mut stream: PeerStream,
-) -> Option<(Task<WebSocket<PeerStream>>, Places)> {
+) -> Option<(Task<WebSocket<PeerStream>>, Permits)> {
     let header = tokio::time::timeout(HEADER_TIMEOUT, Returning::read(&mut stream)).await;
     let (client, takes_over) = header.ok()??;
     if takes_over {
@@ -233,8 +243,9 @@ pub(super) async fn accept_relayed(
             Ok(released) => {
                 let relayed = (&client, &mut stream);
                 let released = following::give_away(edge, relayed, &handle, released).await?;
-                let (early, places) = (Vec::new(), Places::default());
-                let attached = attach(edge, stream, early, &client, (handle, released), places);
+                let (early, permits) = (Vec::new(), Permits::default());
+                let socket = ClientSocket { permits, stream, early };
+                let attached = attach(edge, socket, &client, handle, released);
                 return Some(attached.await);
             }
             Err(Unreleased::Over) => refuse_recovery(edge, stream, &client).await,
@@ -291,14 +302,14 @@ fn relay<S>(
     edge: &Edge,
     mut client: S,
     Answered { stream: owner, first }: Answered,
-    places: Places,
+    permits: Permits,
 ) -> BoxFuture<'static, ()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let gateway = edge.gateway.clone();
     Box::pin(async move {
-        let _places = places;
+        let _permits = permits;
         let mut drain = gateway.draining().watch();
         let ended = Notify::new();
         let mut owner = InspectReader::new(owner, |read: &[u8]| {

@@ -259,7 +259,7 @@ fn kind_without_upgrade(request: &httparse::Request<'_, '_>) -> Option<Kind> {
     let is_events = |kind: &str| {
         kind.split(';')
             .next()
-            .is_some_and(|own| own.trim().eq_ignore_ascii_case("text/event-stream"))
+            .is_some_and(|first| first.trim().eq_ignore_ascii_case("text/event-stream"))
     };
     match request.method? {
         "GET" if fields.list("accept").any(is_events) => Some(Kind::Events),

@@ -143,7 +143,8 @@ impl<T: Transport> Task<T> {
         let bytes_max = if is_flushed { BATCH_BYTES_MAX } else { 0 };
         let handle = &self.guard.handle;
         handle.attachment.waker.set_busy(false);
-        let work = handle.with(|own, out| own.take_work(*now, (has_written, bytes_max), out));
+        let work =
+            handle.with(|session, out| session.take_work(*now, (has_written, bytes_max), out));
         if let Some(work) = work {
             self.on_work(*now, work);
         } else if handle.attachment.has_recovery_request() {
@@ -230,7 +231,9 @@ impl<T: Transport> Task<T> {
                 self.guard.machine.on_pong(now);
                 let number = payload.try_into().map(Position::from_be_bytes);
                 let handle = &self.guard.handle;
-                if !number.is_ok_and(|number| handle.with(|own, out| own.on_pong(number, out))) {
+                if !number
+                    .is_ok_and(|number| handle.with(|session, out| session.on_pong(number, out)))
+                {
                     self.on_control_frame(now);
                 }
             }
@@ -407,7 +410,7 @@ mod tests {
     use tokio_util::task::TaskTracker;
 
     use super::*;
-    use crate::places::Places;
+    use crate::permits::Permits;
     use crate::transport::websocket::WebSocket;
     use crate::until_end;
 
@@ -415,7 +418,7 @@ mod tests {
     /// that fills its class exactly gets the next one, unless the size is a power of two.
     #[test]
     fn an_idle_connection_needs_little_memory() {
-        fn bytes_of<F>(_: fn(Task<WebSocket<TcpStream>>, Places, TaskTracker) -> F) -> usize {
+        fn bytes_of<F>(_: fn(Task<WebSocket<TcpStream>>, Permits, TaskTracker) -> F) -> usize {
             size_of::<F>()
         }
         let future = bytes_of(until_end);

@@ -112,8 +112,8 @@ impl Acceptor {
         place: OwnedSemaphorePermit,
     ) {
         let remote = incoming.remote_address();
-        let patience = self.common.settings.dial_timeout;
-        let welcomed = timeout(patience, self.welcome(plane, incoming)).await;
+        let time_max = self.common.settings.dial_timeout;
+        let welcomed = timeout(time_max, self.welcome(plane, incoming)).await;
         drop(handshake);
         let metrics = &self.common.metrics;
         let error = match welcomed {

@@ -135,6 +135,14 @@ pub enum FabricError {
     Setup(String),
 }
 
+/// Where at a peer a post goes.
+#[derive(Debug, Clone, Copy)]
+pub struct Destination {
+    pub incarnation: u32,
+    /// Posts with the same key arrive in order.
+    pub order_key: u64,
+}
+
 impl Fabric {
     /// Binds the socket and reads the certificate files. Incoming connections are accepted once `serve` is
     /// called. Must be called inside a Tokio runtime.
@@ -273,17 +281,17 @@ impl Fabric {
             .await
     }
 
-    /// Begins a call whose body is sent in pieces. `patience` limits each step, including this one.
+    /// Begins a call whose body is sent in pieces. `time_max` limits each step, including this one.
     pub async fn open_upload(
         &self,
         peer: &Peer,
         method: u8,
         header: Bytes,
-        patience: Duration,
+        time_max: Duration,
     ) -> Result<Upload, CallError> {
         let tasks = self.tasks(peer)?;
         let question = (method, header);
-        control::open_upload(&self.common, &tasks.control, &peer.address, question, patience).await
+        control::open_upload(&self.common, &tasks.control, &peer.address, question, time_max).await
     }
 
     /// Posts a frame. Frames with the same order key reach the peer's service in the order of these calls.
@@ -294,7 +302,7 @@ impl Fabric {
     pub fn post(
         &self,
         peer: &Peer,
-        (incarnation, order_key): (u32, u64),
+        destination: Destination,
         frame: Bytes,
         reply: impl FnOnce(Result<Bytes, PostError>) + Send + 'static,
         deadline: Duration,
@@ -308,9 +316,9 @@ impl Fabric {
             Err(DialError::TooManyPeers) => return reply(Err(PostRefused::TooManyPeers.into())),
             Err(_) => return reply(Err(PostRefused::Closed.into())),
         };
-        let to = (&peer.address, incarnation, order_key);
-        if let Err((refused, reply)) = tasks.lanes.post(to, frame, Box::new(reply), after(deadline))
-        {
+        let posted =
+            tasks.lanes.post(&peer.address, destination, frame, Box::new(reply), after(deadline));
+        if let Err((refused, reply)) = posted {
             if refused == PostRefused::LaneFull {
                 self.common.metrics.lanes_full.increment(1);
             }

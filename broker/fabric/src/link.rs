@@ -118,7 +118,7 @@ impl Link {
         &Peer { node, disk, .. }: &Peer,
         purpose: Purpose,
     ) -> Link {
-        let (wanted, wishes) = mpsc::channel(1);
+        let (wanted, demands) = mpsc::channel(1);
         let (publisher, state) = watch::channel(LinkState::Down);
         let task = LinkTask {
             common: common.clone(),
@@ -127,7 +127,7 @@ impl Link {
             disk,
             contact: common.contacts.watch(node, disk),
             purpose,
-            wanted: wishes,
+            wanted: demands,
             state: publisher,
             users: Users::default(),
             is_quiet: false,
@@ -299,14 +299,14 @@ impl LinkTask {
     }
 
     async fn dial_name(&self, address: &str) -> Result<Established, DialError> {
-        let patience = self.common.settings.dial_timeout;
-        let addresses = match timeout(patience, resolve(&self.common, address, ADDRESSES_MAX)).await
+        let time_max = self.common.settings.dial_timeout;
+        let addresses = match timeout(time_max, resolve(&self.common, address, ADDRESSES_MAX)).await
         {
             Ok(addresses) => addresses?,
             Err(_) => return Err(DialError::TimedOut),
         };
         // Divide the time, so that one silent address does not use it up.
-        let share = patience / u32::try_from(addresses.len()).unwrap_or(1).max(1);
+        let share = time_max / u32::try_from(addresses.len()).unwrap_or(1).max(1);
         let mut last = DialError::Unresolved(
             "the name has no IPv4 address, and the fabric listens on IPv4 only".to_owned(),
         );
@@ -321,10 +321,10 @@ impl LinkTask {
 
     async fn dial_for(
         &self,
-        patience: Duration,
+        time_max: Duration,
         address: SocketAddr,
     ) -> Result<Established, DialError> {
-        timeout(patience, self.dial_one(address)).await.unwrap_or(Err(DialError::TimedOut))
+        timeout(time_max, self.dial_one(address)).await.unwrap_or(Err(DialError::TimedOut))
     }
 
     async fn dial_one(&self, address: SocketAddr) -> Result<Established, DialError> {

@@ -30,8 +30,9 @@ pub(super) fn expand(template: &mut Value) {
 
 /// Merges maps and lists as SAM merges the section `Globals`.
 fn merge(base: &mut Value, own: &Value) {
-    let is_function =
-        |own: &Map<_, _>| own.keys().any(|key: &String| key == "Ref" || key.starts_with("Fn::"));
+    let is_function = |members: &Map<_, _>| {
+        members.keys().any(|key: &String| key == "Ref" || key.starts_with("Fn::"))
+    };
     match (base, own) {
         (Value::Object(base), Value::Object(own)) if !is_function(base) && !is_function(own) => {
             own.iter()

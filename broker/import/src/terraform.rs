@@ -57,7 +57,8 @@ impl Reader<'_> {
         let kind = Kind::named(shown.text("type").strip_prefix(API_GATEWAY)?)?;
         let mut properties = shown.values().as_object()?.clone();
         let address = shown.text("address").to_owned();
-        let expressions = self.plan.written(shown).and_then(|own| own["expressions"].as_object());
+        let expressions =
+            self.plan.written(shown).and_then(|written| written["expressions"].as_object());
         for (name, expression) in expressions.into_iter().flatten() {
             let is_reference = REFERENCES.contains(&&**name);
             let is_unknown = match self.unknowns.get(&*address) {

@@ -14,9 +14,9 @@ use serde::Deserialize;
 
 use crate::call_trace::{CallTrace, end_http};
 use crate::caller::Caller;
+use crate::concurrency::ConcurrencyLimiter;
 use crate::http_client::USER_AGENT;
 use crate::lambda::Invoked;
-use crate::places::ConcurrencyLimiter;
 use crate::{CallError, Clients, within};
 
 pub struct Authorizer {

@@ -54,10 +54,10 @@ impl AwsClient {
         let needs_role = keys.is_none()
             && (self.settings.names_role || request.uri.host().is_some_and(is_host_of_aws));
         let of_role = if needs_role { self.role.credentials().await } else { None };
-        let of_role = of_role.as_ref().map(|own| sigv4::Credentials {
-            access_key_id: own.access_key_id(),
-            secret_access_key: own.secret_access_key(),
-            session_token: own.session_token(),
+        let of_role = of_role.as_ref().map(|credentials| sigv4::Credentials {
+            access_key_id: credentials.access_key_id(),
+            secret_access_key: credentials.secret_access_key(),
+            session_token: credentials.session_token(),
         });
         let signed = AwsClient::signed(request, keys.or(of_role).as_ref());
         let mut request = signed.map_err(|error| refused(&error))?;

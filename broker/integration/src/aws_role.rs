@@ -83,7 +83,9 @@ impl Role {
     /// The credentials that are valid now, and whether a fetch is due.
     fn look(&self) -> (Option<Credentials>, bool) {
         let (credentials, due) = self.known.lock().clone();
-        let is_valid = |own: &Credentials| own.expiry().is_none_or(|end| SystemTime::now() < end);
+        let is_valid = |credentials: &Credentials| {
+            credentials.expiry().is_none_or(|end| SystemTime::now() < end)
+        };
         (credentials.filter(is_valid), due <= Instant::now())
     }
 

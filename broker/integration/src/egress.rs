@@ -210,7 +210,7 @@ impl Service<Uri> for Connector {
                     };
                     let mut allowed = egress.allowed(addresses)?;
                     let count =
-                        arrange(&mut allowed, turn.as_ref().map_or_else(chance, |own| own.0));
+                        arrange(&mut allowed, turn.as_ref().map_or_else(chance, |turn| turn.0));
                     turn.iter().for_each(|(_, found)| found.store(count, Ordering::Relaxed));
                     connect(allowed, count, silent, &uri).await?
                 }

@@ -36,7 +36,7 @@ impl ForwardProxy {
     fn new(variable: impl Fn(&str) -> Option<String>) -> (ForwardProxy, Vec<String>) {
         let first = |names: &[&'static str]| {
             names.iter().find_map(|name| {
-                Some((*name, variable(name).filter(|own| !own.trim().is_empty())?))
+                Some((*name, variable(name).filter(|value| !value.trim().is_empty())?))
             })
         };
         let Some((name, url)) = first(&["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"])

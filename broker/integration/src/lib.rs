@@ -12,6 +12,7 @@ mod call_trace;
 mod caller;
 mod channels;
 pub mod cloud_event;
+mod concurrency;
 mod custom;
 pub mod egress;
 pub mod forward_proxy;
@@ -22,7 +23,6 @@ mod http_client;
 pub mod key_sets;
 mod lambda;
 mod mock;
-mod places;
 mod sockets;
 
 use std::sync::{Arc, OnceLock};
@@ -41,13 +41,13 @@ use posthorn_types::message::content::{DataType, Metadata};
 pub use crate::authorizer::{Authorizer, AuthorizerError};
 use crate::aws::AwsClient;
 use crate::caller::Caller;
+use crate::concurrency::ConcurrencyLimiter;
 use crate::egress::EgressPolicy;
 pub use crate::gate::Gate;
 use crate::grpc::Grpc;
 use crate::http::HttpTarget;
 use crate::http_client::HttpClient;
 use crate::key_sets::KeySets;
-use crate::places::ConcurrencyLimiter;
 
 /// The clients that all integrations of a node share.
 #[derive(Clone)]

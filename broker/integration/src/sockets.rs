@@ -40,7 +40,7 @@ pub(super) struct Sockets {
 
 /// The permit for one connection.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct SocketPermit {
     _of_all: OwnedSemaphorePermit,
     _of_host: OwnedSemaphorePermit,
 }
@@ -49,7 +49,7 @@ pub(super) struct Place {
 #[derive(Debug)]
 pub struct Socket {
     stream: TcpStream,
-    _place: Place,
+    _permit: SocketPermit,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -73,14 +73,14 @@ impl Sockets {
         self.max / 16
     }
 
-    pub(super) async fn take(&self, host: &str) -> Result<Place, TooMany> {
+    pub(super) async fn take(&self, host: &str) -> Result<SocketPermit, TooMany> {
         let of_host = self.of_host(host);
         let taken = async {
             // In this order, so that a call that waits for a slow host holds no permit that others could
             // use.
             let of_host = of_host.acquire_owned().await.ok()?;
             let of_all = self.all.clone().acquire_owned().await.ok()?;
-            Some(Place { _of_all: of_all, _of_host: of_host })
+            Some(SocketPermit { _of_all: of_all, _of_host: of_host })
         };
         let taken = tokio::time::timeout(WAIT_MAX, taken).await.ok().flatten();
         taken.ok_or_else(|| TooMany { host: host.into(), max: self.max })
@@ -99,8 +99,8 @@ impl Sockets {
 }
 
 impl Socket {
-    pub(super) fn new(stream: TcpStream, place: Place) -> Socket {
-        Socket { stream, _place: place }
+    pub(super) fn new(stream: TcpStream, permit: SocketPermit) -> Socket {
+        Socket { stream, _permit: permit }
     }
 }
 
@@ -168,7 +168,7 @@ mod tests {
     async fn one_host_cannot_use_all_connections() {
         let sockets = Sockets::new(16);
         // None means that the call has to wait.
-        let take = |host| sockets.take(host).now_or_never().map(|place| place.expect("a permit"));
+        let take = |host| sockets.take(host).now_or_never().map(|permit| permit.expect("a permit"));
         let mut held: Vec<_> = (0..14).map(|_| take("slow.test")).collect();
         assert!(held.iter().all(Option::is_some));
         assert!(take("slow.test").is_none());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use posthorn::fabric::{CallError, Fabric, FabricSettings, Peer, TlsFiles};
+use posthorn::fabric::{CallError, Destination, Fabric, FabricSettings, Peer, TlsFiles};
 use posthorn::telemetry::{FabricMetrics, Registry};
 use posthorn_chaos::cluster::{Cluster, Founding, Options, own_ip};
 use posthorn_chaos::process::binary;
@@ -191,7 +191,8 @@ impl Impostor {
     async fn request(&self, node: &Peer, request: &OwnerRequest) -> Outcome {
         let (reply, outcome) = oneshot::channel();
         let reply = |outcome| drop(reply.send(outcome));
-        self.fabric.post(node, (1, 0), request.encode_to_vec().into(), reply, DEADLINE);
+        let destination = Destination { incarnation: 1, order_key: 0 };
+        self.fabric.post(node, destination, request.encode_to_vec().into(), reply, DEADLINE);
         let answer = within("a reply", outcome).await.unwrap().unwrap();
         OwnerReply::decode(answer).unwrap().outcome()
     }

@@ -65,7 +65,7 @@ impl Endpoints {
     fn now(&self) -> Value {
         let stages = self.gateway.stages();
         let names: Vec<_> =
-            stages.all().map(|own| [&*own.identity.api_id, &*own.identity.name]).collect();
+            stages.all().map(|stage| [&*stage.identity.api_id, &*stage.identity.name]).collect();
         let each = stages.all().zip(&names).zip(stage_paths(&names)).map(
             |((stage, [api, name]), path)| {
                 json!({

@@ -42,12 +42,13 @@ use posthorn_types::message::outcome::Reached;
 use posthorn_types::message::permissions::{Permission, PermissionAction};
 use posthorn_types::message::post::{self, Post};
 use posthorn_types::message::topic::{Audience, Topic};
-use posthorn_types::trace::TraceContext;
+
 use serde::Deserialize;
 use serde_json::json;
 use tracing::info;
 
 use crate::call_span::{begin_http, end_http};
+use crate::http_request::HttpRequest;
 use crate::hubs::operation::{Operation, Who};
 use crate::hubs::reply::Refusal;
 use crate::publish::IDEMPOTENCY_KEY;
@@ -126,8 +127,8 @@ impl Hubs {
             return client_token(&head, &hub, (principal, key), stage);
         }
         let span = begin_http(&head, ROUTE);
-        let trace = span.context();
-        let done = self.perform(principal, stage, operation, (&head, body), trace).await;
+        let request = HttpRequest { head: &head, body, trace: span.context() };
+        let done = self.perform(principal, stage, operation, request).await;
         let response = done.unwrap_or_else(Refusal::into_response);
         end_http(span, response.status());
         Ok(response)
@@ -147,8 +148,7 @@ impl Hubs {
         principal: &Arc<Principal>,
         stage: &Stage,
         operation: Operation,
-        (head, body): (&Parts, Bytes),
-        trace: Option<TraceContext>,
+        HttpRequest { head, body, trace }: HttpRequest<'_>,
     ) -> Result<Response, Refusal> {
         let query = head.uri.query().unwrap_or_default();
         let query = Fields::of_query(query);

@@ -8,6 +8,7 @@ use axum::response::Response;
 use posthorn_api_gateway::address::without_default_port;
 use posthorn_api_gateway::event::context::Request;
 use posthorn_routing::stages::Stage;
+use posthorn_routing::stages::request_record::CallOutcome;
 use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_types::ids::ConnectionId;
 
@@ -58,12 +59,7 @@ impl Call {
     ) {
         let exception = response.headers().get(ERROR_TYPE).and_then(|value| value.to_str().ok());
         let status = response.status().as_u16();
-        self.stage.log_call(
-            &self.info,
-            request,
-            &self.route_key,
-            (status, exception),
-            authorizer_error,
-        );
+        let outcome = CallOutcome { status, error: exception, authorizer_error };
+        self.stage.log_call(&self.info, request, &self.route_key, outcome);
     }
 }

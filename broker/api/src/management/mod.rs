@@ -36,12 +36,13 @@ use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::Post;
-use posthorn_types::trace::TraceContext;
+
 use tonic::Status;
 
 use crate::call_span::{begin_http, end_http, set_connection_id};
 use crate::connections::IDEMPOTENCY_KEY_BYTES_MAX;
 use crate::hosts::host_of;
+use crate::http_request::HttpRequest;
 use crate::listener::{Remote, log_refusal};
 use crate::management::answer::{Done, Refusal};
 use crate::management::body::Bodies;
@@ -118,14 +119,9 @@ impl Management {
         }
         caller.take().map_err(Refusal::Throttled)?;
         self.gateway.calls.charge_call().map_err(Refusal::Throttled)?;
+        let request = HttpRequest { head: &head, body, trace: span.context() };
         if !is_connection {
-            return self
-                .act_on_topic(
-                    (target, stage.map(Arc::as_ref)),
-                    &caller,
-                    (&head, body, span.context()),
-                )
-                .await;
+            return self.act_on_topic(target, stage.map(Arc::as_ref), &caller, request).await;
         }
         let stage = stage.ok_or(Refusal::NoSuchPlace)?;
         let denied = || Refusal::Denied(denial(&caller, &head.method, stage));
@@ -140,7 +136,7 @@ impl Management {
             true => Refusal::Undelivered(DeliverError::Gone),
             false => Refusal::ConnectionId(target.id),
         })?;
-        self.act(verb, id, scope, &caller, (&head, body, span.context())).await
+        self.act(verb, id, scope, &caller, request).await
     }
 
     /// The anonymous caller, if no credential is needed.
@@ -154,7 +150,7 @@ impl Management {
         id: ConnectionId,
         scope: Scope,
         caller: &Caller,
-        (head, body, trace): (&Parts, Bytes, Option<TraceContext>),
+        HttpRequest { head, body, trace }: HttpRequest<'_>,
     ) -> Result<Done, Refusal> {
         let deadline = Instant::now() + self.timeout;
         let done = match verb {

@@ -21,10 +21,11 @@ use posthorn_session::reading::Page;
 use posthorn_types::message::command::{Change, Command};
 use posthorn_types::message::outcome::Reached;
 use posthorn_types::message::post::Source;
-use posthorn_types::trace::TraceContext;
+
 use serde_json::json;
 
 use crate::groups::groups_of;
+use crate::http_request::HttpRequest;
 use crate::management::answer::{Done, Refusal};
 use crate::management::target::{Resource, Target};
 use crate::management::{Management, key_of};
@@ -35,9 +36,10 @@ use crate::{history, publish};
 impl Management {
     pub(super) async fn act_on_topic(
         &self,
-        (target, stage): (Target, Option<&Stage>),
+        target: Target,
+        stage: Option<&Stage>,
         caller: &Caller,
-        (head, body, trace): (&Parts, Bytes, Option<TraceContext>),
+        HttpRequest { head, body, trace }: HttpRequest<'_>,
     ) -> Result<Done, Refusal> {
         let (gateway, deadline) = (&self.gateway, Instant::now() + self.timeout);
         let Some(stage) = stage else {

@@ -37,7 +37,8 @@ impl EdgeSettings {
 
     /// Clients with server-sent events cannot show that they are active, and proxies cut silent streams.
     pub fn for_events(&self) -> EdgeSettings {
-        let interval = self.ping_interval_s.0.map(|own| Seconds(own.0.min(COMMENT_INTERVAL)));
+        let interval =
+            self.ping_interval_s.0.map(|interval| Seconds(interval.0.min(COMMENT_INTERVAL)));
         EdgeSettings { ping_interval_s: Limit(interval), ..self.for_hubs() }
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct Leadership {
     /// How long after a quorum's last answer this node still counts as the leader. No other leader
     /// can be elected sooner.
     quorum_silence_max: Duration,
-    patience: Duration,
+    node_timeout: Duration,
     /// Some while this node leads and its replica has everything that earlier leaders committed.
     leading: Arc<Mutex<Option<Leading>>>,
     /// The last term whose leadership this node handed over. Written under the lock of `leading`.
@@ -71,13 +71,13 @@ struct Leading {
 
 impl Leadership {
     pub(crate) fn new(raft: Raft, replica: Replica, settings: &ClusterSettings) -> Leadership {
-        let (quorum_silence_max, patience) = (vote_lease(settings), settings.node_timeout_ms.0);
+        let (quorum_silence_max, node_timeout) = (vote_lease(settings), settings.node_timeout_ms.0);
         let (leading, handed_over) = (Arc::default(), Arc::default());
         Leadership {
             raft,
             replica,
             quorum_silence_max,
-            patience,
+            node_timeout,
             leading,
             handed_over,
             beats: Arc::default(),
@@ -278,7 +278,7 @@ impl Leadership {
             return false;
         }
         info!(term, "this node leads");
-        let detector = FailureDetector::new(self.patience);
+        let detector = FailureDetector::new(self.node_timeout);
         // No directory has this epoch, so the next check registers all runs.
         *self.leading.lock() = Some(Leading { term, detector, epoch: u64::MAX });
         true

@@ -35,7 +35,7 @@ pub(crate) enum BootstrapError {
 }
 
 /// The nodes' answers. A node whose log is empty reports no cluster.
-struct Census {
+struct Answers {
     cluster: Option<ClusterId>,
     /// Initial voters that know of no cluster.
     unbound: BTreeMap<NodeId, (RaftId, Member)>,
@@ -58,33 +58,33 @@ impl Bootstrap {
         let mut interval = tokio::time::interval(ASK_INTERVAL);
         loop {
             interval.tick().await;
-            let census = self.ask().await;
-            if let Some(cluster) = census.cluster {
+            let answers = self.ask().await;
+            if let Some(cluster) = answers.cluster {
                 info!("found an existing cluster");
                 return self.belong_to(cluster).await;
             }
-            if forms && census.unbound.len() == self.seeds.initial_voters.len() {
-                return self.form(known, census.unbound).await;
+            if forms && answers.unbound.len() == self.seeds.initial_voters.len() {
+                return self.form(known, answers.unbound).await;
             }
         }
     }
 
-    async fn ask(&self) -> Census {
-        let mut census = Census { cluster: None, unbound: BTreeMap::new() };
+    async fn ask(&self) -> Answers {
+        let mut answers = Answers { cluster: None, unbound: BTreeMap::new() };
         let own = Member { node: self.seeds.node, fabric_address: self.fabric_address.clone() };
-        census.unbound.insert(own.node, (self.raft_id, own));
+        answers.unbound.insert(own.node, (self.raft_id, own));
         for found in self.seeds.ask().await {
             match found.cluster {
-                Some(cluster) => census.cluster = Some(cluster),
+                Some(cluster) => answers.cluster = Some(cluster),
                 None => {
                     let Found { node, raft_id, fabric_address, .. } = found;
-                    census.unbound.insert(node, (raft_id, Member { node, fabric_address }));
+                    answers.unbound.insert(node, (raft_id, Member { node, fabric_address }));
                 }
             }
         }
         let initial_voters = &self.seeds.initial_voters;
-        census.unbound.retain(|node, _| initial_voters.iter().any(|voter| voter.id == *node));
-        census
+        answers.unbound.retain(|node, _| initial_voters.iter().any(|voter| voter.id == *node));
+        answers
     }
 
     async fn form(

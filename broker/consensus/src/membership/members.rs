@@ -147,8 +147,10 @@ impl Members {
             Some(_) | None => return Err(not_leading()),
         };
         // A node that was dismissed for its absence would join again.
-        let may_return = self.replica.read(|own| {
-            own.version() >= VERSION_3 && own.latest(node).is_some() && !own.was_removed(node)
+        let may_return = self.replica.read(|replica| {
+            replica.version() >= VERSION_3
+                && replica.latest(node).is_some()
+                && !replica.was_removed(node)
         });
         if matches!(wished, Err(RemoveError::NoMember)) && may_return {
             let removed = commit(&self.raft, Command::Dismiss { node, is_removed: true }.into());

@@ -31,7 +31,7 @@ type RaftRpcError = RPCError<TypeConfig>;
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// Timeout for each step of a snapshot upload. Installing takes a while.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(60);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Network {
     fabric: Fabric,
@@ -106,7 +106,7 @@ impl PeerNetwork {
         let header = self.addressed(&request.to_bytes());
         let mut upload = self
             .fabric
-            .open_upload(&self.peer(), Method::Snapshot as u8, header, SNAPSHOT_PATIENCE)
+            .open_upload(&self.peer(), Method::Snapshot as u8, header, SNAPSHOT_TIMEOUT)
             .await
             .map_err(|error| failed(&error))?;
         let mut sent = 0;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use posthorn_cluster::assignments::Assignments;
 use posthorn_cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
-use posthorn_cluster::homes::Homes;
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::applied::Outcome;
 use posthorn_proto::cluster::v1::command::Command as Kind;
@@ -14,7 +14,7 @@ use posthorn_types::connection_info::migration::migrate;
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_types::message::topic::TopicId;
 
-use super::homes::partition;
+use super::assignments::partition;
 use super::{Wire, WireError, required};
 use crate::raft::types::Proposal;
 
@@ -57,7 +57,7 @@ impl Wire for Command {
                 topics: update.topics.iter().map(topic_to_message).collect(),
                 taken_over: update.taken_over.iter().map(id_to_message).collect(),
                 standbys: update.standbys.iter().map(standby_to_message).collect(),
-                homes: update.homes.iter().map(Wire::to_message).collect(),
+                homes: update.assignments.iter().map(Wire::to_message).collect(),
             }),
         };
         proto::Command { command: Some(kind) }
@@ -105,7 +105,10 @@ impl Wire for Command {
                         .collect::<Result<_, _>>()?,
                     closed: closed.collect::<Result<_, _>>()?,
                     topics: topics.into_iter().map(topic_from_message).collect(),
-                    homes: homes.into_iter().map(Wire::from_message).collect::<Result<_, _>>()?,
+                    assignments: homes
+                        .into_iter()
+                        .map(Wire::from_message)
+                        .collect::<Result<_, _>>()?,
                 };
                 Ok(Command::Update { run: required::<Command, _>("update.run", run)?, update })
             }
@@ -171,28 +174,32 @@ impl Wire for Header {
     const NAME: &'static str = "DirectoryHeader";
 
     fn to_message(&self) -> proto::DirectoryHeader {
-        let Header { epoch, version, runs, latest, removed, homes } = self;
+        let Header { epoch, version, runs, latest, removed, assignments } = self;
         proto::DirectoryHeader {
             epoch: *epoch,
             version: *version,
             runs: runs.iter().map(Wire::to_message).collect(),
             latest: latest.iter().map(|(node, latest)| (node.0, *latest)).collect(),
             removed: removed.iter().map(|node| node.0).collect(),
-            homes: homes.0.iter().map(|(id, own)| (u32::from(*id), own.to_message())).collect(),
+            homes: assignments
+                .0
+                .iter()
+                .map(|(id, runs)| (u32::from(*id), runs.to_message()))
+                .collect(),
         }
     }
 
     fn from_message(message: proto::DirectoryHeader) -> Result<Header, WireError> {
         let proto::DirectoryHeader { epoch, version, runs, latest, removed, homes } = message;
         let homes =
-            homes.into_iter().map(|(id, own)| Ok((partition(id)?, Wire::from_message(own)?)));
+            homes.into_iter().map(|(id, runs)| Ok((partition(id)?, Wire::from_message(runs)?)));
         Ok(Header {
             epoch,
             version: version.max(1),
             runs: runs.into_iter().map(Wire::from_message).collect::<Result<_, _>>()?,
             latest: latest.into_iter().map(|(node, latest)| (NodeId(node), latest)).collect(),
             removed: removed.into_iter().map(NodeId).collect(),
-            homes: Homes(Arc::new(homes.collect::<Result<_, _>>()?)),
+            assignments: Assignments(Arc::new(homes.collect::<Result<_, _>>()?)),
         })
     }
 }

@@ -5,8 +5,8 @@
 //! * Any input results in a value or in a [`WireError`] that names the problem.
 //! * An encoded value decodes to an equal value.
 
+mod assignments;
 mod directory;
-mod homes;
 mod members;
 mod raft;
 mod rpc;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{StreamAppendError, TransferLeaderError};
+use posthorn_cluster::assignments::{Assignment, AssignmentChange, Assignments, Step};
 use posthorn_cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
-use posthorn_cluster::homes::{Assignment, HomeChange, Homes, Step};
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_types::message::topic::TopicId;
@@ -198,11 +198,8 @@ fn command() -> impl Strategy<Value = Command> {
         option::of(run()).prop_map(Step::Standby),
         Just(Step::Swap)
     ];
-    let home = (any::<u8>(), any::<u64>(), step).prop_map(|(partition, term, step)| HomeChange {
-        partition,
-        term,
-        step,
-    });
+    let change = (any::<u8>(), any::<u64>(), step)
+        .prop_map(|(partition, term, step)| AssignmentChange { partition, term, step });
     let ids = || vec(id(), 0..5);
     let update = (
         any::<u64>(),
@@ -211,11 +208,11 @@ fn command() -> impl Strategy<Value = Command> {
         standbys,
         ids(),
         vec(topic, 0..5),
-        vec(home, 0..5),
+        vec(change, 0..5),
     )
-        .prop_map(|(number, opened, taken_over, standbys, closed, topics, homes)| {
+        .prop_map(|(number, opened, taken_over, standbys, closed, topics, assignments)| {
             let amended = opened.iter().skip(1).cloned().collect();
-            Update { number, opened, amended, taken_over, standbys, closed, topics, homes }
+            Update { number, opened, amended, taken_over, standbys, closed, topics, assignments }
         });
     let update = (run(), update).prop_map(|(run, update)| Command::Update { run, update });
     let raise = any::<u32>().prop_map(|version| Command::Raise { version });
@@ -245,7 +242,7 @@ fn header() -> impl Strategy<Value = Header> {
         run
     });
     let assignment = (any::<u64>(), option::of(run()), option::of(run()))
-        .prop_map(|(term, home, standby)| Assignment { term, home, standby });
+        .prop_map(|(term, primary, standby)| Assignment { term, primary, standby });
     let latest = btree_map(any::<u32>(), any::<u32>(), 0..5);
     let parts = (
         any::<u64>(),
@@ -254,10 +251,17 @@ fn header() -> impl Strategy<Value = Header> {
         latest,
         btree_map(any::<u8>(), assignment, 0..5),
     );
-    parts.prop_map(|(epoch, version, runs, latest, homes)| {
+    parts.prop_map(|(epoch, version, runs, latest, assignments)| {
         let removed = latest.keys().step_by(2).copied().map(NodeId).collect();
         let latest = latest.into_iter().map(|(node, latest)| (NodeId(node), latest)).collect();
-        Header { epoch, version, runs, latest, removed, homes: Homes(Arc::new(homes)) }
+        Header {
+            epoch,
+            version,
+            runs,
+            latest,
+            removed,
+            assignments: Assignments(Arc::new(assignments)),
+        }
     })
 }
 

@@ -104,7 +104,7 @@ impl FailureLog {
         let is_unknown = |kind: &FailureKind| kind.reason == FailureReason::UnknownStage;
         if !self.kinds.contains_key(&kind) {
             if is_unknown(&kind)
-                && self.kinds.keys().filter(|own| is_unknown(own)).count() >= UNKNOWN_STAGES_MAX
+                && self.kinds.keys().filter(|kind| is_unknown(kind)).count() >= UNKNOWN_STAGES_MAX
             {
                 self.drop_oldest(is_unknown);
             } else if self.kinds.len() >= KINDS_MAX {

@@ -40,7 +40,7 @@ pub enum ModelError {
     TooLong { bytes: usize },
     #[error("a schema must be an object")]
     NotAnObject,
-    #[error("invalid JSON Schema (draft 4){}: {why}", Place(.at))]
+    #[error("invalid JSON Schema (draft 4){}: {why}", ValuePath(.at))]
     Schema { at: Box<str>, why: Box<str> },
 }
 
@@ -48,7 +48,7 @@ pub enum ModelError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ValidationError(pub Box<str>);
 
-struct Place<'a>(&'a str);
+struct ValuePath<'a>(&'a str);
 
 impl Model {
     /// A model that no message matches. Where errors are tolerated, it replaces a schema that
@@ -95,7 +95,7 @@ impl Model {
         validator.validate(&message).map_err(|error| {
             let at = error.instance_path().to_string();
             // The message itself may be long or confidential.
-            ValidationError(format!("{}{}", error.masked(), Place(&at)).into())
+            ValidationError(format!("{}{}", error.masked(), ValuePath(&at)).into())
         })
     }
 }
@@ -122,7 +122,7 @@ impl fmt::Debug for Model {
     }
 }
 
-impl fmt::Display for Place<'_> {
+impl fmt::Display for ValuePath<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             "" => Ok(()),

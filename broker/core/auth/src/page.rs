@@ -50,7 +50,9 @@ impl<'a> Page<'a> {
         match self {
             Page::Unnamed => true,
             Page::Hidden => false,
-            Page::Named { origin, is_own } => is_own || rules.is_some_and(|own| own.names(origin)),
+            Page::Named { origin, is_own } => {
+                is_own || rules.is_some_and(|rules| rules.names(origin))
+            }
         }
     }
 }

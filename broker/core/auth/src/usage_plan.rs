@@ -152,16 +152,24 @@ fn places(
     Ok(places)
 }
 
+/// The current time on both clocks.
+#[derive(Debug, Clone, Copy)]
+pub struct Clocks {
+    /// The monotonic clock, for throttles.
+    pub now: Instant,
+    /// The wall clock, for quotas.
+    pub now_ms: u64,
+}
+
 impl Usage {
-    /// Charges the key with this value for one use of a route, and returns its ID. `now_ms` is the
-    /// wall clock, for quotas; `now` is the monotonic clock, for throttles.
+    /// Charges the key with this value for one use of a route, and returns its ID.
     pub fn admit(
         &mut self,
         plans: &UsagePlans,
         value: &str,
         stage: &Stage,
         route: &str,
-        (now, now_ms): (Instant, u64),
+        Clocks { now, now_ms }: Clocks,
     ) -> Result<Name, Refusal> {
         let (key, plan) = plans.find(value, stage).ok_or(Refusal::Forbidden)?;
         let limits = plan.stages.get(stage);
@@ -318,7 +326,13 @@ mod tests {
         }
 
         fn admit(&mut self, value: &str, name: &str) -> Result<Name, Refusal> {
-            self.usage.admit(&self.plans, value, &stage(name), "$connect", self.now)
+            self.usage.admit(
+                &self.plans,
+                value,
+                &stage(name),
+                "$connect",
+                Clocks { now: self.now.0, now_ms: self.now.1 },
+            )
         }
 
         fn admit_all(&mut self, value: &str, count: usize) -> Vec<Result<Name, Refusal>> {

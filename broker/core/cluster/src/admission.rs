@@ -169,7 +169,7 @@ mod tests {
             leader
                 .cause_of(step, &with, &directory)
                 .iter()
-                .for_each(|own| _ = directory.apply(own));
+                .for_each(|change| _ = directory.apply(change));
             let restored = Directory::restore(directory.header()).unwrap();
             Membership::new(rules).admit(returning, &without, &restored).unwrap()
         };

@@ -238,7 +238,7 @@ mod tests {
         fn run(&mut self, ticks: u32) {
             for _ in 0..ticks {
                 self.now += Duration::from_millis(500);
-                let all: Vec<_> = (0..self.nodes.len()).map(|own| self.counts(own)).collect();
+                let all: Vec<_> = (0..self.nodes.len()).map(|index| self.counts(index)).collect();
                 for (node, counts) in self.nodes.iter_mut().zip(all) {
                     let Decision { limit, closes, .. } = node.balance.decide(self.now, &counts);
                     (node.limit, node.rejected, node.clients) = (limit, 0, node.clients - closes);

@@ -23,8 +23,8 @@ use std::sync::Arc;
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_types::message::topic::TopicId;
 
+use super::assignments::{Assignment, AssignmentChange, Assignments, PartitionId};
 use super::entries::{Entries, StageKey};
-use super::homes::{Assignment, HomeChange, Homes, PartitionId};
 use super::orphan_scan::OrphanScan;
 use super::shard::Shard;
 pub use super::shard::{Context, Entry, StoredEntry};
@@ -47,7 +47,7 @@ pub struct Directory {
     latest: BTreeMap<NodeId, u32>,
     /// The nodes whose last dismissal was a removal by an operator.
     removed: BTreeSet<NodeId>,
-    homes: Homes,
+    assignments: Assignments,
     entries: Entries,
 }
 
@@ -114,7 +114,7 @@ pub struct Update {
     pub closed: Vec<ConnectionId>,
     /// In order: a topic may be added and removed several times.
     pub topics: Vec<TopicChange>,
-    pub homes: Vec<HomeChange>,
+    pub assignments: Vec<AssignmentChange>,
 }
 
 /// The result of a command.
@@ -147,7 +147,7 @@ pub struct Header {
     pub runs: Vec<(NodeRun, Run)>,
     pub latest: Vec<(NodeId, u32)>,
     pub removed: BTreeSet<NodeId>,
-    pub homes: Homes,
+    pub assignments: Assignments,
 }
 
 /// The snapshot is corrupt: no directory could have written it.
@@ -169,7 +169,7 @@ impl Default for Directory {
             runs: BTreeMap::new(),
             latest: BTreeMap::new(),
             removed: BTreeSet::new(),
-            homes: Homes::default(),
+            assignments: Assignments::default(),
             entries: Entries::default(),
         }
     }
@@ -211,9 +211,10 @@ impl Directory {
     pub fn has_unprotected(&self, run: NodeRun, api: &str, stage: &str) -> bool {
         let stage = StageKey::new(api, stage);
         let is_missing = |standby: Option<NodeRun>| {
-            standby.is_none_or(|own| own == run || !self.is_current(own))
+            standby.is_none_or(|standby| standby == run || !self.is_current(standby))
         };
-        let is_heir = |(owner, _)| self.entries.standbys(stage, owner).any(|own| own == Some(run));
+        let is_heir =
+            |(owner, _)| self.entries.standbys(stage, owner).any(|standby| standby == Some(run));
         self.is_current(run)
             && (self.entries.standbys(stage, run).any(is_missing)
                 || self.indebted_runs().any(is_heir))
@@ -264,15 +265,15 @@ impl Directory {
 
     /// The current runs that keep the histories of a partition.
     pub fn assignment(&self, partition: PartitionId) -> Assignment {
-        let Assignment { term, home, standby } =
-            self.homes.0.get(&partition).copied().unwrap_or_default();
+        let Assignment { term, primary, standby } =
+            self.assignments.0.get(&partition).copied().unwrap_or_default();
         let current = |run: Option<NodeRun>| run.filter(|run| self.is_current(*run));
-        Assignment { term, home: current(home), standby: current(standby) }
+        Assignment { term, primary: current(primary), standby: current(standby) }
     }
 
     /// The partitions that were ever used.
     pub fn partitions(&self) -> impl Iterator<Item = (PartitionId, Assignment)> {
-        self.homes.0.keys().map(|partition| (*partition, self.assignment(*partition)))
+        self.assignments.0.keys().map(|partition| (*partition, self.assignment(*partition)))
     }
 
     pub fn connections_of(&self, run: NodeRun) -> u64 {
@@ -333,16 +334,16 @@ impl Directory {
             runs: self.runs.iter().map(|(id, run)| (*id, run.clone())).collect(),
             latest: self.latest.iter().map(|(node, latest)| (*node, *latest)).collect(),
             removed: self.removed.clone(),
-            homes: self.homes.clone(),
+            assignments: self.assignments.clone(),
         }
     }
 
     /// Creates a directory without entries. Add them with [`Directory::restore_entry`].
     pub fn restore(header: Header) -> Result<Directory, RestoreError> {
-        let Header { epoch, version, runs, latest, removed, homes } = header;
+        let Header { epoch, version, runs, latest, removed, assignments } = header;
         let latest = latest.into_iter().collect();
         let mut directory =
-            Directory { epoch, version, latest, removed, homes, ..Directory::default() };
+            Directory { epoch, version, latest, removed, assignments, ..Directory::default() };
         for (id, run) in runs {
             let run = Run { connections: 0, topics: TopicSet::default(), ..run };
             if directory.runs.insert(id, run).is_some() {
@@ -403,7 +404,7 @@ impl Directory {
 
     fn update(&mut self, run: NodeRun, update: &Update) -> Applied {
         let Some(known) = self.runs.get_mut(&run) else { return Applied::Fenced };
-        let Update { number, opened, amended, taken_over, standbys, closed, topics, homes } =
+        let Update { number, opened, amended, taken_over, standbys, closed, topics, assignments } =
             update;
         if *number <= known.updates {
             return Applied::Repeated;
@@ -434,14 +435,14 @@ impl Directory {
             self.close(run, *connection);
         }
         let is_current =
-            |run: &NodeRun| self.runs.get(run).is_some_and(|own| own.evicted_at.is_none());
-        homes.iter().for_each(|change| self.homes.apply(run, *change, is_current));
+            |run: &NodeRun| self.runs.get(run).is_some_and(|record| record.evicted_at.is_none());
+        assignments.iter().for_each(|change| self.assignments.apply(run, *change, is_current));
         Applied::Updated
     }
 
     /// Does nothing if the connection has ended or moved.
     fn amend(&mut self, owner: NodeRun, connection: ConnectionId, context: &Context) {
-        let Some(own) = self.entry(connection).filter(|own| own.owner == owner) else { return };
+        let Some(own) = self.entry(connection).filter(|entry| entry.owner == owner) else { return };
         let entry = Entry { owner, standby: own.standby, context: context.clone() };
         self.entries.remove(connection);
         self.entries.insert(connection, &entry);
@@ -513,7 +514,7 @@ impl Update {
             + self.amended.len()
             + self.standbys.len()
             + self.topics.len()
-            + self.homes.len()
+            + self.assignments.len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -522,5 +523,5 @@ impl Update {
 }
 
 pub(crate) fn shard_of(connection: ConnectionId) -> usize {
-    connection.spread() as usize % SHARDS
+    connection.hash64() as usize % SHARDS
 }

@@ -1,13 +1,13 @@
 //! The directory of connections, and how nodes join, stay in, leave and fail.
 
 pub mod admission;
+pub mod assignments;
 pub mod backlog;
 pub mod balance;
 pub mod directory;
 pub mod drain;
 mod entries;
 pub mod group;
-pub mod homes;
 pub mod listing;
 pub mod liveness;
 pub mod membership;

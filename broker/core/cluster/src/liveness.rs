@@ -1,8 +1,8 @@
 //! Failure detection by the leader, and the lease that limits how long a run may act without the leader.
 //!
-//! A run stops acting `lease_max` after it *sent* its last acknowledged heartbeat. The leader evicts it `patience`
-//! after it *received* that heartbeat. Since `lease_max < patience`, no run is evicted while it still acts, as long as
-//! no node's clock runs faster than another's by more than the factor `patience / lease_max`.
+//! A run stops acting `lease_max` after it *sent* its last acknowledged heartbeat. The leader evicts it `node_timeout`
+//! after it *received* that heartbeat. Since `lease_max < node_timeout`, no run is evicted while it still acts, as long as
+//! no node's clock runs faster than another's by more than the factor `node_timeout / lease_max`.
 //!
 //! Evicting later is always safe. So the leader waits longer whenever the silence may not be the run's fault.
 
@@ -23,7 +23,7 @@ pub struct BootTime(pub Duration);
 /// dead.
 #[derive(Debug)]
 pub struct FailureDetector {
-    patience: Duration,
+    node_timeout: Duration,
     runs: BTreeMap<NodeRun, Silence>,
 }
 
@@ -38,7 +38,7 @@ struct Silence {
     is_final: bool,
 }
 
-/// Of the time between two checks, at most this fraction of the patience counts. In the rest, the leader was stalled or had
+/// Of the time between two checks, at most this fraction of the node timeout counts. In the rest, the leader was stalled or had
 /// no quorum.
 const CHECKS_MIN: u32 = 20;
 /// If at least two runs and more than this share of all are silent, the network or the leader is the more likely cause.
@@ -62,8 +62,8 @@ impl Add<Duration> for BootTime {
 }
 
 impl FailureDetector {
-    pub fn new(patience: Duration) -> FailureDetector {
-        FailureDetector { patience, runs: BTreeMap::new() }
+    pub fn new(node_timeout: Duration) -> FailureDetector {
+        FailureDetector { node_timeout, runs: BTreeMap::new() }
     }
 
     /// Sets the current runs. New ones are watched from `now` on; others are forgotten.
@@ -87,20 +87,20 @@ impl FailureDetector {
     /// Returns the runs to evict. Call this often, and only while the leader has a quorum. A run is returned again until it
     /// is no longer watched, because a proposed eviction may not have been committed.
     pub fn check(&mut self, now: BootTime) -> Vec<NodeRun> {
-        let patience = self.patience;
+        let node_timeout = self.node_timeout;
         for silence in self.runs.values_mut() {
             let elapsed = now.0.saturating_sub(silence.counted_until.0);
-            silence.counted += elapsed.min(patience / CHECKS_MIN);
+            silence.counted += elapsed.min(node_timeout / CHECKS_MIN);
             silence.counted_until = silence.counted_until.max(now);
         }
-        let is_late = |silence: &Silence| silence.counted >= patience / 2;
+        let is_late = |silence: &Silence| silence.counted >= node_timeout / 2;
         let late = self.runs.values().filter(|silence| is_late(silence)).count();
         let are_many = late >= 2 && late * 100 > self.runs.len() * MANY_PERCENT;
         for silence in self.runs.values_mut() {
             // It stays set, so that the last run to return is not evicted because the others were faster.
             silence.is_shared |= are_many && is_late(silence);
             let factor = if silence.is_shared { MANY_FACTOR } else { 1 };
-            silence.is_final |= silence.counted >= patience * factor;
+            silence.is_final |= silence.counted >= node_timeout * factor;
         }
         self.runs.iter().filter(|(_, silence)| silence.is_final).map(|(run, _)| *run).collect()
     }
@@ -135,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
     fn a_silent_run_is_reported_until_it_is_no_longer_watched() {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     fn watching(runs: u32) -> FailureDetector {
-        let mut detector = FailureDetector::new(PATIENCE);
+        let mut detector = FailureDetector::new(NODE_TIMEOUT);
         detector.watch(at(0), (0..runs).map(run));
         detector
     }

@@ -111,12 +111,12 @@ impl Membership {
         if !group.has(node) {
             return Err(RemoveError::NoMember);
         }
-        let mut wish = self.clone();
-        wish.leaving.insert(node);
+        let mut planned = self.clone();
+        planned.leaving.insert(node);
         let mut future = group.clone();
         // Upper bound for the steps that the group can need.
         for _ in 0..4 * group.members.len() + 4 {
-            match wish.wanted_step(now, &future) {
+            match planned.wanted_step(now, &future) {
                 Some(step) => future.take(step),
                 None => break,
             }
@@ -124,7 +124,7 @@ impl Membership {
         if future.has(node) {
             return Err(RemoveError::NoQuorum);
         }
-        *self = wish;
+        *self = planned;
         Ok(())
     }
 

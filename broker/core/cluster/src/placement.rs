@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use posthorn_types::ids::{ConnectionId, DiskId, NodeRun};
 
+use crate::assignments::PartitionId;
 use crate::directory::Directory;
-use crate::homes::PartitionId;
 
 /// Where a connection is, according to one replica of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub fn standbys(directory: &Directory, connection: ConnectionId, owner: NodeRun)
 }
 
 /// The runs that can keep the histories of a partition, the preferred one first.
-pub fn homes(directory: &Directory, partition: PartitionId) -> Vec<NodeRun> {
+pub fn candidates(directory: &Directory, partition: PartitionId) -> Vec<NodeRun> {
     let mut runs: Vec<_> = directory.current_runs().map(|(run, _)| run).collect();
     let weight = |run: &NodeRun| mix(u64::from(run.node.0) << 8 | u64::from(partition));
     runs.sort_by_key(|run| std::cmp::Reverse(weight(run)));
@@ -93,7 +93,7 @@ pub fn homes(directory: &Directory, partition: PartitionId) -> Vec<NodeRun> {
 /// Uses the node and not the run, so that a node keeps its share after a restart. The standard library's hash is not
 /// used because it may change between compiler versions.
 fn weight(connection: ConnectionId, run: NodeRun) -> u64 {
-    mix(mix(u64::from(run.node.0)) ^ connection.spread())
+    mix(mix(u64::from(run.node.0)) ^ connection.hash64())
 }
 
 /// SplitMix64's finalizer (Steele, Lea, Flood: Fast splittable pseudorandom number generators).

@@ -38,7 +38,7 @@ pub struct RunLifecycle {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     /// How long the run may act after it sent a heartbeat that was acknowledged. It must be shorter than the
-    /// leader's patience, by the factor that clock rates may differ.
+    /// leader's node timeout, by the factor that clock rates may differ.
     pub lease_max: Duration,
     /// Time between two heartbeats.
     pub beat_interval: Duration,

@@ -306,7 +306,7 @@ mod tests {
                     let is_new = !map.contains_key(&id);
                     prop_assert_eq!(shard.insert(id, &entry, &mut parts), is_new);
                     map.entry(id).or_insert(entry);
-                } else if let Some(owner) = shard.get(id).map(|own| own.owner).filter(|own| *own != run) {
+                } else if let Some(owner) = shard.get(id).map(|entry| entry.owner).filter(|owner| *owner != run) {
                     shard.assign(id, owner, standby);
                     map.entry(id).and_modify(|entry| entry.standby = standby);
                 } else {

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use posthorn_types::ids::{ConnectionId, NodeRun};
 
+use crate::assignments::AssignmentChange;
 use crate::directory::{Context, TopicChange, Update};
-use crate::homes::HomeChange;
 
 /// Maximum number of changes per update. Enough to commit a burst of new connections at once, and small enough that
 /// replication does not delay heartbeats.
@@ -42,7 +42,7 @@ pub enum Change {
     Closed(ConnectionId),
     /// This run has its first connection of a topic, or has none any more.
     Topic(TopicChange),
-    Home(HomeChange),
+    Assignment(AssignmentChange),
 }
 
 impl UpdateBatcher {
@@ -113,7 +113,7 @@ impl UpdateBatcher {
                 }
                 Some(Change::Closed(connection)) => update.closed.push(connection),
                 Some(Change::Topic(change)) => update.topics.push(change),
-                Some(Change::Home(change)) => update.homes.push(change),
+                Some(Change::Assignment(change)) => update.assignments.push(change),
                 None => break,
             }
         }

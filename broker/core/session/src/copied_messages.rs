@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::publication::{PublicationId, Received};
 
+use crate::record::MessageRecord;
 use crate::resend::{Pushed, ResendBuffer, ResendLimits};
 
 /// A message that the owner has not numbered after this time was rejected there.
@@ -62,15 +63,9 @@ impl CopiedMessages {
         is_next
     }
 
-    /// The owner has numbered a message. `id` is absent if it was sent only to this connection.
-    pub fn on_numbered(
-        &mut self,
-        now: Instant,
-        limits: ResendLimits,
-        number: u64,
-        id: Option<PublicationId>,
-        (frame, expires_at): (SharedFrame, Option<Instant>),
-    ) {
+    /// The owner has numbered a message. It has no `publication` if it was sent only to this connection.
+    pub fn on_numbered(&mut self, now: Instant, limits: ResendLimits, message: MessageRecord) {
+        let MessageRecord { number, frame, expires_at, publication: id, .. } = message;
         // The frame from the publisher is shared with the other copies at this node.
         let place = id.and_then(|id| self.unnumbered.iter().position(|other| other.id == id));
         let published = place.and_then(|place| self.take_unnumbered(place));
@@ -83,7 +78,8 @@ impl CopiedMessages {
         self.dropped.retain(|(dropped, _)| !self.received.has_received(now, *dropped));
         // The owner handles these in order. So it has rejected earlier ones that it did not number.
         // A scan of all would be too slow while the owner is far behind. The others come to the front later.
-        while self.unnumbered.front().is_some_and(|own| self.received.has_received(now, own.id)) {
+        while self.unnumbered.front().is_some_and(|first| self.received.has_received(now, first.id))
+        {
             self.take_unnumbered(0);
         }
     }
@@ -172,18 +168,24 @@ mod tests {
         PublicationId { publisher, topic: TopicId(1), number, key: None }
     }
 
+    fn record(number: u64, publication: Option<PublicationId>) -> MessageRecord {
+        MessageRecord {
+            number,
+            frame: frame(),
+            expires_at: None,
+            publication,
+            key: None,
+            position: None,
+        }
+    }
+
     #[test]
     fn expired_messages_make_room() {
         let (began, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
         for number in 1..100 {
             let now = began + Duration::from_secs(number);
-            copy.on_numbered(
-                now,
-                LIMITS,
-                number,
-                None,
-                (frame(), Some(now + Duration::from_secs(1))),
-            );
+            let expires_at = Some(now + Duration::from_secs(1));
+            copy.on_numbered(now, LIMITS, MessageRecord { expires_at, ..record(number, None) });
             assert!(copy.size().0 <= LIMITS.messages_max, "{number}");
         }
     }
@@ -194,7 +196,7 @@ mod tests {
             let (now, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
             (1..=4).for_each(|number| copy.on_published(now, LIMITS, id(number), (frame(), None)));
             for number in 1..=numbered {
-                copy.on_numbered(now, LIMITS, number, Some(id(number)), (frame(), None));
+                copy.on_numbered(now, LIMITS, record(number, Some(id(number))));
                 copy.on_acknowledged(number);
             }
             assert_eq!(copy.take_over(now, LIMITS).0.is_recoverable(), is_recoverable);

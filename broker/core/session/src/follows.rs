@@ -18,8 +18,8 @@ const CARRIED_MAX: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub struct Follows {
     pub(super) by_topic: BTreeMap<TopicId, Follow>,
-    /// The client's wish. A position is removed when its history has begun, because a join can be undone until then.
-    wish: Replay,
+    /// The client's request. A position is removed when its history has begun, because a join can be undone until then.
+    requested: Replay,
     /// When [`CARRIED_MAX`] ends. It begins with the first message.
     carried_until: Option<Instant>,
     pub(super) early: Early,
@@ -57,22 +57,23 @@ pub(super) struct Follow {
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct CopiedFollows {
     topics: Vec<(u64, Follow)>,
-    wish: Replay,
+    #[serde(rename = "wish")]
+    requested: Replay,
 }
 
 impl Follows {
     /// Of several positions in one history, the first counts.
-    pub(super) fn set_wish(&mut self, mut wish: Replay) {
+    pub(super) fn set_requested(&mut self, mut requested: Replay) {
         let mut topics = BTreeSet::new();
-        wish.after.retain(|position| topics.insert(position.topic));
-        self.wish = wish;
+        requested.after.retain(|position| topics.insert(position.topic));
+        self.requested = requested;
     }
 
     /// The connection joins a topic with a history. Its own position counts most, so that a client that returns gets nothing
     /// twice. Then the backend's `replay`, the client's number of messages, and the `default`.
     pub fn add(&mut self, (id, audience): (TopicId, &Audience), replay: &Replay, default: u32) {
         if !self.by_topic.contains_key(&id) {
-            let start = self.wish.start_of(id).unwrap_or(Start::Last(default));
+            let start = self.requested.start_of(id).unwrap_or(Start::Last(default));
             self.by_topic.insert(id, Follow::new(audience, start, false));
         }
         self.by_topic.get_mut(&id).into_iter().for_each(|follow| follow.prefer(id, replay));
@@ -90,12 +91,12 @@ impl Follows {
     }
 
     /// The position that the client named in its handshake no longer applies.
-    pub fn forget_wish(&mut self, id: TopicId) {
-        self.wish.after.retain(|position| position.topic != id);
+    pub fn forget_requested(&mut self, id: TopicId) {
+        self.requested.after.retain(|position| position.topic != id);
     }
 
     pub(super) fn on_begun(&mut self, id: TopicId) -> Option<&mut Follow> {
-        self.forget_wish(id);
+        self.forget_requested(id);
         let follow = self.by_topic.get_mut(&id)?;
         follow.has_begun = true;
         Some(follow)
@@ -113,12 +114,13 @@ impl Follows {
     /// All that the client would have to name when it returns, after it has got `last`.
     pub(super) fn positions_with(&mut self, now: Instant, last: Position) -> Vec<Position> {
         let carries = now < *self.carried_until.get_or_insert(now + CARRIED_MAX);
-        let is_carried = |own: &Position| carries && !self.by_topic.contains_key(&own.topic);
+        let is_carried =
+            |position: &Position| carries && !self.by_topic.contains_key(&position.topic);
         let followed = self.by_topic.values().filter_map(|follow| match follow.start {
             Start::After(position) => Some(position),
             Start::Last(_) => None,
         });
-        let others = followed.chain(self.wish.after.iter().copied().filter(is_carried));
+        let others = followed.chain(self.requested.after.iter().copied().filter(is_carried));
         let others = others.filter(|position| position.topic != last.topic);
         [last].into_iter().chain(others).take(POSITIONS_IN_ONE_MAX).collect()
     }
@@ -127,21 +129,21 @@ impl Follows {
     pub(super) fn on_copied(&mut self, position: Position) {
         match self.on_begun(position.topic) {
             Some(follow) => follow.start = Start::After(position),
-            None => self.wish.after.push(position),
+            None => self.requested.after.push(position),
         }
     }
 
     pub(super) fn copy(&self) -> Option<CopiedFollows> {
         let topics = self.by_topic.iter().map(|(id, follow)| (id.0, follow.clone()));
-        let copied = CopiedFollows { topics: topics.collect(), wish: self.wish.clone() };
-        Some(copied).filter(|copied| !copied.topics.is_empty() || !copied.wish.is_empty())
+        let copied = CopiedFollows { topics: topics.collect(), requested: self.requested.clone() };
+        Some(copied).filter(|copied| !copied.topics.is_empty() || !copied.requested.is_empty())
     }
 }
 
 impl From<CopiedFollows> for Follows {
-    fn from(CopiedFollows { topics, wish }: CopiedFollows) -> Follows {
+    fn from(CopiedFollows { topics, requested }: CopiedFollows) -> Follows {
         let by_topic = topics.into_iter().map(|(id, follow)| (TopicId(id), follow)).collect();
-        Follows { by_topic, wish, ..Follows::default() }
+        Follows { by_topic, requested, ..Follows::default() }
     }
 }
 

@@ -37,7 +37,7 @@ use std::time::Instant;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::{Message, Volume};
 use posthorn_types::connection::outbox::{Outbox, Position, Progress, Unfinished};
-use posthorn_types::connection::recent::{Fingerprint, IdempotencyKey, Recent, Seen};
+use posthorn_types::connection::recent::{Fingerprint, IdempotencyKey, PostKeys, Seen};
 use posthorn_types::limits::key_budget::KeyBudget;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::post::{Body, Post};
@@ -64,7 +64,7 @@ pub struct Session<R> {
     pub profile: Profile,
     pub calls: Calls<R>,
     outbox: Outbox<R>,
-    recent: Recent<Queued>,
+    recent: PostKeys<Queued>,
     close_request: Option<CloseCause>,
     is_shut: bool,
     role: Role<R>,
@@ -106,7 +106,7 @@ impl<R> Session<R> {
             profile,
             calls: Calls::default(),
             outbox: Outbox::default(),
-            recent: Recent::default(),
+            recent: PostKeys::default(),
             close_request: None,
             is_shut: false,
             role: if is_reliable { Role::Owner(Box::default()) } else { Role::Simple },
@@ -191,10 +191,10 @@ impl<R> Session<R> {
                 {
                     return Err(DeliverError::TooSlow);
                 }
-                let message =
+                let record =
                     MessageRecord { number: 0, frame, expires_at, publication, key, position };
-                let message = (message, outgoing.is_repeatable);
-                let queued = owner.push(now, (&mut self.outbox, budget), message, out);
+                let message = owner::NewMessage { record, is_repeatable: outgoing.is_repeatable };
+                let queued = owner.push(now, &mut self.outbox, budget, message, out);
                 if !owner.messages.is_recoverable() {
                     self.request_close(CloseCause::Unacknowledged, out);
                 }
@@ -352,7 +352,7 @@ impl<R> Session<R> {
     /// Asks the connection's task to close it. Only the first cause counts, unless the client could return after it.
     pub fn close(&mut self, now: Instant, cause: CloseCause, out: &mut Effects<R>) -> bool {
         let mut closing_message = match (&cause, self.profile.encoding()) {
-            (CloseCause::ByBackend(frame), Some(protocol)) => protocol.farewell(frame),
+            (CloseCause::ByBackend(frame), Some(protocol)) => protocol.closing_message(frame),
             _ => None,
         };
         if self.is_final(&cause) {

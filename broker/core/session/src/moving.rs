@@ -43,13 +43,14 @@ impl<R> Session<R> {
 
     /// Whether the connection would continue at another node if this one failed.
     pub fn is_protected(&self) -> bool {
-        self.protection().is_some_and(|own| own.is_protected() || own.is_handing_over())
+        self.protection()
+            .is_some_and(|protection| protection.is_protected() || protection.is_handing_over())
     }
 
     /// Whether this run may have or get the connection.
     pub fn may_depend_on(&self, run: NodeRun) -> bool {
         self.copied_from() == Some(run)
-            || self.protection().is_some_and(|own| own.may_depend_on(run))
+            || self.protection().is_some_and(|protection| protection.may_depend_on(run))
     }
 
     pub fn has_moved(&self) -> bool {
@@ -132,7 +133,8 @@ impl<R> Session<R> {
 
     /// Lets a former standby drop its copy, which publishes would otherwise count as a member.
     pub fn end_copy(&mut self, standby: NodeRun, out: &mut Effects<R>) {
-        let number = self.role.replication().and_then(|own| own.protection.closing_record());
+        let number =
+            self.role.replication().and_then(|replication| replication.protection.closing_record());
         out.records.extend(number.map(|number| ToStandby { standby, number, record: Record::End }));
     }
 
@@ -178,12 +180,14 @@ impl<R> Session<R> {
     // ---- permits ----
 
     pub fn last_record(&self) -> u64 {
-        self.protection().map_or(0, |own| own.upcoming_record() - 1)
+        self.protection().map_or(0, |protection| protection.upcoming_record() - 1)
     }
 
     /// Whether the standby lets this node do what it must know of from `record`.
     pub fn permit(&mut self, now: BootTime, record: u64) -> Permit {
-        self.role.replication().map_or(Permit::Granted, |own| own.permit(now, record))
+        self.role
+            .replication()
+            .map_or(Permit::Granted, |replication| replication.permit(now, record))
     }
 
     /// Answers once the standby has. Returns the caller if there is none to ask.
@@ -237,7 +241,10 @@ impl<R> Session<R> {
         out: &mut Effects<R>,
     ) -> Outcome {
         let is_reachable = !self.is_shut && !self.is_suspended();
-        let open = self.owner().map(|owner| &owner.unanswered).filter(|own| own.is_open(request));
+        let open = self
+            .owner()
+            .map(|owner| &owner.unanswered)
+            .filter(|unanswered| unanswered.is_open(request));
         let kept = open.map(Unanswered::kept_bytes);
         let (bytes, budget) = (answer.payload.len(), &self.charge.budget);
         let queued = match kept {
@@ -270,7 +277,10 @@ impl<R> Session<R> {
     fn conclude(&mut self, request: &ClientRequest, out: &mut Effects<R>) {
         let has_succeeded = matches!((request, self.profile.client()),
             (ClientRequest::Numbered(id), Some(client)) if client.acks.contains(*id));
-        let answer = self.profile.protocol().and_then(|own| own.conclusion(request, has_succeeded));
+        let answer = self
+            .profile
+            .protocol()
+            .and_then(|protocol| protocol.conclusion(request, has_succeeded));
         let Some(answer) = answer else { return };
         // The limit for unanswered requests bounds these.
         let is_reachable = !self.is_shut && !self.is_suspended();
@@ -320,11 +330,19 @@ impl<R> Session<R> {
     }
 
     /// Applies a record of an owner, with its number. `None` if it is refused.
-    pub fn on_record(&mut self, now: Instant, record: (NodeRun, u64, Record)) -> Option<Applied> {
+    pub fn on_record(
+        &mut self,
+        now: Instant,
+        owner: NodeRun,
+        number: u64,
+        record: Record,
+    ) -> Option<Applied> {
         let Role::Standby(standby) = &mut self.role else { return None };
+        if !standby.accept_record(owner, number) {
+            return None;
+        }
         let (limits, recent) = (self.charge.budget.limits, &mut self.recent);
-        let applied =
-            standby.apply((now, limits.unacknowledged), record, &mut self.profile, recent);
+        let applied = standby.apply(now, limits.unacknowledged, record, &mut self.profile, recent);
         if applied == Some(Applied::Ended) {
             self.role = Role::Simple;
         }

@@ -61,6 +61,13 @@ impl<R> Default for Owner<R> {
     }
 }
 
+/// A message that has no number yet.
+pub(super) struct NewMessage {
+    pub(super) record: MessageRecord,
+    /// Whether its sender can offer it again, so that it may be rejected for lack of room.
+    pub(super) is_repeatable: bool,
+}
+
 impl<R> Owner<R> {
     pub(super) fn protection(&self) -> Option<&Protection<Held<R>>> {
         self.replication.as_ref().map(|replication| &replication.protection)
@@ -71,8 +78,9 @@ impl<R> Owner<R> {
     pub(super) fn push(
         &mut self,
         now: Instant,
-        (outbox, budget): (&mut Outbox<R>, &Budget),
-        (mut message, is_repeatable): (MessageRecord, bool),
+        outbox: &mut Outbox<R>,
+        budget: &Budget,
+        NewMessage { record: mut message, is_repeatable }: NewMessage,
         out: &mut Effects<R>,
     ) -> Result<Queued, DeliverError> {
         let MessageRecord { ref frame, expires_at, publication, .. } = message;

@@ -76,9 +76,9 @@ pub struct Client {
     pub shows_joins: bool,
 }
 
-/// The wishes of a client in the request that opens its connection.
+/// The options of a client in the request that opens its connection.
 #[derive(Default, Clone)]
-pub struct Wishes {
+pub struct ConnectOptions {
     pub encoding: Option<&'static dyn Protocol>,
     pub replay: Replay,
 }
@@ -172,16 +172,16 @@ impl Profile {
     }
 
     /// Takes what a new client has asked for in its request.
-    pub fn set_wishes(&mut self, Wishes { encoding, replay }: Wishes) {
+    pub fn set_options(&mut self, ConnectOptions { encoding, replay }: ConnectOptions) {
         if encoding.is_some() {
             self.labels_mut().encoding = encoding;
         }
         if !replay.is_empty() {
-            self.follows_mut().set_wish(replay);
+            self.follows_mut().set_requested(replay);
         }
     }
 
-    /// Applies a backend's `replay` to the histories that the connection has joined. False if it has none, and wishes for none.
+    /// Applies a backend's `replay` to the histories that the connection has joined. False if it has none, and asks for none.
     pub fn prefer(&mut self, replay: &Replay) -> bool {
         let follows = self.labels.as_mut().and_then(|labels| labels.follows.as_mut());
         follows.map(|follows| follows.prefer(replay)).is_some()

@@ -43,5 +43,5 @@ pub trait Protocol: Sync {
     }
 
     /// The last message of a connection that a backend closes.
-    fn farewell(&self, frame: &CloseFrame) -> Option<Message>;
+    fn closing_message(&self, frame: &CloseFrame) -> Option<Message>;
 }

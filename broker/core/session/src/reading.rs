@@ -64,6 +64,15 @@ pub enum Due<'p> {
     Early(&'p Post),
 }
 
+/// The result of a read of a history.
+#[derive(Clone, Copy)]
+pub struct PageRead<'a> {
+    pub topic: &'a Topic,
+    /// Where the reader wanted to begin.
+    pub asked: Start,
+    pub page: &'a Page,
+}
+
 impl<R> Session<R> {
     /// A published message of a history has arrived. It is `None` if it leaves the connection out. `queue` queues it. True if a
     /// reader must be started.
@@ -101,7 +110,7 @@ impl<R> Session<R> {
 
     fn keep_early(&mut self, position: Position, message: Option<&Outgoing<'_>>) {
         let (budget, early) = (&self.charge.budget, &mut self.profile.follows_mut().early);
-        if budget.has_room(message.map_or(0, |own| own.post.body.bytes()), early.cost()) {
+        if budget.has_room(message.map_or(0, |message| message.post.body.bytes()), early.cost()) {
             early.keep(position, message.map(Outgoing::to_keep));
         }
     }
@@ -122,11 +131,11 @@ impl<R> Session<R> {
         Some(follow.start)
     }
 
-    /// Queues a page that was read from `asked`. Also returns the gap that the client was told of.
+    /// Queues a page. Also returns the gap that the client was told of.
     pub fn on_page(
         &mut self,
-        (now, topic, asked): (Instant, &Topic, Start),
-        page: &Page,
+        now: Instant,
+        PageRead { topic, asked, page }: PageRead<'_>,
         out: &mut Effects<R>,
         mut queue: impl FnMut(&mut Session<R>, &mut Effects<R>, Due<'_>) -> Outcome,
     ) -> (Next, Option<Gap>) {
@@ -258,15 +267,15 @@ impl<R> Session<R> {
     /// Whether the connection still takes messages from the history of a topic.
     pub fn reads(&self, topic: TopicId) -> bool {
         let follow = self.profile.follows().and_then(|follows| follows.by_topic.get(&topic));
-        follow.is_some_and(|own| !self.is_over() || self.is_catching_up() && own.is_behind())
+        follow.is_some_and(|follow| !self.is_over() || self.is_catching_up() && follow.is_behind())
     }
 
     /// Whether the connection has a position in the history of a topic.
     pub fn has_begun(&self, topic: TopicId) -> bool {
         self.profile
             .follows()
-            .and_then(|own| own.by_topic.get(&topic))
-            .is_some_and(|own| own.has_begun)
+            .and_then(|follows| follows.by_topic.get(&topic))
+            .is_some_and(|follow| follow.has_begun)
     }
 
     /// The number of messages that the client has not taken or acknowledged.
@@ -281,7 +290,9 @@ impl<R> Session<R> {
         mut message: Message,
         position: Position,
     ) -> Result<outbox::Position, DeliverError> {
-        if let Some(encoding) = self.profile.encoding().filter(|own| own.has_one_position()) {
+        if let Some(encoding) =
+            self.profile.encoding().filter(|encoding| encoding.has_one_position())
+        {
             let positions = self.profile.follows_mut().positions_with(now, position);
             message = encoding.with_positions(message, &positions);
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use posthorn_types::connection::recent::Recent;
+use posthorn_types::connection::recent::PostKeys;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::publication::Received;
 
@@ -63,24 +63,26 @@ impl Standby {
         }
     }
 
-    /// `None` if the record is refused: an earlier one is missing, or this node takes the connection over.
+    /// Counts the record with this number. False if it is refused: an earlier one is missing, or this node takes the connection over.
+    pub(super) fn accept_record(&mut self, owner: NodeRun, number: u64) -> bool {
+        owner == self.owner && !self.is_taking_over && self.messages.accept_record(number)
+    }
+
+    /// Applies a record that was accepted. `None` for a whole copy, which only begins a standby.
     pub(super) fn apply(
         &mut self,
-        (now, limits): (Instant, ResendLimits),
-        (owner, number, record): (NodeRun, u64, Record),
+        now: Instant,
+        limits: ResendLimits,
+        record: Record,
         profile: &mut Profile,
-        recent: &mut Recent<Queued>,
+        recent: &mut PostKeys<Queued>,
     ) -> Option<Applied> {
-        if owner != self.owner || self.is_taking_over || !self.messages.accept_record(number) {
-            return None;
-        }
         match record {
             Record::Copy(_) => return None,
             Record::Message(message) => {
-                let MessageRecord { number, frame, expires_at, publication, key, position } =
-                    *message;
+                let MessageRecord { key, position, .. } = *message;
                 position.into_iter().for_each(|at| profile.follows_mut().on_copied(at));
-                self.messages.on_numbered(now, limits, number, publication, (frame, expires_at));
+                self.messages.on_numbered(now, limits, *message);
                 if let Some((key, fingerprint)) = key {
                     recent.on_accepted(now, key, fingerprint, Queued::Kept);
                 }

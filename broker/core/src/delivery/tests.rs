@@ -10,7 +10,7 @@ use posthorn_cluster::liveness::BootTime;
 use posthorn_cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
 use posthorn_cluster::zones::Zones;
 use posthorn_session::budget::{BudgetLimits, Sum};
-use posthorn_session::profile::{Client, Wishes};
+use posthorn_session::profile::{Client, ConnectOptions};
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::OutboxLimits;
 use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
@@ -82,8 +82,9 @@ pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
 /// Opens the connection of a reliable client, in one group.
 pub(super) fn open(node: &Delivery<TestHost>, id: u8, group: &str) -> Arc<Handle<TestHost>> {
     let protocol = posthorn_session::encodings::named("json.reliable.webpubsub.azure.v1");
-    let (client, wishes) = (Some(Client { protocol, ..Client::default() }), Wishes::default());
-    let connection = NewConnection { info: info(id), owner: HERE, client, wishes, attachment: () };
+    let (client, options) =
+        (Some(Client { protocol, ..Client::default() }), ConnectOptions::default());
+    let connection = NewConnection { info: info(id), owner: HERE, client, options, attachment: () };
     let handle = node.commands.open(connection, [group.into()]).handle;
     node.members.show(&handle);
     handle

@@ -62,18 +62,18 @@ enum Arriving {
 impl Kind {
     pub(crate) fn of(id: ConnectionId) -> Kind {
         [Kind::Plain, Kind::Reliable, Kind::TwoCopies, Kind::TwoCopies]
-            [id.spread() as usize / 7 % 4]
+            [id.hash64() as usize / 7 % 4]
     }
 }
 
 /// Half of the plain clients see positions and notices.
 pub(crate) fn has_envelope(id: ConnectionId) -> bool {
-    Kind::of(id) == Kind::Plain && (id.spread() / 64).is_multiple_of(2)
+    Kind::of(id) == Kind::Plain && (id.hash64() / 64).is_multiple_of(2)
 }
 
 /// Several connections share a user. Backends send nothing to the name that stands for those of visitors.
 pub(crate) fn user_of(id: ConnectionId) -> Arc<str> {
-    if is_visitor(id) { "visitor".into() } else { format!("user-{}", id.spread() % 3).into() }
+    if is_visitor(id) { "visitor".into() } else { format!("user-{}", id.hash64() % 3).into() }
 }
 
 impl World {
@@ -155,7 +155,9 @@ impl World {
         {
             match next {
                 Arriving::Message(message) => self.receive(id, written, &message),
-                Arriving::Ping(position) => _ = handle.with(|own, out| own.on_pong(position, out)),
+                Arriving::Ping(position) => {
+                    _ = handle.with(|session, out| session.on_pong(position, out));
+                }
             }
         }
     }

@@ -29,7 +29,7 @@ pub(crate) enum Happened {
     WatchOutlivedRun,
     /// A connection has moved twice during one call for its group.
     MovedTwice,
-    /// The home of a history has crashed before it sent the last message to the readers.
+    /// The primary of a history has crashed before it sent the last message to the readers.
     LastMessageHeld,
     /// A node was drained completely: it left no `$disconnect` calls to other nodes.
     Drained,

@@ -16,7 +16,7 @@ use crate::process::Process;
 use crate::raft::{Raft, is_majority};
 use crate::world::{DELAY_MAX, World};
 
-const PATIENCE: Duration = Duration::from_millis(3000);
+const NODE_TIMEOUT: Duration = Duration::from_millis(3000);
 const ABSENCE_MAX: Duration = Duration::from_millis(4000);
 /// A member that has not answered for this long does not count as live.
 const SILENCE_MAX: Duration = Duration::from_millis(300);
@@ -55,7 +55,7 @@ impl World {
             life,
             disk,
             begins_at: self.raft.log.len(),
-            detector: FailureDetector::new(PATIENCE),
+            detector: FailureDetector::new(NODE_TIMEOUT),
             membership: Membership::new(rules),
             heard: BTreeMap::new(),
             evicting: BTreeSet::new(),

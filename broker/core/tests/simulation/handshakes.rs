@@ -47,7 +47,7 @@ impl Handshake {
     /// For a client that is no visitor. A few get their user only from `$connect`.
     pub(crate) fn of(id: ConnectionId) -> Handshake {
         let grant = Grant { user: Some(user_of(id).to_string()), ..Grant::default() };
-        let user = (!id.spread().is_multiple_of(5)).then(|| user_of(id));
+        let user = (!id.hash64().is_multiple_of(5)).then(|| user_of(id));
         Handshake { user, grant, ..Handshake::default() }
     }
 }

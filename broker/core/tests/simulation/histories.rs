@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_core::auth::scope::Scope;
+use posthorn_core::cluster::assignments::{Step, partition_of};
 use posthorn_core::cluster::directory::{Command as Entry, Directory};
-use posthorn_core::cluster::homes::{Step, partition_of};
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::recent::IdempotencyKey;
 use posthorn_core::ids::ConnectionId;
@@ -132,10 +132,10 @@ impl Histories {
         let Entry::Update { run, update } = entry else { return };
         let is_new = truth.is_current(*run)
             && truth.run(*run).is_some_and(|own| own.updates < update.number);
-        for change in update.homes.iter().filter(|_| is_new) {
+        for change in update.assignments.iter().filter(|_| is_new) {
             let before = truth.assignment(change.partition);
             self.steps.extend((before.term == change.term).then_some(change.step));
-            if (change.step, before.term, before.home.or(before.standby))
+            if (change.step, before.term, before.primary.or(before.standby))
                 == (Step::Claim, change.term, None)
             {
                 let topics = names().map(|name| topic_of(name).id());
@@ -242,7 +242,7 @@ impl World {
         let index = self.chance.below(self.machines.len() as u64) as usize;
         let Some(process) = &self.machines[index].process else { return false };
         let (outcome, deadline) = (Arc::<Mutex<_>>::default(), self.start + self.now + TIMEOUT);
-        // Some callers lose patience while their call is still on its way.
+        // Some callers time out while their call is still on its way.
         *attempt = Some((process.life, self.now + self.chance.up_to(TIMEOUT * 2), outcome.clone()));
         match what {
             What::Publish(message, _) => {

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use posthorn_core::delivery::joining::{Grant, NewConnection};
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::message::history::Start;
-use posthorn_core::session::profile::Wishes;
+use posthorn_core::session::profile::ConnectOptions;
 
 use crate::histories::topic_of;
 use crate::host::{Delivery, Handle};
@@ -46,8 +46,8 @@ impl World {
 
     fn join(&mut self) -> Arc<Handle> {
         let run = self.machines[0].process.as_ref().and_then(|own| own.run()).expect("a run");
-        let (info, wishes) = (info(ConnectionId::from_random([1; 16])), Wishes::default());
-        let connection = NewConnection { info, owner: run, client: None, wishes, attachment: () };
+        let (info, options) = (info(ConnectionId::from_random([1; 16])), ConnectOptions::default());
+        let connection = NewConnection { info, owner: run, client: None, options, attachment: () };
         let joining = self.delivery().commands.open(connection, []);
         let grant = Grant { groups: vec!["long".into()], ..Grant::default() };
         let handle = joining.handle.clone();

@@ -1,10 +1,10 @@
-//! Lets the home of a history crash after its standby has the last message, and before readers have it.
+//! Lets the primary of a history crash after its standby has the last message, and before readers have it.
 //!
 //! No later message reveals the gap, so readers must look for it themselves.
 
 use std::time::Duration;
 
-use posthorn_core::cluster::homes::partition_of;
+use posthorn_core::cluster::assignments::partition_of;
 use posthorn_core::connection::message::Message;
 use posthorn_core::delivery::request::PeerRequest;
 use posthorn_core::message::command::{AudienceRequest, Command};
@@ -25,8 +25,8 @@ impl World {
     pub(crate) fn crash_at_last_message(&mut self) {
         let audience = Audience::Group("long".into());
         let topic = Topic { api: "api".into(), stage: "stage".into(), audience };
-        let home = self.truth.assignment(partition_of(topic.id())).home;
-        let Some(index) = home.filter(|_| self.is_gentle).map(|run| run.node.0 as usize) else {
+        let primary = self.truth.assignment(partition_of(topic.id())).primary;
+        let Some(index) = primary.filter(|_| self.is_gentle).map(|run| run.node.0 as usize) else {
             return;
         };
         let Some(process) = &self.machines[index].process else { return };

@@ -16,7 +16,7 @@ use posthorn_core::ids::{ConnectionId, NodeRun};
 use posthorn_core::message::outcome::Answered;
 use posthorn_core::message::permissions::Permissions;
 use posthorn_core::protocol::envelope::Envelope;
-use posthorn_core::session::profile::{Client, Wishes};
+use posthorn_core::session::profile::{Client, ConnectOptions};
 use posthorn_core::session::{Session, Work};
 
 use crate::clients::{Kind, has_envelope};
@@ -70,7 +70,7 @@ impl Task {
             cause,
             Some(CloseCause::ByBackend(_) | CloseCause::Drained(_) | CloseCause::Expired)
         );
-        let may_go_on = self.handle.read(|own| own.is_suspended() || own.has_moved());
+        let may_go_on = self.handle.read(|session| session.is_suspended() || session.has_moved());
         if claims_all && !may_go_on && frame != CloseFrame::missed_messages() {
             out.push(Effect::AllSent(id));
         }
@@ -96,11 +96,12 @@ impl Process {
                 ..Client::default()
             });
         }
-        let wishes = Wishes { encoding: has_envelope(id).then_some(&Envelope::Json), replay };
+        let options =
+            ConnectOptions { encoding: has_envelope(id).then_some(&Envelope::Json), replay };
         let authorize =
             |user: Arc<str>| Authorized { principal_id: (*user).into(), context: Vec::new() };
         let info = ConnectionInfo { authorized: user.map(authorize).map(Box::new), ..info(id) };
-        let connection = NewConnection { info, owner: run, client, wishes, attachment: () };
+        let connection = NewConnection { info, owner: run, client, options, attachment: () };
         let joining = self.delivery.commands.open(connection, groups);
         let task = Task::new(machine, joining.handle.clone(), false);
         self.connections.insert(id, Task { joining: Some((joining, grant)), ..task });
@@ -194,7 +195,8 @@ impl Process {
         }
         let writes = task.upgraded && !task.is_suspended && !task.is_stalled;
         let bytes_max = if writes { 1000 } else { 0 };
-        let work = task.handle.with(|own, out| own.take_work(now, (writes, bytes_max), out));
+        let work =
+            task.handle.with(|session, out| session.take_work(now, (writes, bytes_max), out));
         let Work { messages, ping, close, .. } = work.unwrap_or_default();
         if !messages.is_empty() || ping.is_some() {
             out.push(Effect::Write { id, messages: messages.into_vec(), ping });

@@ -31,7 +31,7 @@ const ELECTION: Duration = Duration::from_millis(500);
 pub(crate) const STEP: Duration = Duration::from_millis(20);
 pub(crate) const DELAY_MAX: Duration = Duration::from_millis(150);
 const STEPS: u64 = 1200;
-/// Several times the sum of the leader's patience, the longest delay and a few calls, because one change of the
+/// Several times the sum of the leader's node timeout, the longest delay and a few calls, because one change of the
 /// membership may have to wait for another.
 const SETTLING_STEPS: u64 = 1500;
 /// Longer than a copy is kept that nobody needs.
@@ -118,7 +118,7 @@ impl World {
             [1, 3, 3, 5][chance.below(4) as usize]
         };
         let machines = (0..size + if is_gentle { 0 } else { 2 }).map(|index| Machine {
-            // The fastest clock is 1.4 times as fast as the slowest. The limit is patience / lease.
+            // The fastest clock is 1.4 times as fast as the slowest. The limit is node_timeout / lease.
             rate: 850 + chance.below(341),
             offset: Duration::from_secs(chance.below(1000)),
             disk: None,

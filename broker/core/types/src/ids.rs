@@ -71,7 +71,7 @@ impl ConnectionId {
     }
 
     /// A number whose lower 63 bits are uniformly distributed over IDs.
-    pub const fn spread(&self) -> u64 {
+    pub const fn hash64(&self) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = self.0;
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }

@@ -37,7 +37,7 @@ use tracing::{info, warn};
 
 use crate::backends::facts::{ClientFacts, next_origin};
 use crate::backends::gate::OwnerGate;
-use crate::backends::inbound::Inbound;
+use crate::backends::inbound::{DisconnectCall, Inbound};
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
 
@@ -287,8 +287,14 @@ impl DisconnectRetrier {
         if let Some(span) = span.recording() {
             span.set("posthorn.attempt", i64::from(*failures) + 1);
         }
-        let call = (hub.as_deref(), *failures, span);
-        match self.inbound.disconnect(stages, &info, (*origin, &gate), cause, call).await {
+        let call = DisconnectCall {
+            info: &info,
+            origin: *origin,
+            cause,
+            hub: hub.as_deref(),
+            failures: *failures,
+        };
+        match self.inbound.disconnect(stages, call, &gate, span).await {
             Ok(()) => Attempt::Settled,
             Err(error) => {
                 let trace = trace.get().filter(|trace| trace.is_sampled);

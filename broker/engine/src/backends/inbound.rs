@@ -47,6 +47,16 @@ const THROTTLED_MAX: u16 = 1000;
 /// How often a Lambda function is called again after a timeout. Lambda itself repeats asynchronous events as often.
 const FUNCTION_REPETITIONS_MAX: u32 = 2;
 
+/// One attempt to tell the backend that a connection has ended.
+pub(super) struct DisconnectCall<'a> {
+    pub(super) info: &'a ConnectionInfo,
+    pub(super) origin: Origin,
+    pub(super) cause: &'a CloseCause,
+    pub(super) hub: Option<&'a ClientFacts>,
+    /// The number of earlier attempts that failed.
+    pub(super) failures: u32,
+}
+
 #[derive(Clone)]
 pub struct Inbound {
     /// Larger replies are not sent. The client gets an error instead.
@@ -210,16 +220,15 @@ impl Inbound {
         batch::spawn(call.run());
     }
 
-    /// Calls `$disconnect` once. `failures` is the number of earlier calls that failed. An error means that the call
-    /// should be repeated.
+    /// Calls `$disconnect` once. An error means that the call should be repeated.
     pub(super) async fn disconnect(
         &self,
         stages: &Stages,
-        info: &ConnectionInfo,
-        (origin, gate): (Origin, &Arc<dyn Gate>),
-        cause: &CloseCause,
-        (hub, failures, span): (Option<&ClientFacts>, u32, TraceSpan),
+        call: DisconnectCall<'_>,
+        gate: &Arc<dyn Gate>,
+        span: TraceSpan,
     ) -> Result<(), CallError> {
+        let DisconnectCall { info, origin, cause, hub, failures } = call;
         let Some(stage) = stages.of(info) else {
             let (api_id, stage) = (&info.endpoint.api_id, &info.endpoint.stage);
             let unknown = format!("this node's configuration has no stage `{stage}` of `{api_id}`");

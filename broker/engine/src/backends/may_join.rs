@@ -29,7 +29,7 @@ use crate::delivery::ConnectionHandle;
 const PRESENCE_HEADER: &str = "posthorn-presence";
 
 /// A join that waits for its consent. It can be cancelled until this is dropped.
-pub struct Question {
+pub struct ConsentRequest {
     handle: Arc<ConnectionHandle>,
     stage: Arc<Stage>,
     route: Route,
@@ -50,15 +50,15 @@ pub enum NoConsent {
     Failed,
 }
 
-impl Question {
+impl ConsentRequest {
     /// `None` if the connection's client cannot join groups by itself.
     pub fn new(
         (stage, route): (&Arc<Stage>, &Route),
         in_flight: &InFlight,
         group: &Arc<str>,
-    ) -> Option<Question> {
+    ) -> Option<ConsentRequest> {
         let handle = in_flight.handle.clone();
-        Some(Question {
+        Some(ConsentRequest {
             id: with_consents(&handle, |consents| consents.ask(group))?,
             stage: stage.clone(),
             route: route.clone(),
@@ -91,7 +91,7 @@ impl Question {
     }
 
     async fn call(&self) -> (u16, Option<PresenceRole>) {
-        let Question { handle, stage, route, .. } = self;
+        let ConsentRequest { handle, stage, route, .. } = self;
         let (info, span, started) = (&handle.info, begin_span(), Instant::now());
         let request = request(span.context());
         let client = handle.read(|session| ClientFacts::new(&session.profile, info));
@@ -121,7 +121,7 @@ impl Question {
     }
 }
 
-impl Drop for Question {
+impl Drop for ConsentRequest {
     fn drop(&mut self) {
         with_consents(&self.handle, |consents| consents.end(self.id));
     }

@@ -55,7 +55,7 @@ impl Protocols {
     /// The same for a connection that this node has taken over.
     pub fn on_taken_over(&self, handle: &Arc<ConnectionHandle>) {
         if let Some((protocol, state)) =
-            self.0.iter().find_map(|own| Some((own, own.adopt(handle)?)))
+            self.0.iter().find_map(|protocol| Some((protocol, protocol.adopt(handle)?)))
         {
             handle.attachment.protocol_state.get_or_init(|| state);
             protocol.on_taken_over(handle);

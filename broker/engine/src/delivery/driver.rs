@@ -16,7 +16,7 @@ use posthorn_consensus::Consensus;
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::{Event, Host, Known, LeaseStatus, Responder, Then};
 use posthorn_core::delivery::request::{Broadcast, Lost, PeerReply, PeerRequest, ReplyHandler};
-use posthorn_fabric::{Fabric, LANES, PostError, PostRefused};
+use posthorn_fabric::{Destination, Fabric, LANES, PostError, PostRefused};
 use posthorn_routing::stages::Stages;
 use posthorn_runtime::load::Load;
 use posthorn_runtime::telemetry::{Metrics, Posted};
@@ -98,7 +98,8 @@ impl Driver {
                 PostError::Unknown => Lost::Unknown,
             }));
         };
-        self.fabric.post(&peer, (to.incarnation, lane), frame, reply, timeout);
+        let destination = Destination { incarnation: to.incarnation, order_key: lane };
+        self.fabric.post(&peer, destination, frame, reply, timeout);
     }
 
     fn forward(

@@ -56,7 +56,7 @@ impl Online {
         self.groups.lock().values().for_each(|group| group.joined.notify_one());
         if self.delivery.host.stages.load().all().any(|stage| !stage.topics.is_empty()) {
             let is_shown = |handle: &Arc<ConnectionHandle>| {
-                handle.read(|own| own.profile.is_visible && !own.is_copy())
+                handle.read(|session| session.profile.is_visible && !session.is_copy())
             };
             self.delivery
                 .registry
@@ -74,7 +74,7 @@ impl Online {
             .stages
             .load()
             .of(&handle.info)
-            .is_some_and(|own| !own.topics.is_empty())
+            .is_some_and(|stage| !stage.topics.is_empty())
         {
             let groups = handle.read(|session| session.profile.groups().clone());
             groups.iter().for_each(|group| self.on_joined(handle, group));
@@ -84,7 +84,7 @@ impl Online {
     /// The members of the group may be locked.
     pub fn on_joined(self: &Arc<Online>, handle: &ConnectionHandle, group: &str) {
         let stages = self.delivery.host.stages.load();
-        let default = stages.of(&handle.info).and_then(|own| own.topics.presence(group));
+        let default = stages.of(&handle.info).and_then(|stage| stage.topics.presence(group));
         if default.is_some() && handle.read(|session| gets_list(&session.profile, group, default)) {
             let mut groups = self.groups.lock();
             let group = groups

@@ -91,6 +91,14 @@ struct Publish {
     respond: AudienceResponder,
 }
 
+/// A message of a client for a group.
+struct GroupMessage {
+    group: Arc<str>,
+    content: Content,
+    /// Whether the sender is left out.
+    no_echo: bool,
+}
+
 impl Publishers {
     pub fn new(delivery: &Arc<Delivery>) -> Arc<Publishers> {
         let (consensus, load) = (delivery.host.consensus.clone(), delivery.host.load.clone());
@@ -108,7 +116,7 @@ impl Publishers {
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
         let publisher = Publisher::Client { sender: sender.clone(), ends_stream: false };
-        self.publish_as((sender, publisher), group, content, no_echo, respond);
+        self.publish_as(sender, publisher, GroupMessage { group, content, no_echo }, respond);
     }
 
     /// The same, for the message that ends a stream of the client.
@@ -121,15 +129,14 @@ impl Publishers {
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
         let publisher = Publisher::Client { sender: sender.clone(), ends_stream: true };
-        self.publish_as((sender, publisher), group, content, no_echo, respond);
+        self.publish_as(sender, publisher, GroupMessage { group, content, no_echo }, respond);
     }
 
     fn publish_as(
         self: &Arc<Publishers>,
-        (sender, publisher): (&ConnectionHandle, Publisher),
-        group: Arc<str>,
-        content: Content,
-        no_echo: bool,
+        sender: &ConnectionHandle,
+        publisher: Publisher,
+        GroupMessage { group, content, no_echo }: GroupMessage,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
         let mut span = TraceSpan::begin(SpanKind::Server, "publish", None);

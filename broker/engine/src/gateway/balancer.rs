@@ -127,8 +127,9 @@ impl Balancer {
             if count > 0 {
                 let latest =
                     epoch_ms().saturating_sub(self.settings.age_min_s.0.as_millis() as u64);
-                let all =
-                    registry.iter().map(|own| (socket_opened_at_ms(&own), own.info.connection));
+                let all = registry
+                    .iter()
+                    .map(|handle| (socket_opened_at_ms(&handle), handle.info.connection));
                 oldest.ids.extend(all.filter(|(at, _)| *at <= latest));
                 oldest.ids.sort_unstable_by(|one, other| other.cmp(one));
                 oldest.listed_at = Some(Instant::now());
@@ -138,7 +139,8 @@ impl Balancer {
             && let Some((_, id)) = oldest.ids.pop()
         {
             let Some(handle) = registry.get(id) else { continue };
-            let has_socket = handle.read(|own| own.profile.is_visible && !own.is_suspended());
+            let has_socket =
+                handle.read(|session| session.profile.is_visible && !session.is_suspended());
             let is_movable = has_socket && self.gateway.clients.is_movable(&handle);
             count -= u64::from(is_movable && handle.close(cause.clone()));
         }
@@ -153,6 +155,7 @@ pub async fn move_to(gateway: &Gateway, handle: &Arc<ConnectionHandle>, run: Nod
 /// A connection keeps its age when it moves. Going by that would close the same clients again and again.
 fn socket_opened_at_ms(handle: &ConnectionHandle) -> u64 {
     let recovery = handle.attachment.recovery.as_ref();
-    let returned_at_ms = recovery.map_or(0, |own| own.returned_at_ms.load(Ordering::Relaxed));
+    let returned_at_ms =
+        recovery.map_or(0, |recovery| recovery.returned_at_ms.load(Ordering::Relaxed));
     returned_at_ms.max(handle.info.connected_at_ms)
 }

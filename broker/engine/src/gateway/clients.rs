@@ -77,7 +77,7 @@ impl Clients {
         if let Some(recovery) = &handle.attachment.recovery {
             recovery.returned_at_ms.store(epoch_ms(), Ordering::Relaxed);
         }
-        self.protocols.of(handle).into_iter().for_each(|own| own.on_recovered(handle));
+        self.protocols.of(handle).into_iter().for_each(|protocol| protocol.on_recovered(handle));
         self.delivery.host.metrics.edge.recovered.increment(1);
     }
 
@@ -118,7 +118,7 @@ impl Clients {
     /// The connection has ended or moved. It may be called again.
     pub fn let_go(&self, handle: &Arc<ConnectionHandle>) {
         self.delivery.local.end(handle);
-        self.protocols.of(handle).into_iter().for_each(|own| own.on_ended(handle));
+        self.protocols.of(handle).into_iter().for_each(|protocol| protocol.on_ended(handle));
         // A client that waits for the connection looks for it again.
         drop(handle.attachment.take_recovery_request());
     }

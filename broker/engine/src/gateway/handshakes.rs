@@ -10,7 +10,7 @@ use posthorn_routing::auth::clients::Accepted;
 use posthorn_routing::auth::hubs::{HubClient, HubRequest};
 use posthorn_routing::auth::refusal::Rejection;
 use posthorn_routing::stages::{Stage, request_record};
-use posthorn_session::profile::Wishes;
+use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::Verdict;
 use posthorn_types::connection_info::{ConnectionInfo, TAGS};
 use posthorn_types::ids::NodeRun;
@@ -42,6 +42,14 @@ pub struct Handshakes {
     delivery: Arc<Delivery>,
     inbound: Arc<Inbound>,
     protocols: Arc<Protocols>,
+}
+
+/// A client that may connect, and what it has asked for.
+pub struct AuthorizedClient<'a> {
+    pub hub_client: Option<HubClient>,
+    pub options: ConnectOptions,
+    /// The groups of its token.
+    pub groups: &'a [Arc<str>],
 }
 
 impl Handshakes {
@@ -93,21 +101,20 @@ impl Handshakes {
         }
     }
 
-    /// Creates the handle of a new connection. From now on, this node accepts messages for it. `groups` are those of
-    /// its token.
+    /// Creates the handle of a new connection. From now on, this node accepts messages for it.
     pub fn begin(
         &self,
-        (info, owner): (ConnectionInfo, NodeRun),
+        info: ConnectionInfo,
+        owner: NodeRun,
         stage: &Stage,
-        (client, wishes): (Option<HubClient>, Wishes),
-        groups: &[Arc<str>],
+        AuthorizedClient { hub_client: client, options, groups }: AuthorizedClient<'_>,
     ) -> Joining {
         // The client must get nothing of groups that the answer to `$connect` may replace.
         let groups = if replaces_groups(stage) { &[] } else { groups }.iter().cloned();
         let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
         let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
         let client = client.and_then(|client| self.protocols.open(&client, &attachment));
-        let connection = NewConnection { info, owner, client, wishes, attachment };
+        let connection = NewConnection { info, owner, client, options, attachment };
         let joining = self.delivery.commands.open(connection, groups);
         add_tags(&joining.handle, joining.handle.info.context(TAGS));
         joining
@@ -153,7 +160,8 @@ impl Handshakes {
                 answer.apply(joining).await;
             }
             handle.read(|session| {
-                if let Some(client) = session.profile.client().filter(|own| own.protocol.is_some())
+                if let Some(client) =
+                    session.profile.client().filter(|client| client.protocol.is_some())
                 {
                     answer.subprotocol = Some(client.subprotocol.to_string());
                 }

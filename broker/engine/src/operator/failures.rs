@@ -98,7 +98,7 @@ fn matching(mut failure: Failure, filter: &ListFailuresRequest) -> Option<Failur
     let reason = failure.reason().as_str_name().trim_start_matches("FAILURE_REASON_");
     if !has_text(&failure.integration_id) && !has_text(reason) {
         failure.requests.retain(|one| {
-            [&one.connection_id, &one.request_id, &one.error].into_iter().any(|own| has_text(own))
+            [&one.connection_id, &one.request_id, &one.error].into_iter().any(|text| has_text(text))
         });
     }
     (!failure.requests.is_empty()).then_some(failure)

@@ -68,10 +68,10 @@ impl Operator {
         let groups = counted.await.unwrap_or_default().into_iter().map(|(name, size)| Group {
             name: name.to_string(),
             connections: size.connections,
-            history: size.history.map(|own| HistorySize {
-                messages: own.messages,
-                bytes: own.bytes,
-                has_ended: own.has_ended,
+            history: size.history.map(|history| HistorySize {
+                messages: history.messages,
+                bytes: history.bytes,
+                has_ended: history.has_ended,
             }),
         });
         ListGroupsResponse { groups: groups.collect(), ..ListGroupsResponse::default() }

@@ -92,26 +92,30 @@ impl Ack {
         let (handle, is_sent) = (handle.clone(), AtomicBool::new(false));
         let ack = Ack { handle, ack_id, invocation_id: None, is_sent };
         let has_succeeded = |id| {
-            ack.handle.read(|own| own.profile.client().is_some_and(|own| own.acks.contains(id)))
+            ack.handle.read(|session| {
+                session.profile.client().is_some_and(|client| client.acks.contains(id))
+            })
         };
         if ack_id.is_some_and(has_succeeded) {
             ack.send(Err(AckError::Duplicate));
             return None;
         }
         if let Some(ack_id) = ack_id {
-            ack.handle.with(|own, out| own.on_request(&ClientRequest::Numbered(ack_id), out));
+            ack.handle
+                .with(|session, out| session.on_request(&ClientRequest::Numbered(ack_id), out));
         }
         Some(ack)
     }
 
     /// The client expects the reply in a response to its invocation.
     pub(super) fn set_invocation(&mut self, id: Box<str>) {
-        self.handle.with(|own, out| own.on_request(&ClientRequest::Named(id.clone()), out));
+        self.handle.with(|session, out| session.on_request(&ClientRequest::Named(id.clone()), out));
         self.invocation_id = Some(id);
     }
 
     fn respond(&self, id: &str, response: Message) -> Outcome {
-        self.handle.with(|own, out| own.answer(&ClientRequest::Named(id.into()), response, out))
+        self.handle
+            .with(|session, out| session.answer(&ClientRequest::Named(id.into()), response, out))
     }
 
     /// Tells the client the result of its request, if it asked for one. Only the first call counts.
@@ -136,8 +140,8 @@ impl Ack {
         let repeats = hub.pending_acks.lock().end(ack_id);
         let frame = ServerFrame::Ack { ack_id, result }.encode(hub.subprotocol.encoding());
         let send = move |handle: &Arc<ConnectionHandle>| {
-            let _ =
-                handle.with(|own, out| own.answer(&ClientRequest::Numbered(ack_id), frame, out));
+            let _ = handle
+                .with(|session, out| session.answer(&ClientRequest::Numbered(ack_id), frame, out));
             let result = result.and(Err(AckError::Duplicate));
             (0..repeats).for_each(|_| send_frame(handle, ServerFrame::Ack { ack_id, result }));
         };

@@ -138,7 +138,11 @@ impl GroupStates {
         let Some(subscribers) = by_topic.get_mut(&topic) else { return };
         // This node may have lost the connection and taken it over again.
         let id = handle.info.connection;
-        if subscribers.clients.get(&id).is_some_and(|own| std::ptr::eq(&*own.handle, handle)) {
+        if subscribers
+            .clients
+            .get(&id)
+            .is_some_and(|subscriber| std::ptr::eq(&*subscriber.handle, handle))
+        {
             subscribers.clients.remove(&id);
         }
         if subscribers.clients.is_empty() {

@@ -14,7 +14,7 @@ use posthorn_types::message::permissions::Permission::JoinLeaveGroup;
 
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::is_granted;
-use crate::backends::may_join::{NoConsent, Question};
+use crate::backends::may_join::{ConsentRequest, NoConsent};
 use crate::delivery::Delivery;
 use crate::delivery::online::Online;
 use crate::web_pubsub::client::{Ack, may};
@@ -52,7 +52,8 @@ impl Joins {
         if !is_granted(handle, None, route.limiter.as_ref()) {
             return ack.send(Err(AckError::TooManyRequests));
         }
-        let Some(mut question) = Question::new((stage, route), &in_flight, &join.group) else {
+        let Some(mut question) = ConsentRequest::new((stage, route), &in_flight, &join.group)
+        else {
             return;
         };
         let (joins, stage) = (self.clone(), stage.clone());
@@ -124,7 +125,7 @@ impl Joins {
         let may_leave = handle.with(|session, _| {
             let profile = &mut session.profile;
             let is_own = profile.consents_mut().is_some_and(|consents| {
-                consents.cancel(|own| *own == *group);
+                consents.cancel(|asked| *asked == *group);
                 consents.is_given(&group)
             });
             is_own
@@ -147,7 +148,7 @@ impl Joins {
 /// Keeps a request in flight until the backend has been told, so that a client cannot cause calls faster than they are made.
 fn wait_for_notifications(stage: Option<&Arc<Stage>>, in_flight: Arc<InFlight>) {
     let keys = [RouteKey::JOINED, RouteKey::LEFT];
-    if stage.is_some_and(|own| keys.iter().any(|key| own.routes.notification(key).is_some())) {
+    if stage.is_some_and(|stage| keys.iter().any(|key| stage.routes.notification(key).is_some())) {
         let mut turn = in_flight.take_turn();
         tokio::spawn(async move {
             turn.begin().await;

@@ -70,7 +70,8 @@ impl ClientProtocol for WebPubSub {
     }
 
     fn adopt(&self, handle: &ConnectionHandle) -> Option<ProtocolState> {
-        let name = handle.read(|session| session.profile.protocol().map(|own| own.name()))?;
+        let name =
+            handle.read(|session| session.profile.protocol().map(|protocol| protocol.name()))?;
         Some(Box::new(Mode::Hub(Hub::new(Subprotocol::named(name)?))))
     }
 

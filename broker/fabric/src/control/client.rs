@@ -25,7 +25,7 @@ const UPLOAD_PRIORITY: i32 = -1;
 pub struct Upload {
     send: Sending,
     recv: Receiving,
-    patience: Duration,
+    time_max: Duration,
     response_bytes_max: usize,
     _in_use: InUse,
 }
@@ -62,13 +62,13 @@ pub(crate) async fn open_upload(
     link: &Link,
     address: &Arc<str>,
     (method, header): (u8, Bytes),
-    patience: Duration,
+    time_max: Duration,
 ) -> Result<Upload, CallError> {
-    let (deadline, _in_use) = (after(patience), link.keep_open());
+    let (deadline, _in_use) = (after(time_max), link.keep_open());
     let connection = link.connection(address, deadline).await?.connection;
     let (send, recv) = open(common, &connection, (UPLOAD, method, header), deadline).await?;
     let response_bytes_max = common.settings.limits.call_bytes_max;
-    Ok(Upload { send, recv, patience, response_bytes_max, _in_use })
+    Ok(Upload { send, recv, time_max, response_bytes_max, _in_use })
 }
 
 async fn open(
@@ -105,29 +105,29 @@ async fn open(
 }
 
 impl Upload {
-    /// Waits until there is room to send, at most for the `patience` of the upload.
+    /// Waits until there is room to send, at most for the `time_max` of the upload.
     ///
     /// A service may reject an upload before its end. The error is then its refusal.
     pub async fn write(&mut self, piece: Bytes) -> Result<(), CallError> {
-        match timeout(self.patience, self.send.write(&mut [piece])).await {
+        match timeout(self.time_max, self.send.write(&mut [piece])).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(self.refusal_or(error.to_string()).await),
             Err(_) => Err(CallError::Unknown("send buffer full until the deadline".to_owned())),
         }
     }
 
-    /// Ends the body and waits for the response, at most for the `patience` of the upload.
+    /// Ends the body and waits for the response, at most for the `time_max` of the upload.
     pub async fn finish(self) -> Result<Bytes, CallError> {
-        let Upload { send, mut recv, patience, response_bytes_max, _in_use } = self;
+        let Upload { send, mut recv, time_max, response_bytes_max, _in_use } = self;
         send.finish();
-        match timeout(patience, recv.reply(response_bytes_max)).await {
+        match timeout(time_max, recv.reply(response_bytes_max)).await {
             Ok(response) => response,
             Err(_) => Err(CallError::Unknown("no response before the deadline".to_owned())),
         }
     }
 
     async fn refusal_or(&mut self, error: String) -> CallError {
-        match timeout(self.patience, self.recv.reply(self.response_bytes_max)).await {
+        match timeout(self.time_max, self.recv.reply(self.response_bytes_max)).await {
             Ok(Err(CallError::Refused(refusal))) => CallError::Refused(refusal),
             Ok(Ok(_) | Err(_)) | Err(_) => CallError::Unknown(error),
         }

@@ -44,7 +44,7 @@ pub(super) struct Session {
 /// The limits of a receiver, which its sender must respect. Nodes may be configured differently,
 /// for example while a change is being rolled out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Terms {
+pub(super) struct PeerLimits {
     /// Frames sent whose answers the sender has not received.
     pub(super) unanswered_max: u64,
     pub(super) frame_bytes_max: usize,

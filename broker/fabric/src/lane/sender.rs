@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Answer, LaneBroken, PostError, Record, Session, Terms, Window};
+use super::{Answer, LaneBroken, PeerLimits, PostError, Record, Session, Window};
 
 /// Minimum time between two searches for passed deadlines, since each search visits all frames.
 const DEADLINE_RESOLUTION: Duration = Duration::from_millis(5);
@@ -31,7 +31,7 @@ pub(crate) struct SenderLane<T> {
     window: Window,
     session: Option<Session>,
     /// The receiver's limits, known once attached.
-    terms: Terms,
+    peer_limits: PeerLimits,
     is_attached: bool,
     /// Frames never written to a stream. Bounded by the callers.
     queue: VecDeque<Queued<T>>,
@@ -78,7 +78,7 @@ impl<T> SenderLane<T> {
         SenderLane {
             window,
             session: None,
-            terms: Terms { unanswered_max: 0, frame_bytes_max: 0 },
+            peer_limits: PeerLimits { unanswered_max: 0, frame_bytes_max: 0 },
             is_attached: false,
             queue: VecDeque::new(),
             queue_bytes: 0,
@@ -131,7 +131,7 @@ impl<T> SenderLane<T> {
         &mut self,
         session: Session,
         received: u64,
-        terms: Terms,
+        peer_limits: PeerLimits,
     ) -> Result<(), LaneBroken> {
         if self.session != Some(session) {
             if self.session.is_some() {
@@ -142,8 +142,10 @@ impl<T> SenderLane<T> {
         if received < self.received || received > self.sent {
             return Err(LaneBroken("invalid number of received frames"));
         }
-        self.terms =
-            Terms { unanswered_max: terms.unanswered_max.min(self.window.unanswered_max), ..terms };
+        self.peer_limits = PeerLimits {
+            unanswered_max: peer_limits.unanswered_max.min(self.window.unanswered_max),
+            ..peer_limits
+        };
         self.release(received);
         self.written = received;
         self.seen_reported = self.seen;
@@ -225,7 +227,9 @@ impl<T> SenderLane<T> {
         // The receiver enforces the window by the answers we acknowledged, so acknowledge before
         // the next frame.
         let unreported = self.seen - self.seen_reported;
-        if (has_frame && unreported > 0) || unreported >= (self.terms.unanswered_max / 4).max(1) {
+        if (has_frame && unreported > 0)
+            || unreported >= (self.peer_limits.unanswered_max / 4).max(1)
+        {
             self.seen_reported = self.seen;
             return Some(Record::Seen(self.seen));
         }
@@ -253,14 +257,14 @@ impl<T> SenderLane<T> {
     fn may_send(&self) -> bool {
         let Some(next) = self.queue.front() else { return false };
         let bytes = self.unreceived_bytes + next.frame.len();
-        self.outstanding() < self.terms.unanswered_max
+        self.outstanding() < self.peer_limits.unanswered_max
             && (self.unreceived.is_empty() || bytes <= self.window.unreceived_bytes_max)
     }
 
     /// Drops queued frames that exceed the receiver's limit: it would end the session because of
     /// them.
     fn drop_large(&mut self) {
-        let bytes_max = self.terms.frame_bytes_max;
+        let bytes_max = self.peer_limits.frame_bytes_max;
         while let Some(large) = self.queue.pop_front_if(|next| next.frame.len() > bytes_max) {
             self.queue_bytes -= large.frame.len();
             self.outcomes.push_back((large.responder, Err(PostError::NotSent)));
@@ -322,7 +326,7 @@ mod tests {
 
     const WINDOW: Window = Window { unanswered_max: 3, unreceived_bytes_max: 20 };
     const SESSION: Session = Session { process: 7, number: 1 };
-    const TERMS: Terms = Terms { unanswered_max: 9, frame_bytes_max: 100 };
+    const PEER_LIMITS: PeerLimits = PeerLimits { unanswered_max: 9, frame_bytes_max: 100 };
 
     type Outcome = (u32, Result<Bytes, PostError>);
 
@@ -332,7 +336,7 @@ mod tests {
         scenario.post(1, 9);
         scenario.post(2, 9);
         assert_eq!(scenario.sent(), []);
-        scenario.lane.on_attached(SESSION, 0, TERMS).unwrap();
+        scenario.lane.on_attached(SESSION, 0, PEER_LIMITS).unwrap();
         assert_eq!(scenario.sent(), [frame(1, 1), frame(2, 2)]);
         scenario.lane.on_record(given(2)).unwrap();
         scenario.lane.on_record(given(1)).unwrap();
@@ -375,7 +379,7 @@ mod tests {
         assert_eq!(scenario.sent(), [frame(1, 1), frame(2, 2), frame(3, 3)]);
         scenario.lane.on_detached();
         assert_eq!(scenario.sent(), []);
-        scenario.lane.on_attached(SESSION, 1, TERMS).unwrap();
+        scenario.lane.on_attached(SESSION, 1, PEER_LIMITS).unwrap();
         assert_eq!(scenario.sent(), [frame(2, 2), frame(3, 3)]);
         scenario.lane.on_record(given(1)).unwrap();
         assert_eq!(scenario.sent(), [Record::Seen(1), frame(4, 4)]);
@@ -390,7 +394,7 @@ mod tests {
         }
         assert_eq!(scenario.sent().len(), 3);
         scenario.lane.on_detached();
-        scenario.lane.on_attached(Session { process: 8, number: 1 }, 0, TERMS).unwrap();
+        scenario.lane.on_attached(Session { process: 8, number: 1 }, 0, PEER_LIMITS).unwrap();
         let unknown = |post| (post, Err(PostError::Unknown));
         assert_eq!(
             scenario.outcomes(),
@@ -423,7 +427,7 @@ mod tests {
 
         // The frames are still sent before the next one, although their callers no longer wait.
         scenario.lane.on_detached();
-        scenario.lane.on_attached(SESSION, 2, TERMS).unwrap();
+        scenario.lane.on_attached(SESSION, 2, PEER_LIMITS).unwrap();
         assert_eq!(scenario.sent(), [frame(3, 3)]);
         scenario.lane.on_record(given(1)).unwrap();
         assert_eq!(scenario.sent(), [Record::Seen(1), frame(4, 5)]);
@@ -448,7 +452,7 @@ mod tests {
         }
         scenario.lane.post(Bytes::from(vec![0; 9]), scenario.at(9), 3);
         scenario.post(4, 9);
-        let narrow = Terms { unanswered_max: 1, frame_bytes_max: 8 };
+        let narrow = PeerLimits { unanswered_max: 1, frame_bytes_max: 8 };
         scenario.lane.on_attached(SESSION, 0, narrow).unwrap();
         assert_eq!(scenario.sent(), [frame(1, 1)]);
         scenario.lane.on_record(given(1)).unwrap();
@@ -468,7 +472,7 @@ mod tests {
             assert!(scenario.lane.on_record(lie.clone()).is_err(), "{lie:?}");
         }
         let mut scenario = Scenario::attached();
-        assert!(scenario.lane.on_attached(SESSION, 1, TERMS).is_err());
+        assert!(scenario.lane.on_attached(SESSION, 1, PEER_LIMITS).is_err());
     }
 
     struct Scenario {
@@ -483,7 +487,7 @@ mod tests {
 
         fn attached() -> Scenario {
             let mut scenario = Scenario::new();
-            scenario.lane.on_attached(SESSION, 0, TERMS).unwrap();
+            scenario.lane.on_attached(SESSION, 0, PEER_LIMITS).unwrap();
             scenario
         }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Answer, PostError, ReceiverLane, Record, SenderLane, Session, Terms, Window};
+use super::{Answer, PeerLimits, PostError, ReceiverLane, Record, SenderLane, Session, Window};
 
 const SEEDS: u64 = 2_000;
 const STEPS: u32 = 400;
@@ -181,8 +181,9 @@ impl World {
             self.resumed += 1;
         }
         let received = self.receiver.on_attached(seen).unwrap();
-        let terms = Terms { unanswered_max: WINDOW.unanswered_max, frame_bytes_max: 100 };
-        self.sender.on_attached(self.session, received, terms).unwrap();
+        let peer_limits =
+            PeerLimits { unanswered_max: WINDOW.unanswered_max, frame_bytes_max: 100 };
+        self.sender.on_attached(self.session, received, peer_limits).unwrap();
         self.is_attached = true;
     }
 

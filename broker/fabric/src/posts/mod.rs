@@ -20,6 +20,7 @@ use super::common::Common;
 use super::lane::{Held, LANES, PostError, PostRefused};
 use super::link::Link;
 use super::planes::Plane;
+use crate::Destination;
 
 /// Called once with the service's answer, or with how far the frame got. It must not block: it is called by the lane's
 /// task, or at once if the post is refused.
@@ -81,7 +82,8 @@ impl Lanes {
 
     pub(super) fn post(
         &self,
-        (address, incarnation, order_key): (&Arc<str>, u32, u64),
+        address: &Arc<str>,
+        Destination { incarnation, order_key }: Destination,
         frame: Bytes,
         reply: PostResponder,
         deadline: Instant,

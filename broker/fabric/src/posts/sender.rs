@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::super::common::Common;
-use super::super::lane::{Held, LaneBroken, Record, SenderLane, Session, Terms};
+use super::super::lane::{Held, LaneBroken, PeerLimits, Record, SenderLane, Session};
 use super::super::link::{DialError, Link};
 use super::super::usage::InUse;
 use super::super::wire::{CloseCode, MessageError, read_message, write_message};
@@ -93,7 +93,7 @@ struct Attached {
     stream: Box<LaneStream>,
     session: Session,
     received: u64,
-    terms: Terms,
+    peer_limits: PeerLimits,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -244,10 +244,10 @@ impl LaneTask {
         self.posted = batch;
     }
 
-    fn on_attached(&mut self, Attached { stream, session, received, terms }: Attached) {
+    fn on_attached(&mut self, Attached { stream, session, received, peer_limits }: Attached) {
         let before = self.lane.session();
         let had_more = !self.lane.is_idle();
-        if let Err(broken) = self.lane.on_attached(session, received, terms) {
+        if let Err(broken) = self.lane.on_attached(session, received, peer_limits) {
             return self.on_lost(&StreamLost::Broken(broken));
         }
         match before {
@@ -368,9 +368,9 @@ impl LaneTask {
             },
             self.lane.session().map(|session| (session, self.lane.seen())),
         );
-        let patience = self.common.settings.dial_timeout * 2;
+        let time_max = self.common.settings.dial_timeout * 2;
         Box::pin(
-            async move { timeout(patience, attempt).await.unwrap_or(Err(AttachError::TimedOut)) },
+            async move { timeout(time_max, attempt).await.unwrap_or(Err(AttachError::TimedOut)) },
         )
     }
 }
@@ -395,8 +395,8 @@ async fn attach(
         read_message(&mut recv).await?;
     let stream = LaneStream::new(send, recv, common.settings.limits.answer_bytes_max);
     let session = Session { process, number: session };
-    let terms = Terms { unanswered_max, frame_bytes_max: frame_bytes_max as usize };
-    Ok(Attached { stream: Box::new(stream), session, received, terms })
+    let peer_limits = PeerLimits { unanswered_max, frame_bytes_max: frame_bytes_max as usize };
+    Ok(Attached { stream: Box::new(stream), session, received, peer_limits })
 }
 
 impl Attachment {

@@ -105,8 +105,8 @@ impl Sessions {
         from: PeerIdentity,
         (send, mut recv): (SendStream, RecvStream),
     ) {
-        let patience = self.common.settings.dial_timeout;
-        let words: LaneAttach = match timeout(patience, read_message(&mut recv)).await {
+        let time_max = self.common.settings.dial_timeout;
+        let words: LaneAttach = match timeout(time_max, read_message(&mut recv)).await {
             Ok(Ok(words)) => words,
             Ok(Err(_)) | Err(_) => return refuse((send, recv)),
         };

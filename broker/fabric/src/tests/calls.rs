@@ -107,7 +107,7 @@ async fn an_upload_of_fifty_megabytes_is_received_completely() {
     const PIECES: usize = 200;
     let town = Town::new();
     let (one, two) = (town.start(1), town.start(2));
-    let mut upload = open_upload(&one, &two.peer(), ECHO, PATIENCE).await;
+    let mut upload = open_upload(&one, &two.peer(), ECHO, TIMEOUT).await;
     for _ in 0..PIECES {
         within(upload.write(Bytes::from(vec![7; PIECE]))).await.unwrap();
     }
@@ -139,7 +139,7 @@ async fn an_upload_that_is_not_read_stops_at_the_flow_control_window() {
 async fn a_dropped_upload_is_never_taken_for_a_complete_one() {
     let town = Town::new();
     let (one, two) = (town.start(1), town.start(2));
-    let mut upload = open_upload(&one, &two.peer(), ECHO, PATIENCE).await;
+    let mut upload = open_upload(&one, &two.peer(), ECHO, TIMEOUT).await;
     within(upload.write(Bytes::from_static(b"half"))).await.unwrap();
     // Dropping the upload earlier would look as if it had never begun.
     until("the upload has begun", || !two.service.froms.lock().is_empty()).await;
@@ -152,7 +152,7 @@ async fn a_dropped_upload_is_never_taken_for_a_complete_one() {
 async fn an_upload_that_is_rejected_midway_returns_the_reason() {
     let town = Town::new();
     let (one, two) = (town.start(1), town.start(2));
-    let mut upload = open_upload(&one, &two.peer(), REFUSE, PATIENCE).await;
+    let mut upload = open_upload(&one, &two.peer(), REFUSE, TIMEOUT).await;
     let refused = loop {
         if let Err(error) = within(upload.write(Bytes::from(vec![7; 64 * 1024]))).await {
             break error;
@@ -175,14 +175,14 @@ async fn a_closed_fabric_releases_its_tasks_and_its_socket() {
 
     let error = one.call(&two.peer(), ECHO, "").await.unwrap_err();
     assert!(matches!(error, CallError::Unreachable(DialError::Closed)), "{error}");
-    let posted = one.try_post(&two.peer(), (1, 1), Bytes::new(), PATIENCE);
+    let posted = one.try_post(&two.peer(), (1, 1), Bytes::new(), TIMEOUT);
     assert_eq!(posted, Err(PostRefused::Closed));
     within(one.fabric.close()).await;
 }
 
-async fn open_upload(from: &Node, to: &Peer, method: u8, patience: Duration) -> Upload {
+async fn open_upload(from: &Node, to: &Peer, method: u8, time_max: Duration) -> Upload {
     let header = Bytes::from_static(b"header");
-    within(from.fabric.open_upload(to, method, header, patience)).await.unwrap()
+    within(from.fabric.open_upload(to, method, header, time_max)).await.unwrap()
 }
 
 fn to_address(peer: &Peer) -> SocketAddr {

@@ -35,7 +35,7 @@ async fn answers_given_while_disconnected_arrive_after_reconnecting() {
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
     for _ in 0..100 {
-        series.post(&one, &to, PATIENCE).unwrap();
+        series.post(&one, &to, TIMEOUT).unwrap();
     }
     until("all posts have arrived", || two.service.held.lock().len() == 100).await;
     relay.cut(true);
@@ -59,7 +59,7 @@ async fn after_a_restart_unanswered_posts_are_unknown_and_later_ones_arrive() {
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
     for _ in 0..100 {
-        series.post(&one, &to, PATIENCE).unwrap();
+        series.post(&one, &to, TIMEOUT).unwrap();
     }
     until("all posts have arrived", || two.service.held.lock().len() == 100).await;
     let mut settings = town.settings(2);
@@ -80,7 +80,7 @@ async fn after_a_restart_unanswered_posts_are_unknown_and_later_ones_arrive() {
 async fn the_restart_of_a_killed_peer_is_detected_before_the_idle_timeout() {
     let town = Town::new();
     let patient = |mut settings: FabricSettings| {
-        settings.idle_timeout = PATIENCE * 10;
+        settings.idle_timeout = TIMEOUT * 10;
         settings
     };
     let one = Node::start(patient(town.settings(1)));
@@ -89,7 +89,7 @@ async fn the_restart_of_a_killed_peer_is_detected_before_the_idle_timeout() {
     let relay = Relay::start(two.fabric.local_address()).await;
     let to = peer(2, relay.address);
     *two.service.manner.lock() = Manner::Hold;
-    let outcome = one.post_frame(&to, (1, 1), Bytes::from_static(b"hello"), PATIENCE * 10);
+    let outcome = one.post_frame(&to, (1, 1), Bytes::from_static(b"hello"), TIMEOUT * 10);
     until("the post has arrived", || two.service.held.lock().len() == 1).await;
 
     // The peer's close packet gets lost.
@@ -183,7 +183,7 @@ async fn posts_of_a_forgotten_lane_are_unknown_and_later_ones_arrive() {
     let to = peer(2, relay.address);
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
-    series.post(&one, &to, PATIENCE).unwrap();
+    series.post(&one, &to, TIMEOUT).unwrap();
     until("the post has arrived", || two.service.held.lock().len() == 1).await;
     relay.cut(true);
     assert_eq!(series.outcome().await, (0, Err(PostError::Unknown)));
@@ -205,7 +205,7 @@ async fn a_lane_that_is_forgotten_while_attaching_sends_later_posts() {
     let to = peer(2, relay.address);
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
-    series.post(&one, &to, PATIENCE).unwrap();
+    series.post(&one, &to, TIMEOUT).unwrap();
     until("the post has arrived", || two.service.held.lock().len() == 1).await;
     relay.cut(true);
     assert_eq!(series.outcome().await, (0, Err(PostError::Unknown)));
@@ -225,7 +225,7 @@ async fn the_first_post_to_a_peer_that_has_restarted_arrives() {
 
     let two = town.start(2);
     two.call(&one.peer(), ECHO, "").await.unwrap();
-    let outcome = one.post_frame(&to, (2, 0), Bytes::from_static(b"after"), PATIENCE);
+    let outcome = one.post_frame(&to, (2, 0), Bytes::from_static(b"after"), TIMEOUT);
     assert_eq!(within(outcome).await.unwrap(), Ok("after".into()));
 }
 
@@ -233,7 +233,7 @@ async fn the_first_post_to_a_peer_that_has_restarted_arrives() {
 async fn a_peer_that_restarts_at_another_address_is_found_when_it_connects() {
     let town = Town::new();
     let patient = |mut settings: FabricSettings| {
-        settings.idle_timeout = PATIENCE * 10;
+        settings.idle_timeout = TIMEOUT * 10;
         settings
     };
     let one = Node::start(patient(town.settings(1)));
@@ -244,7 +244,7 @@ async fn a_peer_that_restarts_at_another_address_is_found_when_it_connects() {
     one.call(&to, ECHO, "").await.unwrap();
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
-    series.post(&one, &to, PATIENCE * 10).unwrap();
+    series.post(&one, &to, TIMEOUT * 10).unwrap();
     until("the post has arrived", || two.service.held.lock().len() == 1).await;
     relay.cut(true);
     within(two.fabric.close()).await;
@@ -289,7 +289,7 @@ async fn a_flood_of_posts_does_not_delay_calls() {
         loop {
             for key in 0..64 {
                 // Posts may be rejected.
-                one.fabric.post(&to, (1, key), frame.clone(), |_| {}, PATIENCE);
+                one.fabric.post(&to, destination((1, key)), frame.clone(), |_| {}, TIMEOUT);
             }
             tokio::task::yield_now().await;
         }

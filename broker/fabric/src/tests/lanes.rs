@@ -48,7 +48,7 @@ async fn answers_may_come_late_and_in_any_order() {
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
     for _ in 0..100 {
-        series.post(&one, &two.peer(), PATIENCE).unwrap();
+        series.post(&one, &two.peer(), TIMEOUT).unwrap();
     }
     until("all posts have arrived", || two.service.held.lock().len() == 100).await;
     for (reply, post) in two.service.take_held().into_iter().rev() {
@@ -63,14 +63,14 @@ async fn giving_up_a_node_ends_its_unanswered_posts() {
     let (one, two) = (town.start(1), town.start(2));
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
-    series.post(&one, &two.peer(), PATIENCE).unwrap();
+    series.post(&one, &two.peer(), TIMEOUT).unwrap();
     until("the post has arrived", || two.service.held.lock().len() == 1).await;
     one.fabric.give_up(NodeId(2), disk_of(NodeId(2)), 1);
     assert_eq!(series.outcomes(1).await, [(0, Err(PostError::Unknown))]);
     // No node listens at this address.
     let nowhere = peer(3, ([127, 0, 0, 1], 9).into());
     let mut series = Series::new();
-    series.post(&one, &nowhere, PATIENCE).unwrap();
+    series.post(&one, &nowhere, TIMEOUT).unwrap();
     one.fabric.give_up(nowhere.node, nowhere.disk, 1);
     assert_eq!(series.outcomes(1).await, [(0, Err(PostError::NotSent))]);
     // Later posts are sent as usual.
@@ -113,14 +113,14 @@ async fn frames_up_to_the_size_limit_are_delivered() {
     let to = two.peer();
     let large = one.fabric.common.settings.limits.frame_bytes_max;
     *two.service.manner.lock() = Manner::Hold;
-    let outcome = one.post_frame(&to, (1, 1), Bytes::from(vec![7; large]), PATIENCE);
+    let outcome = one.post_frame(&to, (1, 1), Bytes::from(vec![7; large]), TIMEOUT);
     until("the post has arrived", || two.service.held.lock().len() == 1).await;
     let (reply, frame) = two.service.take_held().remove(0);
     assert_eq!(frame, vec![7; large]);
     reply.send(Bytes::from_static(b"ok"));
     assert_eq!(within(outcome).await.unwrap().unwrap(), "ok");
 
-    let posted = one.try_post(&to, (1, 1), Bytes::from(vec![7; large + 1]), PATIENCE);
+    let posted = one.try_post(&to, (1, 1), Bytes::from(vec![7; large + 1]), TIMEOUT);
     assert_eq!(posted, Err(PostRefused::TooLarge(large + 1)));
     *two.service.manner.lock() = Manner::Echo;
     assert_eq!(one.post(&to, 1, "").await.unwrap(), "");
@@ -165,9 +165,9 @@ async fn full_lanes_reject_posts_until_earlier_ones_are_answered() {
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
     for _ in 0..1000 {
-        series.post(&one, &two.peer(), PATIENCE).unwrap();
+        series.post(&one, &two.peer(), TIMEOUT).unwrap();
     }
-    assert_eq!(series.post(&one, &two.peer(), PATIENCE), Err(PostRefused::LaneFull));
+    assert_eq!(series.post(&one, &two.peer(), TIMEOUT), Err(PostRefused::LaneFull));
     assert_eq!(one.count("lanes_full"), 1);
 
     // Only as many as the windows of the four lanes allow arrive.
@@ -178,7 +178,7 @@ async fn full_lanes_reject_posts_until_earlier_ones_are_answered() {
     }
     assert_all_answered(series.outcomes(1000).await, 1000);
     assert_in_order(&two.service.posts.lock(), 1000);
-    series.post(&one, &two.peer(), PATIENCE).unwrap();
+    series.post(&one, &two.peer(), TIMEOUT).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -192,7 +192,7 @@ async fn lanes_also_limit_the_bytes_of_posts() {
     let to = peer(2, relay.address);
     *two.service.manner.lock() = Manner::Hold;
     let half = Bytes::from(vec![7; one.fabric.common.settings.limits.frame_bytes_max / 2]);
-    let post = || one.try_post(&to, (1, 1), half.clone(), PATIENCE);
+    let post = || one.try_post(&to, (1, 1), half.clone(), TIMEOUT);
     assert_eq!([post(), post(), post()], [Ok(()), Ok(()), Err(PostRefused::LaneFull)]);
     relay.cut(false);
     // Received frames no longer count, answered or not.
@@ -224,13 +224,13 @@ async fn closing_reports_an_outcome_for_every_pending_post() {
     *two.service.manner.lock() = Manner::Hold;
     let mut series = Series::new();
     for _ in 0..10 {
-        series.post(&one, &two.peer(), PATIENCE).unwrap();
+        series.post(&one, &two.peer(), TIMEOUT).unwrap();
     }
     until("all posts have arrived", || two.service.held.lock().len() == 10).await;
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let nobody = peer(3, silent.local_addr().unwrap());
     for _ in 0..10 {
-        series.post(&one, &nobody, PATIENCE).unwrap();
+        series.post(&one, &nobody, TIMEOUT).unwrap();
     }
     within(one.fabric.close()).await;
     let mut outcomes: Vec<_> = std::iter::from_fn(|| series.outcomes.try_recv().ok()).collect();
@@ -261,7 +261,7 @@ async fn unused_connections_close_except_a_few_and_those_with_outstanding_answer
         one.post(&other.peer(), 0, "first").await.unwrap();
     }
     *holding.service.manner.lock() = Manner::Hold;
-    let held = one.post_frame(&holding.peer(), (0, 0), Bytes::from("held"), PATIENCE);
+    let held = one.post_frame(&holding.peer(), (0, 0), Bytes::from("held"), TIMEOUT);
     let to = waiting.peer();
     let closing = async {
         let open = |node: &Node| (node.open(Purpose::Control), node.open(Purpose::Posts));

@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::*;
 
 /// An upper bound: no step in these tests takes this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const ECHO: u8 = 1;
 const REFUSE: u8 = 2;
@@ -161,13 +161,13 @@ impl Node {
 
     async fn call(&self, to: &Peer, method: u8, request: &str) -> Result<Bytes, CallError> {
         let request = Bytes::from(request.to_owned());
-        within(self.fabric.call(to, method, request, PATIENCE)).await
+        within(self.fabric.call(to, method, request, TIMEOUT)).await
     }
 
     /// Posts a frame and waits for the outcome.
     async fn post(&self, to: &Peer, key: u64, frame: &str) -> Result<Bytes, PostError> {
         let frame = Bytes::from(frame.to_owned());
-        within(self.post_frame(to, (1, key), frame, PATIENCE)).await.unwrap()
+        within(self.post_frame(to, (1, key), frame, TIMEOUT)).await.unwrap()
     }
 
     /// Posts a frame. Returns a channel for the outcome.
@@ -180,7 +180,7 @@ impl Node {
     ) -> oneshot::Receiver<Result<Bytes, PostError>> {
         let (reply, outcome) = oneshot::channel();
         let reply = |outcome| drop(reply.send(outcome));
-        self.fabric.post(to, order, frame, reply, deadline);
+        self.fabric.post(to, destination(order), frame, reply, deadline);
         outcome
     }
 
@@ -274,7 +274,7 @@ impl Series {
             Err(PostError::Refused(why)) => refuse.send(why).unwrap(),
             outcome => responder.send((number, outcome)).unwrap(),
         };
-        node.fabric.post(to, (1, number % KEYS), frame, reply, deadline);
+        node.fabric.post(to, destination((1, number % KEYS)), frame, reply, deadline);
         if let Ok(why) = refused.try_recv() {
             return Err(why);
         }
@@ -291,7 +291,7 @@ impl Series {
     ) -> Vec<(u64, Result<Bytes, PostError>)> {
         let mut outcomes = Vec::new();
         for _ in 0..count {
-            while let Err(refused) = self.post(node, to, PATIENCE) {
+            while let Err(refused) = self.post(node, to, TIMEOUT) {
                 assert_eq!(refused, PostRefused::LaneFull);
                 outcomes.push(self.outcome().await);
             }
@@ -353,14 +353,18 @@ fn disk_of(node: NodeId) -> DiskId {
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, future).await.expect("timed out")
+    timeout(TIMEOUT, future).await.expect("timed out")
 }
 
 /// Polls until a condition holds.
 async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+}
+
+fn destination((incarnation, order_key): (u32, u64)) -> Destination {
+    Destination { incarnation, order_key }
 }

@@ -22,7 +22,7 @@ async fn only_nodes_of_the_cluster_answer_at_a_dns_name() {
     let namesake = of_other_name(&town, 3);
     let ask = async |at: &Node| {
         let (address, question) = (at.peer().address, Bytes::from_static(b"hello"));
-        let outcomes = one.fabric.ask_all_at(&address, ECHO, question, PATIENCE);
+        let outcomes = one.fabric.ask_all_at(&address, ECHO, question, TIMEOUT);
         let outcomes = within(outcomes).await.unwrap();
         outcomes.into_iter().map(|(who, answer)| (who.node, answer)).collect::<Vec<_>>()
     };
@@ -30,7 +30,7 @@ async fn only_nodes_of_the_cluster_answer_at_a_dns_name() {
     assert_eq!(ask(&stranger).await, []);
     assert_eq!(ask(&namesake).await, []);
     assert_eq!(ask(&one).await, [], "a node does not call itself");
-    assert!(one.fabric.ask_all_at("nowhere", ECHO, Bytes::new(), PATIENCE).await.is_err());
+    assert!(one.fabric.ask_all_at("nowhere", ECHO, Bytes::new(), TIMEOUT).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

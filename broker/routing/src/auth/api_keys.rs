@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use posthorn_api_gateway::route::table::RouteKey;
-use posthorn_auth::usage_plan::{self, Refusal, Usage, UsagePlans};
+use posthorn_auth::usage_plan::{self, Clocks, Refusal, Usage, UsagePlans};
 use posthorn_config::api::ApiKeySource;
 use posthorn_types::connection_info::ApiKey;
 
@@ -33,7 +33,7 @@ impl ApiKeys {
     /// Validates a key, and charges its usage plan for one handshake.
     pub(super) fn accept(&self, value: Option<&str>, now_ms: u64) -> Result<ApiKey, Refusal> {
         let value = value.ok_or(Refusal::Forbidden)?;
-        let now = (Instant::now(), now_ms);
+        let now = Clocks { now: Instant::now(), now_ms };
         let mut usage = self.usage.lock();
         let id = usage.admit(&self.plans, value, &self.stage, RouteKey::CONNECT, now)?;
         Ok(ApiKey { id: (&*id).into(), value: Some(value.into()) })

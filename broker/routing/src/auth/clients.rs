@@ -30,7 +30,7 @@ use tracing::info;
 
 use crate::auth::StageIdentity;
 use crate::auth::api_keys::ApiKeys;
-use crate::auth::hubs::{self, HubClient, HubRequest};
+use crate::auth::hubs::{self, HubClient, HubHandshake, HubRequest};
 use crate::auth::jwt::JwtAuthorizer;
 use crate::auth::refusal::{BROKEN, FORBIDDEN, Refusal, Rejection, UNAUTHORIZED};
 use crate::auth::sigv4::Signers;
@@ -165,12 +165,13 @@ impl ClientPolicy {
                 Box::pin(self.check_hub_client(info, parts, request, hub)).await?
             }
             Some(hub) => {
-                let client = hub.keys.accept_client(
-                    (&self.stage, self.allows_anonymous),
-                    (hub.name, info.connection),
-                    parts,
-                    request.at_ms / 1000,
-                );
+                let handshake = HubHandshake {
+                    stage: &self.stage,
+                    allows_anonymous: self.allows_anonymous,
+                    hub: hub.name,
+                    connection: info.connection,
+                };
+                let client = hub.keys.accept_client(handshake, parts, request.at_ms / 1000);
                 let (client, authorized) = client.inspect_err(|reason| {
                     log_rejected_token(info, request, &reason);
                 })?;

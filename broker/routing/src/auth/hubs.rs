@@ -81,7 +81,7 @@ impl HubClient {
             permissions,
             principal: None,
             login: None,
-            shows_joins: parameter(&parts.query, "notices").is_some_and(|own| own == "joined"),
+            shows_joins: parameter(&parts.query, "notices").is_some_and(|value| value == "joined"),
             reconnection_token: is_reliable.then(|| reconnection_token().into()),
             sends_to_group: raw_group(&parts.query).filter(|_| protocol.is_none()),
             protocol,
@@ -146,7 +146,7 @@ impl HubRequest<'_> {
     ) -> Result<HubClient, HubError> {
         // The context has no lists.
         let claims = parts.claims.iter().map(|(name, value)| (&**name, &**value));
-        let context = authorized.iter().flat_map(|own| &own.context);
+        let context = authorized.iter().flat_map(|authorized| &authorized.context);
         let context = context.map(|(name, value)| (&**name, &**value));
         let roles = claims.chain(context.filter(|_| parts.claims.is_empty()));
         let roles = roles.filter(|(name, _)| *name == ROLES).flat_map(|(_, own)| own.split(','));
@@ -157,6 +157,16 @@ impl HubRequest<'_> {
             || reconnection_token::create_in_cluster((&cluster_id, random), self.name, connection);
         Ok(HubClient::new(parts, permissions, create))
     }
+}
+
+/// The hub that a client wants to enter, and the ID that it gets there.
+#[derive(Clone, Copy)]
+pub struct HubHandshake<'a> {
+    pub stage: &'a StageIdentity,
+    /// Whether the hub accepts clients without a token.
+    pub allows_anonymous: bool,
+    pub hub: &'a str,
+    pub connection: ConnectionId,
 }
 
 impl HubKeys {
@@ -189,7 +199,8 @@ impl HubKeys {
         if Permissions::from_roles(grant.roles.iter().map(|role| &**role)).is_err() {
             return Err(GrantError::Invalid("roles: one is invalid, or there are too many"));
         }
-        let key = self.principals.iter().position(|own| own.may(Verb::Connect, api, stage));
+        let key =
+            self.principals.iter().position(|principal| principal.may(Verb::Connect, api, stage));
         let key = key.ok_or(GrantError::NoKey)?;
         let mut claims = json!({
             "aud": format!("https://posthorn/client/hubs/{api}"),
@@ -204,8 +215,7 @@ impl HubKeys {
     /// Authorizes a client, and replaces its token in the handshake with what that says. Also returns the token's claims.
     pub fn accept_client(
         &self,
-        (stage, allows_anonymous): (&StageIdentity, bool),
-        (hub, connection): (&str, ConnectionId),
+        HubHandshake { stage, allows_anonymous, hub, connection }: HubHandshake<'_>,
         parts: &mut HandshakeParts,
         now_s: u64,
     ) -> Result<(HubClient, Option<Authorized>), HubError> {
@@ -309,7 +319,11 @@ pub(super) fn find_token(parts: &HandshakeParts) -> Option<String> {
     let in_header = || parts.header("authorization").and_then(bearer_token).map(str::to_owned);
     let offered = || {
         let source = TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into());
-        parts.subprotocols.iter().find_map(|own| source.token_in_subprotocol(own)).map(decode)
+        parts
+            .subprotocols
+            .iter()
+            .find_map(|offered| source.token_in_subprotocol(offered))
+            .map(decode)
     };
     parameter(&parts.query, TOKEN_PARAMETER).or_else(in_header).or_else(offered)
 }

@@ -101,7 +101,9 @@ impl JwtAuthorizer {
         if let Some(kept) = &self.kept_claims {
             let is_kept = |name: &str| {
                 name.starts_with("posthorn")
-                    || kept.iter().any(|own| own == name || own.split('.').next() == Some(name))
+                    || kept
+                        .iter()
+                        .any(|claim| claim == name || claim.split('.').next() == Some(name))
             };
             authorized.context.retain(|(name, _)| is_kept(name));
         }

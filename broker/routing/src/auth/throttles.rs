@@ -12,7 +12,7 @@ use posthorn_auth::throttle::{Throttle, Throttled, TokenBucket};
 
 /// Identifies a token bucket. All requests with the same value share it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum BucketKey {
     Account,
     Route {
         api: Arc<str>,
@@ -29,7 +29,7 @@ pub enum Place {
 /// The token buckets of everything that has a rate limit.
 #[derive(Debug, Default)]
 pub struct Throttles {
-    buckets: Mutex<BTreeMap<Place, Bucket>>,
+    buckets: Mutex<BTreeMap<BucketKey, Bucket>>,
 }
 
 type Bucket = Arc<Mutex<TokenBucket>>;
@@ -42,7 +42,7 @@ pub struct Limiter {
 }
 
 impl Throttles {
-    pub fn limiter(&self, place: Place, throttle: Throttle) -> Limiter {
+    pub fn limiter(&self, place: BucketKey, throttle: Throttle) -> Limiter {
         let mut buckets = self.buckets.lock();
         let bucket = buckets
             .entry(place)
@@ -91,7 +91,7 @@ mod tests {
     fn limiters_of_the_same_route_share_a_token_bucket() {
         let (throttles, now) = (Throttles::default(), Instant::now());
         let route =
-            |key: &str| Place::Route { api: "a".into(), stage: "s".into(), key: key.into() };
+            |key: &str| BucketKey::Route { api: "a".into(), stage: "s".into(), key: key.into() };
         let two = throttles.limiter(route("x"), Throttle::new(Rate::per_second(1), 2));
         assert_eq!((two.take(now), two.take(now)), (Ok(()), Ok(())));
         let again = throttles.limiter(route("x"), Throttle::new(Rate::per_second(1), 2));
@@ -108,7 +108,7 @@ mod tests {
     fn a_request_rejected_by_one_limiter_takes_no_token_from_the_other() {
         let (throttles, now) = (Throttles::default(), Instant::now());
         let limiter = |key: &str, burst| {
-            let place = Place::Route { api: "a".into(), stage: "s".into(), key: key.into() };
+            let place = BucketKey::Route { api: "a".into(), stage: "s".into(), key: key.into() };
             throttles.limiter(place, Throttle::new(Rate(1), burst))
         };
         let (wide, narrow) = (limiter("wide", 2), limiter("narrow", 1));

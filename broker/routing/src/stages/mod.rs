@@ -33,7 +33,7 @@ use crate::auth::StageIdentity;
 use crate::auth::api_keys::ApiKeys;
 use crate::auth::clients::{ClientPolicy, ConnectAuthorizer};
 use crate::auth::hubs::HubKeys;
-use crate::auth::throttles::{Limiter, Place, Throttles};
+use crate::auth::throttles::{BucketKey, Limiter, Throttles};
 use crate::stages::count_limit::CountLimit;
 use crate::stages::request_record::StageLog;
 
@@ -55,7 +55,7 @@ pub struct Stages {
 /// limits and quotas.
 pub struct ReloadState {
     clients: Mutex<Clients>,
-    integrations: Mutex<BTreeMap<IntegrationPlace, Made>>,
+    integrations: Mutex<BTreeMap<IntegrationKey, Made>>,
     /// Connections by API and stage.
     populations: Mutex<BTreeMap<[Arc<str>; 2], CountLimit>>,
     throttles: Throttles,
@@ -64,7 +64,7 @@ pub struct ReloadState {
 }
 
 /// The API, the stage and the name of an integration.
-type IntegrationPlace = [Arc<str>; 3];
+type IntegrationKey = [Arc<str>; 3];
 
 /// An integration and the settings it was built from. The integration is dropped once no stage uses it.
 struct Made {
@@ -147,7 +147,7 @@ impl ReloadState {
     /// Reuses an integration whose settings are unchanged, with its connections and its concurrency limit.
     fn integration(
         &self,
-        place: IntegrationPlace,
+        place: IntegrationKey,
         settings: &IntegrationSettings,
         make: impl FnOnce() -> Integration,
     ) -> Arc<Integration> {
@@ -167,7 +167,7 @@ impl Stages {
     pub fn new(config: &Config, reload_state: &ReloadState, metrics: &Arc<Metrics>) -> Stages {
         let ReloadState { throttles, usage, .. } = reload_state;
         let account = config.account_throttle;
-        let account = account.map(|throttle| throttles.limiter(Place::Account, throttle));
+        let account = account.map(|throttle| throttles.limiter(BucketKey::Account, throttle));
         let plans = Arc::new(config.usage_plans.clone());
         usage.lock().retain(&plans);
         let clients = &reload_state.clients(&config.aws);
@@ -307,7 +307,7 @@ impl StageBuilder<'_> {
         settings: &StageSettings,
         key: &str,
     ) -> Option<Limiter> {
-        let place = Place::Route { api: api.clone(), stage: stage.clone(), key: key.into() };
+        let place = BucketKey::Route { api: api.clone(), stage: stage.clone(), key: key.into() };
         Some(self.reload_state.throttles.limiter(place, *settings.throttles.get(key)?))
     }
 
@@ -377,9 +377,10 @@ impl StageBuilder<'_> {
             topics: settings.topics.clone(),
             account: self.account.clone(),
             group_limiter: settings.group_throttle.map(|throttle| {
-                self.reload_state
-                    .throttles
-                    .limiter(Place::Groups { api: api.id.clone(), stage: name.clone() }, throttle)
+                self.reload_state.throttles.limiter(
+                    BucketKey::Groups { api: api.id.clone(), stage: name.clone() },
+                    throttle,
+                )
             }),
             connections: self.reload_state.population(&api.id, name),
             connections_max: settings.connections_max,

@@ -277,6 +277,14 @@ pub fn set_connection(span: &mut Recording, info: &ConnectionInfo) {
         .set("posthorn.connection_id", info.connection.to_string());
 }
 
+/// How a call of the `@connections` API has ended.
+#[derive(Clone, Copy)]
+pub struct CallOutcome<'a> {
+    pub status: u16,
+    pub error: Option<&'a str>,
+    pub authorizer_error: Option<&'a str>,
+}
+
 impl Stage {
     /// Keeps the failure of a request that has no route. `kind` is its type in the client's protocol.
     pub fn on_rejected(
@@ -297,8 +305,7 @@ impl Stage {
         info: &ConnectionInfo,
         request: Request,
         route_key: &str,
-        (status, error): (u16, Option<&str>),
-        authorizer_error: Option<&str>,
+        CallOutcome { status, error, authorizer_error }: CallOutcome<'_>,
     ) {
         let record = RequestRecord::new(self, info, request, EventType::ConnectionApi);
         let record = record.with_route(Some(route_key)).with_authorizer_error(authorizer_error);

@@ -7,7 +7,7 @@ use webpki::EndEntityCert;
 /// Empty if the client presented none.
 pub fn client_names(connection: &CommonState) -> Vec<String> {
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
-    let parsed = certificate.and_then(|own| EndEntityCert::try_from(own).ok());
-    let names = parsed.iter().flat_map(|own| own.valid_dns_names());
+    let parsed = certificate.and_then(|der| EndEntityCert::try_from(der).ok());
+    let names = parsed.iter().flat_map(|certificate| certificate.valid_dns_names());
     names.map(str::to_ascii_lowercase).collect()
 }

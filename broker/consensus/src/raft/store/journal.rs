@@ -131,7 +131,8 @@ pub(super) fn replay(mut contents: &[u8], stored: &Head) -> Result<Option<Replay
 fn take_record<'file>(contents: &mut &'file [u8], raft_id: RaftId) -> Option<(u8, &'file [u8])> {
     let mut header = contents.split_off(..HEADER_BYTES)?;
     let format = header.get_u8();
-    let pairs = contents.split_off(..header.get_u32_le() as usize).filter(|own| !own.is_empty())?;
+    let pairs =
+        contents.split_off(..header.get_u32_le() as usize).filter(|pairs| !pairs.is_empty())?;
     (header.get_u32_le() == checksum(raft_id, format, pairs)).then_some((format, pairs))
 }
 

@@ -89,12 +89,12 @@ pub enum FormatError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Text(Box<str>),
-    Variable(Variable, Place),
+    Variable(Variable, Location),
 }
 
 /// Where in a format a variable is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum Location {
     /// In plain text.
     Text,
     /// Inside a JSON string.
@@ -130,12 +130,12 @@ impl Format {
             let name = &rest[start..start + 1 + length];
             let variable = name.strip_prefix("$context.").and_then(Variable::parse);
             let variable = variable.ok_or_else(|| FormatError::UnknownVariable(name.into()))?;
-            let place = match (is_json, is_quoted) {
-                (false, _) => Place::Text,
-                (true, true) => Place::JsonText,
-                (true, false) => Place::JsonValue,
+            let location = match (is_json, is_quoted) {
+                (false, _) => Location::Text,
+                (true, true) => Location::JsonText,
+                (true, false) => Location::JsonValue,
             };
-            parts.push(Part::Variable(variable, place));
+            parts.push(Part::Variable(variable, location));
             rest = &rest[start + 1 + length..];
         }
         push_text(&mut parts, rest, is_json);
@@ -163,13 +163,13 @@ impl Format {
         for part in &self.parts {
             match part {
                 Part::Text(text) => line.push_str(text),
-                Part::Variable(variable, place) => {
+                Part::Variable(variable, location) => {
                     let before = line.len();
-                    resolve(variable, &mut |value| write_value(&mut line, value, *place));
+                    resolve(variable, &mut |value| write_value(&mut line, value, *location));
                     if line.len() == before {
-                        line.push_str(match place {
-                            Place::Text | Place::JsonText => "-",
-                            Place::JsonValue => "null",
+                        line.push_str(match location {
+                            Location::Text | Location::JsonText => "-",
+                            Location::JsonValue => "null",
                         });
                     }
                 }
@@ -179,13 +179,13 @@ impl Format {
     }
 }
 
-fn write_value(line: &mut String, value: Value<'_>, place: Place) {
-    match (value, place) {
+fn write_value(line: &mut String, value: Value<'_>, location: Location) {
+    match (value, location) {
         (Value::Number(number), _) => line.push_str(&number.to_string()),
-        (Value::Text(text), Place::Text | Place::JsonText) => push_escaped(line, text),
-        (Value::Quoted(text), Place::JsonText) => push_between(line, "\\\"", text),
-        (Value::Quoted(text), Place::Text)
-        | (Value::Text(text) | Value::Quoted(text), Place::JsonValue) => {
+        (Value::Text(text), Location::Text | Location::JsonText) => push_escaped(line, text),
+        (Value::Quoted(text), Location::JsonText) => push_between(line, "\\\"", text),
+        (Value::Quoted(text), Location::Text)
+        | (Value::Text(text) | Value::Quoted(text), Location::JsonValue) => {
             push_between(line, "\"", text);
         }
     }

@@ -120,7 +120,7 @@ pub fn endpoint_of(service: &str, region: &str) -> String {
 }
 
 pub fn is_host_of_aws(host: &str) -> bool {
-    let is_below = |domain| host.strip_suffix(domain).is_some_and(|own| own.ends_with('.'));
+    let is_below = |domain| host.strip_suffix(domain).is_some_and(|prefix| prefix.ends_with('.'));
     DOMAINS.iter().map(|(_, domain)| *domain).chain(["api.aws"]).any(is_below)
 }
 

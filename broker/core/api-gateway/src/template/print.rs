@@ -36,9 +36,8 @@ impl Heap {
             Value::Decimal(number) => self.append(out, &decimal_text(*number)),
             Value::Text(text) => self.append(out, text),
             Value::List(id) if self.list(*id).is_json => self.print_json(out, value, depth),
-            Value::List(id) => self.separated(out, *id, ("[", ", ", "]"), |heap, out, item| {
-                heap.print_into(out, item, depth + 1)
-            }),
+            Value::List(id) => self
+                .separated(out, *id, ", ", |heap, out, item| heap.print_into(out, item, depth + 1)),
             Value::Map(id) => {
                 self.append(out, "{")?;
                 self.pay_cells(self.map(*id).len())?;
@@ -72,9 +71,8 @@ impl Heap {
                 self.print_into(out, value, depth)
             }
             Value::Text(text) => self.append_quoted(out, text),
-            Value::List(id) => self.separated(out, *id, ("[", ",", "]"), |heap, out, item| {
-                heap.print_json(out, item, depth + 1)
-            }),
+            Value::List(id) => self
+                .separated(out, *id, ",", |heap, out, item| heap.print_json(out, item, depth + 1)),
             Value::Map(id) => {
                 self.append(out, "{")?;
                 self.pay_cells(self.map(*id).len())?;
@@ -104,20 +102,20 @@ impl Heap {
         self.append(out, &quoted)
     }
 
-    /// Prints the items of a list with the given opening, separator and closing.
+    /// Prints the items of a list in square brackets.
     fn separated(
         &mut self,
         out: &mut String,
         list: ListId,
-        (opening, separator, closing): (&str, &str, &str),
+        separator: &str,
         print: impl Fn(&mut Heap, &mut String, &Value) -> Outcome<()>,
     ) -> Outcome<()> {
-        self.append(out, opening)?;
+        self.append(out, "[")?;
         for index in 0..self.list(list).items.len() {
             self.append(out, if index > 0 { separator } else { "" })?;
             let item = self.list(list).items[index].clone();
             print(self, out, &item)?;
         }
-        self.append(out, closing)
+        self.append(out, "]")
     }
 }

@@ -23,7 +23,7 @@ const ATTEMPTS: Throttle = Throttle::new(Rate(100), 3);
 /// How long keys are valid while the issuer is unreachable.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// For this long after a failed fetch, stale keys are used without waiting for another one.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// The keys of one issuer.
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl KeyCache {
     pub fn on_failed(&mut self, now: Instant) {
         self.is_fetching = false;
         if let Some(held) = &mut self.held {
-            held.stale_at = held.stale_at.max(now + PATIENCE);
+            held.stale_at = held.stale_at.max(now + RETRY_AFTER);
         }
     }
 
@@ -158,7 +158,7 @@ mod tests {
             "after a failed fetch, stale keys are used without waiting"
         );
         cache.on_failed(late);
-        assert_eq!(cache.ask(late + PATIENCE), Advice::Fetch);
+        assert_eq!(cache.ask(late + RETRY_AFTER), Advice::Fetch);
     }
 
     #[test]

@@ -91,7 +91,7 @@ pub enum Incomplete {
 /// The missing parts of a signature. At least one is true.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Absent {
-    pub place: Place,
+    pub place: SignatureSource,
     pub credential: bool,
     pub signature: bool,
     pub signed_headers: bool,
@@ -100,7 +100,7 @@ pub struct Absent {
 
 /// Where a request carries its signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum SignatureSource {
     Header,
     Query,
 }
@@ -150,7 +150,7 @@ impl Absent {
 impl fmt::Display for Absent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.place {
-            Place::Header => {
+            SignatureSource::Header => {
                 for (index, name) in self.names().enumerate() {
                     let space = if index > 0 { " " } else { "" };
                     match name {
@@ -166,7 +166,7 @@ impl fmt::Display for Absent {
                 }
                 Ok(())
             }
-            Place::Query => {
+            SignatureSource::Query => {
                 for name in self.names() {
                     write!(f, "AWS query-string parameters must include 'X-Amz-{name}'. ")?;
                 }

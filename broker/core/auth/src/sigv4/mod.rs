@@ -18,7 +18,7 @@ mod verify;
 
 use std::fmt;
 
-pub use error::{Absent, Incomplete, Place, VerifyError};
+pub use error::{Absent, Incomplete, SignatureSource, VerifyError};
 pub use sign::{presign, sign};
 pub use verify::{Expectation, UnsignedPayload, Verified, check_head, verify};
 

@@ -6,11 +6,11 @@ use posthorn_types::hash::Sha256;
 use posthorn_types::timestamps::BasicTime;
 
 use crate::sigv4::canonical::pairs_of;
-use crate::sigv4::error::{Absent, Place};
+use crate::sigv4::error::{Absent, SignatureSource};
 use crate::sigv4::{ALGORITHM, EXPIRES_MAX_S, Incomplete, Request, VerifyError};
 
 pub(super) struct Presented {
-    pub place: Place,
+    pub place: SignatureSource,
     pub signed_at: BasicTime,
     /// The lifetime of a presigned URL.
     pub expires_s: Option<u64>,
@@ -25,7 +25,7 @@ pub(super) struct Presented {
 
 /// The signature's parameters as they are in the request.
 struct Raw {
-    place: Place,
+    place: SignatureSource,
     algorithm: String,
     credential: Option<String>,
     signed_headers: Option<String>,
@@ -80,7 +80,7 @@ impl Raw {
             value.map(|value| String::from_utf8_lossy(value.trim_ascii()).into_owned())
         };
         Ok(Raw {
-            place: Place::Header,
+            place: SignatureSource::Header,
             algorithm: algorithm.to_owned(),
             credential: members.remove("Credential"),
             signed_headers: members.remove("SignedHeaders"),
@@ -93,7 +93,7 @@ impl Raw {
 
     fn of_query(mut members: BTreeMap<String, String>) -> Raw {
         Raw {
-            place: Place::Query,
+            place: SignatureSource::Query,
             algorithm: members.remove("X-Amz-Algorithm").unwrap_or_default(),
             credential: members.remove("X-Amz-Credential"),
             signed_headers: members.remove("X-Amz-SignedHeaders"),

@@ -9,7 +9,7 @@ use posthorn_types::timestamps::{BasicDay, BasicTime};
 use ring::hmac;
 
 use crate::sigv4::canonical::{self, Form, PathEncoding};
-use crate::sigv4::error::Place;
+use crate::sigv4::error::SignatureSource;
 use crate::sigv4::present::Presented;
 use crate::sigv4::sign::{signing_key, string_to_sign};
 use crate::sigv4::{Credentials, Request, SKEW_MAX_MS, Scope, TERMINATOR, VerifyError};
@@ -161,8 +161,8 @@ fn check_signature(
     let scope = Scope { region, service };
     let key = signing_key(credentials.secret_access_key, &scope, presented.signed_at);
     let query_without = match presented.place {
-        Place::Header => None,
-        Place::Query => Some("X-Amz-Signature"),
+        SignatureSource::Header => None,
+        SignatureSource::Query => Some("X-Amz-Signature"),
     };
     let is_signed = |path_encoding| {
         let signed_headers = &presented.signed_headers;

@@ -29,7 +29,7 @@ pub struct TokenKey(hmac::Key);
 
 /// The caller and the filter of a listing. A token for one listing is invalid for any other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Question(Sha256);
+pub struct QueryHash(Sha256);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
@@ -39,8 +39,8 @@ pub enum TokenError {
     Stale,
 }
 
-impl Question {
-    pub fn new(caller: &str, filter: &Filter) -> Question {
+impl QueryHash {
+    pub fn new(caller: &str, filter: &Filter) -> QueryHash {
         let Filter { api_id, stage, owner, source_ip, connected_after_ms, connected_before_ms } =
             filter;
         // Quotation marks in strings are escaped, so two different listings never have the same
@@ -49,7 +49,7 @@ impl Question {
             "{caller:?} {api_id:?} {stage:?} {owner:?} {source_ip:?} {connected_after_ms:?} \
              {connected_before_ms:?}"
         );
-        Question(Sha256::of(text.as_bytes()))
+        QueryHash(Sha256::of(text.as_bytes()))
     }
 }
 
@@ -61,7 +61,7 @@ impl TokenKey {
         TokenKey(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 
-    pub fn seal(&self, question: Question, position: Position, now_ms: u64) -> String {
+    pub fn seal(&self, query: QueryHash, position: Position, now_ms: u64) -> String {
         let mut bytes = vec![VERSION];
         bytes.extend(now_ms.to_be_bytes());
         match position {
@@ -74,22 +74,17 @@ impl TokenKey {
                 bytes.extend(connection.as_bytes());
             }
         }
-        let mac = hmac::sign(&self.0, &signed(&bytes, question));
+        let mac = hmac::sign(&self.0, &signed(&bytes, query));
         bytes.extend(mac.as_ref());
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    pub fn open(
-        &self,
-        token: &str,
-        question: Question,
-        now_ms: u64,
-    ) -> Result<Position, TokenError> {
+    pub fn open(&self, token: &str, query: QueryHash, now_ms: u64) -> Result<Position, TokenError> {
         let bytes = Some(token).filter(|token| token.len() <= CHARS_MAX);
         let bytes = bytes.and_then(|token| URL_SAFE_NO_PAD.decode(token).ok());
         let bytes = bytes.ok_or(TokenError::Foreign)?;
         let (said, mac) = bytes.split_last_chunk::<MAC_BYTES>().ok_or(TokenError::Foreign)?;
-        hmac::verify(&self.0, &signed(said, question), mac).map_err(|_| TokenError::Foreign)?;
+        hmac::verify(&self.0, &signed(said, query), mac).map_err(|_| TokenError::Foreign)?;
         let (issued_at_ms, position) = parse(said).ok_or(TokenError::Foreign)?;
         // The token may come from another node, whose clock is slightly ahead.
         if now_ms.saturating_sub(issued_at_ms) > AGE_MAX_MS {
@@ -99,8 +94,8 @@ impl TokenKey {
     }
 }
 
-fn signed(said: &[u8], question: Question) -> Vec<u8> {
-    [said, &question.0.0].concat()
+fn signed(said: &[u8], query: QueryHash) -> Vec<u8> {
+    [said, &query.0.0].concat()
 }
 
 /// Parses a token whose MAC was verified.
@@ -129,14 +124,14 @@ mod tests {
         ) {
             let connection = ConnectionId::from_random(bits);
             for position in [Position::Shard(shard), Position::Behind(connection)] {
-                let token = key(1).seal(question("a"), position, now_ms.into());
-                let opened = key(1).open(&token, question("a"), now_ms.into());
+                let token = key(1).seal(query("a"), position, now_ms.into());
+                let opened = key(1).open(&token, query("a"), now_ms.into());
                 prop_assert_eq!(opened, Ok(position));
                 let mut changed = token.clone().into_bytes();
                 changed[place.index(token.len())] = other;
                 let changed = String::from_utf8_lossy(&changed).into_owned();
                 if changed != token {
-                    let opened = key(1).open(&changed, question("a"), now_ms.into());
+                    let opened = key(1).open(&changed, query("a"), now_ms.into());
                     prop_assert_eq!(opened, Err(TokenError::Foreign));
                 }
             }
@@ -144,20 +139,20 @@ mod tests {
 
         #[test]
         fn arbitrary_text_is_rejected(token in ".{0,200}") {
-            let opened = key(1).open(&token, question("a"), 0);
+            let opened = key(1).open(&token, query("a"), 0);
             prop_assert_eq!(opened, Err(TokenError::Foreign));
         }
     }
 
     #[test]
     fn a_token_is_valid_for_one_cluster_one_caller_and_one_hour() {
-        let token = key(1).seal(question("a"), Position::FIRST, 5_000);
-        let open = |key: TokenKey, question, now_ms| key.open(&token, question, now_ms);
-        assert_eq!(open(key(1), question("a"), 5_000 + AGE_MAX_MS), Ok(Position::FIRST));
-        assert_eq!(open(key(1), question("a"), 0), Ok(Position::FIRST));
-        assert_eq!(open(key(1), question("a"), 5_001 + AGE_MAX_MS), Err(TokenError::Stale));
-        assert_eq!(open(key(2), question("a"), 5_000), Err(TokenError::Foreign));
-        assert_eq!(open(key(1), question("b"), 5_000), Err(TokenError::Foreign));
+        let token = key(1).seal(query("a"), Position::FIRST, 5_000);
+        let open = |key: TokenKey, query, now_ms| key.open(&token, query, now_ms);
+        assert_eq!(open(key(1), query("a"), 5_000 + AGE_MAX_MS), Ok(Position::FIRST));
+        assert_eq!(open(key(1), query("a"), 0), Ok(Position::FIRST));
+        assert_eq!(open(key(1), query("a"), 5_001 + AGE_MAX_MS), Err(TokenError::Stale));
+        assert_eq!(open(key(2), query("a"), 5_000), Err(TokenError::Foreign));
+        assert_eq!(open(key(1), query("b"), 5_000), Err(TokenError::Foreign));
     }
 
     #[test]
@@ -167,16 +162,16 @@ mod tests {
             stage: Some(stage.into()),
             ..Filter::default()
         };
-        let questions = [
-            question("a"),
-            Question::new("a", &texts("x", "y")),
-            Question::new("a", &texts("x\" Some(\"y", "")),
-            Question::new("a", &Filter { owner: Some(NodeId(1)), ..Filter::default() }),
-            Question::new("a", &Filter { connected_after_ms: Some(1), ..Filter::default() }),
-            Question::new("a", &Filter { connected_before_ms: Some(1), ..Filter::default() }),
+        let queries = [
+            query("a"),
+            QueryHash::new("a", &texts("x", "y")),
+            QueryHash::new("a", &texts("x\" Some(\"y", "")),
+            QueryHash::new("a", &Filter { owner: Some(NodeId(1)), ..Filter::default() }),
+            QueryHash::new("a", &Filter { connected_after_ms: Some(1), ..Filter::default() }),
+            QueryHash::new("a", &Filter { connected_before_ms: Some(1), ..Filter::default() }),
         ];
-        for (place, one) in questions.iter().enumerate() {
-            assert!(!questions[..place].contains(one), "{place}");
+        for (place, one) in queries.iter().enumerate() {
+            assert!(!queries[..place].contains(one), "{place}");
         }
     }
 
@@ -184,7 +179,7 @@ mod tests {
         TokenKey::of_cluster(&[cluster; 16])
     }
 
-    fn question(caller: &str) -> Question {
-        Question::new(caller, &Filter::default())
+    fn query(caller: &str) -> QueryHash {
+        QueryHash::new(caller, &Filter::default())
     }
 }

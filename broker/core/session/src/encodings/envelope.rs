@@ -100,7 +100,7 @@ impl Protocol for Envelope {
         Message::new(message.kind, [first, others.as_bytes(), rest].concat())
     }
 
-    fn farewell(&self, frame: &CloseFrame) -> Option<Message> {
+    fn closing_message(&self, frame: &CloseFrame) -> Option<Message> {
         let data = serde_json::json!({ "code": frame.code, "reason": &*frame.reason }).to_string();
         // After other codes, the client is meant to come back.
         let id = if frame.code == 1000 { format!("id: {CLOSED_ID}\n") } else { String::new() };

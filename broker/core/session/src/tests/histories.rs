@@ -8,7 +8,7 @@ use posthorn_types::message::topic::{Audience, Topic, TopicId};
 
 use super::*;
 use crate::encodings::envelope::Envelope;
-use crate::profile::Wishes;
+use crate::profile::ConnectOptions;
 use crate::reading::{Due, Next, Page};
 
 struct Member {
@@ -19,7 +19,7 @@ struct Member {
 
 #[test]
 fn messages_that_overtake_the_first_page_are_not_read_again() {
-    let mut member = Member::join(Wishes::default());
+    let mut member = Member::join(ConnectOptions::default());
     let asked = member.begin_read();
     for offset in [10, 12, 11] {
         member.publish(offset);
@@ -31,7 +31,7 @@ fn messages_that_overtake_the_first_page_are_not_read_again() {
 
 #[test]
 fn only_a_few_messages_wait_for_a_page() {
-    let mut member = Member::join(Wishes::default());
+    let mut member = Member::join(ConnectOptions::default());
     let asked = member.begin_read();
     (1..100_000).for_each(|offset| member.publish(offset));
     assert_eq!(member.on_page(asked, 0..0), Next::Read);
@@ -41,7 +41,7 @@ fn only_a_few_messages_wait_for_a_page() {
 #[test]
 fn earlier_messages_that_expire_before_the_client_has_room_leave_no_gap() {
     for (kept, expected) in [(10..12, vec!["11", "12"]), (11..12, vec![])] {
-        let mut member = Member::join(Wishes::default());
+        let mut member = Member::join(ConnectOptions::default());
         while post(&mut member.session, 0).is_ok() {}
         let asked = member.begin_read();
         assert_eq!(member.on_page(asked, 8..10), Next::Wait);
@@ -58,7 +58,7 @@ fn earlier_messages_that_expire_before_the_client_has_room_leave_no_gap() {
 fn a_close_follows_the_messages_before_it_or_says_that_they_are_missing() {
     let normal = Arc::new(CloseFrame { code: 1000, reason: "".into() });
     for (kept, expected, code) in [(0..5, vec!["1", "2", "3"], 1000), (2..5, vec![], 4410)] {
-        let mut member = Member::join(Wishes::default());
+        let mut member = Member::join(ConnectOptions::default());
         let asked = member.begin_read();
         member.on_page(asked, 0..0);
         member.publish(3);
@@ -79,7 +79,7 @@ fn event_ids_forget_the_positions_in_other_histories() {
     let other = |topic| Position { topic: TopicId(topic), epoch: 1, offset: 1 };
     let replay =
         Replay { after: (0..50).flat_map(|topic| [other(topic); 2]).collect(), last: None };
-    let mut member = Member::join(Wishes { encoding: Some(&Envelope::Event), replay });
+    let mut member = Member::join(ConnectOptions { encoding: Some(&Envelope::Event), replay });
     let asked = member.begin_read();
     member.on_page(asked, 0..0);
     member.take();
@@ -93,11 +93,11 @@ fn event_ids_forget_the_positions_in_other_histories() {
 }
 
 impl Member {
-    fn join(wishes: Wishes) -> Member {
+    fn join(options: ConnectOptions) -> Member {
         let audience = Audience::Group("room".into());
         let topic = Topic { api: "api".into(), stage: "stage".into(), audience };
         let mut session = Session::new(&budget(), None);
-        session.profile.set_wishes(wishes);
+        session.profile.set_options(options);
         session.profile.is_visible = true;
         session.profile.follows_mut().add((topic.id(), &topic.audience), &Replay::default(), 2);
         Member { session, topic, now: Instant::now() }
@@ -145,8 +145,9 @@ impl Member {
             };
             session.queue(self.now, &Outgoing::for_topic(post, &self.topic, None), out).map(drop)
         };
-        let read = (self.now, &self.topic, asked);
-        self.session.on_page(read, &page, &mut Effects::default(), queue).0
+        let (now, read) =
+            (self.now, crate::reading::PageRead { topic: &self.topic, asked, page: &page });
+        self.session.on_page(now, read, &mut Effects::default(), queue).0
     }
 
     fn take(&mut self) -> Vec<String> {

@@ -69,7 +69,7 @@ impl ClientJoin {
             }
             profile.join(&audience)?;
             if !replay.is_empty() && profile.follows().is_some() {
-                profile.follows_mut().forget_wish(id);
+                profile.follows_mut().forget_requested(id);
             }
             if let Some(consent) = consent
                 && let Some(client) = profile.client_mut()

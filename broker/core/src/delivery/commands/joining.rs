@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use posthorn_cluster::directory::VERSION_3;
 use posthorn_cluster::update_batcher::{Change, ChangeNumber};
-use posthorn_session::profile::{Client, Wishes};
+use posthorn_session::profile::{Client, ConnectOptions};
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::history::Replay;
@@ -28,7 +28,7 @@ pub struct NewConnection<H: Host> {
     /// The run of this node.
     pub owner: NodeRun,
     pub client: Option<Client>,
-    pub wishes: Wishes,
+    pub options: ConnectOptions,
     pub attachment: H::Attachment,
 }
 

@@ -59,9 +59,9 @@ impl<H: Host> Commands<H> {
         connection: NewConnection<H>,
         groups: impl IntoIterator<Item = Arc<str>>,
     ) -> Joining<H> {
-        let NewConnection { info, owner, client, wishes, attachment } = connection;
+        let NewConnection { info, owner, client, options, attachment } = connection;
         let mut session = Session::new(&self.local.budget, client);
-        session.profile.set_wishes(wishes);
+        session.profile.set_options(options);
         let handle = Handle::new(&self.local, info, owner, session, attachment);
         self.local.registry.insert(handle.clone());
         let audiences = handle.read(|session| session.profile.audiences(&handle.info));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_cluster::homes::PartitionId;
+use posthorn_cluster::assignments::PartitionId;
 use posthorn_cluster::placement;
 use posthorn_types::ids::NodeRun;
 
@@ -37,7 +37,7 @@ impl<H: Host> Candidates<H> {
 
     /// The runs that can keep a partition now, the preferred one first.
     pub(crate) fn of(&self, id: PartitionId) -> Vec<NodeRun> {
-        let mut runs = self.host.directory(|directory| placement::homes(directory, id));
+        let mut runs = self.host.directory(|directory| placement::candidates(directory, id));
         runs.retain(|run| !self.peers.is_silent(*run));
         let (now, avoided) = (self.host.now(), self.avoided.lock());
         let has_failed = |run| avoided.failed.get(run).is_some_and(|at| now < *at + AVOIDED);

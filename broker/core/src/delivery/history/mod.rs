@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_cluster::homes::{Assignment, VERSION, partition_of};
+use posthorn_cluster::assignments::{Assignment, VERSION, partition_of};
 use posthorn_cluster::placement::mix;
 use posthorn_session::reading::Page;
 use posthorn_types::connection::outbox::Progress;
@@ -137,7 +137,11 @@ impl<H: Host> HistoryClient<H> {
     fn send_appends(self: Arc<Self>, topic: Topic, retention: Retention, pause: Duration) {
         let (batch, late) = self.appends.take(&topic, self.host.now());
         for Append { may_have_arrived, then, .. } in late {
-            then(Err(if may_have_arrived { DeliverError::Unknown } else { DeliverError::NO_HOME }));
+            then(Err(if may_have_arrived {
+                DeliverError::Unknown
+            } else {
+                DeliverError::NO_PRIMARY
+            }));
         }
         if batch.is_empty() {
             return;
@@ -164,7 +168,7 @@ impl<H: Host> HistoryClient<H> {
                     self.appends.put_back(
                         &topic,
                         batch,
-                        failed.err() != Some(DeliverError::NO_HOME),
+                        failed.err() != Some(DeliverError::NO_PRIMARY),
                     );
                     let (host, next) = (self.host.clone(), PAUSE_MAX.min(pause * 2));
                     return host.after(pause, move || self.send_appends(topic, retention, next));
@@ -242,7 +246,7 @@ impl<H: Host> HistoryClient<H> {
         self.clone().call_primary(&topic.clone(), attempt, move |reply| match reply {
             // A repetition could delete later messages.
             Err(DeliverError::Unknown) if call.deletes => then(reply),
-            Err(DeliverError::NO_HOME | DeliverError::Unknown)
+            Err(DeliverError::NO_PRIMARY | DeliverError::Unknown)
                 if self.host.now() + pause < deadline =>
             {
                 let (host, next) = (self.host.clone(), PAUSE_MAX.min(pause * 2));
@@ -260,7 +264,7 @@ impl<H: Host> HistoryClient<H> {
         then: impl Then<Result<Reply, DeliverError>>,
     ) {
         let (lane, id) = (topic.id().0, partition_of(topic.id()));
-        let (Assignment { term, home: primary, standby }, version) =
+        let (Assignment { term, primary, standby }, version) =
             self.host.directory(|directory| (directory.assignment(id), directory.version()));
         let to = match (primary, standby) {
             _ if version < VERSION => None,
@@ -271,14 +275,14 @@ impl<H: Host> HistoryClient<H> {
             _ => primary.or(standby).or_else(|| self.candidates.of(id).first().copied()),
         };
         let Some(to) = to else {
-            return self.host.after(Duration::ZERO, || then(Err(DeliverError::NO_HOME)));
+            return self.host.after(Duration::ZERO, || then(Err(DeliverError::NO_PRIMARY)));
         };
         self.peers.call_unless_silent(to, lane, Rpc::Call(call), CHANGE_TIMEOUT, |reply| {
             then(match reply.map(|reply| (reply.verdict(), reply)) {
                 Ok((Verdict::Done, reply)) => Ok(reply),
                 Ok((Verdict::Full, _)) => Err(DeliverError::Overloaded),
                 Ok((Verdict::Refused, _)) | Err(Lost::Busy | Lost::Refused | Lost::NotSent) => {
-                    Err(DeliverError::NO_HOME)
+                    Err(DeliverError::NO_PRIMARY)
                 }
                 Ok(_) | Err(Lost::Unknown) => Err(DeliverError::Unknown),
             });

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_cluster::homes::{PartitionId, partition_of};
+use posthorn_cluster::assignments::{PartitionId, partition_of};
 use posthorn_session::Session;
 use posthorn_session::outgoing::Outgoing;
-use posthorn_session::reading::{Due, Next, Page};
+use posthorn_session::reading::{Due, Next, Page, PageRead};
 use posthorn_types::message::history::Start;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
@@ -118,7 +118,7 @@ impl<H: Host> Readers<H> {
     /// A primary that has gone may not have delivered its last messages, or its histories may be lost.
     pub(crate) fn review(self: &Arc<Self>) {
         let terms: BTreeMap<_, _> = self.host.directory(|directory| {
-            directory.partitions().map(|(id, runs)| (id, runs.home.map(|_| runs.term))).collect()
+            directory.partitions().map(|(id, runs)| (id, runs.primary.map(|_| runs.term))).collect()
         });
         let before = std::mem::replace(&mut self.state.lock().terms, terms.clone());
         let has_changed = |id: &PartitionId| {
@@ -200,7 +200,7 @@ impl<H: Host> Readers<H> {
                 }
             };
             let ((next, told), waiting, has_begun) = handle.with(|session, out| {
-                let step = session.on_page((now, topic, start), page, out, queue);
+                let step = session.on_page(now, PageRead { topic, asked: start, page }, out, queue);
                 (step, session.waiting(), session.has_begun(page.from.topic))
             });
             told.into_iter().for_each(|gap| self.host.on_event(Event::Missed(gap)));
@@ -239,7 +239,7 @@ impl<H: Host> Readers<H> {
             return;
         }
         let (this, now) = (self.clone(), self.host.now());
-        readers.iter_mut().for_each(|reader| reader.give_up(now, DeliverError::NO_HOME));
+        readers.iter_mut().for_each(|reader| reader.give_up(now, DeliverError::NO_PRIMARY));
         self.host.after(RETRY_PAUSE, move || this.read_for(&topic, readers));
     }
 

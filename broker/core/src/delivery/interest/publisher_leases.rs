@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use posthorn_cluster::homes::VERSION;
+use posthorn_cluster::assignments::VERSION;
 use posthorn_cluster::liveness::BootTime;
 use posthorn_cluster::pacing::ASKED_RUNS_MAX;
 use posthorn_cluster::update_batcher::ChangeNumber;

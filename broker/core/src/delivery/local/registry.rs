@@ -28,23 +28,23 @@ impl<H: Host> Default for Registry<H> {
 impl<H: Host> Registry<H> {
     pub(crate) fn insert(&self, handle: Arc<Handle<H>>) {
         let id = handle.info.connection;
-        let hash = |other: &Arc<Handle<H>>| other.info.connection.spread();
+        let hash = |other: &Arc<Handle<H>>| other.info.connection.hash64();
         let mut shard = self.shard(id).write();
-        shard.entry(id.spread(), |other| other.info.connection == id, hash).insert(handle);
+        shard.entry(id.hash64(), |other| other.info.connection == id, hash).insert(handle);
     }
 
     pub(super) fn remove(&self, handle: &Arc<Handle<H>>) {
         let id = handle.info.connection;
         // This node may have lost the connection and taken it over again.
         if let Ok(entry) =
-            self.shard(id).write().find_entry(id.spread(), |entry| Arc::ptr_eq(entry, handle))
+            self.shard(id).write().find_entry(id.hash64(), |entry| Arc::ptr_eq(entry, handle))
         {
             entry.remove();
         }
     }
 
     pub fn get(&self, id: ConnectionId) -> Option<Arc<Handle<H>>> {
-        self.shard(id).read().find(id.spread(), |handle| handle.info.connection == id).cloned()
+        self.shard(id).read().find(id.hash64(), |handle| handle.info.connection == id).cloned()
     }
 
     pub fn len(&self) -> usize {
@@ -62,6 +62,6 @@ impl<H: Host> Registry<H> {
 
     fn shard(&self, id: ConnectionId) -> &RwLock<HashTable<Arc<Handle<H>>>> {
         // The table uses the lowest and the highest bits.
-        &self.shards[(id.spread() >> 32) as usize % SHARDS]
+        &self.shards[(id.hash64() >> 32) as usize % SHARDS]
     }
 }

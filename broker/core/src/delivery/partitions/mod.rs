@@ -1,6 +1,6 @@
 //! Keeps the recent messages of topics in memory at two nodes, in one order.
 //!
-//! Topics are hashed into partitions. The *primary* of a partition, which the directory calls its `home`, numbers the messages.
+//! Topics are hashed into partitions. The *primary* of a partition numbers the messages.
 //!
 //! ```text
 //! calls ──> primary ── record ──> standby
@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use posthorn_cluster::homes::{PartitionId, partition_of};
+use posthorn_cluster::assignments::{PartitionId, partition_of};
 use posthorn_types::message::topic::Topic;
 
 use crate::delivery::history::HistoryClient;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use posthorn_cluster::homes::{PartitionId, partition_of};
+use posthorn_cluster::assignments::{PartitionId, partition_of};
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::history::Position;

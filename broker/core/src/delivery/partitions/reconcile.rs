@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use posthorn_cluster::homes::{Assignment, HomeChange, PartitionId, Step};
+use posthorn_cluster::assignments::{Assignment, AssignmentChange, PartitionId, Step};
 use posthorn_cluster::update_batcher::Change;
 use posthorn_types::ids::NodeRun;
 
@@ -57,7 +57,7 @@ impl<H: Host> Partitions<H> {
     ) -> bool {
         let lease = self.host.lease_status();
         partition.enter(lease.run);
-        let Assignment { term, home: primary, standby } =
+        let Assignment { term, primary, standby } =
             self.host.directory(|directory| directory.assignment(id));
         if partition.proposed.is_some() || term < partition.term || lease.run.is_none() {
             return false;
@@ -94,7 +94,9 @@ impl<H: Host> Partitions<H> {
             // The old primary may have other partitions, which must then move, too.
             self.peers.monitor.suspect(primary);
         }
-        step.is_some_and(|step| self.propose(partition, HomeChange { partition: id, term, step }))
+        step.is_some_and(|step| {
+            self.propose(partition, AssignmentChange { partition: id, term, step })
+        })
     }
 
     fn reconcile_primary(
@@ -148,7 +150,7 @@ impl<H: Host> Partitions<H> {
                 return true;
             }
         };
-        let change = HomeChange { partition: id, term: partition.term, step };
+        let change = AssignmentChange { partition: id, term: partition.term, step };
         partition.is_swapping = false;
         if step == Step::Swap {
             (partition.role, partition.term, partition.number, partition.links) =
@@ -157,10 +159,10 @@ impl<H: Host> Partitions<H> {
         self.propose(partition, change)
     }
 
-    fn propose(self: &Arc<Self>, partition: &mut Partition, change: HomeChange) -> bool {
+    fn propose(self: &Arc<Self>, partition: &mut Partition, change: AssignmentChange) -> bool {
         let Some(run) = partition.run else { return false };
         partition.proposed = Some(change.step);
-        let (this, number) = (self.clone(), self.host.change(run, Change::Home(change)));
+        let (this, number) = (self.clone(), self.host.change(run, Change::Assignment(change)));
         self.host.when_committed(run, number, move |_| this.after_proposal(run, change.partition));
         true
     }
@@ -261,12 +263,11 @@ impl<H: Host> Partitions<H> {
             })
             .count();
         // The last node that stays goes on alone.
-        let is_needed =
-            |(_, Assignment { home: primary, standby, .. }): &(PartitionId, Assignment)| {
-                staying > 0
-                    && (*primary == Some(run)
-                        || *standby == Some(run) && (staying > 1 || primary.is_none()))
-            };
+        let is_needed = |(_, Assignment { primary, standby, .. }): &(PartitionId, Assignment)| {
+            staying > 0
+                && (*primary == Some(run)
+                    || *standby == Some(run) && (staying > 1 || primary.is_none()))
+        };
         let (used, needed) = self.host.directory(|directory| {
             (directory.partitions().count(), directory.partitions().filter(is_needed).count())
         });

@@ -238,7 +238,7 @@ impl<H: Host> Posts<H> {
             (request.connection, PeerRequest::Connection(Cow::Borrowed(&request)));
         let timeout = deadline.saturating_duration_since(self.host.now());
         let forwarded = Forwarded { posts: self.clone(), owner, connection, responder };
-        self.host.send(owner, connection.spread(), request, timeout, forwarded);
+        self.host.send(owner, connection.hash64(), request, timeout, forwarded);
     }
 
     /// The outcome for a connection that is not where it was expected.

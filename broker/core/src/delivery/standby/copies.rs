@@ -150,7 +150,7 @@ impl<H: Host> Copies<H> {
         later: impl FnOnce() -> BoxThen<bool>,
     ) -> Option<()> {
         let (handle, now) = (self.get(id)?, self.host.now());
-        match handle.with(|session, _| session.on_record(now, (owner, number, record)))? {
+        match handle.with(|session, _| session.on_record(now, owner, number, record))? {
             Applied::Done => (),
             Applied::Groups(groups) => {
                 let before = handle.read(|session| session.profile.groups().clone());

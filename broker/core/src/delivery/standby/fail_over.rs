@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use posthorn_cluster::homes::VERSION;
+use posthorn_cluster::assignments::VERSION;
 use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::topic::Topic;

@@ -32,7 +32,7 @@ pub struct Fingerprint {
 
 /// `P` says where a post was queued.
 #[derive(Debug)]
-pub struct Recent<P>(KeyTable<16, (Fingerprint, P)>);
+pub struct PostKeys<P>(KeyTable<16, (Fingerprint, P)>);
 
 /// Whether the key of a new post was used before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,13 +73,13 @@ impl TryFrom<&[u8]> for IdempotencyKey {
     }
 }
 
-impl<P> Default for Recent<P> {
-    fn default() -> Recent<P> {
-        Recent(KeyTable::default())
+impl<P> Default for PostKeys<P> {
+    fn default() -> PostKeys<P> {
+        PostKeys(KeyTable::default())
     }
 }
 
-impl<P: Copy> Recent<P> {
+impl<P: Copy> PostKeys<P> {
     pub fn look_up(&self, now: Instant, key: IdempotencyKey, fingerprint: Fingerprint) -> Seen<P> {
         match self.0.get(now, &key.0) {
             Some((first, position)) if first.matches(fingerprint) => Seen::Accepted(*position),
@@ -142,7 +142,7 @@ mod tests {
     fn a_retry_is_recognized_by_its_key_for_a_while() {
         let start = Instant::now();
         let (one, other) = (text("one"), text("other"));
-        let mut recent = Recent::default();
+        let mut recent = PostKeys::default();
         assert_eq!(recent.look_up(start, key("ada", "key"), one), Seen::Never);
         recent.on_accepted(start, key("ada", "key"), one, 7);
 
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn without_room_the_oldest_key_is_dropped_first() {
         let (start, message) = (Instant::now(), text("x"));
-        let mut recent = Recent::default();
+        let mut recent = PostKeys::default();
         for number in 0..=KeyKind::Post.allowance() {
             recent.on_accepted(start, key("ada", &number.to_string()), message, 1);
         }
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn callers_cannot_use_each_others_keys() {
         let (start, message) = (Instant::now(), text("x"));
-        let mut recent = Recent::default();
+        let mut recent = PostKeys::default();
         recent.on_accepted(start, key("ada", "key"), message, 1);
         for (caller, text) in [("bob", "key"), ("ad", "akey"), ("", "adakey")] {
             assert_eq!(recent.look_up(start, key(caller, text), message), Seen::Never, "{caller}");

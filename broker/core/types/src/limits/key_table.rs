@@ -273,7 +273,7 @@ mod tests {
                 copy.insert(now - age, key, value);
             }
             for (key, at) in (0_u64..).zip(times) {
-                let found = [&table, &copy].map(|own| own.get(now, &key.to_le_bytes()).copied());
+                let found = [&table, &copy].map(|table| table.get(now, &key.to_le_bytes()).copied());
                 if now - at <= AGE_MAX {
                     prop_assert_eq!(found, [Some(key); 2]);
                 } else if now - at >= AGE_MAX + Duration::from_secs(1) {

@@ -1,4 +1,4 @@
-//! The words of delivery: messages, the sets of connections that get them, commands and their outcomes.
+//! Types of messages, of the sets of connections that get them, and of commands and their outcomes.
 
 pub mod command;
 pub mod content;

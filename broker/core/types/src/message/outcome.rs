@@ -72,7 +72,7 @@ pub enum Unavailable {
     )]
     Fenced,
     #[error("the nodes of the history cannot be reached, or not all nodes have been upgraded")]
-    NoHome,
+    NoPrimary,
     /// A queue or concurrency limit is reached.
     #[error("too many requests are waiting to be delivered")]
     Busy,
@@ -130,7 +130,7 @@ impl DeliverError {
     pub const MOVED: DeliverError = DeliverError::Unavailable(Unavailable::OwnerUnreachable);
     pub const BUSY: DeliverError = DeliverError::Unavailable(Unavailable::Busy);
     pub const FENCED: DeliverError = DeliverError::Unavailable(Unavailable::Fenced);
-    pub const NO_HOME: DeliverError = DeliverError::Unavailable(Unavailable::NoHome);
+    pub const NO_PRIMARY: DeliverError = DeliverError::Unavailable(Unavailable::NoPrimary);
     pub const NO_QUORUM: DeliverError = DeliverError::Unavailable(Unavailable::NoQuorum);
 }
 

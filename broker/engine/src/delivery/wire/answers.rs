@@ -95,7 +95,7 @@ fn reached_of(run: NodeRun, answer: wire::OwnerReply) -> Option<Reached> {
         copies: answer
             .copies
             .iter()
-            .map(|own| Some((decode_run(own.owner).ok()?, own.count)))
+            .map(|count| Some((decode_run(count.owner).ok()?, count.count)))
             .collect::<Option<_>>()?,
         ..Reached::default()
     })
@@ -120,7 +120,7 @@ pub fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> Bytes {
             (Outcome::Busy, None)
         }
         // A join has been made, but has no position yet.
-        Err(DeliverError::NO_HOME | DeliverError::History(_)) => (Outcome::Unknown, None),
+        Err(DeliverError::NO_PRIMARY | DeliverError::History(_)) => (Outcome::Unknown, None),
         // Only `Fenced` can come from an owner. The other two mean that the owner was not reached.
         Err(DeliverError::Unavailable(
             Unavailable::Fenced | Unavailable::OwnerUnreachable | Unavailable::NoQuorum,

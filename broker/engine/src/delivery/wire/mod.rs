@@ -301,7 +301,7 @@ fn decode_audience_request(
                 .with_time_to_live(publish.ttl_s);
             let mark = publish
                 .position
-                .map(|own| Mark { position: decode_position(own), is_last: publish.is_last });
+                .map(|mark| Mark { position: decode_position(mark), is_last: publish.is_last });
             let content = Content { stream: publish.stream.map(Arc::from), mark, ..content };
             Command::Post(Post {
                 from_user: publish.from_user.map(Box::from),

@@ -184,7 +184,7 @@ fn encode_copy(copy: &CopyRecord) -> wire::CopyRecord {
 fn decode_copy(copy: wire::CopyRecord) -> Option<CopyRecord> {
     let wire::CopyRecord { context, state, last, received, keys, published_keys } = copy;
     let published_keys =
-        published_keys.iter().map(|own| (own.key, Duration::from_millis(own.age_ms))).collect();
+        published_keys.iter().map(|key| (key.key, Duration::from_millis(key.age_ms))).collect();
     let keys = keys.iter().map(decode_key);
     let received = received.into_iter().map(decode_publication).collect::<Option<_>>()?;
     Some(CopyRecord {

@@ -87,7 +87,7 @@ impl Protocol for Subprotocol {
         })
     }
 
-    fn farewell(&self, frame: &CloseFrame) -> Option<Message> {
+    fn closing_message(&self, frame: &CloseFrame) -> Option<Message> {
         let closed = "Application server closed the connection.".to_owned();
         let reason = match &*frame.reason {
             "" => closed,

@@ -1,13 +1,13 @@
-//! The homes of histories, in the log and in snapshots.
+//! The assignments of partitions, in the log and in snapshots. The protocol calls a primary `home`.
 
-use posthorn_cluster::homes::{Assignment, HomeChange, PartitionId, Step};
+use posthorn_cluster::assignments::{Assignment, AssignmentChange, PartitionId, Step};
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::home_change::Step as WireStep;
 use posthorn_types::ids::NodeRun;
 
 use super::{Wire, WireError};
 
-impl Wire for HomeChange {
+impl Wire for AssignmentChange {
     type Message = proto::HomeChange;
     const NAME: &'static str = "HomeChange";
 
@@ -26,7 +26,7 @@ impl Wire for HomeChange {
         }
     }
 
-    fn from_message(message: proto::HomeChange) -> Result<HomeChange, WireError> {
+    fn from_message(message: proto::HomeChange) -> Result<AssignmentChange, WireError> {
         let step = match message.step() {
             WireStep::Claim => Step::Claim,
             WireStep::TakeOver => Step::TakeOver,
@@ -36,7 +36,7 @@ impl Wire for HomeChange {
                 return Err(WireError::wrong(Self::NAME, "step", message.step));
             }
         };
-        Ok(HomeChange { partition: partition(message.partition)?, term: message.term, step })
+        Ok(AssignmentChange { partition: partition(message.partition)?, term: message.term, step })
     }
 }
 
@@ -45,14 +45,15 @@ impl Wire for Assignment {
     const NAME: &'static str = "Assignment";
 
     fn to_message(&self) -> proto::Assignment {
-        let [home, standby] = [self.home, self.standby].map(|run| run.map(|run| run.to_message()));
+        let [home, standby] =
+            [self.primary, self.standby].map(|run| run.map(|run| run.to_message()));
         proto::Assignment { term: self.term, home, standby }
     }
 
     fn from_message(message: proto::Assignment) -> Result<Assignment, WireError> {
         Ok(Assignment {
             term: message.term,
-            home: run(message.home)?,
+            primary: run(message.home)?,
             standby: run(message.standby)?,
         })
     }

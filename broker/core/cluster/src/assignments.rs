@@ -1,7 +1,7 @@
 //! Which runs keep the histories of which topics. This is a part of the directory.
 //!
-//! Topics are hashed into partitions. The *home* of a partition numbers its messages. Its *standby* is named only while it has
-//! every message that the home has delivered or acknowledged.
+//! Topics are hashed into partitions. The *primary* of a partition numbers its messages. Its *standby* is named only while it has
+//! every message that the primary has delivered or acknowledged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,20 +17,20 @@ pub type PartitionId = u8;
 
 /// Only the partitions that were ever used. Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Homes(pub Arc<BTreeMap<PartitionId, Assignment>>);
+pub struct Assignments(pub Arc<BTreeMap<PartitionId, Assignment>>);
 
 /// Its runs may have ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Assignment {
-    /// Grows with each new home.
+    /// Grows with each new primary.
     pub term: u64,
-    pub home: Option<NodeRun>,
+    pub primary: Option<NodeRun>,
     pub standby: Option<NodeRun>,
 }
 
 /// It has no effect if the partition has another term by then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HomeChange {
+pub struct AssignmentChange {
     pub partition: PartitionId,
     pub term: u64,
     pub step: Step,
@@ -38,13 +38,13 @@ pub struct HomeChange {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The run becomes the home, without any history, if the home and the standby have both ended.
+    /// The run becomes the primary, without any history, if the primary and the standby have both ended.
     Claim,
-    /// The standby becomes the home, alone.
+    /// The standby becomes the primary, alone.
     TakeOver,
-    /// The home names another standby, or none.
+    /// The primary names another standby, or none.
     Standby(Option<NodeRun>),
-    /// The home and its standby exchange their places. If the standby has ended, the home stays, in a new term.
+    /// The primary and its standby exchange their places. If the standby has ended, the primary stays, in a new term.
     Swap,
 }
 
@@ -53,22 +53,23 @@ pub fn partition_of(TopicId(hash): TopicId) -> PartitionId {
     (hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as PartitionId
 }
 
-impl Homes {
+impl Assignments {
     pub(super) fn apply(
         &mut self,
         run: NodeRun,
-        HomeChange { partition, term, step }: HomeChange,
+        AssignmentChange { partition, term, step }: AssignmentChange,
         is_current: impl Fn(&NodeRun) -> bool,
     ) {
         let before = self.0.get(&partition).copied().unwrap_or_default();
-        let (home, standby) = (before.home.filter(&is_current), before.standby.filter(&is_current));
-        let new = |home, standby| Assignment { term: term + 1, home: Some(home), standby };
+        let (primary, standby) =
+            (before.primary.filter(&is_current), before.standby.filter(&is_current));
+        let new = |primary, standby| Assignment { term: term + 1, primary: Some(primary), standby };
         let after = match step {
             _ if term != before.term => return,
-            Step::Claim if home.or(standby).is_none() => new(run, None),
+            Step::Claim if primary.or(standby).is_none() => new(run, None),
             Step::TakeOver if standby == Some(run) => new(run, None),
-            Step::Standby(standby) if home == Some(run) => Assignment { standby, ..before },
-            Step::Swap if home == Some(run) => new(standby.unwrap_or(run), standby.and(home)),
+            Step::Standby(standby) if primary == Some(run) => Assignment { standby, ..before },
+            Step::Swap if primary == Some(run) => new(standby.unwrap_or(run), standby.and(primary)),
             Step::Claim | Step::TakeOver | Step::Standby(_) | Step::Swap => return,
         };
         Arc::make_mut(&mut self.0).insert(partition, after);

@@ -1,9 +1,9 @@
-//! The wishes in a client's request: an encoding, and earlier messages.
+//! The options in a client's request: an encoding, and earlier messages.
 
 use posthorn_api_gateway::event::fields::Fields;
 use posthorn_routing::stages::Stage;
 use posthorn_session::encodings::envelope::Envelope;
-use posthorn_session::profile::Wishes;
+use posthorn_session::profile::ConnectOptions;
 use posthorn_session::protocol::Protocol;
 use posthorn_types::message::history::Replay;
 
@@ -11,14 +11,14 @@ use crate::event_stream::last_event_id;
 use crate::request::{Head, Kind};
 
 /// The error says which part is wrong.
-pub(super) fn wishes_of(
+pub(super) fn connect_options_of(
     head: &Head,
     stage: &Stage,
     is_of_hub: bool,
-) -> Result<Wishes, &'static str> {
+) -> Result<ConnectOptions, &'static str> {
     // Elsewhere, these parameters belong to the application.
     if stage.topics.is_empty() && !stage.accepts_sse_clients {
-        return Ok(Wishes::default());
+        return Ok(ConnectOptions::default());
     }
     let query = Fields::of_query(head.query.as_deref().unwrap_or_default());
     let encoding: Option<&'static dyn Protocol> =
@@ -37,5 +37,5 @@ pub(super) fn wishes_of(
     after.extend(asked.map_err(|_| "history_after: must be at most 100 positions between commas")?);
     let last = query.last("history_last").map(str::parse).transpose();
     let last = last.map_err(|_| "history_last: must be a number")?;
-    Ok(Wishes { encoding, replay: Replay { after, last } })
+    Ok(ConnectOptions { encoding, replay: Replay { after, last } })
 }

@@ -8,7 +8,7 @@ use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::Spanned;
 
 /// Where the values of a file are.
-pub(super) struct Places {
+pub(super) struct Locations {
     tree: Tree,
 }
 
@@ -19,10 +19,10 @@ enum Tree {
     Leaf,
 }
 
-impl Places {
+impl Locations {
     /// None if the text is not valid YAML.
-    pub(super) fn of(text: &str) -> Option<Places> {
-        Some(Places { tree: serde_saphyr::from_str(text).ok()? })
+    pub(super) fn of(text: &str) -> Option<Locations> {
+        Some(Locations { tree: serde_saphyr::from_str(text).ok()? })
     }
 
     /// Line and column of a value. If the value is missing, those of the innermost existing parent. None if
@@ -139,7 +139,7 @@ mod tests {
     fn values_are_found_by_their_keys() {
         let text = "cluster:\n  lease_ms: 3\n  voters:\n    - { id: 0 }\n    - { id: 7, at: x }\n\
             apis:\n  a.b:\n    routes: { x: 1 }\n  a: ~\n";
-        let places = Places::of(text).unwrap();
+        let locations = Locations::of(text).unwrap();
         for (key, expected) in [
             ("cluster", Some((2, 3))),
             ("cluster.lease_ms", Some((2, 13))),
@@ -151,15 +151,15 @@ mod tests {
             ("api", None),
             ("", None),
         ] {
-            assert_eq!(places.line_and_column(key), expected, "{key}");
+            assert_eq!(locations.line_and_column(key), expected, "{key}");
         }
         for (key, expected) in [
             ("cluster.lease_ms", Some("3")),
             ("cluster.voters[1].at", Some("x")),
             ("cluster.voters[9].id", None),
         ] {
-            assert_eq!(places.written(text, key), expected, "{key}");
+            assert_eq!(locations.written(text, key), expected, "{key}");
         }
-        assert!(Places::of("[").is_none());
+        assert!(Locations::of("[").is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! Guards for what a client's socket occupies: places at the node, among the handshakes in
+//! Guards for what a client's socket holds: permits at the node, among the handshakes in
 //! progress, and in its stage.
 
 use std::net::IpAddr;
@@ -10,50 +10,50 @@ use posthorn_routing::stages::count_limit::CountPermit;
 use posthorn_runtime::telemetry::{GaugeGuard, Refused};
 use posthorn_types::limits::fair_share::{FairShare, NoSlot, TooManyOfAddress};
 
-/// The places that a socket occupies while it is open.
+/// The permits that a socket holds while it is open.
 #[derive(Default)]
-pub(super) struct Places {
-    /// None if the client's socket is at another node, or has only an overflow place.
+pub(super) struct Permits {
+    /// None if the client's socket is at another node, or has only an overflow permit.
     pub(super) socket: Option<Reservation>,
     /// None once the handshake is complete.
     pub(super) handshake: Option<Handshake>,
     /// None until the stage is known.
     pub(super) stage: Option<CountPermit>,
-    /// The limit that left the socket only an overflow place. A new client is rejected with it.
+    /// The limit that left the socket only an overflow permit. A new client is rejected with it.
     pub(super) exceeded: Option<Refused>,
 }
 
-/// The place of a handshake in progress.
+/// The permit of a handshake in progress.
 pub(super) struct Handshake {
-    place: Reservation,
+    permit: Reservation,
     _counted: GaugeGuard,
 }
 
-/// A limited number of places, shared fairly between client addresses.
+/// A limited number of permits, shared fairly between client addresses.
 pub(super) struct Pool {
     shared: Arc<Mutex<FairShare>>,
     /// The reason for rejecting connections when the pool is full.
     full: Refused,
 }
 
-/// One place in a pool, released on drop.
+/// One permit in a pool, released on drop.
 pub(super) struct Reservation {
     shared: Arc<Mutex<FairShare>>,
     /// None while only a proxy's address is known.
     address: Option<IpAddr>,
 }
 
-impl Places {
-    /// Assigns the places to the client's address, if only that of its proxy was known.
+impl Permits {
+    /// Assigns the permits to the client's address, if only that of its proxy was known.
     pub(super) fn attribute(&mut self, address: IpAddr) -> Result<(), Refused> {
         self.socket.as_mut().map_or(Ok(()), |socket| socket.attribute(address))?;
-        self.handshake.as_mut().map_or(Ok(()), |handshake| handshake.place.attribute(address))
+        self.handshake.as_mut().map_or(Ok(()), |handshake| handshake.permit.attribute(address))
     }
 }
 
 impl Handshake {
-    pub(super) fn new(place: Reservation, gauge: &Gauge) -> Handshake {
-        Handshake { place, _counted: GaugeGuard::new(gauge) }
+    pub(super) fn new(permit: Reservation, gauge: &Gauge) -> Handshake {
+        Handshake { permit, _counted: GaugeGuard::new(gauge) }
     }
 }
 
