@@ -386,10 +386,18 @@ mod tests {
         r#""connection_state":null,"group_states":{"by_group":{},"updated_at_ms":0},"#,
         r#""subscriptions":[],"events":0}"#,
     );
+    /// The fields that release 0.3 has added.
+    const SINCE_0_3: &str = concat!(
+        r#","principal":"backend","follows":{"topics":["#,
+        r#"[5,{"audience":{"Group":"lobby"},"start":{"After":"7.AAAAAAAAAAUAAAAAAAAAAQ"},"has_begun":true}],"#,
+        r#"[6,{"audience":{"User":"ada"},"start":{"Last":3},"has_begun":false}]],"#,
+        r#""wish":{"after":["7.AAAAAAAAAAUAAAAAAAAAAQ"],"last":2}}}"#,
+    );
 
     #[test]
     fn copies_are_written_in_the_released_encoding() {
-        for text in [FULL, EMPTY] {
+        let with_histories = format!("{}{SINCE_0_3}", EMPTY.strip_suffix('}').unwrap());
+        for text in [FULL, EMPTY, &with_histories] {
             let state: CopiedProfile = serde_json::from_str(text).unwrap();
             assert_eq!(serde_json::to_string(&state).unwrap(), text);
         }
