@@ -219,9 +219,7 @@ async fn a_client_whose_packets_vanish_is_disconnected() {
         (stage.events(0, "", "").await, stage.events(0, "groups=plain", "").await);
     let id = id_in(&json(stage.backend.request().await.text()));
     stage.backend.request().await;
-    // The instruction `ret #0` drops every packet before TCP sees it.
-    let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
-    socket2::SockRef::from(lost.socket()).attach_filter(&drop_all).unwrap();
+    drop_incoming_packets(lost.socket());
     let end = json(stage.backend.request().await.text());
     assert_eq!((id_in(&end), &end["requestContext"]["disconnectStatusCode"]), (id, &1006.into()));
 
@@ -229,4 +227,13 @@ async fn a_client_whose_packets_vanish_is_disconnected() {
     assert!(other.line().await.unwrap().starts_with("retry: "));
     assert_eq!(other.line().await.unwrap(), ":\n");
     assert_ne!(other.line().await.unwrap(), "\n");
+}
+
+/// Demands a higher time to live than packets have. A socket filter would need root on some kernels.
+#[cfg(target_os = "linux")]
+fn drop_incoming_packets(socket: &TcpStream) {
+    use nix::{libc, setsockopt_impl, sockopt_impl};
+
+    sockopt_impl!(MinTtl, SetOnly, libc::IPPROTO_IP, libc::IP_MINTTL, usize);
+    nix::sys::socket::setsockopt(socket, MinTtl, &255).unwrap();
 }
