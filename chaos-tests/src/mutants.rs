@@ -260,7 +260,7 @@ pub const ALL: &[Mutant] = &[
         file: "broker/core/cluster/src/membership.rs",
         old: "lost.retain(|(node, _)| !present.iter().any(|(other, _)| other == node));",
         new: "",
-        caught_by: Test::Simulation,
+        caught_by: Test::Unit("no_node_ever_has_two_votes"),
     },
     Mutant {
         name: "an-even-number-of-voters",
