@@ -202,7 +202,7 @@ impl Posts {
     /// Handles posts in order until the caller ends the stream or disconnects.
     async fn run(self, mut requests: Streaming<PostToConnectionsRequest>) {
         let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
-        while let Some((PostToConnectionsRequest { sequence, post }, place)) =
+        while let Some((PostToConnectionsRequest { sequence, post }, permit)) =
             next_request(&mut requests, &self.answers, &mut leaving).await
         {
             let mut span = begin_in_stream(POST_TO_CONNECTIONS);
@@ -211,7 +211,7 @@ impl Posts {
             set_connection_id(&mut span, &post.connection_id);
             let answer = move |outcome: Result<(), ApiError>| {
                 end_in_stream(span, &outcome);
-                drop(place.send(Ok(answer_of(sequence, outcome))));
+                drop(permit.send(Ok(answer_of(sequence, outcome))));
             };
             if let Err(throttled) =
                 self.caller.take().and_then(|()| self.gateway.calls.charge_call())

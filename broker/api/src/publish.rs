@@ -56,14 +56,14 @@ impl PublishStream {
     pub(super) async fn run(self, mut requests: Streaming<PublishManyRequest>) {
         let mut leaving = std::pin::pin!(self.gateway.draining().leaving());
         let history_room = Arc::new(Semaphore::new(HISTORY_BYTES_MAX));
-        while let Some((PublishManyRequest { sequence, publish }, place)) =
+        while let Some((PublishManyRequest { sequence, publish }, permit)) =
             next_request(&mut requests, &self.answers, &mut leaving).await
         {
             let span = begin_in_stream(PUBLISH_MANY);
             let trace = span.context();
             let answer = move |reached: Result<Reached, ApiError>| {
                 end_in_stream(span, &reached);
-                drop(place.send(Ok(answer_of(sequence, reached))));
+                drop(permit.send(Ok(answer_of(sequence, reached))));
             };
             match self.accept(publish.unwrap_or_default(), trace) {
                 Ok((target, command)) => {

@@ -20,16 +20,16 @@ pub(super) async fn next_request<Q, A>(
     answers: &Sender<Result<A, Status>>,
     leaving: impl Future<Output = ()>,
 ) -> Option<(Q, OwnedPermit<Result<A, Status>>)> {
-    let place = timeout(UNREAD_MAX, answers.clone().reserve_owned()).await.ok()?.ok()?;
+    let permit = timeout(UNREAD_MAX, answers.clone().reserve_owned()).await.ok()?.ok()?;
     let request = tokio::select! {
         request = requests.message() => request,
         () = leaving => Err(ApiError::draining().into()),
     };
     let status = match request {
-        Ok(request) => return Some((request?, place)),
+        Ok(request) => return Some((request?, permit)),
         Err(status) => status,
     };
-    drop(place);
+    drop(permit);
     let all_places = timeout(UNREAD_MAX, answers.reserve_many(answers.max_capacity()));
     all_places.await.ok()?.ok()?.next()?.send(Err(status));
     None

@@ -86,11 +86,11 @@ pub(super) async fn give_away(
     let is_quiet = handle.read(|session| session.calls.in_flight() == 0)
         && edge.gateway.clients.is_movable(handle);
     let Some(taker) = client.taker.filter(|_| is_quiet) else { return Some(released) };
-    let Released { machine, place } = released;
+    let Released { machine, stage_permit } = released;
     let mut guard = ConnectionGuard::resumed(machine, edge.gateway.clone(), handle.clone());
     if stream.write_u8(MOVING).await.is_ok() && move_to(&edge.gateway, handle, taker).await {
         guard.machine.close(Instant::now(), CloseCause::Moved);
         return None;
     }
-    Some(Released { machine: guard.release(), place })
+    Some(Released { machine: guard.release(), stage_permit })
 }

@@ -155,12 +155,12 @@ impl Edge {
                     self.clone().accept_relayed(stream, &tasks);
                     continue;
                 }
-                Some((handle, place)) = self.gateway.clients.taken_over() => {
+                Some((handle, stage_permit)) = self.gateway.clients.taken_over() => {
                     let now = std::time::Instant::now();
                     let (limits, lifetime_max) = (self.hubs.connection.clone(), self.hubs.random_lifetime());
                     let machine = Connection::taken_over(now, limits, lifetime_max);
                     let guard = ConnectionGuard::resumed(machine, self.gateway.clone(), handle);
-                    tasks.spawn(suspension::wait(guard, place));
+                    tasks.spawn(suspension::wait(guard, stage_permit));
                     continue;
                 }
                 () = stop.cancelled() => return,

@@ -202,12 +202,12 @@ async fn attach<S>(
     ClientSocket { mut stream, early, mut permits }: ClientSocket<S>,
     client: &Returning,
     handle: Arc<ConnectionHandle>,
-    Released { mut machine, place }: Released,
+    Released { mut machine, stage_permit }: Released,
 ) -> (Task<WebSocket<S>>, Permits)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    permits.stage = place;
+    permits.stage = stage_permit;
     permits.handshake = None;
     let now = Instant::now();
     machine.on_resumed(now);

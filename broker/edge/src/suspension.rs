@@ -21,8 +21,8 @@ enum Event {
     TimedOut,
 }
 
-/// `place` is the connection's place in its stage.
-pub(super) async fn wait(mut guard: ConnectionGuard, mut place: Option<CountPermit>) {
+/// `stage_permit` is the connection's place in its stage.
+pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<CountPermit>) {
     let _suspended = GaugeGuard::new(&guard.gateway.metrics().edge.suspended);
     guard.suspend();
     loop {
@@ -46,11 +46,13 @@ pub(super) async fn wait(mut guard: ConnectionGuard, mut place: Option<CountPerm
         match next_event(&guard).await {
             Event::Returned(request) => {
                 let (gateway, handle) = (guard.gateway.clone(), guard.handle.clone());
-                let released = Released { machine: guard.release(), place };
+                let released = Released { machine: guard.release(), stage_permit };
                 // The client may have left again.
-                let Err(Released { machine, place: kept }) = request.send(released) else { return };
+                let Err(Released { machine, stage_permit: kept }) = request.send(released) else {
+                    return;
+                };
                 guard = ConnectionGuard::resumed(machine, gateway, handle);
-                place = kept;
+                stage_permit = kept;
             }
             Event::CloseRequested(CloseCause::Drained(_)) if guard.gateway.is_leaving() => (),
             Event::CloseRequested(CloseCause::Fenced) => guard.machine.on_fenced(Instant::now()),

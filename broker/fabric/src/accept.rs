@@ -96,12 +96,12 @@ impl Acceptor {
             metrics.refused.at(RefusalCause::TooMany).increment(1);
             return incoming.refuse();
         };
-        let Ok(place) = self.connections.clone().try_acquire_owned() else {
+        let Ok(permit) = self.connections.clone().try_acquire_owned() else {
             metrics.refused.at(RefusalCause::TooMany).increment(1);
             return incoming.refuse();
         };
         let acceptor = self.clone();
-        self.common.tasks.spawn(plane, acceptor.receive(plane, incoming, handshake, place));
+        self.common.tasks.spawn(plane, acceptor.receive(plane, incoming, handshake, permit));
     }
 
     async fn receive(
@@ -109,7 +109,7 @@ impl Acceptor {
         plane: Plane,
         incoming: Incoming,
         handshake: OwnedSemaphorePermit,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) {
         let remote = incoming.remote_address();
         let time_max = self.common.settings.dial_timeout;
@@ -120,7 +120,7 @@ impl Acceptor {
             Ok(Ok((purpose, established))) => {
                 metrics.accepted.at(purpose).increment(1);
                 self.hold(purpose, established).await;
-                drop(place);
+                drop(permit);
                 return;
             }
             Ok(Err(error)) => error,

@@ -31,7 +31,7 @@ pub(super) async fn ask(
     common: &Common,
     endpoint: &Endpoint,
     name: &str,
-    question: (u8, Bytes),
+    request: (u8, Bytes),
     deadline: Instant,
 ) -> Result<Vec<PeerAnswer>, DialError> {
     let addresses = match timeout_at(deadline, resolve(common, name, ADDRESSES_MAX)).await {
@@ -39,7 +39,7 @@ pub(super) async fn ask(
         Err(_) => return Err(DialError::Deadline),
     };
     let ask = |address| {
-        let asked = ask_one(common, endpoint, address, question.clone(), deadline);
+        let asked = ask_one(common, endpoint, address, request.clone(), deadline);
         async move {
             match timeout_at(deadline, asked).await {
                 Ok(Ok(outcomes)) => Some(outcomes),
@@ -61,7 +61,7 @@ async fn ask_one(
     common: &Common,
     endpoint: &Endpoint,
     address: SocketAddr,
-    question: (u8, Bytes),
+    request: (u8, Bytes),
     deadline: Instant,
 ) -> Result<PeerAnswer, CallError> {
     let name = common.settings.cluster.to_string();
@@ -71,7 +71,7 @@ async fn ask_one(
         DialError::Refused(Rejection { cause, reason })
     })?;
     let established = introduce(common, connection, node).await?;
-    let answer = control::call_on(common, &established.connection, question, deadline).await;
+    let answer = control::call_on(common, &established.connection, request, deadline).await;
     established.connection.close(CloseCode::Done.into(), b"");
     Ok((established.peer, answer?))
 }

@@ -263,8 +263,8 @@ impl Fabric {
     ) -> Result<Bytes, CallError> {
         let deadline = after(deadline);
         let tasks = self.tasks(peer)?;
-        let question = (method, request);
-        control::call(&self.common, &tasks.control, &peer.address, question, deadline).await
+        let request = (method, request);
+        control::call(&self.common, &tasks.control, &peer.address, request, deadline).await
     }
 
     /// Calls every node of this cluster that a name (`host:port`) resolves to, except this node. Returns the
@@ -290,8 +290,8 @@ impl Fabric {
         time_max: Duration,
     ) -> Result<Upload, CallError> {
         let tasks = self.tasks(peer)?;
-        let question = (method, header);
-        control::open_upload(&self.common, &tasks.control, &peer.address, question, time_max).await
+        let request = (method, header);
+        control::open_upload(&self.common, &tasks.control, &peer.address, request, time_max).await
     }
 
     /// Posts a frame. Frames with the same order key reach the peer's service in the order of these calls.

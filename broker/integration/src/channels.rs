@@ -156,7 +156,7 @@ impl State {
             return connection.clone();
         }
         let (open, chance): (Vec<_>, _) = (self.open.iter().collect(), chance());
-        let [one, other] = [chance, chance >> 16].map(|place| open[place % open.len()]);
+        let [one, other] = [chance, chance >> 16].map(|index| open[index % open.len()]);
         let load = |connection: &Connection| connection.in_progress.load(Ordering::Relaxed);
         let (turn, connection) = if load(one.1) <= load(other.1) { one } else { other };
         self.burst = Some((*turn, now, 1));

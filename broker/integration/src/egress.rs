@@ -195,7 +195,7 @@ impl Service<Uri> for Connector {
             let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
             let (name, Rules { sockets, addresses, silent, .. }) =
                 (format!("{host}:{port}"), &*egress.rules);
-            let place = sockets.take(&name).await?;
+            let permit = sockets.take(&name).await?;
             let written = host.parse().ok().map(|ip| vec![SocketAddr::new(ip, port)]);
             let stream = match (egress.proxy_for(&uri, host), written) {
                 (Some(proxy), written) => {
@@ -215,7 +215,7 @@ impl Service<Uri> for Connector {
                     connect(allowed, count, silent, &uri).await?
                 }
             };
-            Ok(TokioIo::new(Socket::new(stream, place)))
+            Ok(TokioIo::new(Socket::new(stream, permit)))
         })
     }
 }

@@ -88,13 +88,13 @@ impl Sockets {
 
     fn of_host(&self, host: &str) -> Arc<Semaphore> {
         let mut hosts = self.hosts.lock();
-        if let Some(places) = hosts.get(host).and_then(Weak::upgrade) {
-            return places;
+        if let Some(permits) = hosts.get(host).and_then(Weak::upgrade) {
+            return permits;
         }
-        hosts.retain(|_, places| places.strong_count() > 0);
-        let places = Arc::new(Semaphore::new(self.max - self.max / 8));
-        hosts.insert(host.into(), Arc::downgrade(&places));
-        places
+        hosts.retain(|_, permits| permits.strong_count() > 0);
+        let permits = Arc::new(Semaphore::new(self.max - self.max / 8));
+        hosts.insert(host.into(), Arc::downgrade(&permits));
+        permits
     }
 }
 

@@ -156,7 +156,7 @@ impl Principals {
     pub fn new(principals: Vec<(Principal, Proofs)>) -> Result<Principals, PrincipalsError> {
         let mut names = BTreeSet::new();
         let mut known = Principals::default();
-        for (place, (principal, proofs)) in principals.into_iter().enumerate() {
+        for (index, (principal, proofs)) in principals.into_iter().enumerate() {
             let Proofs { tokens, access_keys, certificate_names } = proofs;
             if !names.insert(principal.name.clone()) {
                 return Err(PrincipalsError::NameTwice(principal.name));
@@ -165,16 +165,16 @@ impl Principals {
                 if known.tokens.iter().any(|(other, _)| *other == token) {
                     return Err(PrincipalsError::TokenTwice(principal.name));
                 }
-                known.tokens.push((token, place));
+                known.tokens.push((token, index));
             }
             for key in access_keys {
                 let id = key.id.clone();
-                if known.access_keys.insert(id.clone(), (key, place)).is_some() {
+                if known.access_keys.insert(id.clone(), (key, index)).is_some() {
                     return Err(PrincipalsError::AccessKeyTwice(id));
                 }
             }
             for name in certificate_names {
-                if known.certificate_names.insert(name.clone(), place).is_some() {
+                if known.certificate_names.insert(name.clone(), index).is_some() {
                     return Err(PrincipalsError::CertificateNameTwice(name));
                 }
             }
@@ -202,12 +202,12 @@ impl Principals {
     pub fn with_token(&self, token: &str) -> Option<&Arc<Principal>> {
         let hash = Sha256::of(token.as_bytes());
         let mut found = None;
-        for (known, place) in &self.tokens {
+        for (known, index) in &self.tokens {
             if *known == hash {
-                found = Some(*place);
+                found = Some(*index);
             }
         }
-        found.map(|place| &self.principals[place])
+        found.map(|index| &self.principals[index])
     }
 
     /// The credentials for [`verify`](crate::sigv4::verify).
@@ -218,14 +218,14 @@ impl Principals {
     }
 
     pub fn with_access_key(&self, access_key_id: &str) -> Option<&Arc<Principal>> {
-        let (_, place) = self.access_keys.get(access_key_id)?;
-        Some(&self.principals[*place])
+        let (_, index) = self.access_keys.get(access_key_id)?;
+        Some(&self.principals[*index])
     }
 
     /// The name must come from a certificate that was verified.
     pub fn with_certificate_name(&self, name: &str) -> Option<&Arc<Principal>> {
-        let place = self.certificate_names.get(name)?;
-        Some(&self.principals[*place])
+        let index = self.certificate_names.get(name)?;
+        Some(&self.principals[*index])
     }
 }
 

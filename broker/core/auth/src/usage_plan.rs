@@ -56,7 +56,7 @@ pub struct UsagePlans {
     plans: Vec<Plan>,
     keys: BTreeMap<Sha256, Key>,
     /// For each key and stage, the index of the plan.
-    places: BTreeMap<(Name, Stage), usize>,
+    plan_indexes: BTreeMap<(Name, Stage), usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -114,25 +114,25 @@ impl UsagePlans {
                 return Err(UsagePlansError::SameValue(other.id, id));
             }
         }
-        let places = places(&plans, &ids)?;
-        Ok(UsagePlans { plans, keys: by_value, places })
+        let plan_indexes = plan_indexes(&plans, &ids)?;
+        Ok(UsagePlans { plans, keys: by_value, plan_indexes })
     }
 
     /// Finds the key with this value, and its plan for the stage.
     fn find(&self, value: &str, stage: &Stage) -> Option<(&Name, &Plan)> {
         let key = self.keys.get(&Sha256::of(value.as_bytes())).filter(|key| key.enabled)?;
-        let place = self.places.get(&(key.id.clone(), stage.clone()))?;
-        Some((&key.id, &self.plans[*place]))
+        let index = self.plan_indexes.get(&(key.id.clone(), stage.clone()))?;
+        Some((&key.id, &self.plans[*index]))
     }
 }
 
-fn places(
+fn plan_indexes(
     plans: &[Plan],
     keys: &BTreeSet<Name>,
 ) -> Result<BTreeMap<(Name, Stage), usize>, UsagePlansError> {
     let mut plan_ids = BTreeSet::new();
-    let mut places = BTreeMap::new();
-    for (place, plan) in plans.iter().enumerate() {
+    let mut plan_indexes = BTreeMap::new();
+    for (index, plan) in plans.iter().enumerate() {
         if !plan_ids.insert(&plan.id) {
             return Err(UsagePlansError::PlanTwice(plan.id.clone()));
         }
@@ -142,14 +142,14 @@ fn places(
                 return Err(UsagePlansError::UnknownKey { plan, key });
             }
             for stage in plan.stages.keys() {
-                if places.insert((key.clone(), stage.clone()), place).is_some() {
+                if plan_indexes.insert((key.clone(), stage.clone()), index).is_some() {
                     let Stage { api, stage } = stage.clone();
                     return Err(UsagePlansError::TwoPlans { key: key.clone(), api, stage });
                 }
             }
         }
     }
-    Ok(places)
+    Ok(plan_indexes)
 }
 
 /// The current time on both clocks.

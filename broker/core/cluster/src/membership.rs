@@ -233,13 +233,13 @@ impl Membership {
         let keeps_voters = !self.zones.is_empty()
             && members.iter().any(|member| voters.contains(&member.1) && is_unknown(member));
         let (mut counts, mut ranks) = (BTreeMap::new(), BTreeMap::new());
-        for (place, member @ (node, disk)) in members.iter().enumerate() {
+        for (index, member @ (node, disk)) in members.iter().enumerate() {
             let zone = self.zones.get(node).map_or("", String::as_str);
             let count = counts.entry(zone).or_insert(0);
             *count += 1;
             let must_wait = !voters.contains(disk) && (keeps_voters || is_unknown(member));
             // A StatefulSet that shrinks stops its highest IDs together and for good. They must not take the quorum along.
-            let may_not_return = place >= self.rules.voters_max && self.stopping.contains(node);
+            let may_not_return = index >= self.rules.voters_max && self.stopping.contains(node);
             ranks.insert(*disk, (may_not_return, must_wait, *count));
         }
         members.sort_by_key(|(_, disk)| ranks.get(disk));

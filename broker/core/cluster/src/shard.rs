@@ -117,7 +117,7 @@ impl StoredEntry<'_> {
 
 impl Shard {
     pub(super) fn get(&self, id: ConnectionId) -> Option<StoredEntry<'_>> {
-        self.0.get(self.place_of(id))?.1.get(id)
+        self.0.get(self.chunk_index(id))?.1.get(id)
     }
 
     /// Returns false and changes nothing if there is an entry with this ID.
@@ -130,30 +130,30 @@ impl Shard {
         if self.0.is_empty() {
             self.0.push((id, Arc::default()));
         }
-        let place = self.place_of(id);
-        let chunk = Arc::make_mut(&mut self.0[place].1);
+        let index = self.chunk_index(id);
+        let chunk = Arc::make_mut(&mut self.0[index].1);
         let is_new = chunk.insert(id, entry, parts);
         if chunk.rows.len() > ROWS_MAX {
             let upper = chunk.split();
-            self.0.insert(place + 1, upper);
+            self.0.insert(index + 1, upper);
         }
         is_new
     }
 
     pub(super) fn assign(&mut self, id: ConnectionId, owner: NodeRun, standby: Option<NodeRun>) {
-        let place = self.place_of(id);
-        let Some((_, chunk)) = self.0.get_mut(place) else { return };
-        let Ok(place) = chunk.find(id) else { return };
-        let row = &mut Arc::make_mut(chunk).rows[place];
+        let index = self.chunk_index(id);
+        let Some((_, chunk)) = self.0.get_mut(index) else { return };
+        let Ok(index) = chunk.find(id) else { return };
+        let row = &mut Arc::make_mut(chunk).rows[index];
         (row.owner, row.standby) = (owner, standby.unwrap_or(NO_RUN));
     }
 
     pub(super) fn remove(&mut self, id: ConnectionId) {
-        let place = self.place_of(id);
-        let Some((_, chunk)) = self.0.get_mut(place) else { return };
+        let index = self.chunk_index(id);
+        let Some((_, chunk)) = self.0.get_mut(index) else { return };
         Arc::make_mut(chunk).remove(id);
         if chunk.rows.is_empty() {
-            self.0.remove(place);
+            self.0.remove(index);
         }
     }
 
@@ -166,7 +166,7 @@ impl Shard {
         &self,
         behind: Option<ConnectionId>,
     ) -> impl Iterator<Item = (ConnectionId, StoredEntry<'_>)> {
-        let first = behind.map_or(0, |id| self.place_of(id));
+        let first = behind.map_or(0, |id| self.chunk_index(id));
         self.0[first..].iter().flat_map(move |(_, chunk)| chunk.iter_after(behind))
     }
 
@@ -176,19 +176,19 @@ impl Shard {
         rows.filter(|row| runs.contains(&row.owner)).map(|row| row.id).collect()
     }
 
-    fn place_of(&self, id: ConnectionId) -> usize {
+    fn chunk_index(&self, id: ConnectionId) -> usize {
         self.0.get(1..).map_or(0, |later| later.partition_point(|(lowest, _)| *lowest <= id))
     }
 }
 
 impl Chunk {
     fn get(&self, id: ConnectionId) -> Option<StoredEntry<'_>> {
-        self.find(id).ok().map(|place| self.stored(&self.rows[place]))
+        self.find(id).ok().map(|index| self.stored(&self.rows[index]))
     }
 
     /// Returns false and changes nothing if there is an entry with this ID.
     fn insert(&mut self, id: ConnectionId, entry: &Entry, parts: &mut CommonParts) -> bool {
-        let Err(place) = self.find(id) else { return false };
+        let Err(index) = self.find(id) else { return false };
         let Entry { owner, standby, context } = entry;
         let (common, own) = context.split_at(common_length(context));
         reserve(&mut self.own_parts, own.len());
@@ -197,13 +197,13 @@ impl Chunk {
         self.own_parts.extend_from_slice(own);
         reserve(&mut self.rows, 1);
         let (standby, common) = (standby.unwrap_or(NO_RUN), parts.share(common));
-        self.rows.insert(place, Row { id, owner: *owner, standby, common, own_start, own_length });
+        self.rows.insert(index, Row { id, owner: *owner, standby, common, own_start, own_length });
         true
     }
 
     fn remove(&mut self, id: ConnectionId) {
-        let Ok(place) = self.find(id) else { return };
-        let removed = self.rows.remove(place);
+        let Ok(index) = self.find(id) else { return };
+        let removed = self.rows.remove(index);
         self.unused += removed.own_range().len();
         if self.unused > self.own_parts.len() / 4 {
             self.compact();

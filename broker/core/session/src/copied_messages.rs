@@ -67,8 +67,8 @@ impl CopiedMessages {
     pub fn on_numbered(&mut self, now: Instant, limits: ResendLimits, message: MessageRecord) {
         let MessageRecord { number, frame, expires_at, publication: id, .. } = message;
         // The frame from the publisher is shared with the other copies at this node.
-        let place = id.and_then(|id| self.unnumbered.iter().position(|other| other.id == id));
-        let published = place.and_then(|place| self.take_unnumbered(place));
+        let index = id.and_then(|id| self.unnumbered.iter().position(|other| other.id == id));
+        let published = index.and_then(|index| self.take_unnumbered(index));
         let frame = published.map_or(frame, |published| published.frame);
         // The owner has done the same, without a record.
         self.numbered.make_room(now, limits, &frame);
@@ -84,8 +84,8 @@ impl CopiedMessages {
         }
     }
 
-    fn take_unnumbered(&mut self, place: usize) -> Option<Unnumbered> {
-        let taken = self.unnumbered.remove(place)?;
+    fn take_unnumbered(&mut self, index: usize) -> Option<Unnumbered> {
+        let taken = self.unnumbered.remove(index)?;
         self.unnumbered_bytes -= taken.frame.bytes();
         Some(taken)
     }

@@ -206,9 +206,9 @@ impl<R> Session<R> {
 
     pub fn queue_effect(&mut self, effect: R) -> InOrder<R> {
         let Some(replication) = self.role.replication() else { return InOrder::Now(effect) };
-        let place = if replication.effects.is_some() { InOrder::Behind } else { InOrder::First };
+        let order = if replication.effects.is_some() { InOrder::Behind } else { InOrder::First };
         replication.effects.get_or_insert_default().push_back(effect);
-        place
+        order
     }
 
     /// After false, the next effect is the first again.

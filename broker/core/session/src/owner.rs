@@ -64,7 +64,7 @@ impl<R> Default for Owner<R> {
 /// A message that has no number yet.
 pub(super) struct NewMessage {
     pub(super) record: MessageRecord,
-    /// Whether its sender can offer it again, so that it may be rejected for lack of room.
+    /// Whether its sender learns that it was rejected, and can repeat it for that client alone.
     pub(super) is_repeatable: bool,
 }
 

@@ -125,9 +125,9 @@ impl ResendBuffer {
 
     /// The message with this number. `None` if it was acknowledged or has expired.
     pub fn get(&self, number: u64) -> Option<(&SharedFrame, Option<Instant>)> {
-        let place =
+        let index =
             self.unacknowledged.binary_search_by_key(&number, |message| message.sequence_id);
-        let message = &self.unacknowledged[place.ok()?];
+        let message = &self.unacknowledged[index.ok()?];
         Some((&message.frame, message.expires_at))
     }
 

@@ -70,7 +70,7 @@ impl ConsentRequest {
         })
     }
 
-    /// Keep the question until the consent is used.
+    /// Keep the request until the consent is used.
     pub async fn ask(&mut self) -> Result<Consent, NoConsent> {
         if let Some(turn) = &mut self.turn {
             turn.begin().await;
@@ -81,7 +81,7 @@ impl ConsentRequest {
         if !self.gate.wait().await {
             return Err(NoConsent::Failed);
         }
-        // Boxed to save memory while the question waits for its turn.
+        // Boxed to save memory while the request waits for its turn.
         match Box::pin(self.call()).await {
             (200..300, role) => Ok(Consent { join: self.id, role }),
             (429, _) => Err(NoConsent::Throttled),

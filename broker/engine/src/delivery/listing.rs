@@ -20,7 +20,7 @@ const BYTES_MAX: usize = 1024 * 1024;
 
 pub struct Listings {
     consensus: Consensus,
-    places: Semaphore,
+    permits: Semaphore,
 }
 
 /// A request for a page.
@@ -36,12 +36,12 @@ pub struct Wanted {
 
 impl Listings {
     pub fn new(consensus: Consensus) -> Listings {
-        Listings { consensus, places: Semaphore::new(PAGES_AT_ONCE) }
+        Listings { consensus, permits: Semaphore::new(PAGES_AT_ONCE) }
     }
 
     pub async fn page(&self, wanted: Wanted, deadline: Instant) -> Result<Page, DeliverError> {
-        let place = tokio::time::timeout_at(deadline.into(), self.places.acquire()).await;
-        let Ok(Ok(_place)) = place else {
+        let permit = tokio::time::timeout_at(deadline.into(), self.permits.acquire()).await;
+        let Ok(Ok(_permit)) = permit else {
             return Err(DeliverError::Unavailable(Unavailable::Busy));
         };
         if wanted.is_linearizable && self.consensus.barrier().await.is_err() {

@@ -100,8 +100,8 @@ impl Online {
     }
 
     async fn serve(self: Arc<Online>, topic: Topic, joined: Arc<Notify>) {
-        let Some(place) = self.wait_for_place(&topic).await else { return };
-        while self.follow(&topic, &place, &joined).await.is_none() {
+        let Some(permit) = self.wait_for_permit(&topic).await else { return };
+        while self.follow(&topic, &permit, &joined).await.is_none() {
             self.take_new(&topic);
             if self.has_ended(&topic) {
                 return;
@@ -111,14 +111,14 @@ impl Online {
     }
 
     /// Meanwhile each member is told once that it gets no list. `None` if the group has no members at this node any more.
-    async fn wait_for_place(&self, topic: &Topic) -> Option<Arc<CountPermit>> {
+    async fn wait_for_permit(&self, topic: &Topic) -> Option<Arc<CountPermit>> {
         let reserve = || self.presence.reserve(Share::Clients(topic.api.clone()));
-        let mut place = reserve();
-        if place.is_err() {
+        let mut permit = reserve();
+        if permit.is_err() {
             let (api, stage, watches_max) = (&topic.api, &topic.stage, WATCHES_MAX);
             warn!(%api, %stage, watches_max, "a group gets no list of who is online: this node watches too many groups");
         }
-        while place.is_err() {
+        while permit.is_err() {
             let new = self.take_new(topic);
             if self.has_ended(topic) {
                 return None;
@@ -129,14 +129,19 @@ impl Online {
                 self.delivery.local.notify(topic, Notice::OnlineUnknown, is_due);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
-            place = reserve();
+            permit = reserve();
         }
-        place.ok()
+        permit.ok()
     }
 
     /// Runs until the group has no members at this node. `None` if the watch fails before.
-    async fn follow(&self, topic: &Topic, place: &Arc<CountPermit>, joined: &Notify) -> Option<()> {
-        let mut watch = self.presence.watch(topic.clone(), place.clone()).await.ok()?;
+    async fn follow(
+        &self,
+        topic: &Topic,
+        permit: &Arc<CountPermit>,
+        joined: &Notify,
+    ) -> Option<()> {
+        let mut watch = self.presence.watch(topic.clone(), permit.clone()).await.ok()?;
         let mut shown = None;
         loop {
             tokio::select! {

@@ -33,7 +33,7 @@ pub enum Share {
 pub struct MemberWatch {
     watch: Watch<Driver>,
     changed: Arc<Notify>,
-    _place: Arc<CountPermit>,
+    _permit: Arc<CountPermit>,
 }
 
 impl Presence {
@@ -49,13 +49,13 @@ impl Presence {
     pub async fn watch(
         &self,
         topic: Topic,
-        place: Arc<CountPermit>,
+        permit: Arc<CountPermit>,
     ) -> Result<MemberWatch, DeliverError> {
         let changed = Arc::new(Notify::new());
         let own = changed.clone();
         let begun = later(|then| self.watches.begin(topic, move || own.notify_one(), then));
         let watch = begun.await.ok_or(DeliverError::NO_QUORUM)??;
-        Ok(MemberWatch { watch, changed, _place: place })
+        Ok(MemberWatch { watch, changed, _permit: permit })
     }
 }
 

@@ -147,14 +147,14 @@ impl Clients {
         self.online.on_shown(&handle);
         self.protect_if_wanted(&handle);
         // It is not a new client, so the limit does not apply.
-        let place = self
+        let stage_permit = self
             .delivery
             .host
             .stages
             .load_full()
             .of(&handle.info)
             .and_then(|stage| stage.connections.enter(None));
-        Some((handle, place))
+        Some((handle, stage_permit))
     }
 
     /// Begins to give the connection a standby if its stage says so.

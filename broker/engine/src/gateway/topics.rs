@@ -74,8 +74,8 @@ impl Topics {
     pub async fn watch_members(&self, topic: Topic) -> Result<MemberWatch, DeliverError> {
         let api = Some(topic.api.clone())
             .filter(|api| self.delivery.host.stages.load_full().has_api(api));
-        let place = self.presence.reserve(Share::Backends(api))?;
-        self.presence.watch(topic, place).await
+        let permit = self.presence.reserve(Share::Backends(api))?;
+        self.presence.watch(topic, permit).await
     }
 }
 

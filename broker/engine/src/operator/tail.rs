@@ -50,7 +50,7 @@ pub enum TailError {
 pub struct TailSubscriber {
     source: Source,
     /// A slot at the node that the operator asked.
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 enum Source {
@@ -81,8 +81,8 @@ impl Operator {
         id: ConnectionId,
         with_payloads: bool,
     ) -> Result<TailSubscriber, TailError> {
-        let place = self.subscribers.clone().try_acquire_owned();
-        let place = place.map_err(|_| TailError::TooMany)?;
+        let permit = self.subscribers.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| TailError::TooMany)?;
         let deadline = Instant::now() + FIND_TIMEOUT;
         let found = self.gateway.calls.get(id, Scope::everyone(), deadline).await;
         let owner = found.map_err(TailError::NotFound)?.owner;
@@ -96,7 +96,7 @@ impl Operator {
             let operator = self.clone();
             Source::There(Remote { operator, peer, number: begun.number, is_over: false })
         };
-        Ok(TailSubscriber { source, _place: place })
+        Ok(TailSubscriber { source, _permit: permit })
     }
 
     async fn ask_owner(&self, peer: &Peer, call: &TailCall) -> Result<TailAnswer, TailError> {

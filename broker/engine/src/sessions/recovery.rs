@@ -27,5 +27,5 @@ pub type RecoveryRequest = oneshot::Sender<Released>;
 pub struct Released {
     pub machine: Connection,
     /// Its place in the stage.
-    pub place: Option<CountPermit>,
+    pub stage_permit: Option<CountPermit>,
 }

@@ -100,17 +100,17 @@ pub struct Tail {
     with_payloads: bool,
     feed: Mutex<Feed<Event>>,
     changed: Notify,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl TailSubscribers {
     pub fn attach(
         &self,
         with_payloads: bool,
-        place: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
     ) -> Result<Arc<Tail>, NoTail> {
         let tail =
-            Tail { with_payloads, feed: Mutex::default(), changed: Notify::new(), _place: place };
+            Tail { with_payloads, feed: Mutex::default(), changed: Notify::new(), _permit: permit };
         let tail = Arc::new(tail);
         let mut tails = self.tails.lock();
         if self.is_over.load(Ordering::Relaxed) {
@@ -243,10 +243,10 @@ mod tests {
 
     #[tokio::test]
     async fn an_observer_that_leaves_releases_its_permit() {
-        let places = Arc::new(Semaphore::new(2));
-        let place = || places.clone().try_acquire_owned().expect("there are permits left");
+        let permits = Arc::new(Semaphore::new(2));
+        let permit = || permits.clone().try_acquire_owned().expect("there are permits left");
         let tails = TailSubscribers::default();
-        let (blind, seeing) = (tails.attach(false, place()), tails.attach(true, place()));
+        let (blind, seeing) = (tails.attach(false, permit()), tails.attach(true, permit()));
         let (blind, seeing) =
             (blind.expect("the connection is open"), seeing.expect("the connection is open"));
         let message = Message::text("x".repeat(PAYLOAD_BYTES_MAX + 1));
@@ -262,17 +262,17 @@ mod tests {
             assert_eq!(payload.as_ref().map(Bytes::len), shown);
         }
         drop((blind, seeing));
-        assert_eq!(places.available_permits(), 2);
+        assert_eq!(permits.available_permits(), 2);
         tails.show(|_| unreachable!("there are no observers"));
         assert!(!tails.is_on());
     }
 
     #[tokio::test]
     async fn the_end_is_the_last_event_and_no_observer_can_start_after_it() {
-        let places = Arc::new(Semaphore::new(2));
-        let place = || places.clone().try_acquire_owned().expect("there are permits left");
+        let permits = Arc::new(Semaphore::new(2));
+        let permit = || permits.clone().try_acquire_owned().expect("there are permits left");
         let tails = TailSubscribers::default();
-        let tail = tails.attach(false, place()).expect("the connection is open");
+        let tail = tails.attach(false, permit()).expect("the connection is open");
         tails.end(Some(&CloseCause::Idle));
         tails.show(|_| TailEventKind::PingSent);
         let events = tail.next(usize::MAX).await;
@@ -282,6 +282,6 @@ mod tests {
             panic!("{events:?}")
         };
         assert!(tail.is_over() && tail.next(1).await.is_empty());
-        assert_eq!(tails.attach(false, place()).err(), Some(NoTail::Gone));
+        assert_eq!(tails.attach(false, permit()).err(), Some(NoTail::Gone));
     }
 }

@@ -78,10 +78,10 @@ impl GroupStates {
                 subscribers.into_mut()
             }
             Entry::Vacant(vacant) => {
-                let place = self.presence.reserve(Share::Clients(topic.api.clone()))?;
+                let permit = self.presence.reserve(Share::Clients(topic.api.clone()))?;
                 add_subscription(handle, group)?;
                 let changed = Arc::new(Notify::new());
-                let task = tokio::spawn(self.clone().follow(topic, place, changed.clone()));
+                let task = tokio::spawn(self.clone().follow(topic, permit, changed.clone()));
                 let _task = AbortOnDropHandle::new(task);
                 vacant.insert(Subscribers { clients: HashMap::new(), changed, _task })
             }
@@ -154,11 +154,11 @@ impl GroupStates {
     async fn follow(
         self: Arc<GroupStates>,
         topic: Topic,
-        place: Arc<CountPermit>,
+        permit: Arc<CountPermit>,
         changed: Arc<Notify>,
     ) {
         loop {
-            if let Ok(mut watch) = self.presence.watch(topic.clone(), place.clone()).await {
+            if let Ok(mut watch) = self.presence.watch(topic.clone(), permit.clone()).await {
                 let mut is_behind = false;
                 // The watch ends if this node has not kept up with the changes.
                 while let Some(events) = next(&mut watch, &changed, is_behind).await {

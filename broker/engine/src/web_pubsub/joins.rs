@@ -52,13 +52,13 @@ impl Joins {
         if !is_granted(handle, None, route.limiter.as_ref()) {
             return ack.send(Err(AckError::TooManyRequests));
         }
-        let Some(mut question) = ConsentRequest::new((stage, route), &in_flight, &join.group)
+        let Some(mut may_join) = ConsentRequest::new((stage, route), &in_flight, &join.group)
         else {
             return;
         };
         let (joins, stage) = (self.clone(), stage.clone());
         tokio::spawn(async move {
-            let error = match question.ask().await {
+            let error = match may_join.ask().await {
                 Ok(consent) => {
                     return joins.perform(Some(&stage), (ack, in_flight), join, Some(consent));
                 }
@@ -68,7 +68,7 @@ impl Joins {
                 Err(NoConsent::Failed) => AckError::InternalServerError,
             };
             ack.send(Err(error));
-            drop((question, in_flight));
+            drop((may_join, in_flight));
         });
     }
 

@@ -42,10 +42,10 @@ pub struct Limiter {
 }
 
 impl Throttles {
-    pub fn limiter(&self, place: BucketKey, throttle: Throttle) -> Limiter {
+    pub fn limiter(&self, bucket_key: BucketKey, throttle: Throttle) -> Limiter {
         let mut buckets = self.buckets.lock();
         let bucket = buckets
-            .entry(place)
+            .entry(bucket_key)
             .or_insert_with(|| Arc::new(Mutex::new(TokenBucket::new(Instant::now()))));
         Limiter { throttle, bucket: bucket.clone() }
     }
@@ -108,8 +108,9 @@ mod tests {
     fn a_request_rejected_by_one_limiter_takes_no_token_from_the_other() {
         let (throttles, now) = (Throttles::default(), Instant::now());
         let limiter = |key: &str, burst| {
-            let place = BucketKey::Route { api: "a".into(), stage: "s".into(), key: key.into() };
-            throttles.limiter(place, Throttle::new(Rate(1), burst))
+            let bucket_key =
+                BucketKey::Route { api: "a".into(), stage: "s".into(), key: key.into() };
+            throttles.limiter(bucket_key, Throttle::new(Rate(1), burst))
         };
         let (wide, narrow) = (limiter("wide", 2), limiter("narrow", 1));
         let take = |first, second| Limiter::take_both(first, second, now).is_ok();

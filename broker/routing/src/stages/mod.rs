@@ -147,18 +147,18 @@ impl ReloadState {
     /// Reuses an integration whose settings are unchanged, with its connections and its concurrency limit.
     fn integration(
         &self,
-        place: IntegrationKey,
+        reload_key: IntegrationKey,
         settings: &IntegrationSettings,
         make: impl FnOnce() -> Integration,
     ) -> Arc<Integration> {
         let mut integrations = self.integrations.lock();
-        let made = integrations.get(&place).filter(|made| made.settings.is_same(settings));
+        let made = integrations.get(&reload_key).filter(|made| made.settings.is_same(settings));
         if let Some(integration) = made.and_then(|made| made.integration.upgrade()) {
             return integration;
         }
         let integration = Arc::new(make());
         let made = Made { settings: settings.clone(), integration: Arc::downgrade(&integration) };
-        integrations.insert(place, made);
+        integrations.insert(reload_key, made);
         integration
     }
 }
@@ -307,8 +307,9 @@ impl StageBuilder<'_> {
         settings: &StageSettings,
         key: &str,
     ) -> Option<Limiter> {
-        let place = BucketKey::Route { api: api.clone(), stage: stage.clone(), key: key.into() };
-        Some(self.reload_state.throttles.limiter(place, *settings.throttles.get(key)?))
+        let reload_key =
+            BucketKey::Route { api: api.clone(), stage: stage.clone(), key: key.into() };
+        Some(self.reload_state.throttles.limiter(reload_key, *settings.throttles.get(key)?))
     }
 
     fn policy(
@@ -341,10 +342,10 @@ impl StageBuilder<'_> {
     fn stage(&self, api: &Api, name: &Arc<str>, settings: &StageSettings) -> Arc<Stage> {
         let clients = self.clients;
         let integrations = settings.integrations.iter().map(|(id, settings)| {
-            let place = [api.id.clone(), name.clone(), id.clone()];
+            let reload_key = [api.id.clone(), name.clone(), id.clone()];
             let settings = &settings.with_keys(|| self.hub_keys_of(&api.id, name));
             let make = || Integration::new(id.clone(), settings, clients, self.metrics.clone());
-            (id, self.reload_state.integration(place, settings, make))
+            (id, self.reload_state.integration(reload_key, settings, make))
         });
         let integrations: BTreeMap<_, _> = integrations.collect();
         let stage_metrics = StageMetrics::new(&api.id, name);

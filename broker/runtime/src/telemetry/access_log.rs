@@ -204,9 +204,9 @@ impl Writer {
 
 /// Whether a path still refers to this file.
 fn is_at(file: &File, path: &Path) -> bool {
-    let place = |metadata: Metadata| (metadata.dev(), metadata.ino());
+    let identity = |metadata: Metadata| (metadata.dev(), metadata.ino());
     match (file.metadata(), std::fs::metadata(path)) {
-        (Ok(ours), Ok(there)) => place(ours) == place(there),
+        (Ok(ours), Ok(there)) => identity(ours) == identity(there),
         (Err(_), _) | (_, Err(_)) => false,
     }
 }

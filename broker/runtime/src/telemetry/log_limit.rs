@@ -66,7 +66,7 @@ struct Interval {
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {
-    place: &'static str,
+    callsite: &'static str,
     subject: String,
 }
 
@@ -130,7 +130,7 @@ impl<S: Subscriber> Layer<S> for LogLimit {
         }
         let mut subject = Fields { names: SUBJECTS, text: String::new() };
         event.record(&mut subject);
-        let kind = Kind { place: metadata.name(), subject: subject.text };
+        let kind = Kind { callsite: metadata.name(), subject: subject.text };
         self.interval.lock().admit(kind, || {
             let mut message = Fields { names: &["message"], text: String::new() };
             event.record(&mut message);
@@ -232,7 +232,7 @@ mod tests {
         assert_eq!(limit.interval.lock().end(), [left_out]);
     }
 
-    fn kind(place: &'static str, subject: &str) -> Kind {
-        Kind { place, subject: subject.to_owned() }
+    fn kind(callsite: &'static str, subject: &str) -> Kind {
+        Kind { callsite, subject: subject.to_owned() }
     }
 }

@@ -46,8 +46,8 @@ impl Certificates {
             // Cannot fail: rustls has parsed it already.
             if let Ok(parsed) = EndEntityCert::try_from(own) {
                 for name in parsed.valid_dns_names() {
-                    let place = by_name.entry(name.to_ascii_lowercase());
-                    place.or_insert_with(|| certified.clone());
+                    let entry = by_name.entry(name.to_ascii_lowercase());
+                    entry.or_insert_with(|| certified.clone());
                 }
             }
             default.get_or_insert(certified);

@@ -130,8 +130,8 @@ impl LogStore {
     pub fn release_old_entries(&self) {
         self.shared.view.lock().release_old();
         // A writer whose queue is full soon fills a batch anyway.
-        if let Some(Ok(place)) = self.queue.requests.as_ref().map(mpsc::Sender::try_reserve) {
-            self.send(place, Work::EmptyJournal, Answer::Nobody);
+        if let Some(Ok(permit)) = self.queue.requests.as_ref().map(mpsc::Sender::try_reserve) {
+            self.send(permit, Work::EmptyJournal, Answer::Nobody);
         }
     }
 
@@ -166,14 +166,14 @@ impl LogStore {
 
     async fn save(&self, work: Work) -> io::Result<()> {
         let (saved, outcome) = oneshot::channel();
-        self.send(self.place().await?, work, Answer::Saved(saved));
+        self.send(self.reserve().await?, work, Answer::Saved(saved));
         outcome.await.unwrap_or_else(|_| Err(StoreFailure::writer_ended()))?;
         Ok(())
     }
 
     /// Reserves a place in the writer's queue. The caller then changes the view and sends without
     /// waiting, so that the view and the writes have the same order.
-    async fn place(&self) -> Result<mpsc::Permit<'_, Request>, StoreFailure> {
+    async fn reserve(&self) -> Result<mpsc::Permit<'_, Request>, StoreFailure> {
         self.shared.check()?;
         let Some(requests) = &self.queue.requests else {
             return Err(StoreFailure::writer_ended());
@@ -181,9 +181,9 @@ impl LogStore {
         requests.reserve().await.map_err(|_| StoreFailure::writer_ended())
     }
 
-    fn send(&self, place: mpsc::Permit<'_, Request>, work: Work, answer: Answer) {
+    fn send(&self, permit: mpsc::Permit<'_, Request>, work: Work, answer: Answer) {
         let committed = self.shared.view.lock().committed;
-        place.send(Request { work, committed, answer });
+        permit.send(Request { work, committed, answer });
     }
 }
 
@@ -223,7 +223,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let entries: Vec<_> = entries.into_iter().collect();
-        let place = self.place().await?;
+        let permit = self.reserve().await?;
         let ticket = self
             .shared
             .view
@@ -231,22 +231,22 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .append_all(&entries)
             .map_err(|hole| io::Error::new(io::ErrorKind::InvalidInput, hole))?;
         let work = Work::Append { entries, ticket };
-        self.send(place, work, Answer::Flushed(callback));
+        self.send(permit, work, Answer::Flushed(callback));
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        let place = self.place().await?;
+        let permit = self.reserve().await?;
         self.shared.view.lock().truncate(last_log_id);
         let work = Work::Truncate { after: last_log_id };
-        self.send(place, work, Answer::Nobody);
+        self.send(permit, work, Answer::Nobody);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        let place = self.place().await?;
+        let permit = self.reserve().await?;
         self.shared.view.lock().purge(log_id);
-        self.send(place, Work::Purge { upto: log_id }, Answer::Nobody);
+        self.send(permit, Work::Purge { upto: log_id }, Answer::Nobody);
         Ok(())
     }
 }

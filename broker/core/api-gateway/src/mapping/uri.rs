@@ -28,7 +28,7 @@ pub struct UriTemplate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Literal(Box<str>),
-    Place(Box<str>),
+    Placeholder(Box<str>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -132,7 +132,7 @@ impl UriTemplate {
     fn places(&self) -> impl Iterator<Item = &str> {
         self.path.iter().filter_map(|part| match part {
             Part::Literal(_) => None,
-            Part::Place(name) => Some(&**name),
+            Part::Placeholder(name) => Some(&**name),
         })
     }
 
@@ -141,7 +141,7 @@ impl UriTemplate {
         for part in &self.path {
             match part {
                 Part::Literal(text) => uri.push_str(text),
-                Part::Place(name) => {
+                Part::Placeholder(name) => {
                     let value = values.iter().find(|(other, _)| **other == **name);
                     let (_, value) = value.ok_or(FillError::Missing { name: name.clone() })?;
                     if value.is_empty() {
@@ -168,7 +168,7 @@ fn parts_of(path: &str) -> Result<Box<[Part]>, UriError> {
             return Err(UriError::Unpaired);
         }
         parts.push(Part::Literal(literal.into()));
-        parts.push(Part::Place(name.into()));
+        parts.push(Part::Placeholder(name.into()));
         rest = after;
     }
     if rest.contains('}') {

@@ -139,9 +139,9 @@ fn members<'a, const COUNT: usize>(
     let mut found = [None; COUNT];
     for (name, value) in object.members() {
         let name = name.decode();
-        let place = names.iter().position(|known| *known == name);
-        let place = place.ok_or_else(|| PolicyError::Unknown((&*name).into()))?;
-        if found[place].replace(value).is_some() {
+        let index = names.iter().position(|known| *known == name);
+        let index = index.ok_or_else(|| PolicyError::Unknown((&*name).into()))?;
+        if found[index].replace(value).is_some() {
             return Err(PolicyError::Repeated((&*name).into()));
         }
     }

@@ -91,7 +91,7 @@ pub enum Incomplete {
 /// The missing parts of a signature. At least one is true.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Absent {
-    pub place: SignatureSource,
+    pub source: SignatureSource,
     pub credential: bool,
     pub signature: bool,
     pub signed_headers: bool,
@@ -131,12 +131,12 @@ impl VerifyError {
 
 impl Absent {
     pub(super) fn is_any(self) -> bool {
-        let Absent { place: _, credential, signature, signed_headers, date } = self;
+        let Absent { source: _, credential, signature, signed_headers, date } = self;
         credential || signature || signed_headers || date
     }
 
     fn names(self) -> impl Iterator<Item = &'static str> {
-        let Absent { place: _, credential, signature, signed_headers, date } = self;
+        let Absent { source: _, credential, signature, signed_headers, date } = self;
         let names = [
             (credential, "Credential"),
             (signature, "Signature"),
@@ -149,7 +149,7 @@ impl Absent {
 
 impl fmt::Display for Absent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.place {
+        match self.source {
             SignatureSource::Header => {
                 for (index, name) in self.names().enumerate() {
                     let space = if index > 0 { " " } else { "" };

@@ -10,7 +10,7 @@ use crate::sigv4::error::{Absent, SignatureSource};
 use crate::sigv4::{ALGORITHM, EXPIRES_MAX_S, Incomplete, Request, VerifyError};
 
 pub(super) struct Presented {
-    pub place: SignatureSource,
+    pub source: SignatureSource,
     pub signed_at: BasicTime,
     /// The lifetime of a presigned URL.
     pub expires_s: Option<u64>,
@@ -25,7 +25,7 @@ pub(super) struct Presented {
 
 /// The signature's parameters as they are in the request.
 struct Raw {
-    place: SignatureSource,
+    source: SignatureSource,
     algorithm: String,
     credential: Option<String>,
     signed_headers: Option<String>,
@@ -80,7 +80,7 @@ impl Raw {
             value.map(|value| String::from_utf8_lossy(value.trim_ascii()).into_owned())
         };
         Ok(Raw {
-            place: SignatureSource::Header,
+            source: SignatureSource::Header,
             algorithm: algorithm.to_owned(),
             credential: members.remove("Credential"),
             signed_headers: members.remove("SignedHeaders"),
@@ -93,7 +93,7 @@ impl Raw {
 
     fn of_query(mut members: BTreeMap<String, String>) -> Raw {
         Raw {
-            place: SignatureSource::Query,
+            source: SignatureSource::Query,
             algorithm: members.remove("X-Amz-Algorithm").unwrap_or_default(),
             credential: members.remove("X-Amz-Credential"),
             signed_headers: members.remove("X-Amz-SignedHeaders"),
@@ -106,7 +106,7 @@ impl Raw {
 
     fn parse(self) -> Result<Presented, Incomplete> {
         let absent = Absent {
-            place: self.place,
+            source: self.source,
             credential: self.credential.is_none(),
             signature: self.signature.is_none(),
             signed_headers: self.signed_headers.is_none(),
@@ -120,7 +120,7 @@ impl Raw {
             return Err(Incomplete::Algorithm);
         }
         Ok(Presented {
-            place: self.place,
+            source: self.source,
             signed_at,
             expires_s: self.expires.as_deref().map(parse_expires).transpose()?,
             credential: parse_credential(&self.credential.unwrap_or_default())?,

@@ -160,7 +160,7 @@ fn check_signature(
     let [_, _, region, service, _] = &presented.credential;
     let scope = Scope { region, service };
     let key = signing_key(credentials.secret_access_key, &scope, presented.signed_at);
-    let query_without = match presented.place {
+    let query_without = match presented.source {
         SignatureSource::Header => None,
         SignatureSource::Query => Some("X-Amz-Signature"),
     };

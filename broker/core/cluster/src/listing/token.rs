@@ -120,7 +120,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_changed_token_is_rejected(
-            bits: [u8; 16], shard: u16, now_ms: u32, place: prop::sample::Index, other: u8,
+            bits: [u8; 16], shard: u16, now_ms: u32, index: prop::sample::Index, other: u8,
         ) {
             let connection = ConnectionId::from_random(bits);
             for position in [Position::Shard(shard), Position::Behind(connection)] {
@@ -128,7 +128,7 @@ mod tests {
                 let opened = key(1).open(&token, query("a"), now_ms.into());
                 prop_assert_eq!(opened, Ok(position));
                 let mut changed = token.clone().into_bytes();
-                changed[place.index(token.len())] = other;
+                changed[index.index(token.len())] = other;
                 let changed = String::from_utf8_lossy(&changed).into_owned();
                 if changed != token {
                     let opened = key(1).open(&changed, query("a"), now_ms.into());
@@ -170,8 +170,8 @@ mod tests {
             QueryHash::new("a", &Filter { connected_after_ms: Some(1), ..Filter::default() }),
             QueryHash::new("a", &Filter { connected_before_ms: Some(1), ..Filter::default() }),
         ];
-        for (place, one) in queries.iter().enumerate() {
-            assert!(!queries[..place].contains(one), "{place}");
+        for (index, one) in queries.iter().enumerate() {
+            assert!(!queries[..index].contains(one), "{index}");
         }
     }
 

@@ -126,9 +126,9 @@ impl Feeds {
     pub(crate) fn detach(&self, topic: &Topic, run: NodeRun, watcher: Watcher) {
         let All { by_topic, shares } = &mut *self.all.write();
         let Some(feeds) = by_topic.get_mut(topic) else { return };
-        let place = feeds.iter().position(|feed| (feed.run, feed.watcher) == (run, watcher));
-        let Some(place) = place else { return };
-        feeds.swap_remove(place).state.lock().has_ended = true;
+        let index = feeds.iter().position(|feed| (feed.run, feed.watcher) == (run, watcher));
+        let Some(index) = index else { return };
+        feeds.swap_remove(index).state.lock().has_ended = true;
         self.count.fetch_sub(1, Ordering::SeqCst);
         if feeds.is_empty() {
             by_topic.remove(topic);

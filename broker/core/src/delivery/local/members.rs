@@ -137,7 +137,7 @@ impl<H: Host> Members<H> {
         }
         let (topic, connections) =
             match same_id.topics.iter_mut().position(|(other, _)| *other == topic) {
-                Some(place) => &mut same_id.topics[place],
+                Some(index) => &mut same_id.topics[index],
                 None => same_id.topics.push_mut((topic, IndexSet::new())),
             };
         if connections.replace(ById(handle.clone())).is_none() && is_visible {

@@ -234,7 +234,8 @@ impl History {
 
     /// `None` if the message is not kept.
     pub(super) fn body(&self, offset: u64) -> Option<Bytes> {
-        let (Range { start, end }, (front, back)) = (self.place(offset)?, self.ring.as_slices());
+        let (Range { start, end }, (front, back)) =
+            (self.byte_range(offset)?, self.ring.as_slices());
         let (in_front, in_back) =
             (|at: usize| at.min(front.len()), |at: usize| at.saturating_sub(front.len()));
         Some(
@@ -247,7 +248,7 @@ impl History {
     /// The messages after an offset: at least one, and then as many as fit.
     pub(super) fn bodies(&self, after: u64, mut bytes_max: usize) -> impl Iterator<Item = Bytes> {
         (after + 1..=self.last).map_while(move |offset| {
-            let rest = bytes_max.checked_sub(self.place(offset)?.len());
+            let rest = bytes_max.checked_sub(self.byte_range(offset)?.len());
             let is_due = rest.is_some() || offset == after + 1;
             bytes_max = rest.unwrap_or(0);
             is_due.then(|| self.body(offset))?
@@ -276,7 +277,7 @@ impl History {
         self.part(topic, from, entries)
     }
 
-    fn place(&self, offset: u64) -> Option<Range<usize>> {
+    fn byte_range(&self, offset: u64) -> Option<Range<usize>> {
         let newer = usize::try_from(self.last.checked_sub(offset)?)
             .ok()
             .filter(|newer| *newer < self.kept)?;

@@ -179,8 +179,8 @@ mod tests {
                     prop_assert_eq!(acquired == Err(NoSlot::Full), !was_free);
                     prop_assert!(acquired.is_ok() || !was_free || !had_none);
                     held.extend(acquired.is_ok().then_some(address));
-                } else if let Some(place) = held.iter().position(|other| *other == address) {
-                    held.swap_remove(place);
+                } else if let Some(index) = held.iter().position(|other| *other == address) {
+                    held.swap_remove(index);
                     slots.release(address);
                 }
             }

@@ -68,8 +68,8 @@ impl<const N: usize, V> KeyTable<N, V> {
 
     pub fn get_mut(&mut self, now: Instant, key: &[u8; N]) -> Option<&mut V> {
         let table = self.0.as_mut()?;
-        let place = table.find(now, key)?;
-        Some(&mut table.entries[place].value)
+        let position = table.find(now, key)?;
+        Some(&mut table.entries[position].value)
     }
 
     /// Add keys in the order of their times, and call [`KeyTable::charge`] afterwards.
@@ -131,9 +131,9 @@ impl<const N: usize, V> Table<N, V> {
 
     /// The place of a key that has not expired.
     fn find(&self, now: Instant, key: &[u8; N]) -> Option<usize> {
-        let place = |number: &u32| number.wrapping_sub(self.first) as usize;
+        let position = |number: &u32| number.wrapping_sub(self.first) as usize;
         let matches = |entry: &Entry<N, V>| entry.key == *key && self.age(now, entry) <= AGE_MAX;
-        self.index.find(hash(key), |number| matches(&self.entries[place(number)])).map(place)
+        self.index.find(hash(key), |number| matches(&self.entries[position(number)])).map(position)
     }
 
     fn push(&mut self, at: Instant, key: [u8; N], value: V) {

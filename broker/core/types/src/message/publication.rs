@@ -42,21 +42,21 @@ impl Received {
         }
         let id = PublicationId { key: None, ..id };
         match self.find(id) {
-            Ok(place) if self.last[place].0.number >= id.number => (),
-            Ok(place) => self.last[place] = (id, now),
+            Ok(index) if self.last[index].0.number >= id.number => (),
+            Ok(index) => self.last[index] = (id, now),
             Err(_) => {
                 if self.last.len() == self.last.capacity() {
                     self.last.retain(|(_, at)| now.saturating_duration_since(*at) < AGE_MAX);
                 }
-                let place = self.find(id).unwrap_or_else(|place| place);
-                self.last.insert(place, (id, now));
+                let index = self.find(id).unwrap_or_else(|index| index);
+                self.last.insert(index, (id, now));
             }
         }
         is_new
     }
 
     pub fn has_received(&self, now: Instant, id: PublicationId) -> bool {
-        self.find(id).is_ok_and(|place| self.last[place].0.number >= id.number)
+        self.find(id).is_ok_and(|index| self.last[index].0.number >= id.number)
             || id.key.is_some_and(|key| self.has_key(now, key))
     }
 

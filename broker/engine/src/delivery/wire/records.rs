@@ -295,10 +295,10 @@ mod tests {
         let Some(WireCommand::Records(records)) = request.command else { panic!("no records") };
         let (owner, records) = decode_records(records).expect("it is valid");
         assert_eq!((owner, records.len()), (run, 10));
-        for (place, Numbered { connection, number, record }) in records.iter().enumerate() {
-            assert_eq!(*connection, ConnectionId::from_random([place as u8; 16]));
+        for (index, Numbered { connection, number, record }) in records.iter().enumerate() {
+            assert_eq!(*connection, ConnectionId::from_random([index as u8; 16]));
             let Record::Message(message) = record else { panic!("not a message") };
-            assert_eq!((&message.frame, *number), (&frame, place as u64));
+            assert_eq!((&message.frame, *number), (&frame, index as u64));
             assert_eq!(message.publication, publication);
         }
     }
