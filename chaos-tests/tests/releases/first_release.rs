@@ -1,4 +1,4 @@
-//! Release 0.1 cannot share a cluster with later ones. The steps of docs/upgrading-from-0.1.md work instead.
+//! Release 0.1 cannot share a cluster with later ones. The steps of docs/upgrading.md work instead.
 
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
 use posthorn_chaos::process::Launch;
