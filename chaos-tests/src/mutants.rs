@@ -376,7 +376,7 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "end-a-node-that-was-absent",
-        file: "broker/core/cluster/src/admission.rs",
+        file: "broker/core/cluster/src/candidates.rs",
         old: "None if was_member && !may_return =>",
         new: "None if was_member || was_member && !may_return =>",
         caught_by: Test::Simulation,

@@ -21,8 +21,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
+use crate::authentication::caller_of;
 use crate::connections::id_of;
-use crate::guard::caller_of;
 use crate::status::ApiError;
 use crate::tail;
 

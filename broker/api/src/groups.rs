@@ -25,10 +25,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::authentication::caller_of;
 use crate::call_span::{begin_grpc, end_grpc};
 use crate::connections::{close_frame_of, deadline_of};
 use crate::framing::LastRequest;
-use crate::guard::caller_of;
 use crate::publish::{PublishStream, reached_of};
 use crate::status::{ApiError, BadRequest};
 use crate::target::{Target, group_of, topic_of};

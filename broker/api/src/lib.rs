@@ -3,13 +3,13 @@
 
 mod admin;
 mod administration;
+mod authentication;
 mod call_span;
 mod connections;
 mod console;
 mod edge_calls;
 mod framing;
 mod groups;
-mod guard;
 mod health;
 mod history;
 mod hosts;
@@ -19,9 +19,9 @@ mod listener;
 mod listing;
 mod management;
 mod publish;
+mod request_streams;
 mod slot;
 mod status;
-mod streams;
 mod tail;
 mod target;
 mod turns;
@@ -109,7 +109,7 @@ impl Api {
         let hosts = Hosts { callers: callers.clone(), gateway: gateway.clone(), listen };
         let hubs = hubs::router(settings, gateway.clone(), callers.clone());
         let services = services(settings, gateway.clone(), operator)
-            .route_layer(from_fn_with_state(callers, guard::authenticate));
+            .route_layer(from_fn_with_state(callers, authentication::authenticate));
         let router = services
             .clone()
             .merge(health)

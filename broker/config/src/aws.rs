@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hyper::Uri;
-use posthorn_api_gateway::mapping::service::SERVICES;
+use posthorn_api_gateway::mapping::aws_service::SERVICES;
 use posthorn_auth::sigv4;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use posthorn_cluster::admission::Admission;
+use posthorn_cluster::candidates::Admission;
 use posthorn_cluster::directory::{Applied, Command, Directory, Entry, Header, Update};
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 

@@ -12,12 +12,12 @@ use tokio_util::task::TaskTracker;
 
 use super::contacts::Contacts;
 use super::hello::{ClusterId, Introduction, PeerIdentity, ProtocolVersions};
+use super::idle_links::OpenLinks;
+use super::incompatible::Refusals;
 use super::planes::Plane;
-use super::refusals::Refusals;
 use super::settings::FabricSettings;
 use super::socket::Routes;
 use super::tls::TlsIdentity;
-use super::usage::OpenLinks;
 
 /// Queued requests to drop connections. A connection whose task falls further behind closes, to be
 /// safe.

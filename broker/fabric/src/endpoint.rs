@@ -17,11 +17,11 @@ use quinn::{
 use tokio::time::{Sleep, sleep_until};
 
 use super::common::{Common, Tasks};
+use super::idle_links::QUIET;
 use super::planes::{self, Ids, Plane};
 use super::settings::FabricSettings;
 use super::socket::ForwardingSocket;
 use super::udp::Udp;
-use super::usage::QUIET;
 
 /// Limits on incoming connections that are not yet handled, and on their buffered bytes. Further
 /// ones are refused.

@@ -24,23 +24,24 @@
 mod accept;
 mod anyone;
 mod authority;
+mod carried_datagram;
 mod common;
 mod contacts;
 mod control;
 mod dev_ca;
 mod endpoint;
-mod envelope;
 #[doc(hidden)]
 pub mod fuzz;
 mod hello;
+mod idle_links;
+mod incompatible;
 mod issued;
 mod lane;
 mod link;
-mod names;
+mod node_names;
 mod peering;
 mod planes;
 mod posts;
-mod refusals;
 mod revocations;
 mod settings;
 mod socket;
@@ -49,7 +50,6 @@ mod tests;
 mod tls;
 mod traffic;
 mod udp;
-mod usage;
 mod wire;
 
 use std::collections::BTreeMap;

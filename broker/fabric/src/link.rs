@@ -27,11 +27,11 @@ use super::common::Common;
 use super::contacts::Contact;
 use super::endpoint::{self, Endpoints};
 use super::hello::Rejection;
+use super::idle_links::{InUse, OpenLink, QUIET, Users, UsersHandle, expire_soon, unanswered};
 use super::peering::{Established, IntroductionError, Watch, introduce_as_dialer};
 use super::planes::Plane;
 use super::tls::{TlsSetupError, Verdict};
 use super::traffic::Traffic;
-use super::usage::{InUse, OpenLink, QUIET, Users, UsersHandle, expire_soon, unanswered};
 use super::wire::CloseCode;
 
 /// Pause after a failure, and after a connection that lasted for less than `PAUSE_MAX`.

@@ -21,7 +21,7 @@ use posthorn_runtime::telemetry::FabricMetrics;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 
-use super::envelope::{Envelope, EnvelopeKey, is_envelope};
+use super::carried_datagram::{Envelope, EnvelopeKey, is_envelope};
 use super::hello::ClusterId;
 use super::planes::{Ids, Plane};
 use super::udp::Udp;

@@ -28,7 +28,7 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme,
 };
 
-use super::names::{cluster_name, holder, server_name};
+use super::node_names::{cluster_name, holder, server_name};
 use super::revocations::Revocations;
 
 /// The files with a node's certificate and key, in PEM. They may be replaced while the node runs.

@@ -7,7 +7,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use posthorn_api_gateway::event::context::Origin;
 use posthorn_api_gateway::event::proxy::Event;
-use posthorn_api_gateway::mapping::content::ContentHandling;
+use posthorn_api_gateway::mapping::content_handling::ContentHandling;
 use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
 use posthorn_config::api::{HttpAddress, HttpFormat};
 use posthorn_types::connection::message::{Message, MessageKind};

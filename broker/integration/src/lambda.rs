@@ -6,8 +6,8 @@ use bytes::Bytes;
 use hyper::{Method, Uri};
 use posthorn_api_gateway::event::answer::Answer as ProxyAnswer;
 use posthorn_api_gateway::event::proxy::Event;
+use posthorn_api_gateway::mapping::aws_service::endpoint_of;
 use posthorn_api_gateway::mapping::parameters::RequestParameters;
-use posthorn_api_gateway::mapping::service::endpoint_of;
 use posthorn_auth::sigv4::Scope;
 use posthorn_config::api::FunctionName;
 

@@ -4,7 +4,7 @@
 //! their checks there.
 
 mod frames;
-mod texts;
+mod parsers;
 
 use posthorn_consensus as consensus;
 use posthorn_edge as edge;
@@ -21,10 +21,10 @@ pub struct Target {
 pub const TARGETS: &[Target] = &[
     Target { name: "request", check: edge::fuzz::request, seeds: edge::fuzz::seeds },
     Target { name: "frames", check: frames::check, seeds: frames::seeds },
-    Target { name: "hub", check: texts::hub, seeds: texts::hub_seeds },
-    Target { name: "filter", check: texts::filter, seeds: texts::filter_seeds },
-    Target { name: "template", check: texts::template, seeds: texts::template_seeds },
-    Target { name: "token", check: texts::token, seeds: texts::token_seeds },
+    Target { name: "hub", check: parsers::hub, seeds: parsers::hub_seeds },
+    Target { name: "filter", check: parsers::filter, seeds: parsers::filter_seeds },
+    Target { name: "template", check: parsers::template, seeds: parsers::template_seeds },
+    Target { name: "token", check: parsers::token, seeds: parsers::token_seeds },
     Target { name: "records", check: records, seeds: record_seeds },
 ];
 

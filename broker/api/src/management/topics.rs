@@ -27,7 +27,7 @@ use serde_json::json;
 use crate::groups::groups_of;
 use crate::http_request::HttpRequest;
 use crate::management::answer::{Done, Refusal};
-use crate::management::target::{Resource, Target};
+use crate::management::path::{Resource, Target};
 use crate::management::{Management, key_of};
 use crate::status::{ApiError, BadRequest};
 use crate::target::Target as Recipients;

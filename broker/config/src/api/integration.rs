@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::{Method, Uri};
-use posthorn_api_gateway::mapping::content::ContentHandling;
+use posthorn_api_gateway::mapping::aws_service::ServiceUri;
+use posthorn_api_gateway::mapping::content_handling::ContentHandling;
 use posthorn_api_gateway::mapping::custom::CustomMapping;
 use posthorn_api_gateway::mapping::parameters::RequestParameters;
-use posthorn_api_gateway::mapping::service::ServiceUri;
 use posthorn_api_gateway::mapping::uri::UriTemplate;
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
 use schemars::JsonSchema;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use posthorn_api_gateway::mapping::content::ContentHandling;
+use posthorn_api_gateway::mapping::content_handling::ContentHandling;
 use posthorn_api_gateway::mapping::custom::{CustomMapping, RequestMapping, ResponseMapping};
 use posthorn_api_gateway::mapping::parameters::{RequestParameters, ResponseParameters};
 use posthorn_api_gateway::mapping::responses::{ResponseKey, ResponseTable};

@@ -12,7 +12,7 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::raft::Precondition;
 use parking_lot::Mutex;
 use posthorn_base::clock::boot_now;
-use posthorn_cluster::admission::{Admission, Asked, Candidate};
+use posthorn_cluster::candidates::{Admission, Asked, Candidate};
 use posthorn_cluster::directory::{Command, VERSION_3};
 use posthorn_cluster::group::{Following, Group};
 use posthorn_cluster::membership::{Membership, RemoveError, Rules, Step};

@@ -1,6 +1,6 @@
 //! Requests to the leader about the membership, and their answers.
 
-use posthorn_cluster::admission::Admission;
+use posthorn_cluster::candidates::Admission;
 use posthorn_cluster::membership::RemoveError;
 use posthorn_proto::cluster::v1 as wire;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use posthorn_types::hash::Sha256;
 
-use crate::pattern::Pattern;
+use crate::policy_pattern::Pattern;
 use crate::sigv4::Credentials;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

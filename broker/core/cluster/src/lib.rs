@@ -1,9 +1,9 @@
 //! The directory of connections, and how nodes join, stay in, leave and fail.
 
-pub mod admission;
 pub mod assignments;
 pub mod backlog;
 pub mod balance;
+pub mod candidates;
 pub mod directory;
 pub mod drain;
 mod entries;

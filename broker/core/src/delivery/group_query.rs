@@ -6,7 +6,7 @@ use std::sync::Arc;
 use posthorn_types::message::topic::{Audience, Topic};
 
 use crate::delivery::host::Host;
-use crate::delivery::local::members::Members;
+use crate::delivery::local::topic_members::Members;
 use crate::delivery::partitions::Partitions;
 use crate::delivery::partitions::store::HistorySize;
 

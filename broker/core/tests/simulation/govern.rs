@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use posthorn_core::cluster::admission::{Admission, Asked, Candidate};
+use posthorn_core::cluster::candidates::{Admission, Asked, Candidate};
 use posthorn_core::cluster::directory::{Command, VERSION_3};
 use posthorn_core::cluster::group::{Following, Group};
 use posthorn_core::cluster::liveness::{BootTime, FailureDetector};

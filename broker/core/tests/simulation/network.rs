@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use posthorn_core::cluster::admission::{Admission, Candidate};
+use posthorn_core::cluster::candidates::{Admission, Candidate};
 use posthorn_core::cluster::directory::{Applied, Command};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::connection::{CloseCause, Verdict};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_core::cluster::admission::{Admission, Candidate};
+use posthorn_core::cluster::candidates::{Admission, Candidate};
 use posthorn_core::cluster::directory::Command;
 use posthorn_core::cluster::drain::{self, Drain, Left, Pace, Phase};
 use posthorn_core::cluster::liveness::BootTime;

@@ -8,7 +8,7 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_base::ids::request;
 use posthorn_core::delivery::client_joins::ClientJoin;
 use posthorn_core::delivery::host::Responder;
-use posthorn_core::delivery::members::StateError;
+use posthorn_core::delivery::topic_members::StateError;
 use posthorn_routing::stages::Stages;
 use posthorn_session::encodings::web_pubsub::downstream::{AckError, ServerFrame};
 use posthorn_session::encodings::web_pubsub::upstream::{

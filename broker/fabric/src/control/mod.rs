@@ -14,12 +14,12 @@
 //! * An abandoned stream is reset, so that the peer never takes a truncated request or body for a
 //!   complete one.
 
-mod client;
+mod caller;
 mod server;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
-pub use client::Upload;
-pub(super) use client::{call, call_on, open_upload};
+pub use caller::Upload;
+pub(super) use caller::{call, call_on, open_upload};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use quinn::{ReadError, RecvStream, SendStream, WriteError};

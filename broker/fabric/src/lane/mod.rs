@@ -19,15 +19,15 @@
 //!
 //! This module is pure: no sockets, clock or randomness.
 
+mod codec;
 mod receiver;
-mod record;
 mod sender;
 #[cfg(test)]
 mod simulation;
 
 use bytes::Bytes;
+pub(super) use codec::{Record, RecordDecoder};
 pub(super) use receiver::{ReceiverLane, UNREPORTED_BYTES_MAX};
-pub(super) use record::{Record, RecordDecoder};
 pub(super) use sender::{Held, SenderLane};
 
 /// The number of lanes to each peer. Part of the protocol: it must be the same on all nodes.

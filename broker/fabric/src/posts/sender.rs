@@ -19,9 +19,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::super::common::Common;
+use super::super::idle_links::InUse;
 use super::super::lane::{Held, LaneBroken, PeerLimits, Record, SenderLane, Session};
 use super::super::link::{DialError, Link};
-use super::super::usage::InUse;
 use super::super::wire::{CloseCode, MessageError, read_message, write_message};
 use super::stream::{LaneStream, StreamEvent, StreamLost};
 use super::{Budget, PostResponder, wire_size};

@@ -18,7 +18,7 @@ use metrics::Counter;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use crate::telemetry::registry::Registry;
+use crate::telemetry::metric_registry::Registry;
 
 /// Limit for queued lines. Further lines are dropped.
 const LINES_MAX: usize = 16 * 1024;

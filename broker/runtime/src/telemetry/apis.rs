@@ -6,7 +6,7 @@
 
 use metrics::{Counter, Histogram, SharedString};
 
-use crate::telemetry::registry::{Registry, Values};
+use crate::telemetry::metric_registry::{Registry, Values};
 use crate::telemetry::striped_counter::StripedCounter;
 
 const CONNECTS: &str = "posthorn_api_connects_total";

@@ -2,7 +2,7 @@
 
 use metrics::{Counter, Gauge, Histogram};
 
-use crate::telemetry::registry::Registry;
+use crate::telemetry::metric_registry::Registry;
 
 #[derive(Clone)]
 pub struct LoadMetrics {

@@ -21,7 +21,7 @@ use tracing::{Event, Level, Subscriber, warn};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-use crate::telemetry::registry::Registry;
+use crate::telemetry::metric_registry::Registry;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 const LINES_MAX: u64 = 10;

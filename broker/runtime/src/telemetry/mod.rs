@@ -8,9 +8,9 @@ mod load;
 mod log;
 mod log_limit;
 mod log_targets;
+mod metric_registry;
 mod metrics;
 mod publishes;
-mod registry;
 mod span_export;
 mod spans;
 mod storage;
@@ -23,8 +23,8 @@ pub use fabric::{Direction, FabricMetrics, Purpose, RefusalCause};
 pub use load::LoadMetrics;
 pub use log::{LogError, start_log};
 pub use log_limit::LogIntervals;
+pub use metric_registry::{ByLabel, Exporter, GaugeGuard, Label, Registry, Series, Values};
 pub use metrics::*;
-pub use registry::{ByLabel, Exporter, GaugeGuard, Label, Registry, Series, Values};
 pub use span_export::{SpanExportError, SpanMetrics, SpanSender};
 pub use spans::{
     Recording, SpanKind, TRACEPARENT, TRACESTATE, TraceSpan, parse_client_traceparent,

@@ -7,7 +7,7 @@ use posthorn_types::limits::key_budget::KeyKind;
 use posthorn_types::message::history::Gap;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 
-use crate::telemetry::registry::{ByLabel, Registry, label};
+use crate::telemetry::metric_registry::{ByLabel, Registry, label};
 
 pub struct PublishMetrics {
     outcomes: ByLabel<Published, Counter>,

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{ClientTlsConfig, Endpoint};
 use tracing::{info, warn};
 
-use crate::telemetry::registry::{ByLabel, Registry, label};
+use crate::telemetry::metric_registry::{ByLabel, Registry, label};
 use crate::telemetry::spans;
 
 /// Limit for spans that wait to be sent. Each has about 1 KiB.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use posthorn_api_gateway::mapping::aws_service::{ServiceUri, is_service_uri};
 use posthorn_api_gateway::mapping::parameters::RequestParameters;
-use posthorn_api_gateway::mapping::service::{ServiceUri, is_service_uri};
 
 use crate::api::integration::{FunctionName, RawIntegration, fault_of_uri};
 use crate::error::Fault;

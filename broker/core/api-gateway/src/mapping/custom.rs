@@ -16,7 +16,7 @@ use posthorn_types::json::{self, Key};
 
 use crate::event::answer::parse_status;
 use crate::event::fields::Fields;
-use crate::mapping::content::{ContentHandling, NotBase64};
+use crate::mapping::content_handling::{ContentHandling, NotBase64};
 use crate::mapping::facts::{Facts, text_of};
 use crate::mapping::parameters::{MapError, Mapped, RequestParameters, ResponseParameters};
 use crate::mapping::responses::{Answer, ResponseTable};

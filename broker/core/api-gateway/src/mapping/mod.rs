@@ -6,13 +6,13 @@
 //! client  ◀─ content ◀─ template by key ◀─ response by key ◀─ answer
 //! ```
 
-pub mod content;
+pub mod aws_service;
+pub mod content_handling;
 pub mod custom;
 pub mod declared;
 pub mod facts;
 pub mod parameters;
 pub mod responses;
-pub mod service;
 pub mod templates;
 pub mod uri;
 mod value;

@@ -13,7 +13,7 @@ use regex::Regex;
 
 use crate::event::fields::Fields;
 use crate::route::expression::{EvaluateError, Expression, Resolver, Variable, path_text};
-use crate::template::pattern;
+use crate::template::regexes;
 
 const DEFAULT: &str = "$default";
 /// An error message may be longer than a key. Texts beyond this limit match only `$default`.
@@ -110,7 +110,7 @@ impl FromStr for ResponseKey {
         }
         let inner = text.strip_prefix('/').and_then(|rest| rest.strip_suffix('/'));
         let Some(inner) = inner else { return Ok(ResponseKey::Literal(text.into())) };
-        let pattern = pattern::compile_whole(inner).map_err(ResponseKeyError::Pattern)?;
+        let pattern = regexes::compile_whole(inner).map_err(ResponseKeyError::Pattern)?;
         Ok(ResponseKey::Pattern(text.into(), pattern))
     }
 }

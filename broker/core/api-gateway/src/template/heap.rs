@@ -13,7 +13,7 @@ use regex::Regex;
 
 use crate::template::ordered_map::OrderedMap;
 use crate::template::tree::Text;
-use crate::template::{Dialect, Limits, RenderFault, numbers, pattern};
+use crate::template::{Dialect, Limits, RenderFault, numbers, regexes};
 
 /// Maximum nesting of lists and maps when they are traversed.
 pub(super) const DEPTH_MAX: u32 = 80;
@@ -163,7 +163,7 @@ impl Heap {
             return Ok(pattern.clone());
         }
         self.pay(PATTERN_WORK + text.len() * CELL_WORK)?;
-        let compiled = pattern::compile(text).map_err(RenderFault::Pattern)?;
+        let compiled = regexes::compile(text).map_err(RenderFault::Pattern)?;
         self.patterns.insert(text.into(), compiled.clone());
         Ok(compiled)
     }

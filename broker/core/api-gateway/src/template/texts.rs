@@ -110,7 +110,7 @@ impl Heap {
     fn whole_pattern(&mut self, text: &str) -> Outcome<Regex> {
         // Checked alone first: in parentheses, an invalid expression may become valid.
         self.pattern(text)?;
-        self.pattern(&crate::template::pattern::whole(text))
+        self.pattern(&crate::template::regexes::whole(text))
     }
 
     fn replace(&mut self, text: &str, with: &str, by: &str, count: usize) -> Outcome<Value> {

@@ -8,12 +8,12 @@
 
 mod claims;
 pub mod key_cache;
-mod keys;
+mod key_set;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 pub use claims::{Claims, ClaimsError, Rules};
-pub use keys::{KEY_SET_BYTES_MAX, KEYS_MAX, KeySet, KeySetError};
+pub use key_set::{KEY_SET_BYTES_MAX, KEYS_MAX, KeySet, KeySetError};
 use ring::hmac;
 use serde::Deserialize;
 

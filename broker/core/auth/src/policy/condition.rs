@@ -18,8 +18,8 @@ use posthorn_api_gateway::proxies::IpBlock;
 use posthorn_types::json::{Kind, Value};
 use posthorn_types::timestamps::parse_extended;
 
-use crate::pattern::{Pattern, UnknownVariable};
 use crate::policy::read::Version;
+use crate::policy_pattern::{Pattern, UnknownVariable};
 
 /// The properties of a request that conditions test.
 #[derive(Debug, Clone, Copy)]

@@ -14,7 +14,7 @@ pub use condition::{ConditionError, PolicyContext};
 use posthorn_types::json::Value;
 pub use read::PolicyError;
 
-use crate::pattern::Pattern;
+use crate::policy_pattern::Pattern;
 
 /// Maximum length of a resource in a policy.
 pub const RESOURCE_CHARS_MAX: usize = 512;

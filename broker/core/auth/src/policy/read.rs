@@ -2,9 +2,9 @@
 
 use posthorn_types::json::{Kind, Value};
 
-use crate::pattern::{Pattern, UnknownVariable};
 use crate::policy::condition::{self, ConditionError};
 use crate::policy::{Choice, Effect, Policy, RESOURCE_CHARS_MAX, Statement};
+use crate::policy_pattern::{Pattern, UnknownVariable};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {

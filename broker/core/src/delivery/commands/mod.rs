@@ -23,7 +23,7 @@ use crate::delivery::host::{Host, Responder, Then};
 use crate::delivery::interest::Interest;
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
-use crate::delivery::local::members::Joins;
+use crate::delivery::local::topic_members::Joins;
 use crate::delivery::tally::Tally;
 
 /// A backend adds a connection to no group while this many calls wait for it, such as `$joined`. That also limits `$left`.

@@ -17,7 +17,7 @@ use crate::delivery::host::{Host, Then};
 use crate::delivery::interest::early_joins::EarlyJoins;
 use crate::delivery::interest::publisher_leases::PublisherLeases;
 use crate::delivery::local::handle::Handle;
-use crate::delivery::local::members::{Joins, Members};
+use crate::delivery::local::topic_members::{Joins, Members};
 use crate::delivery::peers::Peers;
 
 /// Combines the replica with newer facts about the runs' topics.

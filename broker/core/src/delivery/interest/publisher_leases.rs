@@ -21,7 +21,7 @@ use posthorn_types::ids::NodeRun;
 use posthorn_types::message::topic::TopicId;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
-use crate::delivery::local::members::Members;
+use crate::delivery::local::topic_members::Members;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{Rpc, Topics, is_done};
 use crate::delivery::tally::Tally;

@@ -4,10 +4,10 @@ pub(crate) mod fan_out;
 pub(crate) mod feeds;
 pub mod handle;
 mod keys;
-pub mod members;
 pub mod owner_check;
 pub mod registry;
 mod replicator;
+pub mod topic_members;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,9 +25,9 @@ use posthorn_types::message::topic::Topic;
 use crate::delivery::host::Host;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::keys::Keys;
-use crate::delivery::local::members::Members;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::local::replicator::Replicator;
+use crate::delivery::local::topic_members::Members;
 use crate::delivery::peers::Peers;
 use crate::delivery::settings::Settings;
 

@@ -28,7 +28,7 @@ use posthorn_types::message::topic::Topic;
 use crate::delivery::host::{Host, Known, Then};
 use crate::delivery::interest::Interest;
 use crate::delivery::local::feeds::{Feed, Feeds};
-use crate::delivery::local::members::Members;
+use crate::delivery::local::topic_members::Members;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest, WatchRequest, Watcher};
 use crate::delivery::watches::subscription::Subscription;

@@ -24,7 +24,7 @@ macro_rules! label {
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum $name { $($(#[$of])* $variant,)* }
 
-        impl $crate::telemetry::registry::Label for $name {
+        impl $crate::telemetry::metric_registry::Label for $name {
             const ALL: &'static [$name] = &[$($name::$variant,)*];
 
             fn name(self) -> &'static str {

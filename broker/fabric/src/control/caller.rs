@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::super::after;
 use super::super::common::Common;
+use super::super::idle_links::InUse;
 use super::super::link::{DialError, Link};
-use super::super::usage::InUse;
 use super::{
     CALL, CallError, REFUSAL, REFUSAL_BYTES_MAX, REPLY, Receiving, Refusal, Sending, StreamError,
     UPLOAD, with_length,
