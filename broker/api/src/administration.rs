@@ -23,6 +23,7 @@ use tracing::info;
 
 use crate::authentication::caller_of;
 use crate::connections::id_of;
+use crate::grpc_service::{Responses, grpc_service};
 use crate::status::ApiError;
 use crate::tail;
 
@@ -31,14 +32,24 @@ pub(super) struct Administration {
     gateway: Arc<Gateway>,
 }
 
+grpc_service! {
+    impl AdminService for Administration {
+        type TailStream = Responses<TailResponse>;
+        fn get_cluster(GetClusterRequest) -> GetClusterResponse;
+        fn drain_node(DrainNodeRequest) -> DrainNodeResponse;
+        fn remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+        fn list_failures(ListFailuresRequest) -> ListFailuresResponse;
+        fn list_groups(ListGroupsRequest) -> ListGroupsResponse;
+        fn create_client_token(CreateClientTokenRequest) -> CreateClientTokenResponse;
+        fn tail(TailRequest) -> Responses<TailResponse>;
+    }
+}
+
 impl Administration {
     pub(super) fn new(operator: Arc<Operator>, gateway: Arc<Gateway>) -> Administration {
         Administration { operator, gateway }
     }
-}
 
-#[tonic::async_trait]
-impl AdminService for Administration {
     async fn get_cluster(
         &self,
         request: Request<GetClusterRequest>,
@@ -113,12 +124,10 @@ impl AdminService for Administration {
         Ok(Response::new(CreateClientTokenResponse { token }))
     }
 
-    type TailStream = ReceiverStream<Result<TailResponse, Status>>;
-
     async fn tail(
         &self,
         request: Request<TailRequest>,
-    ) -> Result<Response<Self::TailStream>, Status> {
+    ) -> Result<Response<Responses<TailResponse>>, Status> {
         authorize(&request)?;
         let caller = caller_of(&request)?;
         let TailRequest { connection_id, payloads } = request.into_inner();

@@ -33,6 +33,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::authentication::caller_of;
 use crate::call_span::{begin_grpc, begin_in_stream, end_grpc, end_in_stream, set_connection_id};
 use crate::framing::LastRequest;
+use crate::grpc_service::{Responses, grpc_service};
 use crate::listing;
 use crate::request_streams::next_request;
 use crate::status::{ApiError, BadRequest};
@@ -48,6 +49,17 @@ pub(super) struct Connections {
     payload_bytes_max: usize,
     post_timeout: Duration,
     stream_posts_in_flight_max: usize,
+}
+
+grpc_service! {
+    impl ConnectionService for Connections {
+        type PostToConnectionsStream = Responses<PostToConnectionsResponse>;
+        fn post_to_connection(PostToConnectionRequest) -> PostToConnectionResponse;
+        fn post_to_connections(Streaming<PostToConnectionsRequest>) -> Responses<PostToConnectionsResponse>;
+        fn get_connection(GetConnectionRequest) -> GetConnectionResponse;
+        fn list_connections(ListConnectionsRequest) -> ListConnectionsResponse;
+        fn delete_connection(DeleteConnectionRequest) -> DeleteConnectionResponse;
+    }
 }
 
 impl Connections {
@@ -88,10 +100,7 @@ impl Connections {
     fn deadline<T>(&self, request: &Request<T>) -> Instant {
         deadline_of(request, self.post_timeout)
     }
-}
 
-#[tonic::async_trait]
-impl ConnectionService for Connections {
     async fn post_to_connection(
         &self,
         request: Request<PostToConnectionRequest>,
@@ -102,12 +111,10 @@ impl ConnectionService for Connections {
         posted.map(|()| Response::new(PostToConnectionResponse {}))
     }
 
-    type PostToConnectionsStream = ReceiverStream<Result<PostToConnectionsResponse, Status>>;
-
     async fn post_to_connections(
         &self,
         request: Request<Streaming<PostToConnectionsRequest>>,
-    ) -> Result<Response<Self::PostToConnectionsStream>, Status> {
+    ) -> Result<Response<Responses<PostToConnectionsResponse>>, Status> {
         let caller = caller_of(&request)?;
         let scope = caller.scope(Verb::Post).map_err(ApiError::from)?;
         // Each post reserves its place in the channel of replies before it is read. So a caller

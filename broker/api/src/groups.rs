@@ -29,6 +29,7 @@ use crate::authentication::caller_of;
 use crate::call_span::{begin_grpc, end_grpc};
 use crate::connections::{close_frame_of, deadline_of};
 use crate::framing::LastRequest;
+use crate::grpc_service::{Responses, grpc_service};
 use crate::publish::{PublishStream, reached_of};
 use crate::status::{ApiError, BadRequest};
 use crate::target::{Target, group_of, topic_of};
@@ -44,6 +45,24 @@ pub(super) struct Groups {
     payload_bytes_max: usize,
     timeout: Duration,
     stream_posts_in_flight_max: usize,
+}
+
+grpc_service! {
+    impl GroupService for Groups {
+        type PublishManyStream = Responses<PublishManyResponse>;
+        type WatchMembersStream = Responses<WatchMembersResponse>;
+        fn publish(PublishRequest) -> PublishResponse;
+        fn publish_many(Streaming<PublishManyRequest>) -> Responses<PublishManyResponse>;
+        fn add_to_groups(AddToGroupsRequest) -> AddToGroupsResponse;
+        fn remove_from_groups(RemoveFromGroupsRequest) -> RemoveFromGroupsResponse;
+        fn set_tags(SetTagsRequest) -> SetTagsResponse;
+        fn close_connections(CloseConnectionsRequest) -> CloseConnectionsResponse;
+        fn count_connections(CountConnectionsRequest) -> CountConnectionsResponse;
+        fn list_members(ListMembersRequest) -> ListMembersResponse;
+        fn watch_members(WatchMembersRequest) -> Responses<WatchMembersResponse>;
+        fn read_history(ReadHistoryRequest) -> ReadHistoryResponse;
+        fn delete_history(DeleteHistoryRequest) -> DeleteHistoryResponse;
+    }
 }
 
 impl Groups {
@@ -76,10 +95,7 @@ impl Groups {
         caller.take().and_then(|()| self.gateway.calls.charge_call()).map_err(ApiError::from)?;
         Ok((caller, deadline_of(request, self.timeout)))
     }
-}
 
-#[tonic::async_trait]
-impl GroupService for Groups {
     async fn publish(
         &self,
         request: Request<PublishRequest>,
@@ -101,12 +117,10 @@ impl GroupService for Groups {
         Ok(Response::new(publish::response_of(&reached?)))
     }
 
-    type PublishManyStream = ReceiverStream<Result<PublishManyResponse, Status>>;
-
     async fn publish_many(
         &self,
         request: Request<Streaming<PublishManyRequest>>,
-    ) -> Result<Response<Self::PublishManyStream>, Status> {
+    ) -> Result<Response<Responses<PublishManyResponse>>, Status> {
         // Each request reserves its place in the channel of responses before it is read.
         let (answers, answered) = mpsc::channel(self.stream_posts_in_flight_max);
         let stream = PublishStream {
@@ -221,12 +235,10 @@ impl GroupService for Groups {
         }))
     }
 
-    type WatchMembersStream = ReceiverStream<Result<WatchMembersResponse, Status>>;
-
     async fn watch_members(
         &self,
         request: Request<WatchMembersRequest>,
-    ) -> Result<Response<Self::WatchMembersStream>, Status> {
+    ) -> Result<Response<Responses<WatchMembersResponse>>, Status> {
         let (caller, _) = self.begin(&request)?;
         let target = Target::new(&caller, Verb::List, request.into_inner().audience)?;
         let topic = topic_of(target).map_err(ApiError::from)?;

@@ -10,6 +10,7 @@ mod console;
 mod edge_calls;
 mod framing;
 mod groups;
+mod grpc_service;
 mod health;
 mod history;
 mod hosts;
