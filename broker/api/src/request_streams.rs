@@ -11,7 +11,7 @@ use crate::status::ApiError;
 /// How long a caller may leave a stream's replies unread before the stream is closed.
 const UNREAD_MAX: Duration = Duration::from_secs(60);
 
-/// The next request, and the place for its answer. `None` if the stream is over.
+/// The next request, and the permit to send its answer. `None` if the stream is over.
 ///
 /// An error ends the stream only after all answers. So the caller knows that the other requests had no effect, and can send
 /// them to another node.
@@ -30,7 +30,7 @@ pub(super) async fn next_request<Q, A>(
         Err(status) => status,
     };
     drop(permit);
-    let all_places = timeout(UNREAD_MAX, answers.reserve_many(answers.max_capacity()));
-    all_places.await.ok()?.ok()?.next()?.send(Err(status));
+    let all_permits = timeout(UNREAD_MAX, answers.reserve_many(answers.max_capacity()));
+    all_permits.await.ok()?.ok()?.next()?.send(Err(status));
     None
 }

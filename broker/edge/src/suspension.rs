@@ -21,7 +21,7 @@ enum Event {
     TimedOut,
 }
 
-/// `stage_permit` is the connection's place in its stage.
+/// `stage_permit` counts the connection towards the limit of its stage.
 pub(super) async fn wait(mut guard: ConnectionGuard, mut stage_permit: Option<CountPermit>) {
     let _suspended = GaugeGuard::new(&guard.gateway.metrics().edge.suspended);
     guard.suspend();

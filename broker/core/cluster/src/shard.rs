@@ -143,8 +143,8 @@ impl Shard {
     pub(super) fn assign(&mut self, id: ConnectionId, owner: NodeRun, standby: Option<NodeRun>) {
         let index = self.chunk_index(id);
         let Some((_, chunk)) = self.0.get_mut(index) else { return };
-        let Ok(index) = chunk.find(id) else { return };
-        let row = &mut Arc::make_mut(chunk).rows[index];
+        let Ok(row_index) = chunk.find(id) else { return };
+        let row = &mut Arc::make_mut(chunk).rows[row_index];
         (row.owner, row.standby) = (owner, standby.unwrap_or(NO_RUN));
     }
 

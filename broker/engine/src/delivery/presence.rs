@@ -41,7 +41,7 @@ impl Presence {
         Arc::new(Presence { watches: delivery.watches.clone(), shares: Shares::default() })
     }
 
-    /// Reserves the place for a watch.
+    /// Reserves a permit for a watch.
     pub fn reserve(&self, share: Share) -> Result<Arc<CountPermit>, DeliverError> {
         self.shares.enter(share, Some(WATCHES_MAX)).map(Arc::new).ok_or(DeliverError::BUSY)
     }

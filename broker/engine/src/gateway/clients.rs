@@ -138,7 +138,7 @@ impl Clients {
         has_moved == Some(true)
     }
 
-    /// The next connection that this node has taken over, and its place in the stage. Only one task may call this.
+    /// The next connection that this node has taken over, and its permit of the stage. Only one task may call this.
     pub async fn taken_over(&self) -> Option<(Arc<ConnectionHandle>, Option<CountPermit>)> {
         let handle = self.taken_over.lock().await.recv().await?;
         self.delivery.host.metrics.edge.taken_over.increment(1);

@@ -26,6 +26,6 @@ pub type RecoveryRequest = oneshot::Sender<Released>;
 /// A connection without a socket.
 pub struct Released {
     pub machine: Connection,
-    /// Its place in the stage.
+    /// Counts the connection towards the limit of its stage.
     pub stage_permit: Option<CountPermit>,
 }

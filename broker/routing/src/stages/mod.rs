@@ -307,9 +307,9 @@ impl StageBuilder<'_> {
         settings: &StageSettings,
         key: &str,
     ) -> Option<Limiter> {
-        let reload_key =
+        let bucket_key =
             BucketKey::Route { api: api.clone(), stage: stage.clone(), key: key.into() };
-        Some(self.reload_state.throttles.limiter(reload_key, *settings.throttles.get(key)?))
+        Some(self.reload_state.throttles.limiter(bucket_key, *settings.throttles.get(key)?))
     }
 
     fn policy(

@@ -44,7 +44,7 @@ pub enum UriError {
     #[error("`{{{0}}}` has no value: map integration.request.path.{0}")]
     Unfilled(Box<str>),
     #[error("integration.request.path.{0} is not used: the URI has no `{{{0}}}`")]
-    NoPlace(Box<str>),
+    NoPlaceholder(Box<str>),
 }
 
 /// The URI cannot be built. The backend is not called.
@@ -82,19 +82,19 @@ impl UriTemplate {
 
     /// Checks that every placeholder has a parameter, and every parameter a placeholder.
     pub fn check(&self, parameters: &RequestParameters) -> Result<(), UriError> {
-        let places: BTreeSet<&str> = self.places().collect();
+        let placeholders: BTreeSet<&str> = self.placeholders().collect();
         let filled: BTreeSet<&str> = parameters.path_names().collect();
-        match (places.difference(&filled).next(), filled.difference(&places).next()) {
-            (Some(place), _) => Err(UriError::Unfilled((*place).into())),
-            (None, Some(name)) => Err(UriError::NoPlace((*name).into())),
+        match (placeholders.difference(&filled).next(), filled.difference(&placeholders).next()) {
+            (Some(placeholder), _) => Err(UriError::Unfilled((*placeholder).into())),
+            (None, Some(name)) => Err(UriError::NoPlaceholder((*name).into())),
             (None, None) => Ok(()),
         }
     }
 
     /// Checks that every placeholder is one of these.
     pub fn check_names(&self, names: &[&str]) -> Result<(), UriError> {
-        let unknown = self.places().find(|place| !names.contains(place));
-        unknown.map_or(Ok(()), |place| Err(UriError::Unfilled(place.into())))
+        let unknown = self.placeholders().find(|placeholder| !names.contains(placeholder));
+        unknown.map_or(Ok(()), |placeholder| Err(UriError::Unfilled(placeholder.into())))
     }
 
     /// Builds the URI: encodes the values of the path and extends the query. The added parameters
@@ -129,7 +129,7 @@ impl UriTemplate {
         Ok(uri)
     }
 
-    fn places(&self) -> impl Iterator<Item = &str> {
+    fn placeholders(&self) -> impl Iterator<Item = &str> {
         self.path.iter().filter_map(|part| match part {
             Part::Literal(_) => None,
             Part::Placeholder(name) => Some(&**name),
@@ -152,7 +152,7 @@ impl UriTemplate {
             }
         }
         let is_dots = |step: &str| matches!(step, "." | "..");
-        if self.places().next().is_some() && uri[start..].split('/').any(is_dots) {
+        if self.placeholders().next().is_some() && uri[start..].split('/').any(is_dots) {
             return Err(FillError::Step);
         }
         Ok(())
@@ -251,7 +251,7 @@ mod tests {
         let (a, b) = ("integration.request.path.a", "integration.request.path.b");
         assert_eq!(check(&[a]), Ok(()));
         assert_eq!(check(&[]), Err(UriError::Unfilled("a".into())));
-        assert_eq!(check(&[a, b]), Err(UriError::NoPlace("b".into())));
+        assert_eq!(check(&[a, b]), Err(UriError::NoPlaceholder("b".into())));
     }
 
     proptest::proptest! {
