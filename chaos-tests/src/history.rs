@@ -86,6 +86,12 @@ pub enum Event {
         sequence: u64,
         context: Context,
         status: u16,
+        /// When the client sent the message. Absent in other calls.
+        sent_at: Option<u64>,
+    },
+    /// The threads that serve a node's clients have stopped.
+    Frozen {
+        node: usize,
     },
     FaultBegin {
         fault: String,

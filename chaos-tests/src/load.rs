@@ -255,7 +255,7 @@ impl Shared {
                     }
                     Some(Err(_)) | None => break None,
                 },
-                _ = chatter.tick() => chat(&mut socket).await,
+                _ = chatter.tick() => chat(&mut socket, self.history.now()).await,
                 () = stop.cancelled() => (),
             }
         };
@@ -414,10 +414,10 @@ pub fn channel(api: SocketAddr) -> Channel {
         .connect_lazy()
 }
 
-async fn chat(socket: &mut Socket) {
+async fn chat(socket: &mut Socket, now: u64) {
     let both = async {
         socket.feed(Message::Ping(Vec::new().into())).await?;
-        socket.send(Message::text(r#"{"action":"chat"}"#)).await
+        socket.send(Message::text(json!({ "action": "chat", "at": now }).to_string())).await
     };
     // If sending fails, reading reports the error.
     let _ = tokio::time::timeout(Duration::from_secs(1), both).await;

@@ -91,6 +91,9 @@ async fn take(
     let run = header("posthorn-run").expect("the event has a run").to_owned();
     let sequence = header("posthorn-sequence").and_then(|number| number.parse().ok());
     let sequence = sequence.expect("the event has a sequence number");
-    desk.history.record(Event::Called { kind, connection, run, sequence, context: said, status });
+    let message: Value = serde_json::from_str(&text(&event["body"])).unwrap_or_default();
+    let (context, sent_at) = (said, message["at"].as_u64());
+    let called = Event::Called { kind, connection, run, sequence, context, status, sent_at };
+    desk.history.record(called);
     (StatusCode::from_u16(status).expect("a status"), [("posthorn-groups", EVERYONE)])
 }

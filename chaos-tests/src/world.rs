@@ -155,7 +155,10 @@ impl World {
             }
             Fault::Drain(node) => return self.stop(&[*node], Signal::SIGTERM, fault).await,
             Fault::Nameless => self.cluster.know_names(false),
-            Fault::Pause(node) => self.cluster.node(*node).pause().await,
+            Fault::Pause(node) => {
+                self.cluster.node(*node).pause().await;
+                self.history.record(Event::Frozen { node: *node });
+            }
             Fault::Cut(cuts) => self.hosts.cut(cuts),
             Fault::Loss(percent) => self.hosts.lose(*percent),
             Fault::Mtu(bytes) => self.hosts.shorten(*bytes),

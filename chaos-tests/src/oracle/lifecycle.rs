@@ -52,10 +52,16 @@ pub(super) fn check(connection: &Connection, end: End, violations: &mut Vec<Viol
 
 /// Once another run has taken over, the owner must not act any more. After a `$disconnect`, only further
 /// `$disconnect` calls are allowed.
+///
+/// The guarantee has one exception: a call that its node was about to write when it froze arrives late.
 fn check_owner(connection: &Connection, violations: &mut Vec<Violation>) {
-    let owner = connection.calls.first().map(|call| &call.run);
+    let connect = connection.calls.iter().find(|call| call.kind == Kind::Connect);
+    let owner = connect.or(connection.calls.first()).map(|call| &call.run);
     let (mut is_inherited, mut is_over) = (false, false);
     for call in &connection.calls {
+        if call.was_interrupted && is_inherited {
+            continue;
+        }
         if is_inherited && Some(&call.run) == owner {
             let what = format!("{} acted after another run had taken over", call.run);
             violations.push(connection.violation(Promise::OneOwner, what));

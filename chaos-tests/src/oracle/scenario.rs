@@ -42,6 +42,8 @@ pub(super) struct Call {
     pub(super) run: String,
     pub(super) context: Context,
     pub(super) status: u16,
+    /// The node may have frozen after it checked its lease for this call, and before it wrote the call.
+    pub(super) was_interrupted: bool,
 }
 
 impl Connection {
@@ -56,6 +58,18 @@ impl Connection {
         [reported, closed, self.close_begun_at].into_iter().flatten().min()
     }
 
+    /// Whether a call of `run` can have been in progress when its node froze. A connection has one call at a time,
+    /// and only something that happened earlier can have caused it.
+    fn was_in_progress(&self, frozen_at: u64, run: &str, kind: Kind, sent_at: Option<u64>) -> bool {
+        let caused_at = match kind {
+            Kind::Connect => Some(0),
+            Kind::Message => sent_at,
+            Kind::Disconnect => self.ending_at(),
+        };
+        let is_first = !self.calls.iter().any(|call| call.run == run && call.at > frozen_at);
+        is_first && caused_at.is_some_and(|at| at <= frozen_at)
+    }
+
     pub(super) fn disconnects(&self) -> impl Iterator<Item = &Call> {
         self.calls.iter().filter(|call| call.kind == Kind::Disconnect)
     }
@@ -66,6 +80,8 @@ impl Scenario {
         let mut scenario = Scenario::default();
         let mut clients = BTreeMap::<u64, String>::new();
         let mut posts = BTreeMap::<(u64, u64), (String, usize)>::new();
+        // When each node last froze. The name of a run is `NODE/INCARNATION`.
+        let mut frozen = BTreeMap::<String, u64>::new();
         for Record { at, event } in records {
             let at = *at;
             match event {
@@ -111,11 +127,17 @@ impl Scenario {
                         post.ended = Some((at, *outcome));
                     }
                 }
-                Event::Called { kind, connection, run, context, status, sequence: _ } => {
-                    let (kind, run, status) = (*kind, run.clone(), *status);
-                    let call = Call { at, kind, run, context: context.clone(), status };
-                    scenario.connection(connection).calls.push(call);
+                Event::Called { kind, connection, run, context, status, sent_at, sequence: _ } => {
+                    let (kind, run, context, status) =
+                        (*kind, run.clone(), context.clone(), *status);
+                    let connection = scenario.connection(connection);
+                    let frozen_at = run.split_once('/').and_then(|(node, _)| frozen.get(node));
+                    let was_interrupted = frozen_at.is_some_and(|frozen_at| {
+                        connection.was_in_progress(*frozen_at, &run, kind, *sent_at)
+                    });
+                    connection.calls.push(Call { at, kind, run, context, status, was_interrupted });
                 }
+                Event::Frozen { node } => _ = frozen.insert(node.to_string(), at),
                 Event::OpenBegin { .. }
                 | Event::OpenFailed { .. }
                 | Event::FaultBegin { .. }

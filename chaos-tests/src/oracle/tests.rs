@@ -99,16 +99,40 @@ fn misdirected_and_invented_messages_and_reused_ids_are_found() {
 #[test]
 fn events_and_posts_after_the_end_of_a_connection_are_found() {
     let mut late = sound();
-    late.push(called(Kind::Message, "node-0.1"));
+    late.push(called(Kind::Message, "0/1"));
     assert_eq!(found(&late, End::InPeace), [Promise::OneOwner]);
     let mut interleaved = sound();
-    interleaved.push(called(Kind::Disconnect, "node-1.1"));
+    interleaved.push(called(Kind::Disconnect, "1/1"));
     assert_eq!(found(&interleaved, End::InPeace), [], "another run may repeat it");
-    interleaved.push(called(Kind::Disconnect, "node-0.1"));
+    interleaved.push(called(Kind::Disconnect, "0/1"));
     assert_eq!(found(&interleaved, End::InPeace), [Promise::OneOwner]);
     let mut accepted = sound();
     accepted.extend(post(3, Outcome::Ok));
     assert_eq!(found(&accepted, End::InPeace), [Promise::Prefix]);
+}
+
+#[test]
+fn only_the_call_that_a_frozen_node_had_begun_may_arrive_late() {
+    let open = without(&sound(), is_end);
+    let frozen_at = records(&open).last().expect("there are events").at + 1_000_000;
+    let after_freezing = |node, late: &[Event]| {
+        let taken_over = [Event::Frozen { node }, called(Kind::Disconnect, "1/1")];
+        found(&[&open, &taken_over[..], late].concat(), End::InPeace)
+    };
+    let message = |at| {
+        let mut event = called(Kind::Message, "0/1");
+        if let Event::Called { sent_at, .. } = &mut event {
+            *sent_at = Some(at);
+        }
+        event
+    };
+    let (before, after, violated) = (frozen_at - 1, frozen_at + 1, [Promise::OneOwner; 2]);
+    assert_eq!(after_freezing(0, &[message(before)]), []);
+    assert_eq!(after_freezing(0, &[message(after)]), violated, "sent to the frozen node");
+    assert_eq!(after_freezing(0, &[message(before), message(before)]), violated, "a second one");
+    assert_eq!(after_freezing(2, &[message(before)]), violated, "another node froze");
+    let disconnect = called(Kind::Disconnect, "0/1");
+    assert_eq!(after_freezing(0, &[disconnect]), [Promise::OneOwner], "the client had not left");
 }
 
 #[test]
@@ -121,22 +145,20 @@ fn missing_repeated_and_inconsistent_lifecycle_events_are_found() {
     let untold = without(&unasked, |event| !is_call(event, Kind::Disconnect));
     assert_eq!(found(&untold, End::InPeace), [], "the node died before it could call the backend");
     let mut again = sound();
-    again.insert(2, called(Kind::Connect, "node-0.1"));
+    again.insert(2, called(Kind::Connect, "0/1"));
     assert_eq!(found(&again, End::InPeace), [Promise::Lifecycle]);
-    let other = changed(&sound(), |event| match event {
-        Event::Called { kind: Kind::Disconnect, connection, run, sequence, status, .. } => {
-            let context = Context { connected_at: 5, ..Context::default() };
-            Event::Called { kind: Kind::Disconnect, connection, run, sequence, context, status }
+    let other = changed(&sound(), |mut event| {
+        if let Event::Called { kind: Kind::Disconnect, context, .. } = &mut event {
+            context.connected_at = 5;
         }
-        event => event,
+        event
     });
     assert_eq!(found(&other, End::InPeace), [Promise::Lifecycle]);
-    let unanswered = changed(&sound(), |event| match event {
-        Event::Called { kind: Kind::Disconnect, connection, run, sequence, context, .. } => {
-            let (kind, status) = (Kind::Disconnect, 500);
-            Event::Called { kind, connection, run, sequence, context, status }
+    let unanswered = changed(&sound(), |mut event| {
+        if let Event::Called { kind: Kind::Disconnect, status, .. } = &mut event {
+            *status = 500;
         }
-        event => event,
+        event
     });
     assert_eq!(found(&unanswered, End::InPeace), [Promise::Lifecycle]);
 }
@@ -166,11 +188,11 @@ fn a_history_can_be_saved_and_loaded() {
 fn sound() -> Vec<Event> {
     let mut events = vec![
         Event::OpenBegin { client: 1, node: 0 },
-        called(Kind::Connect, "node-0.1"),
+        called(Kind::Connect, "0/1"),
         Event::Opened { client: 1, connection: "A".into() },
     ];
     events.extend((0..3).flat_map(|sequence| post(sequence, Outcome::Ok)));
-    events.push(called(Kind::Message, "node-0.1"));
+    events.push(called(Kind::Message, "0/1"));
     let received = |sequence| {
         let target = "A".to_owned();
         Event::Received { client: 1, target, sender: 7, sequence }
@@ -178,7 +200,7 @@ fn sound() -> Vec<Event> {
     events.extend((0..3).map(received));
     events.push(Event::CloseBegin { client: 1 });
     events.push(Event::Closed { client: 1, code: Some(1000) });
-    events.push(called(Kind::Disconnect, "node-0.1"));
+    events.push(called(Kind::Disconnect, "0/1"));
     events
 }
 
@@ -192,7 +214,7 @@ fn post(sequence: u64, outcome: Outcome) -> [Event; 2] {
 
 fn called(kind: Kind, run: &str) -> Event {
     let (connection, run, context) = ("A".to_owned(), run.to_owned(), Context::default());
-    Event::Called { kind, connection, run, sequence: 1, context, status: 200 }
+    Event::Called { kind, connection, run, sequence: 1, context, status: 200, sent_at: None }
 }
 
 fn is_call(event: &Event, asked: Kind) -> bool {
@@ -262,7 +284,7 @@ fn the_ledger_counts_each_event() {
     let mut events = sound();
     events.extend(post(3, Outcome::Unavailable));
     events.extend(post(4, Outcome::Unknown));
-    events.push(called(Kind::Disconnect, "node-1.1"));
+    events.push(called(Kind::Disconnect, "1/1"));
     events.push(Event::FaultBegin { fault: "Play(Delay { mean: 1ms, spread: 1ms })".to_owned() });
     let mut ledger = ledger(&records(&events));
     ledger.retain(|(_, times)| *times > 0);

@@ -133,12 +133,7 @@ pub(super) async fn freeze_owner(world: &mut World) -> Vec<Figure> {
     let known = world.connections_of(owner);
     freezer.take(world.cluster.node(owner).pid());
     let since = world.history.record(Event::FaultBegin { fault: format!("Freeze({owner})") });
-    freezer.set("freezer.state", "FROZEN");
-    world
-        .until("the process to be frozen", async || {
-            (freezer.get("freezer.state") == "FROZEN").then_some(())
-        })
-        .await;
+    freeze(world, &freezer, owner).await;
     let reported = world.reported(&known, since).await;
     at_most(reported, PATIENCE + Duration::from_secs(5) + SLACK, "$disconnects");
     freezer.set("freezer.state", "THAWED");
@@ -161,11 +156,22 @@ pub(super) async fn stuck(world: &mut World) -> Vec<Figure> {
         }
     }
     let since = world.history.record(Event::FaultBegin { fault: format!("Stuck({owner})") });
-    freezer.set("freezer.state", "FROZEN");
+    freeze(world, &freezer, owner).await;
     let reported = world.reported(&known, since).await;
     freezer.set("freezer.state", "THAWED");
     world.history.record(Event::FaultEnd { fault: format!("Stuck({owner})") });
     vec![("$disconnects", reported)]
+}
+
+/// Freezes the threads of `node` that are in this group.
+async fn freeze(world: &World, freezer: &ControlGroup, node: usize) {
+    freezer.set("freezer.state", "FROZEN");
+    world
+        .until("the threads to be frozen", async || {
+            (freezer.get("freezer.state") == "FROZEN").then_some(())
+        })
+        .await;
+    world.history.record(Event::Frozen { node });
 }
 
 /// How many periods of a tenth of a second a node must spend throttled.
