@@ -4,12 +4,8 @@ use std::collections::BTreeSet;
 
 use posthorn_chaos::audiences::{audience, group, user};
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
-use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, Options};
-use posthorn_chaos::readers;
-use posthorn_chaos::server::Server;
 use posthorn_proto::v1::audience::Members;
-use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::watch_members_response::News;
 use posthorn_proto::v1::{
@@ -20,72 +16,56 @@ use posthorn_proto::v1::{
 use serde_json::Value;
 use tokio_stream::StreamExt as _;
 use tonic::Code;
-use tonic::transport::Channel;
+
+use crate::stage::Stage;
 
 const NODES: usize = 3;
 
-/// Three nodes, and a backend that answers `$connect` with the user and the groups of the client's query.
-struct Stage {
-    cluster: Cluster,
-    groups: Vec<GroupServiceClient<Channel>>,
-    _backend: Server,
-}
-
-impl Stage {
-    async fn start() -> Stage {
-        let backend = Server::start(readers::answer).await;
-        let apis = backend_api(&backend.url()).replace(
+/// Connections have one copy, so they end with their node.
+async fn start() -> Stage {
+    let apis = |backend: &str| {
+        let apis = backend_api(backend).replace(
             "      $default",
             "      whoami: { target: integrations/whoami, route_response_selection_expression: $default }\n      \
              $default",
         );
-        let apis = apis.replace(
+        apis.replace(
             "    integrations:\n",
             "    integrations:\n      \
              whoami: { integration_type: MOCK, mock_response: { body: $context.connectionId } }\n",
-        );
-        let cluster = Cluster::start(Options { apis, ..Options::default() }).await;
-        let mut groups = Vec::new();
-        for index in 0..NODES {
-            groups.push(cluster.groups(index).await);
+        )
+    };
+    Stage::start_as(|backend| Options { apis: apis(backend), ..Options::default() }).await
+}
+
+async fn publish(stage: &Stage, index: usize, audience: Audience, text: &str) -> u64 {
+    let payload = Some(Payload::Text(text.to_owned()));
+    let request = PublishRequest { audience: Some(audience), payload, ..Default::default() };
+    accepted(stage.grpc(index).await.publish(request).await.unwrap().into_inner().reached)
+}
+
+/// The users of an audience's members, from pages of two.
+async fn users(stage: &Stage, index: usize, audience: Audience) -> Vec<String> {
+    let audience = Some(audience);
+    let mut request = ListMembersRequest { audience, page_size: 2, ..Default::default() };
+    let (mut groups, mut users) = (stage.grpc(index).await, Vec::new());
+    loop {
+        let page = groups.list_members(request.clone()).await.unwrap().into_inner();
+        assert!(page.unknown_nodes == 0 && page.members.len() <= 2, "{page:?}");
+        users.extend(page.members.into_iter().filter_map(|member| member.user_id));
+        if page.next_page_token.is_empty() {
+            users.sort();
+            return users;
         }
-        Stage { cluster, groups, _backend: backend }
+        request.page_token = page.next_page_token;
     }
+}
 
-    async fn client(&self, index: usize, query: &str) -> Client {
-        Client::connect(&format!("{}?{query}", self.cluster.url(index))).await.unwrap()
-    }
-
-    async fn publish(&mut self, index: usize, audience: Audience, text: &str) -> u64 {
-        let payload = Some(Payload::Text(text.to_owned()));
-        let request = PublishRequest { audience: Some(audience), payload, ..Default::default() };
-        let reached = self.groups[index].publish(request).await.unwrap().into_inner().reached;
-        accepted(reached)
-    }
-
-    /// The users of an audience's members, from pages of two.
-    async fn users(&mut self, index: usize, audience: Audience) -> Vec<String> {
-        let audience = Some(audience);
-        let mut request = ListMembersRequest { audience, page_size: 2, ..Default::default() };
-        let mut users = Vec::new();
-        loop {
-            let page = self.groups[index].list_members(request.clone()).await.unwrap().into_inner();
-            assert!(page.unknown_nodes == 0 && page.members.len() <= 2, "{page:?}");
-            users.extend(page.members.into_iter().filter_map(|member| member.user_id));
-            if page.next_page_token.is_empty() {
-                users.sort();
-                return users;
-            }
-            request.page_token = page.next_page_token;
-        }
-    }
-
-    async fn count(&mut self, audience: Audience) -> u64 {
-        let request = CountConnectionsRequest { audience: Some(audience) };
-        let counted = self.groups[0].count_connections(request).await.unwrap().into_inner();
-        assert_eq!(counted.unknown_nodes, 0);
-        counted.connections
-    }
+async fn count(stage: &Stage, audience: Audience) -> u64 {
+    let request = CountConnectionsRequest { audience: Some(audience) };
+    let counted = stage.grpc(0).await.count_connections(request).await.unwrap().into_inner();
+    assert_eq!(counted.unknown_nodes, 0);
+    counted.connections
 }
 
 fn accepted(reached: Option<Reached>) -> u64 {
@@ -96,22 +76,22 @@ fn accepted(reached: Option<Reached>) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_reaches_all_connections_of_a_group_a_user_or_the_stage() {
-    let mut stage = Stage::start().await;
+    let stage = start().await;
     let mut clients = Vec::new();
     for index in 0..NODES {
         clients.push(stage.client(index, "user=ann&groups=red,blue").await);
         clients.push(stage.client(index, &format!("user=guest-{index}&groups=red")).await);
     }
     for index in 0..NODES {
-        assert_eq!(stage.publish(index, group("red"), "red").await, 6);
-        assert_eq!(stage.publish(index, group("blue"), "blue").await, 3);
-        assert_eq!(stage.publish(index, user("ann"), "ann").await, 3);
-        assert_eq!(stage.publish(index, audience(None), "everyone").await, 6);
-        assert_eq!(stage.publish(index, group("green"), "green").await, 0);
-        assert_eq!(stage.users(index, group("blue")).await, ["ann"; 3]);
+        assert_eq!(publish(&stage, index, group("red"), "red").await, 6);
+        assert_eq!(publish(&stage, index, group("blue"), "blue").await, 3);
+        assert_eq!(publish(&stage, index, user("ann"), "ann").await, 3);
+        assert_eq!(publish(&stage, index, audience(None), "everyone").await, 6);
+        assert_eq!(publish(&stage, index, group("green"), "green").await, 0);
+        assert_eq!(users(&stage, index, group("blue")).await, ["ann"; 3]);
         let guests = ["guest-0", "guest-1", "guest-2"];
         let everyone = [["ann"; 3], guests].concat();
-        assert_eq!(stage.users(index, audience(None)).await, everyone);
+        assert_eq!(users(&stage, index, audience(None)).await, everyone);
         for (place, client) in clients.iter_mut().enumerate() {
             let expected: &[&str] = match place % 2 {
                 0 => &["red", "blue", "ann", "everyone"],
@@ -124,33 +104,33 @@ async fn a_message_reaches_all_connections_of_a_group_a_user_or_the_stage() {
     }
     let id = clients[0].id().await;
     let except = Audience { except_connection_ids: vec![id.clone()], ..group("blue") };
-    assert_eq!(stage.publish(2, except, "others").await, 2);
+    assert_eq!(publish(&stage, 2, except, "others").await, 2);
     for place in [2, 4] {
         assert_eq!(clients[place].text().await, "others");
     }
-    assert_eq!(stage.publish(2, audience(Some(Members::ConnectionId(id))), "one").await, 1);
+    assert_eq!(publish(&stage, 2, audience(Some(Members::ConnectionId(id))), "one").await, 1);
     assert_eq!(clients[0].text().await, "one");
 
     let filter = "not ('blue' in groups) and startswith(userId, 'guest-')".to_owned();
-    assert_eq!(stage.publish(0, Audience { filter, ..group("red") }, "guests").await, 3);
+    assert_eq!(publish(&stage, 0, Audience { filter, ..group("red") }, "guests").await, 3);
     for place in [1, 3, 5] {
         assert_eq!(clients[place].text().await, "guests");
     }
 
     clients[0].close().await;
-    while stage.count(user("ann")).await != 2 {}
+    while count(&stage, user("ann")).await != 2 {}
     let closed = CloseConnectionsRequest {
         audience: Some(group("blue")),
         close_code: 4000,
         close_reason: "over".to_owned(),
     };
-    let closed = stage.groups[1].close_connections(closed).await.unwrap().into_inner();
+    let closed = stage.grpc(1).await.close_connections(closed).await.unwrap().into_inner();
     assert_eq!(accepted(closed.reached), 2);
     for place in [2, 4] {
         assert_eq!(clients[place].closed().await, (4000, "over".to_owned()));
     }
-    while stage.count(audience(None)).await != 3 {}
-    assert_eq!(stage.publish(0, audience(None), "left").await, 3);
+    while count(&stage, audience(None)).await != 3 {}
+    assert_eq!(publish(&stage, 0, audience(None), "left").await, 3);
     for place in [1, 3, 5] {
         assert_eq!(clients[place].text().await, "left");
     }
@@ -158,7 +138,7 @@ async fn a_message_reaches_all_connections_of_a_group_a_user_or_the_stage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_is_in_force_at_every_node_once_it_is_acknowledged() {
-    let mut stage = Stage::start().await;
+    let stage = start().await;
     let mut client = stage.client(0, "user=ann").await;
     for round in 0..30 {
         let (groups, audience) = (vec!["room".to_owned()], Some(user("ann")));
@@ -167,24 +147,24 @@ async fn a_join_is_in_force_at_every_node_once_it_is_acknowledged() {
             groups: groups.clone(),
             ..Default::default()
         };
-        let added = stage.groups[round % NODES].add_to_groups(add).await.unwrap().into_inner();
+        let added = stage.grpc(round % NODES).await.add_to_groups(add).await.unwrap().into_inner();
         assert_eq!(accepted(added.reached), 1);
         let text = round.to_string();
-        assert_eq!(stage.publish((round + 1) % NODES, group("room"), &text).await, 1);
+        assert_eq!(publish(&stage, (round + 1) % NODES, group("room"), &text).await, 1);
         assert_eq!(client.text().await, text);
 
         let remove = RemoveFromGroupsRequest { audience, groups };
-        let node = &mut stage.groups[(round + 2) % NODES];
+        let mut node = stage.grpc((round + 2) % NODES).await;
         let removed = node.remove_from_groups(remove).await.unwrap().into_inner();
         assert_eq!(accepted(removed.reached), 1);
-        assert_eq!(stage.publish(round % NODES, group("room"), "nobody").await, 0);
+        assert_eq!(publish(&stage, round % NODES, group("room"), "nobody").await, 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_of_a_stream_reach_each_member_in_order() {
     const MESSAGES: u64 = 2_000;
-    let mut stage = Stage::start().await;
+    let stage = start().await;
     let mut clients = Vec::new();
     for index in 0..NODES {
         clients.push(stage.client(index, "groups=room").await);
@@ -199,7 +179,7 @@ async fn messages_of_a_stream_reach_each_member_in_order() {
         PublishManyRequest { sequence, publish: Some(publish) }
     };
     let requests = tokio_stream::iter((0..MESSAGES).map(publish));
-    let mut answers = stage.groups[1].publish_many(requests).await.unwrap().into_inner();
+    let mut answers = stage.grpc(1).await.publish_many(requests).await.unwrap().into_inner();
     let receive = clients.iter_mut().map(|client| async {
         for sequence in 0..MESSAGES {
             assert_eq!(client.text().await, sequence.to_string());
@@ -219,7 +199,7 @@ async fn messages_of_a_stream_reach_each_member_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_reads_slowly_gets_whole_messages_in_order() {
-    let mut stage = Stage::start().await;
+    let stage = start().await;
     let mut client = stage.client(0, "groups=room").await;
     let id = client.id().await;
     let filler = "x".repeat(50_000);
@@ -232,7 +212,7 @@ async fn a_client_that_reads_slowly_gets_whole_messages_in_order() {
         let payload = Some(Payload::Text(format!("{number} {filler}")));
         let audience = Some(group("room"));
         let request = PublishRequest { audience, payload, ..Default::default() };
-        let published = stage.groups[0].publish(request).await.unwrap().into_inner();
+        let published = stage.grpc(0).await.publish(request).await.unwrap().into_inner();
         match published.reached.unwrap() {
             Reached { accepted: 1, .. } => accepted.push(number.to_string()),
             Reached { rejected, .. } => {
@@ -258,13 +238,13 @@ async fn a_client_that_reads_slowly_gets_whole_messages_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_sees_all_members_and_then_every_change() {
-    let mut stage = Stage::start().await;
+    let mut stage = start().await;
     let mut clients = Vec::new();
     for index in 0..NODES {
         clients.push(stage.client(index, &format!("user=early-{index}&groups=room")).await);
     }
     let request = WatchMembersRequest { audience: Some(group("room")) };
-    let mut news = stage.groups[2].watch_members(request).await.unwrap().into_inner();
+    let mut news = stage.grpc(2).await.watch_members(request).await.unwrap().into_inner();
     let mut next = async || news.next().await.unwrap().unwrap().news.unwrap();
     let News::Members(MemberList { members, has_more: false }) = next().await else { panic!() };
     let users: BTreeSet<_> = members.into_iter().filter_map(|member| member.user_id).collect();
@@ -282,7 +262,7 @@ async fn a_watcher_sees_all_members_and_then_every_change() {
                 audience: Some(user(&user_id)),
                 groups: vec!["room".to_owned()],
             };
-            stage.groups[0].remove_from_groups(remove).await.unwrap();
+            stage.grpc(0).await.remove_from_groups(remove).await.unwrap();
         }
         assert_eq!(next().await, News::Left(joined));
     }
@@ -333,25 +313,25 @@ async fn backends_are_told_of_changes_of_groups() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_are_selected_by_their_tags() {
-    let mut stage = Stage::start().await;
+    let stage = start().await;
     let mut ann = stage.client(0, "user=ann&tags=plan%3Dpro,region%3Deu").await;
     let mut bob = stage.client(1, "user=bob&tags=plan%3Dfree").await;
     let tagged = |filter: &str| Audience { filter: filter.to_owned(), ..audience(None) };
-    assert_eq!(stage.publish(2, tagged("tags/plan eq 'pro'"), "pro").await, 1);
+    assert_eq!(publish(&stage, 2, tagged("tags/plan eq 'pro'"), "pro").await, 1);
     assert_eq!(ann.text().await, "pro");
-    assert_eq!(stage.publish(2, tagged("tags/region eq null"), "nowhere").await, 1);
+    assert_eq!(publish(&stage, 2, tagged("tags/region eq null"), "nowhere").await, 1);
     assert_eq!(bob.text().await, "nowhere");
     let tags = [("plan", ""), ("region", "us")].map(|(name, value)| (name.into(), value.into()));
     let set = SetTagsRequest { audience: Some(user("bob")), tags: tags.into() };
-    assert_eq!(accepted(stage.groups[0].set_tags(set).await.unwrap().into_inner().reached), 1);
+    assert_eq!(accepted(stage.grpc(0).await.set_tags(set).await.unwrap().into_inner().reached), 1);
     let filter = "tags/plan eq null and startswith(tags/region, 'u')";
-    assert_eq!(stage.publish(0, tagged(filter), "changed").await, 1);
+    assert_eq!(publish(&stage, 0, tagged(filter), "changed").await, 1);
     assert_eq!(bob.text().await, "changed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_say_what_is_wrong() {
-    let mut stage = Stage::start().await;
+    let stage = start().await;
     let long = "x".repeat(1025);
     for (audience, message) in [
         (Audience::default(), "audience: api_id and stage are required"),
@@ -365,7 +345,7 @@ async fn invalid_requests_say_what_is_wrong() {
         ),
     ] {
         let publish = PublishRequest { audience: Some(audience), ..Default::default() };
-        let error = stage.groups[0].publish(publish).await.unwrap_err();
+        let error = stage.grpc(0).await.publish(publish).await.unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::InvalidArgument, message));
     }
     let add = AddToGroupsRequest {
@@ -373,6 +353,6 @@ async fn invalid_requests_say_what_is_wrong() {
         groups: Vec::new(),
         ..Default::default()
     };
-    let error = stage.groups[0].add_to_groups(add).await.unwrap_err();
+    let error = stage.grpc(0).await.add_to_groups(add).await.unwrap_err();
     assert_eq!(error.message(), "groups: must have 1 to 100 names");
 }

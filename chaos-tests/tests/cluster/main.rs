@@ -51,6 +51,7 @@ mod references;
 mod reload;
 mod slow_commits;
 mod snapshots;
+mod stage;
 mod surface;
 mod tail;
 mod throttling;
