@@ -24,7 +24,7 @@ use tracing::info;
 use crate::authentication::caller_of;
 use crate::connections::id_of;
 use crate::grpc_service::{Responses, grpc_service};
-use crate::status::ApiError;
+use crate::grpc_status::ApiError;
 use crate::tail;
 
 pub(super) struct Administration {

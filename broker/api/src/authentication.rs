@@ -9,9 +9,9 @@ use axum::response::{IntoResponse as _, Response};
 use posthorn_routing::auth::callers::{Caller, Callers, Certified};
 use tonic::Status;
 
+use crate::grpc_status::ApiError;
 use crate::listener::log_refusal;
 use crate::slot::{on_authenticated, on_grpc_call};
-use crate::status::ApiError;
 
 /// Rejects unauthenticated calls, and adds the [`Caller`] to the request of others.
 pub(super) async fn authenticate(

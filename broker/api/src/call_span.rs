@@ -7,7 +7,7 @@ use posthorn_types::ids::ConnectionId;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use crate::status::ApiError;
+use crate::grpc_status::ApiError;
 
 /// Begins the span of an HTTP request, and continues the caller's trace if there is one.
 pub(super) fn begin_http(head: &Parts, route: &'static str) -> TraceSpan {

@@ -34,9 +34,9 @@ use crate::authentication::caller_of;
 use crate::call_span::{begin_grpc, begin_in_stream, end_grpc, end_in_stream, set_connection_id};
 use crate::framing::LastRequest;
 use crate::grpc_service::{Responses, grpc_service};
+use crate::grpc_status::{ApiError, BadRequest};
 use crate::listing;
 use crate::request_streams::next_request;
-use crate::status::{ApiError, BadRequest};
 
 pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection";

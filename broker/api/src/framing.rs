@@ -26,7 +26,7 @@ use posthorn_base::batch::take_turns;
 use prost::encoding::decode_varint;
 use tonic::Status;
 
-use crate::status::{ApiError, BadRequest};
+use crate::grpc_status::{ApiError, BadRequest};
 
 /// The prefix of a message: a flag, and the length in four bytes.
 const PREFIX_BYTES: usize = 5;

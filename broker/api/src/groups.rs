@@ -30,8 +30,8 @@ use crate::call_span::{begin_grpc, end_grpc};
 use crate::connections::{close_frame_of, deadline_of};
 use crate::framing::LastRequest;
 use crate::grpc_service::{Responses, grpc_service};
+use crate::grpc_status::{ApiError, BadRequest};
 use crate::publish::{PublishStream, reached_of};
-use crate::status::{ApiError, BadRequest};
 use crate::target::{Target, group_of, topic_of};
 use crate::{history, publish, watch};
 

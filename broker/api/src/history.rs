@@ -15,7 +15,7 @@ use posthorn_types::message::history::{Position, Replay, Start};
 use posthorn_types::message::post::Post;
 use posthorn_types::message::topic::{Audience as Members, Topic};
 
-use crate::status::{ApiError, BadRequest};
+use crate::grpc_status::{ApiError, BadRequest};
 use crate::target::{Target, topic_of};
 
 const PAGE_DEFAULT: u32 = 100;

@@ -17,7 +17,7 @@ use posthorn_routing::auth::callers::Callers;
 use serde_json::json;
 use tonic::Status;
 
-use crate::status::is_grpc;
+use crate::grpc_status::is_grpc;
 
 const REFUSAL: &str = "without a credential, the Host header must be an IP address, localhost or one of \
                        domain_names";

@@ -39,8 +39,8 @@ use tonic::Status;
 use tonic::codegen::Service as _;
 use tracing::{debug, info};
 
+use crate::grpc_status::is_grpc;
 use crate::slot::{SharedSlots, Slot};
-use crate::status::is_grpc;
 use crate::turns::{RESETS_MAX, Turns};
 
 /// Maximum number of concurrent streams of one HTTP/2 connection.

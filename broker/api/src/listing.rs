@@ -2,7 +2,7 @@
 
 use posthorn_auth::scope::Scope;
 use posthorn_base::clock;
-use posthorn_cluster::listing::token::{QueryHash, TokenKey};
+use posthorn_cluster::listing::page_token::{QueryHash, TokenKey};
 use posthorn_cluster::listing::{Filter, Listed, Page, Position};
 use posthorn_engine::delivery::listing::Wanted;
 use posthorn_engine::gateway::Gateway;
@@ -11,7 +11,7 @@ use posthorn_routing::auth::callers::Caller;
 use posthorn_types::ids::NodeId;
 use posthorn_types::message::outcome::{DeliverError, Unavailable};
 
-use crate::status::{ApiError, BadRequest};
+use crate::grpc_status::{ApiError, BadRequest};
 
 const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1000;

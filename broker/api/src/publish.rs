@@ -26,8 +26,8 @@ use tonic::{Status, Streaming};
 use crate::call_span::{begin_in_stream, end_in_stream};
 use crate::connections::{IDEMPOTENCY_KEY_BYTES_MAX, progress_of};
 use crate::framing::LastRequest;
+use crate::grpc_status::{ApiError, BadRequest};
 use crate::request_streams::next_request;
-use crate::status::{ApiError, BadRequest};
 use crate::target::Target;
 
 /// The header in HTTP.

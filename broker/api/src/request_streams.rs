@@ -6,7 +6,7 @@ use tokio::sync::mpsc::{OwnedPermit, Sender};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use crate::status::ApiError;
+use crate::grpc_status::ApiError;
 
 /// How long a caller may leave a stream's replies unread before the stream is closed.
 const UNREAD_MAX: Duration = Duration::from_secs(60);

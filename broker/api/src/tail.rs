@@ -8,7 +8,7 @@ use posthorn_proto::v1::TailResponse;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::status::ApiError;
+use crate::grpc_status::ApiError;
 
 /// Events on their way to the caller. At this limit, the connection's owner buffers further events,
 /// and drops them once its buffer is full.

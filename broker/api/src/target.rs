@@ -19,7 +19,7 @@ use posthorn_types::message::topic::{Audience as Members, Topic};
 use tokio::sync::oneshot;
 
 use crate::connections::id_of;
-use crate::status::{ApiError, BadRequest};
+use crate::grpc_status::{ApiError, BadRequest};
 
 const GROUP_BYTES_MAX: usize = 1024;
 const EXCEPT_MAX: usize = 1000;

@@ -12,7 +12,7 @@ use posthorn_types::message::member_view::{Member, MemberEvent, batch_size};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::status::ApiError;
+use crate::grpc_status::ApiError;
 
 /// Responses on their way to the caller. At this limit, further changes are queued in the watch.
 pub(super) const RESPONSES_MAX: usize = 16;

@@ -13,7 +13,7 @@ mod integration;
 mod pulumi;
 mod references;
 mod serverless;
-mod source;
+mod template_parser;
 mod terraform;
 
 #[cfg(test)]
@@ -198,7 +198,7 @@ pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
 }
 
 fn read(text: &str) -> Result<Value, String> {
-    let why = match source::read(text) {
+    let why = match template_parser::read(text) {
         Ok(Value::Null) => "is empty, or has only comments".to_owned(),
         Ok(own) if is_template(&own) || values_of_terraform(&own).is_some() || resources_of_pulumi(&own).is_some() => return Ok(own),
         Ok(_) => "is neither a CloudFormation template nor the output of `terraform show -json` or `pulumi stack export`: \

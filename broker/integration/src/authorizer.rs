@@ -12,8 +12,8 @@ use posthorn_auth::identity_source::IdentitySource;
 use posthorn_config::api::{AuthorizerSettings, AuthorizerTarget, ConcurrencyLimits};
 use serde::Deserialize;
 
+use crate::call_context::Caller;
 use crate::call_trace::{CallTrace, end_http};
-use crate::caller::Caller;
 use crate::concurrency::ConcurrencyLimiter;
 use crate::http_client::USER_AGENT;
 use crate::lambda::Invoked;

@@ -13,8 +13,8 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_config::aws::{AwsSettings, Credentials};
 
 use crate::aws_role::Role;
+use crate::call_context::Caller;
 use crate::call_trace::end_http;
-use crate::caller::Caller;
 use crate::egress::EgressPolicy;
 use crate::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
 use crate::{CallError, not_mapped};

@@ -15,7 +15,7 @@ use posthorn_types::timestamps::IsoTime;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::caller::Caller;
+use crate::call_context::Caller;
 use crate::http::HttpTarget;
 use crate::http_client::{HttpAnswer, USER_AGENT};
 use crate::{Answer, CallError, GROUP_HEADER, ROLE_HEADER, USER_HEADER};

@@ -8,7 +8,7 @@ use posthorn_api_gateway::mapping::facts::Facts;
 use posthorn_config::api::CustomBackend;
 use posthorn_types::connection::message::Message;
 
-use crate::caller::Caller;
+use crate::call_context::Caller;
 use crate::lambda::{Invoked, excerpt};
 use crate::{Answer, CallError, Clients, not_mapped};
 

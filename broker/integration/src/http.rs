@@ -12,8 +12,8 @@ use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
 use posthorn_config::api::{HttpAddress, HttpFormat};
 use posthorn_types::connection::message::{Message, MessageKind};
 
+use crate::call_context::Caller;
 use crate::call_trace::end_http;
-use crate::caller::Caller;
 use crate::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
 use crate::{Answer, CallError, map, not_mapped};
 

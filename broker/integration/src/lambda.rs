@@ -12,7 +12,7 @@ use posthorn_auth::sigv4::Scope;
 use posthorn_config::api::FunctionName;
 
 use crate::aws::{AwsClient, AwsRequest};
-use crate::caller::Caller;
+use crate::call_context::Caller;
 use crate::http_client::with_defaults;
 use crate::{Answer, CallError, map};
 

@@ -8,8 +8,8 @@ mod addresses;
 mod authorizer;
 mod aws;
 mod aws_role;
+mod call_context;
 mod call_trace;
-mod caller;
 mod channels;
 pub mod cloud_event;
 mod concurrency;
@@ -40,7 +40,7 @@ use posthorn_types::message::content::{DataType, Metadata};
 
 pub use crate::authorizer::{Authorizer, AuthorizerError};
 use crate::aws::AwsClient;
-use crate::caller::Caller;
+use crate::call_context::Caller;
 use crate::concurrency::ConcurrencyLimiter;
 use crate::egress::EgressPolicy;
 pub use crate::gate::Gate;

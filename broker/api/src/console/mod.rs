@@ -4,7 +4,7 @@
 //! the operator may do. A page of another site can neither read the answers nor send calls: calls need a content type that
 //! browsers do not send to other sites without permission, and `hosts` rejects foreign host names.
 
-mod calls;
+mod json_calls;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use posthorn_config::api::stage_paths;
 use posthorn_engine::gateway::Gateway;
 use serde_json::{Value, json};
 
-use crate::console::calls::Calls;
+use crate::console::json_calls::Calls;
 use crate::hosts::{self, Hosts};
 
 /// The page loads nothing from other hosts, and no other page can embed it. It may connect to any WebSocket, so that

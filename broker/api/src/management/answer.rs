@@ -16,7 +16,7 @@ use posthorn_types::timestamps::IsoTime;
 use serde_json::json;
 use tonic::Code;
 
-use crate::status::ApiError;
+use crate::grpc_status::ApiError;
 
 pub(super) const ERROR_TYPE: &str = "x-amzn-errortype";
 /// How much of a malformed connection ID the response repeats.

@@ -41,6 +41,7 @@ use tonic::Status;
 
 use crate::call_span::{begin_http, end_http, set_connection_id};
 use crate::connections::IDEMPOTENCY_KEY_BYTES_MAX;
+use crate::grpc_status::is_grpc;
 use crate::hosts::host_of;
 use crate::http_request::HttpRequest;
 use crate::listener::{Remote, log_refusal};
@@ -52,7 +53,6 @@ pub(crate) use crate::management::path::is_for_connections;
 use crate::management::path::{Resource, Target};
 use crate::publish::IDEMPOTENCY_KEY;
 use crate::slot::on_authenticated;
-use crate::status::is_grpc;
 
 /// An ID that AWS's SDKs create for each call and repeat in its retries.
 const INVOCATION_ID: &str = "amz-sdk-invocation-id";

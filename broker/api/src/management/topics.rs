@@ -25,11 +25,11 @@ use posthorn_types::message::post::Source;
 use serde_json::json;
 
 use crate::groups::groups_of;
+use crate::grpc_status::{ApiError, BadRequest};
 use crate::http_request::HttpRequest;
 use crate::management::answer::{Done, Refusal};
 use crate::management::path::{Resource, Target};
 use crate::management::{Management, key_of};
-use crate::status::{ApiError, BadRequest};
 use crate::target::Target as Recipients;
 use crate::{history, publish};
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::ParseContext;
 use crate::api::integration::{FunctionName, TIMEOUT_DEFAULT, http_uri, timeout};
-use crate::api::variables::substitute;
+use crate::api::stage_variables::substitute;
 use crate::error::{Fault, parse_all};
 use crate::jwt::{JwtSettings, RawJwt};
 use crate::schema::Secret;

@@ -21,7 +21,7 @@ use crate::api::mapping::{
 };
 pub use crate::api::mock::MockResponse;
 use crate::api::mock::RawMock;
-use crate::api::variables::substitute;
+use crate::api::stage_variables::substitute;
 use crate::error::Fault;
 use crate::findings::Scope;
 use crate::schema::Secret;

@@ -9,11 +9,11 @@ mod limits;
 mod mapping;
 mod mock;
 mod model;
+mod stage_variables;
 #[cfg(test)]
 mod tests;
 mod topics;
 mod unreachable;
-mod variables;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -377,7 +377,7 @@ impl RawStage {
         }
         let variables = &self.stage_variables;
         for (name, value) in variables {
-            if let Some(rule) = variables::fault_of(name, value) {
+            if let Some(rule) = stage_variables::fault_of(name, value) {
                 findings.error(Fault::new(format!("{place}.stage_variables.{name}"), rule));
             }
         }

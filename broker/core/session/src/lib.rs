@@ -5,7 +5,6 @@
 
 pub mod acks;
 pub mod budget;
-pub mod calls;
 mod closing;
 pub mod consents;
 mod copied_messages;
@@ -17,6 +16,7 @@ pub mod login;
 mod moving;
 pub mod outgoing;
 mod owner;
+pub mod pending_messages;
 pub mod permit;
 pub mod profile;
 pub mod protection;
@@ -45,12 +45,12 @@ use posthorn_types::message::publication::Received;
 use smallvec::SmallVec;
 
 use crate::budget::{Backlog, Budget, Charge, cost};
-use crate::calls::Calls;
 use crate::closing::Closing;
 use crate::effects::Effects;
 use crate::outgoing::{Encoded, Outgoing};
 use crate::owner::Owner;
 pub use crate::owner::Queued;
+use crate::pending_messages::Calls;
 use crate::profile::{Client, Profile};
 use crate::protocol::Protocol;
 use crate::record::{MessageRecord, Record};

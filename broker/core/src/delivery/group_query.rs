@@ -8,7 +8,7 @@ use posthorn_types::message::topic::{Audience, Topic};
 use crate::delivery::host::Host;
 use crate::delivery::local::topic_members::Members;
 use crate::delivery::partitions::Partitions;
-use crate::delivery::partitions::store::HistorySize;
+use crate::delivery::partitions::histories::HistorySize;
 
 /// The first groups by name that begin with `prefix` and follow `after`.
 pub struct GroupQuery<'a> {

@@ -55,7 +55,7 @@ use crate::delivery::local::registry::Registry;
 use crate::delivery::local::topic_members::Members;
 pub use crate::delivery::local::{Local, handle, owner_check, registry, topic_members};
 pub use crate::delivery::partitions::Partitions;
-pub use crate::delivery::partitions::store::HistorySize;
+pub use crate::delivery::partitions::histories::HistorySize;
 pub use crate::delivery::peers::request;
 use crate::delivery::peers::request::{PeerReply, PeerRequest};
 use crate::delivery::peers::rpc::{Reply, Rpc, Verdict};

@@ -1,8 +1,8 @@
 //! The tasks that transmit the frames of lanes over QUIC streams.
 
+mod receiver;
 mod sender;
 mod service;
-mod sessions;
 mod stream;
 
 use std::sync::Arc;
@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use posthorn_types::ids::NodeId;
+pub(super) use receiver::Sessions;
 use sender::{Inbox, LaneTask, Posted};
 pub use service::{PeerStream, PostService, Reply};
-pub(super) use sessions::Sessions;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ mod backends;
 mod certificates;
 mod files;
 mod peer;
-mod stream;
+mod server_stream;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +28,7 @@ pub use crate::tls::files::{
     FileError, PEM_BYTES_MAX, first_expiry, read_chain, read_key, read_revocation_lists, read_roots,
 };
 pub use crate::tls::peer::client_names;
-pub use crate::tls::stream::TlsStream;
+pub use crate::tls::server_stream::TlsStream;
 
 /// The TLS configuration of one listener.
 pub struct ServerTls {

@@ -36,7 +36,7 @@ fn the_api_page_is_current() {
 pub(crate) fn error_reasons() -> Vec<String> {
     let mut all = Vec::new();
     for (file, is_reason) in [
-        ("broker/api/src/status.rs", is_reason as fn(&str) -> bool),
+        ("broker/api/src/grpc_status.rs", is_reason as fn(&str) -> bool),
         ("broker/api/src/management/answer.rs", |text| text.ends_with("Exception")),
         ("broker/core/auth/src/sigv4/error.rs", |text| text.ends_with("Exception")),
     ] {

@@ -6,7 +6,7 @@
 //! * If a page ends because of this bound, it ends between two shards. So the start of the next
 //!   page reveals nothing about connections that its caller may not see.
 
-pub mod token;
+pub mod page_token;
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -5,8 +5,8 @@
 //!
 //! The messages of this node for one topic travel in batches, one at a time. So they keep their order when they are repeated.
 
-mod candidates;
 pub(crate) mod entry;
+mod placement;
 pub(crate) mod readers;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,7 +25,7 @@ use posthorn_types::message::history::{Gap, HistoryError, Position, Retention, S
 use posthorn_types::message::outcome::{DeliverError, Outcome, Reached};
 use posthorn_types::message::topic::Topic;
 
-use crate::delivery::history::candidates::Candidates;
+use crate::delivery::history::placement::Candidates;
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{Lost, Total};

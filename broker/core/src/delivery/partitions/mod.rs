@@ -12,10 +12,10 @@
 //!   former primary can mislead nobody. A primary whose standby has failed continues alone, and then no other node takes over its data.
 //! * Each message has a key, so a call can be repeated at the next primary.
 
+pub(crate) mod histories;
 mod partition;
 mod primary;
 mod reconcile;
-pub(crate) mod store;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use posthorn_types::message::topic::Topic;
 use crate::delivery::history::HistoryClient;
 use crate::delivery::host::{Event, Host};
 use crate::delivery::interest::Interest;
+use crate::delivery::partitions::histories::HistorySize;
 use crate::delivery::partitions::partition::{Partition, Role};
-use crate::delivery::partitions::store::HistorySize;
 use crate::delivery::peers::Peers;
 use crate::delivery::publish::Publisher;
 use crate::delivery::settings::REVIEW_INTERVAL;
@@ -187,7 +187,7 @@ impl<H: Host> Partitions<H> {
         let mut all = self.empty_bytes.lock();
         let bytes = all.entry(topic.api.clone()).or_default();
         let has_room = *bytes < self.empty_bytes_max();
-        *bytes += if has_room { store::overhead(topic) } else { 0 };
+        *bytes += if has_room { histories::overhead(topic) } else { 0 };
         has_room
     }
 

@@ -9,7 +9,7 @@ use posthorn_types::ids::NodeRun;
 use posthorn_types::message::topic::Topic;
 
 use crate::delivery::host::BoxThen;
-use crate::delivery::partitions::store::Store;
+use crate::delivery::partitions::histories::Store;
 use crate::delivery::peers::rpc::{Part, Record, Verdict};
 
 /// About this much is sent at once to a new standby.

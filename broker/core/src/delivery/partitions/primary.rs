@@ -14,9 +14,9 @@ use posthorn_types::message::topic::Topic;
 
 use crate::delivery::history::entry;
 use crate::delivery::host::{BoxThen, Host, Then};
+use crate::delivery::partitions::histories::{History, overhead};
 use crate::delivery::partitions::partition::Role;
 use crate::delivery::partitions::reconcile::Cause;
-use crate::delivery::partitions::store::{History, overhead};
 use crate::delivery::partitions::{EmptyBytes, Partitions};
 use crate::delivery::peers::request::Total;
 use crate::delivery::peers::rpc::{Appended, Call, Entry, Part, Reply, Verdict};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::http::{HeaderMap, header};
 use posthorn_auth::throttle::Throttled;
 use posthorn_base::ids;
-use posthorn_cluster::listing::token::TokenError;
+use posthorn_cluster::listing::page_token::TokenError;
 use posthorn_engine::operator::{OperatorError, TailError};
 use posthorn_routing::auth::callers::{Denied, Unauthenticated};
 use posthorn_routing::auth::hubs::GrantError;

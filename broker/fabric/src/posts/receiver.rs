@@ -30,6 +30,9 @@ use super::service::{PostService, Reply};
 use super::stream::{LaneStream, StreamEvent};
 use super::wire_size;
 
+/// Operators know this module by this name, and may have it in `log.filter`.
+const LOG_TARGET: &str = "posthorn_fabric::posts::sessions";
+
 /// Attachments queued for a lane's task. Further ones are refused, and the sender tries again.
 const ATTACHES_MAX: usize = 4;
 
@@ -192,7 +195,7 @@ impl ReceiverTask {
                         .increment(bytes as u64);
                 }
                 Event::Stream(StreamEvent::Lost(error)) => {
-                    tracing::debug!(node = %self.from.node, %error, "a lane lost its stream");
+                    tracing::debug!(target: LOG_TARGET, node = %self.from.node, %error, "a lane lost its stream");
                     self.detach(CloseCode::Done);
                 }
                 Event::Attach(None) | Event::TimedOut => return,
@@ -277,7 +280,7 @@ impl ReceiverTask {
 
     fn on_read(&mut self) {
         if let Err(LaneBroken(reason)) = self.take_records() {
-            tracing::warn!(node = %self.from.node, reason, "a peer violated the protocol of a lane");
+            tracing::warn!(target: LOG_TARGET, node = %self.from.node, reason, "a peer violated the protocol of a lane");
             self.sessions.common.metrics.lanes_broken.increment(1);
             self.detach(CloseCode::Broken);
             // The session cannot be resumed: the next attachment starts a new one.
