@@ -113,7 +113,7 @@ impl Administration {
         // The client can do all this.
         let lacks = |verb: &Verb| !caller.may(*verb, &hub.api_id, &hub.name);
         if let Some(verb) = [Verb::Connect, Verb::Group, Verb::Post].into_iter().find(lacks) {
-            return Err(ApiError::from(Denied(verb)).into());
+            return Err(ApiError::denied_for_stage(Denied(verb), &hub.api_id, &hub.name).into());
         }
         let user = Some(&**user_id).filter(|user| !user.is_empty());
         let grant =

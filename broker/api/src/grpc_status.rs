@@ -25,6 +25,8 @@ const TOO_SLOW_RETRY: Duration = Duration::from_secs(1);
 /// Upper bound of the random time that is added to the delay for retry policies. They wait exactly as long as they are
 /// told, so calls that were rejected together would return together, and use up their attempts.
 const PUSHBACK_SPREAD_MS: u16 = 1000;
+/// How much of a name an error quotes. A status is sent in headers, whose size clients limit.
+const NAME_CHARACTERS_MAX: usize = 64;
 
 /// Whether a request is a gRPC call, and so needs a gRPC status.
 pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
@@ -37,9 +39,11 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
 pub(super) enum BadRequest {
     #[error("connection_id: must be 22 characters of base64url")]
     ConnectionId,
-    #[error("payload: has {bytes} bytes, but the maximum is {bytes_max}")]
+    #[error("payload: has {bytes} bytes, but the maximum is {bytes_max} (`api.payload_bytes_max`)")]
     PayloadTooLarge { bytes: usize, bytes_max: usize },
-    #[error("request: has more than {bytes_max} bytes, the maximum for this call")]
+    #[error(
+        "request: has more than {bytes_max} bytes, the maximum for this call. `api.payload_bytes_max` limits payloads"
+    )]
     TooLarge { bytes_max: usize },
     #[error("request: is not valid gzip: {0}")]
     Gzip(String),
@@ -73,6 +77,12 @@ impl ApiError {
     pub(super) fn unknown_stage() -> ApiError {
         let message = "there is no such API, or it has no such stage".to_owned();
         ApiError { code: Code::NotFound, reason: "UNKNOWN_STAGE", message, retry_after: None }
+    }
+
+    /// The caller lacks a permission for the stage that it has named. It can send any text as a name.
+    pub(super) fn denied_for_stage(denied: Denied, api: &str, stage: &str) -> ApiError {
+        let stage = format!("{api:.NAME_CHARACTERS_MAX$}/{stage:.NAME_CHARACTERS_MAX$}");
+        ApiError { message: format!("{denied} for `{}`", stage.escape_debug()), ..denied.into() }
     }
 
     /// The caller did not read its replies in time.
@@ -226,5 +236,19 @@ fn reason_of(why: Unavailable) -> &'static str {
         Unavailable::Fenced => "FENCED",
         Unavailable::NoPrimary => "HISTORY_UNREACHABLE",
         Unavailable::Busy => "BUSY",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use posthorn_auth::principal::Verb;
+
+    use super::*;
+
+    #[test]
+    fn a_denial_quotes_a_stage_briefly_and_without_control_characters() {
+        let error = ApiError::denied_for_stage(Denied(Verb::Post), "a\x1b", &"ü".repeat(100_000));
+        let stage = format!(r"a\u{{1b}}/{}", "ü".repeat(NAME_CHARACTERS_MAX));
+        assert_eq!(error.message, format!("the caller lacks the permission `post` for `{stage}`"));
     }
 }

@@ -42,7 +42,7 @@ impl Target {
             return Err(BadRequest::Invalid("audience: api_id and stage are required").into());
         }
         if !caller.may(verb, &api_id, &stage) {
-            return Err(Denied(verb).into());
+            return Err(ApiError::denied_for_stage(Denied(verb), &api_id, &stage));
         }
         if except_connection_ids.len() > EXCEPT_MAX {
             let rule = "audience.except_connection_ids: must have at most 1,000 entries";

@@ -35,7 +35,10 @@ async fn a_request_that_is_too_large_fails_alone() {
         ..PublishRequest::default()
     };
     let too_large = (Code::InvalidArgument, "PAYLOAD_TOO_LARGE".to_owned());
-    let parts = |status: Status| (status.code(), status.get_details_error_info().unwrap().reason);
+    let parts = |status: Status| {
+        assert!(status.message().contains("`api.payload_bytes_max`"), "{status}");
+        (status.code(), status.get_details_error_info().unwrap().reason)
+    };
     for (_, bytes) in REQUESTS.into_iter().filter(|(_, bytes)| *bytes > PAYLOAD_BYTES_MAX) {
         let posted = connections.post_to_connection(post(&id, &"x".repeat(bytes))).await;
         assert_eq!(parts(posted.unwrap_err()), too_large, "{bytes}");

@@ -116,7 +116,13 @@ async fn commands_publish_messages_and_change_groups() {
         ("all", &["publish", "x", "--group", "red", "--user", "a"], 2, "", "error: "),
         ("all", &["publish", "x", "--filter", "nonsense"], 2, "", "posthorn: INVALID_REQUEST: "),
         ("all", &["publish", "x", "--connection", none], 4, "", "posthorn: CONNECTION_GONE: "),
-        ("dev", &["publish", "x"], 1, "", "posthorn: PERMISSION_DENIED: "),
+        (
+            "dev",
+            &["publish", "x"],
+            1,
+            "",
+            "posthorn: PERMISSION_DENIED: the caller lacks the permission `post` for `chat/dev`",
+        ),
         ("dev", &["groups", "add", "red"], 1, "", "posthorn: PERMISSION_DENIED: "),
     ] {
         let command = [command, &["--api-id", "chat", "--stage", "dev"]].concat();
