@@ -43,7 +43,7 @@ const BY_STATUS: &str = "$integration.response.statuscode";
 const BY_ERROR_MESSAGE: &str = "$integration.response.body.errorMessage";
 
 /// An integration of one stage, with the stage's variables filled in.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct IntegrationSettings {
     pub kind: IntegrationKind,
     /// None means no timeout.
@@ -73,7 +73,7 @@ impl Default for ConcurrencyLimits {
 }
 
 /// Where an integration sends events, and in which form.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum IntegrationKind {
     /// Sends the Lambda-proxy event to a Lambda function. The function replies as it would to API Gateway.
     /// The parameters are headers only.
@@ -92,7 +92,7 @@ pub enum IntegrationKind {
 }
 
 /// Receives the output of a request template.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum CustomBackend {
     Http(HttpAddress),
     Lambda(FunctionName),
@@ -106,7 +106,7 @@ pub enum CustomBackend {
 }
 
 /// The content of a request without templates.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub enum HttpFormat {
     /// `HTTP_EVENT`: the Lambda-proxy event as JSON. Headers contain the data that API Gateway's events do
     /// not have.
@@ -117,7 +117,7 @@ pub enum HttpFormat {
 }
 
 /// Method and URL of a request to an HTTP server.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct HttpAddress {
     pub method: Method,
     pub uri: UriTemplate,
@@ -234,11 +234,6 @@ impl IntegrationSettings {
             *own = keys();
         }
         settings
-    }
-
-    /// Whether both are equal. Some of their parts cannot be compared, but all can be printed.
-    pub fn is_same(&self, other: &IntegrationSettings) -> bool {
-        format!("{self:?}") == format!("{other:?}")
     }
 }
 

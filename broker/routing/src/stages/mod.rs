@@ -152,7 +152,7 @@ impl ReloadState {
         make: impl FnOnce() -> Integration,
     ) -> Arc<Integration> {
         let mut integrations = self.integrations.lock();
-        let made = integrations.get(&reload_key).filter(|made| made.settings.is_same(settings));
+        let made = integrations.get(&reload_key).filter(|made| made.settings == *settings);
         if let Some(integration) = made.and_then(|made| made.integration.upgrade()) {
             return integration;
         }

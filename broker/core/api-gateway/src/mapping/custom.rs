@@ -24,14 +24,14 @@ use crate::mapping::templates::{Passthrough, Selected, TemplateTable};
 use crate::route::expression::RequestBody;
 use crate::template::{Dialect, Limits, RenderError, Rendered, Source, Template};
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct CustomMapping {
     pub request: RequestMapping,
     /// None if no response is configured.
     pub responses: Option<ResponseTable<ResponseMapping>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct RequestMapping {
     pub templates: TemplateTable<Template>,
     pub passthrough: Passthrough,
@@ -39,7 +39,7 @@ pub struct RequestMapping {
     pub content_handling: Option<ContentHandling>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct ResponseMapping {
     pub templates: TemplateTable<Template>,
     pub parameters: ResponseParameters,

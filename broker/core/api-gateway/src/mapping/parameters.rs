@@ -39,7 +39,7 @@ const NOT_SETTABLE: &[&str] = &[
 ];
 
 /// `requestParameters` of an integration.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct RequestParameters {
     headers: Vec<(Box<str>, RequestValue)>,
     query: Vec<(Box<str>, RequestValue)>,
@@ -47,7 +47,7 @@ pub struct RequestParameters {
 }
 
 /// `responseParameters` of an integration's response.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct ResponseParameters {
     headers: Vec<(Box<str>, ResponseValue)>,
 }

@@ -20,12 +20,19 @@ const DEFAULT: &str = "$default";
 const TEXT_BYTES_MAX: usize = 128 * 1024;
 
 /// The responses of an integration. `T` is the type of a response.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct ResponseTable<T> {
     expression: Expression,
     literals: BTreeMap<Box<str>, T>,
-    patterns: BTreeMap<Box<str>, (Regex, T)>,
+    patterns: BTreeMap<Box<str>, PatternResponse<T>>,
     default: Option<T>,
+}
+
+/// A response whose key is a regular expression.
+#[derive(Debug, Clone)]
+struct PatternResponse<T> {
+    pattern: Regex,
+    response: T,
 }
 
 /// The key of an integration's response.
@@ -73,7 +80,7 @@ impl<T> ResponseTable<T> {
                 ResponseKey::Default => table.default = Some(response),
                 ResponseKey::Literal(text) => drop(table.literals.insert(text, response)),
                 ResponseKey::Pattern(text, pattern) => {
-                    table.patterns.insert(text, (pattern, response));
+                    table.patterns.insert(text, PatternResponse { pattern, response });
                 }
             }
         }
@@ -89,9 +96,15 @@ impl<T> ResponseTable<T> {
             Err(EvaluateError::TooLong) => return self.default.as_ref(),
         };
         let literal = self.literals.get(&*text);
-        let pattern = || self.patterns.values().find(|(pattern, _)| pattern.is_match(&text));
-        let response = literal.or_else(|| pattern().map(|(_, response)| response));
+        let pattern = || self.patterns.values().find(|entry| entry.pattern.is_match(&text));
+        let response = literal.or_else(|| pattern().map(|entry| &entry.response));
         response.or(self.default.as_ref())
+    }
+}
+
+impl<T: PartialEq> PartialEq for PatternResponse<T> {
+    fn eq(&self, other: &PatternResponse<T>) -> bool {
+        self.pattern.as_str() == other.pattern.as_str() && self.response == other.response
     }
 }
 

@@ -13,7 +13,7 @@ const DEFAULT: &str = "$default";
 const JSON: &str = "application/json";
 
 /// The templates of an integration, or of one of its responses. `T` is the type of a template.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct TemplateTable<T> {
     expression: Option<Expression>,
     templates: BTreeMap<Box<str>, T>,

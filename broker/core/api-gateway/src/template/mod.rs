@@ -46,7 +46,7 @@ pub use crate::template::tree::Position;
 /// API Gateway's limit.
 pub const TEMPLATE_BYTES_MAX: usize = 300 * 1024;
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct Template {
     nodes: tree::Block,
 }

@@ -9,7 +9,7 @@ pub type Text = Arc<str>;
 
 pub(super) type Block = Box<[Node]>;
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) enum Node {
     Text(Box<str>),
     Reference(Reference),
@@ -36,7 +36,7 @@ pub(super) enum Node {
     Stop,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) struct Reference {
     pub at: Position,
     /// The source text, which an undefined reference prints in some dialects.
@@ -47,20 +47,20 @@ pub(super) struct Reference {
     pub steps: Box<[Step]>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) enum Step {
     Property(Text),
     Method(Text, Box<[Expression]>),
     Index(Expression),
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) struct Expression {
     pub at: Position,
     pub kind: ExpressionKind,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(super) enum ExpressionKind {
     Null,
     Boolean(bool),

@@ -3,8 +3,6 @@
 //! A token's audience is the URL that it is for. Only the path is compared: behind a proxy, the scheme and the host may
 //! differ from those that the client used, and the key already belongs to this cluster alone.
 
-use std::fmt;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::percent_decode_str;
@@ -17,7 +15,7 @@ use serde_json::Value;
 const LEEWAY_S: u64 = 5 * 60;
 
 /// A secret that this cluster shares with backends.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct AccessKey {
     pub(super) tokens: hmac::Key,
     /// A key of its own, so that no reconnection token is valid as an access token.
@@ -70,9 +68,7 @@ impl AccessKey {
         let reconnections = hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref());
         AccessKey { tokens, reconnections }
     }
-}
 
-impl AccessKey {
     /// Signs the claims of a token.
     pub fn sign(&self, claims: &Value) -> String {
         let encode = |part: &[u8]| URL_SAFE_NO_PAD.encode(part);
@@ -81,9 +77,7 @@ impl AccessKey {
         let signature = encode(hmac::sign(&self.tokens, signed.as_bytes()).as_ref());
         format!("{signed}.{signature}")
     }
-}
 
-impl AccessKey {
     /// The signature of a connection ID, in lower-case hexadecimal digits.
     pub fn sign_connection(&self, connection_id: &str) -> String {
         let signature = hmac::sign(&self.tokens, connection_id.as_bytes());
@@ -91,11 +85,10 @@ impl AccessKey {
     }
 }
 
-/// Shows a fingerprint, so that two keys can be compared.
-impl fmt::Debug for AccessKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fingerprint = hmac::sign(&self.reconnections, b"fingerprint");
-        write!(f, "AccessKey({:02x?})", &fingerprint.as_ref()[..4])
+/// The secrets are not kept, so this compares what the keys sign.
+impl PartialEq for AccessKey {
+    fn eq(&self, other: &AccessKey) -> bool {
+        hmac::verify(&other.tokens, b"", hmac::sign(&self.tokens, b"").as_ref()).is_ok()
     }
 }
 
@@ -185,6 +178,14 @@ mod tests {
     const NOW_S: u64 = 1_790_000_000;
     const SECRETS: [&str; 2] =
         ["the first secret, for the old tokens", "the second secret, for the new ones"];
+
+    #[test]
+    fn keys_are_equal_if_their_secrets_are() {
+        let key = |index: usize| AccessKey::new(SECRETS[index]).unwrap();
+        assert_eq!(key(0), key(0));
+        assert_ne!(key(0), key(1));
+        assert!(!format!("{:?}", key(0)).contains("secret"));
+    }
 
     #[test]
     fn a_client_token_has_a_user_roles_and_groups() {
