@@ -1,7 +1,8 @@
-//! Small tools without settings: clocks, random IDs, tasks and files.
+//! Small tools without settings: clocks, random IDs, counters, tasks and files.
 
 pub mod batch;
 pub mod clock;
+pub mod count_limit;
 pub mod descriptors;
 pub mod draining;
 pub mod ids;

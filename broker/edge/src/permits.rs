@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use metrics::Gauge;
 use parking_lot::Mutex;
-use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_base::count_limit::CountPermit;
 use posthorn_runtime::telemetry::{GaugeGuard, Refused};
 use posthorn_types::limits::fair_share::{FairShare, NoSlot, TooManyOfAddress};
 

@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Instant;
 
+use posthorn_base::count_limit::CountPermit;
 use posthorn_engine::sessions::recovery::{RecoveryRequest, Released};
-use posthorn_routing::stages::count_limit::CountPermit;
 use posthorn_runtime::telemetry::GaugeGuard;
 use posthorn_types::connection::message::Volume;
 use posthorn_types::connection::{Action, CloseCause};

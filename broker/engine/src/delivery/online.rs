@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_base::count_limit::CountPermit;
 use posthorn_session::profile::Profile;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::notice::Notice;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use posthorn_base::count_limit::{CountPermit, Shares};
 use posthorn_core::delivery::watches::{MemberNews, Unread, Watch, Watches};
-use posthorn_routing::stages::count_limit::{CountPermit, Shares};
 use posthorn_types::message::member_view::Member;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::topic::Topic;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock::epoch_ms;
-use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_base::count_limit::CountPermit;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
 use posthorn_types::ids::ConnectionId;

@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use posthorn_routing::stages::count_limit::CountPermit;
+use posthorn_base::count_limit::CountPermit;
 use posthorn_types::connection::Connection;
 use tokio::sync::oneshot;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use posthorn_base::count_limit::CountPermit;
 use posthorn_core::delivery::watches::MemberNews;
-use posthorn_routing::stages::count_limit::CountPermit;
 use posthorn_session::encodings::web_pubsub::downstream::group_state;
 use posthorn_session::profile::Client;
 use posthorn_types::connection::{CloseCause, CloseFrame};

@@ -6,9 +6,9 @@ mod service;
 mod stream;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use posthorn_base::count_limit::CountLimit;
 use posthorn_types::ids::NodeId;
 pub(super) use receiver::Sessions;
 use sender::{Inbox, LaneTask, Posted};
@@ -36,10 +36,10 @@ pub(super) struct Lanes {
 
 /// The frames and bytes held for a peer in all its lanes.
 pub(super) struct Budget {
-    frames_max: usize,
-    bytes_max: usize,
-    frames: AtomicUsize,
-    bytes: AtomicUsize,
+    frames_max: u64,
+    bytes_max: u64,
+    frames: CountLimit,
+    bytes: CountLimit,
 }
 
 impl Lanes {
@@ -51,10 +51,10 @@ impl Lanes {
     ) -> Lanes {
         let limits = &common.settings.limits;
         let budget = Arc::new(Budget {
-            frames_max: limits.lane_frames_max,
-            bytes_max: limits.lane_bytes_max,
-            frames: AtomicUsize::new(0),
-            bytes: AtomicUsize::new(0),
+            frames_max: limits.lane_frames_max as u64,
+            bytes_max: limits.lane_bytes_max as u64,
+            frames: CountLimit::default(),
+            bytes: CountLimit::default(),
         });
         let current = watch::Sender::new(0);
         let queues = std::array::from_fn(|lane| {
@@ -77,7 +77,7 @@ impl Lanes {
 
     /// Whether no frames are held for the peer.
     pub(super) fn are_empty(&self) -> bool {
-        self.budget.frames.load(Ordering::Relaxed) == 0
+        self.budget.frames.count() == 0
     }
 
     pub(super) fn post(
@@ -114,18 +114,19 @@ impl Lanes {
 
 impl Budget {
     fn take(&self, bytes: usize) -> bool {
-        let frames_before = self.frames.fetch_add(1, Ordering::Relaxed);
-        let bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let fits = frames_before < self.frames_max && bytes_before + bytes <= self.bytes_max;
+        if !self.frames.try_add(1, self.frames_max) {
+            return false;
+        }
+        let fits = self.bytes.try_add(bytes as u64, self.bytes_max);
         if !fits {
-            self.give_back(Held { frames: 1, bytes });
+            self.frames.subtract(1);
         }
         fits
     }
 
     fn give_back(&self, held: Held) {
-        self.frames.fetch_sub(held.frames, Ordering::Relaxed);
-        self.bytes.fetch_sub(held.bytes, Ordering::Relaxed);
+        self.frames.subtract(held.frames as u64);
+        self.bytes.subtract(held.bytes as u64);
     }
 }
 

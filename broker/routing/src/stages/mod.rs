@@ -1,6 +1,5 @@
 //! The stages that this node serves, with their routes, integrations, limits and access logs.
 
-pub mod count_limit;
 pub mod request_record;
 
 use std::collections::BTreeMap;
@@ -14,6 +13,7 @@ use posthorn_api_gateway::route::table::{RouteKey, RouteTable};
 use posthorn_auth::principal::Verb;
 use posthorn_auth::usage_plan::{Usage, UsagePlans};
 use posthorn_base::clock;
+use posthorn_base::count_limit::CountLimit;
 use posthorn_config::Config;
 use posthorn_config::api::{
     AccessLogSettings, Api, BinaryMessages, ClientKind, HUB_STAGE, IntegrationSettings,
@@ -34,7 +34,6 @@ use crate::auth::api_keys::ApiKeys;
 use crate::auth::clients::{ClientPolicy, ConnectAuthorizer};
 use crate::auth::hubs::HubKeys;
 use crate::auth::throttles::{BucketKey, Limiter, Throttles};
-use crate::stages::count_limit::CountLimit;
 use crate::stages::request_record::StageLog;
 
 /// No API or stage has a longer name.

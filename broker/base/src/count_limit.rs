@@ -1,4 +1,7 @@
-//! Counts connections and other things, and enforces a maximum.
+//! Counts connections, bytes and other things, and rejects what exceeds a maximum.
+//!
+//! The caller passes the maximum, so a reload can change it while permits exist. Callers that wait for a permit use
+//! Tokio's `Semaphore` instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,10 +19,7 @@ pub struct CountPermit(CountLimit);
 impl CountLimit {
     /// Returns `None` if `max` is reached.
     pub fn enter(&self, max: Option<u64>) -> Option<CountPermit> {
-        let permit = CountPermit(self.clone());
-        let before = self.0.fetch_add(1, Ordering::AcqRel);
-        // Above the maximum, dropping `permit` reverts the count.
-        max.is_none_or(|max| before < max).then_some(permit)
+        self.try_add(1, max.unwrap_or(u64::MAX)).then(|| CountPermit(self.clone()))
     }
 
     /// Counts an item for which there is no maximum.
@@ -28,12 +28,27 @@ impl CountLimit {
         CountPermit(self.clone())
     }
 
-    /// The number of permits that exist.
+    /// Counts `amount` unless the count would exceed `max`. There is no permit, so that the caller can
+    /// [subtract](Self::subtract) many amounts at once.
+    #[must_use]
+    pub fn try_add(&self, amount: u64, max: u64) -> bool {
+        let fits = self.0.fetch_add(amount, Ordering::AcqRel) + amount <= max;
+        if !fits {
+            self.subtract(amount);
+        }
+        fits
+    }
+
+    pub fn subtract(&self, amount: u64) {
+        self.0.fetch_sub(amount, Ordering::AcqRel);
+    }
+
     pub fn count(&self) -> u64 {
         self.0.load(Ordering::Acquire)
     }
 
-    pub(super) fn is_shared(&self) -> bool {
+    /// Whether a permit or a clone of this limit exists.
+    pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 }
@@ -61,7 +76,7 @@ impl<K: Ord> Shares<K> {
 
 impl Drop for CountPermit {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::AcqRel);
+        self.0.subtract(1);
     }
 }
 
@@ -80,5 +95,16 @@ mod tests {
         drop(first);
         assert!(limit.enter(Some(2)).is_some());
         assert!(limit.enter(None).is_some());
+    }
+
+    #[test]
+    fn an_amount_that_does_not_fit_is_not_counted() {
+        let limit = CountLimit::default();
+        assert_eq!(
+            [6, 5, 4, 1].map(|amount| limit.try_add(amount, 10)),
+            [true, false, true, false]
+        );
+        limit.subtract(7);
+        assert_eq!(limit.count(), 3);
     }
 }
