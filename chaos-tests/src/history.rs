@@ -86,7 +86,7 @@ pub enum Event {
         sequence: u64,
         context: Context,
         status: u16,
-        /// When the client sent the message. Absent in other calls.
+        /// When the client sent the handshake or the message. Absent for `$disconnect`.
         sent_at: Option<u64>,
     },
     /// The threads that serve a node's clients have stopped.

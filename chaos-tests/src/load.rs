@@ -205,8 +205,8 @@ impl Shared {
     /// Returns a connection, or the status of the rejected handshake.
     async fn open(&self, node: usize) -> Result<(Sitting, Socket), Option<u16>> {
         let client = self.next_client.fetch_add(1, Ordering::Relaxed);
-        let url = format!("ws://{}/dev?client={client}", self.listeners[node].edge);
-        self.history.record(Event::OpenBegin { client, node });
+        let at = self.history.record(Event::OpenBegin { client, node });
+        let url = format!("ws://{}/dev?client={client}&at={at}", self.listeners[node].edge);
         let answer = tokio::time::timeout(HANDSHAKE_TIMEOUT, connect_async(url)).await;
         let status = match answer {
             Ok(Ok((socket, _))) => {

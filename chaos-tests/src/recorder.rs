@@ -92,7 +92,8 @@ async fn take(
     let sequence = header("posthorn-sequence").and_then(|number| number.parse().ok());
     let sequence = sequence.expect("the event has a sequence number");
     let message: Value = serde_json::from_str(&text(&event["body"])).unwrap_or_default();
-    let (context, sent_at) = (said, message["at"].as_u64());
+    let in_query = || event["queryStringParameters"]["at"].as_str()?.parse().ok();
+    let (context, sent_at) = (said, message["at"].as_u64().or_else(in_query));
     let called = Event::Called { kind, connection, run, sequence, context, status, sent_at };
     desk.history.record(called);
     (StatusCode::from_u16(status).expect("a status"), [("posthorn-groups", EVERYONE)])

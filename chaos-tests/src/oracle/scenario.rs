@@ -58,16 +58,17 @@ impl Connection {
         [reported, closed, self.close_begun_at].into_iter().flatten().min()
     }
 
-    /// Whether a call of `run` can have been in progress when its node froze. A connection has one call at a time,
-    /// and only something that happened earlier can have caused it.
+    /// Whether a call of `run` can have been in progress when its node froze. It needs an earlier cause. The run must
+    /// still have had the connection then, and makes one call for it at a time.
     fn was_in_progress(&self, frozen_at: u64, run: &str, kind: Kind, sent_at: Option<u64>) -> bool {
-        let caused_at = match kind {
-            Kind::Connect => Some(0),
-            Kind::Message => sent_at,
-            Kind::Disconnect => self.ending_at(),
+        let caused_at = if kind == Kind::Disconnect { self.ending_at() } else { sent_at };
+        let excludes = |call: &Call| match call.run == run {
+            true => {
+                call.at > frozen_at || (call.kind == Kind::Disconnect && kind != Kind::Disconnect)
+            }
+            false => call.at <= frozen_at,
         };
-        let is_first = !self.calls.iter().any(|call| call.run == run && call.at > frozen_at);
-        is_first && caused_at.is_some_and(|at| at <= frozen_at)
+        caused_at.is_some_and(|at| at <= frozen_at) && !self.calls.iter().any(excludes)
     }
 
     pub(super) fn disconnects(&self) -> impl Iterator<Item = &Call> {

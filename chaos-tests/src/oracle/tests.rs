@@ -113,26 +113,35 @@ fn events_and_posts_after_the_end_of_a_connection_are_found() {
 
 #[test]
 fn only_the_call_that_a_frozen_node_had_begun_may_arrive_late() {
-    let open = without(&sound(), is_end);
-    let frozen_at = records(&open).last().expect("there are events").at + 1_000_000;
-    let after_freezing = |node, late: &[Event]| {
-        let taken_over = [Event::Frozen { node }, called(Kind::Disconnect, "1/1")];
-        found(&[&open, &taken_over[..], late].concat(), End::InPeace)
-    };
-    let message = |at| {
-        let mut event = called(Kind::Message, "0/1");
+    let sent = |kind, at| {
+        let mut event = called(kind, "0/1");
         if let Event::Called { sent_at, .. } = &mut event {
             *sent_at = Some(at);
         }
         event
     };
-    let (before, after, violated) = (frozen_at - 1, frozen_at + 1, [Promise::OneOwner; 2]);
-    assert_eq!(after_freezing(0, &[message(before)]), []);
-    assert_eq!(after_freezing(0, &[message(after)]), violated, "sent to the frozen node");
-    assert_eq!(after_freezing(0, &[message(before), message(before)]), violated, "a second one");
-    assert_eq!(after_freezing(2, &[message(before)]), violated, "another node froze");
-    let disconnect = called(Kind::Disconnect, "0/1");
-    assert_eq!(after_freezing(0, &[disconnect]), [Promise::OneOwner], "the client had not left");
+    let (early, late) = (&sent(Kind::Message, 0), &sent(Kind::Message, u64::MAX));
+    let (frozen, takeover) = (&Event::Frozen { node: 0 }, &called(Kind::Disconnect, "1/1"));
+    let (connect, disconnect) = (&sent(Kind::Connect, 0), &called(Kind::Disconnect, "0/1"));
+    let (opened, left) = (&without(&sound(), is_end)[..], &Event::CloseBegin { client: 1 });
+    for (before, events, is_allowed) in [
+        (opened, &[frozen, takeover, early][..], true),
+        (opened, &[frozen, takeover, late], false),
+        (opened, &[frozen, takeover, early, early], false),
+        (opened, &[&Event::Frozen { node: 2 }, takeover, early], false),
+        (opened, &[takeover, frozen, early], false),
+        (opened, &[disconnect, frozen, takeover, early], false),
+        (opened, &[left, frozen, takeover, disconnect], true),
+        (opened, &[frozen, takeover, disconnect], false),
+        (opened, &[takeover, frozen, disconnect], false),
+        (&[], &[frozen, takeover, connect], true),
+        (&[], &[frozen, takeover, &sent(Kind::Connect, u64::MAX)], false),
+    ] {
+        let history: Vec<_> = before.iter().chain(events.iter().copied()).cloned().collect();
+        let mut found = found(&history, End::InPeace);
+        found.dedup();
+        assert_eq!(found, Vec::from_iter((!is_allowed).then_some(Promise::OneOwner)), "{events:?}");
+    }
 }
 
 #[test]
