@@ -42,7 +42,7 @@ pub(super) enum BadRequest {
     #[error("payload: has {bytes} bytes, but the maximum is {bytes_max} (`api.payload_bytes_max`)")]
     PayloadTooLarge { bytes: usize, bytes_max: usize },
     #[error(
-        "request: has more than {bytes_max} bytes, the maximum for this call. `api.payload_bytes_max` limits payloads"
+        "request: has more than {bytes_max} bytes, the maximum for this call. For posts and publishes, it grows with `api.payload_bytes_max`"
     )]
     TooLarge { bytes_max: usize },
     #[error("request: is not valid gzip: {0}")]
@@ -79,7 +79,7 @@ impl ApiError {
         ApiError { code: Code::NotFound, reason: "UNKNOWN_STAGE", message, retry_after: None }
     }
 
-    /// The caller lacks a permission for the stage that it has named. It can send any text as a name.
+    /// The names may be any text that the caller has sent.
     pub(super) fn denied_for_stage(denied: Denied, api: &str, stage: &str) -> ApiError {
         let stage = format!("{api:.NAME_CHARACTERS_MAX$}/{stage:.NAME_CHARACTERS_MAX$}");
         ApiError { message: format!("{denied} for `{}`", stage.escape_debug()), ..denied.into() }
