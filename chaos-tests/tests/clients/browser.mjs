@@ -28,6 +28,13 @@ export async function picture(page, name, height = 760) {
   if (pictures) await page.screenshot({ path: `${pictures}/${name}.png`, clip: { x: 0, y: 0, width: 1280, height } });
 }
 
+/** Follows a link to a view. The old view stays for a moment after the click, and may have the same fields. */
+export async function follow(page, name) {
+  const old = await page.locator("#view > *").first().elementHandle();
+  await page.getByRole("link", { name, exact: true }).click();
+  await old.waitForElementState("hidden");
+}
+
 /** Fills a field, and submits its form. */
 export async function write(page, label, text) {
   const field = page.locator("input").and(page.getByLabel(label));

@@ -1,7 +1,7 @@
 // Uses the console as an operator does. Ends with an error if anything is not as expected.
 import assert from "node:assert/strict";
 
-import { end, fitsOnPhone, open, picture, write } from "../browser.mjs";
+import { end, fitsOnPhone, follow, open, picture, write } from "../browser.mjs";
 
 const logged = (page, text) => page.locator("ol.log pre", { hasText: text }).first();
 
@@ -24,7 +24,7 @@ const { connectionId } = JSON.parse(answer);
 await operator.locator(".tile", { hasText: "connections" }).first().getByText("1", { exact: true }).waitFor();
 await picture(operator, "console-cluster");
 
-await operator.getByRole("link", { name: "Connections", exact: true }).click();
+await follow(operator, "Connections");
 await operator.getByRole("link", { name: connectionId }).click();
 await operator.getByText("watching").waitFor();
 await write(client, "Message", '{"action":"echo","text":"Is anybody there?"}');
@@ -39,12 +39,12 @@ await logged(operator, "Welcome!").waitFor();
 await fitsOnPhone(operator);
 assert(operator.url().endsWith(`#connections?id=${connectionId}`), "the address names the connection");
 
-await operator.getByRole("link", { name: "Groups", exact: true }).click();
+await follow(operator, "Groups");
 await write(operator, "Message to 1 connection", "News for everyone");
 await operator.getByText("Accepted for 1 connection.").waitFor();
 await logged(client, "News for everyone").waitFor();
 
-await operator.getByRole("link", { name: connectionId }).click();
+await follow(operator, connectionId);
 await operator.getByRole("button", { name: "Disconnect" }).click();
 await client.getByText("closed", { exact: true }).waitFor();
 await operator.getByText("This connection has ended.").waitFor();
@@ -54,7 +54,7 @@ await client.getByLabel("User").fill("ann");
 await client.getByLabel("Groups").fill("history-1 <b>plain");
 await client.getByRole("button", { name: "Connect" }).click();
 const hubId = JSON.parse(await logged(client, '"ann"').textContent()).connectionId;
-await operator.getByRole("link", { name: "Connections", exact: true }).click();
+await follow(operator, "Connections");
 await write(operator, "User", "bob");
 await operator.getByText("No connection matches.").waitFor();
 await write(operator, "User", "ann");
