@@ -14,7 +14,9 @@ client.on("group-message", ({ message }) => console.log(`${message.fromUserId}: 
 await client.start();
 await client.joinGroup("room");
 console.log(`${name} is in the room`);
+// A message that is sent again with its `ackId` arrives once. These IDs begin far above those of the library.
+let ackId = 1_000_000;
 for await (const line of createInterface({ input: process.stdin })) {
-  await client.sendToGroup("room", line, "text", { noEcho: true });
+  await client.sendToGroup("room", line, "text", { noEcho: true, ackId: ackId++ });
 }
 process.exit();

@@ -1,6 +1,7 @@
 """python hub.py CONNECTION_STRING NAME: a chat room. Sends each line of standard input to the others."""
 
 import sys
+import time
 
 from azure.messaging.webpubsubclient import WebPubSubClient, WebPubSubClientCredential
 from azure.messaging.webpubsubclient.models import CallbackType, OnGroupDataMessageArgs, WebPubSubDataType
@@ -14,16 +15,27 @@ credential = WebPubSubClientCredential(lambda: service.get_client_access_token(u
 
 
 def show(event: OnGroupDataMessageArgs) -> None:
-    # The library forgets `no_echo` when it sends a message again.
-    if event.from_user_id != name:
-        print(f"{event.from_user_id}: {event.data}", flush=True)
+    print(f"{event.from_user_id}: {event.data}", flush=True)
+
+
+def send(text: str, ack_id: int) -> None:
+    """A message that is sent again with its `ack_id` arrives once. The library's own retries would forget that ID."""
+    for attempts_left in reversed(range(30)):
+        try:
+            client.send_to_group("room", text, WebPubSubDataType.TEXT, no_echo=True, ack_id=ack_id)
+            return
+        except Exception:  # The library also passes on the errors of its socket.
+            if not attempts_left:
+                raise
+            time.sleep(1)
 
 
 # With the default of 30 s, a client that cannot return at once may lose its connection.
-client = WebPubSubClient(credential, start_timeout=10)
+client = WebPubSubClient(credential, start_timeout=10, message_retry_total=0)
 with client:
     client.subscribe(CallbackType.GROUP_MESSAGE, show)
     client.join_group("room")
     print(f"{name} is in the room", flush=True)
-    for line in sys.stdin:
-        client.send_to_group("room", line.rstrip("\n"), WebPubSubDataType.TEXT, no_echo=True)
+    # These IDs begin far above those of the library.
+    for ack_id, line in enumerate(sys.stdin, start=1_000_000):
+        send(line.rstrip("\n"), ack_id)

@@ -14,7 +14,9 @@ use posthorn_chaos::tools;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout, Command};
+use tokio::sync::watch;
 
 use crate::reverse_proxy::{FAILURES, Proxy, recover, start_nodes};
 
@@ -264,5 +266,55 @@ async fn the_documented_chat_rooms_are_one_room_also_when_their_node_is_killed_o
         bob.say(&format!("{failure:?}")).await;
         assert_eq!(bob.hear().await, format!("ann: {failure:?}"));
         assert_eq!(ann.hear().await, format!("bob: {failure:?}"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_documented_chat_rooms_send_a_line_once_although_its_acknowledgement_is_lost() {
+    let cluster = start_nodes(ECHO_API.to_owned(), HUB_PRINCIPAL.to_owned()).await;
+    let edge = cluster.node(0).at("edge");
+    let listener = tokio::net::TcpListener::bind((edge.ip(), 0)).await.unwrap();
+    let (relay, is_deaf) = (listener.local_addr().unwrap(), watch::Sender::new(false));
+    tokio::spawn(relay_until_deaf(listener, edge, is_deaf.subscribe()));
+    let (direct, _folder) = example("hub.mjs", &SDKS_FOR_JAVASCRIPT).await;
+    let mut ann = Guest::enter(direct, edge, "ann").await;
+
+    let (node, _folder) = example("hub.mjs", &SDKS_FOR_JAVASCRIPT).await;
+    let mut python = tools::python(&SDKS_FOR_PYTHON).await.command("python");
+    python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/examples/hub.py"));
+    for (name, command) in [("node", node), ("python", python)] {
+        let mut guest = Guest::enter(command, relay, name).await;
+        for (text, loses_acknowledgement) in [("first", true), ("second", false)] {
+            is_deaf.send_replace(loses_acknowledgement);
+            guest.say(text).await;
+            assert_eq!(ann.hear().await, format!("{name}: {text}"));
+        }
+    }
+}
+
+/// While `is_deaf` is true, clients receive nothing. Their sockets are closed afterwards.
+async fn relay_until_deaf(
+    listener: tokio::net::TcpListener,
+    node: SocketAddr,
+    is_deaf: watch::Receiver<bool>,
+) {
+    while let Ok((client, _)) = listener.accept().await {
+        let (mut from_client, mut to_client) = client.into_split();
+        let (mut from_node, mut to_node) = TcpStream::connect(node).await.unwrap().into_split();
+        let mut is_deaf = is_deaf.clone();
+        let down = async move {
+            tokio::select! {
+                biased;
+                _ = is_deaf.wait_for(|is_deaf| *is_deaf) => (),
+                _ = tokio::io::copy(&mut from_node, &mut to_client) => return,
+            }
+            drop(is_deaf.wait_for(|is_deaf| !is_deaf).await);
+        };
+        tokio::spawn(async move {
+            tokio::select! {
+                () = down => (),
+                _ = tokio::io::copy(&mut from_client, &mut to_node) => (),
+            }
+        });
     }
 }
