@@ -8,6 +8,8 @@ pub mod json;
 pub mod lease;
 pub mod limits;
 pub mod message;
+pub mod probe;
 pub mod sum;
+pub mod sync;
 pub mod timestamps;
 pub mod trace;

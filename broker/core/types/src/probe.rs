@@ -1,0 +1,76 @@
+//! Lets a benchmark measure how long polls run and how long locks are held.
+//!
+//! The benchmark installs an [`Observer`], which has the clocks. Without one, a probe costs one relaxed load.
+
+use std::marker::PhantomData;
+use std::panic::Location;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+static IS_OBSERVED: AtomicBool = AtomicBool::new(false);
+static OBSERVER: OnceLock<&'static dyn Observer> = OnceLock::new();
+
+/// A place in the source code.
+pub type Site = &'static Location<'static>;
+
+/// Gets both calls for a section on the same thread. Sections may overlap in any order.
+pub trait Observer: Sync {
+    fn on_begin(&self) -> Clocks;
+    fn on_end(&self, section: Section, site: Site, began: Clocks);
+}
+
+/// The kind of work that a probe measures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Section {
+    /// One poll of a task, or one job.
+    Poll,
+    /// One hold of a lock, without the wait for it.
+    Lock,
+}
+
+/// The observer's clocks when a section began.
+#[derive(Debug, Clone, Copy)]
+pub struct Clocks {
+    pub wall_ns: u64,
+    pub processor_ns: u64,
+}
+
+/// Measures a section until it is dropped. It cannot move to another thread, so no task holds it across an `await`.
+#[must_use]
+pub struct Probe {
+    begun: Option<(Section, Site, Clocks)>,
+    _same_thread: PhantomData<*const ()>,
+}
+
+/// Only the first observer of a process is installed.
+pub fn install(observer: &'static dyn Observer) {
+    OBSERVER.get_or_init(|| observer);
+    IS_OBSERVED.store(true, Ordering::Relaxed);
+}
+
+impl Probe {
+    /// Measures a poll or a job, and reports it with the caller's location.
+    #[inline]
+    #[track_caller]
+    pub fn poll() -> Probe {
+        Probe::begin(Section::Poll, Location::caller())
+    }
+
+    #[inline]
+    pub fn begin(section: Section, site: Site) -> Probe {
+        let observer = if IS_OBSERVED.load(Ordering::Relaxed) { OBSERVER.get() } else { None };
+        let begun = observer.map(|observer| (section, site, observer.on_begin()));
+        Probe { begun, _same_thread: PhantomData }
+    }
+}
+
+impl Drop for Probe {
+    #[inline]
+    fn drop(&mut self) {
+        if let Some((section, site, began)) = self.begun
+            && let Some(observer) = OBSERVER.get()
+        {
+            observer.on_end(section, site, began);
+        }
+    }
+}

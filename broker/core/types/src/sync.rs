@@ -1,0 +1,86 @@
+//! The locks of `parking_lot`, with a [`Probe`] for each hold. Use them for state that many connections share.
+
+use std::ops::{Deref, DerefMut};
+use std::panic::Location;
+
+use crate::probe::{Probe, Section};
+
+#[derive(Debug, Default)]
+pub struct Mutex<T>(parking_lot::Mutex<T>);
+
+#[derive(Debug, Default)]
+pub struct RwLock<T>(parking_lot::RwLock<T>);
+
+pub type MutexGuard<'a, T> = Held<parking_lot::MutexGuard<'a, T>>;
+pub type RwLockReadGuard<'a, T> = Held<parking_lot::RwLockReadGuard<'a, T>>;
+pub type RwLockWriteGuard<'a, T> = Held<parking_lot::RwLockWriteGuard<'a, T>>;
+
+/// Holds a lock until it is dropped.
+#[must_use]
+pub struct Held<G> {
+    /// Dropped first, so that no thread waits for the observer's report.
+    guard: G,
+    _probe: Probe,
+}
+
+impl<T> Mutex<T> {
+    pub const fn new(value: T) -> Mutex<T> {
+        Mutex(parking_lot::Mutex::new(value))
+    }
+
+    #[inline]
+    #[track_caller]
+    pub fn lock(&self) -> MutexGuard<'_, T> {
+        Held::new(self.0.lock())
+    }
+
+    pub fn get_mut(&mut self) -> &mut T {
+        self.0.get_mut()
+    }
+
+    pub fn into_inner(self) -> T {
+        self.0.into_inner()
+    }
+}
+
+impl<T> RwLock<T> {
+    pub const fn new(value: T) -> RwLock<T> {
+        RwLock(parking_lot::RwLock::new(value))
+    }
+
+    #[inline]
+    #[track_caller]
+    pub fn read(&self) -> RwLockReadGuard<'_, T> {
+        Held::new(self.0.read())
+    }
+
+    #[inline]
+    #[track_caller]
+    pub fn write(&self) -> RwLockWriteGuard<'_, T> {
+        Held::new(self.0.write())
+    }
+}
+
+impl<G> Held<G> {
+    #[inline]
+    #[track_caller]
+    fn new(guard: G) -> Held<G> {
+        Held { guard, _probe: Probe::begin(Section::Lock, Location::caller()) }
+    }
+}
+
+impl<G: Deref> Deref for Held<G> {
+    type Target = G::Target;
+
+    #[inline]
+    fn deref(&self) -> &G::Target {
+        &self.guard
+    }
+}
+
+impl<G: DerefMut> DerefMut for Held<G> {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut G::Target {
+        &mut self.guard
+    }
+}
