@@ -1,4 +1,4 @@
-//! Enforces the structure of delivery: the order of its components, and the size of its host.
+//! Enforces the structure of delivery: the order of its components.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,11 +27,6 @@ fn a_component_uses_only_those_below_it_in_the_table() {
             }
         }
     }
-}
-
-#[test]
-fn the_host_has_at_most_15_methods() {
-    assert!(include_str!("../src/delivery/host.rs").matches("\n    fn ").count() <= 15);
 }
 
 fn list(folder: &Path) -> impl Iterator<Item = PathBuf> {

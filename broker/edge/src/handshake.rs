@@ -473,7 +473,7 @@ where
             compression,
         );
         if let Some(first) = greeting {
-            socket.queue(Output::Message(&first));
+            socket.queue(Output::Message(&first, None));
         }
         Some(Recovered::Here(Box::new((Task::new(self.guard, socket), permits))))
     }

@@ -10,7 +10,7 @@ use posthorn_base::clock::epoch_ms_coarse;
 use posthorn_engine::sessions::tail::{MessagePreview, TailEventKind};
 use posthorn_session::{Session, Work};
 use posthorn_types::connection::frames::Incoming;
-use posthorn_types::connection::message::{Message, Volume};
+use posthorn_types::connection::message::{Message, Splice, Volume};
 use posthorn_types::connection::outbox::Position;
 use posthorn_types::connection::{Action, CloseCause, CloseFrame};
 use tokio::time::Sleep;
@@ -137,6 +137,8 @@ impl<T: Transport> Task<T> {
                 return Poll::Ready(None);
             }
             has_written = true;
+        } else {
+            self.socket.on_blocked(self.guard.handle.budget());
         }
         // Taken even while the client does not read, because the node may now read its socket again, or close it.
         let is_flushed = self.socket.is_flushed();
@@ -301,16 +303,16 @@ impl<T: Transport> Task<T> {
         }
     }
 
-    fn on_work(&mut self, now: Instant, Work { handled, messages, ping, close }: Work) {
+    fn on_work(&mut self, now: Instant, Work { handled, messages, splice, ping, close }: Work) {
         if let Some(handled) = handled {
             self.guard.machine.on_handled(now, handled);
         }
-        if !messages.is_empty() {
+        if let Some((last, others)) = messages.split_last() {
             self.guard.machine.on_sent(now);
             self.on_active();
             self.guard.gateway.metrics().edge.messages_sent.increment(messages.len() as u64);
-            self.show_sent(&messages);
-            messages.iter().for_each(|message| self.socket.queue(Output::Message(message)));
+            others.iter().for_each(|message| self.send(message, None));
+            self.send(last, splice.as_ref());
         }
         if ping.is_some() {
             self.ping(ping);
@@ -346,15 +348,12 @@ impl<T: Transport> Task<T> {
         }
     }
 
-    /// Shows sent messages to `posthorn tail`.
-    fn show_sent(&self, messages: &[Message]) {
-        if self.guard.handle.attachment.tails.is_on() {
-            for message in messages {
-                let sent =
-                    |with_payload| TailEventKind::Sent(MessagePreview::of(message, with_payload));
-                self.guard.handle.attachment.tails.show(sent);
-            }
-        }
+    fn send(&mut self, message: &Message, splice: Option<&Splice>) {
+        self.guard.handle.attachment.tails.show(|with_payload| {
+            let own = splice.map(|splice| splice.apply(message));
+            TailEventKind::Sent(MessagePreview::of(own.as_ref().unwrap_or(message), with_payload))
+        });
+        self.socket.queue(Output::Message(message, splice));
     }
 
     fn ping(&mut self, number: Option<u64>) {

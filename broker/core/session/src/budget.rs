@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use posthorn_types::connection::outbox::OutboxLimits;
-use posthorn_types::message::frame::SharedFrame;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::outbox::{Outbox, OutboxLimits};
 pub use posthorn_types::sum::Sum;
 
 use crate::resend::ResendLimits;
@@ -13,8 +13,8 @@ use crate::resend::ResendLimits;
 const MESSAGE_BYTES: u64 = 64;
 /// Any client may have this much queued, even when the total limit is reached. So slow clients cannot block the others.
 const ALLOWANCE_BYTES: u64 = 4096;
-/// A client with a reliable subprotocol is closed if its message has no room. While it has less than this waiting, it may
-/// use a reserve of a quarter beyond the total limit. So the clients that fill the node are closed first.
+/// A client misses a published message that has no room, or is closed. While it has less than this waiting, it may use a
+/// reserve of a quarter beyond the total limit. So the clients that fill the node are the first to suffer.
 const SMALL_BACKLOG_BYTES: u64 = 256 * 1024;
 
 /// Shared by all sessions of a node.
@@ -37,7 +37,7 @@ pub struct BudgetLimits {
 }
 
 /// A part of the budget, which is returned when this is dropped.
-pub(super) struct Charge {
+pub struct Charge {
     pub(super) budget: Arc<Budget>,
     bytes: u64,
 }
@@ -83,8 +83,8 @@ impl Budget {
         backlog + cost(1, bytes) <= ALLOWANCE_BYTES || self.limits.bytes_max.is_none_or(has_room)
     }
 
-    /// Like [`Budget::has_room`], for a reliable client. The payload is counted already.
-    pub(super) fn has_room_for_numbered(&self, bytes: usize, backlog: u64) -> bool {
+    /// Like [`Budget::has_room`], for a payload that is counted already. `bytes` is the client's share of it.
+    pub(super) fn has_room_for_charged(&self, bytes: usize, backlog: u64) -> bool {
         let reserve = |max| if backlog < SMALL_BACKLOG_BYTES { max / 4 } else { 0 };
         let has_room = |max: u64| self.bytes() <= max.saturating_add(reserve(max));
         backlog + cost(1, bytes) <= ALLOWANCE_BYTES || self.limits.bytes_max.is_none_or(has_room)
@@ -108,20 +108,21 @@ impl Budget {
         (outbox, ResendLimits { messages_max, bytes_max })
     }
 
-    /// The same frame, whose payload is counted until its last clone is dropped.
-    pub fn charge(self: &Arc<Budget>, frame: &SharedFrame) -> SharedFrame {
-        let (payload, mut charge) = (frame.message().payload.clone(), Charge::new(self));
-        charge.set(cost(0, payload.len()));
-        frame.with_payload(Bytes::from_owner(Charged { payload, _charge: charge }))
+    /// The same message, whose payload is counted until its last clone is dropped.
+    pub fn charge(self: &Arc<Budget>, message: Message) -> Message {
+        let mut charge = Charge::new(self);
+        charge.set(cost(0, message.payload.len()));
+        let payload = Bytes::from_owner(Charged { payload: message.payload, _charge: charge });
+        Message { payload, is_charged: true, ..message }
     }
 }
 
 impl Charge {
-    pub(super) fn new(budget: &Arc<Budget>) -> Charge {
+    pub fn new(budget: &Arc<Budget>) -> Charge {
         Charge { budget: budget.clone(), bytes: 0 }
     }
 
-    pub(super) fn set(&mut self, bytes: u64) {
+    pub fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
             self.budget.used.add(bytes.cast_signed() - self.bytes.cast_signed());
             self.bytes = bytes;
@@ -136,6 +137,11 @@ impl Drop for Charge {
 }
 
 impl Backlog {
+    pub(super) fn of<R>(outbox: &Outbox<R>) -> Backlog {
+        let own = cost(outbox.len(), outbox.uncharged_bytes());
+        Backlog { own, shared: (outbox.bytes() - outbox.uncharged_bytes()) as u64 }
+    }
+
     pub fn add(&mut self, other: Backlog) {
         self.own += other.own;
         self.shared = self.shared.max(other.shared);

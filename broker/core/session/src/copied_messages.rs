@@ -33,6 +33,8 @@ pub struct CopiedMessages {
     unnumbered_bytes: usize,
     /// The last message of each publisher and topic that did not fit, and when. It is missing until the owner numbers it.
     dropped: Vec<(PublicationId, Instant)>,
+    /// Since when the owner can number nothing. Messages do not age after that, however long the takeover waits for its turn.
+    ended_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -53,6 +55,7 @@ impl CopiedMessages {
             unnumbered: VecDeque::new(),
             unnumbered_bytes: 0,
             dropped: Vec::new(),
+            ended_at: None,
         }
     }
 
@@ -87,6 +90,10 @@ impl CopiedMessages {
     fn take_unnumbered(&mut self, index: usize) -> Option<Unnumbered> {
         let taken = self.unnumbered.remove(index)?;
         self.unnumbered_bytes -= taken.frame.bytes();
+        if self.unnumbered.is_empty() {
+            // Keeps idle copies small.
+            self.unnumbered = VecDeque::new();
+        }
         Some(taken)
     }
 
@@ -106,6 +113,7 @@ impl CopiedMessages {
         if self.received.has_received(now, id) {
             return;
         }
+        let now = self.ended_at.unwrap_or(now);
         while self.unnumbered.front().is_some_and(|first| !is_recent(now, first.since)) {
             self.take_unnumbered(0);
         }
@@ -120,9 +128,21 @@ impl CopiedMessages {
         self.unnumbered.push_back(Unnumbered { id, frame, expires_at, since: now });
     }
 
+    /// This node refuses the owner's further records.
+    pub fn on_last_record(&mut self, now: Instant) {
+        if self.ended_at.is_none() {
+            self.ended_at = Some(now);
+            // `received` may forget these before the takeover.
+            self.unnumbered.retain(|message| !self.received.has_received(now, message.id));
+            self.unnumbered_bytes =
+                self.unnumbered.iter().map(|message| message.frame.bytes()).sum();
+        }
+    }
+
     /// This node continues the connection. If too many messages are unacknowledged, the buffer cannot be recovered.
     pub fn take_over(mut self, now: Instant, limits: ResendLimits) -> (ResendBuffer, Received) {
-        let mut has_overflowed = self.dropped.iter().any(|(_, since)| is_recent(now, *since));
+        let ended_at = self.ended_at.unwrap_or(now);
+        let mut has_overflowed = self.dropped.iter().any(|(_, since)| is_recent(ended_at, *since));
         for Unnumbered { id, frame, expires_at, .. } in std::mem::take(&mut self.unnumbered) {
             if self.received.on_received(now, id) {
                 let pushed = self.numbered.push(now, limits, frame, expires_at);
@@ -188,6 +208,16 @@ mod tests {
             copy.on_numbered(now, LIMITS, MessageRecord { expires_at, ..record(number, None) });
             assert!(copy.size().0 <= LIMITS.messages_max, "{number}");
         }
+    }
+
+    #[test]
+    fn a_takeover_that_waits_for_minutes_loses_no_message() {
+        let (now, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
+        let later = now + UNNUMBERED_MAX * 3;
+        copy.on_published(now, LIMITS, id(1), (frame(), None));
+        copy.on_last_record(now);
+        copy.on_published(later, LIMITS, id(2), (frame(), None));
+        assert_eq!(copy.take_over(later, LIMITS).0.len(), 2);
     }
 
     #[test]

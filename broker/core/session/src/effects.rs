@@ -16,6 +16,8 @@ pub struct Effects<R> {
     pub answers: SmallVec<[(R, Answered); 1]>,
     /// The connection's task has work.
     pub wakes: bool,
+    /// Set by a caller that does the same for very many connections. Their tasks take turns when the records are confirmed.
+    pub is_for_many: bool,
 }
 
 pub struct ToStandby {
@@ -26,7 +28,13 @@ pub struct ToStandby {
 
 impl<R> Default for Effects<R> {
     fn default() -> Effects<R> {
-        Effects { records: SmallVec::new(), change: None, answers: SmallVec::new(), wakes: false }
+        Effects {
+            records: SmallVec::new(),
+            change: None,
+            answers: SmallVec::new(),
+            wakes: false,
+            is_for_many: false,
+        }
     }
 }
 

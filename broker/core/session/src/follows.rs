@@ -1,8 +1,10 @@
 //! How far a connection has come in the histories of its topics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use posthorn_types::connection::message::Splice;
+use posthorn_types::connection::outbox;
 use posthorn_types::message::history::{Position, Replay, Start};
 use posthorn_types::message::topic::{Audience, TopicId};
 use serde::{Deserialize, Serialize};
@@ -23,6 +25,8 @@ pub struct Follows {
     /// When [`CARRIED_MAX`] ends. It begins with the first message.
     carried_until: Option<Instant>,
     pub(super) early: Early,
+    /// The client's positions for shared messages in its outbox, in order.
+    pub(super) splices: VecDeque<(outbox::Position, Splice)>,
     pub(super) closing: Closing,
 }
 

@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use posthorn_types::connection::CloseCause;
-use posthorn_types::connection::message::{Message, Volume};
+use posthorn_types::connection::message::{COPIED_BYTES_MAX, Message, Splice, Volume};
 use posthorn_types::connection::outbox::{Outbox, Position, Progress, Unfinished};
 use posthorn_types::connection::recent::{Fingerprint, IdempotencyKey, PostKeys, Seen};
 use posthorn_types::limits::key_budget::KeyBudget;
@@ -93,6 +93,8 @@ pub struct Work {
     /// The volume of messages that backends have handled.
     pub handled: Option<Volume>,
     pub messages: SmallVec<[Message; 1]>,
+    /// Must be applied to the last message, which is too large to copy.
+    pub splice: Option<Splice>,
     /// A Ping to send directly after the messages.
     pub ping: Option<Position>,
     pub close: Option<CloseCause>,
@@ -122,7 +124,8 @@ impl<R> Session<R> {
             Role::Standby(standby) => (standby.messages.size().0, standby.unanswered.kept_bytes()),
         };
         let early = self.profile.follows().map_or(0, |follows| follows.early.cost());
-        self.charge.set(cost(self.outbox.len() + kept, self.outbox.bytes() + answers) + early);
+        self.charge
+            .set(cost(self.outbox.len() + kept, self.outbox.uncharged_bytes() + answers) + early);
     }
 
     /// Counts the idempotency keys in the node's budget for them. Call this after other calls.
@@ -183,7 +186,7 @@ impl<R> Session<R> {
         match (outgoing.encode(self.profile.encoding(), budget), &mut self.role, publication) {
             (Encoded::Plain(message), ..) if is_reachable => match position {
                 Some(position) => self.push_of_history(now, message, position),
-                None => self.push_plain(message, expires_at, out),
+                None => self.push_plain(message, outgoing.sharers, expires_at, out),
             }
             .map(Queued::At),
             (Encoded::Numbered(frame), Role::Owner(owner), _) => {
@@ -193,7 +196,8 @@ impl<R> Session<R> {
                 }
                 let record =
                     MessageRecord { number: 0, frame, expires_at, publication, key, position };
-                let message = owner::NewMessage { record, is_repeatable: outgoing.is_repeatable };
+                let Outgoing { is_repeatable, sharers, .. } = *outgoing;
+                let message = owner::NewMessage { record, is_repeatable, sharers };
                 let queued = owner.push(now, &mut self.outbox, budget, message, out);
                 if !owner.messages.is_recoverable() {
                     self.request_close(CloseCause::Unacknowledged, out);
@@ -212,6 +216,7 @@ impl<R> Session<R> {
     fn push_plain(
         &mut self,
         message: Message,
+        sharers: usize,
         expires_at: Option<Instant>,
         out: &mut Effects<R>,
     ) -> Result<Position, DeliverError> {
@@ -227,10 +232,12 @@ impl<R> Session<R> {
             }
             return Err(DeliverError::TooSlow);
         }
-        if !budget.has_room(bytes, cost(self.outbox.len(), self.outbox.bytes())) {
-            return Err(DeliverError::BUSY);
-        }
-        Ok(self.outbox.push_always(message, expires_at))
+        let backlog = Backlog::of(&self.outbox).bytes();
+        let has_room = match message.is_charged {
+            true => budget.has_room_for_charged(bytes / sharers, backlog),
+            false => budget.has_room(bytes, backlog),
+        };
+        has_room.then(|| self.outbox.push_always(message, expires_at)).ok_or(DeliverError::BUSY)
     }
 
     /// Answers the sender of a message that was just queued, once it has come this far.
@@ -254,10 +261,20 @@ impl<R> Session<R> {
         if self.is_reliable() { Queued::Held } else { Queued::At(self.outbox.last()) }
     }
 
-    /// The bytes that wait for the client, if this node owns the connection.
+    /// The bytes that wait for the client, if this node owns the connection or is about to.
     pub fn backlog(&self) -> Backlog {
-        let own = cost(self.outbox.len(), self.outbox.bytes());
-        self.owner().map_or(Backlog { own, shared: 0 }, |owner| owner.backlog(&self.outbox))
+        match &self.role {
+            Role::Simple => Backlog::of(&self.outbox),
+            Role::Owner(owner) => owner.backlog(&self.outbox),
+            Role::Standby(standby) => standby.backlog(),
+        }
+    }
+
+    /// Whether so much waits for the connection's task that further messages might have no room.
+    pub fn is_half_full(&self) -> bool {
+        let limits = self.charge.budget.limits.outbox;
+        let bytes = self.outbox.bytes() + self.owner().map_or(0, |owner| owner.unwritten.bytes());
+        bytes >= limits.bytes_max / 2 || self.outbox.len() >= limits.messages_max / 2
     }
 
     /// The client has received all numbered messages up to this one.
@@ -294,8 +311,15 @@ impl<R> Session<R> {
         let mut work = Work { handled: self.calls.take_handled(), ..Work::default() };
         let mut bytes = 0;
         while bytes < bytes_max
-            && let Some(message) = self.take_message(now)
+            && work.splice.is_none()
+            && let Some((mut message, splice)) = self.take_message(now)
         {
+            match splice {
+                Some(splice) if message.payload.len() <= COPIED_BYTES_MAX => {
+                    message = splice.apply(&message);
+                }
+                splice => work.splice = splice,
+            }
             bytes += message.payload.len();
             work.messages.push(message);
         }
@@ -303,19 +327,22 @@ impl<R> Session<R> {
         if bytes_max == 0 || self.outbox.is_empty() {
             work.close = self.take_close_request();
         }
-        let Work { handled, messages, ping, close } = &work;
+        let Work { handled, messages, ping, close, .. } = &work;
         let is_any = handled.is_some() || !messages.is_empty() || ping.is_some() || close.is_some();
         is_any.then_some(work)
     }
 
-    fn take_message(&mut self, now: Instant) -> Option<Message> {
-        let message = self.outbox.take(now);
-        let (Role::Owner(owner), Some(protocol)) = (&mut self.role, self.profile.protocol()) else {
-            return message;
+    fn take_message(&mut self, now: Instant) -> Option<(Message, Option<Splice>)> {
+        let (message, taken) = (self.outbox.take(now), self.outbox.taken());
+        let Role::Owner(owner) = &mut self.role else {
+            return Some((message?, self.profile.take_splice(taken)));
         };
-        let numbered = owner.unwritten.take(self.outbox.taken());
-        message
-            .map(|plain| numbered.map_or(plain, |(number, frame)| protocol.number(&frame, number)))
+        match (owner.unwritten.take(taken), message?) {
+            (Some((number, frame)), _) => {
+                Some((frame.message().clone(), self.profile.protocol()?.number(&frame, number)))
+            }
+            (None, plain) => Some((plain, None)),
+        }
     }
 
     pub fn take_close_request(&mut self) -> Option<CloseCause> {

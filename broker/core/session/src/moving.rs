@@ -86,6 +86,11 @@ impl<R> Session<R> {
             && !self.is_over()
     }
 
+    /// Whether it wants a standby, and none could continue it yet.
+    pub fn lacks_standby(&self) -> bool {
+        self.wants_standby() && !self.is_protected()
+    }
+
     pub fn needs_standby(&self) -> bool {
         self.wants_standby() && self.next_copy().is_some()
     }
@@ -129,6 +134,11 @@ impl<R> Session<R> {
         let requests = owner.unanswered.copy().map(|(own, state)| Record::Request(own, state));
         let records = [copy].into_iter().chain(messages).chain(requests).collect();
         owner.replication.get_or_insert_default().begin(standby, records, caller, out);
+    }
+
+    /// Sends a record without an effect. The standby refuses it if it has dropped its copy.
+    pub fn check_copy(&mut self, out: &mut Effects<R>) {
+        self.on_acknowledged(0, out);
     }
 
     /// Lets a former standby drop its copy, which publishes would otherwise count as a member.
@@ -248,7 +258,7 @@ impl<R> Session<R> {
         let kept = open.map(Unanswered::kept_bytes);
         let (bytes, budget) = (answer.payload.len(), &self.charge.budget);
         let queued = match kept {
-            _ if is_reachable => self.push_plain(answer.clone(), None, out).map(Some),
+            _ if is_reachable => self.push_plain(answer.clone(), 1, None, out).map(Some),
             None => Err(DeliverError::Gone),
             Some(kept) => {
                 let fits = kept + bytes <= budget.limits.protocol_outbox_bytes_max
@@ -329,6 +339,12 @@ impl<R> Session<R> {
         Some(standby.owner)
     }
 
+    /// When this copy got its last record. `None` once this node has begun to take it over.
+    pub fn copied_at(&self) -> Option<Instant> {
+        let Role::Standby(standby) = &self.role else { return None };
+        (!standby.is_taking_over).then_some(standby.copied_at)
+    }
+
     /// Applies a record of an owner, with its number. `None` if it is refused.
     pub fn on_record(
         &mut self,
@@ -350,9 +366,10 @@ impl<R> Session<R> {
     }
 
     /// Refuses all further records. False if the copy was dropped before.
-    pub fn begin_takeover(&mut self) -> bool {
+    pub fn begin_takeover(&mut self, now: Instant) -> bool {
         let Role::Standby(standby) = &mut self.role else { return false };
         standby.is_taking_over = true;
+        standby.messages.on_last_record(now);
         true
     }
 

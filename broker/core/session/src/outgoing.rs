@@ -1,18 +1,23 @@
 //! A message on its way into the queues of this node's clients.
+//!
+//! A published message is encoded once for each protocol, and each encoding counts once in the node's budget.
 
 use std::cell::{OnceCell, RefCell};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use posthorn_types::connection::message::Message;
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::post::{Body, Post, Source};
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::{Audience, Topic};
+use posthorn_types::sync::Mutex;
+use smallvec::SmallVec;
 
 use crate::budget::Budget;
 use crate::protocol::Protocol;
 
-/// It is encoded at most once for each protocol.
+/// It belongs to one thread.
 pub struct Outgoing<'p> {
     pub post: &'p Post,
     /// Absent if the message is for one connection.
@@ -20,11 +25,20 @@ pub struct Outgoing<'p> {
     pub publication: Option<PublicationId>,
     /// Whether its sender learns that it was rejected, and can repeat it for that client alone.
     pub(super) is_repeatable: bool,
-    plain: OnceCell<Message>,
+    /// About this many clients get it. At least 1.
+    pub(super) sharers: usize,
     kept: OnceCell<Arc<Post>>,
-    /// By the name of the protocol.
-    frames: RefCell<Vec<(&'static str, SharedFrame)>>,
+    frames: RefCell<Frames>,
+    encodings: Option<&'p Encodings>,
 }
+
+/// The encodings of one message, for all slices of its recipients.
+#[derive(Default)]
+pub struct Encodings(Mutex<Frames>);
+
+/// By the name of the protocol, which is empty for clients without one.
+#[derive(Default)]
+struct Frames(SmallVec<[(&'static str, SharedFrame); 1]>);
 
 /// The message for one client.
 pub(super) enum Encoded {
@@ -35,8 +49,16 @@ pub(super) enum Encoded {
 
 impl<'p> Outgoing<'p> {
     pub fn for_one(post: &'p Post) -> Outgoing<'p> {
-        let (plain, kept, frames) = (OnceCell::new(), OnceCell::new(), RefCell::default());
-        Outgoing { post, topic: None, publication: None, is_repeatable: true, plain, kept, frames }
+        Outgoing {
+            post,
+            topic: None,
+            publication: None,
+            is_repeatable: true,
+            sharers: 1,
+            kept: OnceCell::new(),
+            frames: RefCell::default(),
+            encodings: None,
+        }
     }
 
     /// A backend's reply to a message of the client.
@@ -55,37 +77,61 @@ impl<'p> Outgoing<'p> {
         Outgoing { topic: Some(topic), publication, is_repeatable, ..Outgoing::for_one(post) }
     }
 
+    /// For one of several clients. Without `encodings`, no other value has this message.
+    pub fn shared_by(self, sharers: usize, encodings: Option<&'p Encodings>) -> Outgoing<'p> {
+        Outgoing { sharers: sharers.max(1), encodings, ..self }
+    }
+
     /// One copy for all clients that keep the message for later.
     pub(super) fn to_keep(&self) -> Arc<Post> {
         self.kept.get_or_init(|| Arc::new(self.post.clone())).clone()
     }
 
     pub(super) fn encode(&self, protocol: Option<&dyn Protocol>, budget: &Arc<Budget>) -> Encoded {
-        let body = &self.post.body;
-        match protocol.filter(|_| !matches!(body, Body::Encoded(_))) {
-            None if self.topic.is_none() => Encoded::Plain(body.plain()),
-            None => Encoded::Plain(self.plain.get_or_init(|| body.plain().for_many()).clone()),
-            Some(protocol) => {
-                let mut frames = self.frames.borrow_mut();
-                let frame = match frames.iter().position(|(name, _)| *name == protocol.name()) {
-                    Some(known) => &frames[known].1,
-                    None => &frames.push_mut((protocol.name(), self.frame(protocol, budget))).1,
-                };
-                match protocol.is_reliable() {
-                    true => Encoded::Numbered(frame.clone()),
-                    false => Encoded::Plain(frame.message().clone()),
-                }
-            }
+        let protocol = protocol.filter(|_| !matches!(self.post.body, Body::Encoded(_)));
+        if protocol.is_none() && self.sharers == 1 {
+            return Encoded::Plain(self.post.body.plain());
+        }
+        let (name, encode) = (protocol.map_or("", Protocol::name), || self.frame(protocol, budget));
+        let mut frames = self.frames.borrow_mut();
+        let frame = frames.get(name, || match self.encodings {
+            Some(Encodings(all)) => all.lock().get(name, encode).clone().map(with_own_count),
+            None => encode(),
+        });
+        match protocol.is_some_and(Protocol::is_reliable) {
+            true => Encoded::Numbered(frame.clone()),
+            false => Encoded::Plain(frame.message().clone()),
         }
     }
 
-    fn frame(&self, protocol: &dyn Protocol, budget: &Arc<Budget>) -> SharedFrame {
+    fn frame(&self, protocol: Option<&dyn Protocol>, budget: &Arc<Budget>) -> SharedFrame {
         let from_user = self.post.from_user.as_deref();
         let source = match self.topic.map(|topic| &topic.audience) {
             Some(Audience::Group(group)) => Source::Group { group, from_user },
             Some(Audience::Everyone | Audience::User(_)) | None => Source::Server,
         };
-        let frame = protocol.encode(source, &self.post.body.content());
-        if protocol.is_reliable() { budget.charge(&frame) } else { frame }
+        let frame = match protocol {
+            Some(protocol) => protocol.encode(source, &self.post.body.content()),
+            None => SharedFrame::whole(self.post.body.plain().for_many()),
+        };
+        match self.sharers > 1 || protocol.is_some_and(Protocol::is_reliable) {
+            true => frame.map(|message| budget.charge(message)),
+            false => frame,
+        }
     }
+}
+
+impl Frames {
+    fn get(&mut self, name: &'static str, encode: impl FnOnce() -> SharedFrame) -> &SharedFrame {
+        let index = self.0.iter().position(|(known, _)| *known == name).unwrap_or_else(|| {
+            self.0.push((name, encode()));
+            self.0.len() - 1
+        });
+        &self.0[index].1
+    }
+}
+
+/// The same memory. Otherwise all threads would count their references to it in one cache line.
+fn with_own_count(message: Message) -> Message {
+    Message { payload: Bytes::from_owner(message.payload), ..message }
 }

@@ -66,6 +66,8 @@ pub(super) struct NewMessage {
     pub(super) record: MessageRecord,
     /// Whether its sender learns that it was rejected, and can repeat it for that client alone.
     pub(super) is_repeatable: bool,
+    /// The number of clients that share its payload.
+    pub(super) sharers: usize,
 }
 
 impl<R> Owner<R> {
@@ -80,7 +82,7 @@ impl<R> Owner<R> {
         now: Instant,
         outbox: &mut Outbox<R>,
         budget: &Budget,
-        NewMessage { record: mut message, is_repeatable }: NewMessage,
+        NewMessage { record: mut message, is_repeatable, sharers }: NewMessage,
         out: &mut Effects<R>,
     ) -> Result<Queued, DeliverError> {
         let MessageRecord { ref frame, expires_at, publication, .. } = message;
@@ -89,7 +91,7 @@ impl<R> Owner<R> {
             self.received.on_received(now, id);
             return Ok(Queued::Kept);
         }
-        match self.make_room(now, outbox, budget, frame.bytes()) {
+        match self.make_room(now, outbox, budget, frame.bytes(), sharers) {
             Ok(()) => (),
             Err(error) if is_repeatable => return Err(error),
             Err(_) => self.messages.overflow(),
@@ -119,6 +121,7 @@ impl<R> Owner<R> {
         outbox: &mut Outbox<R>,
         budget: &Budget,
         bytes: usize,
+        sharers: usize,
     ) -> Outcome {
         let limits = budget.numbered_limits();
         if !outbox.has_room(limits, self.unwritten.bytes() + bytes) {
@@ -128,7 +131,7 @@ impl<R> Owner<R> {
                 return Err(DeliverError::TooSlow);
             }
         }
-        let has_room = budget.has_room_for_numbered(bytes, self.backlog(outbox).bytes());
+        let has_room = budget.has_room_for_charged(bytes / sharers, self.backlog(outbox).bytes());
         has_room.then_some(()).ok_or(DeliverError::BUSY)
     }
 

@@ -5,6 +5,8 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use posthorn_types::connection::message::Splice;
+use posthorn_types::connection::outbox;
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::message::filter::{Fields, Filter};
 use posthorn_types::message::group_state::GroupStates;
@@ -36,6 +38,8 @@ pub struct Profile {
     pub is_visible: bool,
     /// The connection has ended, and joins no more topics.
     has_left: bool,
+    /// It has left some topic.
+    has_left_any: bool,
     /// The last copy is out of date.
     pub(super) is_changed: bool,
 }
@@ -118,6 +122,7 @@ impl Profile {
             events: 1,
             is_visible: false,
             has_left: false,
+            has_left_any: false,
             is_changed: false,
         }
     }
@@ -276,7 +281,24 @@ impl Profile {
         Ok(())
     }
 
+    /// Whether the connection has left an audience that it had joined.
+    pub fn has_left(&self, info: &ConnectionInfo, audience: &Audience) -> bool {
+        self.has_left_any
+            && match audience {
+                Audience::Group(name) => !self.groups().contains(name),
+                Audience::User(user) => self.has_left || self.user(info) != Some(user),
+                Audience::Everyone => self.has_left,
+            }
+    }
+
+    /// The client's positions for the message that it has taken from this place of its outbox.
+    pub(super) fn take_splice(&mut self, taken: outbox::Position) -> Option<Splice> {
+        let splices = &mut self.labels.as_mut()?.follows.as_mut()?.splices;
+        splices.pop_front_if(|(at, _)| *at == taken).map(|(_, splice)| splice)
+    }
+
     pub fn leave(&mut self, audience: &Audience) {
+        self.has_left_any = true;
         if self.follows().is_some() {
             self.follows_mut().remove(audience);
         }

@@ -1,7 +1,7 @@
 //! The seam between a session and the protocol that its client speaks.
 
 use posthorn_types::connection::CloseFrame;
-use posthorn_types::connection::message::Message;
+use posthorn_types::connection::message::{Message, Splice};
 use posthorn_types::message::content::Content;
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::history::Position;
@@ -20,7 +20,9 @@ pub trait Protocol: Sync {
     fn encode(&self, source: Source<'_>, content: &Content) -> SharedFrame;
 
     /// Adds the number of one reliable client.
-    fn number(&self, frame: &SharedFrame, number: u64) -> Message;
+    fn number(&self, _frame: &SharedFrame, _number: u64) -> Option<Splice> {
+        None
+    }
 
     /// Whether the client is told its position when it joins a topic with a history.
     fn shows_joins(&self) -> bool {
@@ -33,8 +35,8 @@ pub trait Protocol: Sync {
     }
 
     /// Adds the positions of one such client.
-    fn with_positions(&self, message: Message, _positions: &[Position]) -> Message {
-        message
+    fn positions(&self, _message: &Message, _positions: &[Position]) -> Option<Splice> {
+        None
     }
 
     /// A short answer to a request whose own answer is lost, or will never come.

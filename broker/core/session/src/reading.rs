@@ -26,6 +26,9 @@ use crate::effects::Effects;
 use crate::follows::Follow;
 use crate::outgoing::Outgoing;
 
+/// A larger message stays shared until it is written, although the client gets its own positions with it.
+const SPLICED_AT_ONCE_BYTES_MAX: usize = 2048;
+
 /// Messages that follow each other in a history.
 #[derive(Debug, Clone)]
 pub struct Page {
@@ -290,17 +293,24 @@ impl<R> Session<R> {
         mut message: Message,
         position: Position,
     ) -> Result<outbox::Position, DeliverError> {
-        if let Some(encoding) =
-            self.profile.encoding().filter(|encoding| encoding.has_one_position())
+        let encoding = self.profile.encoding().filter(|encoding| encoding.has_one_position());
+        let mut splice = encoding.and_then(|encoding| {
+            encoding.positions(&message, &self.profile.follows_mut().positions_with(now, position))
+        });
+        if let Some(splice) = splice.take_if(|_| message.payload.len() <= SPLICED_AT_ONCE_BYTES_MAX)
         {
-            let positions = self.profile.follows_mut().positions_with(now, position);
-            message = encoding.with_positions(message, &positions);
+            message = splice.apply(&message);
         }
-        let (budget, bytes) = (&self.charge.budget, message.payload.len());
-        let has_room = (self.outbox.is_empty()
-            || self.outbox.has_room(budget.history_limits().0, bytes))
-            && budget.has_room(bytes, cost(self.outbox.len(), self.outbox.bytes()));
-        has_room.then(|| self.outbox.push_always(message, None)).ok_or(DeliverError::TooSlow)
+        let budget = &self.charge.budget;
+        if !self.outbox.has_room(budget.history_limits().0, message.payload.len())
+            && !self.outbox.is_empty()
+            || !budget.has_room(message.payload.len(), cost(self.outbox.len(), self.outbox.bytes()))
+        {
+            return Err(DeliverError::TooSlow);
+        }
+        let at = self.outbox.push_always(message, None);
+        self.profile.follows_mut().splices.extend(splice.map(|splice| (at, splice)));
+        Ok(at)
     }
 
     fn follow(&mut self, topic: TopicId) -> Option<&mut Follow> {

@@ -71,7 +71,7 @@ pub struct MessageRecord {
 pub type Refused = Vec<(ConnectionId, u64)>;
 
 impl Record {
-    /// Whether the standby answers only when it has done what the record asks for. Such a record is sent alone.
+    /// Whether the standby answers only when it has done what the record asks for.
     pub fn is_awaited(&self) -> bool {
         match self {
             Record::Copy(_) | Record::State(_) | Record::HandOver | Record::End => true,

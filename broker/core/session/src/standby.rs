@@ -8,6 +8,7 @@ use posthorn_types::connection::recent::PostKeys;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::publication::Received;
 
+use crate::budget::{Backlog, cost};
 use crate::copied_messages::CopiedMessages;
 use crate::owner::{Owner, Queued};
 use crate::permit;
@@ -23,6 +24,8 @@ pub(super) struct Standby {
     pub(super) messages: CopiedMessages,
     pub(super) unanswered: Unanswered,
     pub(super) owner: NodeRun,
+    /// When the last record arrived.
+    pub(super) copied_at: Instant,
     /// The owner may act for the client until then.
     pub(super) promised_until: Instant,
     /// The owner has sent everything, including the number of its last event.
@@ -57,6 +60,7 @@ impl Standby {
             messages,
             unanswered: Unanswered::default(),
             owner,
+            copied_at: now,
             promised_until: now,
             is_handed_over: false,
             is_taking_over: false,
@@ -77,6 +81,7 @@ impl Standby {
         profile: &mut Profile,
         recent: &mut PostKeys<Queued>,
     ) -> Option<Applied> {
+        self.copied_at = now;
         match record {
             Record::Copy(_) => return None,
             Record::Message(message) => {
@@ -104,6 +109,12 @@ impl Standby {
             Record::End => return Some(Applied::Ended),
         }
         Some(Applied::Done)
+    }
+
+    /// The owner reports these messages for as long as it has the connection.
+    pub(super) fn backlog(&self) -> Backlog {
+        let (count, bytes) = if self.is_taking_over { self.messages.size() } else { (0, 0) };
+        Backlog { own: cost(count, 0), shared: bytes as u64 }
     }
 
     /// The client has no socket yet.

@@ -48,9 +48,11 @@ impl GroupQuery<'_> {
         partitions.for_each_size(|topic, size| add(topic, Some(size)));
         for (name, size) in &mut groups {
             let audience = Audience::Group(name.clone());
-            members.for_each(&Topic { api: api.into(), stage: stage.into(), audience }, |handle| {
-                size.connections += u64::from(handle.read(|session| !session.is_copy()));
-            });
+            members.of(&Topic { api: api.into(), stage: stage.into(), audience }).iter().for_each(
+                |handle| {
+                    size.connections += u64::from(handle.read(|session| !session.is_copy()));
+                },
+            );
         }
         groups
     }

@@ -33,7 +33,8 @@ pub type BoxThen<T> = Box<dyn FnOnce(T) + Send>;
 /// Gets the outcome of a command for one connection.
 pub type Responder = BoxThen<Answered>;
 
-/// A continuation is called after the method has returned. Only a request for another node may be refused at once.
+/// A continuation is called after the method has returned. Only a request for another node may be refused at once, and
+/// one that finds the lanes full always is.
 pub trait Host: Sized + Send + Sync + 'static {
     /// The host's own part of each connection.
     type Attachment: Send + Sync;
@@ -48,6 +49,9 @@ pub trait Host: Sized + Send + Sync + 'static {
     fn boot_time(&self) -> BootTime;
 
     fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static);
+
+    /// Continues a long piece of work on any thread, after sockets, timers and other tasks have had a turn.
+    fn later(&self, then: impl FnOnce() + Send + 'static);
 
     // ---- the cluster ----
 
@@ -83,16 +87,14 @@ pub trait Host: Sized + Send + Sync + 'static {
     /// `None` if the topic has no history.
     fn history(&self, topic: &Topic) -> Option<Rule>;
 
-    /// The connection's task has work. During a fan-out, the host may add it to `recipients` and wake it later.
+    /// The connection's task has work. With `recipients`, the host adds it to these instead of waking it now.
     fn wake(&self, handle: &Arc<Handle<Self>>, recipients: Option<&mut Self::Recipients>);
 
-    /// Ends a fan-out. `fullness` says how full the queues of its recipients are, from 0 to 1. Returns how far this node is behind.
-    fn wake_recipients(
-        &self,
-        topic: &Topic,
-        recipients: Self::Recipients,
-        fullness: f64,
-    ) -> Duration;
+    /// Wakes connections of an API a few at a time. Returns for how long earlier ones have been waiting.
+    fn wake_recipients(&self, api: &Arc<str>, recipients: Self::Recipients) -> Duration;
+
+    /// How much to slow a publisher. `fullness` says how full the queues of its recipients are, from 0 to 1.
+    fn publish_delay(&self, fullness: f64) -> Duration;
 
     /// `None` if this node holds no copy of such a connection.
     fn attach_copy(&self, info: &ConnectionInfo) -> Option<Self::Attachment>;
@@ -130,6 +132,8 @@ pub enum Event<'a, H: Host> {
     Protected(bool),
     /// This many connections should have a standby, but have had none since the previous report.
     Unprotected(usize),
+    /// This many connections have just lost their copy at this standby.
+    CopiesLost { standby: NodeRun, connections: usize, reason: &'static str },
     /// This node has this many copies.
     Copies(usize),
     /// This run begins to take over this many connections of evicted runs.

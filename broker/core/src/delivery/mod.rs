@@ -63,11 +63,13 @@ use crate::delivery::peers::{PeerEvent, Peers, decode_rpc};
 pub use crate::delivery::posts::{Location, Posts};
 pub use crate::delivery::publish::Publisher;
 use crate::delivery::publish::receiver::Receiver;
-pub use crate::delivery::settings::{FindProtocol, REVIEW_INTERVAL, Settings};
+pub use crate::delivery::settings::{FindProtocol, REVIEW_INTERVAL, SLICE, Settings};
 pub use crate::delivery::standby::Standbys;
 pub use crate::delivery::standby::copies::Copies;
 use crate::delivery::standby::fail_over::FailOver;
 use crate::delivery::standby::flush::Flushes;
+pub use crate::delivery::standby::leaving::Leaving;
+use crate::delivery::standby::repairs::Repairs;
 use crate::delivery::watches::Watches;
 
 /// The components of one node. Callers use the public ones directly, as in `delivery.posts.send(…)`.
@@ -81,6 +83,7 @@ pub struct Delivery<H: Host> {
     pub history: Arc<HistoryClient<H>>,
     pub standbys: Arc<Standbys<H>>,
     pub copies: Arc<Copies<H>>,
+    pub leaving: Arc<Leaving<H>>,
     pub commands: Arc<Commands<H>>,
     pub posts: Arc<Posts<H>>,
     pub publisher: Arc<Publisher<H>>,
@@ -88,6 +91,7 @@ pub struct Delivery<H: Host> {
     pub watches: Arc<Watches<H>>,
     peers: Arc<Peers<H>>,
     readers: Arc<Readers<H>>,
+    repairs: Arc<Repairs<H>>,
     flushes: Arc<Flushes<H>>,
     fail_over: Arc<FailOver<H>>,
     receiver: Arc<Receiver<H>>,
@@ -108,10 +112,10 @@ impl<H: Host> Delivery<H> {
             let (registry, members) = (local.registry.clone(), local.members.clone());
             let interest = Interest::new(&host, &members, &peers);
             let history = HistoryClient::new(&host, &peers, disk);
-            let readers = Readers::new(&host, &registry, &history);
-            let flushes = Flushes::new(&host, &peers);
+            let readers = Readers::new(&host, &local, &history);
+            let flushes = Flushes::new(&host, &peers, &local);
             let standbys = Standbys::new(&host, &peers, &local, &flushes);
-            let copies = Copies::new(&host, &peers, &local, &interest, &readers, find_protocol);
+            let copies = Copies::new(&host, &local, &interest, &readers, find_protocol);
             let fail_over = FailOver::new(&host, &peers, &local, &interest, &copies);
             let commands = Commands::new(&host, &local, &interest, &readers);
             let posts = Posts::new(&host, &peers, &registry, &copies, &commands, disk);
@@ -122,6 +126,8 @@ impl<H: Host> Delivery<H> {
                 Partitions::new(&host, &peers, &interest, &history, &publisher, history_bytes_max);
             let watches = Watches::new(&host, &peers, &members, &interest);
             Delivery {
+                leaving: Leaving::new(&host, &peers, &copies.by_id),
+                repairs: Repairs::new(&host, &peers, &local, &standbys),
                 host,
                 budget,
                 registry,
@@ -160,7 +166,9 @@ impl<H: Host> Delivery<H> {
                 then(PeerReply::Watch(self.watches.on_request(to, request.into_owned())));
             }
             PeerRequest::Records(owner, records) => {
-                self.copies.on_records(owner, records, |refused| then(PeerReply::Records(refused)));
+                self.copies.on_records(owner, records.into_owned(), |refused| {
+                    then(PeerReply::Records(refused))
+                });
             }
             PeerRequest::Flush(from) => {
                 self.flushes.on_flush(from, |is_done| then(PeerReply::Flush(is_done)));
@@ -178,12 +186,12 @@ impl<H: Host> Delivery<H> {
 
     /// Call this when a run joins or is evicted, when a pause ends, and every [`REVIEW_INTERVAL`].
     pub fn review(&self) {
-        self.standbys.review();
+        self.repairs.review();
         self.copies.review();
         self.interest.review();
         self.partitions.review();
         self.readers.review();
-        self.local.expire_keys(|| self.copies.handles());
+        self.local.review(&self.copies.by_id);
         self.watches.review();
     }
 
@@ -202,12 +210,12 @@ impl<H: Host> Delivery<H> {
         [
             ("connections", self.connections()),
             ("topics", self.members.topics()),
-            ("copies", self.copies.len()),
+            ("copies", self.copies.count()),
             ("bytes", self.budget.bytes() as usize),
             ("posts", self.posts.len()),
-            ("publishes", self.publisher.len()),
+            ("publishes", self.publisher.len() + self.local.rounds.len()),
             ("records", self.local.replicator.len()),
-            ("standbys", self.standbys.len()),
+            ("standbys", self.standbys.len() + self.repairs.len()),
             ("leases", self.interest.leases.len() + self.peers.monitor.len()),
             ("early joins", self.interest.early_joins.len()),
             (
@@ -230,7 +238,12 @@ impl<H: Host> Delivery<H> {
             Rpc::Announce(topics) => leases.on_announced(from, &topics.ids),
             _ if self.host.lease_status().run != Some(to) => return then(Verdict::Refused.into()),
             Rpc::Lease(()) => leases.grant(from),
-            Rpc::Leaving(()) => self.partitions.on_leaving(from),
+            Rpc::Leaving(()) => {
+                self.partitions.on_leaving(from);
+                if !self.repairs.on_leaving(from) {
+                    return then(Verdict::Refused.into());
+                }
+            }
             Rpc::Joined(joined) => return then(early_joins.on_joined(from, joined).into()),
             Rpc::Settle(()) => return early_joins.on_settle(from, to, then),
             Rpc::FailOver(request) => return self.fail_over.on_request(&request, then),

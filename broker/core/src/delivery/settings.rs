@@ -7,6 +7,8 @@ use posthorn_types::ids::{DiskId, NodeId};
 
 /// How often to call [`Delivery::review`](super::Delivery::review).
 pub const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Takes a fraction of a millisecond.
+pub const SLICE: usize = 256;
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum time for a node to answer a request for which it must change the directory.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -16,8 +18,14 @@ pub struct Settings {
     pub node: NodeId,
     /// A node that was replaced has a new data directory, and does not have its predecessor's connections.
     pub disk: DiskId,
-    /// Maximum time for a standby to confirm a message.
+    /// A standby fails if it confirms nothing for this long and is silent, or for five times as long.
     pub standby_timeout: Duration,
+    /// How long a connection waits for its client to return.
+    pub recovery_timeout: Duration,
+    /// The connections that one turn visits. All limits for paced work are multiples of it. A node has [`SLICE`].
+    pub slice: usize,
+    /// The number of threads that can work on one fan-out.
+    pub workers: usize,
     /// The memory for all histories at this node.
     pub history_bytes_max: u64,
     /// The memory for idempotency keys.

@@ -72,6 +72,9 @@ pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
         node: HERE.node,
         disk: DiskId(0),
         standby_timeout: Duration::from_secs(1),
+        recovery_timeout: Duration::from_secs(30),
+        slice: 8,
+        workers: 2,
         history_bytes_max: 1 << 20,
         key_bytes_max: 1 << 20,
         find_protocol: posthorn_session::encodings::named,
@@ -186,6 +189,10 @@ impl Host for TestHost {
         state.timers.push((state.elapsed + delay, Box::new(then)));
     }
 
+    fn later(&self, then: impl FnOnce() + Send + 'static) {
+        self.after(Duration::ZERO, then);
+    }
+
     fn lease_status(&self) -> LeaseStatus {
         LeaseStatus { run: Some(HERE), is_held: true, ..LeaseStatus::default() }
     }
@@ -236,7 +243,11 @@ impl Host for TestHost {
 
     fn wake(&self, _: &Arc<Handle<Self>>, _: Option<&mut ()>) {}
 
-    fn wake_recipients(&self, _: &Topic, (): (), _: f64) -> Duration {
+    fn wake_recipients(&self, _: &Arc<str>, (): ()) -> Duration {
+        Duration::ZERO
+    }
+
+    fn publish_delay(&self, _: f64) -> Duration {
         Duration::ZERO
     }
 

@@ -96,8 +96,13 @@ impl World {
         let machine = &mut self.machines[index];
         machine.disk = Some(disk);
         let identity = (NodeId(index as u32), disk.id);
-        machine.process =
-            Some(Process::new(identity, life, disk.incarnation, (boot, self.start + self.now)));
+        machine.process = Some(Process::new(
+            identity,
+            life,
+            disk.incarnation,
+            (boot, self.start + self.now),
+            self.slice,
+        ));
     }
 
     /// Creates a disk with a new Raft ID and an empty log.

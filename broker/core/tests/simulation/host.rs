@@ -122,6 +122,10 @@ impl Host for SimulatedHost {
         self.state(|state| state.after(delay, then));
     }
 
+    fn later(&self, then: impl FnOnce() + Send + 'static) {
+        self.after(Duration::ZERO, then);
+    }
+
     fn lease_status(&self) -> LeaseStatus {
         self.state(|state| state.standing)
     }
@@ -182,7 +186,11 @@ impl Host for SimulatedHost {
     // Tasks look for work in each step.
     fn wake(&self, _: &Arc<Handle>, _: Option<&mut ()>) {}
 
-    fn wake_recipients(&self, _: &Topic, (): (), _: f64) -> Duration {
+    fn wake_recipients(&self, _: &Arc<str>, (): ()) -> Duration {
+        Duration::ZERO
+    }
+
+    fn publish_delay(&self, _: f64) -> Duration {
         Duration::ZERO
     }
 
@@ -216,13 +224,14 @@ fn copy(request: PeerRequest<'_>) -> PeerRequest<'static> {
         PeerRequest::Connection(lent) => PeerRequest::Connection(Cow::Owned(lent.into_owned())),
         PeerRequest::Broadcast(lent) => PeerRequest::Broadcast(Cow::Owned(lent.into_owned())),
         PeerRequest::Watch(lent) => PeerRequest::Watch(Cow::Owned(lent.into_owned())),
-        PeerRequest::Records(owner, mut records) => {
+        PeerRequest::Records(owner, records) => {
+            let mut records = records.into_owned();
             for Numbered { record, .. } in &mut records {
                 let Record::Message(message) = record else { continue };
                 message.frame =
                     message.frame.with_payload(message.frame.message().payload.to_vec().into());
             }
-            PeerRequest::Records(owner, records)
+            PeerRequest::Records(owner, records.into())
         }
         PeerRequest::Flush(from) => PeerRequest::Flush(from),
         PeerRequest::Rpc(encoded) => PeerRequest::Rpc(encoded),

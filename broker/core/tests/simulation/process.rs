@@ -152,6 +152,7 @@ impl Process {
         life: u64,
         on_disk: Option<u32>,
         (boot, now): (BootTime, Instant),
+        slice: usize,
     ) -> Process {
         let state = Arc::new(Mutex::new(State::new(now)));
         let host = Arc::new(SimulatedHost(Arc::downgrade(&state)));
@@ -159,6 +160,9 @@ impl Process {
             node,
             disk,
             standby_timeout: Duration::from_millis(500),
+            recovery_timeout: Duration::from_secs(30),
+            slice,
+            workers: 2,
             history_bytes_max: 1 << 20,
             key_bytes_max: 1 << 20,
             find_protocol: posthorn_core::protocol::named,
@@ -375,7 +379,9 @@ impl Process {
 
     fn take_leave(&mut self, boot: BootTime, now: Instant, chance: u64, out: &mut Vec<Effect>) {
         let mut left = self.left();
-        left.unsettled += self.leave.as_ref().map_or(0, |_| self.delivery.partitions.hand_over());
+        left.unsettled += self.leave.as_ref().map_or(0, |_| {
+            self.delivery.partitions.hand_over() + self.delivery.leaving.hand_over_copies()
+        });
         let Some(leave) = &mut self.leave else { return };
         leave.machine.handle_timeout(now, left, chance);
         assert!(

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use posthorn_core::cluster::directory::{Applied, Command, Directory, VERSION_3};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::connection::{CloseCause, Verdict};
+use posthorn_core::delivery::SLICE;
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_core::message::outcome::{DeliverError, Reached};
 
@@ -78,6 +79,8 @@ pub(crate) struct World {
     pub(crate) peace: u64,
     /// One node fails at a time, and the members stay. So connections live longer, and move often.
     pub(crate) is_gentle: bool,
+    /// With small slices, a few connections are treated like those of a large node.
+    pub(crate) slice: usize,
     pub(crate) calm: bool,
     pub(crate) coverage: Coverage,
 }
@@ -155,6 +158,7 @@ impl World {
             histories: Histories::default(),
             visitors: BTreeMap::new(),
             is_shown,
+            slice: [SLICE, 2, 5][(seed % 3) as usize],
             calm: false,
             coverage: Coverage::default(),
         };

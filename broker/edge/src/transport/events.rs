@@ -3,22 +3,25 @@
 use std::future::poll_fn;
 use std::io::Write as _;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use posthorn_runtime::tls::TlsStream;
+use posthorn_session::budget::Budget;
 use posthorn_types::connection::frames::Incoming;
 use posthorn_types::connection::outbox::Position;
 use posthorn_types::connection::{CloseCause, CloseFrame};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 
+use crate::transport::write_queue::{WriteQueue, bytes_of};
 use crate::transport::{Input, Output, Transport};
 
 pub(crate) struct Events<S> {
     stream: S,
     framing: Framing,
-    unwritten: Vec<u8>,
+    unwritten: WriteQueue,
     is_flushed: bool,
     /// A Ping that counts as answered once it is written, and the last position that one had.
     is_pinged: bool,
@@ -60,13 +63,22 @@ impl Framing {
 
     /// An empty part ends the body.
     pub(crate) fn append(self, part: &[u8], body: &mut Vec<u8>) {
-        if self == Framing::UntilClosed {
-            return body.extend_from_slice(part);
-        }
-        // A vector has room.
-        let _ = write!(body, "{:x}\r\n", part.len());
+        self.begin_part(part.len(), body);
         body.extend_from_slice(part);
-        body.extend_from_slice(b"\r\n");
+        self.end_part(body);
+    }
+
+    fn begin_part(self, bytes: usize, body: &mut Vec<u8>) {
+        if self == Framing::Chunks {
+            // A vector has room.
+            let _ = write!(body, "{bytes:x}\r\n");
+        }
+    }
+
+    fn end_part(self, body: &mut Vec<u8>) {
+        if self == Framing::Chunks {
+            body.extend_from_slice(b"\r\n");
+        }
     }
 }
 
@@ -82,7 +94,7 @@ impl<S: OverTcp> Events<S> {
         Events {
             stream,
             framing,
-            unwritten: Vec::new(),
+            unwritten: WriteQueue::default(),
             is_flushed: true,
             is_pinged: false,
             position: 0,
@@ -95,19 +107,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for Events<S>
     fn queue(&mut self, output: Output<'_>) {
         match output {
             _ if self.is_closed => (),
-            Output::Message(message) if message.payload.is_empty() => (),
-            Output::Message(message) => self.framing.append(&message.payload, &mut self.unwritten),
+            Output::Message(message, _) if message.payload.is_empty() => (),
+            Output::Message(message, splice) => {
+                self.unwritten
+                    .append(|body| self.framing.begin_part(bytes_of(message, splice), body));
+                self.unwritten.append_payload(message, splice);
+                self.unwritten.append(|body| self.framing.end_part(body));
+            }
             Output::Ping(position) => {
                 // A comment, so that proxies see traffic.
-                self.framing.append(b":\n", &mut self.unwritten);
+                self.unwritten.append(|body| self.framing.append(b":\n", body));
                 (self.is_pinged, self.position) = (true, position.unwrap_or(self.position));
             }
             Output::Close(_) => {
-                self.framing.append(b"", &mut self.unwritten);
+                self.unwritten.append(|body| self.framing.append(b"", body));
                 self.is_closed = true;
             }
         }
         self.is_flushed = false;
+    }
+
+    fn on_blocked(&mut self, budget: &Arc<Budget>) {
+        self.unwritten.on_blocked(budget);
     }
 
     fn is_flushed(&self) -> bool {
@@ -115,14 +136,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for Events<S>
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseCause>> {
-        while !self.unwritten.is_empty() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.unwritten)) {
-                Ok(0) | Err(_) => return Poll::Ready(Err(CloseCause::Lost)),
-                Ok(written) => drop(self.unwritten.drain(..written)),
-            }
-        }
-        ready!(Pin::new(&mut self.stream).poll_flush(cx)).map_err(|_| CloseCause::Lost)?;
-        (self.unwritten, self.is_flushed) = (Vec::new(), true);
+        ready!(self.unwritten.poll_flush(cx, &mut self.stream))?;
+        self.is_flushed = true;
         Poll::Ready(Ok(()))
     }
 

@@ -3,12 +3,15 @@
 pub(super) mod compression;
 pub(super) mod events;
 pub(super) mod websocket;
+mod write_queue;
 
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
+use posthorn_session::budget::Budget;
 use posthorn_types::connection::frames::Incoming;
-use posthorn_types::connection::message::Message;
+use posthorn_types::connection::message::{Message, Splice};
 use posthorn_types::connection::outbox::Position;
 use posthorn_types::connection::{CloseCause, CloseFrame};
 
@@ -17,7 +20,7 @@ pub(super) type Input = Result<Incoming, CloseCause>;
 
 #[derive(Clone, Copy)]
 pub(super) enum Output<'o> {
-    Message(&'o Message),
+    Message(&'o Message, Option<&'o Splice>),
     /// Asks for a sign of life. If it has a position, the client's answer returns it.
     Ping(Option<Position>),
     /// Nothing follows it.
@@ -32,6 +35,9 @@ pub(super) trait Transport: Send + 'static {
     fn is_flushed(&self) -> bool;
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseCause>>;
+
+    /// The kernel takes no more. The rest counts in the budget until it is written.
+    fn on_blocked(&mut self, budget: &Arc<Budget>);
 
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<Input>;
 

@@ -3,7 +3,7 @@
 //! One task reads and writes, so the two directions need no wakers of their own. Buffers belong to the thread, and a
 //! connection has none while it is idle.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,27 +11,26 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
+use posthorn_session::budget::Budget;
 use posthorn_types::connection::frames::{
     self, Decompress, FrameFault, FrameLimits, FrameReader, Incoming,
 };
+use posthorn_types::connection::message::{Message, Splice};
 use posthorn_types::connection::outbox::Position;
 use posthorn_types::connection::{CloseCause, CloseFrame};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::transport::compression::Compression;
+use crate::transport::write_queue::{WriteQueue, bytes_of};
 use crate::transport::{Input, Output, Transport};
 
 const READ_BUFFER_BYTES: usize = 16 * 1024;
-/// A thread keeps no larger buffer for writing.
-const WRITE_BUFFER_BYTES_MAX: usize = 32 * 1024;
 /// Pongs that the kernel has not taken yet. Above this limit nothing is read, so that a client that
 /// sends Pings without reading cannot fill the memory.
 const UNWRITTEN_PONGS_MAX: u8 = 1;
 
 thread_local! {
     static READ_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BUFFER_BYTES].into());
-    /// For the next connection that writes.
-    static WRITE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// Limits for what a client sends.
@@ -52,7 +51,7 @@ pub(crate) struct WebSocket<S> {
     /// Frames that arrived together with the last one. Boxed, because an idle connection has none.
     unread: Option<Box<Bytes>>,
     /// Frames that the kernel has not taken yet.
-    unwritten: Vec<u8>,
+    unwritten: WriteQueue,
     unwritten_pongs: u8,
     is_flushed: bool,
     has_sent_close: bool,
@@ -72,7 +71,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
             reader: FrameReader::default(),
             compression,
             unread: (!early.is_empty()).then(|| Box::new(early.into())),
-            unwritten: Vec::new(),
+            unwritten: WriteQueue::default(),
             unwritten_pongs: 0,
             is_flushed: true,
             has_sent_close: false,
@@ -107,6 +106,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
         Ok(incoming)
     }
 
+    fn queue_message(&mut self, message: &Message, splice: Option<&Splice>) {
+        if let Some(splice) = splice.filter(|_| !matches!(self.compression, Compression::None)) {
+            return self.queue_message(&splice.apply(message), None);
+        }
+        let compressed = self.compression.compress(message).map(|payload| {
+            // The clones of a message share this result, and it is smaller than the payload that was charged.
+            let is_charged = message.is_charged && matches!(self.compression, Compression::Message);
+            Message { is_charged, ..Message::new(message.kind, payload) }
+        });
+        let message = compressed.as_ref().unwrap_or(message);
+        self.queue_with(|buffer| {
+            frames::begin_message(
+                buffer,
+                message.kind,
+                compressed.is_some(),
+                bytes_of(message, splice),
+            );
+        });
+        self.unwritten.append_payload(message, splice);
+    }
+
     fn queue_close(&mut self, frame: Option<&CloseFrame>) {
         self.queue_with(|buffer| frames::write_close(buffer, frame));
         self.has_sent_close = true;
@@ -117,10 +137,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
         if self.has_sent_close {
             return;
         }
-        if self.unwritten.capacity() == 0 {
-            self.unwritten = WRITE_BUFFER.take();
-        }
-        write(&mut self.unwritten);
+        self.unwritten.append(write);
         self.is_flushed = false;
     }
 
@@ -140,13 +157,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> WebSocket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for WebSocket<S> {
     fn queue(&mut self, output: Output<'_>) {
         match output {
-            Output::Message(message) => {
-                let compressed = self.compression.compress(message);
-                let payload = compressed.as_ref().unwrap_or(&message.payload);
-                self.queue_with(|buffer| {
-                    frames::write_message(buffer, message.kind, compressed.is_some(), payload);
-                });
-            }
+            Output::Message(..) if self.has_sent_close => (),
+            Output::Message(message, splice) => self.queue_message(message, splice),
             Output::Ping(number) => {
                 let payload = number.map(Position::to_be_bytes);
                 let payload = payload.as_ref().map_or(&[][..], |payload| payload);
@@ -156,24 +168,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for WebSocket
         }
     }
 
+    fn on_blocked(&mut self, budget: &Arc<Budget>) {
+        self.unwritten.on_blocked(budget);
+    }
+
     fn is_flushed(&self) -> bool {
         self.is_flushed
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseCause>> {
-        while !self.unwritten.is_empty() {
-            let written = Pin::new(&mut self.stream).poll_write(cx, &self.unwritten);
-            match ready!(written) {
-                Ok(0) | Err(_) => return Poll::Ready(Err(CloseCause::Lost)),
-                Ok(written) if written == self.unwritten.len() => self.unwritten.clear(),
-                Ok(written) => drop(self.unwritten.drain(..written)),
-            }
-        }
-        ready!(Pin::new(&mut self.stream).poll_flush(cx)).map_err(|_| CloseCause::Lost)?;
-        let buffer = std::mem::take(&mut self.unwritten);
-        if (1..=WRITE_BUFFER_BYTES_MAX).contains(&buffer.capacity()) {
-            WRITE_BUFFER.set(buffer);
-        }
+        ready!(self.unwritten.poll_flush(cx, &mut self.stream))?;
         self.unwritten_pongs = 0;
         self.is_flushed = true;
         Poll::Ready(Ok(()))

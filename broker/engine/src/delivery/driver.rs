@@ -1,5 +1,6 @@
 //! Gives the core's delivery this node's clock, log, fabric and tasks. It makes no decisions.
 
+use std::panic::Location;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -28,8 +29,9 @@ use posthorn_types::message::command::ConnectionRequest;
 use posthorn_types::message::history::Rule;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::topic::Topic;
+use posthorn_types::probe::{Probe, Section};
 use tokio::sync::mpsc;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::delivery::pacer::{Pacer, Recipients};
 use crate::delivery::wire::{answers, records};
@@ -53,6 +55,7 @@ pub struct Driver {
     /// Bounded by the number of copies.
     taken_over: mpsc::UnboundedSender<Arc<Handle<Driver>>>,
     runtime: Batches,
+    workers: tokio::runtime::Handle,
 }
 
 type OnGroup = dyn Fn(&Arc<Handle<Driver>>, &str, bool) + Send + Sync;
@@ -76,6 +79,7 @@ impl Driver {
             pacer: Arc::default(),
             taken_over,
             runtime: Batches::current(),
+            workers: tokio::runtime::Handle::current(),
         };
         (driver, receiver)
     }
@@ -177,6 +181,7 @@ impl Host for Driver {
         boot_now()
     }
 
+    #[track_caller]
     fn after(&self, delay: Duration, then: impl FnOnce() + Send + 'static) {
         match delay.is_zero() {
             true => self.runtime.spawn(async { then() }),
@@ -185,6 +190,16 @@ impl Host for Driver {
                 then();
             }),
         }
+    }
+
+    #[track_caller]
+    fn later(&self, then: impl FnOnce() + Send + 'static) {
+        let site = Location::caller();
+        self.workers.spawn(async move {
+            tokio::task::yield_now().await;
+            let _probe = Probe::begin(Section::Poll, site);
+            then();
+        });
     }
 
     fn lease_status(&self) -> LeaseStatus {
@@ -203,6 +218,7 @@ impl Host for Driver {
         self.consensus.registrar().change(run, change)
     }
 
+    #[track_caller]
     fn when_committed(&self, run: NodeRun, change: Option<ChangeNumber>, then: impl Then<bool>) {
         let committed = self.consensus.registrar().committed(run, change);
         self.runtime.spawn(async { then(committed.await) });
@@ -276,15 +292,13 @@ impl Host for Driver {
         }
     }
 
-    fn wake_recipients(
-        &self,
-        topic: &Topic,
-        recipients: Recipients<Driver>,
-        fullness: f64,
-    ) -> Duration {
+    fn wake_recipients(&self, api: &Arc<str>, recipients: Recipients<Driver>) -> Duration {
+        self.pacer.wake(api, recipients, &self.workers)
+    }
+
+    fn publish_delay(&self, fullness: f64) -> Duration {
         let fullness = if self.load.is_short_of_memory() { 1.0 } else { fullness };
-        let busy = self.load.delay() + FULL_DELAY.mul_f64(fullness * fullness);
-        self.pacer.wake(&topic.api, recipients) + busy
+        self.load.delay() + FULL_DELAY.mul_f64(fullness * fullness)
     }
 
     fn attach_copy(&self, info: &ConnectionInfo) -> Option<Attachment> {
@@ -324,6 +338,9 @@ impl Host for Driver {
             }
             Event::Trimmed => self.metrics.publishes.history_trims.increment(1),
             Event::Missed(gap) => self.metrics.publishes.history_gaps.at(gap.into()).increment(1),
+            Event::CopiesLost { standby, connections, reason } => {
+                warn!(connections, %standby, reason, "connections have lost their standby");
+            }
             Event::Orphans(run, connections) => {
                 info!(connections, %run, "taking over connections of dead runs");
             }

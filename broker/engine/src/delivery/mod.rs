@@ -12,9 +12,9 @@ pub mod wire;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use posthorn_core::delivery::REVIEW_INTERVAL;
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::BoxThen;
+use posthorn_core::delivery::{REVIEW_INTERVAL, SLICE};
 use tokio::sync::oneshot;
 
 use crate::delivery::driver::Driver;
@@ -30,6 +30,19 @@ pub fn later<T: Send + 'static, C: FnOnce(BoxThen<T>)>(
     let (sender, receiver) = oneshot::channel();
     call(Box::new(|result| drop(sender.send(result))));
     async { receiver.await.ok() }
+}
+
+/// Visits all connections of this node, and lets other tasks run after each slice.
+pub async fn for_each_connection(
+    delivery: &Delivery,
+    mut visit: impl FnMut(Arc<ConnectionHandle>),
+) {
+    for (count, handle) in (1..).zip(delivery.registry.iter()) {
+        visit(handle);
+        if count % SLICE == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
 }
 
 /// Fails requests to runs that were evicted, and lets `delivery` replace them. Never returns.

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use crate::delivery::presence::{Presence, Share, WATCHES_MAX};
-use crate::delivery::{ConnectionHandle, Delivery};
+use crate::delivery::{ConnectionHandle, Delivery, later};
 
 const USERS_MAX: usize = 1000;
 const USER_BYTES_MAX: usize = 32 * 1024;
@@ -125,8 +125,11 @@ impl Online {
             }
             if !new.is_empty() {
                 let is_reader = self.readers_of(topic);
-                let is_due = |id, profile: &Profile| new.contains(&id) && is_reader(profile);
-                self.delivery.local.notify(topic, Notice::OnlineUnknown, is_due);
+                let is_due = move |id, profile: &Profile| new.contains(&id) && is_reader(profile);
+                later(|then| {
+                    self.delivery.local.notify(topic, Notice::OnlineUnknown, is_due, then)
+                })
+                .await;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
             permit = reserve();
@@ -155,7 +158,7 @@ impl Online {
                 return Some(());
             }
             let Some(members) = watch.members() else { continue };
-            let mut pause = PAUSE_MIN + PAUSE_PER_MEMBER * members.len() as u32;
+            let pause = PAUSE_MIN + PAUSE_PER_MEMBER * members.len() as u32;
             let listed = members.into_iter().filter(|member| !member.is_unlisted);
             let all: BTreeSet<_> = listed.filter_map(|member| member.user).collect();
             let (count, mut bytes) = (all.len(), 0);
@@ -166,16 +169,13 @@ impl Online {
             let users: Vec<_> = all.into_iter().take(USERS_MAX).take_while(fits).collect();
             let has_changed = shown.replace((users.clone(), count)) != Some((users.clone(), count));
             let is_reader = self.readers_of(topic);
-            self.delivery.local.notify(
-                topic,
-                Notice::Online { users: &users, count },
-                |id, profile| {
-                    let is_due = (has_changed || new.contains(&id)) && is_reader(profile);
-                    pause += PAUSE_PER_BYTE * if is_due { bytes as u32 } else { 0 };
-                    is_due
-                },
-            );
-            tokio::time::sleep(pause).await;
+            let is_due = move |id, profile: &Profile| {
+                (has_changed || new.contains(&id)) && is_reader(profile)
+            };
+            let notice = Notice::Online { users: &users, count };
+            let told =
+                later(|then| self.delivery.local.notify(topic, notice, is_due, then)).await?;
+            tokio::time::sleep(pause + PAUSE_PER_BYTE * bytes as u32 * told).await;
         }
     }
 
@@ -190,9 +190,9 @@ impl Online {
     }
 
     /// Tells the members that get the list from the others.
-    fn readers_of<'t>(&self, topic: &'t Topic) -> impl Fn(&Profile) -> bool + use<'t> {
-        let default = self.default_role(topic);
-        move |profile| matches!(&topic.audience, Audience::Group(name) if gets_list(profile, name, default))
+    fn readers_of(&self, topic: &Topic) -> impl Fn(&Profile) -> bool + use<> {
+        let (default, audience) = (self.default_role(topic), topic.audience.clone());
+        move |profile| matches!(&audience, Audience::Group(name) if gets_list(profile, name, default))
     }
 
     /// Forgets the group, unless its stage still names it, and a member here gets the list or has just joined.

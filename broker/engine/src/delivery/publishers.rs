@@ -7,7 +7,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_cluster::directory::Directory;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::host::BoxThen;
@@ -15,6 +14,7 @@ use posthorn_core::delivery::owner_check::OwnerCheck;
 use posthorn_routing::stages::request_record::set_connection;
 use posthorn_runtime::load::Load;
 use posthorn_runtime::telemetry::{GaugeGuard, SpanKind, TraceSpan};
+use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::limits::publish_window::{PublishWindow, Ticket, WINDOW, cost};
 use posthorn_types::limits::topic_sizes::TopicSizes;
@@ -23,6 +23,7 @@ use posthorn_types::message::content::Content;
 use posthorn_types::message::outcome::{Answered, DeliverError, Reached};
 use posthorn_types::message::post::{Body, Post};
 use posthorn_types::message::topic::{Audience, TopicId};
+use posthorn_types::sync::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::delivery::ConnectionHandle;
@@ -188,7 +189,7 @@ impl Publishers {
         let mut state = self.state.lock();
         let is_full = state.windows.get_mut(&api).is_some_and(|window| !window.has_room(now));
         // A topic of unknown size must not pass as a small one.
-        let waits = is_full && !state.sizes.knows(topic) && !publish.is_for_user();
+        let waits = is_full && state.sizes.last(topic).is_none() && !publish.is_for_user();
         let cost = if waits { Some(WINDOW) } else { self.cost_of(&mut state.sizes, now, &publish) };
         if !state.windows.contains_key(&api) {
             // Callers may name any API.
@@ -196,7 +197,7 @@ impl Publishers {
         }
         let window = state.windows.entry(api.clone()).or_default();
         if !is_paused && window.admits(now, sender, cost) {
-            let charge = cost.map(|cost| window.charge(now, cost));
+            let charge = cost.map(|cost| window.charge(now, cost, publish.progress()));
             drop(state);
             return self.begin(publish, charge);
         }
@@ -226,6 +227,9 @@ impl Publishers {
                 let Some(window) = windows.get_mut(&api) else { return };
                 if now >= checked_at + LATE_INTERVAL {
                     checked_at = now;
+                    if self.delivery.publisher.has_silent_peer() {
+                        window.on_silent_node();
+                    }
                     late = window
                         .take_late(..=Sender::Backends(TopicId(u64::MAX)), |(publish, _)| {
                             publish.is_late(now)
@@ -233,7 +237,8 @@ impl Publishers {
                 }
                 if !is_paused && let Some((publish, _)) = window.take_next(now) {
                     let cost = self.cost_of(sizes, now, &publish);
-                    next = Some((publish, cost.map(|cost| window.charge(now, cost))));
+                    let charge = cost.map(|cost| window.charge(now, cost, publish.progress()));
+                    next = Some((publish, charge));
                 }
                 !window.has_queues()
             };
@@ -257,26 +262,38 @@ impl Publishers {
         match sizes.estimate(now, publish.topic) {
             Some(members) => cost(members),
             None if publish.is_for_user() => cost(1),
+            // The answer is late for another reason than the size.
+            None if self.delivery.publisher.has_silent_peer() => cost(sizes.last(publish.topic)?),
             // A few may begin before the size is known.
             None => {
-                cost(self.consensus.replica().read(Directory::len)).map(|cost| cost.min(WINDOW / 8))
+                let guess = cost(self.consensus.replica().read(Directory::len));
+                guess.map(|cost| cost.min(WINDOW / 8)).max(cost(sizes.last(publish.topic)?))
             }
         }
     }
 
     fn begin(self: &Arc<Publishers>, publish: Publish, charge: Option<Ticket>) {
         let Publish { request, topic, payload_bytes, publisher, respond, received_at } = publish;
-        let (publishers, api) = (self.clone(), request.topic.api.clone());
+        let (publishers, api, began_at) = (self.clone(), request.topic.api.clone(), Instant::now());
+        let awaits_nodes =
+            request.command.post().is_some_and(|post| post.progress == Progress::Accepted);
         let respond = move |reached: Result<Reached, DeliverError>| {
             let (mut state, now) = (publishers.state.lock(), Instant::now());
-            let Reached { members_seen, busy, .. } =
+            let Reached { mut members_seen, mut busy, nodes_unknown, .. } =
                 *reached.as_ref().unwrap_or(&Reached::default());
             if reached.as_ref().is_ok_and(|reached| reached.nodes_unknown == 0) {
                 state.sizes.on_reached(now, topic, members_seen);
+            } else if nodes_unknown > 0
+                && awaits_nodes
+                && !publishers.delivery.publisher.has_silent_peer()
+            {
+                // That node is still at work, perhaps for as long again.
+                members_seen = members_seen.max(state.sizes.last(topic).unwrap_or(0));
+                busy = busy.max(now - began_at);
             }
             if let Some(cost) = cost(members_seen, payload_bytes, charge.is_some()) {
                 let window = state.windows.entry(api).or_default();
-                let ticket = charge.unwrap_or_else(|| window.charge(now, cost));
+                let ticket = charge.unwrap_or_else(|| window.charge(now, cost, Progress::Accepted));
                 window.on_answered(now, ticket, cost, busy);
                 publishers.answered.notify_waiters();
             }
@@ -333,6 +350,10 @@ impl Publisher {
 }
 
 impl Publish {
+    fn progress(&self) -> Progress {
+        self.request.command.post().map_or(Progress::Accepted, |post| post.progress)
+    }
+
     fn is_for_user(&self) -> bool {
         matches!(self.request.topic.audience, Audience::User(_))
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::count_limit::CountPermit;
+use posthorn_session::Session;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
 use posthorn_types::ids::ConnectionId;
@@ -18,7 +19,7 @@ use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
 use crate::backends::protocols::Protocols;
 use crate::delivery::online::Online;
-use crate::delivery::{ConnectionHandle, Delivery, later};
+use crate::delivery::{ConnectionHandle, Delivery, for_each_connection, later};
 use crate::sessions::tail::TailEventKind;
 
 /// Time between two checks whether all connections have ended.
@@ -74,6 +75,9 @@ impl Clients {
     pub fn on_recovered(&self, handle: &Arc<ConnectionHandle>, now: Instant) {
         handle.attachment.tails.show(|_| TailEventKind::Recovered);
         handle.with(|session, _| session.resume(now));
+        if handle.read(Session::needs_standby) {
+            self.delivery.standbys.keep_standby(handle);
+        }
         if let Some(recovery) = &handle.attachment.recovery {
             recovery.returned_at_ms.store(epoch_ms(), Ordering::Relaxed);
         }
@@ -172,8 +176,8 @@ impl Clients {
     }
 
     /// Starts to close all connections of this node.
-    pub fn close_all(&self, cause: &CloseCause) {
-        self.delivery.registry.iter().for_each(|handle| _ = handle.close(cause.clone()));
+    pub async fn close_all(&self, cause: &CloseCause) {
+        for_each_connection(&self.delivery, |handle| _ = handle.close(cause.clone())).await;
     }
 
     /// Closes a connection of this node, which is drained. Returns false if it has ended or is already closing.
@@ -187,7 +191,7 @@ impl Clients {
     /// Closes all connections of this node, and waits until they have ended or `time_max` has passed. Returns how many
     /// are left.
     pub async fn close_all_within(&self, time_max: Duration, cause: &CloseCause) -> usize {
-        self.close_all(cause);
+        self.close_all(cause).await;
         let ended = async {
             while self.delivery.connections() > 0 {
                 tokio::time::sleep(CHECK_INTERVAL).await;
@@ -198,8 +202,8 @@ impl Clients {
         self.delivery.connections()
     }
 
-    /// The connections of this node, in no particular order.
-    pub fn connection_ids(&self) -> Vec<ConnectionId> {
-        self.delivery.registry.iter().map(|handle| handle.info.connection).collect()
+    /// The connections of this node, in no particular order. They are read as the iterator advances.
+    pub fn connection_ids(&self) -> impl Iterator<Item = ConnectionId> + use<> {
+        self.delivery.registry.iter().map(|handle| handle.info.connection)
     }
 }

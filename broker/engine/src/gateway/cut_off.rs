@@ -15,7 +15,7 @@ use posthorn_types::connection::CloseCause;
 use posthorn_types::ids::NodeRun;
 use tracing::warn;
 
-use crate::delivery::{ConnectionHandle, Delivery};
+use crate::delivery::{ConnectionHandle, Delivery, for_each_connection};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REACH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,11 +37,12 @@ impl CutOff {
         let mut ready = self.delivery.host.consensus.watch_ready();
         while ready.wait_for(|is_ready| !is_ready).await.is_ok() {
             // Tasks that have stopped reading now read on, to answer Pings.
-            for handle in self.delivery.registry.iter() {
+            let wake = |handle: Arc<ConnectionHandle>| {
                 if handle.read(|session| session.calls.in_flight()) > 0 {
                     handle.attachment.waker.wake();
                 }
-            }
+            };
+            for_each_connection(&self.delivery, wake).await;
             let sending_away = async {
                 tokio::time::sleep(after).await;
                 loop {
@@ -64,8 +65,9 @@ impl CutOff {
     }
 
     async fn send_away(&self) {
-        let registry = &self.delivery.registry;
-        let standbys = registry.iter().filter_map(|handle| self.standby_of(&handle)).collect();
+        let mut standbys = BTreeSet::new();
+        for_each_connection(&self.delivery, |handle| standbys.extend(self.standby_of(&handle)))
+            .await;
         // A standby that answers would also report an eviction.
         let mut unreachable = self.unreachable(standbys).await;
         if !unreachable.is_empty() && self.reaches_half().await {
@@ -78,11 +80,12 @@ impl CutOff {
                 "sending clients to standbys that this node cannot reach"
             );
         }
-        for handle in registry.iter() {
+        let close = |handle: Arc<ConnectionHandle>| {
             if self.is_cut_off(&handle) && !handle.read(Session::is_suspended) {
                 handle.close(CloseCause::CutOff);
             }
-        }
+        };
+        for_each_connection(&self.delivery, close).await;
     }
 
     /// If so, the silent nodes are the ones that are cut off or down, and clients would find no standby.

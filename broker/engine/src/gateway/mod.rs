@@ -18,7 +18,7 @@ use posthorn_base::striped_sum::StripedSum;
 use posthorn_cluster::drain::Phase;
 use posthorn_config::node::{EdgeSettings, SlowClients};
 use posthorn_consensus::{Consensus, LeaseState};
-use posthorn_core::delivery::Settings;
+use posthorn_core::delivery::{SLICE, Settings};
 use posthorn_fabric::Fabric;
 use posthorn_routing::stages::Stages;
 use posthorn_runtime::load::Load;
@@ -74,7 +74,7 @@ pub struct Limits {
     pub hub_reply_bytes_max: usize,
     /// How long a failing `$disconnect` call is repeated.
     pub disconnect_retry_max: Duration,
-    /// Maximum time for a standby to confirm a message.
+    /// How long a silent standby may confirm nothing.
     pub standby_timeout: Duration,
     pub history_bytes_max: u64,
     pub key_bytes_max: u64,
@@ -102,6 +102,9 @@ impl Gateway {
             node: consensus.node(),
             disk: consensus.disk(),
             standby_timeout,
+            recovery_timeout: edge.recovery_timeout_s.0,
+            slice: SLICE,
+            workers: tokio::runtime::Handle::current().metrics().num_workers(),
             history_bytes_max,
             key_bytes_max,
             find_protocol: posthorn_session::encodings::named,
@@ -231,6 +234,16 @@ impl Gateway {
     /// Call this again and again during a drain. Returns how much other nodes still have to take.
     pub fn hand_over_histories(&self) -> usize {
         self.delivery.partitions.hand_over()
+    }
+
+    /// The same for the copies of other nodes' connections.
+    pub fn hand_over_copies(&self) -> usize {
+        self.delivery.leaving.hand_over_copies()
+    }
+
+    /// The number of other nodes' connections for which this node is the standby.
+    pub fn copies(&self) -> usize {
+        self.delivery.copies.count()
     }
 
     /// Number of this node's own connections that have ended and whose `$disconnect` call is not finished.

@@ -72,6 +72,13 @@ impl ReturningClients {
 
     /// Synchronizes the replica first, unless the connection is here or, if `replica_may_do`, the replica knows where it is.
     pub async fn find(&self, id: ConnectionId, scope: &Scope, replica_may_do: bool) -> Whereabouts {
+        if self.delivery.copies.is_arriving(id) {
+            // Ahead of the connections whose clients are still away.
+            let taken_over = later(|then| self.delivery.copies.take_over(id, then));
+            if tokio::time::timeout(RELAY_TIMEOUT, taken_over).await.is_err() {
+                return Whereabouts::Unknown;
+            }
+        }
         match self.find_now(id, scope) {
             Some(found @ Whereabouts::Here(_)) => return found,
             Some(found @ Whereabouts::At { .. }) if replica_may_do => return found,

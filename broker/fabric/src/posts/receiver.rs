@@ -185,7 +185,7 @@ impl ReceiverTask {
             match self.next_event().await {
                 Event::Attach(Some(attach)) => self.on_attach(attach).await,
                 Event::Answered => self.on_answered(),
-                Event::Stream(StreamEvent::Read) => self.on_read(),
+                Event::Stream(StreamEvent::Read) => self.on_read().await,
                 Event::Stream(StreamEvent::Written(bytes)) => {
                     self.sessions
                         .common
@@ -278,8 +278,8 @@ impl ReceiverTask {
         }
     }
 
-    fn on_read(&mut self) {
-        if let Err(LaneBroken(reason)) = self.take_records() {
+    async fn on_read(&mut self) {
+        if let Err(LaneBroken(reason)) = self.take_records().await {
             tracing::warn!(target: LOG_TARGET, node = %self.from.node, reason, "a peer violated the protocol of a lane");
             self.sessions.common.metrics.lanes_broken.increment(1);
             self.detach(CloseCode::Broken);
@@ -288,7 +288,7 @@ impl ReceiverTask {
         }
     }
 
-    fn take_records(&mut self) -> Result<(), LaneBroken> {
+    async fn take_records(&mut self) -> Result<(), LaneBroken> {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         let metrics = &self.sessions.common.metrics;
         metrics.lane_bytes.at(Direction::Received).increment(stream.take_read() as u64);
@@ -298,6 +298,8 @@ impl ReceiverTask {
             frames += 1;
             let reply = Reply::new(sequence, self.answer_bytes_max, self.answers.clone());
             self.sessions.service.on_frame(&self.from, frame, reply);
+            // One read may bring many frames with work for hundreds of connections each.
+            take_turns().await;
         }
         metrics.frames.at(Direction::Received).increment(frames);
         Ok(())

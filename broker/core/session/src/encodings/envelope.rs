@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use posthorn_types::connection::CloseFrame;
-use posthorn_types::connection::message::Message;
+use posthorn_types::connection::message::{Message, Splice};
 use posthorn_types::message::content::{Content, DataType};
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::history::Position;
@@ -78,10 +78,6 @@ impl Protocol for Envelope {
         SharedFrame::whole(Message::text(text).for_many())
     }
 
-    fn number(&self, frame: &SharedFrame, _number: u64) -> Message {
-        frame.message().clone()
-    }
-
     fn shows_joins(&self) -> bool {
         true
     }
@@ -90,14 +86,13 @@ impl Protocol for Envelope {
         *self != Envelope::Json
     }
 
-    fn with_positions(&self, message: Message, positions: &[Position]) -> Message {
-        let end = message.payload.windows(2).position(|pair| pair == b"\n\n");
-        let (Some(end), [_, others @ ..]) = (end.filter(|_| positions.len() > 1), positions) else {
-            return message;
-        };
+    fn positions(&self, message: &Message, positions: &[Position]) -> Option<Splice> {
+        let others = positions.get(1..).filter(|others| !others.is_empty())?;
         let others = others.iter().fold(String::new(), |all, position| format!("{all},{position}"));
-        let (first, rest) = message.payload.split_at(end);
-        Message::new(message.kind, [first, others.as_bytes(), rest].concat())
+        // The ID is near the end, and no line of data looks like it.
+        let id = 1 + message.payload.windows(5).rposition(|bytes| bytes == b"\nid: ")?;
+        let end = id + message.payload[id..].iter().position(|byte| *byte == b'\n')?;
+        Some(Splice { replaced: end..end, own: others.into_bytes() })
     }
 
     fn closing_message(&self, frame: &CloseFrame) -> Option<Message> {
@@ -170,7 +165,10 @@ mod tests {
         let mark = Some(Mark { position: own, is_last: true });
         let content = Content { mark, ..Content::new(DataType::Binary, "\n\n") };
         let frame = Envelope::Event.encode(Source::Group { group: "g", from_user: None }, &content);
-        let message = Envelope::Event.with_positions(frame.message().clone(), &[own, other]);
+        let message = Envelope::Event
+            .positions(frame.message(), &[own, other])
+            .unwrap()
+            .apply(frame.message());
         assert_eq!(
             text(&message),
             format!("event: binary\ndata: Cgo=\nid: {own},{other}\n\nevent: end\ndata: g\n\n")

@@ -123,10 +123,10 @@ impl<H: Host> Joining<H> {
         if before.as_deref() == Some(user) {
             return None;
         }
+        handle.with(|session, _| session.profile.set_user(user));
         if let Some(before) = before {
             self.commands.local.members.leave(handle, Audience::User(before.into()));
         }
-        handle.with(|session, _| session.profile.set_user(user));
         (!user.is_empty()).then(|| Audience::User(user.into()))
     }
 }

@@ -8,7 +8,7 @@ fn a_join_takes_effect_at_once_and_is_answered_after_its_commit() {
     let (node, results) = (node(&[HERE]), Results::new());
     let then = results.map(|answered: Answered| answered.map(drop));
     node.commands.change(&open(&node, 1, "room"), &Change::join(vec!["hall".into()]), then);
-    assert_eq!((node.members.list(&group("hall")).len(), results.take()), (1, vec![]));
+    assert_eq!((node.members.list(&group("hall")).count(), results.take()), (1, vec![]));
     node.host.pass_ms(0);
     assert_eq!(results.take(), [Ok(())]);
 }

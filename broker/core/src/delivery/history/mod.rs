@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_cluster::assignments::{Assignment, VERSION, partition_of};
 use posthorn_cluster::placement::mix;
 use posthorn_session::reading::Page;
@@ -24,6 +23,7 @@ use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::history::{Gap, HistoryError, Position, Retention, Start};
 use posthorn_types::message::outcome::{DeliverError, Outcome, Reached};
 use posthorn_types::message::topic::Topic;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::history::placement::Candidates;
 use crate::delivery::host::{BoxThen, Host, Then};

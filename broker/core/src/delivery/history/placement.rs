@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_cluster::assignments::PartitionId;
 use posthorn_cluster::placement;
 use posthorn_types::ids::NodeRun;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::Host;
 use crate::delivery::peers::Peers;

@@ -2,23 +2,23 @@
 //!
 //! Connections at the same position share a read, if it has not been sent yet. Only then does it bring all that they have missed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_cluster::assignments::{PartitionId, partition_of};
 use posthorn_session::Session;
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::outgoing::{Encodings, Outgoing};
 use posthorn_session::reading::{Due, Next, Page, PageRead};
 use posthorn_types::message::history::Start;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::history::HistoryClient;
 use crate::delivery::host::{Event, Host, Then};
+use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
-use crate::delivery::local::registry::Registry;
 use crate::delivery::settings::{CHANGE_TIMEOUT, RETRY_PAUSE};
 use crate::delivery::tally::Tally;
 
@@ -32,7 +32,7 @@ const WAIT_MAX: Duration = Duration::from_millis(320);
 /// The reads for this node's connections.
 pub(crate) struct Readers<H: Host> {
     host: Arc<H>,
-    registry: Arc<Registry<H>>,
+    local: Arc<Local<H>>,
     history: Arc<HistoryClient<H>>,
     state: Mutex<State<H>>,
 }
@@ -52,16 +52,25 @@ struct Reader<H: Host> {
     join: Option<(Tally<Outcome>, Instant)>,
 }
 
+/// A page on its way to the readers that have shared its read.
+struct SharedPage {
+    topic: Topic,
+    start: Start,
+    page: Page,
+    encodings: Vec<Encodings>,
+    sharers: usize,
+}
+
 impl<H: Host> Readers<H> {
     pub(crate) fn new(
         host: &Arc<H>,
-        registry: &Arc<Registry<H>>,
+        local: &Arc<Local<H>>,
         history: &Arc<HistoryClient<H>>,
     ) -> Arc<Self> {
         let (waiting, order, terms) = Default::default();
         Arc::new(Readers {
             host: host.clone(),
-            registry: registry.clone(),
+            local: local.clone(),
             history: history.clone(),
             state: Mutex::new(State { waiting, order, reading: 0, terms }),
         })
@@ -124,10 +133,12 @@ impl<H: Host> Readers<H> {
         let has_changed = |id: &PartitionId| {
             terms.get(id).is_some_and(|now| now != before.get(id).unwrap_or(&Some(1)))
         };
-        if terms.keys().any(has_changed) {
-            for handle in self.registry.iter() {
-                self.read_again(&handle, |topic| has_changed(&partition_of(topic)));
-            }
+        let changed: BTreeSet<_> = terms.keys().copied().filter(has_changed).collect();
+        if !changed.is_empty() {
+            let this = self.clone();
+            self.local.slices.for_each(self.local.registry.iter(), move |handle| {
+                this.read_again(&handle, |topic| changed.contains(&partition_of(topic)));
+            });
         }
     }
 
@@ -167,7 +178,15 @@ impl<H: Host> Readers<H> {
                     move |page| {
                         this.state.lock().reading -= 1;
                         match page {
-                            Ok(page) => this.on_page(&topic, start, &page, readers),
+                            Ok(page) => {
+                                let encodings =
+                                    page.messages.iter().map(|_| Encodings::default()).collect();
+                                let sharers = readers.len();
+                                this.on_page(
+                                    SharedPage { topic, start, page, encodings, sharers },
+                                    readers,
+                                );
+                            }
                             Err(error) => this.on_read_failed(topic, error, readers),
                         }
                         this.send_reads();
@@ -177,15 +196,22 @@ impl<H: Host> Readers<H> {
         }
     }
 
-    fn on_page(
-        self: &Arc<Self>,
-        topic: &Topic,
-        start: Start,
-        page: &Page,
-        readers: Vec<Reader<H>>,
-    ) {
-        let outgoing: Vec<_> =
-            page.messages.iter().map(|(post, _)| Outgoing::for_topic(post, topic, None)).collect();
+    fn on_page(self: &Arc<Self>, shared: SharedPage, mut readers: Vec<Reader<H>>) {
+        let count = self.local.slices.size.div_ceil(1 + shared.page.messages.len() / 8);
+        self.queue_page(&shared, readers.split_off(readers.len().saturating_sub(count)));
+        if !readers.is_empty() {
+            let this = self.clone();
+            self.local.paced.next(Box::new(move |()| this.on_page(shared, readers)));
+        }
+    }
+
+    fn queue_page(self: &Arc<Self>, shared: &SharedPage, readers: Vec<Reader<H>>) {
+        let SharedPage { ref topic, start, ref page, ref encodings, sharers } = *shared;
+        let messages = page.messages.iter().zip(encodings).map(|((post, _), encodings)| {
+            Outgoing::for_topic(post, topic, None)
+                .shared_by(sharers, Some(encodings).filter(|_| sharers > 1))
+        });
+        let outgoing: Vec<_> = messages.collect();
         let (now, mut again) = (self.host.now(), Vec::new());
         for mut reader in readers {
             let handle = reader.handle.clone();
@@ -227,6 +253,11 @@ impl<H: Host> Readers<H> {
         error: DeliverError,
         mut readers: Vec<Reader<H>>,
     ) {
+        if readers.len() > self.local.slices.size {
+            let (this, topic, mut rest) = (self.clone(), topic.clone(), readers);
+            readers = rest.split_off(rest.len() - self.local.slices.size);
+            self.host.later(move || this.on_read_failed(topic, error, rest));
+        }
         if let DeliverError::History(_) = error {
             // The settings have changed.
             for mut reader in readers {

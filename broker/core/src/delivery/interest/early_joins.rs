@@ -13,11 +13,11 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use posthorn_cluster::directory::VERSION_3;
 use posthorn_cluster::update_batcher::ChangeNumber;
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::topic::TopicId;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::interest::publisher_leases::PublisherLeases;

@@ -12,13 +12,13 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use posthorn_cluster::assignments::VERSION;
 use posthorn_cluster::liveness::BootTime;
 use posthorn_cluster::pacing::ASKED_RUNS_MAX;
 use posthorn_cluster::update_batcher::ChangeNumber;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::topic::TopicId;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::local::topic_members::Members;

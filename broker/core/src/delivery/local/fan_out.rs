@@ -1,12 +1,11 @@
 //! Queues a published message for this node's members of its topic, including copies.
 //!
-//! * The message is queued before the call returns, which keeps the order.
+//! * The members may come in several slices, on several threads.
 //! * A publish with a known idempotency key is not queued again. Connections that were elsewhere at the first attempt
 //!   remember their keys themselves.
 
-use std::mem;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use posthorn_session::Session;
 use posthorn_session::budget::Backlog;
@@ -15,115 +14,184 @@ use posthorn_session::outgoing::Outgoing;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached};
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Event, Host, Responder};
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::keys::{FirstAttempt, fingerprint};
+use crate::delivery::local::wakes::Wakes;
 use crate::delivery::peers::request::Total;
 use crate::delivery::tally::Tally;
 
 /// One publish at this node.
-struct FanOut<'f> {
-    now: Instant,
-    request: &'f AudienceRequest,
-    outgoing: &'f Outgoing<'f>,
+pub(crate) struct FanOut {
+    arrived_at: Instant,
+    key: Option<u64>,
     /// Set if this is a repetition.
     first: Option<FirstAttempt>,
-    tally: Tally<Reached>,
+    /// With the number of members that have refused the first attempt, if this is a repetition.
+    tally: Tally<(Reached, u64)>,
+    sum: Mutex<Sum>,
+}
+
+#[derive(Default)]
+struct Sum {
     reached: Reached,
     /// Members that stay open without the message.
     refused: u64,
+    backlog: Backlog,
+    /// The part for clients without a socket.
+    absent: Backlog,
 }
 
-/// Returns the members that have found a gap in the topic's history, and need a reader. `takeovers` counts the connections
-/// that this node has taken over so far.
-#[must_use]
-pub(crate) fn fan_out<H: Host>(
-    local: &Local<H>,
-    request: &AudienceRequest,
-    outgoing: &Outgoing<'_>,
-    takeovers: impl FnOnce() -> u64,
-    then: BoxThen<Total>,
-) -> Vec<Arc<Handle<H>>> {
-    let (now, topic, body) = (local.host.now(), &request.topic, &outgoing.post.body);
-    let key = outgoing.publication.and_then(|id| id.key);
-    let mut first = None;
-    if let Some(key) = key {
-        let fingerprint = fingerprint(request, outgoing.post);
-        let attempt = FirstAttempt { fingerprint, takeovers: takeovers(), rejected: 0 };
-        first = local.keys.on_attempt(now, &topic.api, key, attempt);
-        if first.is_some_and(|first| first.fingerprint != fingerprint) {
-            then(Err(DeliverError::KeyReused));
-            return Vec::new();
-        }
-    }
-    let mut observer = None;
-    local.host.on_event(Event::FanOut { request, observer: &mut observer });
-    let tally = Tally::new(Reached::default(), move |mut reached: Reached| {
-        let rejected = first.map_or(0, |first| first.rejected.min(reached.accepted));
-        (reached.accepted, reached.rejected) =
-            (reached.accepted - rejected, reached.rejected + rejected);
-        observer.into_iter().for_each(|observer| observer(reached.clone()));
-        then(Ok(reached));
-    });
-    let mut fan_out =
-        FanOut { now, request, outgoing, first, tally, reached: Reached::default(), refused: 0 };
-    let (mut backlog, mut recipients, mut lagging) =
-        (Backlog::default(), H::Recipients::default(), Vec::new());
-    local.members.for_each(topic, |handle| {
-        fan_out.reached.members_seen += 1;
-        let wakes = handle.with(|session, out| {
-            if body.mark().is_some() {
-                lagging.extend(
-                    fan_out.queue_from_history(handle, session, out).then(|| handle.clone()),
-                );
-            } else if is_for(request, handle, session) {
-                backlog.add(session.backlog());
-                fan_out.queue(handle, session, out);
+struct Slice<'s> {
+    fan_out: &'s FanOut,
+    request: &'s AudienceRequest,
+    outgoing: &'s Outgoing<'s>,
+    sum: Sum,
+}
+
+impl FanOut {
+    /// `None` if `then` has got an error. `takeovers` counts the connections that this node has taken over so far.
+    pub(crate) fn begin<H: Host>(
+        local: &Local<H>,
+        request: &AudienceRequest,
+        outgoing: &Outgoing<'_>,
+        takeovers: impl FnOnce() -> u64,
+        then: BoxThen<Total>,
+    ) -> Option<FanOut> {
+        let (now, key) = (local.host.now(), outgoing.publication.and_then(|id| id.key));
+        let mut first = None;
+        if let Some(key) = key {
+            let fingerprint = fingerprint(request, outgoing.post);
+            let attempt = FirstAttempt { fingerprint, takeovers: takeovers(), rejected: 0 };
+            first = local.keys.on_attempt(now, &request.topic.api, key, attempt);
+            if first.is_some_and(|first| first.fingerprint != fingerprint) {
+                then(Err(DeliverError::KeyReused));
+                return None;
             }
-            mem::take(&mut out.wakes)
-        });
-        if wakes {
-            local.host.wake(handle, Some(&mut recipients));
         }
-    });
-    let FanOut { tally, mut reached, refused, .. } = fan_out;
-    if let (Some(key), None, 1..) = (key, first, refused) {
-        local.keys.on_rejected(now, &topic.api, key, refused);
+        let mut observer = None;
+        local.host.on_event(Event::FanOut { request, observer: &mut observer });
+        let tally = Tally::new(Default::default(), |(mut reached, refused): (Reached, u64)| {
+            let refused = refused.min(reached.accepted);
+            (reached.accepted, reached.rejected) =
+                (reached.accepted - refused, reached.rejected + refused);
+            observer.into_iter().for_each(|observer| observer(reached.clone()));
+            then(Ok(reached));
+        });
+        Some(FanOut { arrived_at: now, key, first, tally, sum: Mutex::default() })
     }
-    let fullness = local.budget.fullness(backlog.bytes());
-    reached.busy = local.host.wake_recipients(topic, recipients, fullness);
-    tally.add(|sum| sum.add(reached));
-    lagging
+
+    /// Returns the members that have found a gap in the topic's history, and need a reader.
+    #[must_use]
+    pub(crate) fn queue<'m, H: Host>(
+        &self,
+        request: &AudienceRequest,
+        outgoing: &Outgoing<'_>,
+        members: impl Iterator<Item = &'m Arc<Handle<H>>>,
+        wakes: &mut Wakes<H>,
+    ) -> Vec<Arc<Handle<H>>> {
+        let mut slice = Slice { fan_out: self, request, outgoing, sum: Sum::default() };
+        let (is_of_history, mut lagging) = (outgoing.post.body.mark().is_some(), Vec::new());
+        for handle in members {
+            slice.sum.reached.members_seen += 1;
+            wakes.with(handle, |session, out| {
+                if session.profile.has_left(&handle.info, &request.topic.audience) {
+                    return;
+                }
+                if is_of_history {
+                    lagging.extend(
+                        slice.queue_from_history(handle, session, out).then(|| handle.clone()),
+                    );
+                } else if is_for(request, handle, session) {
+                    slice.sum.count_backlog(session);
+                    slice.queue(handle, session, out);
+                }
+            });
+        }
+        self.sum.lock().add(slice.sum);
+        lagging
+    }
+
+    /// Holds the answer back while the standbys are behind.
+    pub(crate) fn wait_for_standbys<H: Host>(&self, local: &Local<H>) {
+        let tally = self.tally.split();
+        local.backlog.wait(|()| tally.finish()).into_iter().for_each(|finish| finish(()));
+    }
+
+    /// Answers the publisher. This node is `behind` by this much with the work for the members.
+    pub(crate) fn finish<H: Host>(self, local: &Local<H>, api: &Arc<str>, behind: Duration) {
+        let Sum { mut reached, refused, backlog, absent } = self.sum.into_inner();
+        let mut refused_before = 0;
+        match (self.key, self.first) {
+            (Some(key), None) if refused > 0 => {
+                local.keys.with(self.arrived_at, api, key, |first| first.rejected = refused);
+            }
+            // The first attempt may have been in progress when this one arrived.
+            (Some(key), Some(_)) => {
+                local.keys.with(self.arrived_at, api, key, |first| refused_before = first.rejected);
+            }
+            _ => (),
+        }
+        reached.busy = behind + local.host.publish_delay(local.budget.fullness(backlog.bytes()));
+        if absent.bytes() > 0 {
+            // The memory must last until these clients have returned, or their time is over.
+            reached.busy +=
+                local.recovery_timeout.mul_f64(local.budget.fullness(absent.bytes()).powi(3));
+        }
+        self.tally.add(|sum| {
+            sum.0.add(reached);
+            sum.1 = refused_before;
+        });
+    }
 }
 
-impl FanOut<'_> {
+impl Sum {
+    fn count_backlog(&mut self, session: &Session<Responder>) {
+        let backlog = session.backlog();
+        self.backlog.add(backlog);
+        if session.is_suspended() || session.is_copy() {
+            self.absent.add(backlog);
+        }
+    }
+
+    fn add(&mut self, other: Sum) {
+        self.reached.add(other.reached);
+        self.refused += other.refused;
+        self.backlog.add(other.backlog);
+        self.absent.add(other.absent);
+    }
+}
+
+impl Slice<'_> {
     fn queue<H: Host>(
         &mut self,
         handle: &Handle<H>,
         session: &mut Session<Responder>,
         out: &mut Effects<Responder>,
     ) {
-        let (now, outgoing, progress) = (self.now, self.outgoing, self.outgoing.post.progress);
-        session.copied_from().into_iter().for_each(|owner| self.reached.count_copy(owner));
+        let (now, outgoing, progress) =
+            (self.fan_out.arrived_at, self.outgoing, self.outgoing.post.progress);
+        session.copied_from().into_iter().for_each(|owner| self.sum.reached.count_copies(owner, 1));
         let has_it = !session.is_over()
-            && self.first.is_some_and(|first| session.takeover() <= first.takeovers);
+            && self.fan_out.first.is_some_and(|first| session.takeover() <= first.takeovers);
         if progress == Progress::Accepted || session.is_over() {
             let outcome =
                 if has_it { Ok(()) } else { handle.queue(session, out, now, outgoing, None) };
-            self.reached.closed +=
+            self.sum.reached.closed +=
                 u64::from(outcome == Err(DeliverError::TooSlow) && session.is_over());
-            self.refused += u64::from(is_refusal(outcome, session));
-            return self.reached.count(outcome);
+            self.sum.refused += u64::from(is_refusal(outcome, session));
+            return self.sum.reached.count(outcome);
         }
-        let tally = self.tally.split();
-        let sender = Box::new(|answer: Answered| tally.add(|sum| sum.count(answer.map(drop))));
+        let tally = self.fan_out.tally.split();
+        let sender = Box::new(|answer: Answered| tally.add(|(sum, _)| sum.count(answer.map(drop))));
         match has_it {
             true => session.wait(session.last_queued(), progress, sender, out),
             // The sender gets the outcome.
             false => {
-                self.refused += u64::from(is_refusal(
+                self.sum.refused += u64::from(is_refusal(
                     handle.queue(session, out, now, outgoing, Some(sender)),
                     session,
                 ));
@@ -142,11 +210,11 @@ impl FanOut<'_> {
             return false;
         };
         let is_left_out = self.request.except.contains(&handle.info.connection);
-        self.reached.accepted += u64::from(!is_left_out);
+        self.sum.reached.accepted += u64::from(!is_left_out);
         let published = (&self.request.topic.audience, mark.position);
         let outgoing = Some(self.outgoing).filter(|_| !is_left_out);
         session.on_published(published, outgoing, |session, outgoing| {
-            handle.queue(session, out, self.now, outgoing, None)
+            handle.queue(session, out, self.fan_out.arrived_at, outgoing, None)
         })
     }
 }

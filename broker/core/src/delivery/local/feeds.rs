@@ -19,6 +19,8 @@ use crate::delivery::peers::request::Watcher;
 /// Changes that wait for one watcher. If there are more, all are dropped, and the watcher gets a new list of members.
 const CHANGES_MAX: usize = 4096;
 const CHANGES_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// One more member than an update has. So some are left over until the list is complete.
+const READ_AHEAD: usize = 4097;
 /// Maximum number of feeds for one API and one watching node: more than that node has watches. Further watchers ask again.
 const FEEDS_MAX: usize = 16 * 1024;
 
@@ -55,6 +57,8 @@ struct State {
     number: u64,
     /// The members of a list that were not sent yet. They precede the changes.
     listed: VecDeque<Member>,
+    /// The rest of a long list, which is read when it is its turn.
+    unread: Option<Box<dyn Iterator<Item = Member> + Send>>,
     /// `None` if the watcher needs a new list.
     changes: Option<Queued>,
     /// Set while no update is on its way.
@@ -156,11 +160,10 @@ impl Feeds {
 
 impl Feed {
     /// The next update. After `None`, the feed is idle until it wakes its sender. `list` returns all members.
-    pub(crate) fn next(
-        &self,
-        now: Instant,
-        list: impl FnOnce() -> Vec<Member>,
-    ) -> Option<MemberUpdate> {
+    pub(crate) fn next<I>(&self, now: Instant, list: impl FnOnce() -> I) -> Option<MemberUpdate>
+    where
+        I: IntoIterator<Item = Member, IntoIter: Send + 'static>,
+    {
         let mut state = self.state.lock();
         if state.has_ended {
             return None;
@@ -169,10 +172,14 @@ impl Feed {
         if begins {
             // Before the list is made, so that no change is missed. The members are locked before a feed.
             state.changes = Some(Queued::default());
+        }
+        if begins || state.unread.is_some() {
+            let (unread, mut listed) = (state.unread.take(), mem::take(&mut state.listed));
             drop(state);
-            let listed = list().into();
+            let mut unread = unread.unwrap_or_else(|| Box::new(list().into_iter()));
+            listed.extend(unread.by_ref().take(READ_AHEAD - listed.len()));
             state = self.state.lock();
-            state.listed = listed;
+            (state.unread, state.listed) = ((listed.len() == READ_AHEAD).then_some(unread), listed);
         }
         let State { number, listed, changes, is_due, idle_since, .. } = &mut *state;
         let mut update = MemberUpdate { begins, ..MemberUpdate::default() };
@@ -185,7 +192,7 @@ impl Feed {
                 queued.fill(&mut update);
             }
             Some(_) | None => {
-                let count = batch_size(&*listed);
+                let count = batch_size(listed.iter().take(READ_AHEAD - 1));
                 update.events = listed.drain(..count).map(MemberEvent::Joined).collect();
                 update.is_complete = listed.is_empty();
                 if update.is_complete {
@@ -261,7 +268,7 @@ mod tests {
     fn a_watcher_that_is_too_slow_gets_a_new_list() {
         let (feeds, now) = (Feeds::default(), Instant::now());
         let feed = attach(&feeds, 1);
-        let all = || (0..5000).map(member).collect();
+        let all = || (0..5000).map(member);
         let shape = |update: MemberUpdate| {
             (update.number, update.begins, update.is_complete, update.events.len())
         };

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use posthorn_session::budget::Budget;
 use posthorn_session::effects::Effects;
 use posthorn_session::outgoing::Outgoing;
 use posthorn_session::{Queued, Session};
@@ -19,7 +20,6 @@ use posthorn_types::message::topic::{Audience, Topic};
 
 use crate::delivery::host::{BoxThen, Event, Host, Known, Responder};
 use crate::delivery::local::Local;
-use crate::delivery::local::replicator::change_standby;
 use crate::delivery::settings::RETRY_PAUSE;
 
 /// Groups that are shown in the details of a connection.
@@ -53,6 +53,10 @@ impl<H: Host> Handle<H> {
         &self.local.host
     }
 
+    pub fn budget(&self) -> &Arc<Budget> {
+        &self.local.budget
+    }
+
     pub fn read<T>(&self, read: impl FnOnce(&Session<Responder>) -> T) -> T {
         read(&self.session.lock())
     }
@@ -64,18 +68,23 @@ impl<H: Host> Handle<H> {
     ) -> T {
         let (host, mut out) = (&self.local.host, Effects::default());
         let mut session = self.session.lock();
-        let was_protected = session.is_protected();
+        let (was_protected, lacked_standby) = (session.is_protected(), session.lacks_standby());
         let result = call(&mut session, &mut out);
         session.charge();
         session.charge_keys(&self.local.keys.budget, &self.info.endpoint.api_id);
         if session.is_protected() != was_protected {
             host.on_event(Event::Protected(!was_protected));
         }
+        match (lacked_standby, session.lacks_standby()) {
+            (false, true) => self.local.unprotected.insert(self.info.connection),
+            (true, false) => self.local.unprotected.remove(self.info.connection),
+            _ => (),
+        }
         if !out.records.is_empty() {
-            self.local.replicator.queue(self, out.records);
+            self.local.replicator.queue(self, out.records, out.is_for_many);
         }
         if let Some(change) = out.change {
-            change_standby(self, change);
+            self.local.replicator.change_standby(self, change);
         }
         drop(session);
         if out.wakes {

@@ -5,15 +5,14 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_types::limits::key_budget::{KeyBudget, KeyKind};
 use posthorn_types::limits::key_table::KeyTable;
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::content::Content;
 use posthorn_types::message::post::Post;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{Event, Host};
-use crate::delivery::local::handle::Handle;
 
 /// How often connections that get no more messages return their part of the budget.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -58,33 +57,34 @@ impl Keys {
         None
     }
 
-    pub(super) fn on_rejected(&self, now: Instant, api: &Arc<str>, key: u64, rejected: u64) {
+    pub(super) fn with(
+        &self,
+        now: Instant,
+        api: &Arc<str>,
+        key: u64,
+        call: impl FnOnce(&mut FirstAttempt),
+    ) {
         let mut apis = self.published.lock();
         if let Some(first) =
             apis.get_mut(api).and_then(|keys| keys.get_mut(now, &key.to_le_bytes()))
         {
-            first.rejected = rejected;
+            call(first);
         }
     }
 
-    /// Drops old keys, and reports the budget. `sessions` returns this node's connections and copies.
-    pub(super) fn review<H: Host, S>(&self, host: &H, sessions: impl FnOnce() -> S)
-    where
-        S: Iterator<Item = Arc<Handle<H>>>,
-    {
+    /// Drops old keys, and reports the budget. True if it is time for connections and copies to drop theirs.
+    pub(super) fn review(&self, host: &impl Host) -> bool {
         let now = host.now();
         self.published.lock().retain(|api, keys| {
             keys.expire(now);
             keys.charge(&self.budget, api, KeyKind::Publish);
             !keys.is_empty()
         });
-        if self.budget.bytes() > 0 && self.begins_sweep(now) {
-            sessions().for_each(|handle| handle.with(|session, _| session.expire_keys(now)));
-        }
         host.on_event(Event::KeyBytes(self.budget.bytes()));
         for kind in KeyKind::ALL {
             host.on_event(Event::KeysDropped(kind, self.budget.take_dropped(kind)));
         }
+        self.budget.bytes() > 0 && self.begins_sweep(now)
     }
 
     fn begins_sweep(&self, now: Instant) -> bool {

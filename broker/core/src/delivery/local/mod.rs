@@ -4,17 +4,25 @@ pub(crate) mod fan_out;
 pub(crate) mod feeds;
 pub mod handle;
 mod keys;
+mod member_set;
 pub mod owner_check;
+mod record_queue;
 pub mod registry;
-mod replicator;
+pub(crate) mod replicator;
+pub(crate) mod rounds;
+pub(crate) mod slices;
+mod standby_backlog;
 pub mod topic_members;
+mod unprotected;
+pub(crate) mod wakes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use posthorn_session::Session;
 use posthorn_session::budget::Budget;
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::outgoing::{Encodings, Outgoing};
 use posthorn_session::profile::Profile;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::notice::Notice;
@@ -22,14 +30,24 @@ use posthorn_types::message::outcome::Answered;
 use posthorn_types::message::post::{Body, Post};
 use posthorn_types::message::topic::Topic;
 
-use crate::delivery::host::Host;
+use crate::delivery::host::{Host, Then};
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::keys::Keys;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::local::replicator::Replicator;
+use crate::delivery::local::rounds::Rounds;
+use crate::delivery::local::slices::Slices;
+use crate::delivery::local::standby_backlog::StandbyBacklog;
 use crate::delivery::local::topic_members::Members;
+use crate::delivery::local::unprotected::Unprotected;
+use crate::delivery::local::wakes::Wakes;
 use crate::delivery::peers::Peers;
 use crate::delivery::settings::Settings;
+
+/// The slices of records that each thread may have on their way. More would delay other connections' messages.
+const BACKLOG_SLICES: usize = 8;
+/// The members of a topic that are woken without taking turns, if it has few.
+pub(crate) const WOKEN_AT_ONCE: usize = 64;
 
 /// This node's connections, and the state that they share.
 pub struct Local<H: Host> {
@@ -38,6 +56,13 @@ pub struct Local<H: Host> {
     pub(crate) registry: Arc<Registry<H>>,
     pub(crate) members: Arc<Members<H>>,
     pub(crate) replicator: Arc<Replicator<H>>,
+    pub(crate) rounds: Arc<Rounds<H>>,
+    pub(crate) unprotected: Arc<Unprotected>,
+    pub(crate) slices: Arc<Slices<H>>,
+    /// For work that sends records or changes standbys. It goes as fast as these are confirmed.
+    pub(crate) paced: Arc<Slices<H>>,
+    backlog: Arc<StandbyBacklog<H>>,
+    recovery_timeout: Duration,
     keys: Keys,
     passed_on: AtomicU64,
 }
@@ -49,12 +74,23 @@ impl<H: Host> Local<H> {
         peers: &Arc<Peers<H>>,
         settings: Settings,
     ) -> Arc<Self> {
+        let Settings { slice, workers, standby_timeout, recovery_timeout, .. } = settings;
+        let backlog = StandbyBacklog::new(host, BACKLOG_SLICES * slice * workers);
+        let [slices, paced] =
+            [None, Some(&backlog)].map(|backlog| Slices::new(host, slice, backlog));
+        let members = Arc::new(Members::new(host));
         Arc::new(Local {
             host: host.clone(),
             budget: budget.clone(),
             registry: Arc::default(),
-            members: Arc::new(Members::new(host)),
-            replicator: Replicator::new(host, peers, settings.standby_timeout),
+            replicator: Replicator::new(host, peers, &backlog, &slices, standby_timeout),
+            rounds: Rounds::new(host, &members, &paced, workers),
+            unprotected: Arc::default(),
+            members,
+            slices,
+            paced,
+            backlog,
+            recovery_timeout,
             keys: Keys::new(host.now(), settings.key_bytes_max),
             passed_on: AtomicU64::new(0),
         })
@@ -88,30 +124,48 @@ impl<H: Host> Local<H> {
         self.passed_on.load(Ordering::SeqCst)
     }
 
-    /// Queues a notice for the members of a topic at this node that can get it.
+    /// Queues a notice for the members of a topic at this node that can get it. Continues with their number.
     pub fn notify(
         &self,
         topic: &Topic,
         notice: Notice<'_>,
-        mut is_for: impl FnMut(ConnectionId, &Profile) -> bool,
+        is_for: impl Fn(ConnectionId, &Profile) -> bool + Send + 'static,
+        then: impl Then<u32>,
     ) {
-        let (now, post) =
-            (self.host.now(), Post::from(Body::Typed(notice.content(&topic.audience))));
-        let outgoing = Outgoing::reply(&post);
-        self.members.for_each(topic, |handle| {
-            handle.with(|session, out| {
-                let profile = &session.profile;
-                if profile.encoding().is_some() && is_for(handle.info.connection, profile) {
+        let (post, encodings) =
+            (Post::from(Body::Typed(notice.content(&topic.audience))), Encodings::default());
+        let (members, topic, now) = (self.members.of(topic), topic.clone(), self.host.now());
+        let total = members.len();
+        let notify = move |count: &mut u32, handle: Arc<Handle<H>>| {
+            let mut wakes = Wakes::new(WOKEN_AT_ONCE.saturating_sub(*count as usize));
+            wakes.with(&handle, |session, out| {
+                let (profile, info) = (&session.profile, &handle.info);
+                if profile.encoding().is_some()
+                    && !profile.has_left(info, &topic.audience)
+                    && is_for(info.connection, profile)
+                {
+                    *count += 1;
                     // As for other messages, a client that does not read misses it or is closed.
-                    let _ = session.queue(now, &outgoing, out);
+                    let _ = session.queue(
+                        now,
+                        &Outgoing::reply(&post).shared_by(total, Some(&encodings)),
+                        out,
+                    );
                 }
             });
-        });
+            wakes.finish(handle.host(), &topic.api);
+        };
+        self.paced.fold(members.into_iter(), 0, notify, then);
     }
 
     /// Drops old idempotency keys, also those of the `copies` that this node holds as a standby.
-    pub(crate) fn expire_keys(&self, copies: impl FnOnce() -> Vec<Arc<Handle<H>>>) {
-        self.keys.review(&*self.host, || self.registry.iter().chain(copies()));
+    pub(crate) fn review(&self, copies: &Arc<Registry<H>>) {
+        self.backlog.review();
+        if self.keys.review(&*self.host) {
+            let (all, now) = (self.registry.iter().chain(copies.iter()), self.host.now());
+            self.slices
+                .for_each(all, move |handle| handle.with(|session, _| session.expire_keys(now)));
+        }
     }
 }
 

@@ -4,24 +4,26 @@
 //! the owner's registry is authoritative.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hashbrown::HashTable;
-use parking_lot::RwLock;
 use posthorn_types::ids::ConnectionId;
+use posthorn_types::sync::RwLock;
 
 use crate::delivery::host::Host;
 use crate::delivery::local::handle::Handle;
 
-const SHARDS: usize = 64;
+const SHARDS: usize = 256;
 
 /// IDs are random, so they are their own hashes.
 pub struct Registry<H: Host> {
     shards: [RwLock<HashTable<Arc<Handle<H>>>>; SHARDS],
+    len: AtomicUsize,
 }
 
 impl<H: Host> Default for Registry<H> {
     fn default() -> Registry<H> {
-        Registry { shards: std::array::from_fn(|_| RwLock::default()) }
+        Registry { shards: std::array::from_fn(|_| RwLock::default()), len: AtomicUsize::new(0) }
     }
 }
 
@@ -30,16 +32,19 @@ impl<H: Host> Registry<H> {
         let id = handle.info.connection;
         let hash = |other: &Arc<Handle<H>>| other.info.connection.hash64();
         let mut shard = self.shard(id).write();
+        let before = shard.len();
         shard.entry(id.hash64(), |other| other.info.connection == id, hash).insert(handle);
+        self.len.fetch_add(shard.len() - before, Ordering::SeqCst);
     }
 
-    pub(super) fn remove(&self, handle: &Arc<Handle<H>>) {
+    pub(crate) fn remove(&self, handle: &Arc<Handle<H>>) {
         let id = handle.info.connection;
         // This node may have lost the connection and taken it over again.
         if let Ok(entry) =
             self.shard(id).write().find_entry(id.hash64(), |entry| Arc::ptr_eq(entry, handle))
         {
             entry.remove();
+            self.len.fetch_sub(1, Ordering::SeqCst);
         }
     }
 
@@ -48,7 +53,7 @@ impl<H: Host> Registry<H> {
     }
 
     pub fn len(&self) -> usize {
-        self.shards.iter().map(|shard| shard.read().len()).sum()
+        self.len.load(Ordering::SeqCst)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -56,8 +61,14 @@ impl<H: Host> Registry<H> {
     }
 
     /// All current connections, read one shard at a time.
-    pub fn iter(&self) -> impl Iterator<Item = Arc<Handle<H>>> {
-        self.shards.iter().flat_map(|shard| shard.read().iter().cloned().collect::<Vec<_>>())
+    pub fn iter(self: &Arc<Self>) -> impl Iterator<Item = Arc<Handle<H>>> + use<H> {
+        let (this, shards) = (self.clone(), if self.is_empty() { 0 } else { SHARDS });
+        (0..shards).flat_map(move |at| this.shards[at].read().iter().cloned().collect::<Vec<_>>())
+    }
+
+    /// Whether it has this very handle.
+    pub(crate) fn has(&self, handle: &Arc<Handle<H>>) -> bool {
+        self.get(handle.info.connection).is_some_and(|own| Arc::ptr_eq(&own, handle))
     }
 
     fn shard(&self, id: ConnectionId) -> &RwLock<HashTable<Arc<Handle<H>>>> {

@@ -1,38 +1,48 @@
-//! Sends the records of this node's sessions to their standbys: in order, and many at once if there are many.
+//! Sends the records of this node's sessions to their standbys, and tells the sessions the answers.
+//!
+//! A standby fails only if it makes no progress. This is counted in checks, so a stall of this node does not count against it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
 use posthorn_cluster::update_batcher;
-use posthorn_session::StandbyEvent;
-use posthorn_session::effects::ToStandby;
+use posthorn_session::effects::{Effects, ToStandby};
 use posthorn_session::protection::Change;
-use posthorn_session::record::{Numbered, Record, Refused};
-use posthorn_session::unanswered::RequestState;
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_session::record::{Numbered, Refused};
+use posthorn_session::{Session, StandbyEvent};
+use posthorn_types::ids::NodeRun;
+use posthorn_types::sync::{Mutex, MutexGuard};
 
-use crate::delivery::host::Host;
+use crate::delivery::host::{Event, Host, Responder};
 use crate::delivery::local::handle::Handle;
+use crate::delivery::local::record_queue::{RECORDS_MAX, RecordQueue, Request, Sent};
+use crate::delivery::local::slices::Slices;
+use crate::delivery::local::standby_backlog::StandbyBacklog;
+use crate::delivery::local::wakes::Wakes;
 use crate::delivery::peers::Peers;
-use crate::delivery::peers::request::{PeerReply, PeerRequest};
-use crate::delivery::settings::CHANGE_TIMEOUT;
+use crate::delivery::peers::request::{Lost, PeerReply, PeerRequest};
+use crate::delivery::settings::RETRY_PAUSE;
 
 /// How long a standby that did not answer is avoided.
 const AVOIDED: Duration = Duration::from_secs(10);
-/// Limits for the records that are sent at once.
-const RECORDS_MAX: usize = 512;
-const BYTES_MAX: usize = 128 * 1024;
+/// A standby fails after this many checks without progress: if it is silent, and if it is not.
+const CHECKS_IF_SILENT: u32 = 4;
+const CHECKS_MAX: u32 = 5 * CHECKS_IF_SILENT;
+/// Lets a lane forget requests that were given up long ago.
+const REQUEST_MAX: Duration = Duration::from_secs(120);
 
 /// Sessions call it while they are locked, which keeps their records in order.
 pub(crate) struct Replicator<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
-    /// Maximum time for a standby to confirm a message.
-    timeout: Duration,
-    /// Only links that are sending. The limits for unacknowledged messages bound the queues.
-    queues: Mutex<BTreeMap<Link, VecDeque<Queued<H>>>>,
+    backlog: Arc<StandbyBacklog<H>>,
+    slices: Arc<Slices<H>>,
+    check_interval: Duration,
+    /// By lane, the links that were used since the last check. The limits for unacknowledged messages bound their queues.
+    lanes: Vec<Mutex<BTreeMap<Link, LinkState<H>>>>,
     silent: Mutex<SilentStandbys>,
 }
 
@@ -44,19 +54,39 @@ pub(crate) struct SilentStandbys(BTreeMap<NodeRun, Instant>);
 struct Link {
     owner: NodeRun,
     standby: NodeRun,
+    lane: u64,
 }
 
-type Queued<H> = (Arc<Handle<H>>, Numbered);
-/// The last record of each connection among those that are sent at once.
-type Sent<H> = BTreeMap<ConnectionId, (Arc<Handle<H>>, u64)>;
+struct LinkState<H: Host> {
+    queue: RecordQueue<Sender<H>>,
+    /// Only one thread at a time sends, which keeps the order.
+    is_sending: bool,
+    /// The requests whose outcome the host has not reported. The link stays until then, so that no number is used twice.
+    unreported: usize,
+    /// The request that has just found the lanes full.
+    refused: Option<u64>,
+}
+
+struct Sender<H: Host> {
+    handle: Arc<Handle<H>>,
+    is_for_many: bool,
+}
 
 impl<H: Host> Replicator<H> {
-    pub(crate) fn new(host: &Arc<H>, peers: &Arc<Peers<H>>, timeout: Duration) -> Arc<Self> {
+    pub(super) fn new(
+        host: &Arc<H>,
+        peers: &Arc<Peers<H>>,
+        backlog: &Arc<StandbyBacklog<H>>,
+        slices: &Arc<Slices<H>>,
+        timeout: Duration,
+    ) -> Arc<Self> {
         Arc::new(Replicator {
             host: host.clone(),
             peers: peers.clone(),
-            timeout,
-            queues: Mutex::default(),
+            backlog: backlog.clone(),
+            slices: slices.clone(),
+            check_interval: timeout / CHECKS_IF_SILENT,
+            lanes: (0..H::LANES).map(|_| Mutex::default()).collect(),
             silent: Mutex::default(),
         })
     }
@@ -66,105 +96,255 @@ impl<H: Host> Replicator<H> {
         self: &Arc<Self>,
         handle: &Arc<Handle<H>>,
         records: impl IntoIterator<Item = ToStandby>,
+        is_for_many: bool,
     ) {
-        let mut queues = self.queues.lock();
+        // Neighbours in a fan-out share a lane. So its requests are large, and threads rarely meet.
+        let (connection, lane) =
+            (handle.info.connection, handle.info.connected_at_ms / 32 % H::LANES);
+        let mut links = self.lanes[lane as usize].lock();
         for ToStandby { standby, number, record } in records {
-            let (link, connection) =
-                (Link { owner: handle.owner, standby }, handle.info.connection);
-            let queue = queues.entry(link).or_insert_with(|| {
-                let this = self.clone();
-                self.host.after(Duration::ZERO, move || this.send_records(link));
-                VecDeque::new()
-            });
-            queue.push_back((handle.clone(), Numbered { connection, number, record }));
-        }
-    }
-
-    /// Only one call for a link runs at a time.
-    fn send_records(self: &Arc<Self>, link @ Link { owner, standby }: Link) {
-        while let Some(frame) = self.take(link) {
-            let is_awaited = frame.iter().any(|(_, numbered)| numbered.record.is_awaited());
-            let timeout = if is_awaited { CHANGE_TIMEOUT } else { self.timeout };
-            let (mut sent, mut records) = (Sent::new(), Vec::with_capacity(frame.len()));
-            for (handle, numbered) in frame {
-                sent.insert(numbered.connection, (handle, numbered.number));
-                records.push(numbered);
-            }
-            let lease = self.host.lease_status();
-            // The connections of a run that is over continue at their standbys.
-            if lease.run.or(lease.left) != Some(owner) || !self.peers.is_current(standby) {
-                self.on_answer(standby, sent, None);
-                continue;
-            }
-            let this = self.clone();
-            let then = move |reply| {
-                let refused = match reply {
-                    Ok(PeerReply::Records(refused)) => Some(refused),
-                    _ => None,
-                };
-                if refused.is_none() {
-                    this.silent.lock().insert(standby, this.host.now());
+            let link = Link { owner: handle.owner, standby, lane };
+            let state = links.entry(link).or_insert_with(|| {
+                self.clone().watch(link);
+                LinkState {
+                    queue: RecordQueue::default(),
+                    is_sending: false,
+                    unreported: 0,
+                    refused: None,
                 }
-                this.on_answer(standby, sent, refused.as_ref());
-            };
-            self.host.send(standby, 0, PeerRequest::Records(owner, records), timeout, then);
+            });
+            self.backlog.on_begun();
+            state.queue.push(
+                Sender { handle: handle.clone(), is_for_many },
+                Numbered { connection, number, record },
+            );
+            self.begin_sending(link, state);
         }
     }
 
-    /// `refused` is absent if the standby did not answer.
-    fn on_answer(&self, standby: NodeRun, sent: Sent<H>, refused: Option<&Refused>) {
-        for (connection, (handle, last)) in sent {
-            let refusal = refused.map(|refused| refused.iter().find(|(id, _)| *id == connection));
-            let result = match refusal {
-                Some(None) => Ok(()),
-                Some(Some((_, first))) => Err(Some(*first)),
-                None => Err(None),
-            };
-            let event = StandbyEvent::Answered { standby, last, result };
-            handle.with(|session, out| session.on_standby(event, out));
-        }
+    /// Changes the directory as a session asks. Call this while it is locked.
+    pub(super) fn change_standby(&self, handle: &Arc<Handle<H>>, change: Change) {
+        let standby = match change {
+            Change::Name(standby) => Some(standby),
+            Change::Remove => None,
+        };
+        let (id, run, handle, backlog) =
+            (handle.info.connection, handle.owner, handle.clone(), self.backlog.clone());
+        let number = self.host.change(run, update_batcher::Change::Standby(id, standby));
+        backlog.on_begun();
+        self.host.when_committed(run, number, move |is_committed| {
+            backlog.on_finished(1);
+            let reported = handle.clone();
+            let report = move |event| reported.with(|session, out| session.on_standby(event, out));
+            let report_owner =
+                |is_own| if is_own { StandbyEvent::Removed } else { StandbyEvent::Moved };
+            match (standby, is_committed) {
+                (Some(standby), true) => report(StandbyEvent::Named(standby)),
+                // The run is over, so the connection is about to be closed.
+                (Some(_), false) => (),
+                (None, true) => {
+                    handle.when_owned(Box::new(move |is_own| report(report_owner(is_own))));
+                }
+                (None, false) => report(StandbyEvent::Moved),
+            }
+        });
     }
 
     pub(crate) fn silent_standbys(&self) -> MutexGuard<'_, SilentStandbys> {
         self.silent.lock()
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.queues.lock().len()
+    pub(crate) fn report_lost(&self, standby: NodeRun, connections: usize, reason: &'static str) {
+        if connections > 0 {
+            self.host.on_event(Event::CopiesLost { standby, connections, reason });
+        }
     }
 
-    /// The next records to send together. After `None`, the next record starts another sender.
-    fn take(&self, link: Link) -> Option<Vec<Queued<H>>> {
-        let mut queues = self.queues.lock();
-        let queue = queues.get_mut(&link)?;
-        let (mut taken, mut bytes, mut last) = (Vec::new(), 0, None);
-        while let Some(next) =
-            queue.pop_front_if(|(_, next)| taken.is_empty() || !next.record.is_awaited())
-        {
-            if let Record::Message(message) = &next.1.record {
-                // A payload that follows itself is sent once.
-                let payload = Some(message.frame.message().payload.as_ptr_range());
-                if std::mem::replace(&mut last, payload.clone()) != payload {
-                    bytes += message.frame.bytes();
-                }
-            }
-            if let Record::Request(request, state) = &next.1.record {
-                bytes += request.bytes();
-                if let RequestState::Kept(answer) = state {
-                    bytes += answer.payload.len();
-                }
-            }
-            let is_alone = next.1.record.is_awaited();
-            taken.push(next);
-            if is_alone || taken.len() >= RECORDS_MAX || bytes >= BYTES_MAX {
-                break;
-            }
-        }
-        if taken.is_empty() {
-            queues.remove(&link);
-        }
-        Some(taken).filter(|taken| !taken.is_empty())
+    pub(crate) fn len(&self) -> usize {
+        self.lanes.iter().map(|links| links.lock().len()).sum::<usize>() + self.backlog.len()
     }
+
+    fn with<T>(&self, link: Link, call: impl FnOnce(&mut LinkState<H>) -> Option<T>) -> Option<T> {
+        call(self.lanes[link.lane as usize].lock().get_mut(&link)?)
+    }
+
+    fn begin_sending(self: &Arc<Self>, link: Link, state: &mut LinkState<H>) {
+        if state.queue.can_send() && !mem::replace(&mut state.is_sending, true) {
+            self.send_after(Duration::ZERO, link, None);
+        }
+    }
+
+    /// Begins with the request that was `refused`, if there is one.
+    fn send_after(
+        self: &Arc<Self>,
+        delay: Duration,
+        link: Link,
+        mut refused: Option<(u64, Vec<Numbered>)>,
+    ) {
+        let this = self.clone();
+        self.host.after(delay, move || {
+            let mut sent = 0;
+            while sent < RECORDS_MAX {
+                let Some((number, records)) = this.take(link, refused.take()) else { return };
+                this.send(link, number, &records);
+                if this.with(link, |state| state.refused.take()) == Some(number) {
+                    return this.send_after(RETRY_PAUSE, link, Some((number, records)));
+                }
+                sent += records.len();
+            }
+            this.send_after(Duration::ZERO, link, None);
+        });
+    }
+
+    fn take(
+        &self,
+        link: Link,
+        refused: Option<(u64, Vec<Numbered>)>,
+    ) -> Option<(u64, Vec<Numbered>)> {
+        self.with(link, |state| {
+            let refused = refused.filter(|(number, _)| state.queue.is_unanswered(*number));
+            let next = refused.or_else(|| {
+                let (number, records) = state.queue.next()?;
+                // A standby's disk must not slow publishers.
+                if records[0].record.is_awaited() {
+                    self.backlog.on_finished(records.len());
+                }
+                Some((number, records))
+            });
+            state.is_sending = next.is_some();
+            state.unreported += usize::from(next.is_some());
+            next
+        })
+    }
+
+    fn send(self: &Arc<Self>, link: Link, number: u64, records: &[Numbered]) {
+        let (lease, this) = (self.host.lease_status(), self.clone());
+        let then = move |reply| this.on_reply(link, number, reply);
+        // The connections of a run that is over continue at their standbys.
+        if lease.run.or(lease.left) != Some(link.owner) || !self.peers.is_current(link.standby) {
+            return then(Err(Lost::Refused));
+        }
+        let request = PeerRequest::Records(link.owner, Cow::Borrowed(records));
+        self.host.send(link.standby, link.lane, request, REQUEST_MAX, then);
+    }
+
+    fn on_reply(self: &Arc<Self>, link: Link, number: u64, reply: Result<PeerReply, Lost>) {
+        let request = self.with(link, |state| {
+            state.unreported -= 1;
+            if matches!(reply, Err(Lost::Busy)) {
+                state.refused = Some(number);
+                return None;
+            }
+            let request = state.queue.on_outcome(number);
+            self.begin_sending(link, state);
+            request
+        });
+        let (Some(request), this) = (request, self.clone()) else { return };
+        match reply {
+            Ok(PeerReply::Records(refused)) if request.records.len() <= self.slices.size / 8 => {
+                self.on_answer(link.standby, request, &refused);
+            }
+            // A lane may report many answers in one turn.
+            Ok(PeerReply::Records(refused)) => {
+                self.host
+                    .after(Duration::ZERO, move || this.on_answer(link.standby, request, &refused));
+            }
+            _ => self.give_up(link.standby, vec![request], "it cannot be reached"),
+        }
+    }
+
+    fn on_answer(&self, standby: NodeRun, request: Request<Sender<H>>, refused: &Refused) {
+        let (Request { mut records, is_awaited, .. }, mut lost) = (request, 0);
+        let count = records.len();
+        if !is_awaited {
+            // The last record of a connection confirms the others.
+            records.sort_unstable_by_key(|sent| (sent.connection.hash64(), !sent.number));
+            records.dedup_by(|earlier, last| {
+                let is_same = Arc::ptr_eq(&earlier.sender.handle, &last.sender.handle);
+                last.sender.is_for_many &= !is_same || earlier.sender.is_for_many;
+                is_same
+            });
+        }
+        let mut wakes = BTreeMap::new();
+        for Sent { sender: Sender { handle, is_for_many }, connection, number: last } in &records {
+            let own = refused.iter().filter(|(id, first)| id == connection && first <= last);
+            let result =
+                own.map(|(_, first)| *first).min().map_or(Ok(()), |first| Err(Some(first)));
+            let event = StandbyEvent::Answered { standby, last: *last, result };
+            let tell =
+                |session: &mut _, out: &mut _| lost += usize::from(loses_copy(session, event, out));
+            match is_for_many {
+                true => wakes
+                    .entry(&handle.info.endpoint.api_id)
+                    .or_insert_with(|| Wakes::new(0))
+                    .with(handle, tell),
+                false => handle.with(tell),
+            }
+        }
+        wakes.into_iter().for_each(|(api, wakes)| _ = wakes.finish(&self.host, api));
+        self.backlog.on_finished(if is_awaited { 0 } else { count });
+        self.report_lost(standby, lost, "it has taken them over, or has dropped their copies");
+    }
+
+    /// Runs for as long as the link exists.
+    fn watch(self: Arc<Self>, link: Link) {
+        self.host.clone().after(self.check_interval, move || {
+            let checks =
+                if self.peers.is_silent(link.standby) { CHECKS_IF_SILENT } else { CHECKS_MAX };
+            let mut links = self.lanes[link.lane as usize].lock();
+            let Some(LinkState { queue, is_sending, unreported, .. }) = links.get_mut(&link) else {
+                return;
+            };
+            if queue.is_empty() && !*is_sending && *unreported == 0 {
+                links.remove(&link);
+                return;
+            }
+            let (is_waiting, stalled) = (queue.check() > 0, queue.take_stalled(checks));
+            drop(links);
+            if !stalled.is_empty() {
+                self.give_up(link.standby, stalled, "it has stopped confirming records");
+            } else if is_waiting {
+                self.peers.monitor.suspect(link.standby);
+            }
+            self.watch(link);
+        });
+    }
+
+    fn give_up(
+        self: &Arc<Self>,
+        standby: NodeRun,
+        requests: Vec<Request<Sender<H>>>,
+        reason: &'static str,
+    ) {
+        self.silent.lock().insert(standby, self.host.now());
+        let counted = requests.iter().filter(|request| !request.is_awaited);
+        let (this, count) = (self.clone(), counted.map(|request| request.records.len()).sum());
+        let tell = move |lost: &mut usize, Sent { sender, number: last, .. }: Sent<Sender<H>>| {
+            let event = StandbyEvent::Answered { standby, last, result: Err(None) };
+            *lost +=
+                usize::from(sender.handle.with(|session, out| loses_copy(session, event, out)));
+        };
+        self.slices.fold(
+            requests.into_iter().flat_map(|request| request.records),
+            0,
+            tell,
+            move |lost| {
+                this.backlog.on_finished(count);
+                this.report_lost(standby, lost, reason);
+            },
+        );
+    }
+}
+
+/// Tells a session of an event. True if that costs the connection its second copy.
+pub(crate) fn loses_copy(
+    session: &mut Session<Responder>,
+    event: StandbyEvent,
+    out: &mut Effects<Responder>,
+) -> bool {
+    let was_protected = session.is_protected();
+    session.on_standby(event, out);
+    was_protected && session.lacks_standby()
 }
 
 impl SilentStandbys {
@@ -180,31 +360,4 @@ impl SilentStandbys {
     pub(crate) fn retain(&mut self, current: &BTreeSet<NodeRun>) {
         self.0.retain(|run, _| current.contains(run));
     }
-}
-
-/// Changes the directory as a session asks. Call this while it is locked.
-pub(super) fn change_standby<H: Host>(handle: &Arc<Handle<H>>, change: Change) {
-    let standby = match change {
-        Change::Name(standby) => Some(standby),
-        Change::Remove => None,
-    };
-    let (id, run) = (handle.info.connection, handle.owner);
-    let (host, handle) = (handle.host(), handle.clone());
-    let number = host.change(run, update_batcher::Change::Standby(id, standby));
-
-    host.when_committed(run, number, move |is_committed| {
-        let reported = handle.clone();
-        let report = move |event| reported.with(|session, out| session.on_standby(event, out));
-        let report_owner =
-            |is_own| if is_own { StandbyEvent::Removed } else { StandbyEvent::Moved };
-        match (standby, is_committed) {
-            (Some(standby), true) => report(StandbyEvent::Named(standby)),
-            // The run is over, so the connection is about to be closed.
-            (Some(_), false) => (),
-            (None, true) => {
-                handle.when_owned(Box::new(move |is_own| report(report_owner(is_own))));
-            }
-            (None, false) => report(StandbyEvent::Moved),
-        }
-    });
 }

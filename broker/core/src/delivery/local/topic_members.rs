@@ -1,29 +1,27 @@
 //! The connections of this node by topic, including copies.
 //!
 //! * While a topic has connections here, the directory names their run for it.
-//! * A message for a topic reaches exactly the connections that are members at that moment: joining, leaving and
-//!   delivering take the same lock, before that of a session.
+//! * Messages go to a snapshot of the members, without a lock. A member may have left since, which its profile shows.
 
-use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use indexmap::IndexSet;
-use parking_lot::{Mutex, RwLock};
 use posthorn_cluster::directory::TopicChange;
 use posthorn_cluster::update_batcher::{Change, ChangeNumber};
+use posthorn_session::Session;
 use posthorn_session::profile::Profile;
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::NodeRun;
 use posthorn_types::message::group_state::{Texts, TooLong};
 use posthorn_types::message::history::Replay;
 use posthorn_types::message::member_view::{Member, MemberEvent};
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
+use posthorn_types::sync::{Mutex, RwLock};
 
 use crate::delivery::host::{Event, Host};
 use crate::delivery::local::feeds::Feeds;
 use crate::delivery::local::handle::Handle;
+use crate::delivery::local::member_set::MemberSet;
 
 const SHARDS: usize = 64;
 
@@ -42,7 +40,7 @@ struct SameId<H: Host> {
     run: NodeRun,
     /// The change that adds the ID to the directory.
     added: Option<ChangeNumber>,
-    topics: Vec<(Topic, IndexSet<ById<H>>)>,
+    topics: Vec<(Topic, MemberSet<H>)>,
 }
 
 /// Joins that have begun. Messages from other nodes may miss the connection until they are committed.
@@ -129,7 +127,11 @@ impl<H: Host> Members<H> {
             }
             Ok((profile.is_visible, role(profile) != role_before))
         })?;
-        let same_id = shard.entry(id).or_insert(SameId { run, added: None, topics: Vec::new() });
+        let same_id = shard.entry(id).or_insert_with(|| SameId {
+            run,
+            added: None,
+            topics: Vec::with_capacity(1),
+        });
         if same_id.added.is_none() || same_id.run != run {
             let change = Change::Topic(TopicChange { topic: id, is_added: true });
             (same_id.run, same_id.added) = (run, self.host.change(run, change));
@@ -138,9 +140,9 @@ impl<H: Host> Members<H> {
         let (topic, connections) =
             match same_id.topics.iter_mut().position(|(other, _)| *other == topic) {
                 Some(index) => &mut same_id.topics[index],
-                None => same_id.topics.push_mut((topic, IndexSet::new())),
+                None => same_id.topics.push_mut((topic, MemberSet::default())),
             };
-        if connections.replace(ById(handle.clone())).is_none() && is_visible {
+        if connections.insert(handle) && is_visible {
             self.feeds.on_member(topic, || MemberEvent::Joined(member(handle, topic)));
             if let Audience::Group(group) = &topic.audience {
                 self.host.on_event(Event::Group { handle, group, has_joined: true });
@@ -160,12 +162,10 @@ impl<H: Host> Members<H> {
         else {
             return;
         };
-        let id = handle.info.connection;
-        // This node may have a later copy of the connection.
-        if !connections.get(&id).is_some_and(|ById(own)| Arc::ptr_eq(own, handle)) {
+        if !connections.contains(handle) {
             return;
         }
-        connections.swap_remove(&id);
+        connections.remove(handle);
         let (is_visible, is_over) =
             handle.read(|session| (session.profile.is_visible, session.is_over()));
         if is_visible {
@@ -176,7 +176,7 @@ impl<H: Host> Members<H> {
         if let (Audience::Group(group), true) = (&topic.audience, is_visible && !is_over) {
             self.host.on_event(Event::Group { handle, group, has_joined: false });
         }
-        same_id.topics.retain(|(_, connections)| !connections.is_empty());
+        same_id.topics.retain(|(_, connections)| connections.len() > 0);
         if same_id.topics.is_empty() {
             let change = TopicChange { topic: topic.id(), is_added: false };
             self.host.change(same_id.run, Change::Topic(change));
@@ -222,7 +222,7 @@ impl<H: Host> Members<H> {
         for audience in handle.read(|session| session.profile.audiences(&handle.info)) {
             let topic = handle.topic(audience);
             let shard = self.shard(topic.id()).read();
-            if find(&shard, &topic).is_some_and(|all| all.contains(&handle.info.connection)) {
+            if find(&shard, &topic).is_some_and(|all| all.contains(handle)) {
                 self.feeds.on_member(&topic, || MemberEvent::Joined(member(handle, &topic)));
             }
         }
@@ -242,29 +242,35 @@ impl<H: Host> Members<H> {
         }
     }
 
-    /// The members of a topic that watchers see.
-    pub fn list(&self, topic: &Topic) -> Vec<Member> {
-        let mut members = Vec::new();
-        self.for_each(topic, |handle| {
-            if handle.read(|session| session.profile.is_visible) {
-                members.push(member(handle, topic));
-            }
-        });
-        members
+    /// The members of a topic that watchers see. Each is read when the iterator reaches it.
+    pub fn list(&self, topic: &Topic) -> impl Iterator<Item = Member> + use<H> {
+        let audience = topic.audience.clone();
+        self.of(topic).into_iter().filter_map(move |handle| {
+            handle.read(|Session { profile, .. }| {
+                let is_listed = profile.is_visible && !profile.has_left(&handle.info, &audience);
+                is_listed.then(|| profile.member(&handle.info, &audience))
+            })
+        })
     }
 
     /// Whether a member that watchers see has such a profile.
     pub fn has_any(&self, topic: &Topic, is_such: impl Fn(&Profile) -> bool) -> bool {
-        let shard = self.shard(topic.id()).read();
-        let mut members = find(&shard, topic).into_iter().flatten();
-        members.any(|ById(handle)| {
+        self.of(topic).iter().any(|handle| {
             handle.read(|session| session.profile.is_visible && is_such(&session.profile))
         })
     }
 
-    pub(crate) fn for_each(&self, topic: &Topic, visit: impl FnMut(&Arc<Handle<H>>)) {
-        let shard = self.shard(topic.id()).read();
-        find(&shard, topic).into_iter().flatten().map(|ById(handle)| handle).for_each(visit);
+    /// A snapshot of the members.
+    pub fn of(&self, topic: &Topic) -> MemberSet<H> {
+        find(&self.shard(topic.id()).read(), topic).cloned().unwrap_or_default()
+    }
+
+    /// `None` if there are more than `count_max`.
+    pub(crate) fn few_of(&self, topic: &Topic, count_max: usize) -> Option<MemberSet<H>> {
+        match find(&self.shard(topic.id()).read(), topic) {
+            Some(members) => (members.len() <= count_max).then(|| members.clone()),
+            None => Some(MemberSet::default()),
+        }
     }
 
     pub(crate) fn for_each_topic(&self, mut visit: impl FnMut(&Topic)) {
@@ -312,30 +318,7 @@ fn member<H: Host>(handle: &Handle<H>, topic: &Topic) -> Member {
     handle.read(|session| session.profile.member(&handle.info, &topic.audience))
 }
 
-fn find<'s, H: Host>(shard: &'s Shard<H>, topic: &Topic) -> Option<&'s IndexSet<ById<H>>> {
+fn find<'s, H: Host>(shard: &'s Shard<H>, topic: &Topic) -> Option<&'s MemberSet<H>> {
     let mut topics = shard.get(&topic.id())?.topics.iter();
     topics.find(|(other, _)| other == topic).map(|(_, connections)| connections)
 }
-
-/// A handle in a set, where it is found by its connection's ID. A map would store the ID once more.
-struct ById<H: Host>(Arc<Handle<H>>);
-
-impl<H: Host> Borrow<ConnectionId> for ById<H> {
-    fn borrow(&self) -> &ConnectionId {
-        &self.0.info.connection
-    }
-}
-
-impl<H: Host> Hash for ById<H> {
-    fn hash<S: Hasher>(&self, state: &mut S) {
-        self.0.info.connection.hash(state);
-    }
-}
-
-impl<H: Host> PartialEq for ById<H> {
-    fn eq(&self, other: &ById<H>) -> bool {
-        self.0.info.connection == other.0.info.connection
-    }
-}
-
-impl<H: Host> Eq for ById<H> {}

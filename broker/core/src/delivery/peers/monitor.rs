@@ -8,8 +8,8 @@ use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_types::ids::NodeRun;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::peers::request::PeerRequest;
@@ -87,6 +87,10 @@ impl<H: Host> PeerMonitor<H> {
 
     pub(crate) fn is_silent(&self, run: NodeRun) -> bool {
         self.runs.lock().get(&run).is_some_and(|watched| watched.is_silent)
+    }
+
+    pub(crate) fn is_any_silent(&self) -> bool {
+        self.runs.lock().values().any(|watched| watched.is_silent)
     }
 
     fn on_heard(&self, run: NodeRun) {

@@ -20,7 +20,7 @@ pub enum PeerRequest<'a> {
     Broadcast(Cow<'a, Broadcast>),
     Watch(Cow<'a, WatchRequest>),
     /// Changes of connections of this run, for which the receiver is the standby.
-    Records(NodeRun, Vec<Numbered>),
+    Records(NodeRun, Cow<'a, [Numbered]>),
     /// Reply once everything that the receiver has published has arrived at this run.
     Flush(NodeRun),
     /// A request that the core encodes itself, as `rpc.rs` defines.

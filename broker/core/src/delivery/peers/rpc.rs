@@ -34,7 +34,8 @@ pub(crate) enum Rpc {
     /// For the standby of a history.
     #[prost(message, tag = "6")]
     Record(Record),
-    /// The sender is drained, and must be replaced as primary and as standby.
+    /// The sender is drained, and must be replaced as primary and as standby. Refused while connections still have
+    /// their copies there, and could have them elsewhere.
     #[prost(message, tag = "7")]
     Leaving(()),
     /// Since version 3: a handshake of the sender ends before these changes are committed.

@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_auth::scope::Scope;
 use posthorn_types::ids::{ConnectionId, DiskId, NodeRun};
 use posthorn_types::message::command::{Command, ConnectionRequest};
 use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::commands::Commands;
 use crate::delivery::host::{Host, Known, Responder};
@@ -161,6 +161,7 @@ impl<H: Host> Posts<H> {
         if let Some(handle) = self.registry.get(connection) {
             return self.deliver(&handle, &request.command, responder);
         }
+        self.hurry(connection);
         match self.host.lease_status().known() {
             Some(run) if run == owner => responder(Err(self.absent(connection))),
             // This replica may not know yet whether the connection of the earlier run has moved.
@@ -218,7 +219,10 @@ impl<H: Host> Posts<H> {
                 self.deliver(&handle, &pending.request.command, pending.responder);
             }
             Location::At { owner, .. } => self.forward(owner, pending),
-            Location::Moving { .. } => pending.fail(DeliverError::MOVED),
+            Location::Moving { .. } => {
+                self.hurry(pending.request.connection);
+                pending.fail(DeliverError::MOVED);
+            }
             Location::Foreign => return Some((pending, Reason::Foreign)),
             Location::Nowhere => return Some((pending, Reason::Unknown)),
         }
@@ -239,6 +243,13 @@ impl<H: Host> Posts<H> {
         let timeout = deadline.saturating_duration_since(self.host.now());
         let forwarded = Forwarded { posts: self.clone(), owner, connection, responder };
         self.host.send(owner, connection.hash64(), request, timeout, forwarded);
+    }
+
+    /// The sender will repeat its request. So the connection does not wait for its turn to be taken over.
+    fn hurry(&self, connection: ConnectionId) {
+        if self.copies.is_arriving(connection) {
+            self.copies.take_over(connection, Box::new(drop));
+        }
     }
 
     /// The outcome for a connection that is not where it was expected.

@@ -14,6 +14,7 @@
 //! * A paused node still delivers what others publish. Otherwise its clients would have a gap when it continues.
 //! * The publish of a client outlasts a pause, because the client may never learn of a failure.
 
+mod member_command;
 pub(crate) mod receiver;
 
 use std::borrow::Cow;
@@ -23,7 +24,6 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::{NodeId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, Change, Command};
@@ -31,6 +31,7 @@ use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::TopicId;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::history::HistoryClient;
 use crate::delivery::host::{BoxThen, Host, Known, Then};
@@ -249,15 +250,13 @@ impl<H: Host> Publisher<H> {
     /// Synchronizes the replica until no request for the topic waits.
     fn settle_topic(self: &Arc<Self>, topic: TopicId, shared: Arc<Mutex<Unsettled>>) {
         let covered = loop {
-            let mut topics = self.topics.lock();
             let mut unsettled = shared.lock();
             let covered = unsettled.requests.len();
             if covered == 0 {
                 unsettled.is_over = true;
-                topics.remove(&topic);
+                self.topics.lock().remove(&topic);
                 return;
             }
-            drop(topics);
             let are_publishes =
                 unsettled.requests.iter().all(|sent| sent.broadcast.request.is_publish());
             drop(unsettled);
@@ -448,6 +447,11 @@ impl<H: Host> Publisher<H> {
             let host = self.host.clone();
             host.after(RETRY_INTERVAL, move || self.answer_after_end(run, deadline, tally));
         }
+    }
+
+    /// Whether publishes may be waiting for a node that has stopped answering.
+    pub fn has_silent_peer(&self) -> bool {
+        self.peers.monitor.is_any_silent()
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -5,24 +5,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use posthorn_session::Session;
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::outgoing::{Encodings, Outgoing};
 use posthorn_types::ids::NodeRun;
-use posthorn_types::message::command::{AudienceRequest, Command};
-use posthorn_types::message::outcome::{Answered, DeliverError, Reached};
+use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::publication::PublicationId;
 
 use crate::delivery::commands::Commands;
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{BoxThen, Host, Known, LeaseStatus};
-use crate::delivery::local::Local;
-use crate::delivery::local::fan_out::{fan_out, is_for};
+use crate::delivery::local::fan_out::FanOut;
 use crate::delivery::local::handle::Handle;
+use crate::delivery::local::rounds::Visit;
+use crate::delivery::local::wakes::Wakes;
+use crate::delivery::local::{Local, WOKEN_AT_ONCE};
 use crate::delivery::peers::request::{Broadcast, Total};
+use crate::delivery::publish::member_command::MemberCommand;
 use crate::delivery::standby::copies::Copies;
-use crate::delivery::tally::Tally;
-
-/// Members that are changed before other work gets a turn.
-const SLICE: usize = 128;
 
 /// Gets the broadcasts of all nodes, including this one.
 pub(crate) struct Receiver<H: Host> {
@@ -31,6 +30,15 @@ pub(crate) struct Receiver<H: Host> {
     readers: Arc<Readers<H>>,
     copies: Arc<Copies<H>>,
     commands: Arc<Commands<H>>,
+}
+
+/// A publish that waits for a round.
+struct LargePublish<H: Host> {
+    receiver: Arc<Receiver<H>>,
+    request: AudienceRequest,
+    publication: Option<PublicationId>,
+    encodings: Encodings,
+    fan_out: FanOut,
 }
 
 impl<H: Host> Receiver<H> {
@@ -71,97 +79,84 @@ impl<H: Host> Receiver<H> {
         then: BoxThen<Total>,
     ) {
         let request = &broadcast.request;
-        if let Command::Post(post) = &request.command {
-            let outgoing = Outgoing::for_topic(post, &request.topic, broadcast.publication);
-            let lagging =
-                fan_out(&self.local, request, &outgoing, || self.copies.takeovers(), then);
-            return self.readers.catch_up(&request.topic, lagging);
+        if self.local.rounds.is_full(&request.topic) {
+            return then(Ok(Reached::unknown_node()));
         }
-        let then: BoxThen<Reached> = Box::new(|reached| then(Ok(reached)));
+        if let Some(post) = request.command.post() {
+            return self.publish(
+                request,
+                Outgoing::for_topic(post, &request.topic, broadcast.publication),
+                then,
+            );
+        }
+        let (this, request) = (self.clone(), request.clone());
         if request.taken_over_after.is_none() {
             // At once, while no member can have moved to a node that the sender does not know of.
             return self.apply_to_members(run, request, then);
         }
-        let (this, request) = (self.clone(), request.clone());
         self.host.synchronize(Some(Duration::ZERO), move |known| {
             if known == Known::Nothing {
-                return then(Reached::unknown_node());
+                return then(Ok(Reached::unknown_node()));
             }
-            let mut copies = Vec::new();
-            this.local.members.for_each(&request.topic, |handle| {
-                copies.extend(handle.read(Session::is_copy).then_some(handle.info.connection));
-            });
-            this.copies.clone().finish_takeovers(copies, move |()| {
-                this.apply_to_members(run, &request, then);
-            });
+            let members = this.local.members.of(&request.topic).into_iter();
+            this.copies
+                .clone()
+                .finish_takeovers(members, move |()| this.apply_to_members(run, request, then));
         });
     }
 
-    /// Counts, lists or changes the members that this node owns.
-    fn apply_to_members(
+    fn publish(
         self: &Arc<Self>,
-        run: NodeRun,
         request: &AudienceRequest,
-        then: BoxThen<Reached>,
+        outgoing: Outgoing<'_>,
+        then: BoxThen<Total>,
     ) {
-        let (mut reached, mut pending) = (Reached::default(), Vec::new());
-        let (takeovers, mut has_copies, mut has_lost) = (self.copies.takeovers(), false, false);
-        self.local.members.for_each(&request.topic, |handle| {
-            handle.read(|session| {
-                has_copies |= session.is_copy();
-                let is_new = |after| session.takeover() > after;
-                let is_wanted = request.taken_over_after.is_none_or(is_new);
-                // One that has moved stays a member until its old socket is closed.
-                has_lost |= session.has_moved() && request.taken_over_after.is_some_and(is_new);
-                let is_elsewhere = session.is_copy() || session.has_moved();
-                if is_elsewhere || !is_wanted || !is_for(request, handle, session) {
-                    return;
-                }
-                let id = handle.info.connection;
-                match &request.command {
-                    Command::Change(_) => pending.push(handle.clone()),
-                    // Its standby may still take it over. Then the request is repeated.
-                    _ if session.is_over() => pending.push(handle.clone()),
-                    Command::List { after, members_max } if Some(id) > *after => {
-                        reached.members.add(id, session.profile.user(&handle.info), *members_max);
-                    }
-                    Command::List { .. } => (),
-                    Command::Get | Command::Post(_) => reached.accepted += 1,
-                }
-            });
-        });
-        if has_copies && request.taken_over_after.is_none() {
-            reached.standbys.push((run, takeovers));
+        let (local, topic, takeovers) = (&self.local, &request.topic, || self.copies.takeovers());
+        let Some(fan_out) = FanOut::begin(local, request, &outgoing, takeovers, then) else {
+            return;
+        };
+        let Some(members) = local.rounds.few_members(topic) else {
+            let publish = LargePublish {
+                receiver: self.clone(),
+                request: request.clone(),
+                publication: outgoing.publication,
+                encodings: Encodings::default(),
+                fan_out,
+            };
+            return local.rounds.push(topic, Box::new(publish));
+        };
+        let (outgoing, mut wakes) =
+            (outgoing.shared_by(members.len(), None), Wakes::new(WOKEN_AT_ONCE));
+        self.readers.catch_up(topic, fan_out.queue(request, &outgoing, members.iter(), &mut wakes));
+        if wakes.has_records {
+            fan_out.wait_for_standbys(local);
         }
-        // A member may have come and gone again since this node was first asked.
-        let has_passed_on = |after| has_lost || self.local.passed_on() > after;
-        reached.is_incomplete = request.taken_over_after.is_some_and(has_passed_on);
-        self.clone().apply_to_each(pending, request.command.clone(), Tally::new(reached, then));
+        fan_out.finish(local, &topic.api, wakes.finish(&self.host, &topic.api));
     }
 
-    /// Applies the command a slice at a time. Even the first slice waits for a later turn, because the request's topic may be locked.
-    fn apply_to_each(
-        self: Arc<Self>,
-        mut handles: Vec<Arc<Handle<H>>>,
-        command: Command,
-        tally: Tally<Reached>,
-    ) {
-        if handles.is_empty() {
-            return tally.finish();
-        }
-        self.host.clone().after(Duration::ZERO, move || {
-            for handle in handles.split_off(handles.len().saturating_sub(SLICE)) {
-                let tally = tally.split();
-                let count = |answer: Answered| {
-                    tally.add(|sum| match answer {
-                        Err(DeliverError::MOVED | DeliverError::FENCED) => sum.is_incomplete = true,
-                        answer => sum.count(answer.map(drop)),
-                    });
-                };
-                self.commands.apply(&handle, &command, Box::new(count));
-            }
-            self.apply_to_each(handles, command, tally);
-        });
+    fn apply_to_members(&self, run: NodeRun, request: AudienceRequest, then: BoxThen<Total>) {
+        let takeovers = self.copies.takeovers();
+        MemberCommand::apply(&self.local, &self.commands, run, takeovers, request, then);
+    }
+}
+
+impl<H: Host> Visit<H> for LargePublish<H> {
+    fn payload_bytes(&self) -> usize {
+        self.request.command.post().map_or(0, |post| post.body.bytes())
+    }
+
+    fn visit(&self, slice: &[Arc<Handle<H>>], total: usize, wakes: &mut Wakes<H>) {
+        let (Some(post), topic) = (self.request.command.post(), &self.request.topic) else {
+            return;
+        };
+        let outgoing = Outgoing::for_topic(post, topic, self.publication)
+            .shared_by(total, Some(&self.encodings));
+        let lagging = self.fan_out.queue(&self.request, &outgoing, slice.iter(), wakes);
+        self.receiver.readers.catch_up(topic, lagging);
+    }
+
+    fn finish(self: Box<Self>, behind: Duration) {
+        self.fan_out.finish(&self.receiver.local, &self.request.topic.api, behind);
     }
 }
 

@@ -1,9 +1,9 @@
-//! Finds connections whose second copy is missing, or is in their owner's zone without need.
+//! Decides when to look for copies that are in their owner's zone without need.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use posthorn_types::ids::{ConnectionId, NodeRun};
+use posthorn_types::ids::NodeRun;
 
 /// Lets a new node settle, and copies that are in progress finish.
 const MOVE_DELAY: Duration = Duration::from_secs(2);
@@ -12,20 +12,12 @@ const MOVE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct StandbyAudit {
-    /// The connections that lacked a standby at the last count.
-    lacking: BTreeSet<ConnectionId>,
     /// The runs in other zones that can get copies.
     elsewhere: BTreeSet<NodeRun>,
     move_at: Option<Instant>,
 }
 
 impl StandbyAudit {
-    /// Counts those that lacked a standby the last time, too. Every connection lacks one in its first moments.
-    pub(super) fn count_lacking(&mut self, lacking: BTreeSet<ConnectionId>) -> usize {
-        let before = std::mem::replace(&mut self.lacking, lacking);
-        before.intersection(&self.lacking).count()
-    }
-
     /// Whether to move copies to other zones now. A connection has no second copy while that moves, so this is rare.
     pub(super) fn should_move(&mut self, now: Instant, elsewhere: BTreeSet<NodeRun>) -> bool {
         if !elsewhere.is_subset(&self.elsewhere) {

@@ -2,12 +2,14 @@
 //!
 //! A copy is a member of the connection's topics, so that the directory names this node for them, and messages for the
 //! topics arrive here, too. It does nothing else until this node has taken the connection over.
+//!
+//! The connections of an evicted run take turns. One that a client or a backend waits for is taken over at once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use bytes::Bytes;
 use posthorn_cluster::update_batcher::Change;
 use posthorn_session::record::{CopyRecord, Numbered, Record, Refused};
 use posthorn_session::{Applied, Session};
@@ -16,81 +18,82 @@ use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::history::Replay;
 use posthorn_types::message::topic::Audience;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{BoxThen, Event, Host, Then};
 use crate::delivery::interest::Interest;
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
-use crate::delivery::peers::Peers;
+use crate::delivery::local::registry::Registry;
+use crate::delivery::local::slices::Turns;
 use crate::delivery::settings::FindProtocol;
+use crate::delivery::standby::payloads::Payloads;
 use crate::delivery::tally::Tally;
 
-/// How long a copy is kept that the directory does not name.
-const UNNAMED_MAX: Duration = Duration::from_secs(30);
+/// How long a copy is kept that the directory does not name, after its last record.
+pub(super) const UNNAMED_MAX: Duration = Duration::from_secs(30);
 /// How often to look for copies to take over or to drop, in addition to each time a run joins or leaves.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Prolongs that interval, so that the checks take a small part of one core at any size.
+const INTERVAL_PER_COPY: Duration = Duration::from_micros(200);
+/// Takeovers that share their commits, in slices.
+const TAKEOVER_SLICES: usize = 2;
 
 /// The copies of other nodes' connections.
 pub struct Copies<H: Host> {
     host: Arc<H>,
-    peers: Arc<Peers<H>>,
     local: Arc<Local<H>>,
     interest: Arc<Interest<H>>,
     readers: Arc<Readers<H>>,
     find_protocol: FindProtocol,
-    state: Mutex<State<H>>,
+    /// Changed only while `state` is locked.
+    pub(crate) by_id: Arc<Registry<H>>,
+    payloads: Payloads,
+    orphans: Arc<Turns<H>>,
+    state: Mutex<State>,
 }
 
-struct State<H: Host> {
-    by_id: BTreeMap<ConnectionId, Copy<H>>,
+#[derive(Default)]
+struct State {
+    /// Callers that wait while this node takes a connection over.
+    takers: BTreeMap<ConnectionId, Vec<BoxThen<bool>>>,
     /// Number of connections that this node has taken over so far.
     takeovers: u64,
     /// Number of takeovers in progress.
     arriving: usize,
-    /// The epoch of the directory at the last review, and when that was.
+    /// The epoch of the directory at the last review, and when that began.
     reviewed: Option<(u64, Instant)>,
-}
-
-struct Copy<H: Host> {
-    handle: Arc<Handle<H>>,
-    owner: NodeRun,
-    since: Instant,
-    /// Callers that wait while this node takes the connection over.
-    takers: Vec<BoxThen<bool>>,
+    is_reviewing: bool,
 }
 
 impl<H: Host> Copies<H> {
     pub(crate) fn new(
         host: &Arc<H>,
-        peers: &Arc<Peers<H>>,
         local: &Arc<Local<H>>,
         interest: &Arc<Interest<H>>,
         readers: &Arc<Readers<H>>,
         find_protocol: FindProtocol,
     ) -> Arc<Self> {
-        let state = State { by_id: BTreeMap::new(), takeovers: 0, arriving: 0, reviewed: None };
         Arc::new(Copies {
             host: host.clone(),
-            peers: peers.clone(),
             local: local.clone(),
             interest: interest.clone(),
             readers: readers.clone(),
             find_protocol,
-            state: Mutex::new(state),
+            by_id: Arc::default(),
+            payloads: Payloads::default(),
+            orphans: Turns::new(&local.slices, TAKEOVER_SLICES * local.slices.size),
+            state: Mutex::default(),
         })
     }
 
     pub(crate) fn has(&self, id: ConnectionId) -> bool {
-        self.state.lock().by_id.contains_key(&id)
+        self.get(id).is_some()
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.state.lock().by_id.len()
-    }
-
-    pub(crate) fn handles(&self) -> Vec<Arc<Handle<H>>> {
-        self.state.lock().by_id.values().map(|copy| copy.handle.clone()).collect()
+    pub fn count(&self) -> usize {
+        self.by_id.len()
     }
 
     pub(crate) fn takeovers(&self) -> u64 {
@@ -98,12 +101,12 @@ impl<H: Host> Copies<H> {
     }
 
     pub(crate) fn arriving(&self) -> usize {
-        self.state.lock().arriving
+        self.orphans.waiting() + self.state.lock().arriving
     }
 
     /// The copy of a connection of another node.
     pub fn get(&self, id: ConnectionId) -> Option<Arc<Handle<H>>> {
-        self.state.lock().by_id.get(&id).map(|copy| copy.handle.clone())
+        self.by_id.get(id)
     }
 
     /// Applies records of another node, and continues once all that they ask for is done.
@@ -121,10 +124,13 @@ impl<H: Host> Copies<H> {
             }
             if let Record::Message(message) = &mut record {
                 // Messages that follow each other may share a payload.
-                let payload = message.frame.message().payload.as_ptr_range();
-                last_payload.take_if(|(other, _)| *other != payload);
-                let charged = || (payload, self.local.budget.charge(&message.frame));
-                message.frame = last_payload.get_or_insert_with(charged).1.clone();
+                let payload = &message.frame.message().payload;
+                last_payload.take_if(|(other, _): &mut (Bytes, _)| {
+                    other.as_ptr_range() != payload.as_ptr_range()
+                });
+                let share = |message| self.payloads.share(message, &self.local.budget);
+                let shared = || (payload.clone(), message.frame.clone().map(share));
+                message.frame = last_payload.get_or_insert_with(shared).1.clone();
             }
             let later = || -> BoxThen<bool> {
                 let tally = tally.split();
@@ -183,19 +189,18 @@ impl<H: Host> Copies<H> {
             Session::of_copy((since, &self.local.budget), record, self.find_protocol)?;
         let audiences = session.profile.audiences(&info);
         let handle = Handle::new(&self.local, info, run, session, attachment);
-        let mut state = self.state.lock();
-        let is_moving = state.by_id.get(&id).is_some_and(|other| !other.takers.is_empty());
+        let state = self.state.lock();
         // If it has the connection, this node has not noticed yet that it lost it.
-        if is_moving || self.local.registry.get(id).is_some() {
+        if state.takers.contains_key(&id) || self.local.registry.get(id).is_some() {
             return None;
         }
-        let copy = Copy { handle: handle.clone(), owner, since, takers: Vec::new() };
-        let former = state.by_id.insert(id, copy);
-        self.host.on_event(Event::Copies(state.by_id.len()));
+        let former = self.get(id);
+        self.by_id.insert(handle.clone());
+        self.host.on_event(Event::Copies(self.count()));
         drop(state);
         let audiences = audiences.into_iter().chain(groups.into_iter().map(Audience::Group));
         self.join_copy(&handle, audiences, later());
-        former.into_iter().for_each(|former| self.local.end(&former.handle));
+        former.into_iter().for_each(|former| self.local.end(&former));
         Some(())
     }
 
@@ -211,22 +216,21 @@ impl<H: Host> Copies<H> {
 
     /// Takes a connection over. From now on, its owner can accept nothing for it. Tells whether this node has it then.
     pub fn take_over(self: &Arc<Self>, id: ConnectionId, then: BoxThen<bool>) {
-        let mut state = self.state.lock();
-        let copy = state.by_id.get_mut(&id);
-        let Some(copy) =
-            copy.filter(|copy| copy.handle.with(|session, _| session.begin_takeover()))
+        let (now, mut state) = (self.host.now(), self.state.lock());
+        let Some(handle) =
+            self.get(id).filter(|copy| copy.with(|session, _| session.begin_takeover(now)))
         else {
             drop(state);
             return then(self.local.registry.get(id).is_some());
         };
-        copy.takers.push(then);
-        if copy.takers.len() > 1 {
+        let takers = state.takers.entry(id).or_default();
+        takers.push(then);
+        if takers.len() > 1 {
             return;
         }
-        let (this, handle) = (self.clone(), copy.handle.clone());
         state.arriving += 1;
         drop(state);
-        let now = self.host.now();
+        let this = self.clone();
         match handle.read(|session| session.promised_for(now)) {
             Duration::ZERO => this.commit_takeover(handle),
             promised => self.host.after(promised, || this.commit_takeover(handle)),
@@ -256,8 +260,7 @@ impl<H: Host> Copies<H> {
         handle.with(|session, _| session.take_over(now, state.takeovers));
         // Before the copy is removed, so that every request finds the connection.
         self.local.registry.insert(handle.clone());
-        let copy = state.by_id.remove(&handle.info.connection);
-        self.host.on_event(Event::Copies(state.by_id.len()));
+        let takers = self.remove(&mut state, handle);
         drop(state);
         if self.host.lease_status().run != Some(handle.owner) {
             // The run has ended meanwhile, and its other connections may have been closed already.
@@ -266,75 +269,120 @@ impl<H: Host> Copies<H> {
         self.local.members.show(handle);
         self.readers.read_again(handle, |_| true);
         self.host.on_event(Event::TakenOver(handle.clone()));
-        copy.into_iter().flat_map(|copy| copy.takers).for_each(|then| then(true));
+        takers.into_iter().for_each(|then| then(true));
     }
 
     /// Returns the callers that waited for its takeover.
     fn drop_copy(self: &Arc<Self>, handle: &Arc<Handle<H>>) -> Vec<BoxThen<bool>> {
-        let (id, mut state) = (handle.info.connection, self.state.lock());
-        let is_own = state.by_id.get(&id).is_some_and(|copy| Arc::ptr_eq(&copy.handle, handle));
-        let copy = is_own.then(|| state.by_id.remove(&id)).flatten();
-        self.host.on_event(Event::Copies(state.by_id.len()));
-        drop(state);
+        let takers = self.remove(&mut self.state.lock(), handle);
         self.local.end(handle);
-        copy.map_or(Vec::new(), |copy| copy.takers)
+        takers
     }
 
-    /// Continues once this node has those of these connections that it is taking over, or whose owner was evicted.
+    fn remove(&self, state: &mut State, handle: &Arc<Handle<H>>) -> Vec<BoxThen<bool>> {
+        if !self.by_id.has(handle) {
+            return Vec::new();
+        }
+        self.by_id.remove(handle);
+        self.host.on_event(Event::Copies(self.count()));
+        state.takers.remove(&handle.info.connection).unwrap_or_default()
+    }
+
+    /// Whether this node has a copy that it must take over, or has begun to.
+    pub fn is_arriving(&self, id: ConnectionId) -> bool {
+        self.get(id).is_some_and(|copy| self.is_moving(&copy))
+    }
+
+    fn is_moving(&self, handle: &Handle<H>) -> bool {
+        let (owner, copied_at) =
+            handle.read(|session| (session.copied_from(), session.copied_at()));
+        owner.is_some_and(|owner| {
+            copied_at.is_none() || self.host.directory(|all| all.is_over(owner))
+        })
+    }
+
+    /// Continues once this node has those of these members that it is taking over, or whose owner was evicted.
     pub(crate) fn finish_takeovers(
         self: &Arc<Self>,
-        mut ids: Vec<ConnectionId>,
+        members: impl Iterator<Item = Arc<Handle<H>>> + Send + 'static,
         then: impl Then<()>,
     ) {
-        let current = self.peers.current_runs();
-        let is_moving = |copy: &Copy<H>| !copy.takers.is_empty() || !current.contains(&copy.owner);
-        ids.retain(|id| self.state.lock().by_id.get(id).is_some_and(is_moving));
-        let tally = Tally::new((), then);
-        for id in ids {
-            let tally = tally.split();
-            self.take_over(id, Box::new(|_| tally.finish()));
-        }
-        tally.finish();
+        let (this, turns) = (self.clone(), Turns::new(&self.local.slices, self.local.slices.size));
+        let finish = move |all: &mut Tally<()>, member: Arc<Handle<H>>| {
+            if this.is_moving(&member) {
+                let all = all.split();
+                this.take_over_in_turn(&turns, member, |()| all.finish());
+            }
+        };
+        self.local.slices.fold(members, Tally::new((), then), finish, Tally::finish);
+    }
+
+    fn take_over_in_turn(
+        self: &Arc<Self>,
+        turns: &Arc<Turns<H>>,
+        copy: Arc<Handle<H>>,
+        then: impl Then<()>,
+    ) {
+        let this = self.clone();
+        turns.push(move |turn| {
+            let then = move |_| {
+                turn.end();
+                then(());
+            };
+            match this.by_id.has(&copy) {
+                true => this.take_over(copy.info.connection, Box::new(then)),
+                false => then(false),
+            }
+        });
     }
 
     /// Takes over the connections of evicted runs, and drops copies that are not needed any more.
     pub(crate) fn review(self: &Arc<Self>) {
         let Some(run) = self.host.lease_status().held() else { return };
         let (epoch, now) = (self.host.directory(|directory| directory.epoch()), self.host.now());
-        let mut state = self.state.lock();
-        if state.reviewed.is_some_and(|(last, at)| last == epoch && now < at + CHECK_INTERVAL) {
+        let (interval, mut state) =
+            (CHECK_INTERVAL + INTERVAL_PER_COPY * self.count() as u32, self.state.lock());
+        if state.is_reviewing
+            || state.reviewed.is_some_and(|(last, at)| last == epoch && now < at + interval)
+        {
             return;
         }
-        state.reviewed = Some((epoch, now));
-        let ids: Vec<_> = state.by_id.keys().copied().collect();
-        let mut ended: BTreeSet<_> = state.by_id.values().map(|copy| copy.owner).collect();
+        (state.reviewed, state.is_reviewing) = (Some((epoch, now)), true);
         drop(state);
-        // First, so that the entries below include all that these runs have named.
-        self.host.directory(|directory| ended.retain(|owner| directory.is_over(*owner)));
-        let mut orphans = 0;
-        for id in ids {
-            let (is_named, is_orphan) = self.host.directory(|directory| {
-                let entry = directory.entry(id).filter(|entry| entry.standby == Some(run));
-                (entry.is_some(), entry.is_some_and(|entry| directory.holder(entry) == Some(run)))
-            });
-            let is_unneeded = |copy: &Copy<H>| {
-                let may_be_named = now < copy.since + UNNAMED_MAX && !ended.contains(&copy.owner);
-                let is_wanted = is_named || may_be_named;
-                copy.takers.is_empty() && !(copy.handle.owner == run && is_wanted)
-            };
-            let mut state = self.state.lock();
-            let is_unneeded = state.by_id.get(&id).is_some_and(is_unneeded);
-            let unneeded = is_unneeded.then(|| state.by_id.remove(&id)).flatten();
-            drop(state);
-            if let Some(copy) = unneeded {
-                self.drop_copy(&copy.handle);
-            } else if is_orphan {
-                orphans += 1;
-                self.take_over(id, Box::new(|_| ()));
+        let (this, done) = (self.clone(), self.clone());
+        let check = move |orphans: &mut usize, copy| *orphans += usize::from(this.check(now, copy));
+        self.local.slices.fold(self.by_id.iter(), 0, check, move |orphans| {
+            if orphans > 0 {
+                done.host.on_event(Event::Orphans(run, orphans));
             }
+            done.state.lock().is_reviewing = false;
+            done.review();
+        });
+    }
+
+    /// True if the connection now waits for its takeover.
+    fn check(self: &Arc<Self>, now: Instant, copy: Arc<Handle<H>>) -> bool {
+        let read = |session: &Session<_>| session.copied_from().zip(session.copied_at());
+        let (Some((owner, copied_at)), run) = (copy.read(read), copy.owner) else { return false };
+        let (is_wanted, is_orphan) = self.host.directory(|directory| {
+            let named =
+                directory.entry(copy.info.connection).filter(|entry| entry.standby == Some(run));
+            let may_be_named = || now < copied_at + UNNAMED_MAX && !directory.is_over(owner);
+            let is_wanted = !directory.is_over(run) && (named.is_some() || may_be_named());
+            (is_wanted, named.is_some_and(|entry| directory.holder(entry) == Some(run)))
+        });
+        if !is_wanted {
+            // Unless a record or a takeover has come meanwhile. From here on, the copy refuses both.
+            let is_dropped = copy.with(|session, out| {
+                (session.copied_at() == Some(copied_at)).then(|| session.end(out)).is_some()
+            });
+            if is_dropped {
+                self.drop_copy(&copy);
+            }
+        } else if is_orphan && copy.with(|session, _| session.begin_takeover(now)) {
+            self.take_over_in_turn(&self.orphans, copy, drop);
+            return true;
         }
-        if orphans > 0 {
-            self.host.on_event(Event::Orphans(run, orphans));
-        }
+        false
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The other nodes of the topic take over the members that it owns, and stop using it as the standby of theirs. Then no member
 //! depends on it, even if it is still alive. A connection without a standby may be a member, so the publish waits for that node.
+//! It also waits if the members are so many that the eviction comes first. A mistake would cost them all their copies.
 
 use std::sync::Arc;
 
@@ -13,11 +14,16 @@ use posthorn_types::message::topic::Topic;
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::interest::Interest;
 use crate::delivery::local::Local;
+use crate::delivery::local::handle::Handle;
+use crate::delivery::local::replicator::loses_copy;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{FailOverRequest, Reply, Rpc, Verdict, is_done, pack, unpack};
 use crate::delivery::settings::CHANGE_TIMEOUT;
 use crate::delivery::standby::copies::Copies;
 use crate::delivery::tally::Tally;
+
+/// The most members of a topic at one node, in slices.
+const SLICES_MAX: usize = 64;
 
 /// Both sides of a failover: the publisher that asks for it, and the nodes with members.
 pub(crate) struct FailOver<H: Host> {
@@ -92,32 +98,45 @@ impl<H: Host> FailOver<H> {
 
     /// Takes over the silent run's members of the topic, and gives it up as the standby of this node's.
     pub(crate) fn on_request(self: &Arc<Self>, request: &FailOverRequest, then: BoxThen<Reply>) {
-        let (silent, mut members) = (unpack(request.silent), Vec::new());
-        let depends = |session: &Session<_>| session.may_depend_on(silent);
-        self.local.members.for_each(&(&request.topic).into(), |handle| {
-            members.extend(handle.read(depends).then(|| handle.clone()));
-        });
+        let (silent, Local { members, slices, replicator, .. }) =
+            (unpack(request.silent), &*self.local);
+        let Some(members) = members.few_of(&(&request.topic).into(), SLICES_MAX * slices.size)
+        else {
+            return then(Verdict::Refused.into());
+        };
         let verdict = |is_done| if is_done { Verdict::Done } else { Verdict::Refused };
         let all = Tally::new(true, move |is_done| then(verdict(is_done).into()));
-        self.local.replicator.silent_standbys().insert(silent, self.host.now());
-        for handle in members {
-            let (all, member) = (all.split(), handle.clone());
-            if handle.read(Session::is_copy) {
-                self.copies.take_over(
-                    handle.info.connection,
-                    Box::new(|is_here| all.add(|all| *all &= is_here)),
-                );
-                continue;
+        replicator.silent_standbys().insert(silent, self.host.now());
+        let (this, replicator) = (self.clone(), replicator.clone());
+        let release = move |(all, lost): &mut (Tally<bool>, usize), handle: Arc<Handle<H>>| {
+            if handle.read(|session| session.may_depend_on(silent)) {
+                *lost += usize::from(this.release(&handle, silent, all.split()));
             }
-            handle.with(|session, out| {
-                session.on_standby(StandbyEvent::Failed(silent), out);
-                let on_settled = move |_| {
-                    let has_moved = member.has_moved();
-                    all.add(|all| *all &= !has_moved);
-                };
-                session.when_settled(Box::new(on_settled), out);
-            });
+        };
+        slices.fold(members.into_iter(), (all, 0), release, move |(all, lost)| {
+            replicator.report_lost(silent, lost, "it is silent");
+            all.finish();
+        });
+    }
+
+    /// Makes one member independent of the run. True if that costs it its second copy.
+    fn release(&self, handle: &Arc<Handle<H>>, silent: NodeRun, all: Tally<bool>) -> bool {
+        if handle.read(Session::is_copy) {
+            self.copies.take_over(
+                handle.info.connection,
+                Box::new(|is_here| all.add(|all| *all &= is_here)),
+            );
+            return false;
         }
-        all.finish();
+        let member = handle.clone();
+        let on_settled = move |_| {
+            let has_moved = member.has_moved();
+            all.add(|all| *all &= !has_moved);
+        };
+        handle.with(|session, out| {
+            let is_lost = loses_copy(session, StandbyEvent::Failed(silent), out);
+            session.when_settled(Box::new(on_settled), out);
+            is_lost
+        })
     }
 }

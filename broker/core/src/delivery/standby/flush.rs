@@ -1,14 +1,16 @@
-//! Finds out when everything that other nodes have published so far has arrived at this node.
+//! Finds out when everything that other nodes have published so far has reached this node's members.
 //!
 //! A new standby has none of these messages. So its owner must have numbered them before the standby may take over.
 
+use std::borrow::Cow;
 use std::mem;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use posthorn_types::ids::NodeRun;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
+use crate::delivery::local::Local;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest};
 use crate::delivery::settings::CHANGE_TIMEOUT;
@@ -18,13 +20,19 @@ use crate::delivery::tally::Tally;
 pub(crate) struct Flushes<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
+    local: Arc<Local<H>>,
     /// Set during a round, with the callers that share the next one.
     next: Mutex<Option<Vec<BoxThen<bool>>>>,
 }
 
 impl<H: Host> Flushes<H> {
-    pub(crate) fn new(host: &Arc<H>, peers: &Arc<Peers<H>>) -> Arc<Self> {
-        Arc::new(Flushes { host: host.clone(), peers: peers.clone(), next: Mutex::default() })
+    pub(crate) fn new(host: &Arc<H>, peers: &Arc<Peers<H>>, local: &Arc<Local<H>>) -> Arc<Self> {
+        Arc::new(Flushes {
+            host: host.clone(),
+            peers: peers.clone(),
+            local: local.clone(),
+            next: Mutex::default(),
+        })
     }
 
     pub(super) fn flush(self: &Arc<Self>, then: BoxThen<bool>) {
@@ -44,7 +52,10 @@ impl<H: Host> Flushes<H> {
         drop(next);
         let this = self.clone();
         let all = Tally::new(true, move |is_done| {
-            callers.into_iter().for_each(|then| then(is_done));
+            let paced = this.local.paced.clone();
+            this.local.rounds.when_applied(move |()| {
+                paced.for_each(callers.into_iter(), move |then| then(is_done))
+            });
             this.begin_round();
         });
         let this = self.clone();
@@ -85,7 +96,7 @@ impl<H: Host> Flushes<H> {
             for lane in 0..H::LANES {
                 let all = all.split();
                 // A lane keeps its order, so the reply shows that all earlier requests have arrived.
-                let empty = PeerRequest::Records(run, Vec::new());
+                let empty = PeerRequest::Records(run, Cow::default());
                 host.send(to, lane, empty, CHANGE_TIMEOUT, |reply| {
                     all.add(|is_done| *is_done &= matches!(reply, Ok(PeerReply::Records(_))));
                 });

@@ -7,29 +7,33 @@ mod audit;
 pub(crate) mod copies;
 pub(crate) mod fail_over;
 pub(crate) mod flush;
+pub(crate) mod leaving;
+mod payloads;
+pub(crate) mod repairs;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use posthorn_cluster::placement;
 use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::connection::CloseCause;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::Answered;
+use posthorn_types::sync::Mutex;
 
-use crate::delivery::host::{BoxThen, Event, Host, Responder};
+use crate::delivery::host::{BoxThen, Host, Responder};
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
+use crate::delivery::local::slices::{Turn, Turns};
 use crate::delivery::peers::Peers;
-use crate::delivery::settings::{RETRY_PAUSE, REVIEW_INTERVAL};
-use crate::delivery::standby::audit::StandbyAudit;
+use crate::delivery::settings::RETRY_PAUSE;
+use crate::delivery::standby::copies::UNNAMED_MAX;
 use crate::delivery::standby::flush::Flushes;
 use crate::delivery::tally::Once;
 
-/// Lost standbys that are replaced at the same time.
-const CONCURRENT_MAX: usize = 256;
+/// Paced copies that are on their way at the same time, in slices.
+const COPY_SLICES: usize = 2;
 /// How often this node tries to hand a connection over.
 const ATTEMPTS_MAX: u32 = 4;
 /// How long a returning client waits until all runs have answered.
@@ -41,18 +45,25 @@ pub struct Standbys<H: Host> {
     peers: Arc<Peers<H>>,
     local: Arc<Local<H>>,
     flushes: Arc<Flushes<H>>,
-    state: Mutex<State<H>>,
+    /// Copies that no client waits for. A turn ends when the standby has answered.
+    paced: Arc<Turns<H>>,
+    /// The runs that have got copies.
+    used: Mutex<BTreeSet<NodeRun>>,
+    /// The runs that are drained.
+    leaving: Mutex<BTreeSet<NodeRun>>,
 }
 
-struct State<H: Host> {
-    /// The runs that have got copies.
-    used: BTreeSet<NodeRun>,
-    /// When to look for connections without a standby. `None` until one is to have a standby at all times.
-    review_at: Option<Instant>,
-    /// Connections that wait for a new standby, and how many are getting one.
-    unprotected: Vec<Arc<Handle<H>>>,
-    replacing: usize,
-    audit: StandbyAudit,
+/// How well a run suits as a standby, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fitness {
+    /// In another zone.
+    Apart,
+    Near,
+    /// It has not answered lately.
+    Avoided {
+        is_near: bool,
+    },
+    Leaving,
 }
 
 impl<H: Host> Standbys<H> {
@@ -62,22 +73,25 @@ impl<H: Host> Standbys<H> {
         local: &Arc<Local<H>>,
         flushes: &Arc<Flushes<H>>,
     ) -> Arc<Self> {
-        let (used, unprotected, audit) = Default::default();
         Arc::new(Standbys {
             host: host.clone(),
             peers: peers.clone(),
             local: local.clone(),
             flushes: flushes.clone(),
-            state: Mutex::new(State { used, review_at: None, unprotected, replacing: 0, audit }),
+            paced: Turns::new(&local.paced, COPY_SLICES * local.paced.size),
+            used: Mutex::default(),
+            leaving: Mutex::default(),
         })
     }
 
-    /// Keeps a standby for the connection from now on, if its client is reliable.
+    /// Keeps a standby for the connection from now on, if its client is reliable. While the client is away, the copy waits for
+    /// its turn. So call this again when it returns.
     pub fn keep_standby(self: &Arc<Self>, handle: &Arc<Handle<H>>) {
         handle.with(|session, _| session.keep_protected());
-        if handle.read(Session::needs_standby) {
-            self.state.lock().review_at.get_or_insert(self.host.now());
-            self.assign_standby(handle, Box::new(|_| ()));
+        match handle.read(|session| session.needs_standby().then(|| session.is_suspended())) {
+            Some(true) => self.assign_in_turn(handle.clone(), Box::new(drop)),
+            Some(false) => self.assign_standby(handle, None, Box::new(drop)),
+            None => (),
         }
     }
 
@@ -88,7 +102,7 @@ impl<H: Host> Standbys<H> {
         if !handle.read(|session| session.is_reliable() && session.profile.is_visible) {
             return handle.close(cause);
         }
-        self.assign_standby(&handle.clone(), Box::new(move |_| _ = handle.close(cause)));
+        self.assign_standby(&handle.clone(), None, Box::new(move |_| _ = handle.close(cause)));
         true
     }
 
@@ -131,7 +145,7 @@ impl<H: Host> Standbys<H> {
             connection.with(|session, out| session.calls.when_quiet(Box::new(ask), out));
         });
         let (this, connection) = (self.clone(), handle.clone());
-        let copy = move || this.try_standbys(&connection, vec![to], on_copied);
+        let copy = move || this.try_standbys(&connection, vec![to], None, on_copied);
         match handle.read(Session::standby).filter(|standby| *standby != to) {
             Some(other) => Self::dismiss(handle, other, copy),
             None => copy(),
@@ -176,7 +190,7 @@ impl<H: Host> Standbys<H> {
                 false => out.answer(on_settled, Ok(())),
             });
         };
-        self.assign_standby(handle, Box::new(on_protected));
+        self.assign_standby(handle, None, Box::new(on_protected));
     }
 
     fn ask_to_take_over(handle: &Arc<Handle<H>>, on_settled: Responder) {
@@ -199,10 +213,20 @@ impl<H: Host> Standbys<H> {
     }
 
     /// Gives a connection a standby, unless it has one. Tells whether it has one then.
-    fn assign_standby(self: &Arc<Self>, handle: &Arc<Handle<H>>, then: BoxThen<bool>) {
+    fn assign_standby(
+        self: &Arc<Self>,
+        handle: &Arc<Handle<H>>,
+        turn: Option<Turn<H>>,
+        then: BoxThen<bool>,
+    ) {
         let mut candidates = self.candidates(handle);
         candidates.reverse();
-        self.clone().try_standbys(handle, candidates, then);
+        self.clone().try_standbys(handle, candidates, turn, then);
+    }
+
+    fn assign_in_turn(self: &Arc<Self>, handle: Arc<Handle<H>>, then: BoxThen<bool>) {
+        let this = self.clone();
+        self.paced.push(move |turn| this.assign_standby(&handle, Some(turn), then));
     }
 
     /// Copies the connection to one candidate after another, beginning with the last, until one is its standby.
@@ -210,132 +234,85 @@ impl<H: Host> Standbys<H> {
         self: Arc<Self>,
         handle: &Arc<Handle<H>>,
         mut candidates: Vec<NodeRun>,
+        turn: Option<Turn<H>>,
         then: BoxThen<bool>,
     ) {
-        let Some(standby) = candidates.pop() else { return then(false) };
-        self.state.lock().used.insert(standby);
-        let (this, connection) = (self.clone(), handle.clone());
-        let on_settled: Responder = Box::new(move |settled| match settled {
-            Err(_) if !connection.is_over() => this.try_standbys(&connection, candidates, then),
-            settled => then(settled.is_ok()),
+        let Some(standby) = candidates.pop() else {
+            turn.into_iter().for_each(Turn::end);
+            return then(false);
+        };
+        let (this, connection, is_paced) = (self.clone(), handle.clone(), turn.is_some());
+        let on_settled: Responder = Box::new(move |settled| {
+            if settled.is_ok() || connection.is_over() || candidates.is_empty() {
+                then(settled.is_ok());
+            } else if is_paced {
+                this.paced
+                    .clone()
+                    .push(move |turn| this.try_standbys(&connection, candidates, Some(turn), then));
+            } else {
+                this.try_standbys(&connection, candidates, None, then);
+            }
         });
-        let (now, connection) = (self.host.now(), handle.clone());
+        self.copy_to(handle, standby, turn, on_settled);
+        // Afterwards, so that a review which has just found the run evicted looks again.
+        self.used.lock().insert(standby);
+    }
+
+    fn copy_to(
+        &self,
+        handle: &Arc<Handle<H>>,
+        standby: NodeRun,
+        turn: Option<Turn<H>>,
+        on_settled: Responder,
+    ) {
+        let (now, connection, flushes) = (self.host.now(), handle.clone(), self.flushes.clone());
         handle.with(|session, out| {
             let Some(first) = session.next_copy() else {
+                turn.into_iter().for_each(Turn::end);
                 return session.when_settled(on_settled, out);
             };
             let on_flushed: BoxThen<bool> = Box::new(move |is_flushed| {
+                let is_old = connection.host().now() > now + UNNAMED_MAX / 6;
                 connection.with(|session, out| {
+                    if is_old && is_flushed {
+                        session.check_copy(out);
+                    }
                     session.on_standby(StandbyEvent::Flushed { first, is_flushed }, out);
                     session.when_settled(on_settled, out);
                 });
             });
-            let on_copied = move |copied: Answered| match copied {
-                Ok(_) => self.flushes.flush(on_flushed),
-                Err(_) => on_flushed(false),
+            let on_copied = move |copied: Answered| {
+                turn.into_iter().for_each(Turn::end);
+                if copied.is_ok() { flushes.flush(on_flushed) } else { on_flushed(false) }
             };
             session.copy_to(now, (standby, &handle.info), Box::new(on_copied), out);
         });
     }
 
-    /// The nodes that can be the standby. Those in other zones come first, and those that do not answer at the moment last.
+    /// The nodes that can be the standby, the best first.
     fn candidates(&self, handle: &Handle<H>) -> Vec<NodeRun> {
-        let (id, owner, now) = (handle.info.connection, handle.owner, self.host.now());
+        let (id, owner) = (handle.info.connection, handle.owner);
         let mut candidates =
             self.host.directory(|directory| placement::standbys(directory, id, owner));
-        let (zones, silent) = (self.host.zones(), self.local.replicator.silent_standbys());
-        candidates
-            .sort_by_key(|run| (silent.avoids(*run, now), !zones.are_apart(owner.node, run.node)));
+        candidates.sort_by_cached_key(|run| self.fitness(*run));
         candidates
     }
 
-    /// Gives up standbys that were evicted, and replaces lost ones and those in this node's zone.
-    pub(crate) fn review(self: &Arc<Self>) {
-        let current = self.peers.current_runs();
-        let (zones, is_paused) = (self.host.zones(), self.host.lease_status().is_paused());
-        let is_apart = |run: &NodeRun| zones.are_apart(self.peers.node(), run.node);
-        let (now, mut silent) = (self.host.now(), self.local.replicator.silent_standbys());
-        silent.retain(&current);
-        let elsewhere = current.iter().copied().filter(is_apart);
-        let elsewhere = elsewhere.filter(|run| !silent.avoids(*run, now)).collect();
-        drop(silent);
-        let mut state = self.state.lock();
-        let evicted: Vec<_> = state.used.extract_if(.., |run| !current.contains(run)).collect();
-        let is_due = state.review_at.is_some_and(|at| at <= now);
-        if is_due {
-            state.review_at = Some(now + REVIEW_INTERVAL / 2);
+    fn fitness(&self, run: NodeRun) -> Fitness {
+        let is_near = !self.host.zones().are_apart(self.peers.node(), run.node);
+        if self.leaving.lock().contains(&run) {
+            Fitness::Leaving
+        } else if self.local.replicator.silent_standbys().avoids(run, self.host.now()) {
+            Fitness::Avoided { is_near }
+        } else if is_near {
+            Fitness::Near
+        } else {
+            Fitness::Apart
         }
-        let replaces = is_due && state.unprotected.is_empty() && !is_paused;
-        let moves = replaces && state.audit.should_move(now, elsewhere);
-        drop(state);
-        for standby in evicted {
-            for handle in self.local.registry.iter() {
-                handle.with(|session, out| session.on_standby(StandbyEvent::Failed(standby), out));
-            }
-        }
-        if !is_due {
-            return;
-        }
-        let (mut lacking, mut unprotected) = (BTreeSet::new(), Vec::new());
-        for handle in self.local.registry.iter() {
-            let is_replaced = handle.read(|session| {
-                if session.wants_standby() && !session.is_protected() {
-                    lacking.insert(handle.info.connection);
-                }
-                let is_misplaced = |run| session.wants_standby() && !is_apart(&run);
-                session.needs_standby() || moves && session.standby().is_some_and(is_misplaced)
-            });
-            unprotected.extend((replaces && is_replaced).then_some(handle));
-        }
-        let mut state = self.state.lock();
-        state.unprotected.append(&mut unprotected);
-        let lacking = state.audit.count_lacking(lacking);
-        drop(state);
-        self.host.on_event(Event::Unprotected(lacking));
-        self.replace_standbys();
-    }
-
-    fn replace_standbys(self: &Arc<Self>) {
-        let mut state = self.state.lock();
-        while state.replacing < CONCURRENT_MAX
-            && let Some(handle) = state.unprotected.pop()
-        {
-            state.replacing += 1;
-            let (this, done) = (self.clone(), self.clone());
-            let done = Box::new(move |_| {
-                done.state.lock().replacing -= 1;
-                done.replace_standbys();
-            });
-            self.host.after(Duration::ZERO, move || this.replace_standby(&handle, done));
-        }
-    }
-
-    fn replace_standby(self: Arc<Self>, handle: &Arc<Handle<H>>, then: BoxThen<bool>) {
-        let (zones, node) = (self.host.zones(), self.peers.node());
-        let is_near = move |run: &NodeRun| !zones.are_apart(node, run.node);
-        let has_better =
-            |_: &NodeRun| self.candidates(handle).first().is_some_and(|best| !is_near(best));
-        let Some(near) = handle.read(Session::standby).filter(&is_near).filter(has_better) else {
-            return self.assign_standby(handle, then);
-        };
-        let (this, connection) = (self.clone(), handle.clone());
-        let on_replaced = Box::new(move |is_protected| {
-            if connection.read(Session::standby).as_ref().is_some_and(is_near) {
-                // The other zones refuse copies. So the remaining connections keep theirs.
-                let remaining = std::mem::take(&mut this.state.lock().unprotected);
-                drop(remaining);
-            }
-            then(is_protected);
-        });
-        let connection = handle.clone();
-        Self::dismiss(handle, near, move || self.assign_standby(&connection, on_replaced));
     }
 
     pub(crate) fn len(&self) -> usize {
-        let state = self.state.lock();
-        let waiting = state.unprotected.len() + state.replacing;
-        drop(state);
-        waiting + self.flushes.len()
+        self.paced.len() + self.flushes.len()
     }
 }
 

@@ -179,35 +179,39 @@ pub fn is_close(frame: &[u8]) -> bool {
     frame.first().is_some_and(|first| OpCode::from(first & 0x0f) == CLOSE)
 }
 
-pub fn write_message(buffer: &mut Vec<u8>, kind: MessageKind, is_compressed: bool, payload: &[u8]) {
+/// Writes the header of a message. A payload of this size must follow.
+pub fn begin_message(buffer: &mut Vec<u8>, kind: MessageKind, is_compressed: bool, bytes: usize) {
     let opcode = match kind {
         MessageKind::Text => Data::Text,
         MessageKind::Binary => Data::Binary,
     };
-    write(buffer, OpCode::Data(opcode), is_compressed, payload);
+    write_header(buffer, OpCode::Data(opcode), is_compressed, bytes);
 }
 
 /// The payload has at most 125 bytes.
 pub fn write_ping(buffer: &mut Vec<u8>, payload: &[u8]) {
-    write(buffer, PING, false, payload);
+    write(buffer, PING, payload);
 }
 
 /// The payload is that of the Ping.
 pub fn write_pong(buffer: &mut Vec<u8>, payload: &[u8]) {
-    write(buffer, PONG, false, payload);
+    write(buffer, PONG, payload);
 }
 
 pub fn write_close(buffer: &mut Vec<u8>, frame: Option<&CloseFrame>) {
     let payload =
         frame.map(|CloseFrame { code, reason }| [&code.to_be_bytes(), reason.as_bytes()].concat());
-    write(buffer, CLOSE, false, &payload.unwrap_or_default());
+    write(buffer, CLOSE, &payload.unwrap_or_default());
 }
 
-fn write(buffer: &mut Vec<u8>, opcode: OpCode, is_compressed: bool, payload: &[u8]) {
-    buffer.reserve(HEADER_BYTES_MAX + payload.len());
-    let header = FrameHeader { opcode, rsv1: is_compressed, ..FrameHeader::default() };
-    header.format(payload.len() as u64, buffer).expect("writing to memory does not fail");
+fn write(buffer: &mut Vec<u8>, opcode: OpCode, payload: &[u8]) {
+    write_header(buffer, opcode, false, payload.len());
     buffer.extend_from_slice(payload);
+}
+
+fn write_header(buffer: &mut Vec<u8>, opcode: OpCode, is_compressed: bool, bytes: usize) {
+    let header = FrameHeader { opcode, rsv1: is_compressed, ..FrameHeader::default() };
+    header.format(bytes as u64, buffer).expect("writing to memory does not fail");
 }
 
 impl Unfinished {

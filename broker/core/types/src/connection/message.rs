@@ -1,8 +1,12 @@
 //! WebSocket messages between clients and backends.
 
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+
+/// Larger payloads are not copied for each client: its socket gets them from the memory that all share.
+pub const COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// One WebSocket message (RFC 6455 section 5.6). Cheap to clone.
 #[derive(Debug, Clone)]
@@ -13,6 +17,15 @@ pub struct Message {
     /// The compressed payload, for messages that many clients get. Their clones share it. It is empty if compression does
     /// not help.
     pub compressed: Option<Arc<OnceLock<Option<Bytes>>>>,
+    /// Whether the payload counts in the node's budget by itself, once for all clones. Otherwise each queue counts it.
+    pub is_charged: bool,
+}
+
+/// How one client's message differs from a payload that many share.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Splice {
+    pub replaced: Range<usize>,
+    pub own: Vec<u8>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +43,7 @@ pub struct Volume {
 
 impl Message {
     pub fn new(kind: MessageKind, payload: impl Into<Bytes>) -> Message {
-        Message { kind, payload: payload.into(), compressed: None }
+        Message { kind, payload: payload.into(), compressed: None, is_charged: false }
     }
 
     pub fn text(text: impl Into<String>) -> Message {
@@ -41,9 +54,22 @@ impl Message {
         Message::new(MessageKind::Binary, payload)
     }
 
+    /// The bytes that a queue with this message must count.
+    pub fn uncharged_bytes(&self) -> usize {
+        if self.is_charged { 0 } else { self.payload.len() }
+    }
+
     /// The same message, which is compressed at most once for all its clones.
     pub fn for_many(self) -> Message {
         Message { compressed: Some(Arc::default()), ..self }
+    }
+}
+
+impl Splice {
+    /// A copy of the message with the client's own bytes.
+    pub fn apply(&self, Message { kind, payload, .. }: &Message) -> Message {
+        let Range { start, end } = self.replaced;
+        Message::new(*kind, [&payload[..start], &self.own, &payload[end..]].concat())
     }
 }
 

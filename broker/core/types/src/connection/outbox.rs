@@ -19,13 +19,23 @@ use crate::connection::message::Message;
 #[derive(Debug)]
 pub struct Outbox<T> {
     queue: VecDeque<Queued>,
-    bytes: usize,
+    bytes: Sizes,
     accepted: Position,
     written: Position,
     answered: Position,
     /// Boxed, because there are none while the client is idle.
     waiting: Option<Box<Waiting<T>>>,
 }
+
+/// The payloads of the waiting messages. The numbers are small, because every idle connection has them.
+#[derive(Debug, Default)]
+struct Sizes {
+    all: u32,
+    uncharged: u32,
+}
+
+/// No setting allows more, so that [`Sizes`] cannot overflow.
+const BYTES_MAX: usize = 3 << 30;
 
 /// The position of a message among all that its connection has accepted.
 pub type Position = u64;
@@ -89,7 +99,7 @@ impl<T> Default for Outbox<T> {
     fn default() -> Outbox<T> {
         Outbox {
             queue: VecDeque::new(),
-            bytes: 0,
+            bytes: Sizes::default(),
             accepted: 0,
             written: 0,
             answered: 0,
@@ -103,7 +113,8 @@ impl<T> Outbox<T> {
     pub fn has_room(&self, limits: OutboxLimits, payload_bytes: usize) -> bool {
         // A message larger than the whole budget is accepted if nothing else is waiting: the
         // maximum message size is enforced elsewhere.
-        let fits = self.bytes + payload_bytes <= limits.bytes_max || self.queue.is_empty();
+        let fits = self.bytes() + payload_bytes <= limits.bytes_max.min(BYTES_MAX)
+            || self.queue.is_empty();
         fits && self.queue.len() < limits.messages_max
     }
 
@@ -121,7 +132,7 @@ impl<T> Outbox<T> {
 
     /// Adds a message that another limit has admitted.
     pub fn push_always(&mut self, message: Message, expires_at: Option<Instant>) -> Position {
-        self.bytes += message.payload.len();
+        self.bytes.add(&message);
         self.queue.push_back(Queued { message, expires_at });
         self.accepted += 1;
         self.accepted
@@ -150,7 +161,7 @@ impl<T> Outbox<T> {
     pub fn take(&mut self, now: Instant) -> Option<Message> {
         loop {
             let Queued { message, expires_at } = self.queue.pop_front()?;
-            self.bytes -= message.payload.len();
+            self.bytes.remove(&message);
             if self.queue.is_empty() {
                 // An idle connection should use no more memory than one that never received a message.
                 self.queue = VecDeque::new();
@@ -165,7 +176,7 @@ impl<T> Outbox<T> {
     pub fn drop_expired(&mut self, now: Instant) {
         let has_expired = |first: &mut Queued| first.expires_at.is_some_and(|at| at <= now);
         while let Some(expired) = self.queue.pop_front_if(has_expired) {
-            self.bytes -= expired.message.payload.len();
+            self.bytes.remove(&expired.message);
         }
     }
 
@@ -207,7 +218,7 @@ impl<T> Outbox<T> {
     pub fn close(&mut self) -> impl Iterator<Item = (T, Unfinished)> {
         let taken = self.taken();
         self.queue = VecDeque::new();
-        self.bytes = 0;
+        self.bytes = Sizes::default();
         let waiters = self.waiting.take().into_iter().flat_map(|waiting| waiting.waiters);
         waiters.map(move |waiter| {
             let sent = waiter.position <= taken;
@@ -226,7 +237,12 @@ impl<T> Outbox<T> {
 
     /// Total payload of the waiting messages.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes.all as usize
+    }
+
+    /// The same, without the payloads that count in the node's budget by themselves.
+    pub fn uncharged_bytes(&self) -> usize {
+        self.bytes.uncharged as usize
     }
 
     /// The position of the last message that was taken.
@@ -253,6 +269,18 @@ impl<T> Outbox<T> {
         }
         self.waiting = Some(waiting).filter(|waiting| !waiting.waiters.is_empty());
         done
+    }
+}
+
+impl Sizes {
+    fn add(&mut self, message: &Message) {
+        self.all += message.payload.len() as u32;
+        self.uncharged += message.uncharged_bytes() as u32;
+    }
+
+    fn remove(&mut self, message: &Message) {
+        self.all -= message.payload.len() as u32;
+        self.uncharged -= message.uncharged_bytes() as u32;
     }
 }
 

@@ -4,11 +4,14 @@
 //! behind. So the rate follows the slowest node. While the window is full, publishes wait, and their senders take turns.
 //!
 //! * The publishes of one sender begin in order.
-//! * A node that does not answer occupies the window only briefly: it may be dead.
+//! * A publish that waits for a silent node, or for its clients, occupies the window only briefly.
+//! * No single publish fills the window, however many members it has.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeBounds;
 use std::time::{Duration, Instant};
+
+use crate::connection::outbox::Progress;
 
 /// Room for several broadcasts, so that a client gets them with one write.
 pub const WINDOW: u64 = 64 * 1024 * 1024;
@@ -16,21 +19,29 @@ pub const WINDOW: u64 = 64 * 1024 * 1024;
 const SMALL: u64 = WINDOW / 1024;
 /// The cost of queueing a message for a client, in bytes of payload.
 const MEMBER_COST: u64 = 256;
-/// How long a publish without an answer occupies the window.
+/// How long a publish without an answer occupies the window, unless the nodes are known to work on it.
 const UNANSWERED_MAX: Duration = Duration::from_secs(1);
-const BUSY_MAX: Duration = Duration::from_secs(5);
+const BUSY_MAX: Duration = Duration::from_secs(60);
 const WAITING_MAX: usize = 64 * 1024;
 
 /// `S` identifies a sender, and `T` is a publish.
 #[derive(Debug)]
 pub struct PublishWindow<S, T> {
-    charges: BTreeMap<Ticket, (u64, Instant)>,
+    charges: BTreeMap<Ticket, Charge>,
     used: u64,
     tickets: u64,
     /// A queue stays until its sender's next turn, even if it is empty. By then, its last publish has begun.
     queues: BTreeMap<S, VecDeque<T>>,
     turns: VecDeque<S>,
     waiting: usize,
+}
+
+#[derive(Debug)]
+struct Charge {
+    cost: u64,
+    until: Instant,
+    /// It stays beyond `until`.
+    awaits_nodes: bool,
 }
 
 /// Identifies a publish in the window.
@@ -40,7 +51,7 @@ pub struct Ticket(u64);
 /// None if the publish needs no room in the window.
 pub fn cost(members: u64, payload_bytes: usize, is_behind: bool) -> Option<u64> {
     let cost = members.saturating_mul(payload_bytes as u64 + MEMBER_COST);
-    (is_behind || cost >= SMALL).then_some(cost.clamp(SMALL, WINDOW))
+    (is_behind || cost >= SMALL).then_some(cost.clamp(SMALL, WINDOW / 2))
 }
 
 impl<S, T> Default for PublishWindow<S, T> {
@@ -59,20 +70,35 @@ impl<S: Ord + Copy, T> PublishWindow<S, T> {
         }
     }
 
-    /// A publish begins.
-    pub fn charge(&mut self, now: Instant, cost: u64) -> Ticket {
+    /// The publishes that have begun may be waiting for a node that is dead.
+    pub fn on_silent_node(&mut self) {
+        self.charges.values_mut().for_each(|charge| charge.awaits_nodes = false);
+    }
+
+    /// A publish begins, whose sender waits for this progress.
+    pub fn charge(&mut self, now: Instant, cost: u64, progress: Progress) -> Ticket {
         self.tickets += 1;
         self.used += cost;
-        self.charges.insert(Ticket(self.tickets), (cost, now + UNANSWERED_MAX));
+        self.charges.insert(
+            Ticket(self.tickets),
+            Charge {
+                cost,
+                until: now + UNANSWERED_MAX,
+                awaits_nodes: progress == Progress::Accepted,
+            },
+        );
         Ticket(self.tickets)
     }
 
     /// All nodes have answered. The slowest is behind by `busy`.
     pub fn on_answered(&mut self, now: Instant, ticket: Ticket, cost: u64, busy: Duration) {
-        self.used -= self.charges.remove(&ticket).map_or(0, |(cost, _)| cost);
+        self.used -= self.charges.remove(&ticket).map_or(0, |charge| charge.cost);
         if !busy.is_zero() {
             self.used += cost;
-            self.charges.insert(ticket, (cost, now + busy.min(BUSY_MAX)));
+            self.charges.insert(
+                ticket,
+                Charge { cost, until: now + busy.min(BUSY_MAX), awaits_nodes: false },
+            );
         }
     }
 
@@ -144,8 +170,8 @@ impl<S: Ord + Copy, T> PublishWindow<S, T> {
     }
 
     fn expire(&mut self, now: Instant) {
-        self.charges.retain(|_, (_, until)| now < *until);
-        self.used = self.charges.values().map(|(cost, _)| cost).sum();
+        self.charges.retain(|_, charge| now < charge.until || charge.awaits_nodes);
+        self.used = self.charges.values().map(|charge| charge.cost).sum();
     }
 }
 
@@ -157,15 +183,24 @@ mod tests {
     fn a_publish_occupies_the_window_until_its_nodes_have_caught_up_or_seem_dead() {
         let (mut window, now) = (PublishWindow::<char, u32>::default(), Instant::now());
         let (large, busy) = (cost(1_000_000, 1000, false), Duration::from_secs(2));
-        let ticket = window.charge(now, WINDOW);
+        let ticket = window.charge(now, WINDOW, Progress::Accepted);
         assert!(!window.admits(now, 'a', large));
         assert!(window.admits(now, 'a', cost(3, 1000, false)));
         assert!(!window.admits(now, 'a', cost(3, 1000, true)));
+        assert!(!window.admits(now + UNANSWERED_MAX * 9, 'a', large), "slow is not dead");
+        window.on_silent_node();
         assert!(window.admits(now + UNANSWERED_MAX, 'a', large));
         let now = now + UNANSWERED_MAX;
         window.on_answered(now, ticket, WINDOW, busy);
         assert!(!window.admits(now + busy / 2, 'a', large));
         assert!(window.is_idle(now + busy));
+    }
+
+    #[test]
+    fn one_broadcast_to_a_large_node_leaves_room_for_others() {
+        let (mut window, now) = (PublishWindow::<char, u32>::default(), Instant::now());
+        window.charge(now, cost(1_000_000, 100_000, false).unwrap(), Progress::Accepted);
+        assert!(window.admits(now, 'b', cost(1000, 100, false)));
     }
 
     #[test]
@@ -178,7 +213,7 @@ mod tests {
     #[test]
     fn senders_take_turns_and_keep_their_order() {
         let (mut window, now) = (PublishWindow::default(), Instant::now());
-        let ticket = window.charge(now, WINDOW);
+        let ticket = window.charge(now, WINDOW, Progress::Accepted);
         for (sender, publish) in [('a', 1), ('a', 2), ('a', 3), ('a', 4), ('b', 5)] {
             window.wait(sender, 0, publish).unwrap();
         }

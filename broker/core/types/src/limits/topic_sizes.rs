@@ -8,8 +8,6 @@ use crate::message::topic::TopicId;
 const SLOTS: usize = 4096;
 /// After this time, the topic may have any size again.
 const AGE_MAX: Duration = Duration::from_secs(10);
-/// How long to expect the first answer. A node that takes longer may be dead.
-const ANSWER_MAX: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub struct TopicSizes(Vec<Option<Size>>);
@@ -34,8 +32,7 @@ impl TopicSizes {
     pub fn estimate(&mut self, now: Instant, topic: TopicId) -> Option<u64> {
         let slot = self.slot(topic);
         match slot.filter(|size| size.topic == topic) {
-            Some(size) if !size.is_answered && now < size.since + ANSWER_MAX => None,
-            Some(size) if now < size.since + AGE_MAX => Some(size.members),
+            Some(size) if now < size.since + AGE_MAX => size.is_answered.then_some(size.members),
             known => {
                 let members = known.map_or(1, |size| size.members);
                 *slot = Some(Size { topic, members, is_answered: false, since: now });
@@ -44,9 +41,9 @@ impl TopicSizes {
         }
     }
 
-    /// Whether it has any estimate, however old.
-    pub fn knows(&mut self, topic: TopicId) -> bool {
-        self.slot(topic).is_some_and(|size| size.topic == topic)
+    /// The last estimate, however old.
+    pub fn last(&mut self, topic: TopicId) -> Option<u64> {
+        self.slot(topic).filter(|size| size.topic == topic).map(|size| size.members)
     }
 
     pub fn on_reached(&mut self, now: Instant, topic: TopicId, members: u64) {
@@ -67,8 +64,8 @@ mod tests {
         let (mut sizes, now, topic) = (TopicSizes::default(), Instant::now(), TopicId(7));
         assert_eq!([now, now].map(|now| sizes.estimate(now, topic)), [Some(1), None]);
         sizes.on_reached(now, topic, 500);
-        let times = [now, now, now + AGE_MAX, now + AGE_MAX, now + AGE_MAX + ANSWER_MAX];
+        let times = [now, now, now + AGE_MAX, now + AGE_MAX, now + AGE_MAX * 3 / 2];
         let estimates = times.map(|now| sizes.estimate(now, topic));
-        assert_eq!(estimates, [Some(500), Some(500), Some(500), None, Some(500)]);
+        assert_eq!(estimates, [Some(500), Some(500), Some(500), None, None]);
     }
 }

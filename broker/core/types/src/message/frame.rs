@@ -28,6 +28,11 @@ impl SharedFrame {
         SharedFrame { message: Message::new(self.message.kind, payload), fields_at: self.fields_at }
     }
 
+    /// `change` must keep the bytes of the message.
+    pub fn map(self, change: impl FnOnce(Message) -> Message) -> SharedFrame {
+        SharedFrame { message: change(self.message), fields_at: self.fields_at }
+    }
+
     pub fn fields_at(&self) -> usize {
         self.fields_at
     }

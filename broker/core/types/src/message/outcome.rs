@@ -146,7 +146,7 @@ impl Reached {
         self.is_incomplete |= other.is_incomplete;
         self.standbys.extend(other.standbys);
         self.answered.extend(other.answered);
-        self.copies.extend(other.copies);
+        other.copies.into_iter().for_each(|(owner, count)| self.count_copies(owner, count));
         self.nodes_unknown += other.nodes_unknown;
         self.members_seen += other.members_seen;
         self.busy = self.busy.max(other.busy);
@@ -163,10 +163,10 @@ impl Reached {
         if self.is_whole() { Ok(self) } else { Err(DeliverError::Unknown) }
     }
 
-    pub fn count_copy(&mut self, owner: NodeRun) {
+    pub fn count_copies(&mut self, owner: NodeRun, count: u64) {
         match self.copies.iter_mut().find(|(run, _)| *run == owner) {
-            Some((_, count)) => *count += 1,
-            None => self.copies.push((owner, 1)),
+            Some((_, sum)) => *sum += count,
+            None => self.copies.push((owner, count)),
         }
     }
 

@@ -264,7 +264,7 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
         }
         WireCommand::Records(records) => {
             let (from, records) = decode_records(records).ok_or(Malformed)?;
-            return Ok((owner, PeerRequest::Records(from, records)));
+            return Ok((owner, PeerRequest::Records(from, records.into())));
         }
         WireCommand::Flush(asker) => {
             return Ok((owner, PeerRequest::Flush(decode_run(Some(asker))?)));

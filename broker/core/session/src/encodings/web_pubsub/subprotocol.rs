@@ -1,7 +1,7 @@
 //! The subprotocols with groups, acknowledgements and, if reliable, recovery of lost connections.
 
 use posthorn_types::connection::CloseFrame;
-use posthorn_types::connection::message::Message;
+use posthorn_types::connection::message::{Message, Splice};
 use posthorn_types::message::content::Content;
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::post::Source;
@@ -72,8 +72,8 @@ impl Protocol for Subprotocol {
         downstream::shared(self.encoding(), source, content)
     }
 
-    fn number(&self, frame: &SharedFrame, number: u64) -> Message {
-        downstream::numbered(frame, number)
+    fn number(&self, frame: &SharedFrame, number: u64) -> Option<Splice> {
+        Some(downstream::number(frame, number))
     }
 
     fn conclusion(&self, request: &ClientRequest, has_succeeded: bool) -> Option<Message> {

@@ -142,7 +142,8 @@ fn huge_frames_are_rejected_even_without_limits() {
 fn written_frames_can_be_read() {
     for length in [0, 125, 126, 65_535, 65_536] {
         let (payload, mut buffer) = (vec![b'x'; length], Vec::new());
-        write_message(&mut buffer, MessageKind::Binary, false, &payload);
+        begin_message(&mut buffer, MessageKind::Binary, false, payload.len());
+        buffer.extend(&payload);
         let header = buffer.len() - length;
         // A client would send it masked.
         buffer[1] |= 0x80;

@@ -7,7 +7,7 @@ pub mod requests;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection::message::{Message, MessageKind, Splice};
 use posthorn_types::message::content::{Content, DataType, Metadata};
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::history::Position;
@@ -98,13 +98,13 @@ impl AckError {
     }
 }
 
-/// Encodes a message for all clients with this encoding. A sequence number can be inserted before or after its fields.
+/// Encodes a message for all clients with this encoding. A sequence number can be inserted before its fields.
 pub fn shared(encoding: Encoding, source: Source<'_>, content: &Content) -> SharedFrame {
     let (message, fields_at) = match encoding {
         Encoding::Json => (Message::text(json(source, content)), 1),
         Encoding::Protobuf => {
             let fields = delivery(source, content).encode_to_vec();
-            let frame = delivery_frame(&fields, &[]);
+            let frame = begin_delivery(&fields, 0);
             let fields_at = frame.len() - fields.len();
             (Message::binary(frame), fields_at)
         }
@@ -114,20 +114,20 @@ pub fn shared(encoding: Encoding, source: Source<'_>, content: &Content) -> Shar
 
 /// The message for one connection with a reliable subprotocol.
 pub fn numbered(frame: &SharedFrame, sequence_id: u64) -> Message {
-    let Message { kind, payload, .. } = frame.message();
-    let fields = &payload[frame.fields_at()..];
-    let payload = match kind {
-        MessageKind::Text => {
-            let number = format!("{{\"sequenceId\":{sequence_id},");
-            [number.as_bytes(), fields].concat()
-        }
+    number(frame, sequence_id).apply(frame.message())
+}
+
+/// Replaces the bytes before the fields of a shared message.
+pub(super) fn number(frame: &SharedFrame, sequence_id: u64) -> Splice {
+    let own = match frame.message().kind {
+        MessageKind::Text => format!("{{\"sequenceId\":{sequence_id},").into_bytes(),
         MessageKind::Binary => {
             let sequence_id = Some(sequence_id);
             let number = protobuf::Delivery { sequence_id, ..protobuf::Delivery::default() };
-            delivery_frame(fields, &number.encode_to_vec())
+            begin_delivery(&number.encode_to_vec(), frame.bytes() - frame.fields_at())
         }
     };
-    Message::new(*kind, payload)
+    Splice { replaced: 0..frame.fields_at(), own }
 }
 
 #[derive(Serialize)]
@@ -328,16 +328,15 @@ fn delivery(source: Source<'_>, content: &Content) -> protobuf::Delivery {
     }
 }
 
-/// A [`protobuf::Downstream`] with a [`protobuf::Delivery`], whose encoded fields are given in two parts.
-fn delivery_frame(fields: &[u8], others: &[u8]) -> Vec<u8> {
+/// A [`protobuf::Downstream`] with a [`protobuf::Delivery`], up to its first fields.
+fn begin_delivery(fields: &[u8], following_bytes: usize) -> Vec<u8> {
     /// Field 2 with a length (type 2).
     const KEY: u8 = 2 << 3 | 2;
-    let length = fields.len() + others.len();
-    let mut frame = Vec::with_capacity(1 + prost::length_delimiter_len(length) + length);
+    let length = fields.len() + following_bytes;
+    let mut frame = Vec::with_capacity(1 + prost::length_delimiter_len(length) + fields.len());
     frame.push(KEY);
     prost::encode_length_delimiter(length, &mut frame).expect("a vector has room");
     frame.extend_from_slice(fields);
-    frame.extend_from_slice(others);
     frame
 }
 

@@ -1,0 +1,180 @@
+//! The records for one standby in one lane: those that wait, and the requests that it has not answered.
+//!
+//! * Records are sent in order. Those for which the standby needs a commit share no request with other connections' messages.
+//! * Only a lack of answers counts against the standby. The length of the queue does not.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use std::ops::Range;
+
+use posthorn_session::record::{Numbered, Record};
+use posthorn_session::unanswered::RequestState;
+use posthorn_types::ids::ConnectionId;
+
+/// Limits for one request.
+pub(super) const RECORDS_MAX: usize = 512;
+const AWAITED_MAX: usize = 64;
+const BYTES_MAX: usize = 128 * 1024;
+/// Unanswered requests may have this much. It leaves most of the lane to posts.
+const WINDOW_BYTES: usize = 2 * 1024 * 1024;
+/// The least that a request takes of the window.
+const REQUEST_BYTES_MIN: usize = 2048;
+/// The size of a record without its payload.
+const RECORD_BYTES: usize = 64;
+
+/// `T` identifies the sender of a record.
+pub(super) struct RecordQueue<T> {
+    waiting: VecDeque<(T, Numbered)>,
+    unanswered: BTreeMap<u64, Request<T>>,
+    requests: u64,
+    window_used: usize,
+    /// The number of checks since the last answer, and since the last one that needed a commit.
+    stalled: u32,
+    commits_stalled: u32,
+}
+
+pub(super) struct Request<T> {
+    pub(super) records: Vec<Sent<T>>,
+    /// The standby may need a commit for it. Then it does not count in the window.
+    pub(super) is_awaited: bool,
+    window_bytes: usize,
+}
+
+pub(super) struct Sent<T> {
+    pub(super) sender: T,
+    pub(super) connection: ConnectionId,
+    pub(super) number: u64,
+}
+
+impl<T> Default for RecordQueue<T> {
+    fn default() -> RecordQueue<T> {
+        let (waiting, unanswered) = Default::default();
+        RecordQueue {
+            waiting,
+            unanswered,
+            requests: 0,
+            window_used: 0,
+            stalled: 0,
+            commits_stalled: 0,
+        }
+    }
+}
+
+impl<T> RecordQueue<T> {
+    pub(super) fn push(&mut self, sender: T, record: Numbered) {
+        self.waiting.push_back((sender, record));
+    }
+
+    pub(super) fn can_send(&self) -> bool {
+        !self.waiting.is_empty() && self.window_used < WINDOW_BYTES
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.unanswered.is_empty()
+    }
+
+    /// The number and the records of the next request.
+    pub(super) fn next(&mut self) -> Option<(u64, Vec<Numbered>)> {
+        let is_awaited = self.waiting.front().filter(|_| self.can_send())?.1.record.is_awaited();
+        let (count, bytes) = self.measure(is_awaited);
+        let (sent, records) = self.waiting.drain(..count).map(Sent::split).unzip();
+        let window_bytes = if is_awaited { 0 } else { bytes.max(REQUEST_BYTES_MIN) };
+        self.window_used += window_bytes;
+        self.requests += 1;
+        self.unanswered.insert(self.requests, Request { records: sent, is_awaited, window_bytes });
+        Some((self.requests, records))
+    }
+
+    pub(super) fn is_unanswered(&self, number: u64) -> bool {
+        self.unanswered.contains_key(&number)
+    }
+
+    /// `None` if the request was given up.
+    pub(super) fn on_outcome(&mut self, number: u64) -> Option<Request<T>> {
+        let request = self.unanswered.remove(&number)?;
+        self.window_used -= request.window_bytes;
+        self.stalled = 0;
+        if request.is_awaited {
+            self.commits_stalled = 0;
+        }
+        Some(request)
+    }
+
+    /// Call this at regular times. Returns how many calls in a row have found no progress.
+    pub(super) fn check(&mut self) -> u32 {
+        let has = |is_awaited| self.unanswered.values().any(|sent| sent.is_awaited == is_awaited);
+        self.stalled = if has(false) { self.stalled + 1 } else { 0 };
+        self.commits_stalled = if has(true) { self.commits_stalled + 1 } else { 0 };
+        self.stalled.max(self.commits_stalled)
+    }
+
+    /// Gives up what has made no progress in this many checks. A standby whose disk hangs may still confirm messages.
+    pub(super) fn take_stalled(&mut self, checks: u32) -> Vec<Request<T>> {
+        let (has_failed, have_commits_failed) =
+            (self.stalled >= checks, self.commits_stalled >= checks);
+        let is_stalled =
+            |_: &u64, sent: &mut Request<T>| has_failed || have_commits_failed && sent.is_awaited;
+        let mut stalled: Vec<_> =
+            self.unanswered.extract_if(.., is_stalled).map(|(_, sent)| sent).collect();
+        if has_failed || have_commits_failed {
+            self.commits_stalled = 0;
+        }
+        if has_failed {
+            (self.window_used, self.stalled) = (0, 0);
+            let records = mem::take(&mut self.waiting).into_iter().map(|next| Sent::split(next).0);
+            stalled.push(Request {
+                records: records.collect(),
+                is_awaited: false,
+                window_bytes: 0,
+            });
+        }
+        stalled
+    }
+
+    /// The number and size of the records that fit into the next request.
+    fn measure(&self, is_awaited: bool) -> (usize, usize) {
+        let (mut count, mut awaited, mut bytes, mut payload, mut copied) = (0, 0, 0, None, None);
+        for (_, Numbered { connection, record, .. }) in self.waiting.iter().take(RECORDS_MAX) {
+            let own = payload_bytes(record, &mut payload);
+            let is_of_copy = copied == Some(*connection) && matches!(record, Record::Message(_));
+            awaited += usize::from(record.is_awaited());
+            let is_full = count > 0 && own > 0 && bytes + own > BYTES_MAX || awaited > AWAITED_MAX;
+            if is_full || record.is_awaited() != is_awaited && !is_of_copy {
+                break;
+            }
+            copied = (is_of_copy || matches!(record, Record::Copy(_))).then_some(*connection);
+            (count, bytes) = (count + 1, bytes + own + RECORD_BYTES);
+        }
+        (count, bytes)
+    }
+}
+
+impl<T> Sent<T> {
+    fn split((sender, record): (T, Numbered)) -> (Sent<T>, Numbered) {
+        (Sent { sender, connection: record.connection, number: record.number }, record)
+    }
+}
+
+/// `last` is the payload of the previous message. One that follows itself is sent once.
+fn payload_bytes(record: &Record, last: &mut Option<Range<*const u8>>) -> usize {
+    match record {
+        Record::Message(message) => {
+            let payload = message.frame.message().payload.as_ptr_range();
+            if last.replace(payload.clone()) == Some(payload) { 0 } else { message.frame.bytes() }
+        }
+        Record::Request(request, RequestState::Kept(answer)) => {
+            request.bytes() + answer.payload.len()
+        }
+        Record::Request(request, _) => request.bytes(),
+        Record::Copy(copy) => {
+            let entries = copy.received.len() + copy.published_keys.len() + copy.keys.len();
+            copy.context.len() + copy.state.len() + entries * RECORD_BYTES
+        }
+        Record::State(state) => state.len(),
+        Record::Acknowledged(_)
+        | Record::Succeeded(_)
+        | Record::Permit(_)
+        | Record::HandOver
+        | Record::End => 0,
+    }
+}

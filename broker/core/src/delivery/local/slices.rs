@@ -1,0 +1,140 @@
+//! Divides work for very many connections, so that no turn takes longer because the node is large.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+
+use posthorn_types::sync::Mutex;
+
+use crate::delivery::host::{BoxThen, Host, Then};
+use crate::delivery::local::standby_backlog::StandbyBacklog;
+
+/// Runs one slice of a scan after the other.
+pub(crate) struct Slices<H: Host> {
+    host: Arc<H>,
+    pub(crate) size: usize,
+    /// Set if each slice waits for room there.
+    backlog: Option<Arc<StandbyBacklog<H>>>,
+}
+
+/// Jobs that wait for other nodes, of which only some are in progress at a time. There are a few for each connection at most.
+pub(crate) struct Turns<H: Host> {
+    slices: Arc<Slices<H>>,
+    state: Mutex<State<H>>,
+}
+
+struct State<H: Host> {
+    waiting: VecDeque<BoxThen<Turn<H>>>,
+    running: usize,
+    running_max: usize,
+    is_starting: bool,
+}
+
+/// A job in progress, until [`Turn::end`].
+#[must_use]
+pub(crate) struct Turn<H: Host>(Arc<Turns<H>>);
+
+impl<H: Host> Slices<H> {
+    pub(super) fn new(
+        host: &Arc<H>,
+        size: usize,
+        backlog: Option<&Arc<StandbyBacklog<H>>>,
+    ) -> Arc<Self> {
+        Arc::new(Slices { host: host.clone(), size, backlog: backlog.cloned() })
+    }
+
+    /// Visits the first slice at once.
+    pub(crate) fn for_each<T>(
+        self: &Arc<Self>,
+        items: impl Iterator<Item = T> + Send + 'static,
+        mut visit: impl FnMut(T) + Send + 'static,
+    ) {
+        self.fold(items, (), move |(), item| visit(item), drop);
+    }
+
+    /// The same with a sum, which `then` gets.
+    pub(crate) fn fold<T, S: Send + 'static>(
+        self: &Arc<Self>,
+        mut items: impl Iterator<Item = T> + Send + 'static,
+        mut sum: S,
+        mut visit: impl FnMut(&mut S, T) + Send + 'static,
+        then: impl Then<S>,
+    ) {
+        for _ in 0..self.size {
+            let Some(item) = items.next() else { return then(sum) };
+            visit(&mut sum, item);
+        }
+        let this = self.clone();
+        self.next(Box::new(move |()| this.fold(items, sum, visit, then)));
+    }
+
+    /// Continues in a later turn.
+    pub(crate) fn next(&self, then: BoxThen<()>) {
+        let due = match &self.backlog {
+            Some(backlog) => backlog.wait(then),
+            None => Some(then),
+        };
+        due.into_iter().for_each(|then| self.host.later(|| then(())));
+    }
+}
+
+impl<H: Host> Turns<H> {
+    pub(crate) fn new(slices: &Arc<Slices<H>>, running_max: usize) -> Arc<Self> {
+        let state = State { waiting: VecDeque::new(), running: 0, running_max, is_starting: false };
+        Arc::new(Turns { slices: slices.clone(), state: Mutex::new(state) })
+    }
+
+    /// The job begins in a later turn.
+    pub(crate) fn push(self: &Arc<Self>, job: impl Then<Turn<H>>) {
+        self.change(|state| state.waiting.push_back(Box::new(job)));
+    }
+
+    pub(crate) fn set_limit(self: &Arc<Self>, running_max: usize) {
+        self.change(|state| state.running_max = running_max);
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.state.lock().waiting.len()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        let state = self.state.lock();
+        state.waiting.len() + state.running
+    }
+
+    fn change(self: &Arc<Self>, change: impl FnOnce(&mut State<H>)) {
+        let mut state = self.state.lock();
+        change(&mut state);
+        if state.startable() > 0 && !mem::replace(&mut state.is_starting, true) {
+            drop(state);
+            let this = self.clone();
+            self.slices.next(Box::new(move |()| this.start()));
+        }
+    }
+
+    fn start(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        // A job costs more than a visit.
+        let count = state.startable().min(self.slices.size.div_ceil(4));
+        let jobs: Vec<_> = state.waiting.drain(..count).collect();
+        if state.waiting.is_empty() {
+            state.waiting = VecDeque::new();
+        }
+        state.running += count;
+        drop(state);
+        jobs.into_iter().for_each(|job| job(Turn(self.clone())));
+        self.change(|state| state.is_starting = false);
+    }
+}
+
+impl<H: Host> State<H> {
+    fn startable(&self) -> usize {
+        self.waiting.len().min(self.running_max.saturating_sub(self.running))
+    }
+}
+
+impl<H: Host> Turn<H> {
+    pub(crate) fn end(self) {
+        self.0.change(|state| state.running -= 1);
+    }
+}

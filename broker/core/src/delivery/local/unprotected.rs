@@ -1,0 +1,38 @@
+//! The connections that should have a standby, but have none that could continue them.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::sync::Mutex;
+
+/// With whether a review has seen each. Every connection lacks a standby in its first moments.
+#[derive(Default)]
+pub(crate) struct Unprotected(Mutex<BTreeMap<ConnectionId, bool>>);
+
+impl Unprotected {
+    pub(super) fn insert(&self, id: ConnectionId) {
+        self.0.lock().insert(id, false);
+    }
+
+    pub(super) fn remove(&self, id: ConnectionId) {
+        self.0.lock().remove(&id);
+    }
+
+    /// Each connection, and whether the last review has seen it, too.
+    pub(crate) fn review(self: Arc<Self>) -> impl Iterator<Item = (ConnectionId, bool)> {
+        let mut after = Bound::Unbounded;
+        std::iter::from_fn(move || {
+            let mut all = self.0.lock();
+            let (id, was_seen) = all.range_mut((after, Bound::Unbounded)).next()?;
+            after = Bound::Excluded(*id);
+            Some((*id, mem::replace(was_seen, true)))
+        })
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.lock().len()
+    }
+}

@@ -1,0 +1,68 @@
+//! Asks the other runs to move their copies away from this node, which is drained.
+//!
+//! Otherwise all these connections would lose their copy together when it leaves, and then wait for their turn.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use posthorn_cluster::assignments::VERSION;
+use posthorn_types::ids::NodeRun;
+use posthorn_types::sync::Mutex;
+
+use crate::delivery::host::Host;
+use crate::delivery::local::registry::Registry;
+use crate::delivery::peers::Peers;
+use crate::delivery::peers::rpc::{Rpc, is_done};
+use crate::delivery::settings::{CHANGE_TIMEOUT, RETRY_PAUSE};
+
+pub struct Leaving<H: Host> {
+    host: Arc<H>,
+    peers: Arc<Peers<H>>,
+    copies: Arc<Registry<H>>,
+    /// The runs that were asked, and whether each has finished.
+    asked: Mutex<BTreeMap<NodeRun, bool>>,
+}
+
+impl<H: Host> Leaving<H> {
+    pub(crate) fn new(
+        host: &Arc<H>,
+        peers: &Arc<Peers<H>>,
+        copies: &Arc<Registry<H>>,
+    ) -> Arc<Self> {
+        Arc::new(Leaving {
+            host: host.clone(),
+            peers: peers.clone(),
+            copies: copies.clone(),
+            asked: Mutex::default(),
+        })
+    }
+
+    /// Call this again and again during a drain. Returns the number of runs that are still moving copies.
+    pub fn hand_over_copies(self: &Arc<Self>) -> usize {
+        if !self.host.lease_status().is_held || self.host.directory(|all| all.version()) < VERSION {
+            return 0;
+        }
+        let (others, mut asked) = (self.peers.other_runs(), self.asked.lock());
+        // With no copy left, the last ones may still be on their way to their new standby. This node cannot help with that.
+        let is_moving = |run: &NodeRun| {
+            let has_finished = *asked.entry(*run).or_insert_with(|| {
+                self.ask(*run);
+                false
+            });
+            !has_finished && !self.copies.is_empty() && !self.peers.is_silent(*run)
+        };
+        others.into_iter().filter(is_moving).count()
+    }
+
+    fn ask(self: &Arc<Self>, run: NodeRun) {
+        let this = self.clone();
+        self.peers.call_unless_silent(run, 0, Rpc::Leaving(()), CHANGE_TIMEOUT, move |reply| {
+            match is_done(&reply) {
+                true => _ = this.asked.lock().insert(run, true),
+                false => {
+                    this.host.clone().after(RETRY_PAUSE, move || _ = this.asked.lock().remove(&run))
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,208 @@
+//! The bytes that the kernel has not taken yet.
+//!
+//! * Small messages are collected in a buffer that belongs to the thread. An idle connection has none.
+//! * A large payload is not copied, so a broadcast to many slow sockets takes its memory once.
+//! * While the socket is blocked, all other bytes count in the node's budget.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::io::IoSlice;
+use std::mem;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, Bytes};
+use posthorn_session::budget::{Budget, Charge};
+use posthorn_types::connection::CloseCause;
+use posthorn_types::connection::message::{COPIED_BYTES_MAX, Message, Splice};
+use tokio::io::AsyncWrite;
+
+/// A thread keeps no larger buffer.
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
+/// A message with a splice, and its framing.
+const PARTS_AT_ONCE: usize = 5;
+
+thread_local! {
+    /// For the next connection that writes.
+    static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+pub(super) enum WriteQueue {
+    Buffer(Vec<u8>),
+    Parts(Box<Parts>),
+}
+
+#[derive(Default)]
+pub(super) struct Parts {
+    queue: VecDeque<Bytes>,
+    uncharged_bytes: usize,
+    charge: Option<Charge>,
+}
+
+/// The size of a client's message.
+pub(super) fn bytes_of(message: &Message, splice: Option<&Splice>) -> usize {
+    let bytes = message.payload.len();
+    splice.map_or(bytes, |splice| bytes - splice.replaced.len() + splice.own.len())
+}
+
+impl Default for WriteQueue {
+    fn default() -> WriteQueue {
+        WriteQueue::Buffer(Vec::new())
+    }
+}
+
+impl WriteQueue {
+    pub(super) fn append(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        match self {
+            WriteQueue::Buffer(buffer) => {
+                if buffer.capacity() == 0 {
+                    *buffer = BUFFER.take();
+                }
+                write(buffer);
+            }
+            WriteQueue::Parts(parts) => {
+                let mut own = Vec::new();
+                write(&mut own);
+                parts.push_own(own.into());
+            }
+        }
+    }
+
+    pub(super) fn append_payload(&mut self, message: &Message, splice: Option<&Splice>) {
+        let payload = &message.payload;
+        if splice.is_none() && payload.len() <= COPIED_BYTES_MAX {
+            return self.append(|buffer| buffer.extend_from_slice(payload));
+        }
+        self.with_parts(|parts| {
+            parts.uncharged_bytes += message.uncharged_bytes();
+            let Some(Splice { replaced, own }) = splice else { return parts.push(payload.clone()) };
+            parts.push(payload.slice(..replaced.start));
+            parts.push_own(Bytes::copy_from_slice(own));
+            parts.push(payload.slice(replaced.end..));
+        });
+    }
+
+    pub(super) fn on_blocked(&mut self, budget: &Arc<Budget>) {
+        self.with_parts(|Parts { uncharged_bytes, charge, .. }| {
+            charge.get_or_insert_with(|| Charge::new(budget)).set(*uncharged_bytes as u64);
+        });
+    }
+
+    pub(super) fn poll_flush(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: &mut (impl AsyncWrite + Unpin),
+    ) -> Poll<Result<(), CloseCause>> {
+        let mut stream = Pin::new(stream);
+        loop {
+            match self {
+                WriteQueue::Buffer(buffer) if !buffer.is_empty() => {
+                    let written = check(ready!(stream.as_mut().poll_write(cx, buffer)))?;
+                    buffer.drain(..written);
+                }
+                WriteQueue::Parts(parts) if !parts.queue.is_empty() => {
+                    let written = ready!(stream.as_mut().poll_write_vectored(cx, &parts.first()));
+                    parts.advance(check(written)?);
+                }
+                WriteQueue::Buffer(_) | WriteQueue::Parts(_) => break,
+            }
+        }
+        if let WriteQueue::Buffer(buffer) = mem::take(self) {
+            give_back(buffer);
+        }
+        stream.poll_flush(cx).map_err(|_| CloseCause::Lost)
+    }
+
+    fn with_parts(&mut self, change: impl FnOnce(&mut Parts)) {
+        let mut parts = match mem::take(self) {
+            WriteQueue::Parts(parts) => parts,
+            WriteQueue::Buffer(buffer) => {
+                let mut parts = Box::<Parts>::default();
+                parts.push_own(Bytes::copy_from_slice(&buffer));
+                give_back(buffer);
+                parts
+            }
+        };
+        change(&mut parts);
+        *self = WriteQueue::Parts(parts);
+    }
+}
+
+impl Parts {
+    fn push(&mut self, part: Bytes) {
+        self.queue.extend(Some(part).filter(|part| !part.is_empty()));
+    }
+
+    fn push_own(&mut self, part: Bytes) {
+        self.uncharged_bytes += part.len();
+        self.push(part);
+    }
+
+    fn first(&self) -> [IoSlice<'_>; PARTS_AT_ONCE] {
+        std::array::from_fn(|index| IoSlice::new(self.queue.get(index).map_or(&[], |part| part)))
+    }
+
+    fn advance(&mut self, mut written: usize) {
+        while let Some(part) = self.queue.pop_front_if(|part| part.len() <= written) {
+            written -= part.len();
+        }
+        self.queue.front_mut().into_iter().for_each(|part| part.advance(written));
+    }
+}
+
+fn check(written: std::io::Result<usize>) -> Result<usize, CloseCause> {
+    written.ok().filter(|written| *written > 0).ok_or(CloseCause::Lost)
+}
+
+fn give_back(mut buffer: Vec<u8>) {
+    if (1..=BUFFER_BYTES_MAX).contains(&buffer.capacity()) {
+        buffer.clear();
+        BUFFER.set(buffer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use posthorn_base::striped_sum::StripedSum;
+    use posthorn_session::budget::BudgetLimits;
+    use posthorn_types::connection::outbox::OutboxLimits;
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn blocked_sockets_share_a_large_payload_and_count_their_own_bytes() {
+        let limits = BudgetLimits {
+            outbox: OutboxLimits { bytes_max: 0, messages_max: 0 },
+            protocol_outbox_bytes_max: 0,
+            closes_slow_clients: false,
+            unacknowledged: Default::default(),
+            bytes_max: None,
+        };
+        let budget = Budget::new(limits, StripedSum::default());
+        let message = budget.charge(Message::text("abc".repeat(10_000)));
+        let splice = Splice { replaced: 1..3, own: b"own".to_vec() };
+        let expected = [b"head", &*splice.apply(&message).payload, b"end"].concat();
+        let queues = [(); 2].map(|()| {
+            let mut queue = WriteQueue::default();
+            queue.append(|buffer| buffer.extend(b"head"));
+            queue.append_payload(&message, Some(&splice));
+            queue.append(|buffer| buffer.extend(b"end"));
+            queue.on_blocked(&budget);
+            queue
+        });
+        drop(message);
+        assert_eq!(budget.bytes(), 30_000 + 2 * 10);
+        for mut queue in queues {
+            let ((mut node, mut client), mut read) =
+                (tokio::io::duplex(7), vec![0; expected.len()]);
+            let flushed = poll_fn(|cx| queue.poll_flush(cx, &mut node));
+            assert!(matches!(tokio::join!(flushed, client.read_exact(&mut read)), (Ok(()), Ok(_))));
+            assert_eq!(read, expected);
+        }
+        assert_eq!(budget.bytes(), 0);
+    }
+}
