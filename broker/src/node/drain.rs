@@ -1,6 +1,5 @@
 //! Drains this node: performs the actions that [`Drain`] returns.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -62,7 +61,7 @@ impl<'a> Shell<'a> {
 
     async fn take_leave(&self) {
         let mut machine = Drain::begin(Instant::now(), self.pace);
-        let mut clients = VecDeque::new();
+        let mut clients = None;
         info!(connections = self.gateway.connections(), "draining");
         loop {
             let (left, chance) = (self.left(), getrandom::u64().unwrap_or_default());
@@ -71,9 +70,13 @@ impl<'a> Shell<'a> {
             self.report(&machine, left);
             while let Some(action) = machine.poll_action() {
                 match action {
-                    Action::Refuse => clients.extend(self.gateway.clients.connection_ids()),
-                    Action::Close { count } => self.close(&mut clients, count),
-                    Action::CloseRest => self.gateway.clients.close_all(&self.cause),
+                    Action::Refuse => clients = Some(self.gateway.clients.connection_ids()),
+                    Action::Close { count } => {
+                        if let Some(clients) = &mut clients {
+                            self.close(clients, count).await;
+                        }
+                    }
+                    Action::CloseRest => self.gateway.clients.close_all(&self.cause).await,
                     Action::Leave => return self.on_leave(left),
                 }
             }
@@ -93,13 +96,17 @@ impl<'a> Shell<'a> {
     }
 
     fn left(&self) -> Left {
-        let uncommitted = match self.gateway.draining().ends_cluster() {
-            true => 0,
-            false => self.gateway.hand_over_histories() + self.consensus.registrar().backlog(),
+        let (uncommitted, moving) = match self.gateway.draining().ends_cluster() {
+            true => (0, 0),
+            false => (
+                self.gateway.hand_over_histories() + self.consensus.registrar().backlog(),
+                self.gateway.hand_over_copies(),
+            ),
         };
         Left {
             connections: self.gateway.connections(),
             unsettled: self.gateway.disconnects_under_way() + uncommitted,
+            moving,
         }
     }
 
@@ -116,18 +123,19 @@ impl<'a> Shell<'a> {
         self.gateway.draining().report(Progress { phase, left, ends_by });
     }
 
-    fn close(&self, clients: &mut VecDeque<ConnectionId>, count: u64) {
+    async fn close(&self, mut clients: impl Iterator<Item = ConnectionId>, count: u64) {
         let mut asked = 0;
         while asked < count
-            && let Some(id) = clients.pop_front()
+            && let Some(id) = clients.next()
         {
             asked += u64::from(self.gateway.clients.drain(id, self.cause.clone()));
+            tokio::task::coop::consume_budget().await;
         }
         self.gateway.metrics().drain.closes.increment(asked);
     }
 
     fn on_leave(&self, left: Left) {
-        let Left { connections, unsettled } = left;
+        let Left { connections, unsettled, .. } = left;
         if connections + unsettled > 0 {
             warn!(
                 connections,

@@ -10,7 +10,7 @@
 //!
 //! * Each client is disconnected at a random moment within its own time slot. This limits how many clients per second
 //!   reconnect to the other nodes.
-//! * The drain never waits without need: it skips the window if there are no clients, and the last phase if no
+//! * The drain never waits without need: it skips the window if there are no clients or copies, and the last phase if no
 //!   `$disconnect` call is left.
 //!
 //! The input is [`Drain::handle_timeout`]. Outputs are [`Drain::poll_action`] and [`Drain::poll_timeout`].
@@ -49,6 +49,8 @@ pub struct Left {
     pub connections: usize,
     /// `$disconnect` calls in progress, and changes not yet committed to the directory.
     pub unsettled: usize,
+    /// Other nodes that are moving their copies away from this one. They have the whole window for that.
+    pub moving: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,12 +130,15 @@ impl Drain {
         if let State::Announced { until } = self.state
             && until <= now
         {
-            let closing = Closing::begin(now, left.connections as u64, self.pace, chance);
+            let mut closing = Closing::begin(now, left.connections as u64, self.pace, chance);
+            if left.moving > 0 {
+                closing.until = now + self.pace.window + self.pace.straggling_max;
+            }
             self.state = State::Closing(closing);
             self.actions.push_back(Action::Refuse);
         }
         if let State::Closing(closing) = &mut self.state {
-            if left.connections == 0 || closing.until <= now {
+            if left.connections + left.moving == 0 || closing.until <= now {
                 let (until, stragglers) = (now + self.pace.settling_max, left.connections);
                 self.state = State::Settling { until, stragglers };
             } else {
@@ -215,7 +220,20 @@ mod tests {
         for (connections, unsettled, phase) in
             [(0, 1, Phase::Settling), (1, 0, Phase::Settling), (0, 0, Phase::Leaving)]
         {
-            drain.handle_timeout(now, Left { connections, unsettled }, 0);
+            drain.handle_timeout(now, left(connections, unsettled), 0);
+            assert_eq!(drain.phase(), phase);
+        }
+    }
+
+    #[test]
+    fn a_node_without_clients_waits_while_its_copies_move() {
+        let mut drain = Drain::begin(Instant::now(), PACE);
+        let began = Instant::now() + PACE.grace;
+        let late = began + PACE.window;
+        for (now, moving, phase) in
+            [(began, 2, Phase::Closing), (late, 1, Phase::Closing), (late, 0, Phase::Leaving)]
+        {
+            drain.handle_timeout(now, Left { moving, ..left(0, 0) }, 0);
             assert_eq!(drain.phase(), phase);
         }
     }
@@ -354,6 +372,6 @@ mod tests {
     }
 
     fn left(connections: usize, unsettled: usize) -> Left {
-        Left { connections, unsettled }
+        Left { connections, unsettled, moving: 0 }
     }
 }

@@ -12,10 +12,11 @@ use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_types::limits::key_budget::KeyKind;
 use posthorn_types::message::publication::PublicationId;
-use posthorn_types::message::topic::TopicId;
+use posthorn_types::message::topic::{Audience, Topic, TopicId};
 
 use super::*;
 use crate::budget::{BudgetLimits, Sum};
+use crate::encodings::envelope::Envelope;
 use crate::permit::Permit;
 use crate::resend::ResendLimits;
 use crate::unanswered::ClientRequest;
@@ -38,6 +39,29 @@ fn the_total_size_of_outbound_queues_is_limited() {
     drop(one);
     assert_eq!(post(&mut other, 0), Ok(()));
     drop(other);
+    assert_eq!(budget.bytes(), 0);
+}
+
+#[test]
+fn a_published_payload_counts_once_for_every_kind_of_client() {
+    let (budget, now, post) =
+        (budget(), Instant::now(), Post::new(Message::text("x".repeat(5000))));
+    let topic = Topic { api: "api".into(), stage: "stage".into(), audience: Audience::Everyone };
+    let hubs =
+        ["json.webpubsub.azure.v1", "json.reliable.webpubsub.azure.v1"].map(encodings::named);
+    for protocol in
+        hubs.into_iter().chain([None, Some(&Envelope::Json as _), Some(&Envelope::Event as _)])
+    {
+        let (shared, client) =
+            (outgoing::Encodings::default(), || Client { protocol, ..Client::default() });
+        let mut sessions = [(); 20].map(|()| Session::<Caller>::new(&budget, Some(client())));
+        for session in &mut sessions {
+            let outgoing = Outgoing::for_topic(&post, &topic, None).shared_by(20, Some(&shared));
+            assert!(session.queue(now, &outgoing, &mut Effects::default()).is_ok());
+            session.charge();
+        }
+        assert!((5000 + 20 * 64..8000).contains(&budget.bytes()), "{}", budget.bytes());
+    }
     assert_eq!(budget.bytes(), 0);
 }
 

@@ -17,13 +17,15 @@ use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId};
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::history::{Retention, Rule};
+use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::Post;
+use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::{Audience, Topic};
 
 use super::handle::Handle;
 use super::host::{Event, Known, LeaseStatus};
 use super::joining::NewConnection;
-use super::request::{Lost, ReplyHandler};
+use super::request::{Broadcast, Lost, ReplyHandler, Total};
 use super::*;
 
 pub(super) const HERE: NodeRun = NodeRun { node: NodeId(0), incarnation: 1 };
@@ -45,6 +47,9 @@ struct State {
     timers: Vec<(Duration, Box<dyn FnOnce() + Send>)>,
     directory: Directory,
     batcher: UpdateBatcher,
+    /// The messages that were queued in this turn, and the most in any.
+    queued: usize,
+    queued_max: usize,
     sent: Vec<(&'static str, BoxThen<Result<PeerReply, Lost>>)>,
 }
 
@@ -93,6 +98,36 @@ pub(super) fn open(node: &Delivery<TestHost>, id: u8, group: &str) -> Arc<Handle
     handle
 }
 
+/// Opens connections in the group `room`, each with a standby.
+pub(super) fn open_protected(node: &Delivery<TestHost>, count: u8) -> Vec<Arc<Handle<TestHost>>> {
+    let handles: Vec<_> = (0..count).map(|id| open(node, id, "room")).collect();
+    for handle in &handles {
+        node.host.change(HERE, Change::Opened(handle.info.connection, handle.info.encode().into()));
+        node.standbys.keep_standby(handle);
+    }
+    node.host.confirm_all();
+    handles
+}
+
+/// A publish of [`OTHER`] arrives for the group `room`. The result is the number of members that have accepted it.
+pub(super) fn receive(
+    node: &Delivery<TestHost>,
+    number: u64,
+    key: Option<u64>,
+    text: &'static str,
+    results: &Results<Result<u64, DeliverError>>,
+) {
+    let request = publish("room", text);
+    let publication =
+        Some(PublicationId { publisher: OTHER, topic: request.topic.id(), number, key });
+    let then = results.map(|total: Total| total.map(|reached| reached.accepted));
+    node.receiver.on_request(
+        HERE,
+        &Broadcast { request, publication, encoded: Default::default() },
+        then,
+    );
+}
+
 pub(super) fn info(id: u8) -> ConnectionInfo {
     let [api_id, stage, domain_name, host] = ["api", "stage", "host", "host"].map(Arc::from);
     ConnectionInfo {
@@ -132,6 +167,26 @@ impl TestHost {
         self.commit(&directory::Command::Update { run: OTHER, update });
     }
 
+    pub(super) fn most_queued_in_a_turn(&self) -> usize {
+        self.state.lock().queued_max
+    }
+
+    /// Plays a healthy standby, until no records or flushes are left.
+    pub(super) fn confirm_all(&self) {
+        while let Some(kind) =
+            self.sent().into_iter().find(|kind| ["records", "flush"].contains(kind))
+        {
+            self.reply(
+                kind,
+                Ok(if kind == "flush" {
+                    PeerReply::Flush(true)
+                } else {
+                    PeerReply::Records(Vec::new())
+                }),
+            );
+        }
+    }
+
     /// One second after the start.
     pub(super) fn deadline(&self) -> Instant {
         self.start + Duration::from_secs(1)
@@ -150,7 +205,7 @@ impl TestHost {
                 return state.elapsed = end;
             }
             let (at, job) = state.timers.remove(0);
-            state.elapsed = at;
+            (state.elapsed, state.queued) = (at, 0);
             drop(state);
             job();
         }
@@ -255,7 +310,11 @@ impl Host for TestHost {
         Some(())
     }
 
-    fn on_event(&self, _: Event<'_, Self>) {}
+    fn on_event(&self, event: Event<'_, Self>) {
+        let state = &mut *self.state.lock();
+        state.queued += usize::from(matches!(event, Event::Queued { .. }));
+        state.queued_max = state.queued_max.max(state.queued);
+    }
 }
 
 impl<T: Send + 'static> Results<T> {

@@ -146,7 +146,7 @@ impl World {
         self.begin(Target::Many(audience), What::Count);
     }
 
-    fn begin(&mut self, target: Target, what: What) {
+    pub(crate) fn begin(&mut self, target: Target, what: What) {
         let (id, mut clients) = (self.calls.len(), Vec::new());
         for (connection, client) in &mut self.clients {
             let is_for = match &target {

@@ -76,6 +76,8 @@ pub(crate) enum Happened {
     /// A datagram has passed a broken link through a third node.
     Carried,
     CarriedOneWay,
+    /// A standby has kept its copies, although records have waited for longer than any timeout.
+    StandbyLagged,
 }
 
 #[derive(Debug, Default)]
@@ -133,6 +135,7 @@ impl Coverage {
         Happened::ClosedBehind,
         Happened::Carried,
         Happened::CarriedOneWay,
+        Happened::StandbyLagged,
     ];
 
     pub(crate) fn count(&mut self, happened: Happened) {

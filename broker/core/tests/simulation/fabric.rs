@@ -22,6 +22,8 @@ pub(crate) struct Fabric {
     /// Until when nothing gets from one machine to another, on any path.
     pub(crate) cuts: BTreeMap<(usize, usize), Duration>,
     pub(crate) links: Links,
+    /// Until when a machine is a slow standby.
+    pub(crate) slow: BTreeMap<usize, Duration>,
 }
 
 struct Frame {
@@ -66,11 +68,17 @@ impl World {
         let (there, back) = (self.is_linked(from, index), self.is_linked(index, from));
         let is_given_up = self.process(from, life).map(|own| own.state.lock().replica.is_over(to));
         // A frame that is held up delays those behind it.
-        let mut arrives = there;
+        let (mut arrives, mut records_left) = (there, self.records_per_step(index));
         for frame in frames.iter_mut() {
             frame.is_sent |= there && receiver.is_some() && is_given_up == Some(false);
             if frame.body.is_some() {
                 arrives &= frame.is_sent && !self.chance.one_in(4);
+            }
+            if arrives
+                && matches!(&frame.body, Some(PeerRequest::Records(_, all)) if !all.is_empty())
+            {
+                arrives = records_left > 0;
+                records_left = records_left.saturating_sub(1);
             }
             if let Some(receiver) = receiver.as_ref().filter(|_| arrives)
                 && let Some(body) = frame.body.take()

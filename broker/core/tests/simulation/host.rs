@@ -43,6 +43,7 @@ pub(crate) struct State {
     pub(crate) taken_over: Vec<Arc<Handle>>,
     pub(crate) protected: i64,
     pub(crate) unprotected: usize,
+    pub(crate) copies_lost: usize,
 }
 
 pub(crate) struct Barrier {
@@ -81,6 +82,7 @@ impl State {
             taken_over: Vec::new(),
             protected: 0,
             unprotected: 0,
+            copies_lost: 0,
         }
     }
 
@@ -174,7 +176,10 @@ impl Host for SimulatedHost {
     ) {
         let (body, then) = (copy(request), Box::new(|reply| handler.on_reply(reply)));
         self.state(|state| {
-            let (lane, deadline) = (lane % Self::LANES, state.now + timeout);
+            // Probes use the control plane.
+            let lane =
+                if matches!(body, PeerRequest::Probe) { Self::LANES } else { lane % Self::LANES };
+            let deadline = state.now + timeout;
             state.requests.push(Request { to, lane, deadline, body, then });
         });
     }
@@ -203,6 +208,9 @@ impl Host for SimulatedHost {
             Event::TakenOver(handle) => self.state(|state| state.taken_over.push(handle)),
             Event::Protected(is) => self.state(|state| state.protected += if is { 1 } else { -1 }),
             Event::Unprotected(count) => self.state(|state| state.unprotected = count),
+            Event::CopiesLost { connections, .. } => {
+                self.state(|state| state.copies_lost += connections)
+            }
             _ => (),
         }
     }

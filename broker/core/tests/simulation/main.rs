@@ -24,6 +24,7 @@ mod network;
 mod process;
 mod promises;
 mod raft;
+mod slow_standbys;
 mod tasks;
 mod watches;
 mod world;

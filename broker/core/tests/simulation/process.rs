@@ -379,9 +379,10 @@ impl Process {
 
     fn take_leave(&mut self, boot: BootTime, now: Instant, chance: u64, out: &mut Vec<Effect>) {
         let mut left = self.left();
-        left.unsettled += self.leave.as_ref().map_or(0, |_| {
-            self.delivery.partitions.hand_over() + self.delivery.leaving.hand_over_copies()
-        });
+        if self.leave.is_some() {
+            left.unsettled += self.delivery.partitions.hand_over();
+            left.moving = self.delivery.leaving.hand_over_copies();
+        }
         let Some(leave) = &mut self.leave else { return };
         leave.machine.handle_timeout(now, left, chance);
         assert!(
@@ -439,7 +440,11 @@ impl Process {
     fn left(&self) -> Left {
         let (connections, batcher) = (self.delivery.connections(), &self.state.lock().batcher);
         let in_flight = batcher.in_flight().map_or(0, |update| update.len());
-        Left { connections, unsettled: self.ending.lock().len() + batcher.waiting() + in_flight }
+        Left {
+            connections,
+            unsettled: self.ending.lock().len() + batcher.waiting() + in_flight,
+            moving: 0,
+        }
     }
 
     /// Asks whether the process is a member, if it is not one yet or may no longer be one.

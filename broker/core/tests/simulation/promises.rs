@@ -114,7 +114,7 @@ impl World {
     /// After a complete drain, each backend has received its `$disconnect` calls, and the directory has no entries of
     /// the run.
     pub(crate) fn assert_drained(&mut self, run: Option<NodeRun>, left: Left) {
-        if run.is_none() || left != (Left { connections: 0, unsettled: 0 }) {
+        if run.is_none() || left != (Left { connections: 0, unsettled: 0, ..left }) {
             return self.coverage.count(Happened::DrainedInPart);
         }
         self.coverage.count(Happened::Drained);

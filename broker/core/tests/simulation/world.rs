@@ -192,6 +192,7 @@ impl World {
             self.step();
         }
         self.assert_linked();
+        self.assert_slow_standbys_stay();
         self.crash_at_last_message();
         self.assert_settled();
         self.assert_events_answered();
@@ -231,6 +232,7 @@ impl World {
             self.disturb(index);
         }
         self.cut_link();
+        self.slow_standby();
         self.turn_links();
         self.disturb_leader();
         self.elect();

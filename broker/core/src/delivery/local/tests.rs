@@ -1,10 +1,10 @@
 //! Fan-out, and the end of connections.
 
 use posthorn_types::message::outcome::DeliverError;
-use posthorn_types::message::publication::PublicationId;
+use posthorn_types::message::topic::Audience;
 
 use super::*;
-use crate::delivery::request::Total;
+use crate::delivery::request::{Lost, PeerReply};
 use crate::delivery::tests::*;
 
 #[test]
@@ -12,13 +12,7 @@ fn a_publish_with_a_key_is_queued_once_and_only_for_members() {
     let (node, results) = (node(&[HERE]), Results::new());
     let handles = [open(&node, 1, "room"), open(&node, 2, "hall")];
     for (number, text) in (1..).zip(["same", "same", "different"]) {
-        let request = publish("room", text);
-        let id =
-            PublicationId { publisher: OTHER, topic: request.topic.id(), number, key: Some(7) };
-        let outgoing =
-            Outgoing::for_topic(request.command.post().unwrap(), &request.topic, Some(id));
-        let then = results.map(|total: Total| total.map(|reached| reached.accepted));
-        assert!(fan_out::fan_out(&node.local, &request, &outgoing, || 0, then).is_empty());
+        receive(&node, number, Some(7), text, &results);
     }
     assert_eq!(results.take(), [Ok(1), Ok(1), Err(DeliverError::KeyReused)]);
     assert_eq!(handles.map(|handle| handle.details().session.unwrap().unacknowledged), [1, 0]);
@@ -33,4 +27,85 @@ fn the_directory_names_this_run_until_the_last_member_has_ended() {
         let runs = node.host.directory(|all| all.runs_with(group("room").id()).count());
         assert_eq!((runs, node.registry.len()), (left, left));
     }
+}
+
+#[test]
+fn a_large_fan_out_takes_short_turns_and_keeps_its_order() {
+    let (node, results) = (node(&[HERE]), Results::new());
+    let handles: Vec<_> = (0..250).map(|id| open(&node, id, "room")).collect();
+    (1..=20).for_each(|number| receive(&node, number, None, "text", &results));
+    node.host.pass_ms(0);
+    assert_eq!(results.take(), [Ok(250); 20]);
+    assert!(node.host.most_queued_in_a_turn() <= 32);
+    // A message that was overtaken would be dropped. The last finds few members, but must wait.
+    receive(&node, 21, None, "text", &results);
+    handles[1..].iter().for_each(|handle| node.local.end(handle));
+    receive(&node, 22, None, "text", &results);
+    node.host.pass_ms(0);
+    assert_eq!((results.take(), unacknowledged(&handles[0])), (vec![Ok(1); 2], 22));
+}
+
+#[test]
+fn a_fan_out_waits_for_its_standby_and_skips_members_that_leave_meanwhile() {
+    let (node, results) = (node(&[HERE, OTHER]), Results::new());
+    let handles = open_protected(&node, 250);
+    receive(&node, 1, None, "text", &results);
+    node.host.pass_ms(2000);
+    let unreached = handles.iter().find(|handle| unacknowledged(handle) == 0).unwrap();
+    node.members.leave(unreached, Audience::Group("room".into()));
+    assert_eq!(results.take(), []);
+    node.host.confirm_all();
+    assert_eq!((results.take(), unacknowledged(unreached)), (vec![Ok(249)], 0));
+}
+
+#[test]
+fn small_publishes_are_answered_as_fast_as_the_standby_confirms() {
+    let (node, results) = (node(&[HERE, OTHER]), Results::new());
+    open_protected(&node, 1);
+    (1..=200).for_each(|number| receive(&node, number, None, "text", &results));
+    assert_eq!(results.take().len(), 128);
+    node.host.confirm_all();
+    assert_eq!(results.take().len(), 72);
+}
+
+#[test]
+fn a_standby_fails_only_without_progress() {
+    for (is_silent, failed_after_ms) in [(true, 1000), (false, 5000)] {
+        let node = node(&[HERE, OTHER]);
+        let handle = open_protected(&node, 1).remove(0);
+        for number in 1..=10 {
+            receive(&node, number, None, "text", &Results::new());
+            node.host.pass_ms(0);
+        }
+        for _ in 1..10 {
+            node.host.pass_ms(4000);
+            node.host.reply("records", Ok(PeerReply::Records(Vec::new())));
+        }
+        node.host.reply("probe", if is_silent { Err(Lost::Unknown) } else { Ok(PeerReply::Probe) });
+        node.host.pass_ms(failed_after_ms - 1);
+        assert!(handle.read(Session::is_protected));
+        node.host.pass_ms(1);
+        assert!(handle.read(Session::needs_standby));
+    }
+}
+
+#[test]
+fn a_snapshot_keeps_its_members_while_others_join_and_leave() {
+    let node = node(&[HERE]);
+    let handles: Vec<_> = (0..=255_u8).map(|id| open(&node, id.wrapping_mul(37), "room")).collect();
+    let before = node.members.of(&group("room"));
+    for (left, handle) in (0..256).rev().zip(&handles) {
+        assert!(node.members.of(&group("room")).contains(handle));
+        node.local.end(handle);
+        let after = node.members.of(&group("room"));
+        assert_eq!(
+            (after.contains(handle), after.len(), after.into_iter().count()),
+            (false, left, left)
+        );
+    }
+    assert!(handles.iter().all(|handle| before.contains(handle)));
+}
+
+fn unacknowledged(handle: &Handle<TestHost>) -> usize {
+    handle.details().session.unwrap().unacknowledged
 }

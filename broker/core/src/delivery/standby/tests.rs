@@ -51,3 +51,49 @@ fn a_flush_fails_unless_every_lane_replies() {
     }
     assert_eq!(results.take(), [true, false]);
 }
+
+#[test]
+fn a_flush_waits_for_the_fan_outs_that_have_arrived() {
+    let (node, results) = (node(&[HERE, OTHER]), Results::new());
+    open_protected(&node, 250);
+    receive(&node, 1, None, "text", &Results::new());
+    node.flushes.flush(results.push());
+    node.host.reply("flush", Ok(PeerReply::Flush(true)));
+    assert!(results.take().is_empty());
+    node.host.confirm_all();
+    assert_eq!(results.take(), [true]);
+}
+
+#[test]
+fn copies_for_absent_clients_take_turns_and_a_returning_one_goes_first() {
+    let node = node(&[HERE, OTHER]);
+    let handles: Vec<_> = (0..100).map(|id| open(&node, id, "room")).collect();
+    for handle in &handles {
+        handle.with(|session, out| session.suspend(node.host.now(), out));
+        node.standbys.keep_standby(handle);
+    }
+    handles[99].with(|session, _| session.resume(node.host.now()));
+    node.standbys.keep_standby(&handles[99]);
+    node.host.pass_ms(0);
+    let begun = (0..100).filter(|index| handles[*index].read(Session::standby).is_some());
+    assert_eq!(begun.collect::<Vec<_>>(), (0..16).chain([99]).collect::<Vec<_>>());
+    node.host.confirm_all();
+    assert!(handles.iter().all(|handle| handle.read(Session::is_protected)));
+}
+
+#[test]
+fn copies_leave_a_drained_run_a_few_at_a_time() {
+    let third = NodeRun { node: posthorn_types::ids::NodeId(2), incarnation: 1 };
+    let node = node(&[HERE, OTHER, third]);
+    let handles = open_protected(&node, 100);
+    node.repairs.on_leaving(OTHER);
+    node.host.pass_ms(0);
+    assert_eq!((node.repairs.on_leaving(OTHER), node.local.unprotected.len()), (false, 8));
+    node.host.confirm_all();
+    assert_eq!((node.repairs.on_leaving(OTHER), node.local.unprotected.len()), (true, 0));
+    assert!(handles.iter().all(|handle| handle.read(Session::standby) == Some(third)));
+    // There is no better place now.
+    node.repairs.on_leaving(third);
+    node.host.pass_ms(0);
+    assert_eq!((node.repairs.on_leaving(third), node.local.unprotected.len()), (true, 0));
+}
