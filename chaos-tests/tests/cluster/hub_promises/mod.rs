@@ -6,6 +6,7 @@ mod entrances;
 mod harness;
 mod integrations;
 mod keys;
+mod large_groups;
 mod limits;
 mod logins;
 mod members;
