@@ -75,9 +75,9 @@ pub const ALL: &[Mutant] = &[
     },
     Mutant {
         name: "never-replace-a-lost-standby",
-        file: "broker/core/src/delivery/standby/mod.rs",
-        old: "session.needs_standby() || moves &&",
-        new: "moves &&",
+        file: "broker/core/src/delivery/standby/repairs.rs",
+        old: "self.review_unprotected(replaces);",
+        new: "self.review_unprotected(false);",
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -328,8 +328,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "name-a-standby-without-a-flush",
         file: "broker/core/src/delivery/standby/mod.rs",
-        old: "Ok(_) => self.flushes.flush(on_flushed),",
-        new: "Ok(_) => on_flushed(true),",
+        old: "flushes.flush(on_flushed)",
+        new: "on_flushed(true)",
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -354,16 +354,23 @@ pub const ALL: &[Mutant] = &[
         caught_by: Test::Simulation,
     },
     Mutant {
+        name: "fail-a-standby-that-makes-progress",
+        file: "broker/core/src/delivery/local/record_queue.rs",
+        old: "self.stalled = 0;",
+        new: "",
+        caught_by: Test::Simulation,
+    },
+    Mutant {
         name: "ask-only-owners",
-        file: "broker/core/src/delivery/publish/receiver.rs",
+        file: "broker/core/src/delivery/publish/member_command.rs",
         old: "reached.standbys.push((run, takeovers));",
         new: "",
         caught_by: Test::Simulation,
     },
     Mutant {
         name: "miss-a-member-that-moves-twice",
-        file: "broker/core/src/delivery/publish/receiver.rs",
-        old: "self.local.passed_on() > after",
+        file: "broker/core/src/delivery/publish/member_command.rs",
+        old: "local.passed_on() > after",
         new: "false",
         caught_by: Test::Simulation,
     },
@@ -412,8 +419,8 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "leave-members-at-a-silent-node",
         file: "broker/core/src/delivery/standby/fail_over.rs",
-        old: "handle.read(depends).then(",
-        new: "(handle.read(depends) && false).then(",
+        old: "session.may_depend_on(silent)",
+        new: "session.may_depend_on(silent) && false",
         caught_by: Test::Simulation,
     },
     Mutant {
@@ -433,7 +440,7 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "keep-readers-waiting-after-a-new-primary",
         file: "broker/core/src/delivery/history/readers.rs",
-        old: "terms.keys().any(has_changed)",
+        old: "!changed.is_empty()",
         new: "false",
         caught_by: Test::Simulation,
     },
