@@ -19,12 +19,12 @@ use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::{FailureReason, ListFailuresRequest};
-use tempfile::TempDir;
 use tonic::Status;
 use tonic::transport::Channel;
 use tungstenite::http::HeaderMap;
 
 use crate::client::{Client, Refused};
+use crate::failures::TestFolder;
 use crate::hosts::{ADMIN_PORT, FABRIC_PORT, Host, Hosts};
 use crate::hub_key::HUB_KEY;
 use crate::process::{Launch, Process};
@@ -73,7 +73,7 @@ pub struct Cluster {
     /// How each node is started.
     launches: Vec<Launch>,
     /// Dropped last, because it contains the nodes' logs.
-    folder: TempDir,
+    folder: TestFolder,
 }
 
 /// Where the nodes run.
@@ -136,7 +136,7 @@ impl Cluster {
         // Tests hold thousands of sockets, and the usual soft limit is 1,024.
         let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("the limit can be read");
         setrlimit(Resource::RLIMIT_NOFILE, hard, hard).expect("the soft limit can be raised");
-        let folder = TempDir::with_prefix("posthorn-").expect("the folder can be created");
+        let folder = TestFolder::create();
         let name = ClusterName::try_from("test").expect("the name is valid");
         let authority = DevAuthority::new(&name).expect("an authority can be created");
         for id in 0..options.nodes {

@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod crowd;
 pub mod detour;
 pub mod disk;
+pub mod failures;
 pub mod flood;
 pub mod grpc;
 pub mod history;

@@ -17,13 +17,17 @@ pub fn binary() -> PathBuf {
     if let Some(other) = std::env::var_os("POSTHORN_UNDER_TEST") {
         return other.into();
     }
+    let binary = build_folder().join("posthorn");
+    assert!(binary.exists(), "{} is missing: run cargo build first", binary.display());
+    binary
+}
+
+/// The folder `target/PROFILE` of this executable.
+pub(crate) fn build_folder() -> PathBuf {
     let own = std::env::current_exe().expect("the path of the executable is known");
     let folder = own.parent().expect("the executable is in a folder");
     // Tests are in `target/PROFILE/deps`.
-    let folder = if folder.ends_with("deps") { folder.parent().unwrap_or(folder) } else { folder };
-    let binary = folder.join("posthorn");
-    assert!(binary.exists(), "{} is missing: run cargo build first", binary.display());
-    binary
+    if folder.ends_with("deps") { folder.parent().unwrap_or(folder) } else { folder }.to_owned()
 }
 
 /// Additional settings for starting a node.

@@ -16,13 +16,13 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use parking_lot::RwLock;
 use serde_json::Value;
-use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio::task::JoinHandle;
 
 use crate::cluster::http_get;
 use crate::eventually;
+use crate::failures::TestFolder;
 use crate::hosts::{ADMIN_PORT, API_PORT, EDGE_PORT, Host, Hosts};
 use crate::load::Listeners;
 use crate::process::{Process, binary};
@@ -56,7 +56,7 @@ pub struct StatefulSet {
     free_hosts: VecDeque<usize>,
     spec: Value,
     /// The contents of the volumes: the ConfigMap, the Secret and the claims.
-    folder: TempDir,
+    folder: TestFolder,
     pods: BTreeMap<usize, Pod>,
     /// The address of each existing pod.
     addresses: Addresses,
@@ -95,7 +95,7 @@ impl StatefulSet {
         config: &str,
         nodes_max: usize,
     ) -> StatefulSet {
-        let folder = TempDir::with_prefix("posthorn-").expect("the folder can be created");
+        let folder = TestFolder::create();
         let free_hosts = (0..hosts.nodes()).collect();
         let set = StatefulSet {
             hosts,

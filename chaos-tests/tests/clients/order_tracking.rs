@@ -1,7 +1,7 @@
 //! The tutorial on order tracking: the tests of its backend, and its pages in a browser while everything else fails.
 
 use posthorn_chaos::process::binary;
-use posthorn_chaos::{processors, tools};
+use posthorn_chaos::{failures, processors, tools};
 use tokio::process::Command;
 
 #[tokio::test]
@@ -17,6 +17,7 @@ async fn the_backend_passes_its_tests() {
 async fn each_tab_gets_every_status_once_and_in_order_through_all_failures() {
     let mut script = tools::node(&["puppeteer-core@24.43.1"]).await.command();
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/order_tracking/failures.mjs"));
+    script.env("FAILURES_PATH", failures::folder());
     for program in ["chromium", "go", "nginx"] {
         let variable = format!("{}_PATH", program.to_uppercase());
         script.env(variable, tools::installed(program).as_std().get_program());

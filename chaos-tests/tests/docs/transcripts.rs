@@ -12,10 +12,10 @@ use std::sync::Arc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
+use posthorn_chaos::failures::TestFolder;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{eventually, tools, within};
 use posthorn_core::ids::ConnectionId;
-use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
@@ -114,7 +114,7 @@ struct Stage {
     /// The actual connection IDs by those on the page.
     ids: BTreeMap<String, String>,
     /// A copy of the files that the page uses, laid out like the project.
-    folder: TempDir,
+    folder: TestFolder,
     /// Where terminals find programs: their `PATH`.
     path: String,
 }
@@ -135,7 +135,7 @@ impl Stage {
         // Outside the range that test clusters use.
         let [_, _, high, low] = std::process::id().to_be_bytes();
         let address = format!("127.{}.{high}.{}", 200 + place, low.clamp(1, 254));
-        let folder = TempDir::with_prefix("posthorn-docs-").expect("a folder can be created");
+        let folder = TestFolder::create();
         for used in ["docs/examples", "proto/posthorn/v1"] {
             copy(&root().join(used), &folder.path().join(used), &address);
         }

@@ -9,7 +9,7 @@ import { tmpdir } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
-const { POSTHORN_UNDER_TEST: POSTHORN, GO_PATH: GO = "go", NGINX_PATH: NGINX = "nginx" } = process.env;
+const { POSTHORN_UNDER_TEST: POSTHORN, GO_PATH: GO = "go", NGINX_PATH: NGINX = "nginx", FAILURES_PATH: FAILURES } = process.env;
 const EXAMPLES = fileURLToPath(new URL("../../../../docs/examples", import.meta.url));
 const TUTORIAL = `${EXAMPLES}/order-tracking`;
 const PATIENCE_MS = 60_000;
@@ -29,6 +29,11 @@ export const replicas = [];
 process.once("exit", (code) => {
   for (const program of programs) program.kill("SIGKILL");
   if (code) for (const { spawnargs, log } of programs) console.error(`\n${spawnargs.join(" ")}\n${log.slice(-4000)}`);
+  if (code && FAILURES) {
+    mkdirSync(FAILURES, { recursive: true });
+    for (const { pid, spawnargs, log } of programs) writeFileSync(`${FAILURES}/${pid}.log`, `${spawnargs.join(" ")}\n${log}`);
+    console.error(`logs are in ${FAILURES}`);
+  }
   rmSync(folder, { recursive: true, maxRetries: 5 });
 });
 

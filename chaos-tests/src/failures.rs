@@ -1,0 +1,67 @@
+//! Keeps the files of failed tests in `target/PROFILE/failures`. CI uploads that folder.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::process::build_folder;
+
+/// A temporary folder for nodes. If a panic drops it, a copy remains in [`folder`].
+pub struct TestFolder(TempDir);
+
+/// The place for the files of this test. It may not exist yet.
+pub fn folder() -> PathBuf {
+    // GitHub rejects artifacts with a colon in a path.
+    let test = std::thread::current().name().unwrap_or("unnamed").replace("::", ".");
+    build_folder().join("failures").join(test)
+}
+
+impl TestFolder {
+    pub fn create() -> TestFolder {
+        TestFolder(TempDir::with_prefix("posthorn-").expect("the folder can be created"))
+    }
+
+    pub fn path(&self) -> &Path {
+        self.0.path()
+    }
+}
+
+impl Drop for TestFolder {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        let kept = folder();
+        let copy = |()| Command::new("cp").arg("-R").arg(self.path()).arg(&kept).status();
+        match std::fs::create_dir_all(&kept).and_then(copy) {
+            Ok(status) if status.success() => eprintln!("logs and data are in {}", kept.display()),
+            failure => eprintln!("cannot copy all files to {}: {failure:?}", kept.display()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn only_a_failed_test_leaves_its_files() {
+        let [passed, failed] = [TestFolder::create(), TestFolder::create()];
+        let copies = [&passed, &failed].map(|own| {
+            fs::write(own.path().join("node.log"), "a line").unwrap();
+            folder().join(own.path().file_name().unwrap()).join("node.log")
+        });
+        drop(passed);
+        let fail = move || {
+            let _folder = failed;
+            panic!("the test fails");
+        };
+        assert!(std::panic::catch_unwind(fail).is_err());
+        let logs = copies.map(|copy| fs::read_to_string(copy).ok());
+        assert_eq!(logs, [None, Some("a line".to_owned())]);
+        fs::remove_dir_all(folder()).unwrap();
+    }
+}
