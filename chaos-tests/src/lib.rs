@@ -27,6 +27,7 @@ pub mod hub_key;
 pub mod hubs;
 pub mod issuer;
 pub mod lambda;
+pub mod libraries;
 pub mod load;
 pub mod management;
 pub mod members;
