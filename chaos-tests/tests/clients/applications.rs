@@ -140,12 +140,10 @@ async fn the_models_of_aws_lambda_powertools_parse_every_event() {
 async fn graphql_subscriptions_work_between_a_published_client_and_a_published_server() {
     let mut aws = Aws::start().await;
     let app = Application::prepare(1);
-    let packages = ["graphql-lambda-subscriptions@6.0.0", "aws-sdk@2.1693.0", "graphql@16.11.0"];
-    let functions = app.node(&packages, "graphql.cjs", &aws).await;
+    let functions = app.node("graphql-subscriptions", "graphql.cjs", &aws).await;
     let cluster = app.start(&functions, ["graphql"; 3], &[]).await;
 
-    let packages = ["graphql-ws@6.0.6", "graphql@16.11.0", "ws@8.23.0"];
-    let mut subscriber = tools::node(&packages).await.command();
+    let mut subscriber = tools::node("graphql-ws").await.command();
     subscriber.arg(Path::new(FOLDER).join("subscriber.cjs")).arg(cluster.url(0));
     let (_process, _, results) = start(subscriber).await;
     let expected = json!([
@@ -174,8 +172,7 @@ async fn graphql_subscriptions_work_between_a_published_client_and_a_published_s
 async fn aws_lambda_graphql_publishes_events_to_subscribers() {
     let mut aws = Aws::start().await;
     let app = Application::prepare(1);
-    let packages = ["aws-lambda-graphql@0.12.1", "aws-sdk@2.1693.0", "graphql@14.7.0"];
-    let functions = app.node(&packages, "feed.cjs", &aws).await;
+    let functions = app.node("graphql-feed", "feed.cjs", &aws).await;
     let cluster = app.start(&functions, ["feed"; 3], &[]).await;
     let (mut speaker, mut listener) = (cluster.client(0).await, cluster.client(0).await);
     for client in [&mut speaker, &mut listener] {
@@ -207,7 +204,7 @@ struct Aws {
 
 impl Aws {
     async fn start() -> Aws {
-        let python = tools::python(&["boto3==1.44.5", "moto[server]==5.2.7"]).await;
+        let python = tools::python("moto").await;
         let mut command = python.command("python");
         command.arg(Path::new(FOLDER).join("aws.py")).stdin(Stdio::piped());
         let (mut process, answers, endpoint) = start(command).await;
@@ -269,20 +266,13 @@ impl Application {
     }
 
     async fn python(&self, aws: &Aws) -> Functions {
-        let packages = [
-            "boto3==1.44.5",
-            "aws-lambda-powertools[parser]==3.42.0",
-            "chalice==1.34.0",
-            "mangum==0.9.2",
-            "starlette==1.10.0",
-        ];
-        let mut command = tools::python(&packages).await.command("python");
+        let mut command = tools::python("lambda").await.command("python");
         command.arg(Path::new(FOLDER).join("runtime.py"));
         self.run(command, aws).await
     }
 
-    async fn node(&self, packages: &[&str], script: &str, aws: &Aws) -> Functions {
-        let mut command = tools::node(packages).await.command();
+    async fn node(&self, environment: &str, script: &str, aws: &Aws) -> Functions {
+        let mut command = tools::node(environment).await.command();
         command.arg(Path::new(FOLDER).join(script));
         self.run(command, aws).await
     }

@@ -20,7 +20,7 @@ async fn an_answer_is_whole_after_a_reload_in_a_second_tab_and_when_its_node_is_
     let mut cluster = start_nodes(apis, settings).await;
     let proxy = Proxy::in_order(&cluster).await;
 
-    let (python, mut backends) = (tools::python(&["urllib3==2.5.0"]).await, Vec::new());
+    let (python, mut backends) = (tools::python("urllib3").await, Vec::new());
     for listen in listens {
         let mut backend = python.command("python");
         backend.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/assistant.py"));
@@ -36,7 +36,7 @@ async fn an_answer_is_whole_after_a_reload_in_a_second_tab_and_when_its_node_is_
         backends.push(backend);
     }
 
-    let mut tabs = tools::node(&["playwright-core@1.66.0"]).await.command();
+    let mut tabs = tools::node("playwright").await.command();
     tabs.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/assistant.mjs"));
     tabs.arg(tools::installed("chromium").as_std().get_program());
     tabs.args(listens.map(|listen| format!("http://{listen}")));

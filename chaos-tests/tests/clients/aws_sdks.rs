@@ -21,7 +21,7 @@ const UNKNOWN: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn boto3_can_call_the_connections_api() {
-    let python = tools::python(&["boto3==1.44.5"]).await;
+    let python = tools::python("boto3").await;
     let command = || {
         let mut command = python.command("python");
         command.arg(script("management.py"));
@@ -36,7 +36,7 @@ async fn boto3_can_call_the_connections_api() {
 /// The endpoint ends in a slash here, so the SDK sends two.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_javascript_sdk_can_call_the_connections_api() {
-    let node = tools::node(&["@aws-sdk/client-apigatewaymanagementapi@3.1169.0"]).await;
+    let node = tools::node("aws-sdk").await;
     let command = || {
         let mut command = node.command();
         command.arg(script("management.js"));

@@ -24,7 +24,7 @@ struct Aws {
 
 impl Aws {
     async fn start() -> Aws {
-        let python = tools::python(&["boto3==1.44.5", "moto[server]==5.2.7"]).await;
+        let python = tools::python("moto").await;
         let mut command = python.command("python");
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/services.py"));
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -34,7 +34,7 @@ async fn autobahn_cases_with_compression_pass() {
 
 /// Runs cases against a node. Returns their number.
 async fn run(compression: &str, cases: &[&str]) -> usize {
-    let python = tools::python(&["kosoku==0.1.0"]).await;
+    let python = tools::python("kosoku").await;
     let settings = WIDE.replace("edge: {", &format!("edge: {{ compression: {compression},"));
     let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
     let address = rooted(cluster.node(0).at("edge")).await;

@@ -95,7 +95,7 @@ async fn operators_use_the_console_in_a_browser() {
 #[tokio::test]
 #[ignore = "not a test: records the animation of the README"]
 async fn the_readme_shows_a_real_run() {
-    let mut script = tools::node(&["playwright-core@1.66.0"]).await.command();
+    let mut script = tools::node("playwright").await.command();
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/console/animation.mjs"));
     script.arg(tools::installed("chromium").as_std().get_program()).arg(binary());
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/images/posthorn.gif"));

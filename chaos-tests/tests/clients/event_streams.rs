@@ -73,15 +73,8 @@ impl Reports {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn libraries_get_each_event_at_once_and_resume_after_a_killed_node() {
-    let packages = [
-        "playwright-core@1.66.0",
-        "event-source-polyfill@1.0.31",
-        "@microsoft/fetch-event-source@2.0.1",
-        "eventsource@4.1.1",
-    ];
-    let mut node = tools::node(&packages).await.command();
-    let packages = ["requests==2.34.2", "httpx==0.29.0", "httpx-sse==0.4.3"];
-    let mut python = tools::python(&packages).await.command("python");
+    let mut node = tools::node("event-streams").await.command();
+    let mut python = tools::python("event-streams").await.command("python");
 
     let backend = Server::start(readers::answer).await;
     let apis = readers::options(&backend.url(), "allowed_origins: ['http://127.0.0.1:*']").apis;

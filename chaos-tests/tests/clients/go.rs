@@ -10,8 +10,8 @@ async fn the_module_passes_its_tests() {
 
 #[tokio::test]
 async fn stubs_and_examples_for_other_languages_work() {
-    let python = tools::python(&["grpcio-tools==1.86.0"]).await;
-    let node = tools::node(&["@grpc/grpc-js@1.14.7", "@grpc/proto-loader@0.8.1"]).await.command();
+    let python = tools::python("grpc").await;
+    let node = tools::node("grpc").await.command();
     let mut command = go_test(current_source());
     command.envs(node.as_std().get_envs().filter_map(|(name, value)| Some((name, value?))));
     let path = format!("{}:{}", python.programs().display(), std::env::var("PATH").unwrap());

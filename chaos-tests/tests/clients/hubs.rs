@@ -20,11 +20,6 @@ use tokio::sync::watch;
 
 use crate::reverse_proxy::{FAILURES, Proxy, recover, start_nodes};
 
-pub const SDKS_FOR_JAVASCRIPT: [&str; 2] =
-    ["@azure/web-pubsub@1.2.0", "@azure/web-pubsub-client@1.1.0"];
-pub const SDKS_FOR_PYTHON: [&str; 2] =
-    ["azure-messaging-webpubsubservice==1.3.0", "azure-messaging-webpubsubclient==1.1.0"];
-
 /// Runs a program with the access key and the address of each node.
 pub async fn run(mut command: Command, cluster: &Cluster) {
     command
@@ -38,7 +33,7 @@ pub async fn run(mut command: Command, cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdks_for_javascript_use_every_node() {
     let cluster = start(3).await;
-    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
+    let mut command = tools::node("web-pubsub").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/chat.mjs"));
     run(command, &cluster).await;
 }
@@ -46,7 +41,7 @@ async fn the_sdks_for_javascript_use_every_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_invoke_events_and_send_streams() {
     let cluster = start(3).await;
-    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
+    let mut command = tools::node("web-pubsub").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/streams.mjs"));
     run(command, &cluster).await;
 }
@@ -54,7 +49,7 @@ async fn clients_invoke_events_and_send_streams() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdks_for_python_use_every_node() {
     let cluster = start(3).await;
-    let mut command = tools::python(&SDKS_FOR_PYTHON).await.command("python");
+    let mut command = tools::python("web-pubsub").await.command("python");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/chat.py"));
     run(command, &cluster).await;
 }
@@ -90,8 +85,7 @@ apis:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handlers_of_the_middleware_for_express_get_all_events() {
-    let packages = ["express@5", "@azure/web-pubsub-express@1.1.0"];
-    let mut command = tools::node(&packages).await.command();
+    let mut command = tools::node("web-pubsub-express").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/webhooks.mjs"));
     let mut handlers = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(handlers.stdout.take().unwrap()).lines();
@@ -185,10 +179,10 @@ impl Guest {
 
 /// Returns a command for an example in JavaScript, and a copy of the examples in which it runs: modules are looked for
 /// beside the script.
-async fn example(name: &str, packages: &[&str]) -> (Command, TempDir) {
+async fn example(name: &str, environment: &str) -> (Command, TempDir) {
     // Express serves no files from hidden folders.
     let folder = TempDir::with_prefix("posthorn-").unwrap();
-    let mut node = tools::node(packages).await.command();
+    let mut node = tools::node(environment).await.command();
     let packages = node.as_std().get_envs().find(|(name, _)| *name == "NODE_PATH").unwrap().1;
     std::os::unix::fs::symlink(packages.unwrap(), folder.path().join("node_modules")).unwrap();
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/examples");
@@ -204,14 +198,7 @@ async fn example(name: &str, packages: &[&str]) -> (Command, TempDir) {
 /// It goes on when the node of its tabs is killed or frozen.
 #[tokio::test(flavor = "multi_thread")]
 async fn tabs_of_a_browser_share_the_documented_list() {
-    let packages = [
-        "@azure/web-pubsub@1.2.0",
-        "@azure/web-pubsub-client@1.1.0",
-        "@azure/web-pubsub-express@1.1.0",
-        "esbuild@0.28.2",
-        "express@5.3.0",
-    ];
-    let (mut backend, folder) = example("list.mjs", &packages).await;
+    let (mut backend, folder) = example("list.mjs", "web-pubsub-express").await;
     // The backend and the cluster must know each other's address.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let definition = std::fs::read_to_string(folder.path().join("list.yaml")).unwrap();
@@ -225,7 +212,7 @@ async fn tabs_of_a_browser_share_the_documented_list() {
     let line = posthorn_chaos::within("the backend to start", lines.next_line()).await.unwrap();
     assert_eq!(line.as_deref(), Some("listening"));
 
-    let mut tabs = tools::node(&["playwright-core@1.66.0"]).await.command();
+    let mut tabs = tools::node("playwright").await.command();
     tabs.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/tabs.mjs"));
     let browser = tools::installed("chromium");
     tabs.arg(browser.as_std().get_program()).arg(format!("http://127.0.0.1:{port}"));
@@ -248,8 +235,8 @@ async fn the_documented_chat_rooms_are_one_room_also_when_their_node_is_killed_o
     let apis = ECHO_API.replace("dev: {}", "dev: { connection_copies: 2 }");
     let mut cluster = start_nodes(apis, HUB_PRINCIPAL.to_owned()).await;
     let proxy = Proxy::in_order(&cluster).await;
-    let (node, _folder) = example("hub.mjs", &SDKS_FOR_JAVASCRIPT).await;
-    let mut python = tools::python(&SDKS_FOR_PYTHON).await.command("python");
+    let (node, _folder) = example("hub.mjs", "web-pubsub").await;
+    let mut python = tools::python("web-pubsub").await.command("python");
     python.arg(examples.join("hub.py"));
 
     let mut ann = Guest::enter(node, proxy.address, "ann").await;
@@ -276,11 +263,11 @@ async fn the_documented_chat_rooms_send_a_line_once_although_its_acknowledgement
     let listener = tokio::net::TcpListener::bind((edge.ip(), 0)).await.unwrap();
     let (relay, is_deaf) = (listener.local_addr().unwrap(), watch::Sender::new(false));
     tokio::spawn(relay_until_deaf(listener, edge, is_deaf.subscribe()));
-    let (direct, _folder) = example("hub.mjs", &SDKS_FOR_JAVASCRIPT).await;
+    let (direct, _folder) = example("hub.mjs", "web-pubsub").await;
     let mut ann = Guest::enter(direct, edge, "ann").await;
 
-    let (node, _folder) = example("hub.mjs", &SDKS_FOR_JAVASCRIPT).await;
-    let mut python = tools::python(&SDKS_FOR_PYTHON).await.command("python");
+    let (node, _folder) = example("hub.mjs", "web-pubsub").await;
+    let mut python = tools::python("web-pubsub").await.command("python");
     python.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/examples/hub.py"));
     for (name, command) in [("node", node), ("python", python)] {
         let mut guest = Guest::enter(command, relay, name).await;

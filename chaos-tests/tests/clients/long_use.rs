@@ -12,8 +12,6 @@ use posthorn_proto::v1::WatchMembersRequest;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::watch_members_response::News;
 
-use crate::hubs::SDKS_FOR_JAVASCRIPT;
-
 const API: &str = "
 apis:
   chat:
@@ -55,7 +53,7 @@ fn setting(name: &str, default: usize) -> usize {
 
 /// The program ends by itself if it makes no progress.
 async fn run(cluster: &Cluster, part: &str, count: usize) {
-    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
+    let mut command = tools::node("web-pubsub").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/long_use.mjs"));
     command.args([part, &count.to_string(), HUB_KEY]);
     command.args((0..3).map(|index| format!("http://{}", cluster.node(index).at("edge"))));

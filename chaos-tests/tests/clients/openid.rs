@@ -15,7 +15,7 @@ async fn a_token_of_a_real_provider_is_accepted() {
     authority.issue(&["127.0.0.1"]).write(folder.path(), "issuer");
     let ca_file = folder.path().join("ca.pem");
     std::fs::write(&ca_file, authority.pem()).unwrap();
-    let mut command = tools::node(&["oidc-provider@8.8.1"]).await.command();
+    let mut command = tools::node("oidc-provider").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/openid.mjs"));
     command.current_dir(&folder).env("NODE_EXTRA_CA_CERTS", &ca_file).stdout(Stdio::piped());
     let mut provider = command.spawn().unwrap();

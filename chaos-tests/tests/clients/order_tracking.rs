@@ -15,7 +15,7 @@ async fn the_backend_passes_its_tests() {
 
 #[tokio::test]
 async fn each_tab_gets_every_status_once_and_in_order_through_all_failures() {
-    let mut script = tools::node(&["puppeteer-core@24.43.1"]).await.command();
+    let mut script = tools::node("puppeteer").await.command();
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/order_tracking/failures.mjs"));
     script.env("FAILURES_PATH", failures::folder());
     for program in ["chromium", "go", "nginx"] {

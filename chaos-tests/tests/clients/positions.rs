@@ -7,7 +7,6 @@ use posthorn_chaos::server::Server;
 use posthorn_chaos::{readers, tools, within};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
-use crate::hubs::SDKS_FOR_JAVASCRIPT;
 use crate::reverse_proxy::{FAILURES, Proxy, recover, start_nodes};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -18,7 +17,7 @@ async fn the_example_for_hubs_misses_and_repeats_nothing_when_its_node_is_killed
     let mut cluster = start_nodes(apis, HUB_PRINCIPAL.to_owned()).await;
     let proxy = Proxy::in_order(&cluster).await;
 
-    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
+    let mut command = tools::node("web-pubsub").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/positions.mjs"));
     command.args([HUB_KEY, &proxy.address.to_string(), &cluster.node(2).at("edge").to_string()]);
     let mut program = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();

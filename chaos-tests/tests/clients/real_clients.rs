@@ -13,7 +13,7 @@ use tokio::process::Command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_client_websockets_works() {
-    let python = tools::python(&["websockets==17.4"]).await;
+    let python = tools::python("websockets").await;
     let mut command = python.command("python");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/real_clients/client.py"));
     serve(command).await;
@@ -21,7 +21,7 @@ async fn the_python_client_websockets_works() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_node_js_client_ws_works() {
-    let node = tools::node(&["ws@8.23.0"]).await;
+    let node = tools::node("ws").await;
     let mut command = node.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/real_clients/client.cjs"));
     serve(command).await;

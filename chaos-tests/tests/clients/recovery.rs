@@ -13,17 +13,15 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::ChildStdin;
 
-use crate::hubs::{SDKS_FOR_JAVASCRIPT, SDKS_FOR_PYTHON};
-
 /// Runs SDK clients and publishers while `disturb` stops and starts nodes. Returns what they have seen.
 async fn run_through_failures(
     cluster: &mut Cluster,
     clients: usize,
     disturb: impl AsyncFnOnce(&mut Cluster, &mut ChildStdin),
 ) -> Value {
-    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
+    let mut command = tools::node("web-pubsub").await.command();
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/failures.mjs");
-    let python = tools::python(&SDKS_FOR_PYTHON).await.programs().join("python");
+    let python = tools::python("web-pubsub").await.programs().join("python");
     command.args([program, HUB_KEY, &clients.to_string()]).arg(python);
     command.args((0..3).map(|index| format!("http://{}", cluster.node(index).at("edge"))));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
@@ -89,14 +87,14 @@ async fn run(command: tokio::process::Command) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_the_javascript_sdk_miss_nothing_when_their_sockets_are_cut() {
-    let mut command = tools::node(&SDKS_FOR_JAVASCRIPT).await.command();
+    let mut command = tools::node("web-pubsub").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/cuts.mjs"));
     run(command).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_the_python_sdk_miss_nothing_when_their_sockets_are_cut() {
-    let mut command = tools::python(&SDKS_FOR_PYTHON).await.command("python");
+    let mut command = tools::python("web-pubsub").await.command("python");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/cuts.py"));
     run(command).await;
 }

@@ -117,7 +117,7 @@ async fn start_javascript_client(node: SocketAddr) -> Example {
           onMessage(text) { throw new Error(`unexpected: ${text}`); },
           onEnd(code) { throw new Error(`ended with ${code}`); },
         });"#;
-    let mut command = tools::node(&["ws@8.23.0"]).await.command();
+    let mut command = tools::node("ws").await.command();
     command.args(["--input-type=module", "--eval", script, &format!("{EXAMPLES}/client.mjs")]);
     let mut client = Example::start(command, "ws://HOST/dev", node).await;
     within("two heartbeats on one connection", async {
@@ -141,14 +141,14 @@ async fn plain_clients_reconnect_and_backends_post_again() {
     let mut cluster = start_nodes(apis, String::new()).await;
     let [edges, apis] = ["edge", "api"].map(|name| [0, 1, 2].map(|n| cluster.node(n).at(name)));
 
-    let mut python = tools::python(&["websockets==17.4"]).await.command("python");
+    let mut python = tools::python("websockets").await.command("python");
     python.arg(format!("{EXAMPLES}/client.py"));
-    let boto = tools::python(&["boto3==1.44.5"]).await.command("python");
+    let boto = tools::python("boto3").await.command("python");
     let (mut py_client, mut mjs_client, mut py_room, mut mjs_room) = tokio::join!(
         Example::start(python, "ws://HOST/dev", edges[0]),
         start_javascript_client(edges[0]),
         Room::open(boto, "py", for_py, &cluster),
-        Room::open(tools::node(&[]).await.command(), "mjs", for_mjs, &cluster),
+        Room::open(tools::installed("node"), "mjs", for_mjs, &cluster),
     );
     py_client.await_line("connected").await;
 

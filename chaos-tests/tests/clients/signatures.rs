@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handshakes_signed_by_botocore_are_accepted() {
-    let python = tools::python(&["boto3==1.44.5"]).await;
+    let python = tools::python("boto3").await;
     let backend = Backend::start(|_| (200, String::new())).await;
     let cluster = with_signers(&backend).await;
     let host = cluster.node(0).at("edge").to_string();

@@ -11,13 +11,13 @@ fn a_missing_program_fails_the_test_with_instructions() {
 #[tokio::test]
 async fn packages_are_installed_once_and_can_be_used() {
     for _ in 0..2 {
-        let python = tools::python(&["six==1.16.0"]).await;
-        let script = "import six; print(six.__version__)";
+        let python = tools::python("urllib3").await;
+        let script = "import urllib3; print(urllib3.__version__)";
         let output = python.command("python").args(["-c", script]).output().await;
-        assert_eq!(output.expect("the program runs").stdout, b"1.16.0\n");
-        let node = tools::node(&["is-number@7.0.0"]).await;
-        let script = "console.log(require('is-number')('5'))";
+        assert_eq!(output.expect("the program runs").stdout, b"2.5.0\n");
+        let node = tools::node("ws").await;
+        let script = "console.log(require('ws/package.json').version)";
         let output = node.command().args(["-e", script]).output().await;
-        assert_eq!(output.expect("the program runs").stdout, b"true\n");
+        assert_eq!(output.expect("the program runs").stdout, b"8.23.0\n");
     }
 }

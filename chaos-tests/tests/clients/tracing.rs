@@ -35,9 +35,7 @@ struct Observer {
 
 impl Observer {
     async fn start() -> Observer {
-        let packages =
-            ["opentelemetry-sdk==1.45.2", "opentelemetry-proto==1.45.2", "grpcio==1.85.1"];
-        let mut command = tools::python(&packages).await.command("python");
+        let mut command = tools::python("opentelemetry").await.command("python");
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/tracing/observer.py"));
         let (authority, folder) = (Authority::new(), TempDir::new().unwrap());
         authority.issue(&["localhost"]).write(folder.path(), "collector");

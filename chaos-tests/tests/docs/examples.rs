@@ -47,7 +47,7 @@ fn pages_quote_examples_unchanged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_backend_runs_a_chat_room() {
-    let python = tools::python(&["boto3==1.44.5"]).await;
+    let python = tools::python("boto3").await;
     let mut backend = python.command("python");
     backend.arg(root().join("docs/examples/backend.py"));
     is_a_chat_room(backend, "HTTP_EVENT").await;
@@ -55,8 +55,7 @@ async fn the_python_backend_runs_a_chat_room() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_nodejs_backend_runs_a_chat_room() {
-    let node = tools::node(&[]).await;
-    let mut backend = node.command();
+    let mut backend = tools::installed("node");
     backend.arg(root().join("docs/examples/backend.mjs"));
     is_a_chat_room(backend, "HTTP_EVENT").await;
 }
@@ -109,7 +108,7 @@ async fn is_a_chat_room(mut backend: Command, integration: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_client_reconnects() {
-    let python = tools::python(&["websockets==17.4"]).await;
+    let python = tools::python("websockets").await;
     let mut client = python.command("python");
     client.arg(root().join("docs/examples/client.py"));
     comes_back(client).await;
@@ -118,7 +117,7 @@ async fn the_python_client_reconnects() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_browser_client_reconnects() {
     // Node.js has its own WebSocket client only since release 22.
-    let node = tools::node(&["ws@8.23.0"]).await;
+    let node = tools::node("ws").await;
     let script = "
         import { createRequire } from 'node:module';
         globalThis.WebSocket ??= createRequire(import.meta.url)('ws');

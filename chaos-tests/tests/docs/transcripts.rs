@@ -45,7 +45,7 @@ async fn the_readme_works_as_documented() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_chat_without_libraries_connects_two_browser_tabs() {
     let stage = perform("docs/chat.md", 10).await;
-    let node = tools::node(&["jsdom@26.1.0"]).await;
+    let node = tools::node("jsdom").await;
     let script = "
         const { JSDOM } = require('jsdom');
         const open = () => JSDOM.fromURL(process.argv[1], { runScripts: 'dangerously' });
@@ -81,7 +81,7 @@ async fn moving_an_api_from_aws_works_as_documented() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn groups_work_as_documented() {
-    let python = tools::python(&["grpcio-tools==1.86.0"]).await;
+    let python = tools::python("grpc").await;
     let mut stage = Stage::new(8);
     stage.path = format!("{}:{}", python.programs().display(), stage.path);
     stage.perform("docs/groups.md").await;
