@@ -13,7 +13,6 @@ use crate::history::{self, Event, History, Kind, Record};
 use crate::hosts::{Cut, Host, Hosts};
 use crate::load::{Listeners, Load, Plan};
 use crate::oracle::{self, Counted, End, Violation};
-use crate::process::binary;
 use crate::recorder::Recorder;
 use crate::schedule::Storm;
 
@@ -324,8 +323,7 @@ impl World {
 
     /// Saves a history and the nodes' logs for later analysis. Returns the folder.
     fn keep(&self, row: &str, records: &[Record]) -> PathBuf {
-        let folder =
-            binary().with_file_name("chaos-kept").join(format!("{row}-{}", std::process::id()));
+        let folder = crate::failures::folder().join(format!("{row}-{}", std::process::id()));
         std::fs::create_dir_all(&folder).expect("a folder next to the binary can be created");
         history::save(records, &folder.join("history.jsonl")).expect("a history can be saved");
         for node in 0..self.cluster.len() {
