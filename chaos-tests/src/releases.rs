@@ -1,69 +1,107 @@
-//! The binaries of earlier releases, built from the history of this repository.
+//! The binaries and sources of earlier releases, from the history of this repository.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::build::cargo;
-use crate::process::{Launch, binary};
+use crate::libraries::current_source;
+use crate::process::{Launch, build_folder};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Release {
     pub version: &'static str,
+    /// The latest protocol version that it supports.
+    pub protocol: u32,
     commit: &'static str,
 }
 
-pub const V0_1: Release = Release { version: "0.1.0", commit: "bb0eb1d" };
-pub const V0_2: Release = Release { version: "0.2.0", commit: "3a391f6" };
-pub const V0_3: Release = Release { version: "0.3.0", commit: "37de7f9" };
-pub const ALL: [Release; 3] = [V0_1, V0_2, V0_3];
+pub const V0_1: Release = Release { version: "0.1.0", protocol: 1, commit: "bb0eb1d" };
+pub const V0_2: Release = Release { version: "0.2.0", protocol: 1, commit: "3a391f6" };
+pub const V0_3: Release = Release { version: "0.3.0", protocol: 2, commit: "37de7f9" };
+pub const V0_4: Release = Release { version: "0.4.0", protocol: 3, commit: "63f32135" };
+pub const ALL: [Release; 4] = [V0_1, V0_2, V0_3, V0_4];
+/// The suite `upgrade` begins with this release.
+pub const LAST: Release = ALL[ALL.len() - 1];
 
 impl Release {
-    /// Starts nodes with the binary of this release. The first call builds it in `target/releases`.
+    /// Starts nodes with the binary of this release. The first call builds it in `target/releases`, unless a variable such
+    /// as `BINARY_OF_RELEASE_0_4_0` has its path.
     pub fn launch(self) -> Launch {
-        let own = binary();
-        let target = own.ancestors().nth(2).expect("the binary is in `target/PROFILE`");
-        let folder = target.join("releases").join(self.commit);
+        let given =
+            std::env::var_os(format!("BINARY_OF_RELEASE_{}", self.version.replace('.', "_")));
+        Launch {
+            release: Some(given.map_or_else(|| self.binary(), PathBuf::from)),
+            ..Launch::default()
+        }
+    }
+
+    /// The root of its files. The first call unpacks them.
+    pub fn source(self) -> PathBuf {
+        let (folder, _lock) = self.lock_folder();
+        let (source, done) = (folder.join("source"), folder.join("unpacked"));
+        if !done.exists() {
+            let archive = folder.join("source.tar");
+            let mut git = Command::new("git");
+            git.current_dir(current_source())
+                .args(["archive", self.commit, "--output"])
+                .arg(&archive);
+            run(&mut git, "this test needs the whole history: `git fetch --unshallow`");
+            run(Command::new("tar").current_dir(&source).arg("-xf").arg(archive), "cannot unpack");
+            File::create(done).expect("the file can be created");
+        }
+        source
+    }
+
+    /// Whether it writes new log entries to the file `journal`.
+    pub fn has_journal(self) -> bool {
+        self.protocol >= V0_4.protocol
+    }
+
+    fn binary(self) -> PathBuf {
+        let source = self.source();
+        let (folder, _lock) = self.lock_folder();
+        let built = folder.join("debug/posthorn");
+        if !built.exists() {
+            build(&source, &folder);
+        }
+        built
+    }
+
+    fn lock_folder(self) -> (PathBuf, File) {
+        let folder = target().join("releases").join(self.commit);
         fs::create_dir_all(folder.join("source")).expect("the folder can be created");
         let lock = File::create(folder.join("lock")).expect("the file can be created");
         lock.lock().expect("the file can be locked");
-        let built = folder.join("debug/posthorn");
-        if !built.exists() {
-            self.unpack(&folder);
-            build(&folder, target);
-        }
-        Launch { release: Some(built), ..Launch::default() }
-    }
-
-    fn unpack(self, folder: &Path) {
-        let archive = folder.join("source.tar");
-        let mut git = Command::new("git");
-        git.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
-        git.args(["archive", self.commit, "--output"]).arg(&archive);
-        run(&mut git, "this test needs the whole history: `git fetch --unshallow`");
-        let mut tar = Command::new("tar");
-        run(tar.current_dir(folder.join("source")).arg("-xf").arg(archive), "cannot unpack");
+        (folder, lock)
     }
 }
 
+fn target() -> PathBuf {
+    build_folder().parent().expect("tests are in `target/PROFILE`").to_owned()
+}
+
 /// Shares the compiled dependencies in `target`.
-fn build(folder: &Path, target: &Path) {
+fn build(source: &Path, folder: &Path) {
     // Cargo keeps the workspace's own crates apart for each wrapper. Without one, they would replace today's.
     let wrapper = folder.join("wrapper");
     fs::write(&wrapper, "#!/bin/sh\nexec \"$@\"\n").expect("the file can be written");
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("the file is ours");
     let mut command = cargo();
-    command.current_dir(folder.join("source"));
-    command.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env("CARGO_BUILD_BUILD_DIR", target);
+    command.current_dir(source);
+    command.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env("CARGO_BUILD_BUILD_DIR", target());
     command.args(["build", "--locked", "-p", "posthorn", "--target-dir"]).arg(folder);
     // Dependencies are shared only if they have today's settings.
     let manifest = include_str!("../../Cargo.toml");
     let profile = &manifest[manifest.find("[profile.dev]").expect("the manifest has a profile")..];
     fs::write(folder.join("profile.toml"), profile).expect("the file can be written");
     command.arg("--config").arg(folder.join("profile.toml"));
-    let plain = ["package.'*'.opt-level=0", "package.posthorn-core.opt-level=0"];
-    for setting in plain.into_iter().chain(["debug=false", "incremental=false"]) {
+    // The binary runs only briefly, so optimizing its own crates would take longer than it saves.
+    let own = profile.lines().filter(|line| line.starts_with("posthorn-"));
+    let packages = own.filter_map(|line| line.split(['.', ' ']).next()).chain(["'*'"]);
+    let plain = packages.map(|package| format!("package.{package}.opt-level=0"));
+    for setting in plain.chain(["debug=false", "incremental=false"].map(str::to_owned)) {
         command.arg("--config").arg(format!("profile.dev.{setting}"));
     }
     run(&mut command, "cannot build the release");

@@ -4,3 +4,8 @@
 
 pub mod roll;
 pub mod stored;
+
+use crate::processors::Exclusive;
+
+/// Held by tests that make much load, or measure times.
+pub static PROCESSORS: Exclusive = Exclusive::new();

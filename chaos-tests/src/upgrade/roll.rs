@@ -6,6 +6,7 @@ use std::time::Duration;
 use posthorn::fabric::PROTOCOL_VERSIONS;
 use posthorn_core::auth::hash::Sha256;
 
+use super::PROCESSORS;
 use crate::backend::backend_api;
 use crate::balancer::Balancer;
 use crate::cluster::{Cluster, Options};
@@ -16,7 +17,6 @@ use crate::load::{Listeners, Load, Plan};
 use crate::members::{Members, Report};
 use crate::oracle::{self, End};
 use crate::process::Launch;
-use crate::processors::Exclusive;
 use crate::readers::{self, Rooms};
 use crate::recorder::Recorder;
 use crate::releases::Release;
@@ -26,12 +26,10 @@ const TOKEN: &str = "the-token-of-the-backend-in-this-test";
 const CLIENTS: usize = 30;
 const DELIVERY_MAX: Duration = Duration::from_secs(3);
 
-static PROCESSORS: Exclusive = Exclusive::new();
-
 /// A cluster that begins with an earlier release, and the clients of its hub.
 struct Roll {
     cluster: Cluster,
-    old: Launch,
+    old: Release,
     listeners: Listeners,
     members: Members,
     _balancers: [Balancer; 2],
@@ -109,25 +107,23 @@ impl Roll {
         let api = Balancer::start(&cluster, "api").await;
         let listeners = Listeners { edge: edge.address, api: api.address };
         let members = Members::start(listeners, TOKEN, HUB_KEY, CLIENTS);
-        Roll { cluster, old, listeners, members, _balancers: [edge, api] }
+        Roll { cluster, old: release, listeners, members, _balancers: [edge, api] }
     }
 
     /// Upgrades two nodes, downgrades them, and upgrades all. `settle` waits until the next node may stop.
     async fn there_and_back(&mut self, mut settle: impl AsyncFnMut(&Cluster)) {
-        let (old, new) = (self.old.clone(), Launch::default());
+        let (old, new) = (self.old.launch(), Launch::default());
         let there_and_back = [(0, &new), (1, &new), (1, &old), (0, &old)];
         for (node, release) in there_and_back.into_iter().chain([2, 1, 0].map(|node| (node, &new)))
         {
             self.await_copies().await;
             settle(&self.cluster).await;
+            self.await_protocol(self.old.protocol).await;
             self.cluster.stop(node).await;
             self.cluster.equip(node, release.clone());
             self.cluster.bring_up([node]).await;
         }
-        for node in 0..3 {
-            let version = f64::from(PROTOCOL_VERSIONS.max);
-            self.cluster.await_metric(node, "posthorn_protocol_version", version).await;
-        }
+        self.await_protocol(PROTOCOL_VERSIONS.max).await;
         self.await_copies().await;
         settle(&self.cluster).await;
         // So that the report covers the last step.
@@ -140,6 +136,12 @@ impl Roll {
         );
         assert!(accepted > 0);
         assert_eq!([missing, disordered, refused, ended], [0; 4]);
+    }
+
+    async fn await_protocol(&self, version: u32) {
+        for node in 0..3 {
+            self.cluster.await_metric(node, "posthorn_protocol_version", version.into()).await;
+        }
     }
 
     async fn await_copies(&self) {

@@ -1,7 +1,7 @@
 //! The data directory of a node of an earlier release that was killed while it had connections.
 //!
-//! Most connections are in a snapshot, and the last ones only in the log. An archive contains the directory, an earlier
-//! state of its log, and what the backend knew of each connection.
+//! Most connections are in a snapshot, and the last ones only in the log or its journal. An archive contains the directory,
+//! an earlier state of its log, and what the backend knew of each connection.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,13 +14,16 @@ use serde_json::{Value, json};
 
 use crate::backend::{Backend, backend_api, id_in};
 use crate::cluster::{Cluster, Founding, Options};
-use crate::eventually;
 use crate::releases::{Release, run};
+use crate::{eventually, within};
 
 const API_KEY: &str = "the-api-key-of-the-clients-in-this-test";
 const EXIT_STORE: Option<i32> = Some(6);
 const DATA: &str = "data-0";
 const LOG: &str = "data-0/log/db";
+const JOURNAL: &str = "data-0/journal";
+/// More entries than wait in the journal, so that some reach the log.
+const BEYOND_JOURNAL: usize = 70;
 const EARLIER_LOG: &str = "earlier-db";
 const FACTS: &str = "facts.json";
 
@@ -60,8 +63,19 @@ pub async fn record(release: Release, archive: &Path) {
     })
     .await;
     fs::copy(folder.join(LOG), folder.join(EARLIER_LOG)).unwrap();
-    connect(5).await;
+    connect(if release.has_journal() { BEYOND_JOURNAL } else { 5 }).await;
     let term = cluster.metric(0, "posthorn_raft_term").await.unwrap();
+    if release.has_journal() {
+        // The last connection must be only in the journal.
+        within("a connection that leaves the log unchanged", async {
+            let mut log = Vec::new();
+            while log != fs::read(folder.join(LOG)).unwrap() {
+                log = fs::read(folder.join(LOG)).unwrap();
+                Box::pin(connect(1)).await;
+            }
+        })
+        .await;
+    }
     cluster.take(0).kill().await;
 
     fs::write(folder.join(FACTS), serde_json::to_vec(&Facts { term, contexts }).unwrap()).unwrap();
@@ -94,6 +108,18 @@ pub async fn assert_loss_is_noticed(archive: &Path) {
     let backend = Backend::start(answer).await;
     let cluster = unpack(archive, &backend);
     fs::copy(cluster.folder().join(EARLIER_LOG), cluster.folder().join(LOG)).unwrap();
+    assert_is_damaged(&cluster, archive).await;
+}
+
+/// Today's binary must reject the directory without its journal. This also shows that only the journal has the last entries.
+pub async fn assert_journal_is_needed(archive: &Path) {
+    let backend = Backend::start(answer).await;
+    let cluster = unpack(archive, &backend);
+    fs::remove_file(cluster.folder().join(JOURNAL)).unwrap();
+    assert_is_damaged(&cluster, archive).await;
+}
+
+async fn assert_is_damaged(cluster: &Cluster, archive: &Path) {
     let (code, log) = cluster.start_in_vain(0).await;
     assert!(code == EXIT_STORE && log.contains("is damaged"), "{archive:?}: {log}");
 }

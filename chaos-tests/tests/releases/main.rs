@@ -3,7 +3,7 @@
 
 mod first_release;
 
-use posthorn_chaos::releases::{self, V0_2};
+use posthorn_chaos::releases::{self, Release, V0_2, V0_3};
 use posthorn_chaos::upgrade::{roll, stored};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -11,17 +11,39 @@ async fn nodes_go_from_release_0_2_to_this_one_and_back_and_clients_lose_nothing
     roll::with_posts(V0_2).await;
 }
 
-/// With `UPDATE=1`, it also stores the archives that the suite `upgrade` lacks.
 #[tokio::test(flavor = "multi_thread")]
-async fn data_that_each_release_has_just_written_opens_whole() {
-    let folder = tempfile::tempdir().unwrap();
-    for release in releases::ALL {
-        let archive = folder.path().join(release.version);
-        stored::record(release, &archive).await;
-        stored::assert_opens_whole(&archive).await;
-        stored::assert_loss_is_noticed(&archive).await;
-        if std::env::var_os("UPDATE").is_some() && !stored::archive(release).exists() {
-            std::fs::copy(archive, stored::archive(release)).unwrap();
-        }
+async fn nodes_go_from_release_0_3_to_this_one_and_back_and_clients_lose_nothing() {
+    roll::with_posts(V0_3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_streams_get_whole_histories_while_nodes_come_from_release_0_3() {
+    roll::with_histories(V0_3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_that_the_last_release_has_just_written_opens_whole() {
+    record_and_open(releases::LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_that_each_older_release_has_just_written_opens_whole() {
+    for release in releases::ALL.into_iter().filter(|release| *release != releases::LAST) {
+        record_and_open(release).await;
+    }
+}
+
+/// With `UPDATE=1`, it also stores the archive if the suite `upgrade` lacks it.
+async fn record_and_open(release: Release) {
+    let folder = tempfile::tempdir().expect("the folder can be created");
+    let archive = folder.path().join(release.version);
+    stored::record(release, &archive).await;
+    stored::assert_opens_whole(&archive).await;
+    stored::assert_loss_is_noticed(&archive).await;
+    if release.has_journal() {
+        stored::assert_journal_is_needed(&archive).await;
+    }
+    if std::env::var_os("UPDATE").is_some() && !stored::archive(release).exists() {
+        std::fs::copy(archive, stored::archive(release)).expect("the archive can be copied");
     }
 }

@@ -16,3 +16,10 @@ async fn the_sync_marker_reveals_a_log_that_has_lost_entries() {
         stored::assert_loss_is_noticed(&stored::archive(release)).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sync_marker_reveals_a_lost_journal() {
+    for release in releases::ALL.into_iter().filter(|release| release.has_journal()) {
+        stored::assert_journal_is_needed(&stored::archive(release)).await;
+    }
+}

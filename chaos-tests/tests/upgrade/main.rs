@@ -1,5 +1,6 @@
-//! Upgrades from the real binary of the last release, and from the data of all. Needs git and the history of the
-//! repository.
+//! Upgrades from the real binary and the client libraries of the last release, and from the data of all. Needs the history
+//! of the repository, and the programs that `.ci/test` installs.
 
 mod data;
+mod libraries;
 mod rolling;

@@ -2,22 +2,25 @@
 
 use std::process::Command;
 
-use posthorn_chaos::releases::V0_3;
+use posthorn_chaos::releases::LAST;
 use posthorn_chaos::upgrade::roll;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_go_from_the_last_release_to_this_one_and_back_and_clients_lose_nothing() {
-    roll::with_posts(V0_3).await;
+    roll::with_posts(LAST).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn event_streams_get_whole_histories_while_nodes_change_their_release() {
-    roll::with_histories(V0_3).await;
+    roll::with_histories(LAST).await;
 }
 
+/// `.ci/run` also uses this test to build the release early.
 #[test]
 fn the_last_release_states_its_version() {
-    let binary = V0_3.launch().release.expect("a release has a binary");
+    let binary = LAST.launch().release.expect("a release has a binary");
     let output = Command::new(binary).arg("version").output().expect("the binary starts");
-    assert!(String::from_utf8_lossy(&output.stdout).contains(V0_3.version), "{output:?}");
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(printed.contains(LAST.version), "{output:?}");
+    assert!(printed.contains(&format!(" to {}", LAST.protocol)), "{output:?}");
 }
