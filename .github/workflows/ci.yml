@@ -1,4 +1,4 @@
-# Runs everything that must pass before a change is merged.
+# Runs everything that must pass before a change is merged. Each stage of .ci/run is a job.
 name: CI
 on:
   push:
@@ -13,24 +13,27 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  run:
+  list:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 5
+    outputs:
+      stages: ${{ steps.list.outputs.stages }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-          # Tests build earlier releases.
-          fetch-depth: 0
-      # A later version can have lints that fail.
-      - run: rustup toolchain install 1.95.0 --profile minimal && rustup default 1.95.0
-      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
-      # Some tests create network namespaces or mount disks.
-      - run: sudo env "HOME=$HOME" "PATH=$PATH" .ci/run
-      - run: sudo env "HOME=$HOME" "PATH=$PATH" CARGO_INCREMENTAL=0 .ci/test upgrade
-      - name: Give the files of root to the user that saves the cache
-        if: always()
-        run: sudo chown -R "$USER" ~/.cargo target
+      - id: list
+        run: echo "stages=$(.ci/run --list | jq --null-input --raw-input --compact-output '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  stage:
+    needs: list
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: ${{ fromJSON(needs.list.outputs.stages) }}
+    uses: ./.github/workflows/stage.yml
+    with:
+      stage: ${{ matrix.stage }}
 
   # macOS is only for development: the binary builds, and `posthorn dev` becomes ready.
   macos:
@@ -42,6 +45,8 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install 1.95.0 --profile minimal && rustup default 1.95.0
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+        with:
+          cache-on-failure: true
       - run: cargo build --locked -p posthorn
       - run: |
           target/debug/posthorn dev &

@@ -1,0 +1,48 @@
+# Runs one stage of .ci/run, for the other workflows.
+name: Stage
+on:
+  workflow_call:
+    inputs:
+      stage:
+        type: string
+        required: true
+      round:
+        description: Distinguishes several runs of one stage
+        type: number
+        default: 1
+
+permissions:
+  contents: read
+
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+          # Tests build earlier releases.
+          fetch-depth: 0
+      # A later version can have lints that fail.
+      - run: rustup toolchain install 1.95.0 --profile minimal && rustup default 1.95.0
+      - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
+        with:
+          shared-key: ${{ inputs.stage }}
+          # A failed test must not discard the build.
+          cache-on-failure: true
+      # Some tests create network namespaces or mount disks.
+      - run: sudo env "HOME=$HOME" "PATH=$PATH" .ci/run "$STAGE"
+        env:
+          STAGE: ${{ inputs.stage }}
+      - name: Give the files of root to the user that uploads them
+        if: always()
+        run: sudo chown -R "$USER" ~/.cargo .
+      - name: Upload the logs and data of failed tests
+        if: failure()
+        uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
+        with:
+          name: failures-${{ inputs.stage }}-${{ inputs.round }}-${{ github.run_attempt }}
+          path: target/debug/failures
+          if-no-files-found: ignore
+          retention-days: 14
