@@ -32,7 +32,8 @@ apis:
 
 /// Starts a cluster, and makes requests that succeed and that fail.
 pub async fn start() -> (Cluster, [Client; 2]) {
-    let cluster = Cluster::start(Options { apis: APIS.to_owned(), ..Options::default() }).await;
+    let cluster =
+        Cluster::start_steady(Options { apis: APIS.to_owned(), ..Options::default() }).await;
     cluster.try_client(0).await.err().unwrap();
     let url = cluster.url(0).replace("/dev", "/open");
     let mut client = Client::connect(&url).await.unwrap();

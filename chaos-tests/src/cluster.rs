@@ -48,6 +48,10 @@ apis:
       dev: {}
 "#;
 
+/// Keys of the section `cluster` for tests in which no node fails. With the default, a debug build on a busy machine can
+/// lose its leader.
+pub const STEADY: &str = "  election_timeout_ms: 2000\n";
+
 /// The configuration of a cluster.
 pub struct Options {
     pub nodes: u32,
@@ -102,6 +106,11 @@ impl Cluster {
         Cluster::prepare(options).started().await
     }
 
+    /// Like `start`, for a test in which no node fails: see [`STEADY`].
+    pub async fn start_steady(options: Options) -> Cluster {
+        Cluster::prepare_steady(options).started().await
+    }
+
     /// Like `start`, but each node runs on its own host, with the default ports. The first
     /// `voters` nodes form the cluster.
     pub async fn start_on(hosts: Arc<Hosts>, options: Options, founding: Founding) -> Cluster {
@@ -123,6 +132,12 @@ impl Cluster {
     /// Prepares files and addresses, but starts no process.
     pub fn prepare(options: Options) -> Cluster {
         let founding = Founding::by_all(&options);
+        Cluster::prepare_founded(options, founding)
+    }
+
+    /// Like `prepare`, for a test in which no node fails: see [`STEADY`].
+    pub fn prepare_steady(options: Options) -> Cluster {
+        let founding = Founding { keys: STEADY.to_owned(), ..Founding::by_all(&options) };
         Cluster::prepare_founded(options, founding)
     }
 

@@ -1,4 +1,4 @@
-//! Clusters that serve a hub.
+//! Clusters that serve a hub, for tests in which no node fails.
 
 use crate::cluster::{Cluster, Options};
 
@@ -29,5 +29,5 @@ pub async fn start_with(hub: &str, nodes: u32, apis: String) -> Cluster {
          hub_keys: [{{ key_file: hub.key }}]\n"
     );
     let options = Options { nodes, apis, settings };
-    Cluster::start(options).await
+    Cluster::start_steady(options).await
 }

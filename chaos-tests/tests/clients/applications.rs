@@ -330,7 +330,7 @@ impl Application {
             functions.port
         );
         let nodes = u32::try_from(self.ips.len()).unwrap();
-        let mut cluster = Cluster::prepare(Options { nodes, apis, settings });
+        let mut cluster = Cluster::prepare_steady(Options { nodes, apis, settings });
         std::fs::write(cluster.folder().join("secret"), SECRET).unwrap();
         let ips: Vec<_> = self.ips.iter().map(ToString::to_string).collect();
         let names: Vec<_> = ips.iter().map(|ip| &**ip).collect();

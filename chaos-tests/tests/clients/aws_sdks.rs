@@ -114,7 +114,7 @@ async fn start(backend: &Backend) -> Cluster {
     );
     let apis = echo_api_with("$connect", &backend.url());
     let options = Options { apis, settings, ..Options::default() };
-    let mut cluster = Cluster::prepare(options);
+    let mut cluster = Cluster::prepare_steady(options);
     std::fs::write(cluster.folder().join("secret"), SECRET).unwrap();
     cluster.bring_up(0..cluster.len()).await;
     cluster

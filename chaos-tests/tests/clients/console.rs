@@ -59,7 +59,7 @@ async fn start(backend: &Backend, issuer: &Issuer) -> Cluster {
         issuer.url()
     );
     let apis = backend_api(&backend.url()).replace("dev: {}", "dev: { connection_copies: 2 }");
-    Cluster::start(Options { apis, settings, ..Options::default() }).await
+    Cluster::start_steady(Options { apis, settings, ..Options::default() }).await
 }
 
 /// The ID of a connection whose client has lost its socket and may return.

@@ -44,7 +44,7 @@ const GAUGES: [&str; 10] = [
 
 async fn start() -> Cluster {
     let (apis, settings) = (API.to_owned(), SETTINGS.to_owned());
-    Cluster::start(Options { nodes: 3, apis, settings }).await
+    Cluster::start_steady(Options { nodes: 3, apis, settings }).await
 }
 
 fn setting(name: &str, default: usize) -> usize {

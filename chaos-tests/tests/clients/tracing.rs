@@ -80,7 +80,7 @@ async fn a_message_and_the_answer_through_another_node_are_one_trace() {
     let apis = backend_api(&format!("{}/events", observer.at("http")))
         .replace("dev: {}", &format!("dev: {{ {log} }}"));
     let settings = settings(observer.at("grpc"), "sample_ratio: 1");
-    let cluster = Cluster::start(Options { apis, settings, ..Options::default() }).await;
+    let cluster = Cluster::start_steady(Options { apis, settings, ..Options::default() }).await;
     let mut client = cluster.client(0).await;
     let connections = format!("http://{}/dev/@connections/", cluster.node(1).at("api"));
     let text = "a secret";
@@ -185,7 +185,7 @@ async fn grpc_backends_continue_traces_and_collectors_can_use_tls() {
 async fn published_messages_are_followed_to_each_node() {
     let mut observer = Observer::start().await;
     let settings = settings(observer.at("grpc"), "sample_ratio: 0");
-    let cluster = Cluster::start(Options { settings, ..Options::default() }).await;
+    let cluster = Cluster::start_steady(Options { settings, ..Options::default() }).await;
     let mut clients = [cluster.client(0).await, cluster.client(2).await];
     let mut groups = cluster.groups(0).await;
     let (audience, news) = (Some(audience(None)), vec!["news".to_owned()]);

@@ -127,7 +127,7 @@ apis:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_at_any_port_does_not_affect_clients() {
-    let cluster = Cluster::start(Options::default()).await;
+    let cluster = Cluster::start_steady(Options::default()).await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut garbage = vec![0_u8; 4096];

@@ -164,7 +164,7 @@ async fn a_large_token_gives_its_lists_to_the_backend_and_names_groups() {
              jwt_configuration: {{ issuer: i, audience: [chat], jwks_uri: '{}' }} }} }}\n",
             issuer.url()
         );
-    let cluster = Cluster::start(Options { apis, ..Options::default() }).await;
+    let cluster = Cluster::start_steady(Options { apis, ..Options::default() }).await;
     let (teams, realm) = (json!(vec!["t".repeat(36); 200]), json!({ "roles": ["a,b", "c"] }));
     let claims = json!({ "iss": "i", "aud": "chat", "exp": now_ms() / 1000 + 600, "teams": teams, "realm": realm });
     let token = key.token(&claims);

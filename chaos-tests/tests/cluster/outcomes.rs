@@ -36,7 +36,7 @@ async fn repeat(api: &Management, id: &str, invocation: &str, body: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_header_idempotency_key_wins_over_the_invocation_id() {
-    let cluster = Cluster::start(Options::default()).await;
+    let cluster = Cluster::start_steady(Options::default()).await;
     let mut client = cluster.client(0).await;
     let path = format!("/dev/@connections/{}", client.id().await);
     let long = "k".repeat(129);
@@ -109,7 +109,7 @@ async fn a_full_outbound_queue_rejects_posts_with_a_retry_delay() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_owner_is_reported_as_busy_by_every_node() {
     let settings = "edge: { listen: \"{ip}:0\", outboxes_bytes_max: 10000 }".to_owned();
-    let cluster = Cluster::start(Options { settings, ..Options::default() }).await;
+    let cluster = Cluster::start_steady(Options { settings, ..Options::default() }).await;
     let mut client = cluster.client(0).await;
     let request = PostToConnectionRequest {
         connection_id: client.id().await,
@@ -190,7 +190,7 @@ async fn idempotency_keys_of_different_callers_are_independent() {
         format!("  {name}:\n    permissions: ['*/*/post']\n    token_sha256: [{hash}]\n")
     };
     let settings = format!("principals:\n{}{}", principal("ada"), principal("bob"));
-    let cluster = Cluster::start(Options { settings, ..Options::default() }).await;
+    let cluster = Cluster::start_steady(Options { settings, ..Options::default() }).await;
     let mut client = cluster.client(2).await;
     let id = client.id().await;
     let by_grpc = async |node: usize, caller: &str| {

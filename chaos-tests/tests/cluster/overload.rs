@@ -297,7 +297,7 @@ async fn handshakes_above_the_rate_limit_get_503_with_retry_after() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_free_files_for_clients_still_serves_other_callers() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::prepare_steady(Options::default());
     cluster.equip(0, Launch { files_max: Some(256), ..Launch::default() });
     cluster.bring_up(0..3).await;
     let edge = cluster.node(0).at("edge");

@@ -20,23 +20,25 @@ impl Stage {
         Stage::start_with(nodes, "", "").await
     }
 
+    /// For a test in which no node fails.
+    pub async fn start_steady(nodes: u32) -> Stage {
+        Stage::bring_up(|backend| Cluster::prepare_steady(options(backend, nodes, "", ""))).await
+    }
+
     pub async fn start_with(nodes: u32, stage: &str, settings: &str) -> Stage {
-        let open = format!("api: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n{HUB_PRINCIPAL}");
-        let callers = if settings.contains("principals") { "" } else { &open };
-        let settings = format!("{callers}drain: {{ grace_s: 0, window_s: 0 }}\n{settings}\n");
-        Stage::start_as(|backend| Options { nodes, settings, ..readers::options(backend, stage) })
-            .await
+        Stage::start_as(|backend| options(backend, nodes, stage, settings)).await
     }
 
     /// `options` gets the backend's URL.
     pub async fn start_as(options: impl FnOnce(&str) -> Options) -> Stage {
+        Stage::bring_up(|backend| Cluster::prepare(options(backend))).await
+    }
+
+    async fn bring_up(prepare: impl FnOnce(&str) -> Cluster) -> Stage {
         let backend = Server::start(readers::answer).await;
-        let options = options(&backend.url());
-        let nodes = options.nodes;
-        let mut cluster = Cluster::prepare(options);
-        let variables = vec![hub_key_variable()];
-        (0..nodes as usize).for_each(|node| cluster.equip(node, variables.clone()));
-        cluster.bring_up(0..nodes as usize).await;
+        let mut cluster = prepare(&backend.url());
+        (0..cluster.len()).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
+        cluster.bring_up(0..cluster.len()).await;
         for node in cluster.running() {
             cluster.await_latest_version(node).await;
         }
@@ -81,4 +83,11 @@ impl Stage {
         }
         positions
     }
+}
+
+fn options(backend: &str, nodes: u32, stage: &str, settings: &str) -> Options {
+    let open = format!("api: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n{HUB_PRINCIPAL}");
+    let callers = if settings.contains("principals") { "" } else { &open };
+    let settings = format!("{callers}drain: {{ grace_s: 0, window_s: 0 }}\n{settings}\n");
+    Options { nodes, settings, ..readers::options(backend, stage) }
 }

@@ -25,7 +25,7 @@ const WINDOW_BYTES: u32 = 65_535;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_can_show_all_events_of_a_connection() {
-    let cluster = Cluster::start(Options::default()).await;
+    let cluster = Cluster::start_steady(Options::default()).await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut tail = Tail::start(&cluster, 1, &id, &["--json"]).await;
@@ -114,7 +114,7 @@ async fn payloads_are_shown_only_on_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_tail_loses_events_and_does_not_slow_the_client() {
     let settings = "edge: { listen: '{ip}:0', ping_interval_s: none }\n".to_owned();
-    let cluster = Cluster::start(Options { settings, ..Options::default() }).await;
+    let cluster = Cluster::start_steady(Options { settings, ..Options::default() }).await;
     for asked in [0, 1] {
         let mut client = cluster.client(0).await;
         let id = client.id().await;
@@ -177,7 +177,7 @@ async fn tail_needs_an_administrator_and_an_open_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_number_of_tails_per_node_is_limited() {
-    let cluster = Cluster::start(Options::default()).await;
+    let cluster = Cluster::start_steady(Options::default()).await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     for asked in [0, 1] {

@@ -46,7 +46,7 @@ async fn the_backends_status_decides_a_join() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leave_a_removal_and_a_revocation_cancel_a_join_that_waits() {
-    let hubs = Hubs::start(3, Setup { routes: &[MAY_JOIN], ..Setup::default() }).await;
+    let hubs = Hubs::start(3, Setup { routes: &[MAY_JOIN], ..Setup::steady() }).await;
     let mut ann = connect(&hubs, 0, "ann").await;
     let id = ann.id.clone();
     let removals = [

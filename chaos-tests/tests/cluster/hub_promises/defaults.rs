@@ -37,7 +37,7 @@ async fn several_large_messages_can_wait_for_a_client() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reply_comes_before_its_acknowledgement_also_with_two_copies() {
-    let hubs = Hubs::start(3, Setup { stage: "connection_copies: 2", ..Setup::default() }).await;
+    let hubs = Hubs::start(3, Setup { stage: "connection_copies: 2", ..Setup::steady() }).await;
     let mut ann = hubs.connect(0, "ann", &[]).await;
     await_copies(&hubs.cluster, 1).await;
     let mut request = event("echo", "1");
@@ -78,7 +78,7 @@ async fn a_webhook_is_repeated_with_the_same_id_unless_it_refuses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_hub_that_says_so_accepts_anonymous_clients() {
-    let hubs = Hubs::start(3, Setup { stage: "clients: [anonymous]", ..Setup::default() }).await;
+    let hubs = Hubs::start(3, Setup { stage: "clients: [anonymous]", ..Setup::steady() }).await;
     let mut guest = hubs.connect_with(0, "/client/hubs/chat", RELIABLE).await;
     hubs.reconnect(1, &mut guest).await;
     assert_eq!(guest.ask(json!({ "type": "joinGroup", "group": "room" })).await, "Forbidden");

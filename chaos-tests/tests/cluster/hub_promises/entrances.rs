@@ -17,7 +17,7 @@ const PROTOCOL: (&str, &str) = ("sec-websocket-protocol", RELIABLE);
 #[tokio::test(flavor = "multi_thread")]
 async fn a_returning_client_is_checked_like_a_new_one() {
     let stage = "allowed_origins: ['https://chat.example.com']";
-    let hubs = Hubs::start(3, Setup { stage, ..Setup::default() }).await;
+    let hubs = Hubs::start(3, Setup { stage, ..Setup::steady() }).await;
     let mut ann = hubs.connect(0, "ann", &[]).await;
     let is_refused = async |node, path: &str| {
         let mut client = hubs.open(node, path, &[PROTOCOL]).await.unwrap();

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use posthorn_chaos::audiences::audience_in;
 use posthorn_chaos::client::{Client, Refused};
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::{Cluster, Founding, Options, STEADY};
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::{HubClient, RELIABLE, connect_path};
 use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
@@ -56,6 +56,13 @@ pub struct Webhook {
     pub presence: Mutex<Option<&'static str>>,
     /// Calls wait while this is false.
     pub answers: watch::Sender<bool>,
+}
+
+impl Setup {
+    /// For a test in which no node fails.
+    pub fn steady() -> Setup {
+        Setup { cluster: STEADY, ..Setup::default() }
+    }
 }
 
 impl Hubs {

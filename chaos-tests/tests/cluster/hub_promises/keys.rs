@@ -39,7 +39,7 @@ async fn keys_outlast_many_other_messages_and_a_move() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_is_rejected_if_any_part_of_its_request_differs() {
-    let hubs = Hubs::start(3, Setup::default()).await;
+    let hubs = Hubs::start(3, Setup::steady()).await;
     let ann = hubs.connect(0, "ann", &["room"]).await;
     let own = format!("connections/{}/:send", ann.id);
     let (json, metadata) = (("content-type", "application/json"), ("x-webpubsub-metadata-a", "b"));

@@ -14,7 +14,7 @@ fn set_state(text: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_members_are_listed_and_watched_through_another_node() {
-    let hubs = Hubs::start(3, Setup::default()).await;
+    let hubs = Hubs::start(3, Setup::steady()).await;
     let connect = async |number: usize| {
         let mut member = hubs.connect(0, &format!("{number:01000}"), &["room"]).await;
         assert_eq!(member.ask(set_state(&"x".repeat(16_000))).await, "ok");

@@ -138,7 +138,7 @@ async fn removals_hold_when_their_node_is_drained() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_change_nothing_send_nothing_to_the_standby() {
-    let hubs = Hubs::start(3, Setup { stage: TWO_COPIES, ..Setup::default() }).await;
+    let hubs = Hubs::start(3, Setup { stage: TWO_COPIES, ..Setup::steady() }).await;
     let mut ann = hubs.connect(0, "ann", &[]).await;
     let names: Vec<_> = (0..100).map(|number| format!("{number:01000}")).collect();
     let added = hubs.rest(0, "POST", ":addToGroups", &json!({ "groups": names }).to_string()).await;
@@ -197,7 +197,7 @@ async fn a_call_names_no_more_groups_than_a_connection_can_join() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_changes_its_state_while_that_is_copied() {
-    let hubs = Hubs::start(3, Setup { stage: TWO_COPIES, ..Setup::default() }).await;
+    let hubs = Hubs::start(3, Setup { stage: TWO_COPIES, ..Setup::steady() }).await;
     let mut ann = hubs.connect(0, "ann", &[]).await;
     await_copies(&hubs.cluster, 1).await;
     for batch in 0..20 {

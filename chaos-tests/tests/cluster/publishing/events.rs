@@ -16,7 +16,7 @@ fn event(name: &str, data: &str) -> Option<(String, String)> {
 
 #[tokio::test]
 async fn a_backend_sees_posts_to_and_closes_a_stream() {
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     let mut events = stage.events(0, "groups=plain", "").await;
     for line in [
         "HTTP/1.1 200",
@@ -55,7 +55,7 @@ async fn a_backend_sees_posts_to_and_closes_a_stream() {
 
 #[tokio::test]
 async fn one_event_id_resumes_several_groups_at_another_node() {
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     stage.count("room-1", 0..2).await;
     let query = "groups=room-1,room-2&history_last=1&envelope=json";
     let mut events = stage.events(0, query, "").await;
@@ -178,7 +178,7 @@ async fn any_client_of_http_gets_a_stream_in_its_own_framing() {
 
 #[tokio::test]
 async fn the_name_of_an_event_reaches_other_nodes_and_later_readers() {
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     let mut live = stage.events(0, "groups=plain", "").await;
     let id = id_in(&json(stage.backend.request().await.text()));
     stage.publish(1, "plain?event=price", "1").await;

@@ -143,7 +143,7 @@ async fn the_caller_says_whether_data_is_text_json_or_binary() {
 
 #[tokio::test]
 async fn members_see_which_users_are_online() {
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     let mut ann = stage.client(0, "user=ann&groups=online-1&envelope=json").await;
     let mut sees = async |users: &[&str]| {
         while ann.json().await["users"] != json!(users) {}

@@ -23,7 +23,7 @@ use super::{Stage, expect, json, refusal};
 
 #[tokio::test]
 async fn every_kind_of_client_joins_with_earlier_messages() {
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     let positions = stage.count("room-1", 0..10).await;
     let mut last = stage.client(0, "groups=room-1&history_last=3").await;
     let mut by_backend = stage.client(1, "groups=room-1&last=2&history_last=9").await;
@@ -74,7 +74,7 @@ async fn every_kind_of_client_joins_with_earlier_messages() {
 
 #[tokio::test]
 async fn backends_and_operators_read_end_and_delete_a_history() {
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     let positions = stage.count("room-1", 0..3).await;
     let ended = stage.publish_once(0, "room-1?ends=true", "3", "end").await;
     assert_eq!(
@@ -194,7 +194,7 @@ async fn stream_to_a_room(
 async fn streams_that_are_faster_than_their_history_are_slowed_and_lose_nothing() {
     const STREAMS: usize = 24;
     const COUNT: usize = 12;
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     let mut reader = stage.client(1, "groups=room-1").await;
     // Together more than may wait for one history.
     let text = |stream: usize, number: usize| format!("{stream} {number} {}", "x".repeat(100_000));
@@ -383,7 +383,7 @@ async fn an_event_source_with_too_many_histories_is_rejected() {
 
 #[tokio::test]
 async fn operators_list_groups_with_their_members_and_histories() {
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     let many: Vec<_> = (100..250).map(|number| format!("g{number}")).collect();
     let _first = stage.client(0, &format!("groups=room-1,{}", many.join(","))).await;
     let _second = stage.client(1, "groups=room-1,g200").await;

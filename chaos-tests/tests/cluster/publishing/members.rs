@@ -9,7 +9,7 @@ use super::{Stage, expect, json, refusal};
 
 #[tokio::test]
 async fn connections_and_users_join_and_leave_through_any_node() {
-    let stage = Stage::start(3).await;
+    let stage = Stage::start_steady(3).await;
     let mut client = stage.client(1, "user=a%2Fb&groups=end").await;
     let id = id_in(&json(stage.backend.request().await.text()));
     let change = async |method: &str, path: &str| {
