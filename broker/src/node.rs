@@ -12,10 +12,11 @@ use std::time::Duration;
 use posthorn_api::{self as api, Admin, Api, EdgeCalls};
 use posthorn_base::descriptors::Shares;
 use posthorn_base::draining::Draining;
+use posthorn_base::probed::probed;
 use posthorn_config::Config;
 use posthorn_config::node::NodeSettings;
 use posthorn_consensus::{Consensus, Failure, Fence, StartError, Started};
-use posthorn_edge::{self as edge, Edge};
+use posthorn_edge::{self as edge, Edge, MemoryListener};
 use posthorn_engine::gateway::{Gateway, Limits};
 use posthorn_engine::operator::Operator;
 use posthorn_fabric::{Fabric, FabricError, FabricSettings, ProtocolVersions};
@@ -29,7 +30,7 @@ use posthorn_runtime::tls::{BackendTls, ServerTls, TlsError};
 use posthorn_types::connection::CloseCause;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
@@ -64,6 +65,8 @@ pub struct Node {
     /// None if the node records no traces.
     spans: Option<SpanSender>,
     control_plane: ControlPlane,
+    /// None except in benchmarks.
+    memory_listener: Option<oneshot::Sender<MemoryListener>>,
 }
 
 /// The addresses on which a node listens, including ports chosen by the system.
@@ -180,6 +183,7 @@ impl Node {
             watched_definitions,
             spans,
             control_plane,
+            memory_listener: None,
         })
     }
 
@@ -191,6 +195,15 @@ impl Node {
     #[doc(hidden)]
     pub fn consensus(&self) -> Consensus {
         self.started.consensus.clone()
+    }
+
+    /// For benchmarks: makes room for clients that need no open file. The listener arrives once the node runs.
+    #[doc(hidden)]
+    pub fn listen_in_memory(&mut self, clients_max: u64) -> oneshot::Receiver<MemoryListener> {
+        let (sender, listener) = oneshot::channel();
+        self.shares.clients = self.shares.clients.saturating_add(clients_max);
+        self.memory_listener = Some(sender);
+        listener
     }
 
     /// Use this to shut the node down gracefully.
@@ -236,7 +249,11 @@ impl Node {
             Edge::new(&config.edge, self.edge_tls, gateway.clone(), shares.clients, edge_calls);
         let balancing = edge.balancer.clone().map(|own| own.run(config.drain.close_frame()));
         balancing.into_iter().for_each(|task| spawn(&background, &all, task));
-        background.spawn(edge.serve(edge_listener, clients.clone(), serving.clone()));
+        if let Some(sender) = self.memory_listener {
+            let (edge, tasks, stop) = (edge.clone(), clients.clone(), serving.clone());
+            drop(sender.send(MemoryListener { edge, local: listening.edge, tasks, stop }));
+        }
+        background.spawn(probed(edge.serve(edge_listener, clients.clone(), serving.clone())));
         let api =
             Api::new(&config.api, self.api_tls, gateway.clone(), callers.clone(), operator.clone());
         let page = api.console(&config, listening.edge, callers.clone());
@@ -247,7 +264,7 @@ impl Node {
 
         let (drain, low) = (drain::Shell::new(&config, &gateway, &consensus), OnceLock::new());
         let failed = tokio::select! {
-            () = drain.run() => None,
+            () = probed(drain.run()) => None,
             never = leave_if_low(&config.node, &operator, &gateway, &low) => match never {},
             failure = failure_of(&mut failure) => Some(failure),
         };
@@ -354,12 +371,13 @@ fn spawn_gateway_tasks(
     spawn(tasks, stop, gateway.cut_off.clone().fail_over(failover));
 }
 
+#[track_caller]
 fn spawn(
     tasks: &TaskTracker,
     stop: &CancellationToken,
     task: impl Future<Output = ()> + Send + 'static,
 ) {
-    let stop = stop.clone();
+    let (stop, task) = (stop.clone(), probed(task));
     tasks.spawn(async move { stop.run_until_cancelled(task).await });
 }
 

@@ -22,6 +22,8 @@ use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id};
 use tokio::task::coop::{consume_budget, unconstrained};
 
+use crate::probed::probed;
+
 const TURN: Duration = Duration::from_millis(1);
 
 thread_local! {
@@ -46,6 +48,7 @@ struct Batch {
 }
 
 /// Spawns a task on the current runtime.
+#[track_caller]
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     Batches::current().spawn(task);
 }
@@ -70,8 +73,9 @@ impl Batches {
         Batches(Handle::current())
     }
 
+    #[track_caller]
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let batches = self.clone();
+        let (batches, task) = (self.clone(), probed(task));
         // A panic ends only its own task.
         let builder = async_task::Builder::new().propagate_panic(true);
         let (runnable, handle) = builder.spawn(|()| task, move |task| batches.schedule(task));

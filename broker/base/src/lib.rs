@@ -7,5 +7,6 @@ pub mod descriptors;
 pub mod draining;
 pub mod ids;
 pub mod old_names;
+pub mod probed;
 pub mod striped_sum;
 pub mod text_file;

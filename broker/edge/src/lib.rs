@@ -14,6 +14,7 @@ mod http;
 mod library;
 mod limits;
 mod lingering_close;
+mod memory_listener;
 mod permits;
 mod proxy_protocol;
 mod recovery;
@@ -27,11 +28,13 @@ mod transport;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use posthorn_api::EdgeCalls;
 use posthorn_api_gateway::proxies::Proxies;
 use posthorn_base::descriptors::Backoff;
+use posthorn_base::probed::probed;
 use posthorn_config::node::{CompressionSetting, EdgeSettings};
 use posthorn_engine::gateway::Gateway;
 use posthorn_engine::gateway::balancer::Balancer;
@@ -40,6 +43,7 @@ use posthorn_runtime::telemetry::Refused;
 use posthorn_runtime::tls::{ServerTls, TlsStream, begins_with_tls};
 use posthorn_types::connection::Connection;
 use posthorn_types::connection::compression::Agreement;
+use posthorn_types::probe::Probe;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
@@ -50,6 +54,8 @@ use tracing::{Instrument as _, debug};
 use crate::admission::{Admission, OVERFLOW_TIMEOUT};
 use crate::guard::ConnectionGuard;
 use crate::limits::KindLimits;
+#[doc(hidden)]
+pub use crate::memory_listener::MemoryListener;
 use crate::permits::Permits;
 use crate::recovery::{Recovered, accept_relayed};
 use crate::request::HeadLimits;
@@ -160,7 +166,7 @@ impl Edge {
                     let (limits, lifetime_max) = (self.hubs.connection.clone(), self.hubs.random_lifetime());
                     let machine = Connection::taken_over(now, limits, lifetime_max);
                     let guard = ConnectionGuard::resumed(machine, self.gateway.clone(), handle);
-                    tasks.spawn(suspension::wait(guard, stage_permit));
+                    tasks.spawn(probed(suspension::wait(guard, stage_permit)));
                     continue;
                 }
                 () = stop.cancelled() => return,
@@ -176,10 +182,9 @@ impl Edge {
     }
 
     fn accept(self: Arc<Edge>, stream: TcpStream, address: SocketAddr, tasks: &TaskTracker) {
-        let permits = match self.admission.let_in(address.ip(), &self.proxies) {
+        let permits = match self.let_in(address) {
             Ok(permits) => permits,
             Err(label) => {
-                self.gateway.metrics().edge.refused.at(label).increment(1);
                 // With TLS, a response would cost as much as accepting the connection.
                 if self.tls.is_none() {
                     self.admission.turn_away(stream, label, tasks);
@@ -190,8 +195,7 @@ impl Edge {
         let Ok(local) = stream.local_addr() else { return };
         // Messages are small, so do not delay them.
         let _ = stream.set_nodelay(true);
-        let timeout = permits.exceeded.map_or(Duration::MAX, |_| OVERFLOW_TIMEOUT);
-        let deadline = Instant::now() + timeout.min(self.handshake_timeout);
+        let deadline = self.handshake_deadline(&permits);
         let peer = Peer { address, local, is_secure: false, may_forward: true };
         if !self.has_proxy_protocol || !self.proxies.trust(address.ip()) {
             return self.begin(stream, peer, deadline, tasks, permits);
@@ -206,6 +210,16 @@ impl Edge {
         });
     }
 
+    fn let_in(&self, address: SocketAddr) -> Result<Permits, Refused> {
+        let permits = self.admission.let_in(address.ip(), &self.proxies);
+        permits.inspect_err(|label| self.gateway.metrics().edge.refused.at(*label).increment(1))
+    }
+
+    fn handshake_deadline(&self, permits: &Permits) -> Instant {
+        let timeout = permits.exceeded.map_or(Duration::MAX, |_| OVERFLOW_TIMEOUT);
+        Instant::now() + timeout.min(self.handshake_timeout)
+    }
+
     /// Begins TLS or HTTP, in a new task.
     fn begin(
         self: Arc<Edge>,
@@ -218,8 +232,8 @@ impl Edge {
         let tracker = tasks.clone();
         // Separate tasks, so that plain-text connections do not need the memory of TLS.
         match self.tls.clone() {
-            None => tasks.spawn(self.open(stream, peer, deadline, tracker, permits)),
-            Some(tls) => tasks.spawn(async move {
+            None => tasks.spawn(probed(self.open(stream, peer, deadline, tracker, permits))),
+            Some(tls) => tasks.spawn(probed(async move {
                 if self.accepts_plain_text {
                     match tokio::time::timeout_at(deadline, begins_with_tls(&stream)).await {
                         Ok(Ok(true)) => (),
@@ -236,7 +250,7 @@ impl Edge {
                     let peer = Peer { is_secure: true, ..peer };
                     self.open(stream, peer, deadline, tracker, permits).await;
                 }
-            }),
+            })),
         };
     }
 
@@ -256,7 +270,7 @@ impl Edge {
                 run(session, permits, &tasks);
             }
             Some(Recovered::Events(opened)) => run(opened.0, opened.1, &tasks),
-            Some(Recovered::Relayed(relay)) => drop(tasks.spawn(relay)),
+            Some(Recovered::Relayed(relay)) => drop(tasks.spawn(probed(relay))),
             None => (),
         }
     }
@@ -264,11 +278,11 @@ impl Edge {
     /// Accepts a client that another node relays, because this node owns the client's connection.
     fn accept_relayed(self: Arc<Edge>, stream: PeerStream, tasks: &TaskTracker) {
         let tracker = tasks.clone();
-        tasks.spawn(async move {
+        tasks.spawn(probed(async move {
             if let Some((session, permits)) = accept_relayed(&self, stream).await {
                 run(session, permits, &tracker);
             }
-        });
+        }));
     }
 }
 
@@ -294,14 +308,20 @@ fn until_end<T: Transport>(
 ) -> impl Future<Output = ()> + Send {
     let Permits { socket, stage, handshake: _, exceeded: _ } = permits;
     async move {
-        if std::future::poll_fn(|cx| session.poll_end(cx)).await {
-            tasks.spawn(suspension::wait(session.into_guard(), stage));
+        if std::future::poll_fn(|cx| poll_probed(&mut session, cx)).await {
+            tasks.spawn(probed(suspension::wait(session.into_guard(), stage)));
         } else {
             Box::pin(session.let_go()).await;
             drop((session, stage));
         }
         drop(socket);
     }
+}
+
+/// Unlike [`probed`], it adds nothing to the future of an idle connection.
+fn poll_probed<T: Transport>(session: &mut Task<T>, cx: &mut Context<'_>) -> Poll<bool> {
+    let _probe = Probe::poll();
+    session.poll_end(cx)
 }
 
 /// Performs the TLS handshake. None if it failed; the client has received an alert.

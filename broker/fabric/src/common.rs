@@ -55,6 +55,7 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
+    #[track_caller]
     pub(super) fn spawn(&self, plane: Plane, task: impl Future<Output = ()> + Send + 'static) {
         match plane {
             Plane::Control => drop(self.running.spawn_on(task, &self.control_plane)),

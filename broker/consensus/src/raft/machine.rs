@@ -14,10 +14,10 @@ use std::sync::Arc;
 use futures_util::{Stream, StreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use parking_lot::RwLock;
 use posthorn_base::descriptors::{Backoff, is_shortage};
 use posthorn_cluster::directory::{Applied, Command, Directory};
 use posthorn_types::ids::NodeRun;
+use posthorn_types::sync::RwLock;
 use tokio::sync::watch;
 
 use super::snapshot::{SnapshotError, SnapshotFile, Snapshots};
@@ -71,6 +71,7 @@ impl Replica {
 
     /// `read` must be short, because applying waits for it. For longer work, clone the directory,
     /// which is cheap.
+    #[track_caller]
     pub fn read<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {
         read(&self.shared.directory.read())
     }
