@@ -53,12 +53,7 @@ impl Client {
         path: &str,
         headers: &str,
     ) -> io::Result<Client> {
-        let request = format!(
-            "GET {path} HTTP/1.1\r\nHost: {edge}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-             User-Agent: posthorn-load\r\nSec-WebSocket-Version: 13\r\n{headers}\
-             Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
-        );
-        stream.write_all(request.as_bytes()).await?;
+        stream.write_all(request(edge, path, headers).as_bytes()).await?;
         let mut client = Client { stream, received: BytesMut::new(), close_code: None };
         client.read_answer().await?;
         Ok(client)
@@ -131,6 +126,15 @@ impl Client {
         self.received.reserve(READ_BYTES);
         self.stream.read(&mut self.received).await
     }
+}
+
+/// The request of a handshake.
+pub fn request(host: impl std::fmt::Display, path: &str, headers: &str) -> String {
+    format!(
+        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         User-Agent: posthorn-load\r\nSec-WebSocket-Version: 13\r\n{headers}\
+         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+    )
 }
 
 /// The address of a node for clients.

@@ -17,10 +17,26 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
+/// The bytes of a frame before its payload.
+pub struct Head {
+    pub opcode: u8,
+    pub head_bytes: usize,
+    pub payload_bytes: usize,
+}
+
 /// Takes the next frame from the received bytes, if it is complete.
 pub fn take(received: &mut BytesMut) -> Option<Frame> {
+    let Head { opcode, head_bytes, payload_bytes } = head(received)?;
+    if received.len() < head_bytes + payload_bytes {
+        return None;
+    }
+    received.advance(head_bytes);
+    Some(Frame { opcode, payload: received.split_to(payload_bytes).freeze() })
+}
+
+pub fn head(received: &[u8]) -> Option<Head> {
     let [first, second, ..] = received[..] else { return None };
-    let (head, payload) = match second & 0x7f {
+    let (head_bytes, payload_bytes) = match second & 0x7f {
         126 => (4, u16::from_be_bytes(received.get(2..4)?.try_into().ok()?).into()),
         127 => {
             let length = u64::from_be_bytes(received.get(2..10)?.try_into().ok()?);
@@ -28,11 +44,7 @@ pub fn take(received: &mut BytesMut) -> Option<Frame> {
         }
         length => (2, length.into()),
     };
-    if received.len() < head + payload {
-        return None;
-    }
-    received.advance(head);
-    Some(Frame { opcode: first & 0x0f, payload: received.split_to(payload).freeze() })
+    Some(Head { opcode: first & 0x0f, head_bytes, payload_bytes })
 }
 
 #[cfg(test)]

@@ -89,8 +89,8 @@ impl Holder {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["hold", "--connections", &connections.to_string()]);
         command.args(match clients {
-            Clients::Plain => ["--clients", "plain"],
-            Clients::Users => ["--clients", "users"],
+            Clients::Plain => ["--held", "plain"],
+            Clients::Users => ["--held", "users"],
         });
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn()?;

@@ -12,6 +12,7 @@ mod frames;
 mod groups;
 mod holder;
 mod idle;
+mod large_node;
 mod latency;
 mod messages;
 mod million;
@@ -20,6 +21,7 @@ mod overload;
 mod posts;
 mod recovery;
 mod report;
+mod size;
 mod sockets;
 mod stream;
 mod usage;
@@ -36,7 +38,12 @@ use posthorn_chaos::cluster::{Cluster, Options};
 use crate::comparison::Comparison;
 use crate::comparison::floor::{self, FloorOptions};
 use crate::holder::Clients;
+use crate::large_node::options::LargeNode;
 use crate::report::{Figure, Report};
+
+/// The allocator of `posthorn`, because some scenarios run nodes in processes of this program.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// An upper bound, also for slow machines.
 const SCENARIO_TIME_MAX: Duration = Duration::from_secs(180);
@@ -47,6 +54,9 @@ const LONG_TIME_MAX: Duration = Duration::from_secs(3600);
 struct Arguments {
     #[arg(value_enum, default_value_t = Scenario::All)]
     scenario: Scenario,
+    /// Uses tens of clients for about a second, and no other servers. It only shows that the scenario works.
+    #[arg(long)]
+    smoke: bool,
     /// How many connections the scenario `million` opens.
     #[arg(long, default_value_t = 1_000_000)]
     connections: u64,
@@ -58,16 +68,21 @@ struct Arguments {
     entries: u64,
     /// The clients of `hold`.
     #[arg(long, hide = true, value_enum, default_value_t = Clients::Plain)]
-    clients: Clients,
+    held: Clients,
     /// The arguments of a node, for `serve`.
     #[arg(long, hide = true, required_if_eq("scenario", "serve"))]
     config: Option<PathBuf>,
     #[arg(long, hide = true)]
     end_with_stdin: bool,
+    /// Makes `serve` a node of `large-node`.
+    #[arg(long, hide = true)]
+    crowd: Option<String>,
     #[command(flatten)]
     comparison: Comparison,
     #[command(flatten)]
     floor: FloorOptions,
+    #[command(flatten)]
+    large_node: LargeNode,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -96,11 +111,13 @@ enum Scenario {
     Peers,
     /// Groups with a history, beside Centrifugo and Redis, which must be installed.
     History,
+    /// Broadcasts to many clients of one node, which is then killed or drained. Fails if a message, copy or connection is lost.
+    LargeNode,
     /// As many connections as `--connections` says, on as many nodes as they need.
     Million,
     /// As many entries of the directory as `--entries` says, without sockets, beside real clients.
     Entries,
-    /// The process of `entries` that adds them.
+    /// A node of `entries` or `large-node`.
     #[value(hide = true)]
     Serve,
     /// The process of `million` that holds connections.
@@ -109,14 +126,14 @@ enum Scenario {
     /// The process of `peers` with servers that do nothing.
     #[value(hide = true)]
     Floor,
-    /// All scenarios but `overload`, `peers`, `history`, `million` and `entries`, one after the other.
+    /// All scenarios but `overload`, `peers`, `history`, `large-node`, `million` and `entries`, one after the other.
     All,
 }
 
 /// Why a scenario has no result.
 #[derive(Debug, thiserror::Error)]
 enum LoadError {
-    #[error("client: {0}")]
+    #[error("{0}")]
     Client(#[from] std::io::Error),
     #[error("backend: {0}")]
     Backend(#[from] tonic::Status),
@@ -129,7 +146,7 @@ async fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let scenario = arguments.scenario;
     if scenario == Scenario::Hold {
-        let held = holder::run(arguments.connections, arguments.clients).await;
+        let held = holder::run(arguments.connections, arguments.held).await;
         return held.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
     if let (Scenario::Serve, Some(config)) = (scenario, &arguments.config) {
@@ -139,7 +156,10 @@ async fn main() -> ExitCode {
                 std::process::exit(0)
             });
         }
-        let served = Box::pin(entries::filler::serve(config)).await;
+        let served = match &arguments.crowd {
+            Some(shape) => Box::pin(large_node::host::serve(config, shape)).await,
+            None => Box::pin(entries::filler::serve(config)).await,
+        };
         return served
             .inspect_err(|error| eprintln!("{error}"))
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
@@ -148,10 +168,14 @@ async fn main() -> ExitCode {
         let served = Box::pin(floor::serve(&arguments.floor)).await;
         return served.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
-    if cfg!(debug_assertions) {
+    if arguments.smoke {
+        size::select_smoke();
+    } else if cfg!(debug_assertions) {
         eprintln!("posthorn-load: use --release, or the results do not show real performance");
     }
-    build::broker();
+    if scenario != Scenario::LargeNode {
+        build::broker();
+    }
     let scenarios = match scenario {
         Scenario::All => {
             vec![
@@ -181,6 +205,9 @@ async fn run_all(scenarios: Vec<Scenario>, arguments: &Arguments) -> ExitCode {
         let name = scenario.to_possible_value().map_or(String::new(), |v| v.get_name().to_owned());
         eprintln!("{name} ...");
         let time_max = match scenario {
+            _ if size::is_smoke() => SCENARIO_TIME_MAX,
+            // It ends when it makes no progress.
+            Scenario::LargeNode => Duration::MAX,
             Scenario::Million
             | Scenario::Entries
             | Scenario::Overload
@@ -222,6 +249,7 @@ async fn run(
         Scenario::History => return comparison::history::run(comparison, figures).await,
         Scenario::Million => return million::run(connections, nodes, figures).await,
         Scenario::Entries => return entries::run(arguments.entries, figures).await,
+        Scenario::LargeNode => return Ok(large_node::run(arguments.large_node, figures).await?),
         Scenario::Overload => return overload::run(figures).await,
         Scenario::Hold | Scenario::Serve | Scenario::Floor | Scenario::All => Vec::new(),
     };

@@ -55,6 +55,14 @@ impl Times {
         self.0.saturating_record(microseconds);
     }
 
+    pub fn count(&self) -> u64 {
+        self.0.len()
+    }
+
+    pub fn longest(&self) -> Duration {
+        Duration::from_micros(self.0.max())
+    }
+
     pub fn merge(&mut self, other: &Times) {
         self.0 += &other.0;
     }
