@@ -39,7 +39,7 @@ pub enum Clients {
 
 /// The process, as seen by the one that started it.
 pub struct Holder {
-    process: Child,
+    _process: Child,
     stdin: ChildStdin,
     answers: Lines<BufReader<ChildStdout>>,
 }
@@ -97,7 +97,8 @@ impl Holder {
         let missing = || io::Error::other("the process has no pipes");
         let stdin = process.stdin.take().ok_or_else(missing)?;
         let stdout = process.stdout.take().ok_or_else(missing)?;
-        let mut holder = Holder { process, stdin, answers: BufReader::new(stdout).lines() };
+        let mut holder =
+            Holder { _process: process, stdin, answers: BufReader::new(stdout).lines() };
         holder.held(edges).await?;
         Ok(holder)
     }
@@ -115,10 +116,6 @@ impl Holder {
             )));
         };
         Ok(Held { open, received, ended })
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.process.id().unwrap_or_default()
     }
 }
 

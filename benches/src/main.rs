@@ -14,8 +14,8 @@ mod holder;
 mod idle;
 mod large_node;
 mod latency;
+mod many_nodes;
 mod messages;
-mod million;
 mod moves;
 mod overload;
 mod posts;
@@ -57,11 +57,11 @@ struct Arguments {
     /// Uses tens of clients for about a second, and no other servers. It only shows that the scenario works.
     #[arg(long)]
     smoke: bool,
-    /// How many connections the scenario `million` opens.
-    #[arg(long, default_value_t = 1_000_000)]
+    /// How many connections the scenario `many-nodes` opens.
+    #[arg(long, default_value_t = 30_000)]
     connections: u64,
-    /// How many nodes the scenario `million` starts, if more than the connections need.
-    #[arg(long, default_value_t = 3)]
+    /// How many nodes the scenario `many-nodes` starts, if more than the connections need.
+    #[arg(long, default_value_t = 12)]
     nodes: u64,
     /// How many entries the scenario `entries` commits.
     #[arg(long, default_value_t = 10_000_000)]
@@ -113,20 +113,20 @@ enum Scenario {
     History,
     /// Broadcasts to many clients of one node, which is then killed or drained. Fails if a message, copy or connection is lost.
     LargeNode,
-    /// As many connections as `--connections` says, on as many nodes as they need.
-    Million,
+    /// Costs and failures in a cluster with as many nodes as `--nodes` says.
+    ManyNodes,
     /// As many entries of the directory as `--entries` says, without sockets, beside real clients.
     Entries,
     /// A node of `entries` or `large-node`.
     #[value(hide = true)]
     Serve,
-    /// The process of `million` that holds connections.
+    /// The process of `many-nodes` that holds connections.
     #[value(hide = true)]
     Hold,
     /// The process of `peers` with servers that do nothing.
     #[value(hide = true)]
     Floor,
-    /// All scenarios but `overload`, `peers`, `history`, `large-node`, `million` and `entries`, one after the other.
+    /// All scenarios but `overload`, `peers`, `history`, `large-node`, `many-nodes` and `entries`, one after the other.
     All,
 }
 
@@ -208,7 +208,7 @@ async fn run_all(scenarios: Vec<Scenario>, arguments: &Arguments) -> ExitCode {
             _ if size::is_smoke() => SCENARIO_TIME_MAX,
             // It ends when it makes no progress.
             Scenario::LargeNode => Duration::MAX,
-            Scenario::Million
+            Scenario::ManyNodes
             | Scenario::Entries
             | Scenario::Overload
             | Scenario::Peers
@@ -247,7 +247,7 @@ async fn run(
         Scenario::Moves => moves::run().await?,
         Scenario::Peers => return comparison::run(comparison, figures).await,
         Scenario::History => return comparison::history::run(comparison, figures).await,
-        Scenario::Million => return million::run(connections, nodes, figures).await,
+        Scenario::ManyNodes => return many_nodes::run(connections, nodes, figures).await,
         Scenario::Entries => return entries::run(arguments.entries, figures).await,
         Scenario::LargeNode => return Ok(large_node::run(arguments.large_node, figures).await?),
         Scenario::Overload => return overload::run(figures).await,

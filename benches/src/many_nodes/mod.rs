@@ -1,10 +1,9 @@
-//! Holds as many connections as fit into the machine's memory, on as many nodes as they need, and uses them: posts, messages to
-//! groups and to all, a node that joins, one that is killed and one that restarts.
+//! Measures how costs grow with the number of nodes: connects, posts and messages to a group. Then a node joins, some are killed,
+//! and one restarts.
 
 pub mod backend;
 pub mod costs;
 mod failures;
-mod memory;
 
 use std::cell::Cell;
 use std::io;
@@ -49,7 +48,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const REPEAT_PAUSE: Duration = Duration::from_millis(500);
 /// Without a new connection for this long, the measurement ends.
 const STALLED_MAX: Duration = Duration::from_secs(60);
-/// The allocators return the memory of handshakes with a delay. So memory is measured after both of these.
+/// Lets the nodes finish the work of the handshakes.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
@@ -77,14 +76,11 @@ struct Fleet {
 /// Starts at least `nodes` nodes. If a step fails, `figures` has the results of the earlier ones.
 pub async fn run(connections: u64, nodes: u64, figures: &mut Vec<Figure>) -> Result<(), LoadError> {
     let nodes = nodes.max(nodes_for(connections));
-    memory::check(connections, nodes)?;
-    let kernel = memory::kernel_kib();
     let mut fleet = Fleet::start(connections, nodes as usize).await?;
     let sent_before = fleet.sent_by_leader().await;
     figures.extend(fleet.connect().await?);
     tokio::time::sleep(SETTLE_TIME).await;
     let idle = fleet.measure_idle().await;
-    figures.push(fleet.memory(kernel));
     figures.push(Figure {
         what: "  bytes that the leader sends for each".to_owned(),
         value: count(((fleet.sent_by_leader().await - sent_before) / connections as f64) as u64),
@@ -149,8 +145,6 @@ impl Fleet {
         eprintln!("  posting to some of them");
         figures.extend(self.post().await?);
         figures.push(self.publish_to_group().await?);
-        eprintln!("  sending a message to all");
-        figures.push(self.publish().await?);
         eprintln!(
             "  starting a new node; {} clients were closed so far",
             count(self.held().await?.ended)
@@ -265,27 +259,6 @@ impl Fleet {
         ])
     }
 
-    /// `kernel` is the kernel's memory before the nodes started.
-    fn memory(&self, kernel: u64) -> Figure {
-        let nodes = self.cluster.running().into_iter();
-        let nodes: u64 = nodes.map(|node| self.cluster.node(node).resident_kib()).sum();
-        let status = |holder: &Holder| format!("/proc/{}/status", holder.pid());
-        let clients: u64 =
-            self.holders.iter().map(|holder| memory::kib(&status(holder), "VmRSS:")).sum();
-        let kernel = memory::kernel_kib().saturating_sub(kernel);
-        let gib = |kib: u64| format!("{:.1} GiB", kib as f64 / f64::from(1 << 20));
-        Figure {
-            what: "  memory of all".to_owned(),
-            value: gib(nodes + clients + kernel),
-            limit: format!(
-                "nodes {}, clients {}, sockets in the kernel {}",
-                gib(nodes),
-                gib(clients),
-                gib(kernel)
-            ),
-        }
-    }
-
     fn api(&self, node: usize) -> String {
         format!("http://{}", self.cluster.node(node).at("api"))
     }
@@ -374,43 +347,5 @@ impl Fleet {
             value: format!("{:.1} s", began.elapsed().as_secs_f64()),
             limit: "from the start of its process".to_owned(),
         }
-    }
-
-    /// Sends a message to everyone.
-    async fn publish(&mut self) -> Result<Figure, LoadError> {
-        let mut groups = GroupServiceClient::new(connect(self.api(0)).await?);
-        let expected = self.held().await?.received + self.connections;
-        let sent_at = Instant::now();
-        let mut request = tonic::Request::new(publish_to(None));
-        // A million deliveries on two cores take about as long as the default deadline.
-        request.set_timeout(STALLED_MAX);
-        // A busy node may not answer in time, although its clients get the message.
-        let outcome = match groups.publish(request).await {
-            Ok(answer) => {
-                let reached = answer.into_inner().reached.unwrap_or_default();
-                format!("accepted for {}", count(reached.accepted))
-            }
-            Err(status) => format!("the call failed ({})", status.message()),
-        };
-        let mut received = 0;
-        let mut increased_at = sent_at;
-        while received < expected && increased_at.elapsed() < STALLED_MAX {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-            let now = self.held().await?.received;
-            if now > received {
-                (received, increased_at) = (now, Instant::now());
-            }
-        }
-        let missing = expected.saturating_sub(received);
-        let elapsed = increased_at - sent_at;
-        Ok(Figure {
-            what: "  a message to all, until the last has it".to_owned(),
-            value: format!("{:.2} s", elapsed.as_secs_f64()),
-            limit: format!(
-                "{}; {outcome}, missing at {}",
-                rate(self.connections - missing, elapsed),
-                count(missing)
-            ),
-        })
     }
 }
