@@ -194,6 +194,9 @@ impl<'a> Bench<'a> {
             (self.gauges(LARGE).copies_dropped, self.counts().interruptions);
         self.results.expect_none(dropped, "copies were dropped before the ending");
         self.results.expect_none(interruptions, "clients lost their stream before the ending");
+        // A copy may be lost and replaced between two readings of the gauge.
+        let warnings = self.cluster.node(LARGE).log().matches("lost their standby").count();
+        self.results.expect_none(warnings as u64, "warnings about lost copies before the ending");
         self.check_node(LARGE);
     }
 

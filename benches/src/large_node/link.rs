@@ -70,7 +70,7 @@ pub fn sender<T: Serialize + Send + 'static>(stream: &UnixStream) -> io::Result<
 }
 
 /// Calls `on_message` until the other process ends, and then drops it.
-pub fn receive<T: DeserializeOwned>(
+pub fn receive<T: DeserializeOwned + 'static>(
     stream: UnixStream,
     on_message: impl FnMut(T) + Send + 'static,
 ) -> io::Result<()> {

@@ -6,6 +6,9 @@ use super::crowd::Shape;
 use super::crowd::stamp::STAMP_BYTES;
 use crate::size;
 
+/// Room for clients that connect and close at once.
+const VISITORS_MAX: u32 = 4000;
+
 #[derive(Args, Clone, Copy)]
 #[command(next_help_heading = "Options of large-node")]
 pub struct LargeNode {
@@ -81,6 +84,10 @@ impl LargeNode {
         let recovery = entry("recovery_timeout_s", self.recovery_timeout_s).unwrap_or_default();
         let window = entry("window_s", self.drain_window_s).unwrap_or_default();
         let grace = size::pick("", "grace_s: 0");
-        format!("edge: {{ {recovery}listen: \"{{ip}}:0\" }}\ndrain: {{ {window}{grace} }}\n")
+        // Without it, the limit of open files would count as the node's size.
+        let size = self.clients + self.bystanders + VISITORS_MAX;
+        format!(
+            "edge: {{ connections_max: {size}, {recovery}listen: \"{{ip}}:0\" }}\ndrain: {{ {window}{grace} }}\n"
+        )
     }
 }

@@ -3,7 +3,7 @@
 //! A reliable one behaves like the JavaScript library: it acknowledges by the same rules, ignores a `sequenceId` that it has
 //! seen, and counts as connected with the first frame.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
@@ -230,18 +230,34 @@ impl AsyncRead for Client {
 
 impl AsyncWrite for Client {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         // A write to a socket also uses the task's budget.
         let budget = ready!(poll_proceed(context));
-        let taken = ready!(self.poll_room(context, bytes.len()));
+        let taken = ready!(self.poll_room(context, parts.iter().map(|part| part.len()).sum()));
         budget.made_progress();
-        let mut reader = std::mem::take(&mut self.reader);
-        reader.read(&bytes[..taken], |piece| self.on_piece(&piece));
+        let (mut reader, mut left) = (std::mem::take(&mut self.reader), taken);
+        for part in parts {
+            let part = &part[..part.len().min(left)];
+            reader.read(part, |piece| self.on_piece(&piece));
+            left -= part.len();
+        }
         self.reader = reader;
         Poll::Ready(Ok(taken))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -4,6 +4,8 @@ pub mod client;
 pub mod ledger;
 mod reader;
 pub mod stamp;
+#[cfg(test)]
+mod tests;
 mod timers;
 
 use std::sync::mpsc::Sender;

@@ -31,9 +31,11 @@ impl Timers {
         let started = Instant::now();
         loop {
             tokio::time::sleep(TICK).await;
-            for (count, waker) in (1..).zip(self.advance(started.elapsed().as_millis() as u32)) {
+            for (count, waker) in
+                (1_usize..).zip(self.advance(started.elapsed().as_millis() as u32))
+            {
                 waker.wake();
-                if count % WAKES_MAX == 0 {
+                if count.is_multiple_of(WAKES_MAX) {
                     tokio::task::yield_now().await;
                 }
             }
