@@ -10,30 +10,31 @@ use tokio::task::JoinSet;
 use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::report::{Figure, Times, rate};
+use crate::size::{self, Size};
 use crate::usage::Meter;
 
 /// Many machines limit a process to 20,000 open files.
-const ROUND_CONNECTIONS: usize = 15_000;
-const ROUNDS: u32 = 4;
+const ROUND_CONNECTIONS: Size<usize> = Size { full: 15_000, smoke: 30 };
+const ROUNDS: Size<u32> = Size { full: 4, smoke: 1 };
 /// Concurrent handshakes.
 const AT_ONCE: usize = 512;
 
 pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
     // A warm-up: fills caches and connects the nodes to each other.
-    drop(open(cluster, 1000, None).await?);
+    drop(open(cluster, size::pick(1000, 10), None).await?);
     let mut times = Times::default();
     let mut elapsed = Duration::ZERO;
     let mut usage = None;
-    for _ in 0..ROUNDS {
+    for _ in 0..ROUNDS.get() {
         until_empty(cluster).await;
         let meter = Meter::start(cluster);
         let started = Instant::now();
-        let opened = open(cluster, ROUND_CONNECTIONS, None).await?;
+        let opened = open(cluster, ROUND_CONNECTIONS.get(), None).await?;
         elapsed += started.elapsed();
         usage = Some(meter.stop());
         times.merge(&opened.times);
     }
-    let connects = u64::from(ROUNDS) * ROUND_CONNECTIONS as u64;
+    let connects = u64::from(ROUNDS.get()) * ROUND_CONNECTIONS.get() as u64;
     let limit = usage.map_or(String::new(), |usage| usage.to_string());
     Ok(vec![
         Figure { what: "connects, 3 nodes".to_owned(), value: rate(connects, elapsed), limit },

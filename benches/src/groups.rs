@@ -20,14 +20,15 @@ use tonic::transport::Channel;
 use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::report::{Figure, Times, count, rate};
+use crate::size::{self, Size};
 use crate::usage::Meter;
 
-const CLIENTS: u64 = 10_000;
+const CLIENTS: Size<u64> = Size { full: 10_000, smoke: 30 };
 /// Connections that open or join at once.
 const CONCURRENT: usize = 64;
 const GROUP_MEMBERS: u64 = 10;
 pub const PAYLOAD_BYTES: usize = 64;
-const MEASURED: Duration = Duration::from_secs(10);
+const MEASURED: Size<Duration> = size::seconds(10);
 
 /// The number of messages that all clients have received.
 #[derive(Default)]
@@ -46,16 +47,18 @@ struct Stream {
     in_flight: u64,
 }
 
-const STREAMS: [Stream; 3] = [
-    Stream { what: "one at a time", groups: 0..1, members: CLIENTS, in_flight: 1 },
-    Stream { what: "eight in flight", groups: 0..1, members: CLIENTS, in_flight: 8 },
-    Stream {
-        what: "512 in flight",
-        groups: 1..CLIENTS / GROUP_MEMBERS + 1,
-        members: GROUP_MEMBERS,
-        in_flight: 512,
-    },
-];
+fn streams() -> [Stream; 3] {
+    [
+        Stream { what: "one at a time", groups: 0..1, members: CLIENTS.get(), in_flight: 1 },
+        Stream { what: "eight in flight", groups: 0..1, members: CLIENTS.get(), in_flight: 8 },
+        Stream {
+            what: "512 in flight",
+            groups: 1..CLIENTS.get() / GROUP_MEMBERS + 1,
+            members: GROUP_MEMBERS,
+            in_flight: 512,
+        },
+    ]
+}
 
 pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
     let address = format!("http://{}", cluster.node(0).at("api"));
@@ -63,7 +66,7 @@ pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
     let received = Arc::<Received>::default();
     let _clients = connect_all(cluster, &grpc, &received).await?;
     let mut figures = Vec::new();
-    for stream in STREAMS {
+    for stream in streams() {
         figures.extend(measure(cluster, grpc.clone(), &received, stream).await?);
     }
     Ok(figures)
@@ -75,7 +78,7 @@ async fn connect_all(
     grpc: &GroupServiceClient<Channel>,
     received: &Arc<Received>,
 ) -> Result<JoinSet<()>, LoadError> {
-    let connected = stream::iter(0..CLIENTS).map(async |number| {
+    let connected = stream::iter(0..CLIENTS.get()).map(async |number| {
         let node = number as usize % cluster.len();
         let mut client = Client::connect(edge(cluster, node)).await?;
         let members = Some(Members::ConnectionId(client.id().await?));
@@ -120,7 +123,7 @@ async fn measure(
     let (meter, began, mut times) = (Meter::start(cluster), Instant::now(), Times::default());
     let (before, mut sent) = (received.count.load(Ordering::SeqCst), 0);
     for (sequence, group) in (0..).zip(groups.clone().cycle()) {
-        if began.elapsed() > MEASURED {
+        if began.elapsed() > MEASURED.get() {
             break;
         }
         let sent_at = Instant::now();

@@ -7,13 +7,14 @@ use posthorn_chaos::cluster::Cluster;
 use crate::LoadError;
 use crate::connects::open;
 use crate::report::Figure;
+use crate::size::{self, Size};
 
 const OWNER: usize = 0;
 /// Connections opened before the measurement, so that one-time allocations do not count.
-const WARM_UP: usize = 2000;
-const CONNECTIONS: usize = 10_000;
+const WARM_UP: Size<usize> = Size { full: 2000, smoke: 10 };
+const CONNECTIONS: Size<usize> = Size { full: 10_000, smoke: 50 };
 /// The allocator returns the memory of handshakes with a delay.
-const SETTLE_TIME: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Size<Duration> = size::seconds(10);
 
 /// The bytes of each node without and with the measured connections.
 pub struct Growth {
@@ -29,7 +30,7 @@ pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
         |node: usize| format!("{} MiB grew to {}", before[node] >> 20, after[node] >> 20);
     Ok(vec![
         Figure {
-            what: format!("an idle connection, of {CONNECTIONS}"),
+            what: format!("an idle connection, of {}", CONNECTIONS.get()),
             value: grown(OWNER),
             limit: format!("memory of its node: {}", megabytes(OWNER)),
         },
@@ -43,17 +44,19 @@ pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
 
 /// Opens all connections at the first node.
 pub async fn measure(cluster: &Cluster) -> Result<Growth, LoadError> {
-    let _warm = open(cluster, WARM_UP, Some(OWNER)).await?;
-    settle(cluster, WARM_UP).await;
+    let _warm = open(cluster, WARM_UP.get(), Some(OWNER)).await?;
+    settle(cluster, WARM_UP.get()).await;
     let before = memory(cluster);
-    let _opened = open(cluster, CONNECTIONS, Some(OWNER)).await?;
-    settle(cluster, WARM_UP + CONNECTIONS).await;
+    let _opened = open(cluster, CONNECTIONS.get(), Some(OWNER)).await?;
+    settle(cluster, WARM_UP.get() + CONNECTIONS.get()).await;
     Ok(Growth { before, after: memory(cluster) })
 }
 
 impl Growth {
     pub fn kib_per_connection(&self, node: usize) -> f64 {
-        self.after[node].saturating_sub(self.before[node]) as f64 / 1024.0 / CONNECTIONS as f64
+        self.after[node].saturating_sub(self.before[node]) as f64
+            / 1024.0
+            / CONNECTIONS.get() as f64
     }
 }
 
@@ -62,7 +65,7 @@ async fn settle(cluster: &Cluster, connections: usize) {
     for node in 0..cluster.len() {
         cluster.await_metric(node, "posthorn_directory_entries", connections as f64).await;
     }
-    tokio::time::sleep(SETTLE_TIME).await;
+    tokio::time::sleep(SETTLE_TIME.get()).await;
 }
 
 fn memory(cluster: &Cluster) -> Vec<u64> {

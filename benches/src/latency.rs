@@ -8,12 +8,13 @@ use tokio::sync::mpsc;
 use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::report::{Figure, Times};
+use crate::size::Size;
 use crate::usage::Meter;
 
 const SENDER: usize = 0;
 const RECEIVER: usize = 1;
-const WARM_UP_POSTS: usize = 500;
-const POSTS_MAX: usize = 10_000;
+const WARM_UP_POSTS: Size<usize> = Size { full: 500, smoke: 5 };
+const POSTS_MAX: Size<usize> = Size { full: 10_000, smoke: 50 };
 const TIME_MAX: Duration = Duration::from_secs(20);
 
 pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
@@ -27,8 +28,8 @@ pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
     let post = posthorn_chaos::post(&id, &"x".repeat(64));
     let (mut to_receipt, mut to_answer) = (Times::default(), Times::default());
     let (mut meter, began) = (Meter::start(cluster), Instant::now());
-    for number in 0..WARM_UP_POSTS + POSTS_MAX {
-        if number == WARM_UP_POSTS {
+    for number in 0..WARM_UP_POSTS.get() + POSTS_MAX.get() {
+        if number == WARM_UP_POSTS.get() {
             (to_receipt, to_answer) = Default::default();
             meter = Meter::start(cluster);
         }

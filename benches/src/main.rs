@@ -58,13 +58,13 @@ struct Arguments {
     #[arg(long)]
     smoke: bool,
     /// How many connections the scenario `many-nodes` opens.
-    #[arg(long, default_value_t = 30_000)]
+    #[arg(long, default_value_t = 30_000, default_value_if("smoke", "true", "32"))]
     connections: u64,
     /// How many nodes the scenario `many-nodes` starts, if more than the connections need.
-    #[arg(long, default_value_t = 12)]
+    #[arg(long, default_value_t = 12, default_value_if("smoke", "true", "4"))]
     nodes: u64,
     /// How many entries the scenario `entries` commits.
-    #[arg(long, default_value_t = 10_000_000)]
+    #[arg(long, default_value_t = 10_000_000, default_value_if("smoke", "true", "400"))]
     entries: u64,
     /// The clients of `hold`.
     #[arg(long, hide = true, value_enum, default_value_t = Clients::Plain)]

@@ -10,12 +10,13 @@ use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::frames;
 use crate::report::{Figure, Times, rate};
+use crate::size::{self, Size};
 use crate::usage::Meter;
 
 const CLIENTS: usize = 64;
 /// Unanswered messages per client. A node reads 16 before it makes a client wait.
 const IN_FLIGHT: [usize; 2] = [1, 8];
-const DURATION: Duration = Duration::from_secs(5);
+const DURATION: Size<Duration> = size::seconds(5);
 /// The action has no route of its own, so the lookup fails and `$default` echoes the message.
 const MESSAGE: &[u8] = br#"{"action":"sendmessage","requestId":"b2c5e9d8","data":{"room":"lobby","text":"good morning to all of you"}}"#;
 
@@ -33,7 +34,7 @@ async fn measure(cluster: &Cluster, in_flight: usize) -> Result<[Figure; 3], Loa
         clients.push(Client::connect(edge(cluster, 0)).await?);
     }
     let (meter, started) = (Meter::start(cluster), Instant::now());
-    let end = started + DURATION;
+    let end = started + DURATION.get();
     let echoing = clients.into_iter().map(|client| echo_until(client, in_flight, end));
     let mut tasks: JoinSet<_> = echoing.collect();
     let (mut count, mut times) = (0, Times::default());

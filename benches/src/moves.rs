@@ -23,6 +23,7 @@ use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::frames;
 use crate::report::{Figure, Times, count, rate};
+use crate::size::{self, Size};
 use crate::usage::Meter;
 
 const SUBPROTOCOL: &str = "Sec-WebSocket-Protocol: json.reliable.webpubsub.azure.v1\r\n";
@@ -30,9 +31,11 @@ const SUBPROTOCOL: &str = "Sec-WebSocket-Protocol: json.reliable.webpubsub.azure
 const CONCURRENT: usize = 64;
 /// Messages after which a client acknowledges.
 const ACKNOWLEDGED_EVERY: u64 = 50;
-const MEASURED: Duration = Duration::from_secs(8);
+const MEASURED: Size<Duration> = size::seconds(8);
+/// A message that has not arrived after this time is missing.
+const ARRIVAL_MAX: Duration = Duration::from_secs(8);
 const PUBLISHERS: usize = 8;
-const POSTS: u64 = 2000;
+const POSTS: Size<u64> = Size { full: 2000, smoke: 20 };
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Time between two messages while nodes stop.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,13 +66,13 @@ pub async fn run() -> Result<Vec<Figure>, LoadError> {
         cluster.node(node).signal(Signal::SIGTERM);
         cluster.take(node).wait().await;
     };
-    figures.push(stop_nodes(("nodes restart", 10_000, 1), restart).await?);
+    figures.push(stop_nodes(("nodes restart", size::pick(10_000, 15), 1), restart).await?);
     let kill = async |cluster: &mut Cluster, node: usize| {
         cluster.take(node).kill().await;
         // Until then, connections have no other copy.
-        tokio::time::sleep(Duration::from_secs(7)).await;
+        tokio::time::sleep(size::seconds(7).get()).await;
     };
-    figures.push(stop_nodes(("nodes are killed", 3_000, 2), kill).await?);
+    figures.push(stop_nodes(("nodes are killed", size::pick(3_000, 15), 2), kill).await?);
     Ok(figures)
 }
 
@@ -176,18 +179,18 @@ fn publisher(cluster: &Cluster, node: usize, group: &str) -> Management {
 }
 
 async fn measure_cost(copies: u8) -> Result<Vec<Figure>, LoadError> {
-    const CLIENTS: usize = 3_000;
+    const CLIENTS: Size<usize> = Size { full: 3_000, smoke: 30 };
     let cluster = start(copies).await;
     let resident = || (0..3).map(|node| cluster.node(node).resident_kib()).sum::<u64>();
     let before = resident();
-    let (clients, shared) = connect_all(&cluster, CLIENTS).await?;
+    let (clients, shared) = connect_all(&cluster, CLIENTS.get()).await?;
     if copies > 1 {
-        await_copies(&cluster, CLIENTS).await;
+        await_copies(&cluster, CLIENTS.get()).await;
     }
-    let memory = (resident() - before) as f64 / CLIENTS as f64;
+    let memory = (resident() - before) as f64 / CLIENTS.get() as f64;
     let mut alone = connect(&cluster, 1, &["alone"]).await?;
     let (api, mut times) = (publisher(&cluster, 0, "alone"), Times::default());
-    for number in 1..=POSTS {
+    for number in 1..=POSTS.get() {
         let sent_at = Instant::now();
         if publish(&api, "alone").await {
             alone.client.next().await?;
@@ -202,7 +205,7 @@ async fn measure_cost(copies: u8) -> Result<Vec<Figure>, LoadError> {
     let before = shared.received.load(Ordering::Relaxed);
     let publishers = (0..PUBLISHERS).map(async |number| {
         let api = publisher(&cluster, number % 3, "room");
-        while began.elapsed() < MEASURED {
+        while began.elapsed() < MEASURED.get() {
             publish(&api, "room").await;
         }
     });
@@ -214,7 +217,7 @@ async fn measure_cost(copies: u8) -> Result<Vec<Figure>, LoadError> {
     let what = if copies > 1 { "two copies" } else { "one copy" };
     Ok(vec![
         Figure {
-            what: format!("{what}: deliveries to {} reliable clients", count(CLIENTS as u64)),
+            what: format!("{what}: deliveries to {} reliable clients", count(CLIENTS.get() as u64)),
             value: rate(deliveries, elapsed),
             limit: usage.to_string(),
         },
@@ -239,7 +242,7 @@ async fn stop_nodes(
     let mut cluster = start(copies).await;
     let (tasks, shared) = connect_all(&cluster, clients).await?;
     let mut accepted = 0;
-    for node in 0..3 {
+    for node in 0..size::pick(3, 1) {
         if copies > 1 {
             await_copies(&cluster, clients).await;
         }
@@ -262,7 +265,7 @@ async fn stop_nodes(
     }
     let expected = accepted * clients as u64;
     let began = Instant::now();
-    while shared.received.load(Ordering::Relaxed) < expected && began.elapsed() < MEASURED {
+    while shared.received.load(Ordering::Relaxed) < expected && began.elapsed() < ARRIVAL_MAX {
         tokio::time::sleep(PUBLISH_INTERVAL).await;
     }
     drop(tasks);

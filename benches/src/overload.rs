@@ -15,13 +15,14 @@ use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::holder::{Clients, Held, Holder};
 use crate::report::{Figure, Times, count, rate};
+use crate::size::{self, Size};
 
 const NODES: usize = 3;
 const TO_ALL: &str = "/api/hubs/dev/:send";
 /// Callers that each wait for their last answer. The rate that they reach is the capacity.
-const CALLERS: usize = 256;
-const CAPACITY_TIME: Duration = Duration::from_secs(15);
-const STEP_TIME: Duration = Duration::from_secs(60);
+const CALLERS: Size<usize> = Size { full: 256, smoke: 4 };
+const CAPACITY_TIME: Size<Duration> = size::seconds(15);
+const STEP_TIME: Size<Duration> = size::seconds(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CONNECTING_MAX: Duration = Duration::from_secs(120);
 /// A message that has not arrived after this time is lost.
@@ -37,11 +38,13 @@ struct Scene {
 
 pub async fn run(figures: &mut Vec<Figure>) -> Result<(), LoadError> {
     for (clients, bytes, factors) in [(15_000, 1000, &[][..]), (42_000, 200, &[1, 2, 10])] {
+        let clients = size::pick(clients, 30);
         let mut scene = Scene::start(clients, bytes).await?;
-        let what = format!("{CALLERS} callers, {bytes} bytes to {} clients", count(clients));
+        let what =
+            format!("{} callers, {bytes} bytes to {} clients", CALLERS.get(), count(clients));
         let capacity = scene.measure(what, None, figures).await?;
         for factor in factors {
-            let what = format!("  {factor} times that rate, for a minute");
+            let what = format!("  {factor} times that rate, for {:?}", STEP_TIME.get());
             scene.measure(what, Some(capacity * f64::from(*factor)), figures).await?;
         }
     }
@@ -84,7 +87,7 @@ impl Scene {
         let before = Held::by(&mut self.holders, &self.edges).await?;
         let client = Client::open(self.edges[1], "/other", "").await?;
         let began = Instant::now();
-        let end = began + per_s.map_or(CAPACITY_TIME, |_| STEP_TIME);
+        let end = began + per_s.map_or(CAPACITY_TIME.get(), |_| STEP_TIME.get());
         let (statuses, times) = tokio::join!(self.broadcast(per_s, end), self.post(client, end));
         let [accepted, rejected] =
             [202, 429].map(|status| statuses.iter().filter(|one| **one == status).count() as u64);
@@ -131,7 +134,7 @@ impl Scene {
                 }
                 statuses
             };
-            return join_all(apis.iter().cycle().take(CALLERS).map(repeat)).await.concat();
+            return join_all(apis.iter().cycle().take(CALLERS.get()).map(repeat)).await.concat();
         };
         let (mut calls, mut turns) =
             (JoinSet::new(), interval(Duration::from_secs_f64(1.0 / per_s.max(1.0))));

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::eventually;
 use posthorn_proto::v1::PostToConnectionsRequest;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -14,18 +15,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::report::{Figure, count, rate};
+use crate::size::{self, Size};
 use crate::usage::Meter;
 
 const SENDER: usize = 0;
 const RECEIVERS: [usize; 2] = [1, 2];
-const CLIENTS: usize = 200;
+const CLIENTS: Size<usize> = Size { full: 200, smoke: 16 };
 /// gRPC streams, each on a connection of its own.
 const STREAMS: usize = 4;
 /// Unanswered posts per stream.
-const IN_FLIGHT: usize = 2048;
+const IN_FLIGHT: Size<usize> = Size { full: 2048, smoke: 16 };
 const PAYLOAD_BYTES: usize = 64;
-const WARM_UP: Duration = Duration::from_secs(2);
-const MEASURED: Duration = Duration::from_secs(10);
+const WARM_UP: Size<Duration> = size::seconds(2);
+const MEASURED: Size<Duration> = size::seconds(10);
 /// How long accepted posts may still take to arrive after the last response.
 const STRAGGLERS: Duration = Duration::from_secs(2);
 
@@ -53,10 +55,15 @@ pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
         let ids = ids.iter().skip(stream).step_by(STREAMS).cloned().collect();
         senders.spawn(Sender { grpc, ids, counts: counts.clone() }.run());
     }
-    tokio::time::sleep(WARM_UP).await;
+    tokio::time::sleep(WARM_UP.get()).await;
     let (meter, started) = (Meter::start(cluster), Instant::now());
     let before = counts.received.load(Ordering::Relaxed);
-    tokio::time::sleep(MEASURED).await;
+    tokio::time::sleep(MEASURED.get()).await;
+    // A busy machine may deliver nothing within a short measurement.
+    eventually("a post to arrive", || async {
+        (counts.received.load(Ordering::Relaxed) > before).then_some(())
+    })
+    .await;
     let received = counts.received.load(Ordering::Relaxed) - before;
     let (elapsed, usage) = (started.elapsed(), meter.stop());
 
@@ -86,7 +93,7 @@ async fn receivers(
     counts: &Arc<Counts>,
 ) -> Result<(Vec<String>, JoinSet<()>), LoadError> {
     let (mut ids, mut receivers) = (Vec::new(), JoinSet::new());
-    for number in 0..CLIENTS {
+    for number in 0..CLIENTS.get() {
         let node = RECEIVERS[number / STREAMS % RECEIVERS.len()];
         let mut client = Client::connect(edge(cluster, node)).await?;
         ids.push(client.id().await?);
@@ -119,8 +126,8 @@ impl Sender {
     /// responses.
     async fn run(self) -> Result<Answers, LoadError> {
         let Sender { mut grpc, ids, counts } = self;
-        let (requests, outgoing) = mpsc::channel(IN_FLIGHT);
-        let places = Arc::new(Semaphore::new(IN_FLIGHT));
+        let (requests, outgoing) = mpsc::channel(IN_FLIGHT.get());
+        let places = Arc::new(Semaphore::new(IN_FLIGHT.get()));
         let free = places.clone();
         let feed = tokio::spawn(async move {
             for (sequence, id) in (0..).zip(ids.iter().cycle()) {

@@ -13,8 +13,9 @@ use tonic::transport::Channel;
 use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::report::{Figure, Times, count};
+use crate::size::Size;
 
-const ROUNDS: usize = 7;
+const ROUNDS: Size<usize> = Size { full: 7, smoke: 1 };
 const POST_INTERVAL: Duration = Duration::from_millis(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(2);
 /// Lets the load start before the loss, and late responses arrive after it.
@@ -42,7 +43,7 @@ struct Losses {
 
 pub async fn run(cluster: &mut Cluster) -> Result<Vec<Figure>, LoadError> {
     let (mut leaders, mut others) = (Losses::default(), Losses::default());
-    for _ in 0..ROUNDS {
+    for _ in 0..ROUNDS.get() {
         lose_leader(cluster, &mut leaders).await?;
         lose_owner(cluster, &mut others).await?;
     }
@@ -157,7 +158,7 @@ impl Losses {
             Figure {
                 what: what.to_owned(),
                 value: format!("p50 {} ms, worst {} ms", middle.as_millis(), worst.as_millis()),
-                limit: format!("{limit}; {ROUNDS} times"),
+                limit: format!("{limit}; {} times", ROUNDS.get()),
             },
             Figure {
                 what: "  posts to other nodes' clients meanwhile".to_owned(),

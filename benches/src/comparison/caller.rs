@@ -99,14 +99,14 @@ impl Call {
 }
 
 impl Caller {
-    /// Returns the number of calls.
+    /// Returns the number of calls. It makes at least one, however busy the machine is.
     pub async fn run(&mut self, interval: Option<Duration>, until: Instant) -> io::Result<usize> {
         let (mut calls, mut pace) = (0, interval.map(tokio::time::interval));
         let calls_max = match self {
             Caller::Connects { handshakes, .. } => handshakes.len(),
             _ => usize::MAX,
         };
-        while calls < calls_max && Instant::now() < until {
+        while calls < calls_max && (calls == 0 || Instant::now() < until) {
             if let Some(pace) = &mut pace {
                 pace.tick().await;
             }

@@ -14,13 +14,14 @@ use super::row::Row;
 use super::subject::{Plan, Round, Subject};
 use super::{Callers, Comparison, Part, Rows, Samples, Security, in_turn};
 use crate::report::Figure;
+use crate::size::{self, Size};
 
 const WARM_UP: Plan = Plan { duration: Duration::from_millis(250), counts_system_calls: false };
 const COUNTED: Plan = Plan { duration: Duration::from_millis(500), counts_system_calls: true };
 const SLOW: Load =
     Load { call: Call::HubPublish, callers: 1, interval: Some(Duration::from_millis(20)) };
 /// Both servers ping each client once in this time.
-const IDLE_MEASURED: Duration = Duration::from_secs(25);
+const IDLE_MEASURED: Size<Duration> = size::seconds(25);
 
 pub async fn run(comparison: &Comparison, figures: &mut Vec<Figure>) -> io::Result<()> {
     let counts_system_calls = can_count_system_calls(comparison).await;
@@ -140,7 +141,9 @@ impl Table<'_> {
             for subject in 0..self.subjects.len() {
                 if self.subjects[subject].offers(load.call).await? {
                     let row = Row { subject, load, rounds: Vec::new(), system_calls: None };
-                    self.round(&row, WARM_UP).await?;
+                    if !size::is_smoke() {
+                        self.round(&row, WARM_UP).await?;
+                    }
                     rows.push(row);
                 }
             }
@@ -169,7 +172,7 @@ impl Table<'_> {
         let mut usages = vec![Samples::default(); subjects.len()];
         for _ in 0..self.comparison.rounds {
             let (before, began) = (used(), Instant::now());
-            tokio::time::sleep(IDLE_MEASURED).await;
+            tokio::time::sleep(IDLE_MEASURED.get()).await;
             for ((after, before), usage) in used().into_iter().zip(before).zip(&mut usages) {
                 usage.add(100.0 * (after - before).div_duration_f64(began.elapsed()));
             }

@@ -18,13 +18,14 @@ use super::process::Process;
 use super::{Comparison, Part};
 use crate::client::Client;
 use crate::connects::until_empty;
+use crate::size::{self, Size};
 use crate::stream::Stream;
 use crate::usage::{cpu_time, process};
 
 /// Servers are quiet if they use at most `QUIET_CPU_MAX` in this time.
 const QUIET_WINDOW: Duration = Duration::from_millis(100);
 const QUIET_CPU_MAX: Duration = Duration::from_millis(15);
-const SETTLE_MAX: Duration = Duration::from_secs(5);
+const SETTLE_MAX: Size<Duration> = size::seconds(5);
 
 pub struct Deployment {
     pub name: String,
@@ -215,7 +216,7 @@ impl Deployment {
             until_empty(&server.cluster).await;
         }
         let began = Instant::now();
-        while began.elapsed() < SETTLE_MAX {
+        while began.elapsed() < SETTLE_MAX.get() {
             let before = self.cpu_time();
             tokio::time::sleep(QUIET_WINDOW).await;
             if self.cpu_time().saturating_sub(before) <= QUIET_CPU_MAX {

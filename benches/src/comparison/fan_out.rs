@@ -29,9 +29,10 @@ use crate::client::{Client, edge};
 use crate::frames::{BINARY, PING, PONG, TEXT};
 use crate::groups::{PAYLOAD_BYTES, Received, publish_to};
 use crate::report::{Figure, count};
+use crate::size::Size;
 use crate::usage::{cpu_time, process};
 
-const CLIENTS: u64 = 3000;
+const CLIENTS: Size<u64> = Size { full: 3000, smoke: 30 };
 const CONCURRENT: usize = 64;
 const WARM_UP: Duration = Duration::from_millis(250);
 const ARRIVAL_MAX: Duration = Duration::from_secs(60);
@@ -239,7 +240,8 @@ async fn connect(peer: Peer, pid: u32) -> Result<Server, LoadError> {
 async fn join_all(
     join: impl AsyncFn(u64) -> Result<Client, LoadError>,
 ) -> Result<(Arc<Received>, JoinSet<()>), LoadError> {
-    let joined = stream::iter(0..CLIENTS).map(|client| join(client)).buffer_unordered(CONCURRENT);
+    let joined =
+        stream::iter(0..CLIENTS.get()).map(|client| join(client)).buffer_unordered(CONCURRENT);
     let clients: Vec<_> = joined.try_collect().await?;
     let (received, mut tasks) = (Arc::<Received>::default(), JoinSet::new());
     for mut client in clients {
@@ -278,12 +280,12 @@ impl Server {
         while began.elapsed() < measured {
             self.publisher.publish().await?;
             sent += 1;
-            let awaited = (sent + 1u64).saturating_sub(in_flight) * CLIENTS;
+            let awaited = (sent + 1u64).saturating_sub(in_flight) * CLIENTS.get();
             self.reach(received_before + awaited).await?;
         }
-        self.reach(received_before + sent * CLIENTS).await?;
+        self.reach(received_before + sent * CLIENTS.get()).await?;
         let (used, elapsed) = (cpu_time(self.pid) - before, began.elapsed());
-        let deliveries = (sent * CLIENTS) as f64;
+        let deliveries = (sent * CLIENTS.get()) as f64;
         Ok((used.as_secs_f64() * 1e6 / deliveries, deliveries / elapsed.as_secs_f64()))
     }
 

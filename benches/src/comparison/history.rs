@@ -18,18 +18,19 @@ use super::{Comparison, Rows, Samples};
 use crate::LoadError;
 use crate::groups::PAYLOAD_BYTES;
 use crate::report::{Figure, count};
+use crate::size::{self, Size};
 use crate::usage::resident_bytes;
 
 const NODES: u16 = 3;
-const GROUPS: usize = 1000;
-const READERS: usize = 10_000;
+const GROUPS: Size<usize> = Size { full: 1000, smoke: 10 };
+const READERS: Size<usize> = Size { full: 10_000, smoke: 30 };
 const MISSED: u64 = 50;
 /// Handshakes at once.
 const CONCURRENT: usize = 256;
 /// Messages to each group before anything is measured.
 const WARM_UP_MESSAGES: u64 = 10;
 /// Time for servers to finish with closed connections, and for allocators to return memory.
-const SETTLE_TIME: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Size<Duration> = size::seconds(3);
 
 /// One publisher for each group, spread over the nodes.
 struct Publishers(Vec<Publisher>);
@@ -59,7 +60,9 @@ pub async fn run(comparison: &Comparison, figures: &mut Vec<Figure>) -> Result<(
     }
     if comparison.has(Rows::Memory) {
         for deployment in start(comparison).await? {
-            figures.extend(memory(&deployment, comparison.stored / GROUPS as u64).await?);
+            figures.extend(
+                memory(&deployment, size::pick(comparison.stored / GROUPS.get() as u64, 2)).await?,
+            );
         }
     }
     Ok(())
@@ -72,7 +75,7 @@ async fn start(comparison: &Comparison) -> io::Result<Vec<Deployment>> {
 
 /// Each round has groups of its own.
 fn groups_of(round: u8) -> Range<usize> {
-    usize::from(round) * GROUPS..(usize::from(round) + 1) * GROUPS
+    usize::from(round) * GROUPS.get()..(usize::from(round) + 1) * GROUPS.get()
 }
 
 async fn streams(comparison: &Comparison, deployments: &[Deployment]) -> io::Result<Vec<Figure>> {
@@ -93,11 +96,11 @@ async fn streams(comparison: &Comparison, deployments: &[Deployment]) -> io::Res
             costs.add((deployment.cpu_time() - before).as_secs_f64() * 1e6 / messages);
             rates.add(messages / began.elapsed().as_secs_f64());
             drop((readers, publishers));
-            tokio::time::sleep(SETTLE_TIME).await;
+            tokio::time::sleep(SETTLE_TIME.get()).await;
         }
     }
     let figure = |(deployment, (costs, rates)): (&Deployment, (Samples, Samples))| Figure {
-        what: format!("{}: a message of {} streams", deployment.name, count(GROUPS as u64)),
+        what: format!("{}: a message of {} streams", deployment.name, count(GROUPS.get() as u64)),
         value: format!("{:.0} µs", costs.median()),
         limit: format!("{}; {} /s", costs.range(0), count(rates.median() as u64)),
     };
@@ -111,10 +114,10 @@ async fn resumes(comparison: &Comparison, deployments: &[Deployment]) -> io::Res
             let (elapsed, used) = resume(deployment, groups_of(round)).await?;
             times.add(elapsed.as_secs_f64());
             costs.add(used.as_secs_f64());
-            tokio::time::sleep(SETTLE_TIME).await;
+            tokio::time::sleep(SETTLE_TIME.get()).await;
         }
     }
-    let readers = count(READERS as u64);
+    let readers = count(READERS.get() as u64);
     let figure = |(deployment, (times, costs)): (&Deployment, (Samples, Samples))| Figure {
         what: format!("{}: {readers} readers resume {MISSED} messages back", deployment.name),
         value: format!("{:.2} s", times.median()),
@@ -130,23 +133,25 @@ async fn resume(deployment: &Deployment, groups: Range<usize>) -> io::Result<(Du
     let positions = publishers.positions(deployment)?;
     publishers.publish(deployment, Until::Messages(1 + MISSED)).await?;
     let (before, began) = (deployment.cpu_time(), Instant::now());
-    let mut readers = read(deployment, positions.into_iter().cycle().take(READERS), 1).await?;
-    readers.reach(READERS as u64 * MISSED).await?;
+    let mut readers =
+        read(deployment, positions.into_iter().cycle().take(READERS.get()), 1).await?;
+    readers.reach(READERS.get() as u64 * MISSED).await?;
     let measured = (began.elapsed(), deployment.cpu_time() - before);
     // A live message must follow without a gap or a repeat.
     publishers.publish(deployment, Until::Messages(2 + MISSED)).await?;
-    readers.reach(READERS as u64 * (MISSED + 1)).await?;
+    readers.reach(READERS.get() as u64 * (MISSED + 1)).await?;
     Ok(measured)
 }
 
 /// Measures once, since a process does not return to its first size.
 async fn memory(deployment: &Deployment, messages: u64) -> io::Result<Vec<Figure>> {
     let resident = async || {
-        tokio::time::sleep(SETTLE_TIME).await;
+        tokio::time::sleep(SETTLE_TIME.get()).await;
         deployment.processes().into_iter().map(resident_bytes).sum::<io::Result<u64>>()
     };
     // The memory that connections and publishes need without a history does not count.
-    let mut publishers = Publishers::connect(deployment, (0..GROUPS).map(Group::Plain)).await?;
+    let mut publishers =
+        Publishers::connect(deployment, (0..GROUPS.get()).map(Group::Plain)).await?;
     publishers.publish(deployment, Until::Messages(messages)).await?;
     let before = resident().await?;
     for (number, publisher) in publishers.0.iter_mut().enumerate() {
@@ -166,7 +171,7 @@ async fn memory(deployment: &Deployment, messages: u64) -> io::Result<Vec<Figure
     }
     // The figures hold only if nothing was dropped.
     let mut readers = read(deployment, first.into_iter(), 1).await?;
-    readers.reach(GROUPS as u64 * (10 * messages - 1)).await?;
+    readers.reach(GROUPS.get() as u64 * (10 * messages - 1)).await?;
     Ok(figures)
 }
 

@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use crate::LoadError;
 use crate::report::Figure;
+use crate::{LoadError, size};
 
 /// The options of the scenarios `peers` and `history`.
 #[derive(Args)]
@@ -41,13 +41,20 @@ pub struct Comparison {
     #[arg(long, value_enum, value_delimiter = ',', default_value = "plain,tls")]
     security: Vec<Security>,
     /// How many calls `peers` makes at once.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "one,many")]
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "one,many",
+        default_value_if("smoke", "true", "many")
+    )]
     callers: Vec<Callers>,
     /// A binary to measure in `peers` or `history`, instead of the current one. Name two to compare them.
     #[arg(long, value_name = "PATH")]
     posthorn: Vec<PathBuf>,
     /// How often `peers` and `history` measure each row.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(default_value_if("smoke", "true", "1"))]
     rounds: u8,
     /// How long a round of a rate takes in `peers` and `history`.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
@@ -147,11 +154,12 @@ impl Comparison {
     }
 
     fn skips(&self, part: Part) -> bool {
-        self.skip.contains(&part)
+        let needs_programs = matches!(part, Part::Peers | Part::SystemCalls);
+        self.skip.contains(&part) || (needs_programs && size::is_smoke())
     }
 
     fn measured(&self) -> Duration {
-        Duration::from_secs(self.seconds.into())
+        size::seconds(self.seconds.into()).get()
     }
 
     /// The name and the path of each binary. Without a path, it is the one next to this program.

@@ -19,13 +19,14 @@ use super::readers::{Readers, payload};
 use super::{backend, centrifugo, posthorn};
 use crate::frames::TEXT;
 use crate::groups::{PAYLOAD_BYTES, Received};
+use crate::size::Size;
 use crate::usage::cpu_time;
 
-const MEMBERS: usize = 3000;
+const MEMBERS: Size<usize> = Size { full: 3000, smoke: 192 };
 /// Handshakes of members at once.
 const CONCURRENT: usize = 64;
 /// A round of connects ends early with this many.
-const CONNECTS_MAX: usize = 3000;
+const CONNECTS_MAX: Size<usize> = Size { full: 3000, smoke: 64 };
 /// How long the last calls of a round may take.
 const OVERRUN_MAX: Duration = Duration::from_secs(60);
 /// Stands for a connection ID where there is none, and is as long.
@@ -82,7 +83,7 @@ impl Subject {
             };
             Ok::<_, io::Error>((id, (client, frames)))
         };
-        let mut joined = stream::iter(0..MEMBERS).map(join).buffered(CONCURRENT);
+        let mut joined = stream::iter(0..MEMBERS.get()).map(join).buffered(CONCURRENT);
         while let Some((id, reader)) = joined.try_next().await? {
             self.members.push(Member { id, received: self.readers.add(reader, None) });
         }
@@ -98,7 +99,7 @@ impl Subject {
         match self.deployment.server {
             // Earlier releases have no `@groups`.
             Server::Posthorn(_) if call == Call::Publish => {
-                let request = posthorn::publish(Group::Plain(MEMBERS), &payload(0));
+                let request = posthorn::publish(Group::Plain(MEMBERS.get()), &payload(0));
                 let is_offered = self.deployment.http(0).await?.call(&request).await.is_ok();
                 if !is_offered {
                     eprintln!("{} rejects calls of @groups", self.deployment.name);
@@ -188,8 +189,9 @@ impl Subject {
     /// The calls go to the node `first`, or begin there. Node numbers wrap around.
     async fn callers(&mut self, load: Load, first: usize) -> io::Result<Vec<Caller>> {
         let (nodes, text) = (self.deployment.nodes, payload(0));
-        let members =
-            |place| ((first + 1) % nodes..MEMBERS).step_by(nodes).skip(place).step_by(load.callers);
+        let members = |place| {
+            ((first + 1) % nodes..MEMBERS.get()).step_by(nodes).skip(place).step_by(load.callers)
+        };
         let http = async |place, request: &dyn Fn(usize) -> Bytes| {
             let requests = members(place).map(request).collect();
             Ok::<_, io::Error>(Caller::Http(self.deployment.http(first % nodes).await?, requests))
@@ -212,10 +214,12 @@ impl Subject {
                     http(place, &|n| posthorn::hub_publish(Group::Plain(n), &text)).await?
                 }
                 Call::Request(protocol) => self.requester(first + place, protocol).await?,
-                Call::Connect => self.connector((place..CONNECTS_MAX).step_by(load.callers))?,
+                Call::Connect => {
+                    self.connector((place..CONNECTS_MAX.get()).step_by(load.callers))?
+                }
             });
         }
-        self.next_new += CONNECTS_MAX;
+        self.next_new += CONNECTS_MAX.get();
         Ok(callers)
     }
 
@@ -266,11 +270,6 @@ async fn run(
         let (calls, caller) = ended?;
         all += calls?;
         callers.push(caller);
-    }
-    if all == 0 {
-        return Err(io::Error::other(
-            "the round ended before its first call: the machine is too busy",
-        ));
     }
     Ok((all, callers))
 }

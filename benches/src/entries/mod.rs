@@ -20,6 +20,7 @@ use crate::many_nodes::backend::Backend;
 use crate::many_nodes::costs::{Idle, Used};
 use crate::recovery::Posting;
 use crate::report::{Figure, Times, count, rate};
+use crate::size::{self, Size};
 use crate::usage::{cpu_time, process, resident_bytes};
 use crate::users::{APP, Users};
 
@@ -28,16 +29,16 @@ const VOTERS: [usize; 3] = [0, 1, 2];
 const SMALL: usize = 3;
 const LARGE: usize = 4;
 const NEW: usize = 5;
-const SMALL_ENTRIES: u64 = 100_000;
+const SMALL_ENTRIES: Size<u64> = Size { full: 100_000, smoke: 100 };
 /// Clients that stay all the time.
-const CLIENTS: u64 = 3000;
+const CLIENTS: Size<u64> = Size { full: 3000, smoke: 20 };
 /// For the costs of a call.
-const CONNECTS: u64 = 4000;
-const POSTS: usize = 100_000;
+const CONNECTS: Size<u64> = Size { full: 4000, smoke: 20 };
+const POSTS: Size<usize> = Size { full: 100_000, smoke: 100 };
 const CONCURRENT: usize = 64;
 const INTERVAL: Duration = Duration::from_millis(100);
-const SETTLE_TIME: Duration = Duration::from_secs(3);
-const SETTLE_ROUNDS_MAX: u32 = 20;
+const SETTLE_TIME: Size<Duration> = size::seconds(3);
+const SETTLE_ROUNDS_MAX: Size<u32> = Size { full: 20, smoke: 1 };
 /// The clients that stay send nothing, and a run can take longer than the ten minutes after which such clients are closed.
 const EDGE: &str = "edge: { listen: \"{ip}:0\", idle_timeout_s: none }\n";
 
@@ -53,17 +54,17 @@ pub async fn run(entries: u64, figures: &mut Vec<Figure>) -> Result<(), LoadErro
     let backend = Backend::start().await?;
     let mut bench = Bench::start(backend.api()).await?;
     let edges = VOTERS.map(|node| edge(&bench.cluster, node));
-    let mut holder = Holder::start(CLIENTS, Clients::Users, &edges).await?;
-    let all = entries.max(2 * SMALL_ENTRIES);
-    bench.order(SMALL, &SMALL_ENTRIES.to_string())?;
-    bench.until(async |own| own.entries().await >= SMALL_ENTRIES + CLIENTS).await;
-    figures.extend(bench.costs(SMALL_ENTRIES).await?);
+    let mut holder = Holder::start(CLIENTS.get(), Clients::Users, &edges).await?;
+    let all = entries.max(2 * SMALL_ENTRIES.get());
+    bench.order(SMALL, &SMALL_ENTRIES.get().to_string())?;
+    bench.until(async |own| own.entries().await >= SMALL_ENTRIES.get() + CLIENTS.get()).await;
+    figures.extend(bench.costs(SMALL_ENTRIES.get()).await?);
     let (before, posting) = (bench.resident()?, Posting::start(&bench.cluster, 0, 1).await?);
 
-    bench.order(LARGE, &(all - SMALL_ENTRIES).to_string())?;
-    let time = bench.until(async |own| own.entries().await >= all + CLIENTS).await;
-    let bytes = bench.resident()?.saturating_sub(before) / (all - SMALL_ENTRIES);
-    add(figures, "all entries are committed", time, rate(all - SMALL_ENTRIES, time));
+    bench.order(LARGE, &(all - SMALL_ENTRIES.get()).to_string())?;
+    let time = bench.until(async |own| own.entries().await >= all + CLIENTS.get()).await;
+    let bytes = bench.resident()?.saturating_sub(before) / (all - SMALL_ENTRIES.get());
+    add(figures, "all entries are committed", time, rate(all - SMALL_ENTRIES.get(), time));
     figures.push(figure(
         "  memory for each, with its user",
         format!("{bytes} bytes"),
@@ -74,14 +75,15 @@ pub async fn run(entries: u64, figures: &mut Vec<Figure>) -> Result<(), LoadErro
     bench.snapshot(figures).await?;
     bench.cluster.take(SMALL).kill().await;
     let is_settled = async |own: &Bench| {
-        backend.calls() >= SMALL_ENTRIES && own.entries().await < all - SMALL_ENTRIES + 2 * CLIENTS
+        backend.calls() >= SMALL_ENTRIES.get()
+            && own.entries().await < all - SMALL_ENTRIES.get() + 2 * CLIENTS.get()
     };
     let time = bench.until(is_settled).await;
     add(
         figures,
         "a run is killed, until its entries are gone",
         time,
-        format!("{} $disconnect calls", count(SMALL_ENTRIES)),
+        format!("{} $disconnect calls", count(SMALL_ENTRIES.get())),
     );
     bench.cluster.spawn(NEW).await;
     let is_ready = async |own: &Bench| {
@@ -126,7 +128,8 @@ fn add(figures: &mut Vec<Figure>, what: &str, time: Duration, limit: String) {
 impl Bench {
     async fn start(apis: String) -> io::Result<Bench> {
         let options = Options { apis, nodes: NEW as u32 + 1, settings: EDGE.to_owned() };
-        let founding = Founding { voters: VOTERS.len(), keys: "  voters_max: 3\n".to_owned() };
+        let keys = format!("  voters_max: 3\n{}", size::pick("", "  snapshot_bytes: 1048576\n"));
+        let founding = Founding { voters: VOTERS.len(), keys };
         let mut cluster = Cluster::prepare_founded(options, founding);
         for node in [SMALL, LARGE] {
             cluster.equip(
@@ -184,10 +187,10 @@ impl Bench {
         let used = || -> Duration {
             VOTERS.iter().map(|node| cpu_time(process(&self.cluster, *node))).sum()
         };
-        for _ in 0..SETTLE_ROUNDS_MAX {
+        for _ in 0..SETTLE_ROUNDS_MAX.get() {
             let before = used();
-            tokio::time::sleep(SETTLE_TIME).await;
-            if used() - before < SETTLE_TIME / 4 {
+            tokio::time::sleep(SETTLE_TIME.get()).await;
+            if used() - before < SETTLE_TIME.get() / 4 {
                 break;
             }
         }
@@ -199,10 +202,10 @@ impl Bench {
         let used = || Used::by(&self.cluster, &VOTERS, leader);
         self.settle().await;
         let before = used();
-        let connects = stream::iter(0..CONNECTS).map(|number| self.connect(number));
+        let connects = stream::iter(0..CONNECTS.get()).map(|number| self.connect(number));
         let clients: Vec<_> = connects.buffer_unordered(CONCURRENT).try_collect().await?;
         let what = format!("with {} entries: a connect", count(entries));
-        let connect = Idle::default().cost(&what, CONNECTS, before, used());
+        let connect = Idle::default().cost(&what, CONNECTS.get(), before, used());
         drop(clients);
         let (mut ids, mut readers) = (Vec::new(), JoinSet::new());
         for number in 0..CONCURRENT {
@@ -213,12 +216,12 @@ impl Bench {
         let api = self.cluster.grpc(0).await;
         self.settle().await;
         let before = used();
-        let posts = stream::iter(0..POSTS).map(|number| {
+        let posts = stream::iter(0..POSTS.get()).map(|number| {
             let (mut api, request) = (api.clone(), post(&ids[number % ids.len()], "hello"));
             async move { api.post_to_connection(request).await.map(drop) }
         });
         posts.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
-        let post = Idle::default().cost("  a post", POSTS as u64, before, used());
+        let post = Idle::default().cost("  a post", POSTS.get() as u64, before, used());
         Ok([connect, post].map(|own| figure(&own.what, own.value, own.limit)))
     }
 

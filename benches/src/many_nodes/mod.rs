@@ -28,29 +28,30 @@ use crate::client::edge;
 use crate::groups;
 use crate::holder::{Clients, Held, Holder};
 use crate::report::{Figure, Times, count, rate};
+use crate::size::{self, Size};
 use crate::users::audience;
 
 /// With 20,000 open files, a node accepts 16,115. One node more than needed has room for the clients of a lost one.
 const CONNECTIONS_PER_NODE: u64 = 15_900;
 const CONNECTIONS_PER_PROCESS: u64 = 18_000;
 /// Each opens a few connections at once.
-const PROCESSES_MIN: u64 = 16;
+const PROCESSES_MIN: Size<u64> = Size { full: 16, smoke: 2 };
 /// Nodes that start at once.
 const STARTING_MAX: usize = 8;
 const VOTERS: usize = 3;
 /// Posts one at a time, and then at once.
-const POSTS: usize = 2000;
-const CONCURRENT_POSTS: usize = 20_000;
+const POSTS: Size<usize> = Size { full: 2000, smoke: 20 };
+const CONCURRENT_POSTS: Size<usize> = Size { full: 20_000, smoke: 100 };
 const CONCURRENT: usize = 64;
 const MEMBERS: usize = 100;
-const GROUP_MESSAGES: usize = 2000;
+const GROUP_MESSAGES: Size<usize> = Size { full: 2000, smoke: 20 };
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const REPEAT_PAUSE: Duration = Duration::from_millis(500);
 /// Without a new connection for this long, the measurement ends.
 const STALLED_MAX: Duration = Duration::from_secs(60);
 /// Lets the nodes finish the work of the handshakes.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
-const IDLE_TIME: Duration = Duration::from_secs(5);
+const SETTLE_TIME: Size<Duration> = size::seconds(5);
+const IDLE_TIME: Size<Duration> = size::seconds(5);
 
 /// Pings to all of them would take a large part of the processors.
 const EDGE: &str = "edge: { listen: \"{ip}:0\", ping_interval_s: 600, idle_timeout_s: none }\n";
@@ -79,7 +80,7 @@ pub async fn run(connections: u64, nodes: u64, figures: &mut Vec<Figure>) -> Res
     let mut fleet = Fleet::start(connections, nodes as usize).await?;
     let sent_before = fleet.sent_by_leader().await;
     figures.extend(fleet.connect().await?);
-    tokio::time::sleep(SETTLE_TIME).await;
+    tokio::time::sleep(SETTLE_TIME.get()).await;
     let idle = fleet.measure_idle().await;
     figures.push(Figure {
         what: "  bytes that the leader sends for each".to_owned(),
@@ -136,7 +137,7 @@ impl Fleet {
 
     async fn measure_idle(&mut self) -> Figure {
         let before = self.used();
-        tokio::time::sleep(IDLE_TIME).await;
+        tokio::time::sleep(IDLE_TIME.get()).await;
         self.idle = Idle::between(before, self.used());
         self.idle.figure(self.cluster.running().len())
     }
@@ -220,7 +221,7 @@ impl Fleet {
         let mut left = self.connections;
         let mut starts = Vec::new();
         while left > 0 {
-            let share = self.connections.div_ceil(PROCESSES_MIN);
+            let share = self.connections.div_ceil(PROCESSES_MIN.get());
             let share = share.min(CONNECTIONS_PER_PROCESS).min(left);
             starts.push(Holder::start(share, Clients::Users, &edges));
             left -= share;
@@ -280,7 +281,7 @@ impl Fleet {
         }
         let mut callers: Vec<_> = callers.into_iter().map(ConnectionServiceClient::new).collect();
         let (nodes, mut times) = (callers.len(), Times::default());
-        for number in 0..POSTS {
+        for number in 0..POSTS.get() {
             let sent_at = Instant::now();
             let request = post(&ids[number % ids.len()], "hello");
             self.call(async || callers[number % nodes].post_to_connection(request.clone()).await)
@@ -294,11 +295,11 @@ impl Fleet {
         }];
         // The first round also opens the connections between the nodes.
         // Few nodes put several posts into a packet. The last round shows the cost without that.
-        let many = |what| (what, CONCURRENT_POSTS, CONCURRENT);
+        let many = |what| (what, CONCURRENT_POSTS.get(), CONCURRENT);
         for (what, count, concurrent) in [
             many("    of many at once"),
             many("    the same again"),
-            ("    one at a time", 2 * POSTS, 1),
+            ("    one at a time", 2 * POSTS.get(), 1),
         ] {
             let before = self.used();
             let posts = stream::iter(0..count).map(|number| {
@@ -326,7 +327,7 @@ impl Fleet {
             self.call(async || groups.add_to_groups(request.clone()).await).await?;
         }
         let before = self.used();
-        let messages = stream::iter(0..GROUP_MESSAGES).map(|_| {
+        let messages = stream::iter(0..GROUP_MESSAGES.get()).map(|_| {
             let mut groups = groups.clone();
             let request = publish_to(Some(Members::Group("some".to_owned())));
             async move { self.call(async || groups.publish(request.clone()).await).await }
@@ -334,8 +335,8 @@ impl Fleet {
         let answers: Vec<_> = messages.buffer_unordered(CONCURRENT).try_collect().await?;
         let reached = answers.into_iter().filter_map(|answer| answer.into_inner().reached);
         let accepted: u64 = reached.map(|reached| reached.accepted).sum();
-        let what = format!("  a message to {} members", accepted / GROUP_MESSAGES as u64);
-        Ok(self.idle.cost(&what, GROUP_MESSAGES as u64, before, self.used()))
+        let what = format!("  a message to {} members", accepted / GROUP_MESSAGES.get() as u64);
+        Ok(self.idle.cost(&what, GROUP_MESSAGES.get() as u64, before, self.used()))
     }
 
     /// Starts a node that never ran.
