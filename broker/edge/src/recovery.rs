@@ -16,7 +16,7 @@ use posthorn_engine::delivery::{ConnectionHandle, later};
 use posthorn_engine::gateway::returning::Whereabouts;
 use posthorn_engine::sessions::recovery::Released;
 use posthorn_fabric::PeerStream;
-use posthorn_runtime::telemetry::Refused;
+use posthorn_runtime::telemetry::{GaugeGuard, Refused};
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::ids::NodeRun;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -309,7 +309,7 @@ where
 {
     let gateway = edge.gateway.clone();
     Box::pin(async move {
-        let _permits = permits;
+        let _held = (permits, GaugeGuard::new(&gateway.metrics().edge.relayed));
         let mut drain = gateway.draining().watch();
         let ended = Notify::new();
         let mut owner = InspectReader::new(owner, |read: &[u8]| {

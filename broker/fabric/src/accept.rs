@@ -21,8 +21,8 @@ use super::traffic::Traffic;
 /// Open streams per posts connection. The old stream of a lane may still be open while the new one
 /// starts.
 const POSTS_STREAMS_MAX: u32 = 16;
-/// Clients whose bytes one peer relays. Further ones wait.
-const CLIENTS_STREAMS_MAX: u32 = 16 * 1024;
+/// Clients whose bytes one peer may relay, beyond two for each connection of this node. Further ones wait.
+const CLIENTS_STREAMS_MIN: u32 = 16 * 1024;
 
 /// A TLS alert (RFC 8446) as QUIC carries it (RFC 9001).
 const ALERT_CERTIFICATE_REQUIRED: u64 = 0x100 + 116;
@@ -175,12 +175,12 @@ impl Acceptor {
     /// Accepts streams until the connection ends. The task of each stream then runs to its own end.
     async fn serve(&self, purpose: Purpose, Established { connection, peer, .. }: Established) {
         let limits = &self.common.settings.limits;
-        let streams_max = match purpose {
+        let mut streams_max = match purpose {
             Purpose::Control => limits.streams_max,
             Purpose::Posts => POSTS_STREAMS_MAX,
             Purpose::Clients => {
                 connection.set_receive_window(VarInt::MAX);
-                CLIENTS_STREAMS_MAX
+                CLIENTS_STREAMS_MIN
             }
         };
         connection.set_max_concurrent_bi_streams(streams_max.into());
@@ -197,8 +197,16 @@ impl Acceptor {
                     });
                 }
                 Purpose::Clients => {
+                    // QUIC allocates for each stream that it allows, so the limit grows with use. It must grow faster,
+                    // because QUIC announces a new limit only in steps of an eighth.
+                    if ((streams_max - CLIENTS_STREAMS_MIN) as usize) < 2 * self.posts.connections()
+                    {
+                        streams_max += 2;
+                        connection.set_max_concurrent_bi_streams(streams_max.into());
+                    }
                     let (send, recv) = streams;
                     self.posts.on_client(&peer, tokio::io::join(recv, send));
+                    take_turns().await;
                 }
                 Purpose::Posts => {
                     let attach = self.sessions.clone().attach(peer, streams);

@@ -39,6 +39,7 @@ async fn a_client_returns_to_its_connection_at_any_node_and_misses_nothing() {
         // All messages after the acknowledged one.
         member.expect(next + 1..next + 5).await;
         member.acknowledge(next + 4).await;
+        cluster.await_metric(2, "posthorn_clients_relayed", f64::from(index == 2)).await;
         next += 5;
     }
     // Of two sockets that return at once, one has the connection. The other is refused or closed.

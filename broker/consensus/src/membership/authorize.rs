@@ -210,6 +210,10 @@ impl PostService for PeerAuthorizer {
         reply.send(wire::OwnerReply { outcome, ..Default::default() }.encode_to_vec().into());
     }
 
+    fn connections(&self) -> usize {
+        self.posts.connections()
+    }
+
     fn on_client(&self, from: &PeerIdentity, stream: PeerStream) {
         match self.is_member(from.node) {
             true => self.posts.on_client(from, stream),

@@ -42,6 +42,10 @@ impl PostService for PeerService {
         });
     }
 
+    fn connections(&self) -> usize {
+        self.delivery.connections()
+    }
+
     fn on_client(&self, _from: &PeerIdentity, stream: PeerStream) {
         // If the queue is full, the client tries again.
         let _ = self.relayed.try_send(stream);

@@ -14,8 +14,11 @@ pub trait PostService: Send + Sync + 'static {
     /// was not sent yet.
     fn on_frame(&self, from: &PeerIdentity, frame: Bytes, reply: Reply);
 
-    /// A client of the peer continues a connection of this node. Must not block. By default, the stream is closed.
-    fn on_client(&self, _from: &PeerIdentity, _stream: PeerStream) {}
+    /// A client of the peer continues a connection of this node. Must not block.
+    fn on_client(&self, from: &PeerIdentity, stream: PeerStream);
+
+    /// The number of this node's connections. One peer may relay the clients of all.
+    fn connections(&self) -> usize;
 }
 
 /// The bytes that a peer relays between this node and a client.

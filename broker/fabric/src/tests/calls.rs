@@ -188,3 +188,15 @@ async fn open_upload(from: &Node, to: &Peer, method: u8, time_max: Duration) -> 
 fn to_address(peer: &Peer) -> SocketAddr {
     peer.address.parse().unwrap()
 }
+
+#[tokio::test]
+async fn one_peer_can_relay_the_clients_of_all_connections() {
+    let town = Town::new();
+    let (relay, owner, mut streams) = (town.start(0), town.start(1), Vec::new());
+    for _ in 0..CONNECTIONS {
+        let mut stream = relay.fabric.open_client(&owner.peer(), TIMEOUT).await.unwrap();
+        stream.writer_mut().write_all(b"x").await.unwrap();
+        streams.push(stream);
+    }
+    until("all clients arrive", || owner.service.clients.lock().len() == CONNECTIONS).await;
+}

@@ -26,6 +26,9 @@ use super::*;
 /// An upper bound: no step in these tests takes this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The connections of each node.
+const CONNECTIONS: usize = 20_000;
+
 const ECHO: u8 = 1;
 const REFUSE: u8 = 2;
 /// Answers once the node's `gate` is open.
@@ -52,6 +55,7 @@ struct Service {
     held: Mutex<Vec<(Reply, Bytes)>>,
     uploads: Mutex<Vec<Result<usize, UploadCut>>>,
     gate: Gate,
+    clients: Mutex<Vec<PeerStream>>,
     froms: Mutex<Vec<PeerIdentity>>,
 }
 
@@ -240,6 +244,14 @@ impl ControlService for Service {
 }
 
 impl PostService for Service {
+    fn connections(&self) -> usize {
+        CONNECTIONS
+    }
+
+    fn on_client(&self, _from: &PeerIdentity, stream: PeerStream) {
+        self.clients.lock().push(stream);
+    }
+
     fn on_frame(&self, _from: &PeerIdentity, frame: Bytes, reply: Reply) {
         self.posts.lock().push(frame.clone());
         match *self.manner.lock() {

@@ -44,6 +44,7 @@ pub struct EdgeMetrics {
     pub handshakes: Gauge,
     pub handshake_seconds: Histogram,
     pub crowded: Gauge,
+    pub relayed: Gauge,
     pub suspended: Gauge,
     pub recovered: Counter,
     pub copies: Gauge,
@@ -318,6 +319,10 @@ impl EdgeMetrics {
             crowded: registry.gauge(
                 "posthorn_crowded",
                 "1 while this node sends clients to the others, because of `edge.balance`.",
+            ),
+            relayed: registry.gauge(
+                "posthorn_clients_relayed",
+                "Clients whose bytes this node relays to the owner of their connection.",
             ),
             suspended: registry.gauge(
                 "posthorn_connections_suspended",
