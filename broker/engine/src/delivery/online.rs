@@ -18,7 +18,7 @@ use posthorn_types::message::topic::{Audience, Topic};
 use tokio::sync::Notify;
 use tracing::warn;
 
-use crate::delivery::presence::{Presence, Share, WATCHES_MAX};
+use crate::delivery::presence::{Presence, Share};
 use crate::delivery::{ConnectionHandle, Delivery, later};
 
 const USERS_MAX: usize = 1000;
@@ -115,7 +115,7 @@ impl Online {
         let reserve = || self.presence.reserve(Share::Clients(topic.api.clone()));
         let mut permit = reserve();
         if permit.is_err() {
-            let (api, stage, watches_max) = (&topic.api, &topic.stage, WATCHES_MAX);
+            let (api, stage, watches_max) = (&topic.api, &topic.stage, self.presence.watches_max());
             warn!(%api, %stage, watches_max, "a group gets no list of who is online: this node watches too many groups");
         }
         while permit.is_err() {

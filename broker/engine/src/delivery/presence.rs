@@ -1,9 +1,9 @@
-//! Admits watches of members, and lets tasks wait for their news. The core's [`Watches`] decide everything else.
+//! Admits watches of members, and lets tasks wait for their news. The core's `Watches` decide everything else.
 
 use std::sync::Arc;
 
 use posthorn_base::count_limit::{CountPermit, Shares};
-use posthorn_core::delivery::watches::{MemberNews, Unread, Watch, Watches};
+use posthorn_core::delivery::watches::{MemberNews, Unread, Watch, watches_max};
 use posthorn_types::message::member_view::Member;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::topic::Topic;
@@ -12,11 +12,8 @@ use tokio::sync::Notify;
 use crate::delivery::driver::Driver;
 use crate::delivery::{Delivery, later};
 
-/// Maximum number of watches at this node, for each [`Share`].
-pub(super) const WATCHES_MAX: u64 = 4096;
-
 pub struct Presence {
-    watches: Arc<Watches<Driver>>,
+    delivery: Arc<Delivery>,
     shares: Shares<Share>,
 }
 
@@ -38,12 +35,17 @@ pub struct MemberWatch {
 
 impl Presence {
     pub fn new(delivery: &Arc<Delivery>) -> Arc<Presence> {
-        Arc::new(Presence { watches: delivery.watches.clone(), shares: Shares::default() })
+        Arc::new(Presence { delivery: delivery.clone(), shares: Shares::default() })
+    }
+
+    /// Maximum number of watches at this node, for each [`Share`].
+    pub(super) fn watches_max(&self) -> u64 {
+        watches_max(self.delivery.connections() as u64)
     }
 
     /// Reserves a permit for a watch.
     pub fn reserve(&self, share: Share) -> Result<Arc<CountPermit>, DeliverError> {
-        self.shares.enter(share, Some(WATCHES_MAX)).map(Arc::new).ok_or(DeliverError::BUSY)
+        self.shares.enter(share, Some(self.watches_max())).map(Arc::new).ok_or(DeliverError::BUSY)
     }
 
     pub async fn watch(
@@ -53,7 +55,8 @@ impl Presence {
     ) -> Result<MemberWatch, DeliverError> {
         let changed = Arc::new(Notify::new());
         let own = changed.clone();
-        let begun = later(|then| self.watches.begin(topic, move || own.notify_one(), then));
+        let begun =
+            later(|then| self.delivery.watches.begin(topic, move || own.notify_one(), then));
         let watch = begun.await.ok_or(DeliverError::NO_QUORUM)??;
         Ok(MemberWatch { watch, changed, _permit: permit })
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::{StreamExt as _, stream};
 use nix::sys::signal::Signal;
 use posthorn_chaos::audiences::group;
 use posthorn_chaos::{eventually, within};
@@ -67,6 +68,21 @@ async fn a_member_is_told_while_its_node_has_no_watch_for_its_group() {
     await_log(&stage, 0, "too many groups").await;
     others.pop().unwrap().close().await;
     assert_eq!(ann.json().await["users"], json!(["ann"]));
+}
+
+#[tokio::test]
+async fn a_node_with_more_clients_watches_more_groups() {
+    let stage = &Stage::start(1).await;
+    let join = |number| async move {
+        let groups = ["a", "b", "c", "d"].map(|name| format!("online-{number}{name}"));
+        let mut client =
+            stage.client(0, &format!("envelope=json&groups={}", groups.join(","))).await;
+        for _ in groups {
+            assert_eq!(client.json().await["notice"], "online");
+        }
+        client
+    };
+    stream::iter(0..1050).map(join).buffer_unordered(32).collect::<Vec<_>>().await;
 }
 
 async fn await_log(stage: &Stage, node: usize, text: &str) {

@@ -21,8 +21,6 @@ const CHANGES_MAX: usize = 4096;
 const CHANGES_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// One more member than an update has. So some are left over until the list is complete.
 const READ_AHEAD: usize = 4097;
-/// Maximum number of feeds for one API and one watching node: more than that node has watches. Further watchers ask again.
-const FEEDS_MAX: usize = 16 * 1024;
 
 /// The feeds of all watched topics.
 #[derive(Default)]
@@ -101,12 +99,13 @@ impl Feeds {
         self.count.load(Ordering::SeqCst)
     }
 
-    /// Begins a feed of `run`, unless the watcher has one.
+    /// Begins a feed of `run`, unless the watcher has one. `feeds_max` is for one API and one watching node.
     pub(crate) fn attach(
         &self,
         topic: Topic,
         run: NodeRun,
         watcher: Watcher,
+        feeds_max: usize,
         wake: Wake,
     ) -> Result<(), DeliverError> {
         let All { by_topic, shares } = &mut *self.all.write();
@@ -115,7 +114,7 @@ impl Feeds {
             return Ok(());
         }
         let share = shares.entry((topic.api.clone(), watcher.run.node)).or_default();
-        if *share >= FEEDS_MAX {
+        if *share >= feeds_max {
             return Err(DeliverError::BUSY);
         }
         *share += 1;
@@ -297,7 +296,7 @@ mod tests {
     fn attach(feeds: &Feeds, incarnation: u32) -> Arc<Feed> {
         let run = NodeRun { node: NodeId(0), incarnation };
         let watcher = Watcher { run: NodeRun { node: NodeId(1), incarnation: 1 }, watch: 1 };
-        feeds.attach(topic(), run, watcher, Box::new(drop)).unwrap();
+        feeds.attach(topic(), run, watcher, 2, Box::new(drop)).unwrap();
         feeds.all().pop().unwrap()
     }
 

@@ -15,6 +15,7 @@ mod subscription;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,6 +39,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// After this time without changes, a feed checks whether its watch still exists.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// One turn of a review ends after this many watches and feeds, or after this time. A pause of the same time follows.
+const SLICE: usize = 1024;
+const SLICE_TIME: Duration = Duration::from_millis(1);
 
 /// One node's part: its own watches, and its feeds for the watches of all nodes.
 pub struct Watches<H: Host> {
@@ -54,6 +58,7 @@ struct State {
     /// When the last successful synchronization began.
     synchronized_at: Instant,
     is_synchronizing: bool,
+    is_reviewing: bool,
 }
 
 /// A watch of a topic. Ends when dropped.
@@ -69,6 +74,11 @@ struct Shared {
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
+/// Maximum number of watches at a node with this many connections: for the clients of an API, and again for its backends.
+pub fn watches_max(connections: u64) -> u64 {
+    (4 * connections).max(4096)
+}
+
 impl<H: Host> Watches<H> {
     pub(crate) fn new(
         host: &Arc<H>,
@@ -77,7 +87,13 @@ impl<H: Host> Watches<H> {
         interest: &Arc<Interest<H>>,
     ) -> Arc<Self> {
         let (by_number, synchronized_at) = (BTreeMap::new(), host.now());
-        let state = State { by_number, last_number: 0, synchronized_at, is_synchronizing: false };
+        let state = State {
+            by_number,
+            last_number: 0,
+            synchronized_at,
+            is_synchronizing: false,
+            is_reviewing: false,
+        };
         Arc::new(Watches {
             host: host.clone(),
             peers: peers.clone(),
@@ -128,7 +144,10 @@ impl<H: Host> Watches<H> {
                     let host = watches.host.clone();
                     host.after(Duration::ZERO, move || watches.send_update(feed));
                 };
-                self.feeds().attach(topic, to, watcher, Box::new(wake))
+                // Twice the watches of that node's clients and backends. Further watchers ask again.
+                let connections = self.host.directory(|all| all.connections_of(watcher.run));
+                let feeds_max = 4 * watches_max(connections) as usize;
+                self.feeds().attach(topic, to, watcher, feeds_max, Box::new(wake))
             }
             WatchRequest::Update { watch, run, update } => {
                 let shared = self.state.lock().by_number.get(&watch).cloned();
@@ -142,15 +161,37 @@ impl<H: Host> Watches<H> {
 
     /// Ends the feeds that are no longer needed, and lets each watch follow the current runs.
     pub(crate) fn review(self: &Arc<Self>) {
-        let now = self.host.now();
-        for feed in self.feeds().all() {
-            match self.is_needed(&feed) {
-                true => feed.probe(|since| since + SILENCE_MAX <= now),
-                false => self.feeds().detach(&feed.topic, feed.run, feed.watcher),
+        if !std::mem::replace(&mut self.state.lock().is_reviewing, true) {
+            let numbers = 0..self.state.lock().last_number + 1;
+            self.clone().review_slice(numbers, self.feeds().all());
+        }
+    }
+
+    fn review_slice(self: Arc<Self>, mut numbers: Range<u64>, mut feeds: Vec<Arc<Feed>>) {
+        let (host, now) = (self.host.clone(), self.host.now());
+        for _ in (0..SLICE).take_while(|_| host.now() < now + SLICE_TIME) {
+            let next = self
+                .state
+                .lock()
+                .by_number
+                .range(numbers.clone())
+                .next()
+                .map(|(_, one)| one.clone());
+            if let Some(shared) = next {
+                self.follow_runs(&shared);
+                numbers.start =
+                    shared.number + u64::from(!shared.subscription.lock().is_reviewing());
+                continue;
+            }
+            match feeds.pop() {
+                Some(feed) if self.is_needed(&feed) => {
+                    feed.probe(|since| since + SILENCE_MAX <= now)
+                }
+                Some(feed) => self.feeds().detach(&feed.topic, feed.run, feed.watcher),
+                None => return self.state.lock().is_reviewing = false,
             }
         }
-        let all: Vec<_> = self.state.lock().by_number.values().cloned().collect();
-        all.iter().for_each(|shared| self.follow_runs(shared));
+        host.after(SLICE_TIME, move || self.review_slice(numbers, feeds));
     }
 
     /// The numbers of watches and of feeds, by name.

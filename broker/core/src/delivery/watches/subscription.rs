@@ -94,7 +94,12 @@ impl Subscription {
     }
 
     pub(super) fn needs_synchronization(&self, facts: Facts<'_>) -> bool {
-        self.view.needs_synchronization(facts)
+        !self.is_reviewing() && self.view.needs_synchronization(facts)
+    }
+
+    /// Whether [`Subscription::on_runs`] has left members for its next call.
+    pub(super) fn is_reviewing(&self) -> bool {
+        self.view.is_reviewing()
     }
 
     pub(super) fn has_news(&self) -> bool {

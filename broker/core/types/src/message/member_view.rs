@@ -23,6 +23,8 @@ use crate::message::group_state::GroupState;
 
 /// Limit for the members that are sent together, unless there is only one.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
+/// Members that one call of a review looks at.
+const SLICE: usize = 1024;
 /// How long a member stays although the run that has it, according to the directory, has not sent it.
 const MOVE_MAX: Duration = Duration::from_secs(10);
 
@@ -63,6 +65,8 @@ pub struct MemberView {
     connections: BTreeMap<ConnectionId, Claimed>,
     /// Connections whose claims the directory has not confirmed, or that have several or none.
     doubts: BTreeMap<ConnectionId, Doubt>,
+    /// Where the review continues.
+    next_doubt: Option<ConnectionId>,
     sources: BTreeMap<NodeRun, Source>,
 }
 
@@ -107,6 +111,8 @@ struct Source {
     is_complete: bool,
     /// Known members that the current list has not confirmed yet.
     unconfirmed: BTreeSet<ConnectionId>,
+    /// Where the removal of its members continues, once the run has ended.
+    next_removed: Option<ConnectionId>,
 }
 
 impl Member {
@@ -164,15 +170,24 @@ impl MemberView {
 
     /// The members of this run leave, except those that may continue at another node.
     pub fn on_run_ended(&mut self, facts: Facts<'_>, run: NodeRun) -> Vec<MemberEvent> {
-        self.sources.remove(&run);
-        let claimed = self.claimed_by(run).into_iter();
-        claimed.filter_map(|id| self.withdraw(facts, (run, id), Cause::Missing)).collect()
+        let Some(source) = self.sources.get_mut(&run) else { return Vec::new() };
+        let ids = next_slice(&self.connections, &mut source.next_removed);
+        if source.next_removed.is_none() {
+            self.sources.remove(&run);
+        }
+        ids.into_iter().filter_map(|id| self.withdraw(facts, (run, id), Cause::Missing)).collect()
     }
 
     /// Call this regularly. The directory may have decided about more members.
     pub fn review(&mut self, facts: Facts<'_>) -> Vec<MemberEvent> {
-        let ids: Vec<_> = self.doubts.keys().copied().collect();
+        let ids = next_slice(&self.doubts, &mut self.next_doubt);
         ids.into_iter().filter_map(|id| self.settle(facts, id)).collect()
+    }
+
+    /// Whether [`MemberView::on_run_ended`] or [`MemberView::review`] has left members for its next call.
+    pub fn is_reviewing(&self) -> bool {
+        self.next_doubt.is_some()
+            || self.sources.values().any(|source| source.next_removed.is_some())
     }
 
     /// Whether a decision waits for a synchronization of the replica.
@@ -292,6 +307,17 @@ impl MemberView {
     }
 }
 
+/// Returns some IDs from `next` on, and advances it. It is `None` before the first slice and after the last.
+fn next_slice<T>(
+    all: &BTreeMap<ConnectionId, T>,
+    next: &mut Option<ConnectionId>,
+) -> Vec<ConnectionId> {
+    let mut ids = next.map_or_else(|| all.range(..), |id| all.range(id..)).map(|(id, _)| *id);
+    let slice = ids.by_ref().take(SLICE).collect();
+    *next = ids.next();
+    slice
+}
+
 impl Claimed {
     fn by(&self, run: NodeRun) -> Option<&Member> {
         self.claims.iter().find(|(other, _)| *other == run).map(|(_, member)| member)
@@ -310,6 +336,19 @@ mod tests {
 
     use super::*;
     use crate::ids::NodeId;
+
+    #[test]
+    fn the_members_of_an_ended_run_leave_in_slices() {
+        let (mut view, now) = (MemberView::default(), Instant::now());
+        let facts = Facts { now, synchronized_at: now, holder: &|_| None };
+        let events = (0..=SLICE as u128).map(|id| {
+            let connection = ConnectionId::from_random(id.to_be_bytes());
+            MemberEvent::Joined(Member { connection, ..joined(1).member().clone() })
+        });
+        view.on_update(facts, run(0), MemberUpdate { events: events.collect(), ..list(1, &[]) });
+        let calls = [(); 2].map(|()| (view.on_run_ended(facts, run(0)).len(), view.is_reviewing()));
+        assert_eq!(calls, [(SLICE, true), (1, false)]);
+    }
 
     #[test]
     fn a_connection_that_moves_stays_a_member() {
