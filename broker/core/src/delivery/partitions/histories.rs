@@ -15,6 +15,8 @@ use crate::delivery::peers::rpc::{Entry, Part};
 
 /// The memory of an empty history, without its name.
 const HISTORY_BYTES: usize = 400;
+/// Moving this many bytes of messages counts as much work as visiting a history.
+pub(super) const VISIT_BYTES: u64 = 2048;
 
 #[derive(Default)]
 pub(super) struct Store {
@@ -52,6 +54,14 @@ pub struct HistorySize {
     pub has_ended: bool,
 }
 
+/// The place of a scan in a store.
+pub(super) struct Scan {
+    /// `None` before the first history, and after the last.
+    pub(super) next: Option<Topic>,
+    /// The visits that are left in this turn.
+    pub(super) room: u64,
+}
+
 struct Slot {
     key: u64,
     at: u32,
@@ -80,9 +90,17 @@ impl Store {
         history.measured(&mut self.bytes, call)
     }
 
-    pub(super) fn for_each(&mut self, mut call: impl FnMut(&Topic, &mut History)) {
-        for (topic, history) in &mut self.histories {
+    /// Visits histories while the scan has room.
+    pub(super) fn scan(&mut self, scan: &mut Scan, mut call: impl FnMut(&Topic, &mut History)) {
+        let from = scan.next.take().map_or(Bound::Unbounded, Bound::Included);
+        for (topic, history) in self.histories.range_mut((from, Bound::Unbounded)) {
+            if scan.room == 0 {
+                return scan.next = Some(topic.clone());
+            }
+            let before = history.bytes();
             history.measured(&mut self.bytes, |history| call(topic, history));
+            let moved = if history.bytes() == before { 0 } else { before };
+            scan.room = scan.room.saturating_sub(1 + moved / VISIT_BYTES);
         }
     }
 
@@ -93,31 +111,6 @@ impl Store {
 
     pub(super) fn first_from(&self, from: Bound<&Topic>) -> Option<(&Topic, &History)> {
         self.histories.range((from, Bound::Unbounded)).next()
-    }
-
-    /// The bytes of the messages of each history.
-    pub(super) fn sizes(&self) -> Vec<u64> {
-        self.histories.values().map(|history| history.ring.len() as u64).collect()
-    }
-
-    /// Shortens the histories towards a size, but none below it. Returns those that one more message would take below, each with
-    /// the time of that message.
-    pub(super) fn shorten(&mut self, now: u32, bytes: u64) -> Vec<(u32, Topic)> {
-        let mut larger = Vec::new();
-        self.for_each(|topic, history| {
-            while history.ring.len() as u64 > bytes {
-                let Slot { at, end, .. } = history.slots[history.slots.len() - history.kept];
-                let rest = history.ring.len() - end.wrapping_sub(history.dropped) as usize;
-                if (rest as u64) < bytes {
-                    larger.push((at, topic.clone()));
-                    break;
-                }
-                history.drop_oldest();
-            }
-            history.expire(now);
-            history.ring.shrink_to_fit();
-        });
-        larger
     }
 
     /// Drops the oldest message of a history that is larger than this.
@@ -205,6 +198,23 @@ impl History {
     pub(super) fn delete(&mut self) {
         (0..self.kept).for_each(|_| self.drop_oldest());
         (self.ring, self.has_ended) = (VecDeque::new(), false);
+    }
+
+    /// Drops messages towards a size, but not below it. If it is still larger, returns the time of its oldest message.
+    pub(super) fn shorten(&mut self, now: u32, bytes: u64) -> Option<u32> {
+        let mut oldest = None;
+        while self.ring.len() as u64 > bytes {
+            let Slot { at, end, .. } = self.slots[self.slots.len() - self.kept];
+            let rest = self.ring.len() - end.wrapping_sub(self.dropped) as usize;
+            if (rest as u64) < bytes {
+                oldest = Some(at);
+                break;
+            }
+            self.drop_oldest();
+        }
+        self.expire(now);
+        self.ring.shrink_to_fit();
+        oldest
     }
 
     /// Drops what is too old, and returns spare memory.

@@ -17,19 +17,19 @@ mod partition;
 mod primary;
 mod reconcile;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_cluster::assignments::{PartitionId, partition_of};
+use posthorn_cluster::assignments::PartitionId;
 use posthorn_types::message::topic::Topic;
 
 use crate::delivery::history::HistoryClient;
 use crate::delivery::host::{Event, Host};
 use crate::delivery::interest::Interest;
-use crate::delivery::partitions::histories::HistorySize;
+use crate::delivery::partitions::histories::{HistorySize, Scan, VISIT_BYTES};
 use crate::delivery::partitions::partition::{Partition, Role};
 use crate::delivery::peers::Peers;
 use crate::delivery::publish::Publisher;
@@ -37,6 +37,8 @@ use crate::delivery::settings::REVIEW_INTERVAL;
 
 /// Partitions that move to their preferred nodes in one review.
 const REBALANCED_MAX: usize = 16;
+/// Histories that a scan visits in one turn.
+const SLICE: u64 = 512;
 
 /// The histories for which this node is the primary or the standby.
 pub struct Partitions<H: Host> {
@@ -53,6 +55,7 @@ pub struct Partitions<H: Host> {
     /// The memory of the empty histories of each API whose primary is here. Each review counts it again.
     empty_bytes: Mutex<EmptyBytes>,
     is_trimming: AtomicBool,
+    is_reviewing: AtomicBool,
 }
 
 type EmptyBytes = BTreeMap<Arc<str>, u64>;
@@ -78,22 +81,55 @@ impl<H: Host> Partitions<H> {
             bytes_max,
             empty_bytes: Mutex::default(),
             is_trimming: AtomicBool::new(false),
+            is_reviewing: AtomicBool::new(false),
         })
     }
 
     pub(crate) fn review(self: &Arc<Self>) {
         self.history.candidates.forget_ended_runs();
         self.reconcile_all(REBALANCED_MAX);
-        let (mut count, mut unprotected, mut empty_bytes) = (0, 0, EmptyBytes::new());
-        for id in self.used_partitions() {
-            self.expire(id, &mut empty_bytes);
-            let partition = self.partitions[usize::from(id)].lock();
+        if !self.is_reviewing.swap(true, Ordering::AcqRel) {
+            self.scan((0, None), EmptyBytes::new(), Self::expire, Self::on_reviewed);
+        }
+    }
+
+    fn on_reviewed(self: &Arc<Self>, empty_bytes: EmptyBytes) {
+        let (mut count, mut unprotected) = (0, 0);
+        for partition in self.partitions.iter().map(Mutex::lock) {
             count += partition.store.len();
             unprotected += if partition.is_alone() { partition.store.len() } else { 0 };
         }
         *self.empty_bytes.lock() = empty_bytes;
         let bytes = self.bytes.load(Ordering::Relaxed);
         self.host.on_event(Event::Histories { count, bytes, unprotected });
+        self.is_reviewing.store(false, Ordering::Release);
+        // If the budget has filled during a trim, no growth begins the next one.
+        if self.is_over_budget() && !self.is_trimming.swap(true, Ordering::AcqRel) {
+            self.trim_largest();
+        }
+    }
+
+    /// Lets `visit` scan the partitions with histories from a place on, in as many turns as that takes.
+    fn scan<T: Send + 'static>(
+        self: &Arc<Self>,
+        (first, next): (PartitionId, Option<Topic>),
+        mut found: T,
+        visit: impl Fn(&Arc<Self>, PartitionId, &mut Scan, &mut T) + Send + 'static,
+        then: impl FnOnce(&Arc<Self>, T) + Send + 'static,
+    ) {
+        let mut scan = Scan { next, room: SLICE };
+        for id in first..=PartitionId::MAX {
+            if scan.next.is_some() || self.partitions[usize::from(id)].lock().store.len() > 0 {
+                visit(self, id, &mut scan, &mut found);
+            }
+            if scan.next.is_some() {
+                let this = self.clone();
+                return self
+                    .host
+                    .after(Duration::ZERO, move || this.scan((id, scan.next), found, visit, then));
+            }
+        }
+        then(self, found);
     }
 
     /// Visits the histories with messages whose primary is here.
@@ -104,7 +140,7 @@ impl<H: Host> Partitions<H> {
             .map(Mutex::lock)
             .filter(|partition| partition.role == Role::Primary)
         {
-            partition.store.for_each(|topic, history| {
+            partition.store.scan(&mut Scan { next: None, room: u64::MAX }, |topic, history| {
                 history.size().into_iter().for_each(|size| visit(topic, size));
             });
         }
@@ -144,33 +180,54 @@ impl<H: Host> Partitions<H> {
     /// Shortens the largest histories to one size, so that all take four fifths of the budget. Where that size lies within a
     /// message, the oldest of these messages go first.
     fn trim_largest(self: &Arc<Self>) {
-        let partitions = self.partitions.iter();
-        let mut sizes: Vec<_> =
-            partitions.flat_map(|partition| partition.lock().store.sizes()).collect();
-        sizes.sort_unstable_by(|one, other| other.cmp(one));
-        let bytes = self.bytes.load(Ordering::Relaxed);
-        let target = self.bytes_max / 5 * 4;
-        let excess = bytes.saturating_sub(target);
-        let (mut sum, mut level) = (0, 0);
-        for (count, size) in (1..).zip(sizes) {
-            sum += size;
-            level = level.max(sum.saturating_sub(excess) / count);
-        }
-        let now = self.seconds();
-        let shorten = |id| self.with_partition(id, |partition| partition.store.shorten(now, level));
-        let mut larger: Vec<_> = (0..=PartitionId::MAX).flat_map(shorten).collect();
-        larger.sort_by_key(|(at, _)| *at);
-        let is_over_target = |_: &_| self.bytes.load(Ordering::Relaxed) > target;
-        for (_, topic) in larger.into_iter().take_while(is_over_target) {
-            self.with_partition(partition_of(topic.id()), |partition| {
-                partition.store.drop_oldest(&topic, level);
+        let count = |this: &Arc<Self>, id, scan: &mut Scan, sizes: &mut BTreeMap<u64, u64>| {
+            this.partitions[usize::from(id)].lock().store.scan(scan, |_, history| {
+                *sizes.entry(history.size().map_or(0, |size| size.bytes)).or_default() += 1;
             });
+        };
+        self.scan((0, None), BTreeMap::new(), count, Self::shorten);
+    }
+
+    /// `sizes` has the number of histories of each size.
+    fn shorten(self: &Arc<Self>, sizes: BTreeMap<u64, u64>) {
+        let (now, excess) = (self.seconds(), self.excess());
+        let (mut sum, mut count, mut level) = (0, 0, 0);
+        for (size, histories) in sizes.into_iter().rev() {
+            (sum, count) = (sum + size * histories, count + histories);
+            level = level.max(u64::saturating_sub(sum, excess) / count);
+        }
+        let shorten = move |this: &Arc<Self>, id, scan: &mut Scan, larger: &mut BTreeSet<_>| {
+            this.with_partition(id, |partition| {
+                partition.store.scan(scan, |topic, history| {
+                    larger.extend(history.shorten(now, level).map(|at| (at, id, topic.clone())));
+                });
+            });
+        };
+        self.scan((0, None), BTreeSet::new(), shorten, move |this, larger| {
+            this.drop_oldest(larger, level)
+        });
+    }
+
+    /// `larger` has the histories above `level`, by the time of their oldest message.
+    fn drop_oldest(self: &Arc<Self>, mut larger: BTreeSet<(u32, PartitionId, Topic)>, level: u64) {
+        let slice = (0..SLICE.div_ceil(1 + level / VISIT_BYTES)).map_while(|_| larger.pop_first());
+        for (_, id, topic) in slice.filter(|_| self.excess() > 0) {
+            self.with_partition(id, |partition| partition.store.drop_oldest(&topic, level));
+        }
+        if !larger.is_empty() {
+            let this = self.clone();
+            return self.host.after(Duration::ZERO, move || this.drop_oldest(larger, level));
         }
         self.host.on_event(Event::Trimmed);
         // Keys and empty histories may fill the budget. Then the next attempt must not follow at once.
         let (this, is_tight) = (self.clone(), level == 0);
         let allow = move || this.is_trimming.store(false, Ordering::Release);
         if is_tight { self.host.after(REVIEW_INTERVAL, allow) } else { allow() }
+    }
+
+    /// The bytes above four fifths of the budget.
+    fn excess(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed).saturating_sub(self.bytes_max / 5 * 4)
     }
 
     fn is_over_budget(&self) -> bool {

@@ -14,7 +14,7 @@ use posthorn_types::message::topic::Topic;
 
 use crate::delivery::history::entry;
 use crate::delivery::host::{BoxThen, Host, Then};
-use crate::delivery::partitions::histories::{History, overhead};
+use crate::delivery::partitions::histories::{History, Scan, overhead};
 use crate::delivery::partitions::partition::Role;
 use crate::delivery::partitions::reconcile::Cause;
 use crate::delivery::partitions::{EmptyBytes, Partitions};
@@ -134,7 +134,12 @@ impl<H: Host> Partitions<H> {
     }
 
     /// Drops what is too old. Makes members look into the history if they may have missed its last message.
-    pub(super) fn expire(self: &Arc<Self>, id: PartitionId, empty_bytes: &mut EmptyBytes) {
+    pub(super) fn expire(
+        self: &Arc<Self>,
+        id: PartitionId,
+        scan: &mut Scan,
+        empty_bytes: &mut EmptyBytes,
+    ) {
         let (now, mut in_doubt) = (self.seconds(), Vec::new());
         let mut crowded = self.empty_bytes.lock().clone();
         crowded.retain(|_, bytes| *bytes > self.empty_bytes_max() / 2);
@@ -142,7 +147,7 @@ impl<H: Host> Partitions<H> {
         self.with_partition(id, |partition| {
             let (is_primary, mut unused) =
                 (partition.role == Role::Primary && !partition.is_swapping, Vec::new());
-            partition.store.for_each(|topic, history| {
+            partition.store.scan(scan, |topic, history| {
                 history.expire(now);
                 if is_primary && std::mem::take(&mut history.is_in_doubt) {
                     in_doubt.push(topic.clone());

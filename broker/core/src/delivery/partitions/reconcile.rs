@@ -18,6 +18,8 @@ use crate::delivery::settings::{CHANGE_TIMEOUT, RETRY_PAUSE};
 
 /// How long a copy is kept that gets no records and is not named, in seconds.
 const UNNAMED_MAX_S: u32 = 30;
+/// Copying or dropping partitions continues in another turn after this time.
+const TURN: Duration = Duration::from_millis(1);
 
 /// The reason to look at a partition.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,8 +41,17 @@ struct SentRecord {
 
 impl<H: Host> Partitions<H> {
     /// Looks at all partitions, and lets up to `moves` of them move to their preferred nodes.
-    pub(crate) fn reconcile_all(self: &Arc<Self>, mut moves: usize) {
-        for id in self.used_partitions() {
+    pub(crate) fn reconcile_all(self: &Arc<Self>, moves: usize) {
+        self.reconcile_from(0, moves);
+    }
+
+    fn reconcile_from(self: &Arc<Self>, first: PartitionId, mut moves: usize) {
+        let (ids, until) = (self.used_partitions(), self.host.now() + TURN);
+        for id in ids.into_iter().filter(|id| *id >= first) {
+            if self.host.now() > until {
+                let this = self.clone();
+                return self.host.after(Duration::ZERO, move || this.reconcile_from(id, moves));
+            }
             let cause = if moves > 0 { Cause::Rebalance } else { Cause::Repair };
             let has_acted =
                 self.with_partition(id, |partition| self.reconcile(id, partition, cause));

@@ -1,5 +1,6 @@
-//! The agreement between a primary and its standby.
+//! The agreement between a primary and its standby, and scans of many histories.
 
+use super::*;
 use crate::delivery::peers::rpc::{Call, Record, Reply, Verdict};
 use crate::delivery::tests::*;
 
@@ -26,4 +27,45 @@ fn a_standby_refuses_a_record_after_a_gap() {
         node.partitions.on_record(HERE, Record { term: 1, number, previous, ..Record::default() })
     });
     assert_eq!(verdicts, [Verdict::Done, Verdict::Done, Verdict::Refused]);
+}
+
+#[test]
+fn many_histories_expire_in_several_turns() {
+    let node = node(&[HERE]);
+    fill(&node.partitions, 1);
+    node.host.pass_ms(61_000);
+    node.partitions.review();
+    assert_eq!(with_messages(&node.partitions), SLICE);
+    node.host.pass_ms(0);
+    assert_eq!(with_messages(&node.partitions), 0);
+}
+
+#[test]
+fn many_histories_are_trimmed_in_several_turns() {
+    let node = node(&[HERE]);
+    fill(&node.partitions, 500);
+    let dropped = node.partitions.excess().div_ceil(500);
+    assert_eq!(with_messages(&node.partitions), 2 * SLICE);
+    node.host.pass_ms(0);
+    assert!(dropped > 0);
+    assert_eq!(with_messages(&node.partitions), 2 * SLICE - dropped);
+}
+
+/// Adds two slices of histories, each with one message.
+fn fill(partitions: &Arc<Partitions<TestHost>>, bytes: usize) {
+    partitions.with_partition(0, |partition| {
+        partition.role = Role::Primary;
+        for name in 0..2 * SLICE {
+            partition.store.with(&group(&name.to_string()), |history| {
+                history.retention = RETENTION;
+                history.push(partitions.seconds(), 1, Some(&vec![0; bytes]));
+            });
+        }
+    });
+}
+
+fn with_messages(partitions: &Partitions<TestHost>) -> u64 {
+    let mut count = 0;
+    partitions.for_each_size(|_, _| count += 1);
+    count
 }
