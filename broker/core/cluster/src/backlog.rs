@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Maximum number of calls to one backend in progress. By default an integration accepts twice as many, which leaves
+/// Maximum number of calls to one backend in progress. By default an integration accepts at least twice as many, which leaves
 /// capacity for messages.
 pub const CALLS_MAX: usize = 512;
 /// Number of consecutive failures after which a backend counts as down. Only first attempts count: a healthy backend
@@ -30,6 +30,8 @@ pub const FAILURES_MAX: u32 = 32;
 /// Pause after the first failure. It doubles with each further failure.
 pub const PAUSE_MIN: Duration = Duration::from_millis(500);
 pub const PAUSE_MAX: Duration = Duration::from_secs(20);
+/// Waiting entries of a queue that one call looks at.
+const SLICE: usize = 1024;
 
 /// `K` identifies a backend; `T` is the data that a call needs.
 #[derive(Debug)]
@@ -67,6 +69,8 @@ struct Queue<T> {
     /// Entries that failed, by the time of their next attempt.
     failed: BTreeMap<(Instant, u64), Entry<T>>,
     in_progress: usize,
+    /// Ready entries whose age must still be checked before the next probe.
+    unchecked: usize,
     state: State,
 }
 
@@ -191,6 +195,7 @@ impl<T> Default for Queue<T> {
             ready: VecDeque::new(),
             failed: BTreeMap::new(),
             in_progress: 0,
+            unchecked: 0,
             state: State::Up { failures: 0 },
         }
     }
@@ -227,16 +232,22 @@ impl<T> Queue<T> {
         matches!(self.state, State::Down { probe_at, .. } if probe_at <= now)
     }
 
-    fn take_older_than(&mut self, now: Instant, age_max: Duration) -> VecDeque<Entry<T>> {
-        let is_old = |entry: &Entry<T>| entry.since + age_max <= now;
-        let (old, kept) = std::mem::take(&mut self.ready).into_iter().partition(is_old);
-        self.ready = kept;
+    /// Checks the next slice. Younger entries go to the end, so they are in order again after the last slice.
+    fn take_older_than(&mut self, now: Instant, age_max: Duration) -> Vec<Entry<T>> {
+        if self.unchecked == 0 || self.unchecked > self.ready.len() {
+            self.unchecked = self.ready.len();
+        }
+        let count = self.unchecked.min(SLICE);
+        self.unchecked -= count;
+        let (old, kept) = self.ready.drain(..count).partition(|entry| entry.since + age_max <= now);
+        self.ready.extend(kept);
         old
     }
 
     fn begin_call(&mut self, now: Instant) -> Option<Entry<T>> {
         match self.state {
             State::Up { .. } if self.in_progress < CALLS_MAX => (),
+            State::Down { .. } if self.unchecked > 0 => return None,
             State::Down { probes, probe_at } if probe_at <= now && !self.ready.is_empty() => {
                 self.state = State::Probing { probes };
             }
@@ -275,6 +286,19 @@ mod tests {
     use super::*;
 
     const LIMITS: Limits = Limits { age_max: Duration::from_secs(600), entries_max: 1000 };
+
+    #[test]
+    fn the_calls_of_a_backend_that_is_down_are_given_up_in_slices() {
+        let (start, mut backlog) =
+            (Instant::now(), Backlog::new(Limits { entries_max: usize::MAX, ..LIMITS }));
+        (0..=SLICE).for_each(|number| backlog.push(start, "chat", number));
+        backlog.begin_calls(start).into_iter().for_each(|call| backlog.on_failed(start, 0, call));
+        let now = start + LIMITS.age_max;
+        for count in [SLICE, 1] {
+            assert!(backlog.poll_timeout().is_some_and(|due| due <= now));
+            assert_eq!((backlog.begin_calls(now).len(), backlog.take_given_up().len()), (0, count));
+        }
+    }
 
     #[test]
     fn a_failing_call_is_retried_with_growing_pauses_until_it_expires() {

@@ -135,7 +135,7 @@ impl DisconnectRetrier {
             return self.consensus.registrar().close(handle.owner, handle.info.connection);
         }
         let ended = handle.clone();
-        let call = move |_| self.push([self.pending_call(&ended, cause, own)]);
+        let call = move |_| self.push(self.pending_call(&ended, cause, own));
         handle.with(|session, out| session.calls.when_quiet(Box::new(call), out));
     }
 
@@ -154,6 +154,8 @@ impl DisconnectRetrier {
                 let in_progress = InProgress { disconnects: self.clone(), call: Some(call) };
                 tokio::spawn(in_progress.run(stages.clone()));
             }
+            // More work may be due at once.
+            tokio::task::yield_now().await;
             let timer = tokio::time::sleep_until(due.unwrap_or_else(Instant::now).into());
             tokio::select! {
                 () = self.changed.notified() => (),
@@ -226,18 +228,14 @@ impl DisconnectRetrier {
         if !orphans.is_empty() {
             info!(orphans = orphans.len(), %run, "calling $disconnect for connections of dead runs");
             queued.extend(orphans.iter().map(|pending| pending.connection));
-            self.push(orphans);
+            orphans.into_iter().for_each(|pending| self.push(pending));
         }
         is_complete
     }
 
-    fn push(&self, entries: impl IntoIterator<Item = PendingCall>) {
-        let now = Instant::now();
-        let mut backlog = self.backlog.lock();
-        for pending in entries {
-            backlog.push(now, pending.stage(), pending);
-        }
-        drop(backlog);
+    fn push(&self, pending: PendingCall) {
+        let stage = pending.stage();
+        self.backlog.lock().push(Instant::now(), stage, pending);
         self.changed.notify_one();
     }
 

@@ -75,7 +75,15 @@ impl Balancer {
             }
             was_crowded = is_crowded;
             self.gateway.metrics().edge.crowded.set(u8::from(is_crowded));
-            self.close(&mut oldest, closes, &cause);
+            if closes > 0 || oldest.listed_at.is_some() {
+                // Reading all connections would delay the other tasks of this thread.
+                let (this, cause) = (self.clone(), cause.clone());
+                let close = move || {
+                    this.close(&mut oldest, closes, &cause);
+                    oldest
+                };
+                oldest = tokio::task::spawn_blocking(close).await.unwrap_or_default();
+            }
         }
     }
 
