@@ -1,6 +1,7 @@
 //! Graceful shutdown of a node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use posthorn_types::connection::close::CloseFrame;
 use schemars::JsonSchema;
@@ -20,7 +21,9 @@ pub struct DrainSettings {
     pub grace_s: Pause,
     /// Time over which clients are closed, so that they do not all reconnect to other nodes at once. Each
     /// second, the node closes at most an equal share of them, or ten if that is more.
-    pub window_s: Pause,
+    /// Default: one second for each 5,000 connections that the node has, at least 30 and at most 200.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub window_s: Option<Pause>,
     /// Status code of the Close frames: 1000 to 1003, 1007 to 1014, or 3000 to 4999.
     #[serde(deserialize_with = "close_code")]
     #[schemars(range(min = 1000, max = 4999))]
@@ -35,6 +38,12 @@ pub struct DrainSettings {
 }
 
 impl DrainSettings {
+    /// The default has an upper bound, so that service managers know how long to wait.
+    pub fn window(&self, connections: usize) -> Duration {
+        let default = Duration::from_secs((connections as u64 / 5000).clamp(30, 200));
+        self.window_s.map_or(default, |window| window.0)
+    }
+
     pub fn close_frame(&self) -> CloseFrame {
         CloseFrame { code: self.close_code, reason: self.close_reason.clone() }
     }
@@ -44,7 +53,7 @@ impl Default for DrainSettings {
     fn default() -> DrainSettings {
         DrainSettings {
             grace_s: Pause::new(5),
-            window_s: Pause::new(30),
+            window_s: None,
             close_code: 1012,
             close_reason: "Service restart".into(),
             disconnect_timeout_s: Pause::new(10),
@@ -67,5 +76,21 @@ fn close_reason<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<str>, 
     match reason.len() {
         0..=CloseFrame::REASON_BYTES_MAX => Ok(reason.into()),
         _ => Err(D::Error::invalid_value(Unexpected::Str(&reason), &rule)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_default_window_grows_with_the_connections() {
+        for (window_s, expected) in [(None, [30, 100, 200]), (Some(Pause::new(30)), [30; 3])] {
+            let drain = DrainSettings { window_s, ..DrainSettings::default() };
+            assert_eq!(
+                [9, 500_000, 9_000_000].map(|count| drain.window(count).as_secs()),
+                expected
+            );
+        }
     }
 }

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use posthorn_base::draining::Progress;
 use posthorn_cluster::drain::{Action, Drain, Left, Pace, Phase};
 use posthorn_config::Config;
-use posthorn_config::drain::DrainSettings;
 use posthorn_consensus::Consensus;
 use posthorn_engine::gateway::Gateway;
 use posthorn_types::connection::CloseCause;
@@ -20,25 +19,18 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Shell<'a> {
     gateway: &'a Gateway,
     consensus: &'a Consensus,
-    pace: Pace,
+    config: &'a Config,
     cause: CloseCause,
 }
 
 impl<'a> Shell<'a> {
     pub(super) fn new(
-        config: &Config,
+        config: &'a Config,
         gateway: &'a Gateway,
         consensus: &'a Consensus,
     ) -> Shell<'a> {
-        let DrainSettings { grace_s, window_s, disconnect_timeout_s, .. } = &config.drain;
-        let pace = Pace {
-            grace: grace_s.0,
-            window: window_s.0,
-            straggling_max: config.edge.close_timeout_ms.0 + CLOSE_GRACE,
-            settling_max: disconnect_timeout_s.0,
-        };
         let frame = config.drain.close_frame();
-        Shell { gateway, consensus, pace, cause: CloseCause::Drained(Arc::new(frame)) }
+        Shell { gateway, consensus, config, cause: CloseCause::Drained(Arc::new(frame)) }
     }
 
     /// Waits until a drain is requested, then returns once it is complete.
@@ -60,7 +52,7 @@ impl<'a> Shell<'a> {
     }
 
     async fn take_leave(&self) {
-        let mut machine = Drain::begin(Instant::now(), self.pace);
+        let mut machine = Drain::begin(Instant::now(), self.pace());
         let mut clients = None;
         info!(connections = self.gateway.connections(), "draining");
         loop {
@@ -83,6 +75,16 @@ impl<'a> Shell<'a> {
             let look_at = Instant::now() + CHECK_INTERVAL;
             let due = machine.poll_timeout().map_or(look_at, |due| due.min(look_at));
             tokio::time::sleep_until(due.into()).await;
+        }
+    }
+
+    fn pace(&self) -> Pace {
+        let Config { drain, edge, .. } = self.config;
+        Pace {
+            grace: drain.grace_s.0,
+            window: drain.window(self.gateway.connections()),
+            straggling_max: edge.close_timeout_ms.0 + CLOSE_GRACE,
+            settling_max: drain.disconnect_timeout_s.0,
         }
     }
 

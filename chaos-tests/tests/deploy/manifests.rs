@@ -92,7 +92,7 @@ async fn the_systemd_unit_is_valid_and_leaves_time_for_a_drain() {
     let unit = std::fs::read_to_string(deploy("systemd/posthorn.service")).unwrap();
     let stop = unit.lines().find_map(|line| line.strip_prefix("TimeoutStopSec=")).unwrap();
     // Longer than a drain with default settings.
-    assert!(stop.parse::<u32>().unwrap() > 60, "{stop}");
+    assert!(stop.parse::<u32>().unwrap() > 230, "{stop}");
     let mut analyze = tools::installed("systemd-analyze");
     let folder = TempDir::with_prefix("posthorn-").unwrap();
     let file = folder.path().join("posthorn.service");
@@ -234,8 +234,9 @@ async fn rendered_charts_are_valid_and_meet_the_restricted_standard() {
         ingress.enabled=true,ingress.hosts={chat.example.com},ingress.tlsSecretName=chat,\
         httpRoute.enabled=true,httpRoute.parentRefs[0].name=public";
     let sparse = "networkPolicy.enabled=false,replicas=5,cluster.initialVoters=5,certificates.secretName=p,\
-        certificates.mode=certManager,certificates.issuerRef.name=x,certificates.issuerRef.kind=ClusterIssuer";
-    for (settings, grace) in [("replicas=3", 60), (everything, 345), (sparse, 60)] {
+        certificates.mode=certManager,certificates.issuerRef.name=x,certificates.issuerRef.kind=ClusterIssuer,\
+        config.edge.connections_max=500000";
+    for (settings, grace) in [("replicas=3", 60), (everything, 345), (sparse, 130)] {
         let mut lint = kubernetes.command("helm");
         lint.arg("lint").arg("--strict");
         let mut template = kubernetes.command("helm");

@@ -39,8 +39,8 @@ config:
   drain:
     # The node reports that it is not ready, but still serves, so that load balancers can notice.
     grace_s: 5
-    # Clients are closed during this time.
-    window_s: 30
+    # Clients are closed during this time. Default: a second for each 5,000 of `edge.connections_max`, from 30 to 200.
+    # window_s: 30
     # Maximum time for the last $disconnect calls.
     disconnect_timeout_s: 10
   log:

@@ -75,7 +75,7 @@ even at the 10 % above its target that an autoscaler tolerates.
 {{- $config := include "posthorn.config" . | fromYaml }}
 {{- $drain := $config.drain }}
 {{- $closing := dig "edge" "close_timeout_ms" 5000 $config | int | add 999 }}
-{{- add $drain.grace_s $drain.window_s (div $closing 1000) $drain.disconnect_timeout_s 10 }}
+{{- add $drain.grace_s (dig "window_s" 200 $drain) (div $closing 1000) $drain.disconnect_timeout_s 10 }}
 {{- end }}
 
 {{/*
@@ -103,6 +103,10 @@ The configuration of every node: the chart's settings, with `config` merged into
     "cert_file" "/etc/posthorn-fabric/node-{id}.pem"
     "key_file" "/etc/posthorn-fabric/node-{id}.key") }}
 {{- $config := mergeOverwrite $own (deepCopy .Values.config) }}
+{{- $limit := dig "edge" "connections_max" 0 $config | int }}
+{{- if and $limit (not (hasKey $config.drain "window_s")) }}
+{{- $_ := set $config.drain "window_s" (div $limit 5000 | max 30 | min 200) }}
+{{- end }}
 {{- $balances := and .Values.autoscaling.enabled (dig "balance" true .Values.autoscaling) }}
 {{- if and $balances (not (hasKey $config.edge "balance")) }}
 {{- $_ := set $config.edge "balance" dict }}
