@@ -73,6 +73,11 @@ impl Shares {
     }
 }
 
+/// The most files that this process can open.
+pub fn hard_limit() -> u64 {
+    getrlimit(Resource::RLIMIT_NOFILE).map_or(RLIM_INFINITY, |(_, hard)| hard)
+}
+
 /// Whether the system lacked files or memory, or the call was interrupted, so that another attempt may succeed. Disk
 /// errors are not included.
 pub fn is_shortage(error: &io::Error) -> bool {

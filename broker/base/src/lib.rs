@@ -1,6 +1,7 @@
 //! Small tools without settings: clocks, random IDs, counters, tasks and files.
 
 pub mod batch;
+pub mod cgroup;
 pub mod clock;
 pub mod count_limit;
 pub mod descriptors;

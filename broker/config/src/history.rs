@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields, default)]
 pub struct HistorySettings {
     /// Memory for all histories of which this node has a copy. Near the limit, the largest lose their oldest messages.
+    /// The default [grows with the node](operating.md#large-nodes).
     pub bytes_max: u64,
 }
 

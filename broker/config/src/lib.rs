@@ -26,6 +26,7 @@ pub mod principals;
 mod rules;
 pub mod schema;
 mod secret;
+mod size;
 mod source;
 mod throttling;
 pub mod tls;
@@ -63,6 +64,7 @@ use crate::node::{
 };
 use crate::principals::{PrincipalSettings, RawPrincipal};
 use crate::secret::Secrets;
+use crate::size::{MACHINE, NodeSize};
 use crate::source::Notes;
 use crate::throttling::RawThrottle;
 use crate::traces::{RawTracing, TracingSettings};
@@ -179,6 +181,20 @@ struct RawApiFile {
     domain_names: BTreeMap<String, RawDomainName>,
 }
 
+impl RawConfig {
+    fn read(
+        path: &Path,
+        environment: &[(String, String)],
+        findings: &Findings,
+    ) -> Option<(RawConfig, NodeSize)> {
+        let mut config: RawConfig =
+            source::read(path, environment, &|error| findings.error(error))?;
+        let size = NodeSize::of(&config.edge, &MACHINE);
+        size.raise_budgets(&mut config, &source::tree_of(path, environment));
+        Some((config, size))
+    }
+}
+
 impl Config {
     /// Reads a configuration and every file that it names.
     pub fn load(path: &Path) -> Result<Config, ConfigErrors> {
@@ -235,8 +251,8 @@ impl Config {
         Config::load(path)?;
         let environment: Vec<_> = std::env::vars().collect();
         let findings = Findings::default();
-        let written = source::read(path, &environment, &|error| findings.error(error));
-        let (mut written, _): (RawConfig, _) = findings.finish(written)?;
+        let written = RawConfig::read(path, &environment, &findings);
+        let ((mut written, _), _) = findings.finish(written)?;
         written.cluster = written.cluster.filled();
         written.fabric = written.fabric.filled(written.node.id);
         let mut value = serde_json::to_value(written).unwrap_or_default();
@@ -296,7 +312,7 @@ impl Config {
 
     /// The result must not be used if there are errors among the findings.
     fn read(path: &Path, environment: &[(String, String)], findings: &Findings) -> Option<Config> {
-        let written: RawConfig = source::read(path, environment, &|error| findings.error(error))?;
+        let (written, size) = RawConfig::read(path, environment, findings)?;
         source::warn_of_old_names(path, environment, |file, old| findings.at(file, "").warn(old));
         let folder = path.parent().unwrap_or(Path::new(""));
         let whole = findings.at(path, "");
@@ -330,7 +346,7 @@ impl Config {
         let aws = whole.accept(aws.map_err(|(key, rule)| Fault::new(key, rule)));
         let known = api_files.iter().flatten();
         let apis: Vec<_> =
-            known.flat_map(|(file, own)| validate_apis(file, own, findings)).collect();
+            known.flat_map(|(file, own)| validate_apis(file, own, size, findings)).collect();
         // If a file cannot be read, references to its definitions cannot be checked.
         let api_files: Vec<_> = api_files.into_iter().collect::<Option<_>>()?;
         principals.iter().for_each(|known| warn_of_open_hubs(&api_files, &apis, known, findings));
@@ -387,7 +403,7 @@ pub fn check_definitions(path: &Path, text: &str) -> Result<Vec<ConfigError>, Co
     let findings = Findings::default();
     let written = source::read_text::<RawApiFile>(path, text, &[], &|error| findings.error(error));
     if let Some(written) = &written {
-        let apis = validate_apis(path, written, &findings);
+        let apis = validate_apis(path, written, NodeSize::default(), &findings);
         domain::validate([(path, &written.domain_names)], &apis, "us-east-1", &findings);
     }
     findings.finish(written).map(|(_, warnings)| warnings)
@@ -410,12 +426,18 @@ fn read_api_files(
 }
 
 /// Validates the definitions of one file. Paths in them are relative to it.
-fn validate_apis(file: &Path, written: &RawApiFile, findings: &Findings) -> Vec<Arc<Api>> {
+fn validate_apis(
+    file: &Path,
+    written: &RawApiFile,
+    size: NodeSize,
+    findings: &Findings,
+) -> Vec<Arc<Api>> {
     schema::warn_of_ignored(written, &findings.at(file, ""));
     let folder = file.parent().unwrap_or(Path::new(""));
     let validate = |(id, written): (&Arc<str>, &RawApi)| {
         let key = format!("apis.{id}");
-        let context = ParseContext { folder, findings: findings.at(file, &key) };
+        let context =
+            ParseContext { folder, calls: size.calls(), findings: findings.at(file, &key) };
         Arc::new(Api::validate(id.clone(), written, &context))
     };
     written.apis.iter().map(validate).collect()

@@ -175,6 +175,7 @@ pub struct EdgeSettings {
     /// that would exceed it is rejected, and its caller is asked to retry, unless less than 4 KiB are
     /// queued for its client. A client with a reliable subprotocol is closed instead of missing a published message. Those
     /// with less than 256 KiB waiting may use a quarter more. A message that many of them keep counts once.
+    /// The default [grows with the node](operating.md#large-nodes).
     pub outboxes_bytes_max: Limit<u64>,
     /// How long a client with a reliable subprotocol may be without a socket. If it returns in this time, it continues its
     /// connection and misses nothing.
@@ -259,6 +260,7 @@ pub struct ApiSettings {
     pub grpc_connection_age_max_s: Limit<Seconds>,
     /// Memory for the [idempotency keys](guarantees.md#idempotency-keys) at this node. Near the limit, the APIs and
     /// connections with the most keys lose their oldest before two minutes have passed.
+    /// The default [grows with the node](operating.md#large-nodes).
     pub idempotency_keys_bytes_max: u64,
 }
 

@@ -56,6 +56,12 @@ pub(super) fn read<T: DeserializeOwned>(
     read_text(file, &text, environment, report)
 }
 
+/// The settings of a file that [`read`] has read, without defaults.
+pub(super) fn tree_of(file: &Path, environment: &[(String, String)]) -> Value {
+    let text = NOTES.with_borrow(|notes| notes.texts.get(file).cloned());
+    text.and_then(|text| read_text(file, &text, environment, &drop)).unwrap_or_default()
+}
+
 /// `text` is the content of the file.
 pub(super) fn read_text<T: DeserializeOwned>(
     file: &Path,

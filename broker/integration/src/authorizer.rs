@@ -9,7 +9,7 @@ use metrics::Gauge;
 use posthorn_api_gateway::event::proxy::AuthorizerEvent;
 use posthorn_auth::authorizer::{AuthorizerAnswer, UNAUTHORIZED};
 use posthorn_auth::identity_source::IdentitySource;
-use posthorn_config::api::{AuthorizerSettings, AuthorizerTarget, ConcurrencyLimits};
+use posthorn_config::api::{AuthorizerSettings, AuthorizerTarget};
 use serde::Deserialize;
 
 use crate::call_context::Caller;
@@ -40,9 +40,9 @@ pub enum AuthorizerError {
 
 impl Authorizer {
     pub fn new(settings: &AuthorizerSettings, clients: &Clients) -> Authorizer {
-        let AuthorizerSettings { target, timeout, identity_sources } = settings.clone();
+        let AuthorizerSettings { target, timeout, identity_sources, limits } = settings.clone();
         // The edge already limits the number of handshakes.
-        let limiter = ConcurrencyLimiter::new(ConcurrencyLimits::default(), Gauge::noop());
+        let limiter = ConcurrencyLimiter::new(limits, Gauge::noop());
         Authorizer { target, timeout, limiter, identity_sources, clients: clients.clone() }
     }
 

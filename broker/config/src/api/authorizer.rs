@@ -10,9 +10,9 @@ use posthorn_auth::token_source::TokenSource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::api::ParseContext;
 use crate::api::integration::{FunctionName, TIMEOUT_DEFAULT, http_uri, timeout};
 use crate::api::stage_variables::substitute;
+use crate::api::{ConcurrencyLimits, ParseContext};
 use crate::error::{Fault, parse_all};
 use crate::jwt::{JwtSettings, RawJwt};
 use crate::schema::Secret;
@@ -26,6 +26,7 @@ pub struct AuthorizerSettings {
     pub timeout: Option<Duration>,
     /// Values that a request must have. Without them, the client gets 401 and the authorizer is not called.
     pub identity_sources: Vec<IdentitySource>,
+    pub limits: ConcurrencyLimits,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,7 +120,7 @@ impl RawAuthorizer {
                 fault("authorizer_uri", "is required for authorizer_type REQUEST")
             }
             (AuthorizerType::Request, Some(uri), None) => {
-                self.request(place, uri, variables).map(Validated::Request)
+                self.request(place, uri, variables, context.calls).map(Validated::Request)
             }
             (AuthorizerType::Jwt, Some(_), _) => {
                 fault("authorizer_uri", "is only valid with authorizer_type REQUEST: remove it")
@@ -138,6 +139,7 @@ impl RawAuthorizer {
         place: &str,
         written: &str,
         variables: &BTreeMap<String, String>,
+        limits: ConcurrencyLimits,
     ) -> Result<AuthorizerSettings, Fault> {
         let of_tokens = self.close_when_token_expires.map(|_| "close_when_token_expires");
         let of_tokens = of_tokens.or(self.kept_claims.as_ref().map(|_| "kept_claims"));
@@ -153,7 +155,7 @@ impl RawAuthorizer {
             None => AuthorizerTarget::Http(http_uri(&uri).map_err(fault)?),
         };
         let timeout = timeout(place, self.timeout_in_millis.as_ref())?;
-        Ok(AuthorizerSettings { target, timeout, identity_sources: self.sources(place)? })
+        Ok(AuthorizerSettings { target, timeout, limits, identity_sources: self.sources(place)? })
     }
 
     fn jwt(

@@ -155,7 +155,7 @@ pub(super) struct RawIntegration {
     /// Timeout of a call: at least 50, or `none`.
     #[schemars(extend("default" = TIMEOUT_DEFAULT.as_millis()))]
     timeout_in_millis: Option<Limit<Millis>>,
-    /// Maximum number of calls in progress from one node.
+    /// Maximum number of calls in progress from one node. The default [grows with the node](operating.md#large-nodes).
     #[schemars(extend("default" = CONCURRENCY_DEFAULT))]
     concurrency_max: Option<usize>,
     /// Maximum number of queued calls. Further ones are rejected. Default: `concurrency_max`.
@@ -311,6 +311,7 @@ impl RawIntegration {
         place: &str,
         variables: &BTreeMap<String, String>,
         mapping: &Arc<CustomMapping>,
+        default: ConcurrencyLimits,
     ) -> Result<IntegrationSettings, Fault> {
         let parameters = mapping.request.parameters.clone();
         let custom = |backend| IntegrationKind::Custom { backend, mapping: mapping.clone() };
@@ -357,7 +358,7 @@ impl RawIntegration {
         Ok(IntegrationSettings {
             kind,
             timeout: timeout(place, self.timeout_in_millis.as_ref())?,
-            limits: self.limits(place)?,
+            limits: self.limits(place, default)?,
         })
     }
 
@@ -513,16 +514,16 @@ impl RawIntegration {
         }
     }
 
-    fn limits(&self, place: &str) -> Result<ConcurrencyLimits, Fault> {
+    fn limits(&self, place: &str, default: ConcurrencyLimits) -> Result<ConcurrencyLimits, Fault> {
         if self.concurrency_max == Some(0) {
             return Err(Fault::new(format!("{place}.concurrency_max"), "must be at least 1"));
         }
-        let concurrency_max = self.concurrency_max.unwrap_or(CONCURRENCY_DEFAULT);
+        let concurrency_max = self.concurrency_max.unwrap_or(default.concurrency_max);
         let queue_timeout = self.queue_timeout_in_millis;
         Ok(ConcurrencyLimits {
             concurrency_max,
             queue_max: self.queue_max.unwrap_or(concurrency_max),
-            queue_timeout: queue_timeout.map_or(QUEUE_TIMEOUT_DEFAULT, |timeout| timeout.0),
+            queue_timeout: queue_timeout.map_or(default.queue_timeout, |timeout| timeout.0),
         })
     }
 }

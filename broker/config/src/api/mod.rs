@@ -121,6 +121,8 @@ pub enum BinaryMessages {
 pub(super) struct ParseContext<'a> {
     /// The folder of the definition's file. Paths are relative to it.
     pub(super) folder: &'a Path,
+    /// The default limits of integrations and authorizers.
+    pub(super) calls: ConcurrencyLimits,
     /// Collects the errors and warnings of this API.
     pub(super) findings: Scope<'a>,
 }
@@ -383,7 +385,8 @@ impl RawStage {
         }
         let integrations = api.integrations.iter().filter_map(|(id, integration)| {
             let place = format!("integrations.{id}");
-            let settings = integration.validate(&place, variables, mappings.get(id)?);
+            let settings =
+                integration.validate(&place, variables, mappings.get(id)?, context.calls);
             Some((id.clone(), findings.accept(settings)?))
         });
         let accepts = (NO_INTEGRATION.into(), IntegrationSettings::accepting());

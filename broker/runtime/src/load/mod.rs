@@ -1,13 +1,12 @@
 //! How busy this node is. The control plane measures it, so that it also notices a data plane that does nothing any more.
 
-mod cgroup;
 pub mod grid;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use cgroup::MemoryLimits;
+use posthorn_base::cgroup::MemoryLimits;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 use tracing::{error, info, warn};

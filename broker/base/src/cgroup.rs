@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// Version 1 shows a number near `i64::MAX` if there is no limit.
 const LIMIT_MAX: u64 = 1 << 60;
 
-pub(super) struct MemoryLimits(Vec<(PathBuf, &'static Names)>);
+pub struct MemoryLimits(Vec<(PathBuf, &'static Names)>);
 
 struct Names {
     limit: &'static str,
@@ -24,7 +24,7 @@ const VERSION_2: Names =
     Names { limit: "memory.max", usage: "memory.current", cache: ["active_file", "inactive_file"] };
 
 impl MemoryLimits {
-    pub(super) fn find() -> MemoryLimits {
+    pub fn find() -> MemoryLimits {
         let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
         MemoryLimits::below(Path::new("/sys/fs/cgroup"), &groups)
     }
@@ -47,7 +47,15 @@ impl MemoryLimits {
         MemoryLimits(limited)
     }
 
-    pub(super) fn are_used_above(&self, percent: u64) -> bool {
+    /// The lowest of the limits and the machine's memory. `None` if the system shows neither.
+    pub fn bytes_max(&self) -> Option<u64> {
+        let info = read_to_string("/proc/meminfo").unwrap_or_default();
+        let kib = info.split_whitespace().skip_while(|word| *word != "MemTotal:").nth(1);
+        let machine = kib.and_then(|kib| kib.parse().ok()).map(|kib: u64| kib * 1024);
+        self.0.iter().filter_map(|(folder, names)| number(folder, names.limit)).chain(machine).min()
+    }
+
+    pub fn are_used_above(&self, percent: u64) -> bool {
         self.0.iter().any(|(folder, names)| is_used_above(folder, names, percent) == Some(true))
     }
 }
@@ -83,6 +91,7 @@ mod tests {
             write("memory.stat", &format!("sock 300\n{active} 100\n{inactive} 90\n"));
             let limits = MemoryLimits::below(root.path(), groups);
             assert!(limits.are_used_above(79) && !limits.are_used_above(80), "{groups}");
+            assert_eq!(limits.bytes_max(), Some(1000));
             write(limit, "max\n");
             assert!(!limits.are_used_above(1), "{groups}");
         }
