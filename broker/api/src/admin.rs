@@ -67,7 +67,7 @@ impl Admin {
     ) {
         let Admin { router, metrics } = self;
         let http =
-            HttpListener::new("the admin listener", router, None, sockets_max, None, metrics);
+            HttpListener::new("the admin listener", router, None, None, sockets_max, None, metrics);
         http.serve(listener, stop).await;
     }
 }

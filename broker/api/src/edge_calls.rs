@@ -35,7 +35,7 @@ use tonic::codegen::Service as _;
 use tracing::{debug, warn};
 
 use crate::hosts::{self, Hosts};
-use crate::hubs;
+use crate::hubs::{self, Hubs};
 use crate::listener::{Remote, Socket, without_needless_length};
 use crate::management::{self, Management};
 use crate::slot::PreAuthPermit;
@@ -76,7 +76,7 @@ impl EdgeCalls {
         let management = Management::new(api, gateway.clone(), callers.clone(), admitted);
         let router =
             Router::new().fallback(any(management::handle).with_state(Arc::new(management)));
-        let router = router.merge(hubs::router(api, gateway.clone(), callers.clone()));
+        let router = router.merge(hubs::router(Hubs::new(api, gateway.clone(), callers.clone())));
         let router = match admitted {
             ApiCallers::Nobody => return None,
             ApiCallers::Principals => router,

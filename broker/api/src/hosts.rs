@@ -33,20 +33,25 @@ pub(super) struct Hosts {
 /// Rejects requests with a foreign host name if no credential is needed.
 pub(super) async fn check(State(hosts): State<Hosts>, request: Request, next: Next) -> Response {
     let (head, body) = request.into_parts();
-    let Hosts { callers, gateway, listen } = hosts;
-    let host = host_of(&head);
-    let is_foreign = || !host.is_empty() && !gateway.stages().is_own_host(host);
-    if listen.is_loopback() && callers.known().anyone().is_some() && is_foreign() {
-        return match is_grpc(&head.headers) {
+    match hosts.refusal(&head) {
+        Some(refusal) => refusal,
+        None => next.run(Request::from_parts(head, body)).await,
+    }
+}
+
+impl Hosts {
+    pub(super) fn refusal(&self, head: &Parts) -> Option<Response> {
+        let is_open = self.listen.is_loopback() && self.callers.known().anyone().is_some();
+        let is_foreign = |host: &str| !host.is_empty() && !self.gateway.stages().is_own_host(host);
+        (is_open && is_foreign(host_of(head))).then(|| match is_grpc(&head.headers) {
             true => Status::permission_denied(REFUSAL).into_http(),
             false => {
                 let json = [(header::CONTENT_TYPE, "application/json")];
                 let body = json!({ "message": REFUSAL }).to_string();
                 (StatusCode::FORBIDDEN, json, body).into_response()
             }
-        };
+        })
     }
-    next.run(Request::from_parts(head, body)).await
 }
 
 /// The host that a request names, which HTTP/2 puts in the URI. Empty if there is none; browsers

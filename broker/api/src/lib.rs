@@ -22,6 +22,7 @@ mod listing;
 mod management;
 mod publish;
 mod request_streams;
+mod shortcut;
 mod slot;
 mod tail;
 mod target;
@@ -62,10 +63,12 @@ use crate::console::Endpoints;
 pub use crate::edge_calls::EdgeCalls;
 use crate::groups::Groups;
 use crate::hosts::Hosts;
+use crate::hubs::Hubs;
 use crate::listener::HttpListener;
 pub use crate::listener::Remote;
 use crate::management::Management;
 use crate::management::is_for_connections;
+use crate::shortcut::Shortcut;
 
 /// Maximum size of requests by operators and for reflection, which contain only names and numbers.
 const OTHER_REQUEST_BYTES_MAX: usize = 16 * 1024;
@@ -87,6 +90,7 @@ pub fn is_for_api(path: &str) -> bool {
 /// The server of the API.
 pub struct Api {
     router: Router,
+    shortcut: Arc<Shortcut>,
     /// The gRPC services alone.
     services: Router,
     tls: Option<Arc<ServerTls>>,
@@ -108,17 +112,18 @@ impl Api {
             Management::new(settings, gateway.clone(), callers.clone(), ApiCallers::Anyone);
         let listen = settings.listen.ip();
         let hosts = Hosts { callers: callers.clone(), gateway: gateway.clone(), listen };
-        let hubs = hubs::router(settings, gateway.clone(), callers.clone());
+        let hubs = Hubs::new(settings, gateway.clone(), callers.clone());
+        let shortcut = Arc::new(Shortcut { hosts, hubs, management: Arc::new(management) });
         let services = services(settings, gateway.clone(), operator)
             .route_layer(from_fn_with_state(callers, authentication::authenticate));
         let router = services
             .clone()
             .merge(health)
-            .merge(hubs)
-            .fallback(any(management::handle).with_state(Arc::new(management)))
-            .layer(from_fn_with_state(hosts, hosts::check));
+            .merge(hubs::router(shortcut.hubs.clone()))
+            .fallback(any(management::handle).with_state(shortcut.management.clone()))
+            .layer(from_fn_with_state(shortcut.hosts.clone(), hosts::check));
         let age_max = settings.grpc_connection_age_max_s.0.map(|seconds| seconds.0);
-        Api { router, services, tls, age_max, gateway, reporter }
+        Api { router, shortcut, services, tls, age_max, gateway, reporter }
     }
 
     /// The console for the admin listener, if it is enabled. `edge` is the address that clients connect to.
@@ -143,9 +148,17 @@ impl Api {
         sockets_max: usize,
         stop: impl Future<Output = ()>,
     ) {
-        let Api { router, services: _, tls, age_max, gateway, reporter } = self;
+        let Api { router, shortcut, services: _, tls, age_max, gateway, reporter } = self;
         let metrics = gateway.metrics().api.clone();
-        let callers = HttpListener::new("the API", router, tls, sockets_max, age_max, metrics);
+        let callers = HttpListener::new(
+            "the API",
+            router,
+            Some(shortcut),
+            tls,
+            sockets_max,
+            age_max,
+            metrics,
+        );
         tokio::select! {
             () = callers.serve(listener, stop) => (),
             () = report_health(reporter, gateway) => (),

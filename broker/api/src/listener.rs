@@ -14,9 +14,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, Version, header};
 use axum::response::{IntoResponse as _, Response};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -40,6 +43,7 @@ use tonic::codegen::Service as _;
 use tracing::{debug, info};
 
 use crate::grpc_status::is_grpc;
+use crate::shortcut::Shortcut;
 use crate::slot::{SharedSlots, Slot};
 use crate::turns::{RESETS_MAX, Turns};
 
@@ -82,6 +86,7 @@ pub(super) struct HttpListener {
     name: &'static str,
     builder: Builder<OnCurrent>,
     router: Router,
+    shortcut: Option<Arc<Shortcut>>,
     tls: Option<Arc<ServerTls>>,
     /// The age at which gRPC's libraries are asked to replace a connection.
     age_max: Option<Duration>,
@@ -92,6 +97,14 @@ pub(super) struct HttpListener {
     metrics: ListenerMetrics,
     tasks: TaskTracker,
     ending: CancellationToken,
+}
+
+/// Why the listener closes a connection.
+enum End {
+    NoPreface,
+    Shutdown,
+    Aged,
+    Unauthenticated,
 }
 
 /// A connection, with or without TLS.
@@ -118,6 +131,7 @@ impl HttpListener {
     pub(super) fn new(
         name: &'static str,
         router: Router,
+        shortcut: Option<Arc<Shortcut>>,
         tls: Option<Arc<ServerTls>>,
         sockets_max: usize,
         age_max: Option<Duration>,
@@ -130,6 +144,7 @@ impl HttpListener {
             name,
             builder: builder(),
             router,
+            shortcut,
             tls,
             age_max,
             slots: Arc::new(Mutex::new(Slots::new(slots_max))),
@@ -204,15 +219,19 @@ impl HttpListener {
     /// Serves one connection until either side closes it.
     async fn converse(&self, stream: TcpStream, remote: Remote, slot: Arc<Slot>) {
         let Some((stream, certified)) = self.secure(stream).await else { return };
-        let (router, of_requests) = (self.router.clone(), slot.clone());
-        let service = service_fn(move |mut request: Request<Incoming>| {
-            let mut router = router.clone();
+        let (router, shortcut, of_requests) =
+            (self.router.clone(), self.shortcut.clone(), slot.clone());
+        let service = service_fn(move |request: Request<Incoming>| {
+            let mut request = request.map(Body::new);
             request.extensions_mut().insert(remote);
             request.extensions_mut().insert(of_requests.clone());
             if let Some(certified) = &certified {
                 request.extensions_mut().insert(certified.clone());
             }
-            async move { router.call(request).await.map(without_needless_length) }
+            match shortcut.as_ref().filter(|_| Shortcut::takes(&request)) {
+                Some(shortcut) => shortcut.clone().answer(request).map(Ok).boxed(),
+                None => router.clone().call(request).map_ok(without_needless_length).boxed(),
+            }
         });
         let received = Arc::new(AtomicUsize::new(0));
         let counter = received.clone();
@@ -222,28 +241,40 @@ impl HttpListener {
         let turns = Turns::default();
         let io = TokioIo::new(turns.limit(InspectReader::new(stream, count)));
         let mut connection = std::pin::pin!(self.builder.serve_connection(io, service));
+        // The set polls the timers only when one of them wakes it, instead of with each request.
+        let mut end = FuturesUnordered::from_iter([self.end(&slot, &received)]);
         let ended = tokio::select! {
             ended = turns.run(connection.as_mut()) => ended,
-            () = preface_missing(&received) => Err("the first bytes did not arrive in time".into()),
-            () = self.ending.cancelled() => {
+            Some(end) = end.next() => {
                 connection.as_mut().graceful_shutdown();
-                turns.run(connection.as_mut()).await
-            }
-            () = slot.aged(self.age_max) => {
-                connection.as_mut().graceful_shutdown();
-                let ended = turns.run(connection.as_mut()).await;
-                // A closed socket would answer the caller's next frame with a reset, which may overtake the last responses.
-                self.ending.run_until_cancelled(tokio::time::sleep(CLOSE_TIMEOUT)).await;
-                ended
-            }
-            () = slot.expired(UNAUTHENTICATED_MAX) => {
-                self.metrics.refused.at(ConnectionRefused::Unauthenticated).increment(1);
-                connection.as_mut().graceful_shutdown();
-                tokio::time::timeout(CLOSE_TIMEOUT, turns.run(connection.as_mut())).await.unwrap_or(Ok(()))
+                let rest = turns.run(connection.as_mut());
+                match end {
+                    End::NoPreface => Err("the first bytes did not arrive in time".into()),
+                    End::Shutdown => rest.await,
+                    End::Aged => {
+                        let ended = rest.await;
+                        // A closed socket would answer the caller's next frame with a reset, which may overtake the last responses.
+                        self.ending.run_until_cancelled(tokio::time::sleep(CLOSE_TIMEOUT)).await;
+                        ended
+                    }
+                    End::Unauthenticated => {
+                        self.metrics.refused.at(ConnectionRefused::Unauthenticated).increment(1);
+                        tokio::time::timeout(CLOSE_TIMEOUT, rest).await.unwrap_or(Ok(()))
+                    }
+                }
             }
         };
         if let Err(error) = ended {
             debug!(error, "a connection to {} failed", self.name);
+        }
+    }
+
+    async fn end(&self, slot: &Slot, received: &AtomicUsize) -> End {
+        tokio::select! {
+            () = preface_missing(received) => End::NoPreface,
+            () = self.ending.cancelled() => End::Shutdown,
+            () = slot.aged(self.age_max) => End::Aged,
+            () = slot.expired(UNAUTHENTICATED_MAX) => End::Unauthenticated,
         }
     }
 

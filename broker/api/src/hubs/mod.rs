@@ -64,7 +64,7 @@ const GROUPS_MAX: usize = 1000;
 const MINUTES_MAX: u64 = 365 * 24 * 60;
 const VERSIONS: [&str; 5] = ["2021-10-01", "2022-11-01", "2023-07-01", "2024-01-01", "2024-12-01"];
 
-struct Hubs {
+pub(super) struct Hubs {
     gateway: Arc<Gateway>,
     callers: Arc<Callers>,
     payload_bytes_max: usize,
@@ -78,20 +78,19 @@ struct GroupChange {
     filter: Option<String>,
 }
 
-pub(super) fn router(
-    settings: &ApiSettings,
-    gateway: Arc<Gateway>,
-    callers: Arc<Callers>,
-) -> Router {
-    let payload_bytes_max = settings.hub_payload_bytes_max() as usize;
-    let timeout = settings.post_timeout_ms.0;
-    let hubs = Arc::new(Hubs { gateway, callers, payload_bytes_max, timeout });
+pub(super) fn router(hubs: Arc<Hubs>) -> Router {
     Router::new()
         .route("/api/health", head(async || StatusCode::OK))
         .route(ROUTE, any(handle).with_state(hubs))
 }
 
-async fn handle(State(hubs): State<Arc<Hubs>>, request: Request) -> Response {
+/// Whether a path matches [`ROUTE`].
+pub(super) fn is_route(path: &str) -> bool {
+    let parts = path.strip_prefix("/api/hubs/").and_then(|rest| rest.split_once('/'));
+    parts.is_some_and(|(hub, operation)| !hub.is_empty() && !operation.is_empty())
+}
+
+pub(super) async fn handle(State(hubs): State<Arc<Hubs>>, request: Request) -> Response {
     match hubs.answer(request).await {
         Ok(response) => response,
         Err(refusal) => refusal.into_response(),
@@ -99,6 +98,15 @@ async fn handle(State(hubs): State<Arc<Hubs>>, request: Request) -> Response {
 }
 
 impl Hubs {
+    pub(super) fn new(
+        settings: &ApiSettings,
+        gateway: Arc<Gateway>,
+        callers: Arc<Callers>,
+    ) -> Arc<Hubs> {
+        let payload_bytes_max = settings.hub_payload_bytes_max() as usize;
+        Arc::new(Hubs { gateway, callers, payload_bytes_max, timeout: settings.post_timeout_ms.0 })
+    }
+
     async fn answer(&self, request: Request) -> Result<Response, Refusal> {
         let (head, body) = request.into_parts();
         let stages = self.gateway.stages();

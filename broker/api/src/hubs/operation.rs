@@ -47,8 +47,8 @@ impl Who {
 
 /// Returns the hub and the operation. Each segment of the path is decoded once.
 pub(super) fn parse(method: &Method, path: &str) -> Result<(String, Operation), Refusal> {
-    let decode = |segment: &str| percent_decode_str(segment).decode_utf8().map(Into::into);
-    let segments: Result<Vec<String>, _> = path.split('/').skip(3).map(decode).collect();
+    let decode = |segment| percent_decode_str(segment).decode_utf8();
+    let segments: Result<Vec<_>, _> = path.split('/').skip(3).map(decode).collect();
     let segments = segments.map_err(|_| Refusal::bad("the path is not UTF-8"))?;
     let segments: Vec<_> = segments.iter().map(|segment| &**segment).collect();
     let [hub, rest @ ..] = &*segments else { return Err(Refusal::NoSuchOperation) };

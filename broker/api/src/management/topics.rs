@@ -73,8 +73,10 @@ impl Management {
                 let reached = if is_bounded { reached } else { reached.and_then(Reached::whole) };
                 let Reached { accepted, rejected, nodes_unknown, position, .. } =
                     reached.map_err(ApiError::from)?;
-                let reached = json!({ "accepted": accepted, "rejected": rejected, "unknownNodes": nodes_unknown, "position": position });
-                Ok(Done::Json(reached.to_string()))
+                let position = json!(position);
+                Ok(Done::Json(format!(
+                    r#"{{"accepted":{accepted},"rejected":{rejected},"unknownNodes":{nodes_unknown},"position":{position}}}"#
+                )))
             }
             (&Method::GET, true) => {
                 let last = parameter(&query, "last", "last: must be a number")?.map(Start::Last);
@@ -127,7 +129,7 @@ fn change_of(
 
 fn publish_of(head: &Parts, query: &Fields<'_>, body: Bytes) -> Result<PublishRequest, ApiError> {
     let text = |name| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let kind = text(header::CONTENT_TYPE.as_str()).unwrap_or_default().to_ascii_lowercase();
+    let kind = text(header::CONTENT_TYPE).unwrap_or_default().to_ascii_lowercase();
     let payload = match (kind.split(';').next().unwrap_or_default().trim(), str::from_utf8(&body)) {
         ("application/json", Ok(json)) => Payload::Json(json.to_owned()),
         ("application/json" | "text/plain", Err(_)) => {

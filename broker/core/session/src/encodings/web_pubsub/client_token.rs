@@ -152,16 +152,18 @@ fn is_url_of(url: &str, prefix: &str, path: &str) -> bool {
         ["http", "https", "ws", "wss"].iter().any(|known| known.eq_ignore_ascii_case(scheme));
     let location = rest.split(['?', '#']).next().unwrap_or_default();
     let own = location.split_once('/').map_or("", |(_, path)| path);
-    let own: Vec<_> = segments(own).collect();
-    let prefix: Vec<_> = segments(prefix).collect();
-    let without_case = prefix.len() + WITHOUT_CASE;
-    let wanted: Vec<_> = prefix.into_iter().chain(segments(path)).collect();
+    let (mut own, without_case) = (segments(own), segments(prefix).count() + WITHOUT_CASE);
     let lower = |byte: u8| byte.to_ascii_lowercase();
-    let is_same = |(index, (one, other)): (usize, (&&str, &&str))| {
+    let is_same = |index, one, other| {
         let (one, other) = (percent_decode_str(one), percent_decode_str(other));
         if index < without_case { one.map(lower).eq(other.map(lower)) } else { one.eq(other) }
     };
-    is_known && own.len() == wanted.len() && own.iter().zip(&wanted).enumerate().all(is_same)
+    let mut wanted = segments(prefix).chain(segments(path)).enumerate();
+    is_known
+        && wanted.all(|(index, one)| {
+            own.next().is_some_and(|other| one == other || is_same(index, one, other))
+        })
+        && own.next().is_none()
 }
 
 fn segments(path: &str) -> impl Iterator<Item = &str> {
