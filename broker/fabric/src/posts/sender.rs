@@ -6,6 +6,7 @@
 //!      +------------ failed ------------+-------- lost ---------+
 //! ```
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use posthorn_proto::cluster::v1::{LaneAttach, LaneAttached};
 use posthorn_runtime::telemetry::Direction;
 use posthorn_types::ids::NodeId;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::super::common::Common;
 use super::super::idle_links::InUse;
@@ -146,10 +147,11 @@ impl LaneTask {
     }
 
     pub(super) async fn run(mut self) {
+        let mut timer = pin!(sleep_until(Instant::now()));
         loop {
             // Let other tasks run, even if the streams are always ready.
             take_turns().await;
-            let event = self.next_event().await;
+            let event = self.next_event(timer.as_mut()).await;
             if matches!(event, Event::Closed) {
                 break;
             }
@@ -160,8 +162,12 @@ impl LaneTask {
         self.settle();
     }
 
-    async fn next_event(&mut self) -> Event {
+    async fn next_event(&mut self, mut timer: Pin<&mut Sleep>) -> Event {
         let timeout = self.timeout();
+        // Each answer postpones the timeout. A timer that is early does no harm, and setting it takes a lock of the runtime.
+        if let Some(at) = timeout.filter(|at| timer.is_elapsed() || *at < timer.deadline()) {
+            timer.as_mut().reset(at);
+        }
         tokio::select! {
             count = self.inbox.posted.recv_many(&mut self.posted, POSTED_MAX) => match count {
                 0 => Event::Closed,
@@ -169,9 +175,7 @@ impl LaneTask {
             },
             Ok(()) = self.inbox.current.changed() => Event::GivenUp,
             event = self.attachment.event() => event,
-            () = sleep_until(timeout.unwrap_or_else(Instant::now)), if timeout.is_some() => {
-                Event::TimedOut
-            }
+            () = timer, if timeout.is_some() => Event::TimedOut,
         }
     }
 
