@@ -22,7 +22,7 @@ use posthorn_types::ids::{DiskId, NodeRun};
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::history::{Gap, HistoryError, Position, Retention, Start};
 use posthorn_types::message::outcome::{DeliverError, Outcome, Reached};
-use posthorn_types::message::topic::Topic;
+use posthorn_types::message::topic::{Topic, TopicId};
 use posthorn_types::sync::Mutex;
 
 use crate::delivery::history::placement::Candidates;
@@ -55,7 +55,7 @@ pub struct HistoryClient<H: Host> {
 
 /// The messages that wait, by topic. A topic is here while it has a sender.
 #[derive(Default)]
-struct Appends(Mutex<BTreeMap<Topic, Queue>>);
+struct Appends(Mutex<BTreeMap<(TopicId, Topic), Queue>>);
 
 #[derive(Default)]
 struct Queue {
@@ -105,8 +105,8 @@ impl<H: Host> HistoryClient<H> {
         if body.len() > MESSAGE_BYTES_MAX {
             return then(Err(DeliverError::History(HistoryError::TooLarge)));
         }
-        let mut topics = self.appends.0.lock();
-        let is_busy = match topics.get(topic) {
+        let (place, mut topics) = (key_of(topic), self.appends.0.lock());
+        let is_busy = match topics.get(&place) {
             Some(queue) => queue.waiting.len() >= WAITING_MAX || queue.bytes >= WAITING_BYTES_MAX,
             None => topics.len() >= WAITING_MAX,
         };
@@ -114,8 +114,7 @@ impl<H: Host> HistoryClient<H> {
             drop(topics);
             return then(Err(DeliverError::BUSY));
         }
-        let (is_first, queue) =
-            (!topics.contains_key(topic), topics.entry(topic.clone()).or_default());
+        let (is_first, queue) = (!topics.contains_key(&place), topics.entry(place).or_default());
         let key = post.idempotency_key.map_or_else(|| self.unique(run), |key| key.within(0));
         queue.bytes += body.len();
         let entry = Entry { key, body: Some(body), age_s: 0 };
@@ -128,7 +127,7 @@ impl<H: Host> HistoryClient<H> {
 
     /// Whether several batches of this node wait for the topic's primary. Senders that can wait should do so.
     pub fn is_behind(&self, topic: &Topic) -> bool {
-        self.appends.0.lock().get(topic).is_some_and(|queue| {
+        self.appends.0.lock().get(&key_of(topic)).is_some_and(|queue| {
             queue.waiting.len() >= 4 * BATCH_MESSAGES_MAX || queue.bytes >= 4 * BATCH_BYTES_MAX
         })
     }
@@ -305,7 +304,8 @@ impl Appends {
     /// The next batch, and the messages that are too late. After an empty batch, the next message starts another sender.
     fn take(&self, topic: &Topic, now: Instant) -> (Vec<Append>, Vec<Append>) {
         let (mut topics, mut batch, mut late) = (self.0.lock(), Vec::new(), Vec::new());
-        let Some(queue) = topics.get_mut(topic) else { return (batch, late) };
+        let key = key_of(topic);
+        let Some(queue) = topics.get_mut(&key) else { return (batch, late) };
         let mut bytes = 0;
         while batch.len() < BATCH_MESSAGES_MAX
             && bytes < BATCH_BYTES_MAX
@@ -320,14 +320,14 @@ impl Appends {
             }
         }
         if batch.is_empty() {
-            topics.remove(topic);
+            topics.remove(&key);
         }
         (batch, late)
     }
 
     fn put_back(&self, topic: &Topic, batch: Vec<Append>, may_have_arrived: bool) {
         let mut topics = self.0.lock();
-        let queue = topics.entry(topic.clone()).or_default();
+        let queue = topics.entry(key_of(topic)).or_default();
         for mut append in batch.into_iter().rev() {
             append.may_have_arrived |= may_have_arrived;
             queue.bytes += append.bytes();
@@ -340,6 +340,11 @@ impl Append {
     fn bytes(&self) -> usize {
         self.entry.body.as_ref().map_or(0, bytes::Bytes::len)
     }
+}
+
+/// The ID comes first, because comparing it is faster than comparing three names.
+fn key_of(topic: &Topic) -> (TopicId, Topic) {
+    (topic.id(), topic.clone())
 }
 
 fn total(position: Position, appended: &Appended) -> Total {

@@ -48,7 +48,10 @@ impl<H: Host> Partitions<H> {
             }
             let is_full = self.is_over_budget();
             let is_read = call.entries.is_empty();
-            if !partition.store.has(&topic) && (is_full || is_read && !self.admits_empty(&topic)) {
+            if (is_full || is_read)
+                && !partition.store.has(&topic)
+                && (is_full || !self.admits_empty(&topic))
+            {
                 return Some((then, Verdict::Full));
             }
             let (reply, part) = partition.store.with(&topic, |history| {
