@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 pub struct Draining {
     begun: CancellationToken,
     ends_cluster: CancellationToken,
+    closing: CancellationToken,
     leaving: CancellationToken,
     progress: watch::Sender<Option<Progress>>,
 }
@@ -25,8 +26,8 @@ pub struct Progress {
 
 impl Default for Draining {
     fn default() -> Draining {
-        let [begun, ends_cluster, leaving] = [(); 3].map(|()| CancellationToken::new());
-        Draining { begun, ends_cluster, leaving, progress: watch::Sender::new(None) }
+        let [begun, ends_cluster, closing, leaving] = [(); 4].map(|()| CancellationToken::new());
+        Draining { begun, ends_cluster, closing, leaving, progress: watch::Sender::new(None) }
     }
 }
 
@@ -64,6 +65,11 @@ impl Draining {
         self.progress.subscribe()
     }
 
+    /// Returns once this node has begun to close its clients.
+    pub async fn closing(&self) {
+        self.closing.cancelled().await;
+    }
+
     /// Returns once this node has stopped serving.
     pub async fn leaving(&self) {
         self.leaving.cancelled().await;
@@ -74,5 +80,8 @@ impl Draining {
             self.leaving.cancel();
         }
         self.progress.send_if_modified(|reported| reported.replace(progress) != Some(progress));
+        if progress.phase >= Phase::Closing {
+            self.closing.cancel();
+        }
     }
 }

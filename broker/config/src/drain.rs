@@ -21,7 +21,7 @@ pub struct DrainSettings {
     pub grace_s: Pause,
     /// Time over which clients are closed, so that they do not all reconnect to other nodes at once. Each
     /// second, the node closes at most an equal share of them, or ten if that is more.
-    /// Default: one second for each 5,000 connections that the node has, at least 30 and at most 200.
+    /// Default: one second for each 5,000 connections or copies that the node has, at least 30 and at most 200.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window_s: Option<Pause>,
     /// Status code of the Close frames: 1000 to 1003, 1007 to 1014, or 3000 to 4999.

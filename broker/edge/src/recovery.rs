@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use posthorn_auth::scope::Scope;
-use posthorn_cluster::drain::Phase;
 use posthorn_engine::delivery::{ConnectionHandle, later};
 use posthorn_engine::gateway::returning::Whereabouts;
 use posthorn_engine::sessions::recovery::Released;
@@ -48,6 +47,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 const REFUSAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum time for a peer to send the header of a relayed client.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A drain spreads the ends of its relays over this time for each of its own connections, like its default window.
+const CUT_INTERVAL: Duration = Duration::from_micros(200);
 /// Buffer for each direction of a relayed client.
 const RELAY_BYTES: usize = 4096;
 
@@ -310,7 +311,11 @@ where
     let gateway = edge.gateway.clone();
     Box::pin(async move {
         let _held = (permits, GaugeGuard::new(&gateway.metrics().edge.relayed));
-        let mut drain = gateway.draining().watch();
+        let drained = async {
+            gateway.draining().closing().await;
+            let turn = getrandom::u32().unwrap_or_default() % (gateway.connections() as u32 + 1);
+            tokio::time::sleep(CUT_INTERVAL * turn).await;
+        };
         let ended = Notify::new();
         let mut owner = InspectReader::new(owner, |read: &[u8]| {
             if read.is_empty() {
@@ -326,14 +331,12 @@ where
             copied.await.ok()
         };
         tokio::select! {
-            _ = copied => (),
-            // A client that the owner has rejected must not keep its place.
-            () = async { ended.notified().await; tokio::time::sleep(REFUSAL_MAX).await } => (),
-            // The client returns through another node.
-            _ = drain.wait_for(|progress| {
-                progress.is_some_and(|progress| progress.phase >= Phase::Closing)
-            }) => (),
-        }
+                    _ = copied => (),
+                    // A client that the owner has rejected must not keep its place.
+                    () = async { ended.notified().await; tokio::time::sleep(REFUSAL_MAX).await } => (),
+                    // The client returns through another node.
+        () = drained => (),
+                }
     })
 }
 

@@ -82,18 +82,14 @@ impl<'a> Shell<'a> {
         let Config { drain, edge, .. } = self.config;
         Pace {
             grace: drain.grace_s.0,
-            window: drain.window(self.gateway.connections()),
+            window: drain.window(self.gateway.connections().max(self.gateway.copies())),
             straggling_max: edge.close_timeout_ms.0 + CLOSE_GRACE,
             settling_max: drain.disconnect_timeout_s.0,
         }
     }
 
     async fn lead_no_longer(&self) {
-        let mut progress = self.gateway.draining().watch();
-        let is_closing =
-            |reported: &Option<Progress>| reported.is_some_and(|p| p.phase >= Phase::Closing);
-        // The sender lives as long as the gateway.
-        let _ = progress.wait_for(is_closing).await;
+        self.gateway.draining().closing().await;
         self.consensus.lead_no_longer().await;
     }
 

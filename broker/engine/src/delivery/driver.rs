@@ -206,6 +206,7 @@ impl Host for Driver {
         self.consensus.lease().status()
     }
 
+    #[track_caller]
     fn directory<T>(&self, read: impl FnOnce(&Directory) -> T) -> T {
         self.consensus.replica().read(read)
     }

@@ -46,7 +46,7 @@ pub use crate::gateway::topics::Topics;
 use crate::web_pubsub::WebPubSub;
 
 /// Relayed clients that wait to be accepted. Further ones are disconnected, and try again.
-const RELAYED_MAX: usize = 1024;
+const RELAYED_MAX: usize = 16 * 1024;
 
 /// The components that the listeners call, and the state of the node as a whole. No component calls another one, or this type.
 pub struct Gateway {
