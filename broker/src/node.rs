@@ -275,11 +275,7 @@ impl Node {
         serving.cancel();
         finish(&calls, "API calls").await;
         if !gateway.draining().ends_cluster() {
-            consensus.leave().await;
-            let given_up = tokio::time::timeout(LINGER_MAX, fabric.given_up());
-            if failed.is_none() && given_up.await.is_err() {
-                warn!("some nodes may not know yet that this node has left");
-            }
+            leave(&consensus, &fabric, failed.as_ref()).await;
         }
         consensus.shut_down().await;
         all.cancel();
@@ -379,6 +375,13 @@ fn spawn(
 ) {
     let (stop, task) = (stop.clone(), probed(task));
     tasks.spawn(async move { stop.run_until_cancelled(task).await });
+}
+
+async fn leave(consensus: &Consensus, fabric: &Fabric, failed: Option<&Failure>) {
+    consensus.leave().await;
+    if failed.is_none() && tokio::time::timeout(LINGER_MAX, fabric.given_up()).await.is_err() {
+        warn!("some nodes may not know yet that this node has left");
+    }
 }
 
 async fn finish(tasks: &TaskTracker, what: &str) {

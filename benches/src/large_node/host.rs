@@ -64,7 +64,7 @@ pub async fn serve(path: &Path, shape: &str) -> Result<(), Box<dyn Error>> {
 pub fn with_sockets(shape: Shape, edges: [SocketAddr; 3]) -> io::Result<UnixStream> {
     let (near, far) = UnixStream::pair()?;
     follow_orders(far, shape, move |client, node| {
-        drop(tokio::spawn(over_socket(client, edges[node])))
+        drop(tokio::spawn(over_socket(client, edges[node])));
     })?;
     Ok(near)
 }

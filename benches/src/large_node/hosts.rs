@@ -137,10 +137,10 @@ fn listen(
     link::receive(stream, move |event| match event {
         Event::Opened { client, return_path } => dialer.lock().on_opened(host, client, return_path),
         Event::Ended { client, close_code, row } => {
-            dialer.lock().on_ended(host, client, close_code, row)
+            dialer.lock().on_ended(host, client, close_code, row);
         }
         Event::Started { ledger_address } => {
-            reported.send_modify(|own| own.ledger_address = ledger_address)
+            reported.send_modify(|own| own.ledger_address = ledger_address);
         }
         Event::Longest(longest) => reported.send_modify(|own| {
             own.longest = Arc::new(longest);

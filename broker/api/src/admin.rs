@@ -15,6 +15,7 @@ use posthorn_routing::auth::callers::Callers;
 use posthorn_runtime::telemetry::{Exporter, ListenerMetrics};
 use tokio::net::TcpListener;
 
+use crate::listener::Routes;
 use crate::listener::{HttpListener, log_refusal};
 
 /// The HTTP server for operators and Prometheus.
@@ -66,8 +67,9 @@ impl Admin {
         stop: impl Future<Output = ()>,
     ) {
         let Admin { router, metrics } = self;
+        let routes = Routes { router, shortcut: None };
         let http =
-            HttpListener::new("the admin listener", router, None, None, sockets_max, None, metrics);
+            HttpListener::new("the admin listener", routes, None, sockets_max, None, metrics);
         http.serve(listener, stop).await;
     }
 }

@@ -64,8 +64,8 @@ pub use crate::edge_calls::EdgeCalls;
 use crate::groups::Groups;
 use crate::hosts::Hosts;
 use crate::hubs::Hubs;
-use crate::listener::HttpListener;
 pub use crate::listener::Remote;
+use crate::listener::{HttpListener, Routes};
 use crate::management::Management;
 use crate::management::is_for_connections;
 use crate::shortcut::Shortcut;
@@ -150,15 +150,8 @@ impl Api {
     ) {
         let Api { router, shortcut, services: _, tls, age_max, gateway, reporter } = self;
         let metrics = gateway.metrics().api.clone();
-        let callers = HttpListener::new(
-            "the API",
-            router,
-            Some(shortcut),
-            tls,
-            sockets_max,
-            age_max,
-            metrics,
-        );
+        let routes = Routes { router, shortcut: Some(shortcut) };
+        let callers = HttpListener::new("the API", routes, tls, sockets_max, age_max, metrics);
         tokio::select! {
             () = callers.serve(listener, stop) => (),
             () = report_health(reporter, gateway) => (),

@@ -99,6 +99,11 @@ pub(super) struct HttpListener {
     ending: CancellationToken,
 }
 
+pub(super) struct Routes {
+    pub(super) router: Router,
+    pub(super) shortcut: Option<Arc<Shortcut>>,
+}
+
 /// Why the listener closes a connection.
 enum End {
     NoPreface,
@@ -130,8 +135,7 @@ impl HttpListener {
     /// `sockets_max` is the listener's share of the process's open files.
     pub(super) fn new(
         name: &'static str,
-        router: Router,
-        shortcut: Option<Arc<Shortcut>>,
+        Routes { router, shortcut }: Routes,
         tls: Option<Arc<ServerTls>>,
         sockets_max: usize,
         age_max: Option<Duration>,

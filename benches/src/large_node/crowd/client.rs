@@ -94,11 +94,11 @@ impl Client {
             _ if self.state == State::Closed => (),
             Piece::Response(head) if !head.starts_with(b"HTTP/1.1 101 ") => self.close(),
             Piece::Response(_) if self.crowd.shape.is_reliable => {
-                self.send(frames::TEXT, br#"{"type":"ping"}"#)
+                self.send(frames::TEXT, br#"{"type":"ping"}"#);
             }
             Piece::Response(_) => self.on_opened(None),
             Piece::Frame { opcode: frames::PING, beginning, .. } => {
-                self.send(frames::PONG, beginning)
+                self.send(frames::PONG, beginning);
             }
             Piece::Frame { opcode: frames::CLOSE, beginning, .. } => {
                 self.close_code = beginning.first_chunk().copied().map(u16::from_be_bytes);
@@ -106,10 +106,10 @@ impl Client {
                 self.close();
             }
             Piece::Frame { beginning, payload_bytes, .. } if self.crowd.shape.is_reliable => {
-                self.on_json(beginning, payload_bytes)
+                self.on_json(beginning, payload_bytes);
             }
             Piece::Frame { beginning, payload_bytes, .. } => {
-                self.on_broadcast(beginning, payload_bytes)
+                self.on_broadcast(beginning, payload_bytes);
             }
         }
     }

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use futures_util::FutureExt as _;
 use posthorn_chaos::hub_client::sequence_ack;
 use posthorn_chaos::raw::frame;
-use posthorn_types::connection::frames::{write_message, write_ping};
+use posthorn_types::connection::frames::{begin_message, write_ping};
 use posthorn_types::connection::message::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -89,7 +89,8 @@ fn broadcast(sequence_id: u32, number: u32, follows: u32) -> Vec<u8> {
 fn numbered(sequence_id: u32, data: &str) -> Vec<u8> {
     let message = Message::text(format!(r#"{{"sequenceId":{sequence_id},"data":"{data}"}}"#));
     let mut bytes = Vec::new();
-    write_message(&mut bytes, message.kind, false, &message.payload);
+    begin_message(&mut bytes, message.kind, false, message.payload.len());
+    bytes.extend(&message.payload);
     bytes
 }
 

@@ -167,7 +167,7 @@ impl<H: Host> Delivery<H> {
             }
             PeerRequest::Records(owner, records) => {
                 self.copies.on_records(owner, records.into_owned(), |refused| {
-                    then(PeerReply::Records(refused))
+                    then(PeerReply::Records(refused));
                 });
             }
             PeerRequest::Flush(from) => {

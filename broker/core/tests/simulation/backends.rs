@@ -53,13 +53,13 @@ pub(crate) struct Call {
 type Place = (ConnectionId, NodeRun, u64);
 
 #[derive(Debug, Clone)]
-enum Target {
+pub(crate) enum Target {
     One(ConnectionId),
     Many(Audience),
 }
 
 #[derive(Debug, Clone)]
-enum What {
+pub(crate) enum What {
     Send { progress: Progress, expires: bool, has_key: bool },
     Join(Arc<str>),
     Remove(Arc<str>),

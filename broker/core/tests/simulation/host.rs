@@ -209,7 +209,7 @@ impl Host for SimulatedHost {
             Event::Protected(is) => self.state(|state| state.protected += if is { 1 } else { -1 }),
             Event::Unprotected(count) => self.state(|state| state.unprotected = count),
             Event::CopiesLost { connections, .. } => {
-                self.state(|state| state.copies_lost += connections)
+                self.state(|state| state.copies_lost += connections);
             }
             _ => (),
         }

@@ -127,7 +127,7 @@ impl Online {
                 let is_reader = self.readers_of(topic);
                 let is_due = move |id, profile: &Profile| new.contains(&id) && is_reader(profile);
                 later(|then| {
-                    self.delivery.local.notify(topic, Notice::OnlineUnknown, is_due, then)
+                    self.delivery.local.notify(topic, Notice::OnlineUnknown, is_due, then);
                 })
                 .await;
             }

@@ -204,7 +204,7 @@ impl<H: Host> Partitions<H> {
             });
         };
         self.scan((0, None), BTreeSet::new(), shorten, move |this, larger| {
-            this.drop_oldest(larger, level)
+            this.drop_oldest(larger, level);
         });
     }
 

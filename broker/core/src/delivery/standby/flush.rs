@@ -54,7 +54,7 @@ impl<H: Host> Flushes<H> {
         let all = Tally::new(true, move |is_done| {
             let paced = this.local.paced.clone();
             this.local.rounds.when_applied(move |()| {
-                paced.for_each(callers.into_iter(), move |then| then(is_done))
+                paced.for_each(callers.into_iter(), move |then| then(is_done));
             });
             this.begin_round();
         });

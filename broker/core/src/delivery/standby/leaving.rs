@@ -60,7 +60,9 @@ impl<H: Host> Leaving<H> {
             match is_done(&reply) {
                 true => _ = this.asked.lock().insert(run, true),
                 false => {
-                    this.host.clone().after(RETRY_PAUSE, move || _ = this.asked.lock().remove(&run))
+                    this.host
+                        .clone()
+                        .after(RETRY_PAUSE, move || _ = this.asked.lock().remove(&run));
                 }
             }
         });

@@ -94,7 +94,7 @@ impl<H: Host> Repairs<H> {
             match self.standbys.used.lock().contains(&run) {
                 true => self.host.later(move || {
                     this.clone().move_copies(Some(run), move |()| {
-                        _ = this.state.lock().vacated.insert(run)
+                        _ = this.state.lock().vacated.insert(run);
                     });
                 }),
                 false => _ = self.state.lock().vacated.insert(run),

@@ -185,7 +185,7 @@ impl<H: Host> Watches<H> {
             }
             match feeds.pop() {
                 Some(feed) if self.is_needed(&feed) => {
-                    feed.probe(|since| since + SILENCE_MAX <= now)
+                    feed.probe(|since| since + SILENCE_MAX <= now);
                 }
                 Some(feed) => self.feeds().detach(&feed.topic, feed.run, feed.watcher),
                 None => return self.state.lock().is_reviewing = false,

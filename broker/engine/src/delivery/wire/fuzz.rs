@@ -37,7 +37,7 @@ pub fn message(input: &[u8]) {
             }
         }
         Ok((standby, PeerRequest::Records(owner, all))) => {
-            for Numbered { record, .. } in &all {
+            for Numbered { record, .. } in all.iter() {
                 if let Record::Message(message) = record {
                     numbered(&message.frame, message.number);
                 }
