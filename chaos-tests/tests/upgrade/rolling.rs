@@ -15,7 +15,6 @@ async fn event_streams_get_whole_histories_while_nodes_change_their_release() {
     roll::with_histories(LAST).await;
 }
 
-/// `.ci/run` also uses this test to build the release early.
 #[test]
 fn the_last_release_states_its_version() {
     let binary = LAST.launch().release.expect("a release has a binary");
