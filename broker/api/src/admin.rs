@@ -15,8 +15,7 @@ use posthorn_routing::auth::callers::Callers;
 use posthorn_runtime::telemetry::{Exporter, ListenerMetrics};
 use tokio::net::TcpListener;
 
-use crate::listener::Routes;
-use crate::listener::{HttpListener, log_refusal};
+use crate::listener::{HttpListener, Routes, log_refusal};
 
 /// The HTTP server for operators and Prometheus.
 pub struct Admin {

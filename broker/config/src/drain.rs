@@ -6,9 +6,11 @@ use std::time::Duration;
 use posthorn_types::connection::close::CloseFrame;
 use schemars::JsonSchema;
 use serde::de::{Deserializer, Error, Unexpected};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::values::Pause;
+
+const WINDOW_S_MIN: u64 = 30;
 
 /// Graceful shutdown, after SIGTERM or an operator's command. Set the termination timeout of your service
 /// manager to at least the sum of `grace_s`, `window_s`, `edge.close_timeout_ms`, `disconnect_timeout_s`
@@ -21,8 +23,8 @@ pub struct DrainSettings {
     pub grace_s: Pause,
     /// Time over which clients are closed, so that they do not all reconnect to other nodes at once. Each
     /// second, the node closes at most an equal share of them, or ten if that is more.
-    /// Default: one second for each 5,000 connections or copies that the node has, at least 30 and at most 200.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// If it is not set: one second for each 5,000 connections or copies that the node has, at least 30 and at most 200.
+    #[serde(serialize_with = "shortest_window")]
     pub window_s: Option<Pause>,
     /// Status code of the Close frames: 1000 to 1003, 1007 to 1014, or 3000 to 4999.
     #[serde(deserialize_with = "close_code")]
@@ -40,7 +42,7 @@ pub struct DrainSettings {
 impl DrainSettings {
     /// The default has an upper bound, so that service managers know how long to wait.
     pub fn window(&self, connections: usize) -> Duration {
-        let default = Duration::from_secs((connections as u64 / 5000).clamp(30, 200));
+        let default = Duration::from_secs((connections as u64 / 5000).clamp(WINDOW_S_MIN, 200));
         self.window_s.map_or(default, |window| window.0)
     }
 
@@ -59,6 +61,14 @@ impl Default for DrainSettings {
             disconnect_timeout_s: Pause::new(10),
         }
     }
+}
+
+/// A printed configuration shows the window of a node with few connections.
+fn shortest_window<S: Serializer>(
+    window: &Option<Pause>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    window.unwrap_or(Pause::new(WINDOW_S_MIN)).serialize(serializer)
 }
 
 fn close_code<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {

@@ -173,8 +173,9 @@ pub struct EdgeSettings {
     pub slow_clients: SlowClients,
     /// Maximum number of bytes queued for all clients of this node, with 64 added for each message. A post
     /// that would exceed it is rejected, and its caller is asked to retry, unless less than 4 KiB are
-    /// queued for its client. A client with a reliable subprotocol is closed instead of missing a published message. Those
-    /// with less than 256 KiB waiting may use a quarter more. A message that many of them keep counts once.
+    /// queued for its client. A client with a reliable subprotocol is closed instead of missing a published message.
+    /// A message for several clients counts once. For these, and for reliable clients, those with less than 256 KiB waiting
+    /// may use a quarter more.
     /// The default [grows with the node](operating.md#large-nodes).
     pub outboxes_bytes_max: Limit<u64>,
     /// How long a client with a reliable subprotocol may be without a socket. If it returns in this time, it continues its
