@@ -162,7 +162,7 @@ impl Process {
             standby_timeout: Duration::from_millis(500),
             recovery_timeout: Duration::from_secs(30),
             slice,
-            workers: 2,
+            workers: slice.min(4),
             history_bytes_max: 1 << 20,
             key_bytes_max: 1 << 20,
             find_protocol: posthorn_core::protocol::named,

@@ -136,11 +136,7 @@ impl FanOut {
             _ => (),
         }
         reached.busy = behind + local.host.publish_delay(local.budget.fullness(backlog.bytes()));
-        if absent.bytes() > 0 {
-            // The memory must last until these clients have returned, or their time is over.
-            reached.busy +=
-                local.recovery_timeout.mul_f64(local.budget.fullness(absent.bytes()).powi(3));
-        }
+        reached.busy += delay_for_absent(local, absent.bytes());
         self.tally.add(|sum| {
             sum.0.add(reached);
             sum.1 = refused_before;
@@ -217,6 +213,16 @@ impl Slice<'_> {
             handle.queue(session, out, self.fan_out.arrived_at, outgoing, None)
         })
     }
+}
+
+/// The memory must last until absent clients have returned, or their time is over. A topic that takes little of it is hardly
+/// slowed, even if others have filled it.
+fn delay_for_absent<H: Host>(local: &Local<H>, bytes: u64) -> Duration {
+    let Some(bytes_max) = local.budget.limits.bytes_max.filter(|_| bytes > 0) else {
+        return Duration::ZERO;
+    };
+    let weight = (8.0 * bytes as f64 / bytes_max as f64).min(1.0);
+    local.recovery_timeout.mul_f64(weight * local.budget.fullness(bytes).powi(3))
 }
 
 fn is_refusal(outcome: Outcome, session: &Session<Responder>) -> bool {

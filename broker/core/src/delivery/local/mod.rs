@@ -74,7 +74,7 @@ impl<H: Host> Local<H> {
         peers: &Arc<Peers<H>>,
         settings: Settings,
     ) -> Arc<Self> {
-        let Settings { slice, workers, standby_timeout, recovery_timeout, .. } = settings;
+        let Settings { slice, workers, recovery_timeout, .. } = settings;
         let backlog = StandbyBacklog::new(host, BACKLOG_SLICES * slice * workers);
         let [slices, paced] =
             [None, Some(&backlog)].map(|backlog| Slices::new(host, slice, backlog));
@@ -83,7 +83,7 @@ impl<H: Host> Local<H> {
             host: host.clone(),
             budget: budget.clone(),
             registry: Arc::default(),
-            replicator: Replicator::new(host, peers, &backlog, &slices, standby_timeout),
+            replicator: Replicator::new(host, peers, &backlog, &slices, settings),
             rounds: Rounds::new(host, &members, &paced, workers),
             unprotected: Arc::default(),
             members,

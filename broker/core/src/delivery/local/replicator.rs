@@ -24,7 +24,7 @@ use crate::delivery::local::standby_backlog::StandbyBacklog;
 use crate::delivery::local::wakes::Wakes;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{Lost, PeerReply, PeerRequest};
-use crate::delivery::settings::RETRY_PAUSE;
+use crate::delivery::settings::{RETRY_PAUSE, Settings};
 
 /// How long a standby that did not answer is avoided.
 const AVOIDED: Duration = Duration::from_secs(10);
@@ -78,15 +78,18 @@ impl<H: Host> Replicator<H> {
         peers: &Arc<Peers<H>>,
         backlog: &Arc<StandbyBacklog<H>>,
         slices: &Arc<Slices<H>>,
-        timeout: Duration,
+        settings: Settings,
     ) -> Arc<Self> {
         Arc::new(Replicator {
             host: host.clone(),
             peers: peers.clone(),
             backlog: backlog.clone(),
             slices: slices.clone(),
-            check_interval: timeout / CHECKS_IF_SILENT,
-            lanes: (0..H::LANES).map(|_| Mutex::default()).collect(),
+            check_interval: settings.standby_timeout / CHECKS_IF_SILENT,
+            // Further lanes make smaller requests, which pays only if threads are free for them.
+            lanes: (0..(settings.workers as u64 / 2).clamp(1, H::LANES))
+                .map(|_| Mutex::default())
+                .collect(),
             silent: Mutex::default(),
         })
     }
@@ -100,7 +103,7 @@ impl<H: Host> Replicator<H> {
     ) {
         // Neighbours in a fan-out share a lane. So its requests are large, and threads rarely meet.
         let (connection, lane) =
-            (handle.info.connection, handle.info.connected_at_ms / 32 % H::LANES);
+            (handle.info.connection, handle.info.connected_at_ms / 32 % self.lanes.len() as u64);
         let mut links = self.lanes[lane as usize].lock();
         for ToStandby { standby, number, record } in records {
             let link = Link { owner: handle.owner, standby, lane };
