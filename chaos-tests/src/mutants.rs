@@ -328,7 +328,7 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "name-a-standby-without-a-flush",
         file: "broker/core/src/delivery/standby/mod.rs",
-        old: "flushes.flush(on_flushed)",
+        old: "flushes.flush(api, on_flushed)",
         new: "on_flushed(true)",
         caught_by: Test::Simulation,
     },

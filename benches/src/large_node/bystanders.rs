@@ -148,7 +148,7 @@ impl Shared {
 
     /// Returns when the client had the post.
     async fn post(self: Arc<Shared>, node: usize, turn: u32) -> io::Result<Instant> {
-        let (text, (awaited, arrival)) = (turn.to_string(), oneshot::channel());
+        let (text, (awaited, arrival)) = (format!("post {turn}"), oneshot::channel());
         let ids = &self.ids[node];
         let request = posthorn_chaos::post(&ids[turn as usize % ids.len()], &text);
         self.awaited.lock().insert(text, awaited);

@@ -198,7 +198,8 @@ impl Default for FabricLimits {
             answer_bytes_max: 1024 * 1024,
             lane_frames_max: 64 * 1024,
             lane_bytes_max: 64 * 1024 * 1024,
-            lane_unanswered_max: 4096,
+            // Answers to publishes may wait for records in the other direction. These must not find their lane full.
+            lane_unanswered_max: 64 * 1024,
             lane_unreceived_bytes_max: 8 * 1024 * 1024,
         }
     }

@@ -40,6 +40,8 @@ pub struct Profile {
     has_left: bool,
     /// It has left some topic.
     has_left_any: bool,
+    /// False saves every call of a session a look at `labels`, which is rarely in the cache.
+    may_have_follows: bool,
     /// The last copy is out of date.
     pub(super) is_changed: bool,
 }
@@ -123,6 +125,7 @@ impl Profile {
             is_visible: false,
             has_left: false,
             has_left_any: false,
+            may_have_follows: false,
             is_changed: false,
         }
     }
@@ -168,11 +171,15 @@ impl Profile {
     }
 
     pub fn follows(&self) -> Option<&Follows> {
+        if !self.may_have_follows {
+            return None;
+        }
         self.labels.as_ref()?.follows.as_deref()
     }
 
     /// A standby learns of positions from the records of messages, so this is no change.
     pub fn follows_mut(&mut self) -> &mut Follows {
+        self.may_have_follows = true;
         self.labels.get_or_insert_default().follows.get_or_insert_default()
     }
 
@@ -293,6 +300,7 @@ impl Profile {
 
     /// The client's positions for the message that it has taken from this place of its outbox.
     pub(super) fn take_splice(&mut self, taken: outbox::Position) -> Option<Splice> {
+        self.follows()?;
         let splices = &mut self.labels.as_mut()?.follows.as_mut()?.splices;
         splices.pop_front_if(|(at, _)| *at == taken).map(|(_, splice)| splice)
     }
@@ -353,6 +361,7 @@ impl Profile {
     pub(super) fn restore(&mut self, copied: CopiedProfile) -> BTreeSet<Arc<str>> {
         self.set_user(copied.user.as_deref().unwrap_or_default());
         self.labels_mut().tags = copied.tags.unwrap_or_default();
+        self.may_have_follows = copied.follows.is_some();
         self.labels_mut().follows = copied.follows.map(|follows| Box::new(follows.into()));
         self.events = copied.events;
         self.client = Some(Box::new(Client {

@@ -40,18 +40,16 @@ impl<T> Tally<T> {
         }
     }
 
-    /// Returns a function that passes the sum on early, if it is still there. `adjust` gets the number of open answers.
-    pub(super) fn finish_early(&self, adjust: fn(&mut T, usize)) -> impl FnOnce() + use<T> {
+    /// Returns a function that gives the sum so far and the number of open answers, if there still are any.
+    pub(super) fn preview(&self) -> impl FnOnce() -> Option<(T, usize)> + use<T>
+    where
+        T: Clone,
+    {
         let state = Arc::downgrade(&self.0);
         move || {
-            let Some(state) = state.upgrade() else { return };
-            let mut state = state.lock();
-            let (open, rest) = (state.0, state.1.take());
-            drop(state);
-            if let Some((mut sum, then)) = rest {
-                adjust(&mut sum, open);
-                then(sum);
-            }
+            let state = state.upgrade()?;
+            let (open, rest) = &*state.lock();
+            Some((rest.as_ref()?.0.clone(), *open))
         }
     }
 

@@ -55,14 +55,12 @@ impl Online {
     pub fn on_reloaded(self: &Arc<Online>) {
         self.groups.lock().values().for_each(|group| group.joined.notify_one());
         if self.delivery.host.stages.load().all().any(|stage| !stage.topics.is_empty()) {
-            let is_shown = |handle: &Arc<ConnectionHandle>| {
-                handle.read(|session| session.profile.is_visible && !session.is_copy())
-            };
-            self.delivery
-                .registry
-                .iter()
-                .filter(is_shown)
-                .for_each(|handle| self.on_shown(&handle));
+            let this = self.clone();
+            self.delivery.local.for_each(move |handle| {
+                if handle.read(|session| session.profile.is_visible && !session.is_copy()) {
+                    this.on_shown(&handle);
+                }
+            });
         }
     }
 

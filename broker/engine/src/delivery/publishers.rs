@@ -277,7 +277,7 @@ impl Publishers {
         let (publishers, api, began_at) = (self.clone(), request.topic.api.clone(), Instant::now());
         let awaits_nodes =
             request.command.post().is_some_and(|post| post.progress == Progress::Accepted);
-        let respond = move |reached: Result<Reached, DeliverError>| {
+        let settle = move |reached: &Result<Reached, DeliverError>| {
             let (mut state, now) = (publishers.state.lock(), Instant::now());
             let Reached { mut members_seen, mut busy, nodes_unknown, .. } =
                 *reached.as_ref().unwrap_or(&Reached::default());
@@ -297,8 +297,10 @@ impl Publishers {
                 window.on_answered(now, ticket, cost, busy);
                 publishers.answered.notify_waiters();
             }
-            drop(state);
-            publishers.delivery.host.metrics.publishes.on_published(&reached, now - received_at);
+        };
+        let metrics = self.delivery.host.metrics.clone();
+        let respond = move |reached: Result<Reached, DeliverError>| {
+            metrics.publishes.on_published(&reached, received_at.elapsed());
             respond(reached);
         };
         match publisher {
@@ -306,18 +308,25 @@ impl Publishers {
                 let (delivery, owner) = (self.delivery.clone(), sender.owner);
                 let publish = move |permitted: Answered| match permitted {
                     Err(error) if !(error == DeliverError::MOVED && ends_stream) => {
+                        settle(&Err(error));
                         respond(Err(error));
                     }
                     _ => {
                         // The wait for the permit may have lasted a whole pause.
                         let deadline = Instant::now() + PUBLISH_TIMEOUT;
-                        delivery.publisher.send(request, deadline, Some(owner), Box::new(respond));
+                        delivery.publisher.send_and_settle(
+                            request,
+                            deadline,
+                            Some(owner),
+                            respond,
+                            settle,
+                        );
                     }
                 };
                 OwnerCheck::in_order(&sender, Box::new(publish));
             }
             Publisher::Call { deadline } | Publisher::Stream { deadline, .. } => {
-                self.delivery.publisher.send(request, deadline, None, Box::new(respond));
+                self.delivery.publisher.send_and_settle(request, deadline, None, respond, settle);
             }
         }
     }

@@ -136,7 +136,7 @@ impl<H: Host> Readers<H> {
         let changed: BTreeSet<_> = terms.keys().copied().filter(has_changed).collect();
         if !changed.is_empty() {
             let this = self.clone();
-            self.local.slices.for_each(self.local.registry.iter(), move |handle| {
+            self.local.for_each(move |handle| {
                 this.read_again(&handle, |topic| changed.contains(&partition_of(topic)));
             });
         }

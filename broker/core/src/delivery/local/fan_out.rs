@@ -118,7 +118,12 @@ impl FanOut {
     /// Holds the answer back while the standbys are behind.
     pub(crate) fn wait_for_standbys<H: Host>(&self, local: &Local<H>) {
         let tally = self.tally.split();
-        local.backlog.wait(|()| tally.finish()).into_iter().for_each(|finish| finish(()));
+        local
+            .replicator
+            .backlog
+            .wait(|()| tally.finish())
+            .into_iter()
+            .for_each(|finish| finish(()));
     }
 
     /// Answers the publisher. This node is `behind` by this much with the work for the members.

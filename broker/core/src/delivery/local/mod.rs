@@ -59,9 +59,10 @@ pub struct Local<H: Host> {
     pub(crate) rounds: Arc<Rounds<H>>,
     pub(crate) unprotected: Arc<Unprotected>,
     pub(crate) slices: Arc<Slices<H>>,
-    /// For work that sends records or changes standbys. It goes as fast as these are confirmed.
+    /// For work that sends records. It goes as fast as these are confirmed.
     pub(crate) paced: Arc<Slices<H>>,
-    backlog: Arc<StandbyBacklog<H>>,
+    /// For work that also changes standbys, and so waits for the disks.
+    pub(crate) repairing: Arc<Slices<H>>,
     recovery_timeout: Duration,
     keys: Keys,
     passed_on: AtomicU64,
@@ -75,21 +76,22 @@ impl<H: Host> Local<H> {
         settings: Settings,
     ) -> Arc<Self> {
         let Settings { slice, workers, recovery_timeout, .. } = settings;
-        let backlog = StandbyBacklog::new(host, BACKLOG_SLICES * slice * workers);
-        let [slices, paced] =
-            [None, Some(&backlog)].map(|backlog| Slices::new(host, slice, backlog));
+        let backlogs =
+            [(); 2].map(|()| StandbyBacklog::new(host, BACKLOG_SLICES * slice * workers));
+        let [slices, paced, repairing] =
+            [0, 1, 2].map(|count| Slices::new(host, slice, &backlogs[..count]));
         let members = Arc::new(Members::new(host));
         Arc::new(Local {
             host: host.clone(),
             budget: budget.clone(),
             registry: Arc::default(),
-            replicator: Replicator::new(host, peers, &backlog, &slices, settings),
+            replicator: Replicator::new(host, peers, backlogs, &slices, settings),
             rounds: Rounds::new(host, &members, &paced, workers),
             unprotected: Arc::default(),
             members,
             slices,
             paced,
-            backlog,
+            repairing,
             recovery_timeout,
             keys: Keys::new(host.now(), settings.key_bytes_max),
             passed_on: AtomicU64::new(0),
@@ -158,9 +160,15 @@ impl<H: Host> Local<H> {
         self.paced.fold(members.into_iter(), 0, notify, then);
     }
 
+    /// Visits all connections, the first slice at once.
+    pub fn for_each(&self, visit: impl FnMut(Arc<Handle<H>>) + Send + 'static) {
+        self.slices.for_each(self.registry.iter(), visit);
+    }
+
     /// Drops old idempotency keys, also those of the `copies` that this node holds as a standby.
     pub(crate) fn review(&self, copies: &Arc<Registry<H>>) {
-        self.backlog.review();
+        self.replicator.backlog.review();
+        self.replicator.changes.review();
         if self.keys.review(&*self.host) {
             let (all, now) = (self.registry.iter().chain(copies.iter()), self.host.now());
             self.slices

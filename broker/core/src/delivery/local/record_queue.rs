@@ -15,10 +15,10 @@ use posthorn_types::ids::ConnectionId;
 pub(super) const RECORDS_MAX: usize = 512;
 const AWAITED_MAX: usize = 64;
 const BYTES_MAX: usize = 128 * 1024;
-/// Unanswered requests may have this much. It leaves most of the lane to posts.
-const WINDOW_BYTES: usize = 2 * 1024 * 1024;
+/// Unanswered requests may have this much: those that need no commit, and the others. It leaves most of the lanes to posts.
+const WINDOW_BYTES: [usize; 2] = [2 << 20, 6 << 20];
 /// The least that a request takes of the window.
-const REQUEST_BYTES_MIN: usize = 2048;
+const REQUEST_BYTES_MIN: usize = 1024;
 /// The size of a record without its payload.
 const RECORD_BYTES: usize = 64;
 
@@ -27,7 +27,8 @@ pub(super) struct RecordQueue<T> {
     waiting: VecDeque<(T, Numbered)>,
     unanswered: BTreeMap<u64, Request<T>>,
     requests: u64,
-    window_used: usize,
+    /// By requests that need no commit, and by the others.
+    window_used: [usize; 2],
     /// The number of checks since the last answer, and since the last one that needed a commit.
     stalled: u32,
     commits_stalled: u32,
@@ -35,8 +36,9 @@ pub(super) struct RecordQueue<T> {
 
 pub(super) struct Request<T> {
     pub(super) records: Vec<Sent<T>>,
-    /// The standby may need a commit for it. Then it does not count in the window.
+    /// The standby may need a commit for it.
     pub(super) is_awaited: bool,
+    pub(super) weight: usize,
     window_bytes: usize,
 }
 
@@ -53,7 +55,7 @@ impl<T> Default for RecordQueue<T> {
             waiting,
             unanswered,
             requests: 0,
-            window_used: 0,
+            window_used: [0; 2],
             stalled: 0,
             commits_stalled: 0,
         }
@@ -66,7 +68,8 @@ impl<T> RecordQueue<T> {
     }
 
     pub(super) fn can_send(&self) -> bool {
-        !self.waiting.is_empty() && self.window_used < WINDOW_BYTES
+        let kind = self.waiting.front().map(|(_, next)| usize::from(next.record.is_awaited()));
+        kind.is_some_and(|kind| self.window_used[kind] < WINDOW_BYTES[kind])
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -77,11 +80,13 @@ impl<T> RecordQueue<T> {
     pub(super) fn next(&mut self) -> Option<(u64, Vec<Numbered>)> {
         let is_awaited = self.waiting.front().filter(|_| self.can_send())?.1.record.is_awaited();
         let (count, bytes) = self.measure(is_awaited);
-        let (sent, records) = self.waiting.drain(..count).map(Sent::split).unzip();
-        let window_bytes = if is_awaited { 0 } else { bytes.max(REQUEST_BYTES_MIN) };
-        self.window_used += window_bytes;
+        let (sent, records): (_, Vec<_>) = self.waiting.drain(..count).map(Sent::split).unzip();
+        let (window_bytes, weight) =
+            (bytes.max(REQUEST_BYTES_MIN), records.iter().map(weight).sum());
+        self.window_used[usize::from(is_awaited)] += window_bytes;
         self.requests += 1;
-        self.unanswered.insert(self.requests, Request { records: sent, is_awaited, window_bytes });
+        self.unanswered
+            .insert(self.requests, Request { records: sent, is_awaited, weight, window_bytes });
         Some((self.requests, records))
     }
 
@@ -92,7 +97,7 @@ impl<T> RecordQueue<T> {
     /// `None` if the request was given up.
     pub(super) fn on_outcome(&mut self, number: u64) -> Option<Request<T>> {
         let request = self.unanswered.remove(&number)?;
-        self.window_used -= request.window_bytes;
+        self.window_used[usize::from(request.is_awaited)] -= request.window_bytes;
         self.stalled = 0;
         if request.is_awaited {
             self.commits_stalled = 0;
@@ -117,14 +122,16 @@ impl<T> RecordQueue<T> {
         let mut stalled: Vec<_> =
             self.unanswered.extract_if(.., is_stalled).map(|(_, sent)| sent).collect();
         if has_failed || have_commits_failed {
-            self.commits_stalled = 0;
+            (self.window_used[1], self.commits_stalled) = (0, 0);
         }
         if has_failed {
-            (self.window_used, self.stalled) = (0, 0);
+            (self.window_used[0], self.stalled) = (0, 0);
+            let weight = self.waiting.iter().map(|(_, next)| weight(next)).sum();
             let records = mem::take(&mut self.waiting).into_iter().map(|next| Sent::split(next).0);
             stalled.push(Request {
                 records: records.collect(),
                 is_awaited: false,
+                weight,
                 window_bytes: 0,
             });
         }
@@ -152,6 +159,16 @@ impl<T> RecordQueue<T> {
 impl<T> Sent<T> {
     fn split((sender, record): (T, Numbered)) -> (Sent<T>, Numbered) {
         (Sent { sender, connection: record.connection, number: record.number }, record)
+    }
+}
+
+/// How much a record counts in the backlog. The payload of a publish is sent once for many.
+pub(super) fn weight(Numbered { record, .. }: &Numbered) -> usize {
+    match record {
+        Record::Message(own) if own.publication.is_none() && own.position.is_none() => {
+            1 + own.frame.bytes() / 4096
+        }
+        _ => 1,
     }
 }
 

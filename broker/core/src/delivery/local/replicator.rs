@@ -18,7 +18,7 @@ use posthorn_types::sync::{Mutex, MutexGuard};
 
 use crate::delivery::host::{Event, Host, Responder};
 use crate::delivery::local::handle::Handle;
-use crate::delivery::local::record_queue::{RECORDS_MAX, RecordQueue, Request, Sent};
+use crate::delivery::local::record_queue::{RECORDS_MAX, RecordQueue, Request, Sent, weight};
 use crate::delivery::local::slices::Slices;
 use crate::delivery::local::standby_backlog::StandbyBacklog;
 use crate::delivery::local::wakes::Wakes;
@@ -38,7 +38,9 @@ const REQUEST_MAX: Duration = Duration::from_secs(120);
 pub(crate) struct Replicator<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
-    backlog: Arc<StandbyBacklog<H>>,
+    pub(super) backlog: Arc<StandbyBacklog<H>>,
+    /// Apart from the records, because no publish may wait for a disk.
+    pub(super) changes: Arc<StandbyBacklog<H>>,
     slices: Arc<Slices<H>>,
     check_interval: Duration,
     /// By lane, the links that were used since the last check. The limits for unacknowledged messages bound their queues.
@@ -76,14 +78,15 @@ impl<H: Host> Replicator<H> {
     pub(super) fn new(
         host: &Arc<H>,
         peers: &Arc<Peers<H>>,
-        backlog: &Arc<StandbyBacklog<H>>,
+        [backlog, changes]: [Arc<StandbyBacklog<H>>; 2],
         slices: &Arc<Slices<H>>,
         settings: Settings,
     ) -> Arc<Self> {
         Arc::new(Replicator {
             host: host.clone(),
             peers: peers.clone(),
-            backlog: backlog.clone(),
+            backlog,
+            changes,
             slices: slices.clone(),
             check_interval: settings.standby_timeout / CHECKS_IF_SILENT,
             // Further lanes make smaller requests, which pays only if threads are free for them.
@@ -116,11 +119,9 @@ impl<H: Host> Replicator<H> {
                     refused: None,
                 }
             });
-            self.backlog.on_begun();
-            state.queue.push(
-                Sender { handle: handle.clone(), is_for_many },
-                Numbered { connection, number, record },
-            );
+            let record = Numbered { connection, number, record };
+            self.backlog.on_begun(weight(&record));
+            state.queue.push(Sender { handle: handle.clone(), is_for_many }, record);
             self.begin_sending(link, state);
         }
     }
@@ -132,9 +133,9 @@ impl<H: Host> Replicator<H> {
             Change::Remove => None,
         };
         let (id, run, handle, backlog) =
-            (handle.info.connection, handle.owner, handle.clone(), self.backlog.clone());
+            (handle.info.connection, handle.owner, handle.clone(), self.changes.clone());
         let number = self.host.change(run, update_batcher::Change::Standby(id, standby));
-        backlog.on_begun();
+        backlog.on_begun(1);
         self.host.when_committed(run, number, move |is_committed| {
             backlog.on_finished(1);
             let reported = handle.clone();
@@ -164,7 +165,9 @@ impl<H: Host> Replicator<H> {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lanes.iter().map(|links| links.lock().len()).sum::<usize>() + self.backlog.len()
+        self.lanes.iter().map(|links| links.lock().len()).sum::<usize>()
+            + self.backlog.len()
+            + self.changes.len()
     }
 
     fn with<T>(&self, link: Link, call: impl FnOnce(&mut LinkState<H>) -> Option<T>) -> Option<T> {
@@ -210,7 +213,7 @@ impl<H: Host> Replicator<H> {
                 let (number, records) = state.queue.next()?;
                 // A standby's disk must not slow publishers.
                 if records[0].record.is_awaited() {
-                    self.backlog.on_finished(records.len());
+                    self.backlog.on_finished(records.iter().map(weight).sum());
                 }
                 Some((number, records))
             });
@@ -257,8 +260,7 @@ impl<H: Host> Replicator<H> {
     }
 
     fn on_answer(&self, standby: NodeRun, request: Request<Sender<H>>, refused: &Refused) {
-        let (Request { mut records, is_awaited, .. }, mut lost) = (request, 0);
-        let count = records.len();
+        let (Request { mut records, is_awaited, weight, .. }, mut lost) = (request, 0);
         if !is_awaited {
             // The last record of a connection confirms the others.
             records.sort_unstable_by_key(|sent| (sent.connection.hash64(), !sent.number));
@@ -285,7 +287,7 @@ impl<H: Host> Replicator<H> {
             }
         }
         wakes.into_iter().for_each(|(api, wakes)| _ = wakes.finish(&self.host, api));
-        self.backlog.on_finished(if is_awaited { 0 } else { count });
+        self.backlog.on_finished(if is_awaited { 0 } else { weight });
         self.report_lost(standby, lost, "it has taken them over, or has dropped their copies");
     }
 
@@ -303,6 +305,7 @@ impl<H: Host> Replicator<H> {
                 return;
             }
             let (is_waiting, stalled) = (queue.check() > 0, queue.take_stalled(checks));
+            links.get_mut(&link).into_iter().for_each(|state| self.begin_sending(link, state));
             drop(links);
             if !stalled.is_empty() {
                 self.give_up(link.standby, stalled, "it has stopped confirming records");
@@ -321,7 +324,7 @@ impl<H: Host> Replicator<H> {
     ) {
         self.silent.lock().insert(standby, self.host.now());
         let counted = requests.iter().filter(|request| !request.is_awaited);
-        let (this, count) = (self.clone(), counted.map(|request| request.records.len()).sum());
+        let (this, count) = (self.clone(), counted.map(|request| request.weight).sum());
         let tell = move |lost: &mut usize, Sent { sender, number: last, .. }: Sent<Sender<H>>| {
             let event = StandbyEvent::Answered { standby, last, result: Err(None) };
             *lost +=

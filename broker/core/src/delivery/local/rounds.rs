@@ -27,7 +27,7 @@ const ROUND_BYTES_MAX: usize = 16 * 1024;
 /// Limits for the requests that wait for a topic. Publishers are slowed long before, unless they do not wait for answers.
 const WAITING_BYTES_MAX: usize = 256 * 1024 * 1024;
 const WAITING_MAX: usize = 64 * 1024;
-/// Half the time for which connections and their copies recognize a published message.
+/// For the expected wait. It is half the time for which connections and their copies recognize a published message.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A request for the members of a topic.
@@ -57,6 +57,8 @@ struct Queue<H: Host> {
     bytes: usize,
     /// The number of requests whose round has begun.
     begun: usize,
+    /// When the current round began, and how long the one before has taken.
+    round: (Instant, Duration),
     /// Callers that wait until this many requests are finished.
     watchers: VecDeque<(usize, Tally<()>)>,
 }
@@ -97,11 +99,17 @@ impl<H: Host> Rounds<H> {
 
     pub(crate) fn is_full(&self, topic: &Topic) -> bool {
         self.len() > 0
-            && self.topics.lock().get(topic).is_some_and(|Queue { waiting, bytes, .. }| {
-                let is_late =
-                    waiting.front().is_some_and(|(at, _)| *at + WAIT_MAX < self.host.now());
-                is_late || waiting.len() >= WAITING_MAX || *bytes >= WAITING_BYTES_MAX
-            })
+            && self.topics.lock().get(topic).is_some_and(
+                |Queue { waiting, bytes, round: (began, last), .. }| {
+                    let rounds = (waiting.len() / ROUND_REQUESTS_MAX)
+                        .max(bytes / ROUND_BYTES_MAX)
+                        .min(waiting.len());
+                    // The publishers' windows let this many in, however slow the node is.
+                    let is_late = waiting.len() > 2 * ROUND_REQUESTS_MAX
+                        && (self.host.now() - *began).max(*last) * rounds as u32 > WAIT_MAX;
+                    is_late || waiting.len() >= WAITING_MAX || *bytes >= WAITING_BYTES_MAX
+                },
+            )
     }
 
     pub(crate) fn push(self: &Arc<Self>, topic: &Topic, visit: Box<dyn Visit<H>>) {
@@ -110,16 +118,22 @@ impl<H: Host> Rounds<H> {
             self.count.fetch_add(1, Ordering::SeqCst);
             let (this, topic) = (self.clone(), topic.clone());
             self.host.later(move || this.begin_round(topic));
-            Queue { waiting: VecDeque::new(), bytes: 0, begun: 0, watchers: VecDeque::new() }
+            Queue {
+                waiting: VecDeque::new(),
+                bytes: 0,
+                begun: 0,
+                round: (self.host.now(), Duration::ZERO),
+                watchers: VecDeque::new(),
+            }
         });
         queue.bytes += visit.payload_bytes();
         queue.waiting.push_back((self.host.now(), visit));
     }
 
-    /// Continues once all requests that have arrived so far are applied.
-    pub(crate) fn when_applied(&self, then: impl Then<()>) {
+    /// Continues once all requests for an API that have arrived so far are applied.
+    pub(crate) fn when_applied(&self, api: &str, then: impl Then<()>) {
         let all = Tally::new((), then);
-        for queue in self.topics.lock().values_mut() {
+        for (_, queue) in self.topics.lock().iter_mut().filter(|(topic, _)| *topic.api == *api) {
             queue.watchers.push_back((queue.begun + queue.waiting.len(), all.split()));
         }
         all.finish();
@@ -141,6 +155,7 @@ impl<H: Host> Rounds<H> {
             return;
         };
         let (behind, visits) = (Mutex::new(self.host.now() - *since), queue.take_round());
+        queue.round = (self.host.now(), self.host.now() - queue.round.0);
         drop(topics);
         let members = self.members.of(&topic);
         let (total, unclaimed) = (members.len(), Mutex::new(members.into_iter()));

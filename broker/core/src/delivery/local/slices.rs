@@ -13,8 +13,8 @@ use crate::delivery::local::standby_backlog::StandbyBacklog;
 pub(crate) struct Slices<H: Host> {
     host: Arc<H>,
     pub(crate) size: usize,
-    /// Set if each slice waits for room there.
-    backlog: Option<Arc<StandbyBacklog<H>>>,
+    /// Each slice waits for room in the first of these that is full.
+    backlogs: Vec<Arc<StandbyBacklog<H>>>,
 }
 
 /// Jobs that wait for other nodes, of which only some are in progress at a time. There are a few for each connection at most.
@@ -38,9 +38,9 @@ impl<H: Host> Slices<H> {
     pub(super) fn new(
         host: &Arc<H>,
         size: usize,
-        backlog: Option<&Arc<StandbyBacklog<H>>>,
+        backlogs: &[Arc<StandbyBacklog<H>>],
     ) -> Arc<Self> {
-        Arc::new(Slices { host: host.clone(), size, backlog: backlog.cloned() })
+        Arc::new(Slices { host: host.clone(), size, backlogs: backlogs.to_vec() })
     }
 
     /// Visits the first slice at once.
@@ -70,10 +70,7 @@ impl<H: Host> Slices<H> {
 
     /// Continues in a later turn.
     pub(crate) fn next(&self, then: BoxThen<()>) {
-        let due = match &self.backlog {
-            Some(backlog) => backlog.wait(then),
-            None => Some(then),
-        };
+        let due = self.backlogs.iter().try_fold(then, |then, backlog| backlog.wait(then));
         due.into_iter().for_each(|then| self.host.later(|| then(())));
     }
 }
@@ -113,21 +110,31 @@ impl<H: Host> Turns<H> {
     }
 
     fn start(self: &Arc<Self>) {
-        let mut state = self.state.lock();
-        // A job costs more than a visit.
-        let count = state.startable().min(self.slices.size.div_ceil(4));
-        let jobs: Vec<_> = state.waiting.drain(..count).collect();
-        if state.waiting.is_empty() {
-            state.waiting = VecDeque::new();
+        // A job costs more than a visit. A single one may add thousands of records.
+        let Slices { size, backlogs, .. } = &*self.slices;
+        let begun = || backlogs.iter().map(|backlog| backlog.begun()).sum::<u64>();
+        let end = begun() + 4 * *size as u64;
+        for _ in 0..size.div_ceil(4) {
+            let Some(job) = self.state.lock().take() else { break };
+            job(Turn(self.clone()));
+            if begun() >= end {
+                break;
+            }
         }
-        state.running += count;
-        drop(state);
-        jobs.into_iter().for_each(|job| job(Turn(self.clone())));
         self.change(|state| state.is_starting = false);
     }
 }
 
 impl<H: Host> State<H> {
+    fn take(&mut self) -> Option<BoxThen<Turn<H>>> {
+        let job = self.waiting.pop_front_if(|_| self.running < self.running_max)?;
+        self.running += 1;
+        if self.waiting.is_empty() {
+            self.waiting = VecDeque::new();
+        }
+        Some(job)
+    }
+
     fn startable(&self) -> usize {
         self.waiting.len().min(self.running_max.saturating_sub(self.running))
     }

@@ -1,4 +1,4 @@
-//! Counts the records that standbys have not confirmed, and the changes of standbys that are not committed.
+//! Counts the records that standbys have not confirmed, or the changes of standbys that are not committed.
 //!
 //! Work that adds many of them waits here. So it goes as fast as the standbys and the log, and other records find short queues.
 
@@ -30,8 +30,8 @@ impl<H: Host> StandbyBacklog<H> {
         Arc::new(StandbyBacklog { host: host.clone(), len_max: len_max as u64, begun, state })
     }
 
-    pub(super) fn on_begun(&self) {
-        self.begun.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn on_begun(&self, count: usize) {
+        self.begun.fetch_add(count as u64, Ordering::Relaxed);
     }
 
     pub(super) fn on_finished(&self, count: usize) {
@@ -51,6 +51,10 @@ impl<H: Host> StandbyBacklog<H> {
         }
         state.waiting.push_back((due, Box::new(then)));
         None
+    }
+
+    pub(super) fn begun(&self) -> u64 {
+        self.begun.load(Ordering::Relaxed)
     }
 
     /// A paused node commits nothing, but still delivers what others publish.

@@ -109,3 +109,13 @@ fn a_snapshot_keeps_its_members_while_others_join_and_leave() {
 fn unacknowledged(handle: &Handle<TestHost>) -> usize {
     handle.details().session.unwrap().unacknowledged
 }
+
+#[test]
+fn a_publish_does_not_wait_for_commits() {
+    let (node, results) = (node(&[HERE, OTHER]), Results::new());
+    open_protected(&node, 20);
+    node.local.replicator.changes.on_begun(1_000_000);
+    receive(&node, 1, None, "text", &results);
+    node.host.confirm_all();
+    assert_eq!(results.take(), [Ok(20)]);
+}

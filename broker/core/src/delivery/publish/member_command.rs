@@ -132,7 +132,7 @@ impl<H: Host> Visit<H> for MemberCommand<H> {
             commands.apply(&handle, &request.command, Box::new(count));
         };
         // Even the first slice waits for a later turn, because the request's topic may be locked.
-        let paced = local.paced.clone();
+        let paced = local.repairing.clone();
         local
             .slices
             .next(Box::new(move |()| paced.fold(pending.into_iter(), tally, apply, Tally::finish)));

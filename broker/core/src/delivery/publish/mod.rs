@@ -118,17 +118,68 @@ impl<H: Host> Publisher<H> {
         client_of: Option<NodeRun>,
         then: BoxThen<Total>,
     ) {
+        self.send_and_settle(request, deadline, client_of, then, |_| ());
+    }
+
+    /// The same. `on_settled` gets the answers of all nodes to a publish, even if its sender has not waited for them.
+    pub fn send_and_settle(
+        self: &Arc<Self>,
+        request: AudienceRequest,
+        deadline: Instant,
+        client_of: Option<NodeRun>,
+        then: impl Then<Total>,
+        on_settled: impl FnOnce(&Total) + Send + 'static,
+    ) {
         let Some(post) = request.command.post() else {
-            return self.broadcast_until_complete(request, deadline, 0, then);
+            return self.broadcast_until_complete(request, deadline, 0, Box::new(then));
         };
-        match self.host.history(&request.topic) {
-            Some(rule) => self.history.append(&request, rule.retention, deadline, client_of, then),
-            None if post.is_last => then(Err(DeliverError::History(HistoryError::NotKept))),
-            None => {
-                let then = Box::new(|total: Total| then(total.map(Reached::with_standbys)));
-                self.broadcast(request, deadline, client_of, then);
-            }
+        let rule = self.host.history(&request.topic);
+        let then = |total: Total| then(total.map(Reached::with_standbys));
+        if let Some(wait_max) = post.wait_max.filter(|_| rule.is_none() && !post.is_last) {
+            let tally = self.wait_at_most(wait_max, then, on_settled);
+            return self.broadcast_into(request, deadline, client_of, tally);
         }
+        let then = |total| {
+            on_settled(&total);
+            then(total);
+        };
+        match rule {
+            Some(rule) => {
+                self.history.append(&request, rule.retention, deadline, client_of, Box::new(then));
+            }
+            None if post.is_last => then(Err(DeliverError::History(HistoryError::NotKept))),
+            None => self.broadcast(request, deadline, client_of, then),
+        }
+    }
+
+    fn wait_at_most(
+        &self,
+        wait_max: Duration,
+        then: impl Then<Total>,
+        on_settled: impl FnOnce(&Total) + Send + 'static,
+    ) -> Tally<Total> {
+        let then = Once::new(then);
+        let early = then.share();
+        let tally = Tally::new(Ok(Reached::default()), move |total| {
+            on_settled(&total);
+            if let Some(then) = then.take() {
+                then(total);
+            }
+        });
+        let preview = tally.preview();
+        self.host.after(wait_max, move || {
+            if let Some((total, open)) = preview()
+                && let Some(then) = early.take()
+            {
+                then(
+                    total.map(|sum| Reached {
+                        nodes_unknown: sum.nodes_unknown + open as u32,
+                        ..sum
+                    }),
+                );
+            }
+        });
+        tally
     }
 
     /// Applies a request other than a publish, also to members that move meanwhile. `closed` were closed in earlier rounds.
@@ -196,25 +247,28 @@ impl<H: Host> Publisher<H> {
         request: AudienceRequest,
         deadline: Instant,
         client_of: Option<NodeRun>,
-        then: BoxThen<Total>,
+        then: impl Then<Total>,
+    ) {
+        self.broadcast_into(request, deadline, client_of, Tally::new(Ok(Reached::default()), then));
+    }
+
+    fn broadcast_into(
+        self: &Arc<Self>,
+        request: AudienceRequest,
+        deadline: Instant,
+        client_of: Option<NodeRun>,
+        tally: Tally<Total>,
     ) {
         let lease = self.host.lease_status();
         let Some(publisher) = client_of.or(lease.may_act()).or(lease.left) else {
-            return then(Err(DeliverError::NO_QUORUM));
+            return tally.add(|total| *total = Err(DeliverError::NO_QUORUM));
         };
         if self.waiting.fetch_add(1, Ordering::AcqRel) >= WAITING_MAX && client_of.is_none() {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
-            return then(Err(DeliverError::BUSY));
+            return tally.add(|total| *total = Err(DeliverError::BUSY));
         }
         let (topic, post) = (request.topic.id(), request.command.post());
         let key = post.and_then(|post| post.idempotency_key).map(|key| key.within(topic.0));
-        let tally = Tally::new(Ok(Reached::default()), then);
-        if let Some(wait_max) = post.and_then(|post| post.wait_max) {
-            let unknown = |total: &mut Total, open| {
-                total.iter_mut().for_each(|sum| sum.nodes_unknown += open as u32);
-            };
-            self.host.after(wait_max, tally.finish_early(unknown));
-        }
         loop {
             let (shared, is_new) = self.unsettled(topic);
             let mut unsettled = shared.lock();

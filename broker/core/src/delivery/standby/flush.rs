@@ -3,6 +3,7 @@
 //! A new standby has none of these messages. So its owner must have numbered them before the standby may take over.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
 
@@ -22,8 +23,11 @@ pub(crate) struct Flushes<H: Host> {
     peers: Arc<Peers<H>>,
     local: Arc<Local<H>>,
     /// Set during a round, with the callers that share the next one.
-    next: Mutex<Option<Vec<BoxThen<bool>>>>,
+    next: Mutex<Option<Callers>>,
 }
+
+/// By API.
+type Callers = BTreeMap<Arc<str>, Vec<BoxThen<bool>>>;
 
 impl<H: Host> Flushes<H> {
     pub(crate) fn new(host: &Arc<H>, peers: &Arc<Peers<H>>, local: &Arc<Local<H>>) -> Arc<Self> {
@@ -35,10 +39,10 @@ impl<H: Host> Flushes<H> {
         })
     }
 
-    pub(super) fn flush(self: &Arc<Self>, then: BoxThen<bool>) {
+    pub(super) fn flush(self: &Arc<Self>, api: Arc<str>, then: BoxThen<bool>) {
         let mut next = self.next.lock();
         let is_idle = next.is_none();
-        next.get_or_insert_default().push(then);
+        next.get_or_insert_default().entry(api).or_default().push(then);
         drop(next);
         if is_idle {
             self.begin_round();
@@ -52,10 +56,12 @@ impl<H: Host> Flushes<H> {
         drop(next);
         let this = self.clone();
         let all = Tally::new(true, move |is_done| {
-            let paced = this.local.paced.clone();
-            this.local.rounds.when_applied(move |()| {
-                paced.for_each(callers.into_iter(), move |then| then(is_done));
-            });
+            for (api, callers) in callers {
+                let paced = this.local.repairing.clone();
+                this.local.rounds.when_applied(&api, move |()| {
+                    paced.for_each(callers.into_iter(), move |then| then(is_done));
+                });
+            }
             this.begin_round();
         });
         let this = self.clone();

@@ -49,7 +49,7 @@ impl<H: Host> Leaving<H> {
                 self.ask(*run);
                 false
             });
-            !has_finished && !self.copies.is_empty() && !self.peers.is_silent(*run)
+            !has_finished && !self.copies.is_empty()
         };
         others.into_iter().filter(is_moving).count()
     }

@@ -78,7 +78,7 @@ impl<H: Host> Standbys<H> {
             peers: peers.clone(),
             local: local.clone(),
             flushes: flushes.clone(),
-            paced: Turns::new(&local.paced, COPY_SLICES * local.paced.size),
+            paced: Turns::new(&local.repairing, COPY_SLICES * local.repairing.size),
             used: Mutex::default(),
             leaving: Mutex::default(),
         })
@@ -126,11 +126,14 @@ impl<H: Host> Standbys<H> {
         let late = then.share();
         self.host
             .after(ROLL_CALL_MAX, move || late.take().into_iter().for_each(|then| then(false)));
-        self.flushes.flush(Box::new(move |have_answered| match then.take() {
-            Some(then) if have_answered => this.copy_and_move(&connection, to, then),
-            Some(then) => then(false),
-            None => (),
-        }));
+        self.flushes.flush(
+            handle.info.endpoint.api_id.clone(),
+            Box::new(move |have_answered| match then.take() {
+                Some(then) if have_answered => this.copy_and_move(&connection, to, then),
+                Some(then) => then(false),
+                None => (),
+            }),
+        );
     }
 
     fn copy_and_move(self: &Arc<Self>, handle: &Arc<Handle<H>>, to: NodeRun, then: BoxThen<bool>) {
@@ -281,9 +284,10 @@ impl<H: Host> Standbys<H> {
                     session.when_settled(on_settled, out);
                 });
             });
+            let api = handle.info.endpoint.api_id.clone();
             let on_copied = move |copied: Answered| {
                 turn.into_iter().for_each(Turn::end);
-                if copied.is_ok() { flushes.flush(on_flushed) } else { on_flushed(false) }
+                if copied.is_ok() { flushes.flush(api, on_flushed) } else { on_flushed(false) }
             };
             session.copy_to(now, (standby, &handle.info), Box::new(on_copied), out);
         });

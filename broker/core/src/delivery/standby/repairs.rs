@@ -57,7 +57,7 @@ impl<H: Host> Repairs<H> {
             peers: peers.clone(),
             local: local.clone(),
             standbys: standbys.clone(),
-            moves: Turns::new(&local.paced, local.paced.size),
+            moves: Turns::new(&local.repairing, local.repairing.size),
             state: Mutex::default(),
         })
     }
@@ -92,11 +92,7 @@ impl<H: Host> Repairs<H> {
         if self.standbys.leaving.lock().insert(run) {
             let this = self.clone();
             match self.standbys.used.lock().contains(&run) {
-                true => self.host.later(move || {
-                    this.clone().move_copies(Some(run), move |()| {
-                        _ = this.state.lock().vacated.insert(run);
-                    });
-                }),
+                true => self.host.later(move || this.vacate(run)),
                 false => _ = self.state.lock().vacated.insert(run),
             }
         }
@@ -107,6 +103,32 @@ impl<H: Host> Repairs<H> {
         self.moves.len() + self.local.unprotected.len()
     }
 
+    /// Moves copies away from a run, again and again while some are left and another run stays.
+    fn vacate(self: Arc<Self>, run: NodeRun) {
+        let others = self.peers.other_runs();
+        if !others.contains(&run)
+            || others.iter().all(|other| self.standbys.fitness(*other) == Fitness::Leaving)
+        {
+            self.state.lock().vacated.insert(run);
+            return;
+        }
+        self.clone().move_copies(Some(run), move |()| {
+            let find = move |is_used: &mut bool, handle: Arc<Handle<H>>| {
+                *is_used |= handle
+                    .read(|session| session.wants_standby() && session.standby() == Some(run));
+            };
+            self.local.slices.clone().fold(
+                self.local.registry.iter(),
+                false,
+                find,
+                move |is_used| match is_used {
+                    true => self.host.clone().after(REVIEW_INTERVAL, move || self.vacate(run)),
+                    false => _ = self.state.lock().vacated.insert(run),
+                },
+            );
+        });
+    }
+
     fn on_evicted(&self, standby: NodeRun) {
         let replicator = self.local.replicator.clone();
         let tell = move |lost: &mut usize, handle: Arc<Handle<H>>| {
@@ -114,7 +136,7 @@ impl<H: Host> Repairs<H> {
                 handle.with(|session, out| loses_copy(session, StandbyEvent::Failed(standby), out)),
             );
         };
-        self.local.paced.fold(self.local.registry.iter(), 0, tell, move |lost| {
+        self.local.repairing.fold(self.local.registry.iter(), 0, tell, move |lost| {
             replicator.report_lost(standby, lost, "it has left the cluster");
         });
     }

@@ -57,7 +57,7 @@ fn a_flush_waits_for_the_fan_outs_that_have_arrived() {
     let (node, results) = (node(&[HERE, OTHER]), Results::new());
     open_protected(&node, 250);
     receive(&node, 1, None, "text", &Results::new());
-    node.flushes.flush(results.push());
+    node.flushes.flush("api".into(), results.push());
     node.host.reply("flush", Ok(PeerReply::Flush(true)));
     assert!(results.take().is_empty());
     node.host.confirm_all();
@@ -86,8 +86,10 @@ fn copies_leave_a_drained_run_a_few_at_a_time() {
     let third = NodeRun { node: posthorn_types::ids::NodeId(2), incarnation: 1 };
     let node = node(&[HERE, OTHER, third]);
     let handles = open_protected(&node, 100);
+    // The move is only put off while the third run is avoided.
+    node.local.replicator.silent_standbys().insert(third, node.host.now());
     node.repairs.on_leaving(OTHER);
-    node.host.pass_ms(0);
+    node.host.pass_ms(10_000);
     assert_eq!((node.repairs.on_leaving(OTHER), node.local.unprotected.len()), (false, 8));
     node.host.confirm_all();
     assert_eq!((node.repairs.on_leaving(OTHER), node.local.unprotected.len()), (true, 0));
