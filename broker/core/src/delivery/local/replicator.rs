@@ -31,6 +31,8 @@ const AVOIDED: Duration = Duration::from_secs(10);
 /// A standby fails after this many checks without progress: if it is silent, and if it is not.
 const CHECKS_IF_SILENT: u32 = 4;
 const CHECKS_MAX: u32 = 5 * CHECKS_IF_SILENT;
+/// A sender with less would fall behind while other tasks keep the threads busy.
+const RECORDS_PER_TURN: usize = 4 * RECORDS_MAX;
 /// Lets a lane forget requests that were given up long ago.
 const REQUEST_MAX: Duration = Duration::from_secs(120);
 
@@ -190,7 +192,7 @@ impl<H: Host> Replicator<H> {
         let this = self.clone();
         self.host.after(delay, move || {
             let mut sent = 0;
-            while sent < RECORDS_MAX {
+            while sent < RECORDS_PER_TURN {
                 let Some((number, records)) = this.take(link, refused.take()) else { return };
                 this.send(link, number, &records);
                 if this.with(link, |state| state.refused.take()) == Some(number) {

@@ -30,6 +30,10 @@ const WAITING_MAX: usize = 64 * 1024;
 /// For the expected wait. It is half the time for which connections and their copies recognize a published message.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// On a busy node, a turn has one more slice for each such time that it has waited. Otherwise a round could take minutes.
+const WAIT_PER_SLICE: Duration = Duration::from_millis(20);
+const SLICES_PER_TURN_MAX: usize = 6;
+
 /// A request for the members of a topic.
 pub(crate) trait Visit<H: Host>: Send + Sync {
     fn payload_bytes(&self) -> usize;
@@ -164,13 +168,16 @@ impl<H: Host> Rounds<H> {
         let round = Arc::new(Round { topic, visits, total, unclaimed, behind });
         for round in std::iter::repeat_n(round, (slices / 8).clamp(1, self.workers)) {
             let this = self.clone();
-            self.host.later(move || this.work(round, MemberSet::default().into_iter()));
+            self.host
+                .later(move || this.work(round, MemberSet::default().into_iter(), Duration::ZERO));
         }
     }
 
-    /// Visits one slice of the members that this thread has claimed.
-    fn work(self: Arc<Self>, round: Arc<Round<H>>, mut claimed: IntoMembers<H>) {
-        let size = self.with_standbys.size;
+    /// Visits the next of the members that this thread has claimed.
+    fn work(self: Arc<Self>, round: Arc<Round<H>>, mut claimed: IntoMembers<H>, waited: Duration) {
+        let slices =
+            (1 + waited.div_duration_f32(WAIT_PER_SLICE) as usize).min(SLICES_PER_TURN_MAX);
+        let size = slices * self.with_standbys.size;
         if claimed.is_empty() {
             claimed = round.unclaimed.lock().split_off(size);
         }
@@ -188,10 +195,14 @@ impl<H: Host> Rounds<H> {
         let (own, mut behind) = (wakes.finish(&self.host, &round.topic.api), round.behind.lock());
         *behind = own.max(*behind);
         drop(behind);
-        let this = self.clone();
+        let (this, now) = (self.clone(), self.host.now());
+        let next = move || {
+            let waited = this.host.now() - now;
+            this.work(round, claimed, waited);
+        };
         match has_records {
-            true => self.with_standbys.next(Box::new(|()| this.work(round, claimed))),
-            false => self.host.later(|| this.work(round, claimed)),
+            true => self.with_standbys.next(Box::new(|()| next())),
+            false => self.host.later(next),
         }
     }
 }

@@ -86,6 +86,11 @@ impl<H: Host> Turns<H> {
         self.change(|state| state.waiting.push_back(Box::new(job)));
     }
 
+    /// The same, ahead of all that wait.
+    pub(crate) fn push_first(self: &Arc<Self>, job: impl Then<Turn<H>>) {
+        self.change(|state| state.waiting.push_front(Box::new(job)));
+    }
+
     pub(crate) fn set_limit(self: &Arc<Self>, running_max: usize) {
         self.change(|state| state.running_max = running_max);
     }

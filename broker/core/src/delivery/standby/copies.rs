@@ -33,6 +33,8 @@ use crate::delivery::tally::Tally;
 
 /// How long a copy is kept that the directory does not name, after its last record.
 pub(super) const UNNAMED_MAX: Duration = Duration::from_secs(30);
+/// Prolongs that for each entry of the directory. The owner names a standby only after its fan-outs, which grow with it.
+const UNNAMED_PER_ENTRY: Duration = Duration::from_millis(1);
 /// How often to look for copies to take over or to drop, in addition to each time a run joins or leaves.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Prolongs that interval, so that the checks take a small part of one core at any size.
@@ -367,7 +369,8 @@ impl<H: Host> Copies<H> {
         let (is_wanted, is_orphan) = self.host.directory(|directory| {
             let named =
                 directory.entry(copy.info.connection).filter(|entry| entry.standby == Some(run));
-            let may_be_named = || now < copied_at + UNNAMED_MAX && !directory.is_over(owner);
+            let unnamed_max = || UNNAMED_MAX + UNNAMED_PER_ENTRY * directory.len() as u32;
+            let may_be_named = || now < copied_at + unnamed_max() && !directory.is_over(owner);
             let is_wanted = !directory.is_over(run) && (named.is_some() || may_be_named());
             (is_wanted, named.is_some_and(|entry| directory.holder(entry) == Some(run)))
         });

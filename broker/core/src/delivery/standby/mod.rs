@@ -85,13 +85,21 @@ impl<H: Host> Standbys<H> {
     }
 
     /// Keeps a standby for the connection from now on, if its client is reliable. While the client is away, the copy waits for
-    /// its turn. So call this again when it returns.
+    /// its turn. Call this again when it returns: then the copy gets the next turn.
     pub fn keep_standby(self: &Arc<Self>, handle: &Arc<Handle<H>>) {
         handle.with(|session, _| session.keep_protected());
-        match handle.read(|session| session.needs_standby().then(|| session.is_suspended())) {
-            Some(true) => self.assign_in_turn(handle.clone(), Box::new(drop)),
-            Some(false) => self.assign_standby(handle, None, Box::new(drop)),
-            None => (),
+        if !handle.read(Session::needs_standby) {
+            return;
+        }
+        if handle.read(Session::is_suspended) {
+            self.assign_in_turn(handle.clone(), Box::new(drop));
+        } else if self.paced.waiting() == 0 {
+            self.assign_standby(handle, None, Box::new(drop));
+        } else {
+            // Clients may return faster than a standby takes their copies. All other records would wait behind these.
+            let (this, handle) = (self.clone(), handle.clone());
+            self.paced
+                .push_first(move |turn| this.assign_standby(&handle, Some(turn), Box::new(drop)));
         }
     }
 

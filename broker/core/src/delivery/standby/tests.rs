@@ -76,7 +76,7 @@ fn copies_for_absent_clients_take_turns_and_a_returning_one_goes_first() {
     node.standbys.keep_standby(&handles[99]);
     node.host.pass_ms(0);
     let begun = (0..100).filter(|index| handles[*index].read(Session::standby).is_some());
-    assert_eq!(begun.collect::<Vec<_>>(), (0..16).chain([99]).collect::<Vec<_>>());
+    assert_eq!(begun.collect::<Vec<_>>(), (0..15).chain([99]).collect::<Vec<_>>());
     node.host.confirm_all();
     assert!(handles.iter().all(|handle| handle.read(Session::is_protected)));
 }
