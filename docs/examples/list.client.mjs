@@ -21,10 +21,13 @@ await client.start();
 // Otherwise, the server would wait for this client to return.
 addEventListener("pagehide", () => client.stop());
 
+// An event that is sent again with its `ackId` arrives once. These IDs begin far above those of the library.
+let ackId = 1_000_000;
 for (const form of document.forms) {
   form.onsubmit = async (event) => {
     event.preventDefault();
-    await client.sendEvent(form.name, form.elements.text.value, "text");
+    const text = form.elements.text.value;
     form.reset();
+    await client.sendEvent(form.name, text, "text", { ackId: ackId++ });
   };
 }

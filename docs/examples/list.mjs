@@ -31,7 +31,8 @@ const events = new WebPubSubEventHandler("list", {
   onDisconnected: showUsers,
   async handleUserEvent({ context, data }, response) {
     if (context.eventName === "add") {
-      items.push(data);
+      // The client repeats an event if its node has failed during this call.
+      if (!items.includes(data)) items.push(data);
       await members.sendToAll({ items });
     } else {
       // All devices of the user get it.
