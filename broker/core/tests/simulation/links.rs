@@ -22,6 +22,12 @@ pub(crate) struct Links {
 
 impl World {
     pub(crate) fn turn_links(&mut self) {
+        if self.now.subsec_millis() == 0 {
+            let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
+            processes.filter(|own| own.delivery.budget.is_full()).for_each(|own| {
+                self.trace(format_args!("node {} has no room for copies", own.node))
+            });
+        }
         let links = &mut self.fabric.links;
         if self.calm && !self.is_gentle {
             // There may be no third node.
@@ -64,9 +70,15 @@ impl World {
             let (node, unprotected) = (process.node, process.state.lock().unprotected);
             let mut others = processes.clone().filter(|other| other.node != node);
             let has_room = others.any(|other| !other.delivery.budget.is_full());
+            // The gauge is as old as the last review, and the others may have had no room then.
+            let lacks = process
+                .delivery
+                .registry
+                .iter()
+                .any(|handle| handle.read(|session| session.lacks_standby()));
             let counters = process.delivery.counters();
             assert!(
-                unprotected == 0 || !has_room,
+                unprotected == 0 || !lacks || !has_room,
                 "{unprotected} of {node} have no standby: {counters:?}"
             );
         }
