@@ -25,7 +25,7 @@ impl World {
         if self.now.subsec_millis() == 0 {
             let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
             processes.filter(|own| own.delivery.budget.is_full()).for_each(|own| {
-                self.trace(format_args!("node {} has no room for copies", own.node))
+                self.trace(format_args!("node {} has no room for copies", own.node));
             });
         }
         let links = &mut self.fabric.links;
