@@ -40,9 +40,11 @@ pub(super) async fn show(gateway: Arc<Gateway>, mut watch: MemberWatch, response
 /// Returns the error that ends the stream.
 async fn pass_on(watch: &mut MemberWatch, responses: &Responses) -> ApiError {
     loop {
-        let news = match watch.next().await {
-            Ok(MemberNews::All(members)) => lists_of(&members),
-            Ok(MemberNews::Changes(events)) => events.iter().filter_map(news_of).collect(),
+        let news: Box<dyn Iterator<Item = News> + Send> = match watch.next().await {
+            Ok(MemberNews::All(members)) => Box::new(lists_of(members)),
+            Ok(MemberNews::Changes(events)) => {
+                Box::new(events.into_iter().filter_map(|event| news_of(&event)))
+            }
             Err(Unread) => return ApiError::unread(),
         };
         for news in news {
@@ -56,16 +58,14 @@ async fn pass_on(watch: &mut MemberWatch, responses: &Responses) -> ApiError {
 }
 
 /// At least one list, which may be empty.
-fn lists_of(mut members: &[Member]) -> Vec<News> {
-    let mut lists = Vec::new();
-    while lists.is_empty() || !members.is_empty() {
-        let (part, rest) = members.split_at(batch_size(members.iter().take(MEMBERS_MAX)));
-        let has_more = !rest.is_empty();
-        lists
-            .push(News::Members(MemberList { members: part.iter().map(wire).collect(), has_more }));
-        members = rest;
-    }
-    lists
+fn lists_of(members: Vec<Member>) -> impl Iterator<Item = News> {
+    let (mut rest, mut has_more) = (members.into_iter(), true);
+    std::iter::from_fn(move || {
+        let count = has_more.then(|| batch_size(rest.as_slice().iter().take(MEMBERS_MAX)))?;
+        let members = rest.by_ref().take(count).map(|member| wire(&member)).collect();
+        has_more = rest.len() > 0;
+        Some(News::Members(MemberList { members, has_more }))
+    })
 }
 
 fn news_of(event: &MemberEvent) -> Option<News> {

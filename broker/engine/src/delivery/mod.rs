@@ -12,6 +12,7 @@ pub mod wire;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures_util::{Stream, StreamExt as _, stream};
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::BoxThen;
 use posthorn_core::delivery::{REVIEW_INTERVAL, SLICE};
@@ -37,12 +38,20 @@ pub async fn for_each_connection(
     delivery: &Delivery,
     mut visit: impl FnMut(Arc<ConnectionHandle>),
 ) {
-    for (count, handle) in (1..).zip(delivery.registry.iter()) {
+    let mut handles = in_slices(delivery.registry.iter());
+    while let Some(handle) = handles.next().await {
         visit(handle);
+    }
+}
+
+/// Lets other tasks run after each slice of the items.
+fn in_slices<T>(items: impl IntoIterator<Item = T>) -> impl Stream<Item = T> + Unpin {
+    Box::pin(stream::iter((1..).zip(items)).then(|(count, item): (usize, T)| async move {
         if count % SLICE == 0 {
             tokio::task::yield_now().await;
         }
-    }
+        item
+    }))
 }
 
 /// Fails requests to runs that were evicted, and lets `delivery` replace them. Never returns.

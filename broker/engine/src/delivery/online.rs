@@ -3,23 +3,28 @@
 //! The members at this node share one watch of the group. Each gets the whole list when it joins and when that changes, so a page
 //! has nothing to merge.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
+use std::future::ready;
 use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use posthorn_base::count_limit::CountPermit;
+use posthorn_core::delivery::watches::MemberNews;
 use posthorn_session::profile::Profile;
 use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::member_view::MemberEvent;
 use posthorn_types::message::notice::Notice;
+use posthorn_types::message::online_users::OnlineUsers;
 use posthorn_types::message::presence_role::PresenceRole;
 use posthorn_types::message::topic::{Audience, Topic};
 use tokio::sync::Notify;
 use tracing::warn;
 
 use crate::delivery::presence::{Presence, Share};
-use crate::delivery::{ConnectionHandle, Delivery, later};
+use crate::delivery::{ConnectionHandle, Delivery, in_slices, later};
 
 const USERS_MAX: usize = 1000;
 const USER_BYTES_MAX: usize = 32 * 1024;
@@ -101,7 +106,7 @@ impl Online {
         let Some(permit) = self.wait_for_permit(&topic).await else { return };
         while self.follow(&topic, &permit, &joined).await.is_none() {
             self.take_new(&topic);
-            if self.has_ended(&topic) {
+            if self.has_ended(&topic).await {
                 return;
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -118,7 +123,7 @@ impl Online {
         }
         while permit.is_err() {
             let new = self.take_new(topic);
-            if self.has_ended(topic) {
+            if self.has_ended(topic).await {
                 return None;
             }
             if !new.is_empty() {
@@ -143,28 +148,28 @@ impl Online {
         joined: &Notify,
     ) -> Option<()> {
         let mut watch = self.presence.watch(topic.clone(), permit.clone()).await.ok()?;
-        let mut shown = None;
+        let (mut online, mut shown) = (None, None);
         loop {
             tokio::select! {
-                news = watch.next() => drop(news.ok()?),
+                // A new member's first list has all changes so far.
+                biased;
+                news = watch.next() => apply(news.ok()?, online.get_or_insert_default()).await,
                 () = joined.notified() => (),
                 // A member that has moved away is no news.
                 () = tokio::time::sleep(RETRY_PAUSE * 30) => (),
             }
             let new = self.take_new(topic);
-            if self.has_ended(topic) {
+            if self.has_ended(topic).await {
                 return Some(());
             }
-            let Some(members) = watch.members() else { continue };
-            let pause = PAUSE_MIN + PAUSE_PER_MEMBER * members.len() as u32;
-            let listed = members.into_iter().filter(|member| !member.is_unlisted);
-            let all: BTreeSet<_> = listed.filter_map(|member| member.user).collect();
-            let (count, mut bytes) = (all.len(), 0);
+            let Some(online) = &online else { continue };
+            let pause = PAUSE_MIN + PAUSE_PER_MEMBER * self.delivery.members.of(topic).len() as u32;
+            let (count, mut bytes) = (online.users().len(), 0);
             let fits = |user: &Arc<str>| {
                 bytes += user.len();
                 bytes <= USER_BYTES_MAX
             };
-            let users: Vec<_> = all.into_iter().take(USERS_MAX).take_while(fits).collect();
+            let users: Vec<_> = online.users().take(USERS_MAX).cloned().take_while(fits).collect();
             let has_changed = shown.replace((users.clone(), count)) != Some((users.clone(), count));
             let is_reader = self.readers_of(topic);
             let is_due = move |id, profile: &Profile| {
@@ -194,17 +199,32 @@ impl Online {
     }
 
     /// Forgets the group, unless its stage still names it, and a member here gets the list or has just joined.
-    fn has_ended(&self, topic: &Topic) -> bool {
+    async fn has_ended(&self, topic: &Topic) -> bool {
         if self.default_role(topic).is_none() {
             self.groups.lock().remove(topic);
             return true;
         }
-        if self.delivery.members.has_any(topic, self.readers_of(topic)) {
+        let is_reader = self.readers_of(topic);
+        let reads = |handle: Arc<ConnectionHandle>| {
+            ready(handle.read(|session| session.profile.is_visible && is_reader(&session.profile)))
+        };
+        if in_slices(self.delivery.members.of(topic)).any(reads).await {
             return false;
         }
         let mut groups = self.groups.lock();
         groups.get(topic).is_some_and(|group| group.new.is_empty())
             && groups.remove(topic).is_some()
+    }
+}
+
+async fn apply(news: MemberNews, online: &mut OnlineUsers) {
+    let (all, changes) = match news {
+        MemberNews::All(all) => (all, Vec::new()),
+        MemberNews::Changes(changes) => (Vec::new(), changes),
+    };
+    let mut events = in_slices(all.into_iter().map(MemberEvent::Joined).chain(changes));
+    while let Some(event) = events.next().await {
+        online.on_event(&event);
     }
 }
 

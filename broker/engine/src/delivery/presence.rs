@@ -69,6 +69,7 @@ impl MemberWatch {
                 return Ok(news);
             }
             self.changed.notified().await;
+            tokio::task::yield_now().await;
         }
     }
 

@@ -4,15 +4,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use parking_lot::{Mutex, RwLock};
 use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_types::message::member_view::{Member, MemberEvent, MemberUpdate, batch_size};
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::topic::Topic;
+use posthorn_types::sync::{Mutex, RwLock};
 
 use crate::delivery::peers::request::Watcher;
 
@@ -35,6 +36,14 @@ struct All {
     by_topic: BTreeMap<Topic, Vec<Arc<Feed>>>,
     /// The number of feeds for each API and watching node.
     shares: BTreeMap<(Arc<str>, NodeId), usize>,
+}
+
+/// How far a scan of all feeds has come.
+#[derive(Default)]
+pub(crate) struct FeedCursor {
+    topic: Option<Topic>,
+    /// The rest of that topic's feeds.
+    feeds: Vec<Arc<Feed>>,
 }
 
 /// The changes for one watcher.
@@ -142,8 +151,14 @@ impl Feeds {
         }
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Feed>> {
-        self.all.read().by_topic.values().flatten().cloned().collect()
+    pub(crate) fn next(&self, cursor: &mut FeedCursor) -> Option<Arc<Feed>> {
+        if cursor.feeds.is_empty() {
+            let (all, after) =
+                (self.all.read(), cursor.topic.as_ref().map_or(Bound::Unbounded, Bound::Excluded));
+            let (topic, feeds) = all.by_topic.range((after, Bound::Unbounded)).next()?;
+            *cursor = FeedCursor { topic: Some(topic.clone()), feeds: feeds.clone() };
+        }
+        cursor.feeds.pop()
     }
 
     fn push(&self, topic: &Topic, change: impl FnOnce() -> Change) {
@@ -289,7 +304,10 @@ mod tests {
         let feeds = Feeds::default();
         let [old, again, _new] = [1, 1, 2].map(|incarnation| attach(&feeds, incarnation));
         assert!(Arc::ptr_eq(&old, &again) && feeds.len() == 2);
-        feeds.all().iter().for_each(|feed| feeds.detach(&topic(), feed.run, feed.watcher));
+        let mut cursor = FeedCursor::default();
+        while let Some(feed) = feeds.next(&mut cursor) {
+            feeds.detach(&topic(), feed.run, feed.watcher);
+        }
         assert!(feeds.is_empty() && feeds.all.read().shares.is_empty() && old.has_ended());
     }
 
@@ -297,7 +315,7 @@ mod tests {
         let run = NodeRun { node: NodeId(0), incarnation };
         let watcher = Watcher { run: NodeRun { node: NodeId(1), incarnation: 1 }, watch: 1 };
         feeds.attach(topic(), run, watcher, 2, Box::new(drop)).unwrap();
-        feeds.all().pop().unwrap()
+        feeds.next(&mut FeedCursor::default()).unwrap()
     }
 
     fn topic() -> Topic {

@@ -30,7 +30,7 @@ pub struct IntoMembers<H: Host> {
 }
 
 impl<H: Host> MemberSet<H> {
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.len
     }
 

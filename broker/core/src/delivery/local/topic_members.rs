@@ -22,6 +22,7 @@ use crate::delivery::host::{Event, Host};
 use crate::delivery::local::feeds::Feeds;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::member_set::MemberSet;
+use crate::delivery::settings::SLICE;
 
 const SHARDS: usize = 64;
 
@@ -253,13 +254,6 @@ impl<H: Host> Members<H> {
         })
     }
 
-    /// Whether a member that watchers see has such a profile.
-    pub fn has_any(&self, topic: &Topic, is_such: impl Fn(&Profile) -> bool) -> bool {
-        self.of(topic).iter().any(|handle| {
-            handle.read(|session| session.profile.is_visible && is_such(&session.profile))
-        })
-    }
-
     /// A snapshot of the members.
     pub fn of(&self, topic: &Topic) -> MemberSet<H> {
         find(&self.shard(topic.id()).read(), topic).cloned().unwrap_or_default()
@@ -273,13 +267,17 @@ impl<H: Host> Members<H> {
         }
     }
 
+    /// Holds a lock only for one slice of topics.
     pub(crate) fn for_each_topic(&self, mut visit: impl FnMut(&Topic)) {
         for shard in &self.shards {
-            shard
-                .read()
-                .values()
-                .flat_map(|same_id| &same_id.topics)
-                .for_each(|(topic, _)| visit(topic));
+            let mut next = Some(TopicId(0));
+            while let Some(first) = next {
+                let shard = shard.read();
+                let mut rest = shard.range(first..);
+                let slice = rest.by_ref().take(SLICE).flat_map(|(_, same_id)| &same_id.topics);
+                slice.for_each(|(topic, _)| visit(topic));
+                next = rest.next().map(|(id, _)| *id);
+            }
         }
     }
 

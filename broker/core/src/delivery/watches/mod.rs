@@ -19,16 +19,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use posthorn_cluster::pacing::ASKED_RUNS_MAX;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::member_view::{Facts, Member};
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::topic::Topic;
+use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{Host, Known, Then};
 use crate::delivery::interest::Interest;
-use crate::delivery::local::feeds::{Feed, Feeds};
+use crate::delivery::local::feeds::{Feed, FeedCursor, Feeds};
 use crate::delivery::local::topic_members::Members;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest, WatchRequest, Watcher};
@@ -163,11 +163,11 @@ impl<H: Host> Watches<H> {
     pub(crate) fn review(self: &Arc<Self>) {
         if !std::mem::replace(&mut self.state.lock().is_reviewing, true) {
             let numbers = 0..self.state.lock().last_number + 1;
-            self.clone().review_slice(numbers, self.feeds().all());
+            self.clone().review_slice(numbers, FeedCursor::default());
         }
     }
 
-    fn review_slice(self: Arc<Self>, mut numbers: Range<u64>, mut feeds: Vec<Arc<Feed>>) {
+    fn review_slice(self: Arc<Self>, mut numbers: Range<u64>, mut feeds: FeedCursor) {
         let (host, now) = (self.host.clone(), self.host.now());
         for _ in (0..SLICE).take_while(|_| host.now() < now + SLICE_TIME) {
             let next = self
@@ -183,7 +183,7 @@ impl<H: Host> Watches<H> {
                     shared.number + u64::from(!shared.subscription.lock().is_reviewing());
                 continue;
             }
-            match feeds.pop() {
+            match self.feeds().next(&mut feeds) {
                 Some(feed) if self.is_needed(&feed) => {
                     feed.probe(|since| since + SILENCE_MAX <= now);
                 }
@@ -324,9 +324,14 @@ impl<H: Host> Watches<H> {
 }
 
 impl<H: Host> Watch<H> {
-    /// `None` if there is no news.
+    /// `None` if there is no news yet. A long first list takes several calls, each of which wakes the reader again.
     pub fn take(&self) -> Result<Option<MemberNews>, Unread> {
-        self.shared.subscription.lock().take()
+        let mut subscription = self.shared.subscription.lock();
+        let news = subscription.take()?;
+        if subscription.has_news() {
+            (self.shared.wake)();
+        }
+        Ok(news)
     }
 
     /// All members that are known now. `None` before the first news.

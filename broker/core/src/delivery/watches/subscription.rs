@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::mem;
 
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::member_view::{Facts, Member, MemberEvent, MemberUpdate, MemberView};
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 
@@ -21,6 +21,9 @@ pub(super) struct Subscription {
     view: MemberView,
     /// Runs whose members must be known before the reader sees any.
     awaited: BTreeSet<NodeRun>,
+    /// The first list while it is collected, and where it continues.
+    listed: Vec<Member>,
+    next_listed: Option<ConnectionId>,
     has_begun: bool,
     unread: Vec<MemberEvent>,
     unread_bytes: usize,
@@ -110,8 +113,10 @@ impl Subscription {
         if !self.has_news() {
             return Ok(None);
         }
-        if !mem::replace(&mut self.has_begun, true) {
-            return Ok(self.members().map(MemberNews::All));
+        if !self.has_begun {
+            self.listed.extend(self.view.members_from(&mut self.next_listed));
+            self.has_begun = self.next_listed.is_none();
+            return Ok(self.has_begun.then(|| MemberNews::All(mem::take(&mut self.listed))));
         }
         if self.is_full() {
             return Err(Unread);
@@ -124,9 +129,10 @@ impl Subscription {
         self.has_begun.then(|| self.view.members().cloned().collect())
     }
 
-    /// Before the reader has seen all members, changes only affect these.
-    fn add(&mut self, events: Vec<MemberEvent>) {
-        if self.has_begun && !self.is_full() {
+    /// The first list shows the changes of the members that it has not reached yet.
+    fn add(&mut self, mut events: Vec<MemberEvent>) {
+        events.retain(|event| self.has_begun || Some(event.member().connection) < self.next_listed);
+        if !self.is_full() {
             self.unread_bytes += events.iter().map(|event| event.member().bytes()).sum::<usize>();
             self.unread.extend(events);
         }

@@ -1,7 +1,8 @@
 //! A watch from its beginning to its end.
 
 use posthorn_cluster::directory::Command;
-use posthorn_types::ids::DiskId;
+use posthorn_types::ids::{ConnectionId, DiskId};
+use posthorn_types::message::member_view::{MemberEvent, MemberUpdate};
 
 use super::*;
 use crate::delivery::tests::*;
@@ -33,4 +34,35 @@ fn many_watches_find_a_new_run_in_several_turns() {
     assert_eq!(node.host.sent().len(), SLICE);
     node.host.pass_ms(1);
     assert_eq!(node.host.sent().len(), SLICE + 1);
+}
+
+#[test]
+fn a_member_that_leaves_during_a_long_first_list_is_either_missing_or_reported() {
+    let now = Instant::now();
+    let facts = Facts { now, synchronized_at: now, holder: &|_| Some(HERE) };
+    let member = |id: u128| {
+        let connection = ConnectionId::from_random(id.to_be_bytes());
+        Member { connection, user: None, state: None, is_unlisted: false }
+    };
+    let mut members: Vec<_> = (0..1500).map(member).collect();
+    members.sort_by_key(|member| member.connection);
+    let mut subscription = Subscription::new([HERE].into());
+    subscription.on_runs(facts, Some(HERE), &[HERE].into(), [HERE].into());
+    let events = members.iter().cloned().map(MemberEvent::Joined).collect();
+    let list = MemberUpdate {
+        number: 1,
+        begins: true,
+        is_complete: true,
+        events,
+        ..MemberUpdate::default()
+    };
+    subscription.on_update(facts, HERE, HERE, list).unwrap();
+    assert!(matches!(subscription.take(), Ok(None)));
+    let left = [0, 1499].map(|index| MemberEvent::Left(members[index].clone()));
+    let update = MemberUpdate { number: 2, events: left.to_vec(), ..MemberUpdate::default() };
+    subscription.on_update(facts, HERE, HERE, update).unwrap();
+    assert!(
+        matches!(subscription.take(), Ok(Some(MemberNews::All(all))) if all == members[..1499])
+    );
+    assert!(matches!(subscription.take(), Ok(Some(MemberNews::Changes(all))) if all == left[..1]));
 }

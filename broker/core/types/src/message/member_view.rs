@@ -83,8 +83,16 @@ pub struct Facts<'f> {
 #[derive(Debug, Default)]
 struct Claimed {
     /// In the order of their arrival.
-    claims: SmallVec<[(NodeRun, Member); 1]>,
+    claims: SmallVec<[Claim; 1]>,
     shown: Option<Member>,
+}
+
+#[derive(Debug)]
+struct Claim {
+    run: NodeRun,
+    /// How many lists the run had begun when it sent the member.
+    list: u32,
+    member: Member,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -108,9 +116,11 @@ enum Cause {
 struct Source {
     /// Number of the last update.
     number: u64,
-    is_complete: bool,
-    /// Known members that the current list has not confirmed yet.
-    unconfirmed: BTreeSet<ConnectionId>,
+    /// The numbers of its last list, and of the last complete one. Claims from before that one are outdated.
+    list: u32,
+    complete_list: u32,
+    /// Where the removal of outdated claims continues.
+    next_outdated: Option<ConnectionId>,
     /// Where the removal of its members continues, once the run has ended.
     next_removed: Option<ConnectionId>,
 }
@@ -181,23 +191,36 @@ impl MemberView {
     /// Call this regularly. The directory may have decided about more members.
     pub fn review(&mut self, facts: Facts<'_>) -> Vec<MemberEvent> {
         let ids = next_slice(&self.doubts, &mut self.next_doubt);
-        ids.into_iter().filter_map(|id| self.settle(facts, id)).collect()
+        let mut events: Vec<_> = ids.into_iter().filter_map(|id| self.settle(facts, id)).collect();
+        let mut sources = mem::take(&mut self.sources);
+        for (run, source) in sources.iter_mut().filter(|(_, one)| one.next_outdated.is_some()) {
+            events.extend(self.remove_outdated(facts, (*run, source)));
+        }
+        self.sources = sources;
+        events
     }
 
     /// Whether [`MemberView::on_run_ended`] or [`MemberView::review`] has left members for its next call.
     pub fn is_reviewing(&self) -> bool {
         self.next_doubt.is_some()
-            || self.sources.values().any(|source| source.next_removed.is_some())
+            || self
+                .sources
+                .values()
+                .any(|source| source.next_removed.or(source.next_outdated).is_some())
     }
 
-    /// Whether a decision waits for a synchronization of the replica.
+    /// Whether a decision may wait for a synchronization of the replica.
     pub fn needs_synchronization(&self, facts: Facts<'_>) -> bool {
-        self.doubts.values().any(|doubt| (facts.synchronized_at..facts.now).contains(&doubt.until))
+        self.doubts.len() > SLICE
+            || self
+                .doubts
+                .values()
+                .any(|doubt| (facts.synchronized_at..facts.now).contains(&doubt.until))
     }
 
     /// Whether the members of this run are known.
     pub fn is_complete(&self, run: NodeRun) -> bool {
-        self.sources.get(&run).is_some_and(|source| source.is_complete)
+        self.sources.get(&run).is_some_and(|source| source.complete_list > 0)
     }
 
     /// The runs that have sent members.
@@ -210,6 +233,12 @@ impl MemberView {
         self.connections.values().filter_map(|claimed| claimed.shown.as_ref())
     }
 
+    /// Some members from `next` on, which it advances. It is `None` before the first slice and after the last.
+    pub fn members_from(&self, next: &mut Option<ConnectionId>) -> Vec<Member> {
+        let ids = next_slice(&self.connections, next);
+        ids.iter().filter_map(|id| self.connections[id].shown.clone()).collect()
+    }
+
     fn apply(
         &mut self,
         facts: Facts<'_>,
@@ -217,15 +246,12 @@ impl MemberView {
         update: MemberUpdate,
     ) -> Vec<MemberEvent> {
         source.number = update.number;
-        if update.begins {
-            source.unconfirmed = self.claimed_by(run);
-        }
+        source.list += u32::from(update.begins);
         let mut effective = Vec::new();
         for event in update.events {
-            source.unconfirmed.remove(&event.member().connection);
             effective.extend(match event {
                 MemberEvent::Joined(member) | MemberEvent::Changed(member) => {
-                    self.claim(facts, run, member)
+                    self.claim(facts, Claim { run, list: source.list, member })
                 }
                 MemberEvent::Left(member) => {
                     self.withdraw(facts, (run, member.connection), Cause::Left)
@@ -236,26 +262,32 @@ impl MemberView {
             effective.extend(self.withdraw(facts, (run, id), Cause::Moved));
         }
         if update.is_complete {
-            source.is_complete = true;
-            for id in mem::take(&mut source.unconfirmed) {
-                let is_here = (facts.holder)(id) == Some(run);
-                let cause = if is_here { Cause::Left } else { Cause::Missing };
-                effective.extend(self.withdraw(facts, (run, id), cause));
-            }
+            (source.complete_list, source.next_outdated) = (source.list, None);
+            effective.extend(self.remove_outdated(facts, (run, source)));
         }
         effective
     }
 
-    fn claimed_by(&self, run: NodeRun) -> BTreeSet<ConnectionId> {
-        let claimed = self.connections.iter().filter(|(_, claimed)| claimed.by(run).is_some());
-        claimed.map(|(id, _)| *id).collect()
+    /// Withdraws the next members that the run's last complete list has not confirmed.
+    fn remove_outdated(
+        &mut self,
+        facts: Facts<'_>,
+        (run, source): (NodeRun, &mut Source),
+    ) -> Vec<MemberEvent> {
+        let ids = next_slice(&self.connections, &mut source.next_outdated);
+        let remove = |id| {
+            self.connections[&id].by(run).filter(|claim| claim.list < source.complete_list)?;
+            let cause = if (facts.holder)(id) == Some(run) { Cause::Left } else { Cause::Missing };
+            self.withdraw(facts, (run, id), cause)
+        };
+        ids.into_iter().filter_map(remove).collect()
     }
 
-    fn claim(&mut self, facts: Facts<'_>, run: NodeRun, member: Member) -> Option<MemberEvent> {
-        let id = member.connection;
+    fn claim(&mut self, facts: Facts<'_>, claim: Claim) -> Option<MemberEvent> {
+        let id = claim.member.connection;
         let claims = &mut self.connections.entry(id).or_default().claims;
-        claims.retain(|(other, _)| *other != run);
-        claims.push((run, member));
+        claims.retain(|other| other.run != claim.run);
+        claims.push(claim);
         self.doubts.insert(id, Doubt::new(facts.now, Cause::Moved));
         self.settle(facts, id)
     }
@@ -267,7 +299,7 @@ impl MemberView {
         cause: Cause,
     ) -> Option<MemberEvent> {
         let claims = &mut self.connections.get_mut(&id)?.claims;
-        claims.remove(claims.iter().position(|(other, _)| *other == run)?);
+        claims.remove(claims.iter().position(|claim| claim.run == run)?);
         self.doubts.insert(id, Doubt::new(facts.now, cause));
         self.settle(facts, id)
     }
@@ -276,8 +308,8 @@ impl MemberView {
     fn settle(&mut self, facts: Facts<'_>, id: ConnectionId) -> Option<MemberEvent> {
         let (claimed, doubt) = (self.connections.get_mut(&id)?, *self.doubts.get(&id)?);
         let (holder, is_late) = ((facts.holder)(id), doubt.until < facts.synchronized_at);
-        let confirmed = holder.and_then(|holder| claimed.by(holder));
-        let last = claimed.claims.last().map(|(_, member)| member);
+        let confirmed = holder.and_then(|holder| claimed.by(holder)).map(|claim| &claim.member);
+        let last = claimed.claims.last().map(|claim| &claim.member);
         let is_presumed = match doubt.cause {
             Cause::Moved => !is_late,
             Cause::Missing => !is_late && holder.is_some(),
@@ -319,8 +351,8 @@ fn next_slice<T>(
 }
 
 impl Claimed {
-    fn by(&self, run: NodeRun) -> Option<&Member> {
-        self.claims.iter().find(|(other, _)| *other == run).map(|(_, member)| member)
+    fn by(&self, run: NodeRun) -> Option<&Claim> {
+        self.claims.iter().find(|claim| claim.run == run)
     }
 }
 
@@ -374,6 +406,19 @@ mod tests {
         assert_eq!(view.on_update(run(0), rest), [joined(4), left(1)]);
         let members: Vec<_> = view.view.members().cloned().map(MemberEvent::Joined).collect();
         assert_eq!(members, [joined(2), joined(3), joined(4)]);
+    }
+
+    #[test]
+    fn many_members_that_a_new_list_lacks_leave_in_slices() {
+        let mut view = Watcher::new();
+        let ids = (0..=SLICE as u128).map(|id| ConnectionId::from_random(id.to_be_bytes()));
+        let events =
+            ids.map(|connection| MemberEvent::Joined(Member { connection, ..member(0, None) }));
+        view.on_update(run(0), MemberUpdate { events: events.collect(), ..list(1, &[]) });
+        assert_eq!(view.on_update(run(0), list(2, &[])).len(), SLICE);
+        assert!(view.view.is_reviewing());
+        assert_eq!(view.review_after(Duration::ZERO).len(), 1);
+        assert!(!view.view.is_reviewing() && view.view.members().next().is_none());
     }
 
     #[test]

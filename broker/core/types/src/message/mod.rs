@@ -10,6 +10,7 @@ pub mod member_page;
 pub mod member_view;
 pub mod names;
 pub mod notice;
+pub mod online_users;
 pub mod outcome;
 pub mod pattern;
 pub mod permissions;
