@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use posthorn_cluster::directory::Directory;
 use posthorn_session::protocol::Protocol;
 use posthorn_types::ids::{DiskId, NodeId};
 
@@ -35,3 +36,8 @@ pub struct Settings {
 }
 
 pub type FindProtocol = fn(&str) -> Option<&'static dyn Protocol>;
+
+/// The time that a publish may take beyond its usual limit, if all connections of the cluster get it.
+pub(super) fn fan_out_time(directory: &Directory) -> Duration {
+    Duration::from_micros(100 * directory.len()).min(Duration::from_secs(50))
+}

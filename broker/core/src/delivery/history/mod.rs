@@ -30,7 +30,7 @@ use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{Lost, Total};
 use crate::delivery::peers::rpc::{Appended, Call, Entry, Reply, Rpc, Verdict};
-use crate::delivery::settings::CHANGE_TIMEOUT;
+use crate::delivery::settings::{CHANGE_TIMEOUT, fan_out_time};
 
 /// A page with such a message fits into an answer between nodes.
 const MESSAGE_BYTES_MAX: usize = 960 * 1024;
@@ -263,8 +263,10 @@ impl<H: Host> HistoryClient<H> {
         then: impl Then<Result<Reply, DeliverError>>,
     ) {
         let (lane, id) = (topic.id().0, partition_of(topic.id()));
-        let (Assignment { term, primary, standby }, version) =
-            self.host.directory(|directory| (directory.assignment(id), directory.version()));
+        let (Assignment { term, primary, standby }, version, fan_out) =
+            self.host.directory(|directory| {
+                (directory.assignment(id), directory.version(), fan_out_time(directory))
+            });
         let to = match (primary, standby) {
             _ if version < VERSION => None,
             (Some(primary), Some(standby)) if self.peers.is_silent(primary) => {
@@ -276,7 +278,9 @@ impl<H: Host> HistoryClient<H> {
         let Some(to) = to else {
             return self.host.after(Duration::ZERO, || then(Err(DeliverError::NO_PRIMARY)));
         };
-        self.peers.call_unless_silent(to, lane, Rpc::Call(call), CHANGE_TIMEOUT, |reply| {
+        let timeout =
+            CHANGE_TIMEOUT + if call.entries.is_empty() { Duration::ZERO } else { fan_out };
+        self.peers.call_unless_silent(to, lane, Rpc::Call(call), timeout, |reply| {
             then(match reply.map(|reply| (reply.verdict(), reply)) {
                 Ok((Verdict::Done, reply)) => Ok(reply),
                 Ok((Verdict::Full, _)) => Err(DeliverError::Overloaded),

@@ -20,6 +20,7 @@ use crate::delivery::partitions::reconcile::Cause;
 use crate::delivery::partitions::{EmptyBytes, Partitions};
 use crate::delivery::peers::request::Total;
 use crate::delivery::peers::rpc::{Appended, Call, Entry, Part, Reply, Verdict};
+use crate::delivery::settings::fan_out_time;
 use crate::delivery::tally::Tally;
 
 const PAGE_BYTES_MAX: usize = 256 * 1024;
@@ -130,7 +131,7 @@ impl<H: Host> Partitions<H> {
         };
         self.publisher.broadcast(
             request,
-            self.host.now() + BROADCAST_TIMEOUT,
+            self.host.now() + BROADCAST_TIMEOUT + self.host.directory(fan_out_time),
             None,
             Box::new(then),
         );
