@@ -39,9 +39,9 @@ use crate::transport::{Output, Transport as _};
 /// Maximum time to find a connection that is moving.
 const SEARCH_MAX: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(30);
-/// Maximum time for the owner to answer before the standby is asked.
+/// Maximum time for the owner to show that it is alive, before the standby is asked.
 const OWNER_MAX: Duration = Duration::from_millis(300);
-/// Maximum time for the only node that can answer.
+/// Maximum time for a node to answer.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 /// Maximum time for a client to read that its connection cannot be recovered.
 const REFUSAL_MAX: Duration = Duration::from_secs(5);
@@ -267,10 +267,21 @@ async fn reach(
     (owner, standby): (NodeRun, Option<NodeRun>),
 ) -> Option<Answered> {
     let standby = standby.filter(|standby| *standby != owner);
-    let answer_max = if standby.is_some() { OWNER_MAX } else { ANSWER_MAX };
-    let answered = open_relay(edge, client, early, (owner, false));
-    if let Ok(Some(answered)) = tokio::time::timeout(answer_max, answered).await {
-        return Some(answered);
+    let is_alive = standby.map(|_| edge.gateway.returning.listen_to(owner));
+    let given_up = async {
+        tokio::time::sleep(OWNER_MAX).await;
+        // A takeover from an owner that is only busy would cost the connection its copy, and add to the load.
+        if is_alive.is_none_or(|is_alive| is_alive()) {
+            tokio::time::sleep(ANSWER_MAX - OWNER_MAX).await;
+        }
+    };
+    let answered = tokio::select! {
+        biased;
+        answered = open_relay(edge, client, early, (owner, false)) => answered,
+        () = given_up => None,
+    };
+    if answered.is_some() {
+        return answered;
     }
     let standby = standby?;
     if edge.gateway.returning.is_own(standby) {
@@ -331,12 +342,12 @@ where
             copied.await.ok()
         };
         tokio::select! {
-                    _ = copied => (),
-                    // A client that the owner has rejected must not keep its place.
-                    () = async { ended.notified().await; tokio::time::sleep(REFUSAL_MAX).await } => (),
-                    // The client returns through another node.
-        () = drained => (),
-                }
+            _ = copied => (),
+            // A client that the owner has rejected must not keep its place.
+            () = async { ended.notified().await; tokio::time::sleep(REFUSAL_MAX).await } => (),
+            // The client returns through another node.
+            () = drained => (),
+        }
     })
 }
 

@@ -56,6 +56,7 @@ use crate::delivery::local::topic_members::Members;
 pub use crate::delivery::local::{Local, handle, owner_check, registry, topic_members};
 pub use crate::delivery::partitions::Partitions;
 pub use crate::delivery::partitions::histories::HistorySize;
+pub use crate::delivery::peers::monitor::PeerMonitor;
 pub use crate::delivery::peers::request;
 use crate::delivery::peers::request::{PeerReply, PeerRequest};
 use crate::delivery::peers::rpc::{Reply, Rpc, Verdict};
@@ -89,6 +90,7 @@ pub struct Delivery<H: Host> {
     pub publisher: Arc<Publisher<H>>,
     pub partitions: Arc<Partitions<H>>,
     pub watches: Arc<Watches<H>>,
+    pub monitor: Arc<PeerMonitor<H>>,
     peers: Arc<Peers<H>>,
     readers: Arc<Readers<H>>,
     repairs: Arc<Repairs<H>>,
@@ -128,6 +130,7 @@ impl<H: Host> Delivery<H> {
             Delivery {
                 leaving: Leaving::new(&host, &peers, &copies.by_id),
                 repairs: Repairs::new(&host, &peers, &local, &standbys),
+                monitor: peers.monitor.clone(),
                 host,
                 budget,
                 registry,

@@ -116,6 +116,11 @@ impl ReturningClients {
         self.delivery.host.consensus.known_run() == Some(run)
     }
 
+    /// The result tells whether the run has shown since this call that it is alive, however busy.
+    pub fn listen_to(&self, run: NodeRun) -> impl Fn() -> bool + use<> {
+        self.delivery.monitor.listen_to(run)
+    }
+
     /// Opens a stream to another node for the bytes of a client. `None` if the node cannot be reached.
     pub async fn relay_to(&self, run: NodeRun) -> Option<PeerStream> {
         let peer = self

@@ -20,7 +20,7 @@ const UNANSWERED_MAX: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Watches the runs from which this node expects a reply.
-pub(crate) struct PeerMonitor<H: Host> {
+pub struct PeerMonitor<H: Host> {
     host: Arc<H>,
     runs: Mutex<BTreeMap<NodeRun, Watched>>,
     pending: Mutex<PendingRequests>,
@@ -83,6 +83,17 @@ impl<H: Host> PeerMonitor<H> {
     /// Finds out whether a run is silent.
     pub(crate) fn suspect(self: &Arc<Self>, run: NodeRun) {
         self.on_outcome(self.expect(run, |()| ()), false);
+    }
+
+    /// Asks a run for a sign of life, unless one comes anyway. The result tells whether one has come.
+    pub fn listen_to(self: &Arc<Self>, run: NodeRun) -> impl Fn() -> bool + use<H> {
+        self.suspect(run);
+        let (this, began) = (self.clone(), self.host.now());
+        move || {
+            let since = this.runs.lock().get(&run).and_then(|watched| watched.unanswered_since);
+            since.is_none_or(|since| since > began)
+                && this.host.directory(|all| all.is_current(run))
+        }
     }
 
     pub(crate) fn is_silent(&self, run: NodeRun) -> bool {

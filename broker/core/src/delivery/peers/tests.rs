@@ -32,3 +32,15 @@ fn a_request_for_this_node_becomes_an_event_in_a_later_turn() {
     assert_eq!(results.take(), []);
     assert_eq!((host.sent(), results.take()), (vec![], vec![Ok(Reply::default())]));
 }
+
+#[test]
+fn a_busy_run_shows_that_it_is_alive_by_answering_a_probe() {
+    let peers = node(&[HERE, OTHER]).peers.clone();
+    for probe in [Ok(PeerReply::Probe), Err(Lost::NotSent)] {
+        let (is_alive, has_answered) = (peers.monitor.listen_to(OTHER), probe.is_ok());
+        peers.host.pass_ms(100);
+        assert!(!is_alive());
+        peers.host.reply("probe", probe);
+        assert_eq!(is_alive(), has_answered);
+    }
+}
