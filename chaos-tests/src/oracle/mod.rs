@@ -11,6 +11,7 @@ mod scenario;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::history::{Outcome, Record};
@@ -73,14 +74,18 @@ pub fn check_counters(records: &[Record], counted: &Counted) -> Vec<Violation> {
 }
 
 /// The number of messages posted and accepted after this time that their clients have not received.
-/// Clients that left by themselves do not count.
+/// Clients that left by themselves do not count. Nor do publishes for a client that got a Close frame: they succeed without it
+/// while that frame is on its way.
 pub fn lost(records: &[Record], since: u64) -> usize {
     let scenario = Scenario::of(records);
     let stayed =
         scenario.connections.values().filter(|connection| connection.close_begun_at.is_none());
+    let publishers: &BTreeSet<_> = &scenario.published.iter().map(|post| post.sender).collect();
     let lost = stayed.flat_map(|connection| {
+        let was_closed = matches!(connection.closed, Some((_, Some(_))));
         connection.posts.iter().filter(move |post| {
             post.begun_at >= since
+                && !(was_closed && publishers.contains(&post.sender))
                 && matches!(post.ended, Some((_, Outcome::Ok)))
                 && !connection.received.contains(&(post.sender, post.sequence))
         })

@@ -10,7 +10,7 @@ pub(super) struct Scenario {
     pub(super) connections: BTreeMap<String, Connection>,
     violations: Vec<Violation>,
     /// Messages for the group of all connections.
-    published: Vec<Post>,
+    pub(super) published: Vec<Post>,
 }
 
 /// All that is known about a connection.

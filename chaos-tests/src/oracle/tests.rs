@@ -80,6 +80,19 @@ fn a_published_message_reaches_all_that_are_open() {
 }
 
 #[test]
+fn a_publish_is_lost_only_for_a_client_without_a_close_frame() {
+    for (code, lost) in [(Some(1001), 0), (None, 1)] {
+        let (mut events, sender, sequence) = (without(&sound(), is_end), 8, 0);
+        events.extend([
+            Event::PublishBegin { sender, sequence },
+            Event::PublishEnd { sender, sequence, outcome: Outcome::Ok },
+            Event::Closed { client: 1, code },
+        ]);
+        assert_eq!(super::lost(&records(&events), 0), lost);
+    }
+}
+
+#[test]
 fn misdirected_and_invented_messages_and_reused_ids_are_found() {
     let receive = |target: &str, sequence| {
         let target = target.to_owned();
