@@ -30,6 +30,7 @@ pub enum Share {
 pub struct MemberWatch {
     watch: Watch<Driver>,
     changed: Arc<Notify>,
+    has_begun: bool,
     _permit: Arc<CountPermit>,
 }
 
@@ -58,7 +59,7 @@ impl Presence {
         let begun =
             later(|then| self.delivery.watches.begin(topic, move || own.notify_one(), then));
         let watch = begun.await.ok_or(DeliverError::NO_QUORUM)??;
-        Ok(MemberWatch { watch, changed, _permit: permit })
+        Ok(MemberWatch { watch, changed, has_begun: false, _permit: permit })
     }
 }
 
@@ -66,10 +67,14 @@ impl MemberWatch {
     pub async fn next(&mut self) -> Result<MemberNews, Unread> {
         loop {
             if let Some(news) = self.watch.take()? {
+                self.has_begun = true;
                 return Ok(news);
             }
+            if !self.has_begun {
+                // The first list is collected in slices.
+                tokio::task::yield_now().await;
+            }
             self.changed.notified().await;
-            tokio::task::yield_now().await;
         }
     }
 
