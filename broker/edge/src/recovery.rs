@@ -269,10 +269,11 @@ async fn reach(
     let standby = standby.filter(|standby| *standby != owner);
     let is_alive = standby.map(|_| edge.gateway.returning.listen_to(owner));
     let given_up = async {
+        let began = Instant::now();
         tokio::time::sleep(OWNER_MAX).await;
         // A takeover from an owner that is only busy would cost the connection its copy, and add to the load.
-        if is_alive.is_none_or(|is_alive| is_alive()) {
-            tokio::time::sleep(ANSWER_MAX - OWNER_MAX).await;
+        while began.elapsed() < ANSWER_MAX && is_alive.as_ref().is_none_or(|is_alive| is_alive()) {
+            tokio::time::sleep(OWNER_MAX).await;
         }
     };
     let answered = tokio::select! {

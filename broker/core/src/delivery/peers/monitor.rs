@@ -85,13 +85,16 @@ impl<H: Host> PeerMonitor<H> {
         self.on_outcome(self.expect(run, |()| ()), false);
     }
 
-    /// Asks a run for a sign of life, unless one comes anyway. The result tells whether one has come.
+    /// Asks a run for a sign of life, unless one comes anyway. The result tells whether one has come, and the run has not
+    /// fallen silent since.
     pub fn listen_to(self: &Arc<Self>, run: NodeRun) -> impl Fn() -> bool + use<H> {
         self.suspect(run);
         let (this, began) = (self.clone(), self.host.now());
         move || {
             let since = this.runs.lock().get(&run).and_then(|watched| watched.unanswered_since);
+            this.suspect(run);
             since.is_none_or(|since| since > began)
+                && !this.is_silent(run)
                 && this.host.directory(|all| all.is_current(run))
         }
     }

@@ -36,10 +36,11 @@ fn a_request_for_this_node_becomes_an_event_in_a_later_turn() {
 #[test]
 fn a_busy_run_shows_that_it_is_alive_by_answering_a_probe() {
     let peers = node(&[HERE, OTHER]).peers.clone();
+    let is_alive = peers.monitor.listen_to(OTHER);
+    assert!(!is_alive());
     for probe in [Ok(PeerReply::Probe), Err(Lost::NotSent)] {
-        let (is_alive, has_answered) = (peers.monitor.listen_to(OTHER), probe.is_ok());
+        let has_answered = probe.is_ok();
         peers.host.pass_ms(100);
-        assert!(!is_alive());
         peers.host.reply("probe", probe);
         assert_eq!(is_alive(), has_answered);
     }
