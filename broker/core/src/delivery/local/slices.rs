@@ -24,7 +24,8 @@ pub(crate) struct Turns<H: Host> {
 }
 
 struct State<H: Host> {
-    waiting: VecDeque<BoxThen<Turn<H>>>,
+    urgent: VecDeque<BoxThen<Turn<H>>>,
+    others: VecDeque<BoxThen<Turn<H>>>,
     running: usize,
     running_max: usize,
     is_starting: bool,
@@ -77,18 +78,19 @@ impl<H: Host> Slices<H> {
 
 impl<H: Host> Turns<H> {
     pub(crate) fn new(slices: &Arc<Slices<H>>, running_max: usize) -> Arc<Self> {
-        let state = State { waiting: VecDeque::new(), running: 0, running_max, is_starting: false };
+        let (urgent, others) = Default::default();
+        let state = State { urgent, others, running: 0, running_max, is_starting: false };
         Arc::new(Turns { slices: slices.clone(), state: Mutex::new(state) })
     }
 
     /// The job begins in a later turn.
     pub(crate) fn push(self: &Arc<Self>, job: impl Then<Turn<H>>) {
-        self.change(|state| state.waiting.push_back(Box::new(job)));
+        self.change(|state| state.others.push_back(Box::new(job)));
     }
 
-    /// The same, ahead of all that wait.
-    pub(crate) fn push_first(self: &Arc<Self>, job: impl Then<Turn<H>>) {
-        self.change(|state| state.waiting.push_front(Box::new(job)));
+    /// The same, ahead of all that are not urgent.
+    pub(crate) fn push_urgent(self: &Arc<Self>, job: impl Then<Turn<H>>) {
+        self.change(|state| state.urgent.push_back(Box::new(job)));
     }
 
     pub(crate) fn set_limit(self: &Arc<Self>, running_max: usize) {
@@ -96,12 +98,12 @@ impl<H: Host> Turns<H> {
     }
 
     pub(crate) fn waiting(&self) -> usize {
-        self.state.lock().waiting.len()
+        self.state.lock().waiting()
     }
 
     pub(crate) fn len(&self) -> usize {
         let state = self.state.lock();
-        state.waiting.len() + state.running
+        state.waiting() + state.running
     }
 
     fn change(self: &Arc<Self>, change: impl FnOnce(&mut State<H>)) {
@@ -132,16 +134,21 @@ impl<H: Host> Turns<H> {
 
 impl<H: Host> State<H> {
     fn take(&mut self) -> Option<BoxThen<Turn<H>>> {
-        let job = self.waiting.pop_front_if(|_| self.running < self.running_max)?;
+        let queue = if self.urgent.is_empty() { &mut self.others } else { &mut self.urgent };
+        let job = queue.pop_front_if(|_| self.running < self.running_max)?;
         self.running += 1;
-        if self.waiting.is_empty() {
-            self.waiting = VecDeque::new();
+        if queue.is_empty() {
+            *queue = VecDeque::new();
         }
         Some(job)
     }
 
+    fn waiting(&self) -> usize {
+        self.urgent.len() + self.others.len()
+    }
+
     fn startable(&self) -> usize {
-        self.waiting.len().min(self.running_max.saturating_sub(self.running))
+        self.waiting().min(self.running_max.saturating_sub(self.running))
     }
 }
 

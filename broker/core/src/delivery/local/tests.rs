@@ -119,3 +119,21 @@ fn a_publish_does_not_wait_for_commits() {
     node.host.confirm_all();
     assert_eq!(results.take(), [Ok(20)]);
 }
+
+#[test]
+fn urgent_jobs_come_first_and_in_their_order() {
+    let (node, results) = (node(&[HERE]), Results::new());
+    let turns = slices::Turns::new(&node.local.repairing, 1);
+    let job = |number: u8| {
+        let push = results.push();
+        move |turn: slices::Turn<TestHost>| {
+            push(number);
+            turn.end();
+        }
+    };
+    turns.push(job(1));
+    turns.push_urgent(job(2));
+    turns.push_urgent(job(3));
+    node.host.pass_ms(0);
+    assert_eq!(results.take(), [2, 3, 1]);
+}

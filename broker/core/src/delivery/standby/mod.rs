@@ -85,7 +85,7 @@ impl<H: Host> Standbys<H> {
     }
 
     /// Keeps a standby for the connection from now on, if its client is reliable. While the client is away, the copy waits for
-    /// its turn. Call this again when it returns: then the copy gets the next turn.
+    /// its turn. Call this again when it returns: then the copy overtakes those of absent clients.
     pub fn keep_standby(self: &Arc<Self>, handle: &Arc<Handle<H>>) {
         handle.with(|session, _| session.keep_protected());
         if !handle.read(Session::needs_standby) {
@@ -99,7 +99,7 @@ impl<H: Host> Standbys<H> {
             // Clients may return faster than a standby takes their copies. All other records would wait behind these.
             let (this, handle) = (self.clone(), handle.clone());
             self.paced
-                .push_first(move |turn| this.assign_standby(&handle, Some(turn), Box::new(drop)));
+                .push_urgent(move |turn| this.assign_standby(&handle, Some(turn), Box::new(drop)));
         }
     }
 
