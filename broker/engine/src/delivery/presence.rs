@@ -78,8 +78,16 @@ impl MemberWatch {
         }
     }
 
-    /// All members that are known now. `None` before the first news.
-    pub fn members(&self) -> Option<Vec<Member>> {
-        self.watch.members()
+    /// The members that have a state. `None` before the first news.
+    pub async fn members_with_state(&self) -> Option<Vec<Member>> {
+        let (mut members, mut next) = (Vec::new(), None);
+        loop {
+            let slice = self.watch.members_from(&mut next)?;
+            members.extend(slice.into_iter().filter(|member| member.state.is_some()));
+            if next.is_none() {
+                return Some(members);
+            }
+            tokio::task::yield_now().await;
+        }
     }
 }

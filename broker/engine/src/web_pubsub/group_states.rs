@@ -4,12 +4,14 @@
 //! while it could not subscribe, for example after it was removed from the group.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use posthorn_base::count_limit::CountPermit;
+use posthorn_core::delivery::SLICE;
 use posthorn_core::delivery::watches::MemberNews;
 use posthorn_session::encodings::web_pubsub::downstream::group_state;
 use posthorn_session::profile::Client;
@@ -36,7 +38,7 @@ pub(super) struct GroupStates {
 }
 
 struct Subscribers {
-    clients: HashMap<ConnectionId, Subscriber>,
+    clients: BTreeMap<ConnectionId, Subscriber>,
     changed: Arc<Notify>,
     _task: AbortOnDropHandle<()>,
 }
@@ -83,7 +85,7 @@ impl GroupStates {
                 let changed = Arc::new(Notify::new());
                 let task = tokio::spawn(self.clone().follow(topic, permit, changed.clone()));
                 let _task = AbortOnDropHandle::new(task);
-                vacant.insert(Subscribers { clients: HashMap::new(), changed, _task })
+                vacant.insert(Subscribers { clients: BTreeMap::new(), changed, _task })
             }
         };
         acknowledge();
@@ -162,45 +164,61 @@ impl GroupStates {
                 let mut is_behind = false;
                 // The watch ends if this node has not kept up with the changes.
                 while let Some(events) = next(&mut watch, &changed, is_behind).await {
-                    is_behind = self.send(&topic, &watch, &events);
+                    is_behind = self.send(&topic, &watch, &events).await;
                 }
             }
-            self.for_each(&topic, |client| client.needs_all = true);
+            self.for_each(&topic, |client| client.needs_all = true).await;
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Returns whether a client with a socket had no room.
-    fn send(&self, topic: &Topic, watch: &MemberWatch, events: &[MemberEvent]) -> bool {
+    async fn send(&self, topic: &Topic, watch: &MemberWatch, events: &[MemberEvent]) -> bool {
         let Audience::Group(group) = &topic.audience else { return false };
         let mut is_behind = false;
-        let update = group_state::update(group, events);
-        // It may contain changes that follow later, too. Their repetition is harmless.
-        let mut all = None;
-        let snapshot = || watch.members().map(|members| group_state::snapshot(group, &members));
+        let mut tell = |client: &mut Subscriber, message| {
+            // A client that was not reached gets all states later.
+            let sent = client.handle.tell(message);
+            client.needs_all = sent.is_err();
+            is_behind |= sent.is_err_and(|error| error != DeliverError::Gone);
+        };
+        let (update, mut any_needs_all) = (group_state::update(group, events), false);
         self.for_each(topic, |client| {
             if !self.may_see(&client.handle, group) {
                 client.needs_all = true;
-                return;
+            } else if client.needs_all {
+                any_needs_all = true;
+            } else if let Some(update) = &update {
+                tell(client, update.clone());
             }
-            let message = match client.needs_all {
-                true => all.get_or_insert_with(snapshot),
-                false => &update,
-            };
-            if let Some(message) = message.clone() {
-                // A client that was not reached gets all states later.
-                let sent = client.handle.tell(message);
-                client.needs_all = sent.is_err();
-                is_behind |= sent.is_err_and(|error| error != DeliverError::Gone);
-            }
-        });
+        })
+        .await;
+        // The list may contain changes that follow later, too. Their repetition is harmless.
+        if any_needs_all && let Some(members) = watch.members_with_state().await {
+            let all = group_state::snapshot(group, &members);
+            self.for_each(topic, |client| {
+                if client.needs_all && self.may_see(&client.handle, group) {
+                    tell(client, all.clone());
+                }
+            })
+            .await;
+        }
         is_behind
     }
 
-    fn for_each(&self, topic: &Topic, visit: impl FnMut(&mut Subscriber)) {
-        let mut by_topic = self.by_topic.lock();
-        let subscribers = by_topic.get_mut(topic).into_iter();
-        subscribers.flat_map(|subscribers| subscribers.clients.values_mut()).for_each(visit);
+    /// Lets other tasks run after each slice.
+    async fn for_each(&self, topic: &Topic, mut visit: impl FnMut(&mut Subscriber)) {
+        let mut visit_slice = |from: Bound<ConnectionId>| {
+            let mut by_topic = self.by_topic.lock();
+            let mut rest = by_topic.get_mut(topic)?.clients.range_mut((from, Bound::Unbounded));
+            rest.by_ref().take(SLICE).for_each(|(_, client)| visit(client));
+            rest.next().map(|(id, _)| *id)
+        };
+        let mut from = Bound::Unbounded;
+        while let Some(next) = visit_slice(from) {
+            from = Bound::Included(next);
+            tokio::task::yield_now().await;
+        }
     }
 }
 

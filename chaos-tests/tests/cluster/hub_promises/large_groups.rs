@@ -3,6 +3,7 @@
 use futures_util::{StreamExt as _, stream};
 use posthorn_chaos::hub_client::{HubClient, RELIABLE, UNRELIABLE};
 use posthorn_chaos::reliable::await_copies;
+use serde_json::json;
 
 use super::harness::{Hubs, Setup, client_path};
 
@@ -57,6 +58,25 @@ async fn a_lost_copy_is_logged() {
     let is_logged =
         || async { hubs.cluster.node(0).log().contains("lost their standby").then_some(()) };
     posthorn_chaos::eventually("a line in the log", is_logged).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_reaches_the_subscribers_of_all_slices() {
+    let hubs = Hubs::start(1, Setup::default()).await;
+    let mut members = connect(&hubs, RELIABLE).await;
+    let mut bob = hubs.connect(0, "bob", &["room"]).await;
+    for member in &mut members {
+        assert_eq!(
+            member.ask(json!({ "type": "subscribeGroupState", "group": "room" })).await,
+            "ok"
+        );
+        assert_eq!(member.next("groupStateSnapshot").await["items"], json!([]));
+    }
+    let set = json!({ "type": "setGroupState", "group": "room", "state": { "is": "typing" } });
+    assert_eq!(bob.ask(set).await, "ok");
+    for member in &mut members {
+        assert_eq!(member.next("groupStateUpdate").await["items"][0]["state"]["is"], "typing");
+    }
 }
 
 async fn connect(hubs: &Hubs, protocol: &str) -> Vec<HubClient> {

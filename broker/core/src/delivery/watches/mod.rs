@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_cluster::pacing::ASKED_RUNS_MAX;
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::member_view::{Facts, Member};
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::topic::Topic;
@@ -334,9 +334,9 @@ impl<H: Host> Watch<H> {
         Ok(news)
     }
 
-    /// All members that are known now. `None` before the first news.
-    pub fn members(&self) -> Option<Vec<Member>> {
-        self.shared.subscription.lock().members()
+    /// A slice of the members that are known now, or `None` before the first news. `next` begins and ends as `None`.
+    pub fn members_from(&self, next: &mut Option<ConnectionId>) -> Option<Vec<Member>> {
+        self.shared.subscription.lock().members_from(next)
     }
 }
 

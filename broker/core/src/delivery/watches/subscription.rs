@@ -125,8 +125,8 @@ impl Subscription {
         Ok(Some(MemberNews::Changes(mem::take(&mut self.unread))))
     }
 
-    pub(super) fn members(&self) -> Option<Vec<Member>> {
-        self.has_begun.then(|| self.view.members().cloned().collect())
+    pub(super) fn members_from(&self, next: &mut Option<ConnectionId>) -> Option<Vec<Member>> {
+        self.has_begun.then(|| self.view.members_from(next))
     }
 
     /// The first list shows the changes of the members that it has not reached yet.
