@@ -1,25 +1,14 @@
-//! The addresses of backends, and the order in which a connection tries them.
-//!
-//! Connections are replaced often, so that new pods get calls. A failure of DNS must not make that a failure of calls.
+//! The order in which a connection tries the addresses of a backend.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Older addresses may belong to another service by now.
-const AGE_MAX: Duration = Duration::from_secs(120);
-/// How long a connection waits for DNS if it has earlier addresses.
-const WAIT_MAX: Duration = Duration::from_secs(1);
 const HOSTS_MAX: usize = 1024;
 /// How long an address that did not answer is tried last.
 const AVOIDED: Duration = Duration::from_secs(30);
-
-/// The last answer of DNS for each host and port.
-#[derive(Default)]
-pub(super) struct Addresses(Mutex<BTreeMap<String, (Instant, Vec<SocketAddr>)>>);
 
 /// Addresses that did not answer a connection, and when. DNS may name a pod long after its host has failed.
 #[derive(Default)]
@@ -50,29 +39,6 @@ impl Silent {
     }
 }
 
-impl Addresses {
-    pub(super) async fn find(
-        &self,
-        name: &str,
-        look_up: impl Future<Output = io::Result<Vec<SocketAddr>>>,
-    ) -> io::Result<Vec<SocketAddr>> {
-        let last = self.0.lock().get(name).filter(|(at, _)| at.elapsed() < AGE_MAX).cloned();
-        let found = match last {
-            None => look_up.await?,
-            Some((_, last)) => match tokio::time::timeout(WAIT_MAX, look_up).await {
-                Ok(Ok(found)) => found,
-                Ok(Err(_)) | Err(_) => return Ok(last),
-            },
-        };
-        let mut known = self.0.lock();
-        if known.len() >= HOSTS_MAX {
-            known.clear();
-        }
-        known.insert(name.to_owned(), (Instant::now(), found.clone()));
-        Ok(found)
-    }
-}
-
 /// Puts the addresses of the preferred IP version first, and returns their number. Each `turn` begins with another of them.
 pub(super) fn arrange(addresses: &mut [SocketAddr], turn: usize) -> usize {
     let Some(prefers_v4) = addresses.first().map(SocketAddr::is_ipv4) else { return 0 };
@@ -82,30 +48,34 @@ pub(super) fn arrange(addresses: &mut [SocketAddr], turn: usize) -> usize {
     preferred
 }
 
+/// How many addresses to skip after a failure. Neighbours often share a host or a zone, so it is at least a third of them.
+pub(super) fn leap(count: usize, chance: usize) -> usize {
+    let third = count.div_ceil(3);
+    third + chance % (count.saturating_sub(2 * third) + 1)
+}
+
 pub(super) fn chance() -> usize {
     getrandom::u32().unwrap_or_default() as usize
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::{pending, ready};
-
     use super::*;
 
     fn parse<const N: usize>(addresses: [&str; N]) -> Vec<SocketAddr> {
         addresses.map(|address| address.parse().unwrap()).into()
     }
 
-    #[tokio::test]
-    async fn the_last_addresses_serve_while_dns_fails_or_hangs() {
-        let (addresses, failure) = (Addresses::default(), || ready(Err(io::Error::other("down"))));
-        addresses.find("a:1", failure()).await.unwrap_err();
-        for own in [parse(["192.0.2.1:1"]), parse(["192.0.2.2:1"])] {
-            assert_eq!(addresses.find("a:1", ready(Ok(own.clone()))).await.unwrap(), own);
-            assert_eq!(addresses.find("a:1", failure()).await.unwrap(), own);
+    #[test]
+    fn the_second_attempt_leaves_a_dead_third_of_the_addresses() {
+        for (count, chance) in
+            (2..40_usize).flat_map(|count| (0..count).map(move |chance| (count, chance)))
+        {
+            let dead = 0..count.div_ceil(3);
+            assert!(
+                dead.clone().all(|first| !dead.contains(&((first + leap(count, chance)) % count)))
+            );
         }
-        assert_eq!(addresses.find("a:1", pending()).await.unwrap(), parse(["192.0.2.2:1"]));
-        addresses.find("b:1", failure()).await.unwrap_err();
     }
 
     #[test]

@@ -24,8 +24,9 @@ use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tower_service::Service;
 
-use crate::addresses::{Addresses, Silent, arrange, chance};
+use crate::addresses::{Silent, arrange, chance, leap};
 use crate::forward_proxy::ForwardProxy;
+use crate::names::Names;
 use crate::sockets::{Socket, Sockets};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +49,7 @@ struct Rules {
     denied: DeniedAddresses,
     own_listeners: Vec<SocketAddr>,
     sockets: Sockets,
-    addresses: Addresses,
+    names: Names,
     silent: Silent,
 }
 
@@ -78,8 +79,8 @@ impl EgressPolicy {
         own_listeners: Vec<SocketAddr>,
         connections_max: usize,
     ) -> EgressPolicy {
-        let (sockets, addresses) = (Sockets::new(connections_max), Addresses::default());
-        let rules = Rules { denied, own_listeners, sockets, silent: Silent::default(), addresses };
+        let (sockets, names) = (Sockets::new(connections_max), Names::default());
+        let rules = Rules { denied, own_listeners, sockets, silent: Silent::default(), names };
         EgressPolicy {
             rules: Arc::new(rules),
             tls: Arc::new(Arc::<BackendTls>::default().client_config()),
@@ -121,6 +122,18 @@ impl EgressPolicy {
             )
         });
         Connector { egress: self.clone(), look_up, turn: None }
+    }
+
+    async fn dial(
+        &self,
+        addresses: Vec<SocketAddr>,
+        turn: Option<&(usize, Arc<AtomicUsize>)>,
+        uri: &Uri,
+    ) -> Result<TcpStream, Error> {
+        let mut allowed = self.allowed(addresses)?;
+        let count = arrange(&mut allowed, turn.map_or_else(chance, |turn| turn.0));
+        turn.iter().for_each(|(_, found)| found.store(count, Ordering::Relaxed));
+        connect(allowed, count, &self.rules.silent, uri).await
     }
 
     fn is_denied(&self, address: SocketAddr) -> bool {
@@ -193,8 +206,7 @@ impl Service<Uri> for Connector {
             let host = host.trim_start_matches('[').trim_end_matches(']');
             let is_https = uri.scheme_str() == Some("https");
             let port = uri.port_u16().unwrap_or(if is_https { 443 } else { 80 });
-            let (name, Rules { sockets, addresses, silent, .. }) =
-                (format!("{host}:{port}"), &*egress.rules);
+            let (name, Rules { sockets, names, .. }) = (format!("{host}:{port}"), &*egress.rules);
             let permit = sockets.take(&name).await?;
             let written = host.parse().ok().map(|ip| vec![SocketAddr::new(ip, port)]);
             let stream = match (egress.proxy_for(&uri, host), written) {
@@ -203,16 +215,26 @@ impl Service<Uri> for Connector {
                     written.map(|address| egress.allowed(address)).transpose()?;
                     tunnel(&proxy, uri).await?
                 }
-                (None, written) => {
-                    let addresses = match written {
-                        Some(address) => address,
-                        None => addresses.find(&name, look_up(host.to_owned(), port)).await?,
-                    };
-                    let mut allowed = egress.allowed(addresses)?;
-                    let count =
-                        arrange(&mut allowed, turn.as_ref().map_or_else(chance, |turn| turn.0));
-                    turn.iter().for_each(|(_, found)| found.store(count, Ordering::Relaxed));
-                    connect(allowed, count, silent, &uri).await?
+                (None, Some(written)) => egress.dial(written, turn.as_ref(), &uri).await?,
+                (None, None) => {
+                    let host = host.to_owned();
+                    let look_up = move || look_up(host.clone(), port);
+                    let known = names.find(&name, false, look_up.clone()).await?;
+                    match egress.dial(known.clone(), turn.as_ref(), &uri).await {
+                        Ok(stream) => stream,
+                        // The backend may have moved since the last answer of DNS.
+                        Err(error) => match tokio::time::timeout(
+                            ATTEMPT_TIMEOUT,
+                            names.find(&name, true, look_up),
+                        )
+                        .await
+                        {
+                            Ok(Ok(new)) if new.iter().any(|one| !known.contains(one)) => {
+                                egress.dial(new, turn.as_ref(), &uri).await?
+                            }
+                            _ => return Err(error),
+                        },
+                    }
                 }
             };
             Ok(TokioIo::new(Socket::new(stream, permit)))
@@ -243,7 +265,9 @@ async fn connect(
                 silent.remove(stream.inner().peer_addr().unwrap_or(addresses[0]));
                 return Ok(stream.into_inner());
             }
-            _ if attempts < ATTEMPTS_MAX => addresses[..preferred].rotate_left(1),
+            _ if attempts < ATTEMPTS_MAX => {
+                addresses[..preferred].rotate_left(leap(preferred, chance()))
+            }
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),
         }
@@ -306,17 +330,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_host_name_is_resolved_and_checked_at_each_connection() {
+    async fn each_answer_of_dns_is_checked() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let good = listener.local_addr().expect("an address");
         let ip = std::net::Ipv4Addr::new(127, 0, 0, 2);
         let bad = SocketAddr::from((ip, good.port()));
         let mapped = SocketAddr::from((ip.to_ipv6_mapped(), good.port()));
-        let turn = AtomicU32::new(0);
+        let next = Arc::new(AtomicU32::new(0));
+        let turn = next.clone();
         // Simulates DNS rebinding: the name resolves to another address each time.
         let look_up: LookUp = Arc::new(move |host, port| {
             assert_eq!((&*host, port), ("rebound.test", 80));
-            let addresses = match turn.fetch_add(1, Ordering::Relaxed) {
+            let addresses = match turn.load(Ordering::Relaxed) {
                 0 => vec![good],
                 1 => vec![bad],
                 2 => vec![mapped, bad],
@@ -330,7 +355,10 @@ mod tests {
         let mut connector = Connector { look_up, ..egress.connector() };
         let mut dial = async || {
             let uri = Uri::from_static("http://rebound.test/");
-            connector.call(uri).await.map(|_| ()).map_err(|error| error.to_string())
+            let dialed = connector.call(uri).await.map(|_| ()).map_err(|error| error.to_string());
+            next.fetch_add(1, Ordering::Relaxed);
+            drop(egress.rules.names.find("rebound.test:80", true, std::future::pending).await);
+            dialed
         };
         assert_eq!(dial().await, Ok(()));
         let denied = |address: SocketAddr| Err(Denied(address).to_string());

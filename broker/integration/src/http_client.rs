@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{HeaderMap, Request, Uri};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::capture_connection;
+use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
 use hyper_util::rt::TokioTimer;
 use posthorn_base::batch::OnCurrent;
 use posthorn_types::connection::message::{Message, MessageKind};
@@ -78,10 +78,8 @@ impl HttpClient {
             if error.is_connect() { CallError::NotCalled(text) } else { CallError::Failed(text) }
         })?;
         let (head, body) = response.into_parts();
-        if head.extensions.get().is_some_and(Wear::on_called)
-            && let Some(connection) = &*connection.connection_metadata()
-        {
-            connection.poison();
+        if let Some(wear) = head.extensions.get() {
+            retire_in_time(connection, wear, &head.headers);
         }
         let body = Limited::new(body, body_bytes_max).collect().await;
         let body = body
@@ -115,6 +113,32 @@ impl HttpAnswer {
         };
         (status, owned(&headers), Message::new(kind, body))
     }
+}
+
+/// Takes a connection out of the pool when it is worn, or before its server closes it: a call at that moment would fail.
+fn retire_in_time(connection: CaptureConnection, wear: &Wear, headers: &HeaderMap) {
+    let retire = move || connection.connection_metadata().iter().for_each(|own| own.poison());
+    if wear.on_called() {
+        retire();
+    } else if wear.is_new()
+        && let Some(idle_max) = idle_max(headers)
+    {
+        let wear = wear.clone();
+        tokio::spawn(async move {
+            wear.idle_for(idle_max).await;
+            retire();
+        });
+    }
+}
+
+/// A little less than a header such as `Keep-Alive: timeout=5` announces, if the pool would wait longer.
+fn idle_max(headers: &HeaderMap) -> Option<Duration> {
+    let parameters = headers.get("keep-alive")?.to_str().ok()?.split(',');
+    let (_, seconds) = parameters
+        .filter_map(|one| one.split_once('='))
+        .find(|(name, _)| name.trim().eq_ignore_ascii_case("timeout"))?;
+    let limit = Duration::from_secs(seconds.trim().parse().ok()?);
+    Some(limit - Duration::from_secs(1).min(limit / 2)).filter(|time| *time < IDLE_TIMEOUT)
 }
 
 /// Returns `headers`, preceded by the `defaults` that they do not set.
@@ -152,4 +176,34 @@ fn root_cause(error: &dyn std::error::Error) -> String {
         cause = source;
     }
     cause.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_idle_connection_is_not_used_up_to_its_announced_limit() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        // It closes each connection just as a second request arrives.
+        tokio::spawn(async move {
+            let reply = b"HTTP/1.1 204 No Content\r\nKeep-Alive: max=9, timeout=1\r\n\r\n";
+            while let Ok((mut stream, _)) = listener.accept().await {
+                tokio::spawn(async move {
+                    stream.read_buf(&mut Vec::with_capacity(1024)).await?;
+                    stream.write_all(reply).await?;
+                    stream.read_u8().await
+                });
+            }
+        });
+        let client = HttpClient::new(&EgressPolicy::default());
+        for _ in 0..2 {
+            let request = Request::post(&url).body(Full::default()).unwrap();
+            assert_eq!(client.send(request, None).await.unwrap().status, 204);
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
 }

@@ -23,6 +23,7 @@ mod http_client;
 pub mod key_sets;
 mod lambda;
 mod mock;
+mod names;
 mod sockets;
 
 use std::sync::{Arc, OnceLock};

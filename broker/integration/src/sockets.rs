@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -26,9 +25,13 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// few of them wait for a handshake.
 const WORN: [(u32, Duration); 2] = [(100, Duration::from_secs(2)), (10, Duration::from_secs(15))];
 
-/// When a connection was opened, and its calls. Each response has this extension.
+/// The use of a connection. Each response has this extension.
 #[derive(Clone)]
-pub(super) struct Wear(Instant, Arc<AtomicU32>);
+pub(super) struct Wear {
+    opened_at: Instant,
+    /// The number of calls, and when the last was answered.
+    calls: Arc<Mutex<(u32, Instant)>>,
+}
 
 /// Issues the permits.
 pub(super) struct Sockets {
@@ -107,14 +110,30 @@ impl Socket {
 impl Wear {
     /// Counts a call. True if it should be the last.
     pub(super) fn on_called(&self) -> bool {
-        let calls = self.1.fetch_add(1, Ordering::Relaxed) + 1;
-        WORN.iter().any(|(calls_min, age_min)| calls >= *calls_min && self.0.elapsed() >= *age_min)
+        let (calls, last_at) = &mut *self.calls.lock();
+        (*calls, *last_at) = (*calls + 1, Instant::now());
+        WORN.iter().any(|(calls_min, age_min)| {
+            *calls >= *calls_min && *last_at >= self.opened_at + *age_min
+        })
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        self.calls.lock().0 <= 1
+    }
+
+    /// Returns once the connection has had no answer for this long.
+    pub(super) async fn idle_for(&self, time: Duration) {
+        let due = || self.calls.lock().1 + time;
+        while Instant::now() < due() {
+            tokio::time::sleep_until(due().into()).await;
+        }
     }
 }
 
 impl Connection for Socket {
     fn connected(&self) -> Connected {
-        Connected::new().extra(Wear(Instant::now(), Arc::default()))
+        let opened_at = Instant::now();
+        Connected::new().extra(Wear { opened_at, calls: Arc::new(Mutex::new((0, opened_at))) })
     }
 }
 
