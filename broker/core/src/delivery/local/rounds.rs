@@ -33,6 +33,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// On a busy node, a turn has one more slice for each such time that it has waited. Otherwise a round could take minutes.
 const WAIT_PER_SLICE: Duration = Duration::from_millis(20);
 const SLICES_PER_TURN_MAX: usize = 6;
+/// A topic with up to this many slices gets the longest turns while its members wait to write. Each then writes more at once.
+const HURRIED_SLICES_MAX: usize = 32;
 
 /// A request for the members of a topic.
 pub(crate) trait Visit<H: Host>: Send + Sync {
@@ -195,9 +197,12 @@ impl<H: Host> Rounds<H> {
         let (own, mut behind) = (wakes.finish(&self.host, &round.topic.api), round.behind.lock());
         *behind = own.max(*behind);
         drop(behind);
+        let hurries = !has_records
+            && !own.is_zero()
+            && round.total <= HURRIED_SLICES_MAX * self.with_standbys.size;
         let (this, now) = (self.clone(), self.host.now());
         let next = move || {
-            let waited = this.host.now() - now;
+            let waited = if hurries { WAIT_MAX } else { this.host.now() - now };
             this.work(round, claimed, waited);
         };
         match has_records {
