@@ -56,7 +56,7 @@ use raft::barrier::{Barrier, Knows};
 use raft::compaction::Compaction;
 use raft::data_dir::DataDir;
 pub use raft::data_dir::{DataDirError, free_bytes};
-use raft::follower::Follower;
+use raft::elections::Elections;
 use raft::machine::Machine;
 pub use raft::machine::Replica;
 #[doc(hidden)]
@@ -74,8 +74,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, error, info, warn};
 
-/// Entries per append message: few enough to be sent between two heartbeats.
-const ENTRIES_A_MESSAGE: u64 = 64;
+/// Entries per append message. A follower gets one message for each round trip and sync, however slow these are.
+const ENTRIES_A_MESSAGE: u64 = 2048;
 /// Upper bound for committing the end of this run at shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -93,6 +93,7 @@ pub struct Consensus {
     registrar: Registrar,
     barrier: Barrier,
     runs_barrier: Barrier,
+    proof: Barrier,
     zone: Arc<str>,
     load: Arc<Load>,
     lease_state: Arc<LeaseState>,
@@ -173,7 +174,8 @@ impl Consensus {
         let leadership = Leadership::new(raft.clone(), replica.clone(), settings);
         let members = Members::new(&leadership, own, settings, metrics.clone());
         let seeds = Seeds::new(node, settings, raft.clone(), fabric.clone());
-        let proposals = Proposals::new(raft.clone(), fabric.clone(), leadership.clone());
+        let elections = Elections::new(raft.clone(), settings.election_timeout_ms.0);
+        let proposals = Proposals::new(raft.clone(), fabric.clone(), leadership.clone(), elections);
         let (fence, fences) = mpsc::channel(1);
         let (lifecycle_events, heard) = RunHolder::channel();
         let (failed, failure) = watch::channel(None);
@@ -182,7 +184,7 @@ impl Consensus {
             raft_id,
             fabric_address: fabric_address.clone(),
             raft: raft.clone(),
-            follower: Follower::default(),
+            elections: proposals.elections.clone(),
             store: store.clone(),
             leadership: leadership.clone(),
             members: members.clone(),
@@ -198,6 +200,7 @@ impl Consensus {
             registrar: Registrar::default(),
             barrier: Barrier::new(Knows::Everything, settings.lease_ms.0),
             runs_barrier: Barrier::new(Knows::Runs, settings.lease_ms.0),
+            proof: Barrier::new(Knows::Provably, settings.lease_ms.0),
             zone: own.zone.as_deref().unwrap_or_default().into(),
             load,
             lease_state: Arc::new(LeaseState::new(node, settings.serve_without_quorum)),
@@ -251,6 +254,15 @@ impl Consensus {
         self.proposals.is_leaving(node)
     }
 
+    /// Whether the replica of a node does not keep up with the log. Of another node, it is known after about two beats.
+    pub fn is_behind(&self, node: NodeId) -> bool {
+        if node == self.node {
+            self.lease_state.is_behind()
+        } else {
+            self.proposals.is_behind(node)
+        }
+    }
+
     pub fn registrar(&self) -> &Registrar {
         &self.registrar
     }
@@ -290,14 +302,19 @@ impl Consensus {
     }
 
     /// Returns once the replica has applied everything that was committed before the call. Fails after
-    /// `cluster.lease_ms` at the latest.
+    /// `cluster.lease_ms` if this node is paused or behind, and else after three times as long.
     pub async fn barrier(&self) -> Result<(), NoQuorum> {
-        self.barrier.wait().await
+        self.barrier.wait(&self.lease_state).await
     }
 
     /// Like [`Consensus::barrier`], but only for the current runs. A replica with a slow disk passes it, too.
     pub async fn runs_barrier(&self) -> Result<(), NoQuorum> {
-        self.runs_barrier.wait().await
+        self.runs_barrier.wait(&self.lease_state).await
+    }
+
+    /// Like [`Consensus::barrier`], but also shows that the disk works, even if nothing is being committed.
+    pub async fn prove_replica(&self) -> Result<(), NoQuorum> {
+        self.proof.wait(&self.lease_state).await
     }
 
     /// Keeps this node out of elections, except while the others elect no leader: its log may be the only complete one.
@@ -372,8 +389,17 @@ impl Started {
         };
         spawn(Box::pin(leadership.watch(metrics.clone())));
         spawn(Box::pin(members.govern()));
-        for barrier in [consensus.barrier.clone(), consensus.runs_barrier.clone()] {
-            spawn(Box::pin(barrier.serve(consensus.proposals.clone(), consensus.replica.clone())));
+        let elections = consensus.proposals.elections.clone();
+        // `raft_failure` reports its error.
+        spawn(Box::pin(async { drop(elections.campaign().await) }));
+        for barrier in
+            [consensus.barrier.clone(), consensus.runs_barrier.clone(), consensus.proof.clone()]
+        {
+            spawn(Box::pin(barrier.serve(
+                consensus.proposals.clone(),
+                consensus.replica.clone(),
+                store.clone(),
+            )));
         }
         let (registrar, heard) = (consensus.registrar.clone(), consensus.lifecycle_events.clone());
         let fenced = move |run| drop(heard.try_send(LifecycleEvent::Fenced(run)));
@@ -458,10 +484,9 @@ fn open_log(data_dir: &Path, spoken: u32) -> Result<LogStore, StoreError> {
     }
 }
 
-/// How long a voter that has heard from a leader votes for no other candidate. openraft uses its
-/// maximum election timeout for this.
-fn vote_lease(settings: &ClusterSettings) -> Duration {
-    settings.election_timeout_ms.0 * 3 / 5
+/// How long a leader goes on after it sent a heartbeat that a quorum has answered. It must exceed two round trips.
+fn quorum_silence_max(settings: &ClusterSettings) -> Duration {
+    (settings.lease_ms.0 / 2).max(settings.election_timeout_ms.0)
 }
 
 /// Starts raft on the opened store. The network reads members' current addresses from raft's own
@@ -495,18 +520,13 @@ fn timing(settings: &ClusterSettings) -> Timing {
 
 fn raft_config(settings: &ClusterSettings) -> Result<RaftConfig, openraft::ConfigError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
-    let vote_lease = millis(vote_lease(settings));
-    let election_timeout = millis(settings.election_timeout_ms.0);
+    let silence_max = millis(quorum_silence_max(settings));
     let config = RaftConfig {
         cluster_name: settings.name.to_string(),
         heartbeat_interval: millis(settings.heartbeat_ms.0),
-        // A voter starts an election after the lease plus a random time between these two: after
-        // the configured timeout, or up to a fifth later.
-        election_timeout_min: election_timeout - vote_lease,
-        election_timeout_max: vote_lease,
-        // A leader without a quorum stops sending heartbeats, so that its followers can elect
-        // another.
-        quorum_loss_probe_interval: Some(election_timeout * 2),
+        // `Elections` is usually faster. A leader that cannot receive needs no rule: each heartbeat waits for the last one's answer.
+        election_timeout_min: silence_max * 4 / 5,
+        election_timeout_max: silence_max,
         // Without pre-votes, a node that was disconnected returns with a higher term and deposes
         // the leader.
         enable_pre_vote: Some(true),

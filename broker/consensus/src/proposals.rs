@@ -19,6 +19,7 @@ use posthorn_types::ids::{DiskId, NodeId};
 use prost::Message as _;
 
 use crate::lease::leader::Leadership;
+use crate::raft::elections::Elections;
 use crate::raft::requests::{AskError, commit, not_leading};
 use crate::raft::types::{ClusterId, Raft};
 use crate::refusals::{NOT_A_MEMBER, NOT_LEADER};
@@ -29,8 +30,9 @@ pub(crate) struct Proposals {
     raft: Raft,
     fabric: Fabric,
     leadership: Leadership,
-    zones: Arc<Mutex<Arc<Zones>>>,
-    leaving: Arc<Mutex<Vec<u32>>>,
+    pub(crate) elections: Elections,
+    /// The last answer that has extended the lease.
+    answer: Arc<Mutex<wire::BeatAnswer>>,
 }
 
 pub(crate) enum Leader {
@@ -39,8 +41,13 @@ pub(crate) enum Leader {
 }
 
 impl Proposals {
-    pub(crate) fn new(raft: Raft, fabric: Fabric, leadership: Leadership) -> Proposals {
-        Proposals { raft, fabric, leadership, zones: Arc::default(), leaving: Arc::default() }
+    pub(crate) fn new(
+        raft: Raft,
+        fabric: Fabric,
+        leadership: Leadership,
+        elections: Elections,
+    ) -> Proposals {
+        Proposals { raft, fabric, leadership, elections, answer: Arc::default() }
     }
 
     /// Proposes a command. Returns when it is committed and applied.
@@ -67,19 +74,7 @@ impl Proposals {
         &self,
         asked: impl Future<Output = Result<T, AskError>>,
     ) -> Result<T, AskError> {
-        let mut metrics = self.raft.server_metrics();
-        let followed = metrics.borrow_watched().vote.leader_id;
-        let deposed = async {
-            loop {
-                if metrics.changed().await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-                let now = metrics.borrow_watched();
-                if now.current_leader.is_some() && now.vote.leader_id != followed {
-                    return;
-                }
-            }
-        };
+        let deposed = self.elections.replaced(self.elections.leader());
         tokio::select! {
             // An answer counts, even if another node leads by now.
             biased;
@@ -126,15 +121,15 @@ impl Proposals {
         }
     }
 
-    /// Sends a run's heartbeat. False if the run is over according to the directory.
+    /// Sends a run's heartbeat. Returns how far the leader has applied the log, or `None` if the run is over.
     pub(crate) async fn beat(
         &self,
         to: Leader,
         beat: wire::BeatRequest,
         timeout: Duration,
-    ) -> Result<bool, AskError> {
-        let answer = match to {
-            Leader::Here => self.leadership.answer_beat(beat).ok_or_else(not_leading)?,
+    ) -> Result<Option<u64>, AskError> {
+        let mut answer = match to {
+            Leader::Here => self.leadership.answer_beat(beat).await.ok_or_else(not_leading)?,
             Leader::There(peer) => {
                 let answer =
                     self.ask(&peer, Method::Beat, beat.encode_to_vec().into(), timeout).await?;
@@ -143,20 +138,29 @@ impl Proposals {
             }
         };
         if !answer.zones.is_empty() {
-            let zones = answer.zones.into_iter().map(|(node, zone)| (NodeId(node), zone));
-            Arc::make_mut(&mut self.zones.lock()).merge(zones);
+            let zones = std::mem::take(&mut answer.zones)
+                .into_iter()
+                .map(|(node, zone)| (NodeId(node), zone));
+            Arc::make_mut(&mut self.leadership.known_zones.lock()).merge(zones);
         }
-        *self.leaving.lock() = answer.leaving;
-        Ok(answer.is_current)
+        let applied = answer.is_current.then_some(answer.applied_index);
+        if answer.is_current {
+            *self.answer.lock() = answer;
+        }
+        Ok(applied)
     }
 
     pub(crate) fn is_leaving(&self, node: NodeId) -> bool {
-        self.leaving.lock().contains(&node.0)
+        self.answer.lock().leaving.contains(&node.0)
+    }
+
+    pub(crate) fn is_behind(&self, node: NodeId) -> bool {
+        self.answer.lock().behind.contains(&node.0)
     }
 
     /// As the answers to heartbeats have shown them.
     pub(crate) fn zones(&self) -> Arc<Zones> {
-        self.zones.lock().clone()
+        self.leadership.known_zones.lock().clone()
     }
 
     pub(crate) fn cluster_id(&self) -> Option<[u8; ClusterId::BYTES]> {
@@ -185,10 +189,10 @@ impl Proposals {
     }
 
     pub(crate) fn leader(&self) -> Result<Leader, AskError> {
-        let metrics = self.raft.metrics();
+        let (leader, metrics) = (self.elections.leader(), self.raft.metrics());
         let metrics = metrics.borrow_watched();
         let unknown = || AskError::NoLeader("this node knows no leader".to_owned());
-        let raft_id = metrics.current_leader.ok_or_else(unknown)?;
+        let (_, raft_id) = leader.ok_or_else(unknown)?;
         if raft_id == metrics.id {
             return Ok(Leader::Here);
         }

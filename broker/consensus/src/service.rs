@@ -15,11 +15,11 @@ use tracing::info;
 use crate::lease::leader::Leadership;
 use crate::membership::members::{AdmitRequest, Members};
 use crate::membership::versions::PeerVersions;
-use crate::raft::follower::Follower;
+use crate::raft::elections::Elections;
 use crate::raft::requests::{AskError, commit};
 use crate::raft::snapshot::Snapshots;
 use crate::raft::store::LogStore;
-use crate::raft::types::{Proposal, Raft, RaftId, Snapshot, SnapshotRequest};
+use crate::raft::types::{AppendRequest, Proposal, Raft, RaftId, Snapshot, SnapshotRequest};
 use crate::refusals::{
     FAILED, MISTAKEN, NOT_A_MEMBER, NOT_LEADER, failed, method_of, mistaken, refusal,
 };
@@ -29,7 +29,7 @@ pub(super) struct Service {
     pub(super) raft_id: RaftId,
     pub(super) fabric_address: Arc<str>,
     pub(super) raft: Raft,
-    pub(super) follower: Follower,
+    pub(super) elections: Elections,
     pub(super) store: LogStore,
     pub(super) leadership: Leadership,
     pub(super) members: Members,
@@ -50,16 +50,18 @@ impl ControlService for Service {
         Box::pin(async move {
             match method_of(method)? {
                 Method::Append => {
-                    let request = Wire::from_bytes(self.ours(request)?).map_err(mistaken)?;
-                    answer(self.follower.append(&self.raft, request).await)
+                    let request =
+                        AppendRequest::from_bytes(self.ours(request)?).map_err(mistaken)?;
+                    self.elections.on_append(request.vote);
+                    answer(self.raft.append_entries(request).await)
                 }
                 Method::Vote => {
                     let request = Wire::from_bytes(self.ours(request)?).map_err(mistaken)?;
-                    answer(self.raft.vote(request).await)
+                    answer(self.elections.on_vote(request).await)
                 }
                 Method::PreVote => {
                     let request = Wire::from_bytes(self.ours(request)?).map_err(mistaken)?;
-                    answer(self.raft.pre_vote(request).await)
+                    answer(self.elections.on_pre_vote(request).await)
                 }
                 Method::TransferLeader => {
                     let request = Wire::from_bytes(self.ours(request)?).map_err(mistaken)?;
@@ -76,7 +78,7 @@ impl ControlService for Service {
                 Method::Beat => {
                     let beat = wire::BeatRequest::decode(request).map_err(mistaken)?;
                     let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
-                    let answer = self.leadership.answer_beat(beat);
+                    let answer = self.leadership.answer_beat(beat).await;
                     let answer =
                         answer.ok_or_else(|| refusal(NOT_LEADER, "this node is not the leader"))?;
                     if answer.is_current {

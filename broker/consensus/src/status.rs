@@ -1,6 +1,7 @@
 //! The state of this node's membership, for operators and health checks.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use openraft::async_runtime::WatchReceiver as _;
 use posthorn_cluster::run_lifecycle::Phase;
@@ -55,6 +56,8 @@ pub enum NotReady {
     NotAdmitted,
     #[error("it is paused: no leader with a quorum renews its lease, but it keeps its connections")]
     Paused,
+    #[error("its copy of the directory does not keep up with the other nodes: check its disk")]
+    Behind,
     #[error("it was evicted or paused for too long, and is closing its connections")]
     Fenced,
     #[error("it is being drained")]
@@ -79,15 +82,20 @@ impl Consensus {
             is_voter: voters.contains(raft_id),
         });
         let members: Vec<_> = members.collect();
-        let leader = members.iter().find(|member| Some(member.raft_id) == metrics.current_leader);
+        // Raft's own metrics stand still while it waits for the disk.
+        let (term, leader) = self.proposals.elections.leader().unzip();
+        let at_leader =
+            Some(self.lease_state.leader_index.load(Ordering::Relaxed)).filter(|index| *index > 0);
+        let leader = members.iter().find(|member| Some(member.raft_id) == leader);
         let index = |log_id: Option<LogId>| log_id.map(|id| id.index);
         RaftStatus {
             raft_id: metrics.id,
-            term: metrics.current_term,
+            term: term.unwrap_or(metrics.current_term),
             leader: leader.map(|member| member.node),
             is_leading: self.proposals.is_leading(),
             last_log_index: metrics.last_log_index,
-            committed_index: index(metrics.cluster_committed.max(metrics.local_committed)),
+            committed_index: index(metrics.cluster_committed.max(metrics.local_committed))
+                .max(at_leader),
             applied_index: self.replica.applied_index(),
             snapshot_index: index(metrics.snapshot),
             purged_index: index(metrics.purged),
@@ -99,6 +107,11 @@ impl Consensus {
     pub fn not_ready(&self) -> Option<NotReady> {
         match self.lease_state.phase() {
             None => Some(NotReady::NoCluster),
+            Some(Phase::Serving | Phase::Fencing | Phase::Joining)
+                if self.lease_state.is_behind() =>
+            {
+                Some(NotReady::Behind)
+            }
             Some(Phase::Serving | Phase::Paused) => {
                 self.lease_state.held().is_none().then_some(NotReady::Paused)
             }

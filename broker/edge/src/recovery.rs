@@ -271,8 +271,12 @@ async fn reach(
     let given_up = async {
         let began = Instant::now();
         tokio::time::sleep(OWNER_MAX).await;
+        let allowance = edge.gateway.returning.allowance(owner);
+        tokio::time::sleep(allowance).await;
         // A takeover from an owner that is only busy would cost the connection its copy, and add to the load.
-        while began.elapsed() < ANSWER_MAX && is_alive.as_ref().is_none_or(|is_alive| is_alive()) {
+        while began.elapsed() < ANSWER_MAX + allowance
+            && is_alive.as_ref().is_none_or(|is_alive| is_alive())
+        {
             tokio::time::sleep(OWNER_MAX).await;
         }
     };

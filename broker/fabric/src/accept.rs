@@ -164,6 +164,8 @@ impl Acceptor {
         let _open = GaugeGuard::new(self.common.metrics.connections.at(purpose));
         let mut watch = Watch::new(&self.common, &established);
         let connection = established.connection.clone();
+        let _measured = (purpose == Purpose::Control)
+            .then(|| self.common.round_trips.add(established.peer.node, &connection));
         let mut traffic = Traffic::new(&connection, &self.common.metrics);
         tokio::select! {
             () = self.serve(purpose, established) => {}

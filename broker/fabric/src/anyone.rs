@@ -17,6 +17,7 @@ use super::common::Common;
 use super::control::{self, CallError};
 use super::hello::{PeerIdentity, Rejection};
 use super::link::{DialError, connect, introduce, resolve};
+use super::round_trips::allowance;
 use super::wire::CloseCode;
 
 /// Addresses called per name. Further ones are ignored.
@@ -41,14 +42,8 @@ pub(super) async fn ask(
     let ask = |address| {
         let asked = ask_one(common, endpoint, address, request.clone(), deadline);
         async move {
-            match timeout_at(deadline, asked).await {
-                Ok(Ok(outcomes)) => Some(outcomes),
-                Ok(Err(error)) => {
-                    tracing::debug!(%address, %error, "no node answers at this address");
-                    None
-                }
-                Err(_) => None,
-            }
+            let log = |error: &CallError| tracing::debug!(%address, %error, "no node answers at this address");
+            asked.await.inspect_err(log).ok()
         }
     };
     let asked = stream::iter(addresses).map(ask).buffer_unordered(ASKED_AT_ONCE);
@@ -65,12 +60,15 @@ async fn ask_one(
     deadline: Instant,
 ) -> Result<PeerAnswer, CallError> {
     let name = common.settings.cluster.to_string();
-    let connection = connect(common, endpoint, Purpose::Control, false, address, &name).await?;
+    let connection = connect(common, endpoint, Purpose::Control, false, address, &name);
+    let connection = timeout_at(deadline, connection).await.map_err(|_| DialError::Deadline)??;
+    let deadline = deadline + allowance(&connection);
     let node = holder_of(&connection, &common.tls_identity()).map_err(|cause| {
         let reason = cause.name().replace('_', " ");
         DialError::Refused(Rejection { cause, reason })
     })?;
-    let established = introduce(common, connection, node).await?;
+    let established = timeout_at(deadline, introduce(common, connection, node)).await;
+    let established = established.map_err(|_| DialError::Deadline)??;
     let answer = control::call_on(common, &established.connection, request, deadline).await;
     established.connection.close(CloseCode::Done.into(), b"");
     Ok((established.peer, answer?))

@@ -15,6 +15,7 @@ use super::hello::{ClusterId, Introduction, PeerIdentity, ProtocolVersions};
 use super::idle_links::OpenLinks;
 use super::incompatible::Refusals;
 use super::planes::Plane;
+use super::round_trips::RoundTrips;
 use super::settings::FabricSettings;
 use super::socket::Routes;
 use super::tls::TlsIdentity;
@@ -31,6 +32,7 @@ pub(super) struct Common {
     pub(super) disk: OnceLock<DiskId>,
     pub(super) contacts: Contacts,
     pub(super) routes: Arc<Routes>,
+    pub(super) round_trips: RoundTrips,
     pub(super) open_links: OpenLinks,
     pub(super) tls_identity: watch::Sender<Arc<TlsIdentity>>,
     pub(super) cluster: watch::Sender<Option<ClusterId>>,
@@ -80,6 +82,7 @@ impl Common {
             disk: OnceLock::new(),
             contacts: Contacts::default(),
             routes: Arc::default(),
+            round_trips: RoundTrips::default(),
             open_links: OpenLinks::default(),
             tls_identity: watch::Sender::new(Arc::new(tls_identity)),
             cluster: watch::Sender::new(None),

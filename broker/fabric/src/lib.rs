@@ -43,6 +43,7 @@ mod peering;
 mod planes;
 mod posts;
 mod revocations;
+mod round_trips;
 mod settings;
 mod socket;
 #[cfg(test)]
@@ -253,7 +254,12 @@ impl Fabric {
         Ok(())
     }
 
-    /// Calls a peer and waits for the response until the deadline.
+    /// The time to add to a short timeout, for the round trips to a node.
+    pub fn allowance(&self, node: NodeId) -> Duration {
+        self.common.round_trips.allowance(node)
+    }
+
+    /// Calls a peer and waits for the response until the deadline. A short one gets the [`Fabric::allowance`].
     pub async fn call(
         &self,
         peer: &Peer,
@@ -261,7 +267,9 @@ impl Fabric {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
-        let deadline = after(deadline);
+        let is_short = deadline < round_trips::ALLOWANCE_MAX;
+        let deadline =
+            after(if is_short { deadline + self.allowance(peer.node) } else { deadline });
         let tasks = self.tasks(peer)?;
         let request = (method, request);
         control::call(&self.common, &tasks.control, &peer.address, request, deadline).await

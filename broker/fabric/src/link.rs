@@ -200,6 +200,8 @@ impl LinkTask {
         tracing::info!(node = %self.node, purpose = self.purpose.name(), "connected to a peer");
         let mut watch = Watch::new(&self.common, &established);
         let common = self.common.clone();
+        let _measured = (self.purpose == Purpose::Control)
+            .then(|| common.round_trips.add(self.node, &connection));
         let mut traffic = Traffic::new(&connection, &common.metrics);
         let open = common.open_links.add(self.purpose, (self.node, self.disk));
         self.state.send_replace(LinkState::Up(established));

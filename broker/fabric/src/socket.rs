@@ -137,7 +137,7 @@ impl ForwardingSocket {
             let carried = Envelope { is_carried: true, address: sender, ..envelope };
             return self.send(address, None, &key.seal(&carried));
         }
-        self.routes.paths.lock().on_copy(now, address, sender, asks_for);
+        self.routes.paths.lock().on_copy(now, address, sender, asks_for, datagram);
         let meta = RecvMeta { addr: self.native(address), ecn: None, ..*meta };
         for plane in Plane::of_datagram(datagram, &self.control_ids) {
             self.pass_to(*plane, datagram, &meta);
@@ -214,7 +214,8 @@ impl AsyncUdpSocket for ForwardingSocket {
         }
         let (count, now) = (ready!(self.inner.poll_recv(cx, buffers, metas))?, Instant::now());
         for (buffer, meta) in buffers.iter_mut().zip(&mut metas[..count]) {
-            self.routes.paths.lock().on_received(now, canonical(meta.addr));
+            let datagrams = buffer[..meta.len].chunks(meta.stride.max(1));
+            self.routes.paths.lock().on_received(now, canonical(meta.addr), datagrams);
             self.take_others(now, buffer, meta);
         }
         Poll::Ready(Ok(count))

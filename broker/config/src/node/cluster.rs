@@ -36,7 +36,7 @@ pub struct ClusterSettings {
     #[serde(default = "defaults::heartbeat_ms")]
     pub heartbeat_ms: Millis,
     /// How long a voter waits without a heartbeat before it starts an election, randomly up to a fifth
-    /// longer. At least 5 times `heartbeat_ms`.
+    /// longer. After late heartbeats, it waits up to four times as long. At least 5 times `heartbeat_ms`.
     #[serde(default = "defaults::election_timeout_ms")]
     pub election_timeout_ms: Millis,
     /// Interval at which a node renews its lease with the leader. At most a third of `lease_ms`.

@@ -43,6 +43,7 @@ impl Observer {
             (directory.len(), directory.indebted_runs().collect::<BTreeMap<_, _>>())
         });
         metrics.load.is_paused.set(f64::from(u8::from(consensus.lease().is_paused())));
+        metrics.load.is_stalled.set(f64::from(u8::from(consensus.lease().is_behind())));
         let metrics = &metrics.directory;
         metrics.entries.set(entries as f64);
         metrics.orphans.set(orphans.values().sum::<u64>() as f64);
@@ -57,7 +58,7 @@ impl Observer {
         metrics.log_entries.set(log_entries as f64);
         metrics.snapshot_index.set(index(raft.snapshot_index) as f64);
         metrics.term.set(raft.term as f64);
-        let is_ready = consensus.lease().held().is_some();
+        let is_ready = consensus.lease().held().is_some() && !consensus.lease().is_behind();
         metrics.is_ready.set(f64::from(u8::from(is_ready)));
         let now = Instant::now();
         self.indebted.retain(|run, _| orphans.contains_key(run));

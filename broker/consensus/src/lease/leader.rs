@@ -3,22 +3,22 @@
 //!
 //! * The leader reports a run as ended only after this replica has applied everything that earlier
 //!   leaders committed.
-//! * It acknowledges a heartbeat only if a quorum has followed it recently. A deposed leader must
-//!   not extend a lease that its successor does not know of.
-//! * For the same reason, it acknowledges none once it begins to hand over leadership: the
-//!   successor may be elected before this leader's own quorum timeout ends.
+//! * It acknowledges a heartbeat only if a quorum has followed it since that arrived. A deposed leader must
+//!   not extend a lease that its successor does not know of. This needs no clock, so a late answer counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use openraft::LinearizerOption;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use parking_lot::Mutex;
 use posthorn_base::clock::boot_now;
 use posthorn_cluster::directory::{Applied, Command, Directory};
 use posthorn_cluster::liveness::FailureDetector;
+use posthorn_cluster::zones::Zones;
 use posthorn_config::node::ClusterSettings;
 use posthorn_proto::cluster::v1::{BeatAnswer, BeatRequest, ReadIndexAnswer};
 use posthorn_runtime::load::grid;
@@ -26,24 +26,25 @@ use posthorn_runtime::telemetry::Metrics;
 use posthorn_types::ids::{NodeId, NodeRun};
 use tracing::{info, warn};
 
+use crate::quorum_silence_max;
 use crate::raft::machine::Replica;
 use crate::raft::requests::{AskError, commit, node_of, read_index};
-use crate::raft::ticker::Ticker;
 use crate::raft::types::{LogId, Raft, RaftId, RaftMetrics};
-use crate::vote_lease;
 
 /// Interval between two checks of leadership and silent runs.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Shared by the leader's task and the services that receive heartbeats.
 #[derive(Clone)]
 pub(crate) struct Leadership {
     pub(crate) raft: Raft,
     pub(crate) replica: Replica,
-    /// How long after a quorum's last answer this node still counts as the leader. No other leader
-    /// can be elected sooner.
+    /// How long after a quorum's last answer this node still counts as the leader.
     quorum_silence_max: Duration,
+    /// For this long after a quorum's answer has arrived, the silence of a run is its own fault.
+    answer_interval_max: Duration,
+    /// As the answers to this node's heartbeats have shown them, also those of earlier leaders.
+    pub(crate) known_zones: Arc<Mutex<Arc<Zones>>>,
     node_timeout: Duration,
     /// Some while this node leads and its replica has everything that earlier leaders committed.
     leading: Arc<Mutex<Option<Leading>>>,
@@ -71,12 +72,15 @@ struct Leading {
 
 impl Leadership {
     pub(crate) fn new(raft: Raft, replica: Replica, settings: &ClusterSettings) -> Leadership {
-        let (quorum_silence_max, node_timeout) = (vote_lease(settings), settings.node_timeout_ms.0);
+        let (quorum_silence_max, node_timeout) =
+            (quorum_silence_max(settings), settings.node_timeout_ms.0);
         let (leading, handed_over) = (Arc::default(), Arc::default());
         Leadership {
             raft,
             replica,
             quorum_silence_max,
+            answer_interval_max: settings.election_timeout_ms.0 * 3 / 5,
+            known_zones: Arc::default(),
             node_timeout,
             leading,
             handed_over,
@@ -85,23 +89,31 @@ impl Leadership {
     }
 
     /// Handles a run's heartbeat. None if this node cannot know whether the run is current.
-    pub(crate) fn answer_beat(&self, beat: BeatRequest) -> Option<BeatAnswer> {
-        let is_current = self.on_beat(beat)?;
+    pub(crate) async fn answer_beat(&self, beat: BeatRequest) -> Option<BeatAnswer> {
+        let is_current =
+            tokio::time::timeout(self.node_timeout, self.on_beat(beat)).await.ok()??;
         let has_zones = is_current && self.beats.lock().values().any(|beat| !beat.zone.is_empty());
         let zones = has_zones.then(|| self.zones()).into_iter().flatten();
         let zones = zones.map(|(node, zone)| (node.0, zone)).collect();
         let beats = self.beats.lock();
         let leaving = beats.values().filter(|beat| beat.is_leaving).map(|beat| beat.node).collect();
-        Some(BeatAnswer { is_current, zones, leaving })
+        let behind = beats.values().filter(|beat| beat.is_behind).map(|beat| beat.node).collect();
+        let applied_index = self.replica.applied_index().unwrap_or_default();
+        Some(BeatAnswer { is_current, zones, leaving, behind, applied_index })
     }
 
-    fn on_beat(&self, beat: BeatRequest) -> Option<bool> {
+    async fn on_beat(&self, beat: BeatRequest) -> Option<bool> {
         let run = NodeRun { node: NodeId(beat.node), incarnation: beat.incarnation };
         if self.replica.read(|directory| directory.is_over(run)) {
             return Some(false);
         }
         self.beats.lock().insert(run.node, beat);
+        // The next regular heartbeat of raft confirms it.
+        let fresh =
+            LinearizerOption::new(Some(Duration::ZERO), false).with_wait_timeout(self.node_timeout);
+        self.raft.get_read_log_id(fresh).await.ok()?;
         let term = self.leads_since_term()?;
+        self.begin_term(term).await.then_some(())?;
         let mut leading = self.leading.lock();
         let leading = leading.as_mut().filter(|leading| leading.term == term)?;
         let disk = self.replica.read(|directory| {
@@ -121,6 +133,11 @@ impl Leadership {
         self.beats.lock().get(&node).is_some_and(|beat| beat.is_leaving)
     }
 
+    /// Whether a node should get neither a vote nor the leadership.
+    pub(crate) fn is_unfit(&self, node: NodeId) -> bool {
+        self.beats.lock().get(&node).is_some_and(|beat| beat.is_leaving || beat.is_behind)
+    }
+
     /// An index of the log that covers everything committed so far, if this node leads.
     pub(crate) async fn read_index(&self) -> Result<ReadIndexAnswer, AskError> {
         let index = read_index(&self.raft).await?;
@@ -138,11 +155,6 @@ impl Leadership {
         self.leading.lock().as_ref().is_some_and(|leading| leading.term == term).then_some(term)
     }
 
-    /// Sends heartbeats and evicts silent runs whenever this node leads. Never returns.
-    pub(crate) async fn watch(self, metrics: Arc<Metrics>) {
-        tokio::join!(Ticker(self.raft.clone()).run(), self.watch_runs(&metrics));
-    }
-
     /// Returns once raft regards this node as the leader.
     pub(crate) async fn elected(&self) {
         let mut server = self.raft.server_metrics();
@@ -154,16 +166,31 @@ impl Leadership {
         }
     }
 
-    async fn watch_runs(&self, metrics: &Metrics) {
+    /// Evicts silent runs whenever this node leads. Never returns.
+    pub(crate) async fn watch(self, metrics: Arc<Metrics>) {
+        let (mut last_answer, mut answered_at) = (None, Instant::now());
         loop {
+            let (answer, is_alone) = {
+                let raft = self.raft.metrics();
+                let raft = raft.borrow_watched();
+                (raft.last_quorum_acked, raft.membership_config.voter_ids().eq([raft.id]))
+            };
+            if std::mem::replace(&mut last_answer, answer) != answer || is_alone {
+                answered_at = Instant::now();
+            }
+            let is_answered = answered_at.elapsed() <= self.answer_interval_max;
             let term = self.leads_since_term();
             metrics.directory.is_leader.set(f64::from(u8::from(term.is_some())));
             match term {
-                Some(term) if self.begin_term(term).await => self.evict_silent(metrics).await,
+                Some(term) if is_answered && self.begin_term(term).await => {
+                    self.evict_silent(&metrics).await
+                }
                 Some(_) => (),
                 None => {
                     self.end_term();
                     self.elected().await;
+                    // They may be from an earlier term.
+                    self.beats.lock().values_mut().for_each(|beat| beat.is_behind = false);
                     // The first answer of a quorum follows an election at once.
                     let is_followed = |metrics: &RaftMetrics| metrics.last_quorum_acked.is_some();
                     let wait = self.raft.wait(Some(CHECK_INTERVAL));
@@ -214,7 +241,7 @@ impl Leadership {
             self.handed_over.store(term, Ordering::SeqCst);
             term
         };
-        let began = std::time::Instant::now();
+        let began = Instant::now();
         if let Err(error) = self.raft.trigger().transfer_leader(successor).await {
             warn!(%error, "cannot hand over leadership");
             return;
@@ -223,7 +250,7 @@ impl Leadership {
             metrics.current_term > term && metrics.current_leader.is_some_and(|id| id != metrics.id)
         };
         // If the successor does not start an election, another voter does after the usual timeout.
-        let waited = self.raft.wait(Some(self.quorum_silence_max * 4));
+        let waited = self.raft.wait(Some(self.quorum_silence_max * 2));
         match waited.metrics(has_begun, "another leads").await {
             Ok(_) => info!(took_ms = began.elapsed().as_millis() as u64, "handed leadership over"),
             Err(error) => warn!(%error, "handed over leadership, but no other node leads yet"),
@@ -238,14 +265,19 @@ impl Leadership {
         let (heard, matching) = (metrics.heartbeat.as_ref()?, metrics.replication.as_ref()?);
         let voters = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
         let members = metrics.membership_config.membership();
-        let stays =
-            |id: &RaftId| members.get_node(id).is_some_and(|one| !self.is_leaving(one.node));
+        let stays = |id: &RaftId| members.get_node(id).is_some_and(|one| !self.is_unfit(one.node));
         let successors = voters.filter(stays).map(|raft_id| Successor {
             raft_id,
             matching: matching.get(&raft_id).and_then(|log| log.as_ref().map(LogId::index)),
             silence: heard.get(&raft_id).copied().flatten().map(|at| at.into_inner().elapsed()),
         });
-        best_of(successors, self.quorum_silence_max)
+        // A voter that has just died may still have the whole log.
+        let successors: Vec<_> = successors.collect();
+        let least = successors.iter().filter_map(|one| one.silence).min()?;
+        best_of(
+            successors.into_iter(),
+            self.quorum_silence_max.min(least + self.answer_interval_max),
+        )
     }
 
     /// The term in which this node leads, if a quorum has followed it recently.
@@ -269,18 +301,25 @@ impl Leadership {
         if self.leading.lock().as_ref().is_some_and(|leading| leading.term == term) {
             return true;
         }
-        let caught_up = async {
-            let index = read_index(&self.raft).await.ok()?;
-            self.replica.wait_applied(index).await;
-            Some(())
+        let is_decided = |now: &RaftMetrics| {
+            now.current_term != term
+                || now.last_applied.is_some_and(|last| last.leader_id.term == term)
         };
-        if !matches!(tokio::time::timeout(BARRIER_TIMEOUT, caught_up).await, Ok(Some(()))) {
+        let waited = self
+            .raft
+            .wait(Some(self.quorum_silence_max * 2))
+            .metrics(is_decided, "its first entry is applied")
+            .await;
+        let mut leading = self.leading.lock();
+        if waited.is_err() || self.leads_since_term() != Some(term) {
             return false;
         }
-        info!(term, "this node leads");
-        let detector = FailureDetector::new(self.node_timeout);
-        // No directory has this epoch, so the next check registers all runs.
-        *self.leading.lock() = Some(Leading { term, detector, epoch: u64::MAX });
+        if leading.as_ref().is_none_or(|leading| leading.term != term) {
+            info!(term, "this node leads");
+            let detector = FailureDetector::new(self.node_timeout);
+            // No directory has this epoch, so the next check registers all runs.
+            *leading = Some(Leading { term, detector, epoch: u64::MAX });
+        }
         true
     }
 
@@ -311,7 +350,7 @@ impl Leadership {
                 leading.detector.watch(now, directory.current_runs().map(|(run, _)| run));
             }
         });
-        leading.detector.check(now)
+        leading.detector.check(now, &self.known_zones.lock())
     }
 }
 

@@ -9,12 +9,13 @@ use parking_lot::Mutex;
 use posthorn_base::clock::boot_now;
 use posthorn_cluster::directory::{Applied, Command};
 use posthorn_cluster::liveness::BootTime;
+use posthorn_cluster::replica_lag::{Remedy, ReplicaLag};
 use posthorn_cluster::run_lifecycle::{Action, RunLifecycle};
 use posthorn_config::node::ClusterSettings;
 use posthorn_fabric::{Fabric, Peer};
 use posthorn_proto::cluster::v1::BeatRequest;
 use posthorn_runtime::load::{Load, grid};
-use posthorn_types::ids::{DiskId, NodeRun};
+use posthorn_types::ids::{ConnectionId, DiskId, NodeRun};
 use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
@@ -27,7 +28,7 @@ use crate::raft::requests::AskError;
 use crate::raft::store::LogStore;
 use crate::{Consensus, timing};
 
-const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the lease is checked at least: timers stop while the machine is suspended, but the lease does not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const EVENTS_MAX: usize = 64;
@@ -40,6 +41,7 @@ pub struct Fence {
 
 pub(crate) struct RunHolder {
     run_lifecycle: RunLifecycle,
+    lag: ReplicaLag,
     disk: DiskId,
     fabric_address: Arc<str>,
     store: LogStore,
@@ -63,7 +65,8 @@ pub(crate) struct RunHolder {
 #[derive(Debug)]
 pub(crate) enum LifecycleEvent {
     Joined(NodeRun, Applied),
-    Acknowledged(NodeRun, BootTime),
+    /// With the time of the beat, and how far the leader has applied the log.
+    Acknowledged(NodeRun, BootTime, u64),
     Fenced(NodeRun),
     Ended,
     Leaving,
@@ -82,6 +85,7 @@ impl RunHolder {
         let incarnation = store.identity().incarnation;
         RunHolder {
             run_lifecycle: RunLifecycle::new(consensus.node, incarnation, timing(settings)),
+            lag: ReplicaLag::new(settings.node_timeout_ms.0),
             disk: consensus.disk,
             fabric_address: fabric_address.clone(),
             store: store.clone(),
@@ -107,6 +111,7 @@ impl RunHolder {
         sender: mpsc::Sender<LifecycleEvent>,
         mut lifecycle_events: mpsc::Receiver<LifecycleEvent>,
     ) -> std::io::Error {
+        let elections = self.proposals.elections.clone();
         loop {
             let is_over = |run: &NodeRun| self.replica.read(|directory| directory.is_over(*run));
             if let Some(run) = self.lease_state.run().filter(is_over) {
@@ -126,6 +131,8 @@ impl RunHolder {
             tokio::select! {
                 // The channel never closes, because `self` holds a sender.
                 Some(word) = lifecycle_events.recv() => self.hear(&word),
+                // A slow election may have used up most of the lease.
+                () = elections.replaced(elections.leader()) => self.lease_state.run().into_iter().for_each(|run| self.beat(run, &sender)),
                 () = tokio::time::sleep_until(wake_at) => self.run_lifecycle.handle_timeout(boot_now()),
             }
         }
@@ -144,12 +151,35 @@ impl RunHolder {
                 }
                 self.run_lifecycle.on_join(boot_now(), run, applied);
             }
-            LifecycleEvent::Acknowledged(run, sent_at) => {
+            LifecycleEvent::Acknowledged(run, sent_at, at_leader) => {
+                self.check_replica(run, at_leader);
                 self.run_lifecycle.on_acknowledged(boot_now(), run, sent_at);
             }
             LifecycleEvent::Fenced(run) => self.run_lifecycle.on_fenced(run),
             LifecycleEvent::Ended => self.run_lifecycle.on_ended(),
             LifecycleEvent::Leaving => self.run_lifecycle.leave(),
+        }
+    }
+
+    fn check_replica(&mut self, run: NodeRun, at_leader: u64) {
+        let applied = self.replica.applied_index().unwrap_or_default();
+        let remedy = self.lag.on_answer(boot_now(), at_leader, applied);
+        self.lease_state.leader_index.fetch_max(at_leader, Ordering::Relaxed);
+        let is_behind = self.lag.is_behind();
+        match (self.lease_state.is_behind.swap(is_behind, Ordering::Relaxed), is_behind) {
+            (false, true) => {
+                warn!(%run, applied, at_leader, "stepping aside: the replica does not keep up; check the disk")
+            }
+            (true, false) => info!(%run, "the replica has caught up"),
+            _ => (),
+        }
+        match remedy {
+            // No connection has this ID, so the commit changes nothing.
+            Some(Remedy::Probe) if self.registrar.backlog() == 0 => {
+                self.registrar.close(run, ConnectionId::from_random([0; ConnectionId::BYTES]))
+            }
+            Some(Remedy::GiveUp) => self.run_lifecycle.on_fenced(run),
+            Some(Remedy::Probe) | None => (),
         }
     }
 
@@ -229,6 +259,7 @@ impl RunHolder {
             incarnation: run.incarnation,
             zone: self.zone.clone(),
             is_leaving: self.lease_state.is_leaving.load(Ordering::Relaxed),
+            is_behind: self.lag.is_behind(),
         };
         // The other node may be the new leader, or know of this run's eviction.
         self.beats = self.beats.wrapping_add(1);
@@ -241,8 +272,8 @@ impl RunHolder {
             tokio::spawn(async move {
                 let sent_at = boot_now();
                 let word = match proposals.beat(to, request, timeout).await {
-                    Ok(true) => LifecycleEvent::Acknowledged(run, sent_at),
-                    Ok(false) => LifecycleEvent::Fenced(run),
+                    Ok(Some(applied)) => LifecycleEvent::Acknowledged(run, sent_at, applied),
+                    Ok(None) => LifecycleEvent::Fenced(run),
                     Err(AskError::NoLeader(_) | AskError::NotAMember | AskError::Unknown(_)) => {
                         return;
                     }
@@ -264,9 +295,14 @@ impl RunHolder {
 
     /// Ends everything that the run owned. From now on, this node accepts nothing.
     async fn fence(&mut self, run: NodeRun, sender: mpsc::Sender<LifecycleEvent>) {
-        warn!(%run, "fenced: this node was evicted or paused for too long; closing its connections");
+        warn!(%run, "fenced: this node was evicted, or paused or behind for too long; closing its connections");
         self.lease_state.end();
         self.registrar.end(run);
+        if self.lag.is_behind() {
+            // Otherwise the standbys would wait for the leader's timeout.
+            let (proposals, timeout) = (self.proposals.clone(), self.beat_timeout);
+            tokio::spawn(async move { proposals.propose(Command::Evict { run }, timeout).await });
+        }
         let (done, ended) = oneshot::channel();
         if self.fences.send(Fence { run, done }).await.is_err() {
             return;

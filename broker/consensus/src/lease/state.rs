@@ -31,6 +31,9 @@ pub struct LeaseState {
     pub(super) phase: Mutex<Option<Phase>>,
     /// The node is shutting down.
     pub(crate) is_leaving: AtomicBool,
+    pub(super) is_behind: AtomicBool,
+    /// The last entry that a leader has reported as applied, or 0.
+    pub(crate) leader_index: AtomicU64,
 }
 
 impl LeaseState {
@@ -46,6 +49,8 @@ impl LeaseState {
             ready: watch::Sender::new(false),
             phase: Mutex::new(None),
             is_leaving: AtomicBool::new(false),
+            is_behind: AtomicBool::new(false),
+            leader_index: AtomicU64::new(0),
         }
     }
 
@@ -87,6 +92,11 @@ impl LeaseState {
             }
             changed.await;
         }
+    }
+
+    /// Whether this node's replica does not keep up with the log.
+    pub fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Relaxed)
     }
 
     pub fn is_paused(&self) -> bool {

@@ -283,14 +283,14 @@ impl Members {
             let matched = matched.get(&raft_id).copied().flatten();
             matched.is_some_and(|log| log.index + LAG_MAX >= last)
         };
-        let is_leaving = |raft_id| {
-            members.get_node(&raft_id).is_some_and(|one| self.leadership.is_leaving(one.node))
+        let is_unfit = |raft_id| {
+            members.get_node(&raft_id).is_some_and(|one| self.leadership.is_unfit(one.node))
         };
         let following = |DiskId(raft_id)| match raft_id {
             ourselves if ourselves == metrics.id => Following::Closely,
             other if !answers(other) => Following::No,
             // So it gets neither a vote nor the leadership.
-            other if !is_caught_up(other) || is_leaving(other) => Following::FarBehind,
+            other if !is_caught_up(other) || is_unfit(other) => Following::FarBehind,
             _ => Following::Closely,
         };
         let nodes = members.nodes().map(|(raft_id, member)| (DiskId(*raft_id), member.node));

@@ -9,10 +9,13 @@ use posthorn_cluster::directory::Directory;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::lease::state::LeaseState;
 use crate::proposals::Proposals;
 use crate::raft::machine::Replica;
+use crate::raft::store::LogStore;
 
-const ATTEMPTS: u32 = 20;
+/// A node that is well waits this many times as long.
+const PATIENCE: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// No quorum answered: this node may be disconnected from the cluster.
@@ -24,6 +27,8 @@ pub struct NoQuorum;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Knows {
     Everything,
+    /// The same, and its disk must finish a sync.
+    Provably,
     /// The current runs. This needs no disk, unless they have changed.
     Runs,
 }
@@ -46,15 +51,23 @@ impl Barrier {
     }
 
     /// Returns once this replica has applied everything that was committed before the call.
-    pub(crate) async fn wait(&self) -> Result<(), NoQuorum> {
-        let (sender, receiver) = oneshot::channel();
+    pub(crate) async fn wait(&self, lease: &LeaseState) -> Result<(), NoQuorum> {
+        let (sender, mut receiver) = oneshot::channel();
         self.waiting.lock().push(sender);
         self.came.notify_one();
-        timeout(self.wait_max, receiver).await.map_err(|_| NoQuorum)?.unwrap_or(Err(NoQuorum))
+        for _ in 0..PATIENCE {
+            match timeout(self.wait_max, &mut receiver).await {
+                Ok(passed) => return passed.unwrap_or(Err(NoQuorum)),
+                // There is a quorum, so this is only slow.
+                Err(_) if lease.held().is_some() && !lease.is_behind() => (),
+                Err(_) => break,
+            }
+        }
+        Err(NoQuorum)
     }
 
     /// Sends a request whenever a caller waits. Never returns.
-    pub(crate) async fn serve(self, proposals: Proposals, replica: Replica) {
+    pub(crate) async fn serve(self, proposals: Proposals, replica: Replica, store: LogStore) {
         loop {
             self.came.notified().await;
             let waiting = std::mem::take(&mut *self.waiting.lock());
@@ -62,8 +75,10 @@ impl Barrier {
                 continue;
             }
             let next_at = proposals.pacing().between_barriers().map(|time| Instant::now() + time);
-            let passed = timeout(self.wait_max, self.pass(&proposals, &replica)).await;
-            let passed = passed.unwrap_or(Err(NoQuorum));
+            let synced = async { self.knows != Knows::Provably || store.probe().await.is_ok() };
+            let passed = async { tokio::join!(synced, self.pass(&proposals, &replica)).0 };
+            let passed = timeout(self.wait_max * PATIENCE, passed).await;
+            let passed = if passed == Ok(true) { Ok(()) } else { Err(NoQuorum) };
             for waiter in waiting {
                 // The caller may have stopped waiting.
                 let _ = waiter.send(passed);
@@ -74,18 +89,17 @@ impl Barrier {
         }
     }
 
-    async fn pass(&self, proposals: &Proposals, replica: &Replica) -> Result<(), NoQuorum> {
-        for _ in 0..ATTEMPTS {
+    async fn pass(&self, proposals: &Proposals, replica: &Replica) {
+        loop {
             let epoch = || Some(replica.read(Directory::epoch));
             match proposals.read_index(self.wait_max).await {
-                Ok(read) if self.knows == Knows::Everything => {
+                Ok(read) if self.knows != Knows::Runs => {
                     replica.wait_applied(read.index).await;
-                    return Ok(());
+                    return;
                 }
-                Ok(read) if read.epoch == epoch() => return Ok(()),
+                Ok(read) if read.epoch == epoch() => return,
                 Ok(_) | Err(_) => sleep(RETRY_PAUSE).await,
             }
         }
-        Err(NoQuorum)
     }
 }

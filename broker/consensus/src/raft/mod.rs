@@ -3,12 +3,11 @@
 pub(super) mod barrier;
 pub(super) mod compaction;
 pub(super) mod data_dir;
-pub(super) mod follower;
+pub(super) mod elections;
 pub(super) mod machine;
 pub mod measure;
 pub(super) mod network;
 pub(super) mod requests;
 pub(super) mod snapshot;
 pub(super) mod store;
-pub(super) mod ticker;
 pub(super) mod types;

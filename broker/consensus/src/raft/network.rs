@@ -10,11 +10,12 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use openraft::RaftNetworkFactory;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkV2};
 use posthorn_fabric::{CallError, Fabric, Peer};
-use posthorn_proto::cluster::v1::Method;
+use posthorn_proto::cluster::v1::{Method, RaftAppendResponse};
 use posthorn_types::ids::DiskId;
+use prost::Message as _;
 
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::types::{
@@ -22,13 +23,15 @@ use crate::raft::types::{
     SnapshotRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, TypeConfig,
     VoteRequest, VoteResponse,
 };
-use crate::wire::Wire;
+use crate::wire::{Wire, answer_to};
 
 type RaftRpcError = RPCError<TypeConfig>;
 
-/// openraft suggests less than a heartbeat's interval. A slow link or a busy member needs longer for a megabyte of
-/// entries, and would get the same ones forever. openraft itself limits the time of heartbeats.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// openraft suggests as little as a heartbeat's interval, but a late answer still counts. A slow link or disk would
+/// otherwise get the same request forever.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shorter, because a candidate asks several times a second.
+const PRE_VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
 /// Timeout for each step of a snapshot upload. Installing takes a while.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,10 +75,19 @@ impl PeerNetwork {
         request: &Q,
         timeout: Duration,
     ) -> Result<A, RaftRpcError> {
-        let request = self.addressed(&request.to_bytes());
-        let answer = self.fabric.call(&self.peer(), method as u8, request, timeout).await;
-        let answer = answer.map_err(|error| rpc_error(&error))?;
+        let answer = self.send(method, request.to_bytes(), timeout).await?;
         A::from_bytes(answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        request: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, RaftRpcError> {
+        let answer =
+            self.fabric.call(&self.peer(), method as u8, self.addressed(&request), timeout).await;
+        answer.map_err(|error| rpc_error(&error))
     }
 
     /// Reads the current address, since a member may move while raft talks to it.
@@ -130,32 +142,35 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         request: AppendRequest,
         _option: RPCOption,
     ) -> Result<AppendResponse, RaftRpcError> {
-        self.call(Method::Append, &request, APPEND_TIMEOUT).await
+        let answer = self.send(Method::Append, request.to_bytes(), ANSWER_TIMEOUT).await?;
+        let answer =
+            RaftAppendResponse::decode(answer).map_err(|error| NetworkError::new(&error))?;
+        Ok(answer_to(&request, answer).map_err(|error| NetworkError::new(&error))?)
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse, RaftRpcError> {
-        self.call(Method::Vote, &request, option.soft_ttl()).await
+        self.call(Method::Vote, &request, ANSWER_TIMEOUT).await
     }
 
     /// Without this method, openraft treats every pre-vote as granted.
     async fn pre_vote(
         &mut self,
         request: VoteRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse, RaftRpcError> {
-        self.call(Method::PreVote, &request, option.soft_ttl()).await
+        self.call(Method::PreVote, &request, PRE_VOTE_TIMEOUT).await
     }
 
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse, RaftRpcError> {
-        self.call(Method::TransferLeader, &request, option.soft_ttl()).await
+        self.call(Method::TransferLeader, &request, ANSWER_TIMEOUT).await
     }
 
     async fn full_snapshot(

@@ -2,7 +2,7 @@
 
 use openraft::ReadPolicy;
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 use posthorn_cluster::directory::{Applied, Command};
 use posthorn_types::ids::{DiskId, NodeId};
 

@@ -15,6 +15,7 @@ mod tests;
 
 use bytes::Bytes;
 use prost::Message as _;
+pub(crate) use rpc::answer_to;
 
 /// A type that has a message in `posthorn.cluster.v1`.
 pub trait Wire: Sized {

@@ -1,6 +1,6 @@
 //! Requests between members of the raft group, and their answers.
 
-use openraft::raft::{StreamAppendError, TransferLeaderError};
+use openraft::raft::{AppendError, TransferLeaderError};
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::raft_append_response::Outcome as AppendOutcome;
 use posthorn_proto::cluster::v1::raft_transfer_leader_response::Outcome as TransferOutcome;
@@ -8,7 +8,7 @@ use posthorn_proto::cluster::v1::raft_transfer_leader_response::Outcome as Trans
 use super::{Wire, WireError, optional, required, to_optional};
 use crate::raft::types::{
     AppendRequest, AppendResponse, LogId, RaftVote, SnapshotRequest, SnapshotResponse,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
 impl Wire for AppendRequest {
@@ -36,18 +36,33 @@ impl Wire for AppendRequest {
     }
 }
 
+/// Releases up to 0.4 leave out the entry that follows from the request.
+pub(crate) fn answer_to(
+    request: &AppendRequest,
+    mut answer: proto::RaftAppendResponse,
+) -> Result<AppendResponse, WireError> {
+    let implied = match answer.outcome() {
+        AppendOutcome::Success => {
+            request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+        }
+        AppendOutcome::Conflict => request.prev_log_id,
+        _ => None,
+    };
+    answer.log_id = answer.log_id.or_else(|| to_optional(implied.as_ref()));
+    AppendResponse::from_message(answer)
+}
+
 impl Wire for AppendResponse {
     type Message = proto::RaftAppendResponse;
     const NAME: &'static str = "RaftAppendResponse";
 
     fn to_message(&self) -> proto::RaftAppendResponse {
         match self {
-            AppendResponse::Success => append_response(AppendOutcome::Success, None, None),
-            AppendResponse::PartialSuccess(matching) => {
-                append_response(AppendOutcome::PartialSuccess, matching.as_ref(), None)
+            Ok(matching) => append_response(AppendOutcome::Success, matching.as_ref(), None),
+            Err(AppendError::Conflict { log_id: at, hint: _ }) => {
+                append_response(AppendOutcome::Conflict, Some(at), None)
             }
-            AppendResponse::Conflict => append_response(AppendOutcome::Conflict, None, None),
-            AppendResponse::HigherVote(vote) => {
+            Err(AppendError::HigherVote(vote)) => {
                 append_response(AppendOutcome::HigherVote, None, Some(vote))
             }
         }
@@ -56,47 +71,13 @@ impl Wire for AppendResponse {
     fn from_message(message: proto::RaftAppendResponse) -> Result<AppendResponse, WireError> {
         let proto::RaftAppendResponse { outcome, log_id, vote } = message;
         match AppendOutcome::try_from(outcome) {
-            Ok(AppendOutcome::Success) => Ok(AppendResponse::Success),
-            Ok(AppendOutcome::PartialSuccess) => {
-                Ok(AppendResponse::PartialSuccess(optional(log_id)?))
-            }
-            Ok(AppendOutcome::Conflict) => Ok(AppendResponse::Conflict),
-            Ok(AppendOutcome::HigherVote) => {
-                Ok(AppendResponse::HigherVote(required::<Self, _>("vote", vote)?))
-            }
-            Ok(AppendOutcome::Unspecified) | Err(_) => {
-                Err(WireError::wrong(Self::NAME, "outcome", outcome))
-            }
-        }
-    }
-}
-
-/// One answer in a stream of appends. It uses the same message as the answer to a single append.
-impl Wire for StreamAppendResult {
-    type Message = proto::RaftAppendResponse;
-    const NAME: &'static str = "RaftAppendResponse";
-
-    fn to_message(&self) -> proto::RaftAppendResponse {
-        match self {
-            Ok(matching) => append_response(AppendOutcome::Success, matching.as_ref(), None),
-            Err(StreamAppendError::Conflict(at)) => {
-                append_response(AppendOutcome::Conflict, Some(at), None)
-            }
-            Err(StreamAppendError::HigherVote(vote)) => {
-                append_response(AppendOutcome::HigherVote, None, Some(vote))
-            }
-        }
-    }
-
-    fn from_message(message: proto::RaftAppendResponse) -> Result<StreamAppendResult, WireError> {
-        let proto::RaftAppendResponse { outcome, log_id, vote } = message;
-        match AppendOutcome::try_from(outcome) {
             Ok(AppendOutcome::Success | AppendOutcome::PartialSuccess) => Ok(Ok(optional(log_id)?)),
-            Ok(AppendOutcome::Conflict) => {
-                Ok(Err(StreamAppendError::Conflict(required::<Self, _>("log_id", log_id)?)))
-            }
+            Ok(AppendOutcome::Conflict) => Ok(Err(AppendError::Conflict {
+                log_id: required::<Self, _>("log_id", log_id)?,
+                hint: None,
+            })),
             Ok(AppendOutcome::HigherVote) => {
-                Ok(Err(StreamAppendError::HigherVote(required::<Self, _>("vote", vote)?)))
+                Ok(Err(AppendError::HigherVote(required::<Self, _>("vote", vote)?)))
             }
             Ok(AppendOutcome::Unspecified) | Err(_) => {
                 Err(WireError::wrong(Self::NAME, "outcome", outcome))
@@ -110,18 +91,27 @@ impl Wire for VoteRequest {
     const NAME: &'static str = "RaftVoteRequest";
 
     fn to_message(&self) -> proto::RaftVoteRequest {
-        let VoteRequest { vote, last_log_id, leadership_transfer } = self;
+        let VoteRequest { vote, last_log_id, leadership_transfer_from } = self;
         proto::RaftVoteRequest {
             vote: Some(vote.to_message()),
             last_log_id: to_optional(last_log_id.as_ref()),
-            leadership_transfer: *leadership_transfer,
+            leadership_transfer: leadership_transfer_from.is_some(),
+            leadership_transfer_from: to_optional(leadership_transfer_from.as_ref()),
         }
     }
 
     fn from_message(message: proto::RaftVoteRequest) -> Result<VoteRequest, WireError> {
-        let proto::RaftVoteRequest { vote, last_log_id, leadership_transfer } = message;
+        let proto::RaftVoteRequest {
+            vote,
+            last_log_id,
+            leadership_transfer,
+            leadership_transfer_from,
+        } = message;
         let vote = required::<Self, _>("vote", vote)?;
-        Ok(VoteRequest { vote, last_log_id: optional(last_log_id)?, leadership_transfer })
+        // The candidate's own vote stands for a leader that an earlier release has not named.
+        let leadership_transfer_from =
+            optional(leadership_transfer_from)?.or(leadership_transfer.then_some(vote));
+        Ok(VoteRequest { vote, last_log_id: optional(last_log_id)?, leadership_transfer_from })
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use openraft::entry::RaftEntry as _;
-use openraft::raft::{StreamAppendError, TransferLeaderError};
+use openraft::raft::{AppendError, TransferLeaderError};
 use posthorn_cluster::assignments::{Assignment, AssignmentChange, Assignments, Step};
 use posthorn_cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
@@ -21,7 +21,7 @@ use super::*;
 use crate::raft::types::{
     AppendRequest, AppendResponse, LeaderId, LogId, Member, Membership, Proposal, RaftEntry,
     RaftPayload, RaftVote, SnapshotMeta, SnapshotRequest, SnapshotResponse, StoredMembership,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
 proptest! {
@@ -68,7 +68,8 @@ proptest! {
         // `AppendRequest` does not implement `PartialEq`.
         let found = AppendRequest::from_bytes(request.to_bytes())?;
         prop_assert_eq!(format!("{found:?}"), format!("{request:?}"));
-        comes_back(&VoteRequest { vote, last_log_id: previous, leadership_transfer })?;
+        let leadership_transfer_from = leadership_transfer.then_some(vote);
+        comes_back(&VoteRequest { vote, last_log_id: previous, leadership_transfer_from })?;
         comes_back(&VoteResponse { vote, vote_granted: leadership_transfer, last_log_id: previous })?;
         comes_back(&TransferLeaderRequest::new(vote, to, previous))?;
     }
@@ -80,14 +81,10 @@ proptest! {
         at in log_id(),
         log_id in option::of(log_id()),
     ) {
-        comes_back(&AppendResponse::Success)?;
-        comes_back(&AppendResponse::PartialSuccess(log_id))?;
-        comes_back(&AppendResponse::Conflict)?;
-        comes_back(&AppendResponse::HigherVote(vote))?;
-        let results: [StreamAppendResult; 3] = [
+        let results: [AppendResponse; 3] = [
             Ok(log_id),
-            Err(StreamAppendError::Conflict(at)),
-            Err(StreamAppendError::HigherVote(vote)),
+            Err(AppendError::Conflict { log_id: at, hint: None }),
+            Err(AppendError::HigherVote(vote)),
         ];
         results.iter().try_for_each(comes_back)?;
         let expected = Some(at);

@@ -49,7 +49,8 @@ pub struct Left {
     pub connections: usize,
     /// `$disconnect` calls in progress, and changes not yet committed to the directory.
     pub unsettled: usize,
-    /// Other nodes that are moving their copies away from this one. They have the whole window for that.
+    /// Other nodes that are moving their copies away from this one, and connections that wait for a standby. They have the whole
+    /// window for that.
     pub moving: usize,
 }
 
@@ -97,6 +98,8 @@ struct Closing {
     due_at: Instant,
     /// When to stop waiting for remaining clients.
     until: Instant,
+    /// The same while something is moving.
+    until_moved: Instant,
 }
 
 impl Drain {
@@ -130,14 +133,15 @@ impl Drain {
         if let State::Announced { until } = self.state
             && until <= now
         {
-            let mut closing = Closing::begin(now, left.connections as u64, self.pace, chance);
-            if left.moving > 0 {
-                closing.until = now + self.pace.window + self.pace.straggling_max;
-            }
+            let closing = Closing::begin(now, left.connections as u64, self.pace, chance);
             self.state = State::Closing(closing);
             self.actions.push_back(Action::Refuse);
         }
         if let State::Closing(closing) = &mut self.state {
+            if left.moving > 0 {
+                let soon = closing.until_moved.min(now + self.pace.straggling_max);
+                closing.until = closing.until.max(soon);
+            }
             if left.connections + left.moving == 0 || closing.until <= now {
                 let (until, stragglers) = (now + self.pace.settling_max, left.connections);
                 self.state = State::Settling { until, stragglers };
@@ -175,7 +179,8 @@ impl Closing {
         let slot = (pace.window / slots).min(Duration::from_secs(1) / CLOSES_PER_S as u32);
         let (slot_at, until) = (now, now + slot * slots + pace.straggling_max);
         let due_at = slot_at + part_of(slot, chance);
-        Closing { slots_left: slots.into(), slot, slot_at, due_at, until }
+        let until_moved = now + pace.window + pace.straggling_max;
+        Closing { slots_left: slots.into(), slot, slot_at, due_at, until, until_moved }
     }
 
     fn due(&mut self, now: Instant, chance: u64) -> Option<Action> {

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use posthorn_types::ids::NodeRun;
 
+use crate::zones::Zones;
+
 /// A point in time on this node's monotonic clock, which also counts while the machine is suspended. Values of
 /// different nodes cannot be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +44,7 @@ struct Silence {
 /// no quorum.
 const CHECKS_MIN: u32 = 20;
 /// If at least two runs and more than this share of all are silent, the network or the leader is the more likely cause.
+/// Not so if they share a zone: that is one failure, and no connection gets a new copy before their eviction.
 const MANY_PERCENT: usize = 15;
 /// The leader then waits this many times as long.
 const MANY_FACTOR: u32 = 4;
@@ -86,7 +89,7 @@ impl FailureDetector {
 
     /// Returns the runs to evict. Call this often, and only while the leader has a quorum. A run is returned again until it
     /// is no longer watched, because a proposed eviction may not have been committed.
-    pub fn check(&mut self, now: BootTime) -> Vec<NodeRun> {
+    pub fn check(&mut self, now: BootTime, zones: &Zones) -> Vec<NodeRun> {
         let node_timeout = self.node_timeout;
         for silence in self.runs.values_mut() {
             let elapsed = now.0.saturating_sub(silence.counted_until.0);
@@ -94,8 +97,12 @@ impl FailureDetector {
             silence.counted_until = silence.counted_until.max(now);
         }
         let is_late = |silence: &Silence| silence.counted >= node_timeout / 2;
-        let late = self.runs.values().filter(|silence| is_late(silence)).count();
-        let are_many = late >= 2 && late * 100 > self.runs.len() * MANY_PERCENT;
+        let late =
+            self.runs.iter().filter(|(_, silence)| is_late(silence)).map(|(run, _)| run.node);
+        let count = late.clone().count();
+        let are_many = count >= 2
+            && count * 100 > self.runs.len() * MANY_PERCENT
+            && !zones.is_one_of_several(late);
         for silence in self.runs.values_mut() {
             // It stays set, so that the last run to return is not evicted because the others were faster.
             silence.is_shared |= are_many && is_late(silence);
@@ -143,9 +150,9 @@ mod tests {
         assert_eq!(pass(&mut detector, 1..20, 1..3), []);
         assert_eq!(pass(&mut detector, 20..21, 1..3), [run(0)]);
         assert!(!detector.on_beat(at(21), run(0)), "its eviction may have been proposed");
-        assert_eq!(detector.check(at(21)), [run(0)]);
+        assert_eq!(detector.check(at(21), &Zones::default()), [run(0)]);
         detector.watch(at(21), (1..3).map(run));
-        assert_eq!(detector.check(at(22)), []);
+        assert_eq!(detector.check(at(22), &Zones::default()), []);
     }
 
     #[test]
@@ -163,6 +170,11 @@ mod tests {
         assert_eq!(pass(&mut detector, 50..80, 1..5), [], "one of them has returned");
         assert_eq!(pass(&mut detector, 80..81, 1..5), [run(0)]);
         assert_eq!(pass(&mut watching(20), 1..21, 2..20), [run(0), run(1)]);
+    }
+
+    #[test]
+    fn the_runs_of_one_zone_get_no_more_time_than_one_run() {
+        assert_eq!(pass(&mut watching(5), 1..21, 0..3), [run(3), run(4)]);
     }
 
     #[test]
@@ -185,9 +197,11 @@ mod tests {
         seconds: Range<u64>,
         alive: Range<u32>,
     ) -> Vec<NodeRun> {
+        let mut zones = Zones::default();
+        zones.merge((0..).map(NodeId).zip(["a", "b", "a", "c", "c"].map(str::to_owned)));
         seconds.fold(Vec::new(), |_, second| {
             assert!(alive.clone().all(|node| detector.on_beat(at(second), run(node))));
-            detector.check(at(second))
+            detector.check(at(second), &zones)
         })
     }
 

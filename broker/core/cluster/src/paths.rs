@@ -6,14 +6,18 @@
 //!
 //! Invariants:
 //!
-//! * There are no copies while both ends hear each other directly.
+//! * There are no copies while both ends hear each other directly, unless the link has lately lost many datagrams.
 //! * Two nodes that both reach the leader find a carrier, because every node that was heard lately gets its turn.
+
+mod loss;
 
 use std::collections::BTreeMap;
 use std::mem;
 use std::time::{Duration, Instant};
 
 use smallvec::SmallVec;
+
+use self::loss::LossMeter;
 
 /// A datagram this soon after one from the peer may be only an acknowledgement, which gets no answer.
 const ACKNOWLEDGEMENT_MAX: Duration = Duration::from_millis(50);
@@ -46,6 +50,7 @@ struct Peer<A> {
     carrier: Option<(A, Instant)>,
     wants_copies_until: Option<Instant>,
     is_asked_for_copies: bool,
+    loss: LossMeter,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -89,7 +94,8 @@ impl<A: Ord + Copy> Paths<A> {
         }
         peer.direct.on_sent(now);
         peer.any.on_sent(now);
-        let unanswered = peer.direct.unanswered(now);
+        let least = if peer.loss.wants_copies(now) { BROKEN_AFTER } else { Duration::ZERO };
+        let unanswered = peer.direct.unanswered(now).max(least);
         let asks = unanswered >= UNANSWERED_MAX;
         let was_asked = mem::replace(&mut peer.is_asked_for_copies, asks);
         if !asks && !was_asked && peer.wants_copies_until.is_none_or(|until| until <= now) {
@@ -105,19 +111,33 @@ impl<A: Ord + Copy> Paths<A> {
         Some(Copies { carriers, asks_for })
     }
 
-    /// A datagram has arrived on the direct link.
-    pub fn on_received(&mut self, now: Instant, from: A) {
+    /// Datagrams have arrived on the direct link.
+    pub fn on_received<'d>(
+        &mut self,
+        now: Instant,
+        from: A,
+        datagrams: impl IntoIterator<Item = &'d [u8]>,
+    ) {
         if let Some(peer) = self.peers.get_mut(&from) {
             (peer.direct, peer.any) = (Inbound::heard(now), Inbound::heard(now));
+            datagrams.into_iter().for_each(|datagram| peer.loss.on_original(now, datagram));
         }
     }
 
     /// A copy from a node of the cluster has arrived.
-    pub fn on_copy(&mut self, now: Instant, from: A, carrier: A, asks_for: Duration) {
+    pub fn on_copy(
+        &mut self,
+        now: Instant,
+        from: A,
+        carrier: A,
+        asks_for: Duration,
+        datagram: &[u8],
+    ) {
         self.add(now, from);
         let Some(peer) = self.peers.get_mut(&from) else { return };
         (peer.any, peer.carrier) = (Inbound::heard(now), Some((carrier, now)));
         peer.wants_copies_until = Some(now + asks_for.min(ACTIVE_MAX));
+        peer.loss.on_copy(now, datagram);
         // The original would have been faster.
         if !is_within(peer.direct.heard_at, now, UNANSWERED_MAX) {
             let since = now.checked_sub(UNANSWERED_MAX).unwrap_or(now);
@@ -125,10 +145,10 @@ impl<A: Ord + Copy> Paths<A> {
         }
     }
 
-    /// The peers whose datagrams arrive only through a carrier.
+    /// The peers whose datagrams often arrive only through a carrier.
     pub fn indirect(&self, now: Instant) -> impl Iterator<Item = A> {
         let is_indirect = move |peer: &Peer<A>| {
-            peer.direct.unanswered(now) >= BROKEN_AFTER
+            (peer.direct.unanswered(now) >= BROKEN_AFTER || peer.loss.is_lossy(now))
                 && is_within(peer.carrier.map(|(_, at)| at), now, ACTIVE_MAX)
         };
         self.peers.iter().filter(move |(_, peer)| is_indirect(peer)).map(|(address, _)| *address)
@@ -155,6 +175,7 @@ impl<A> Peer<A> {
             carrier: None,
             wants_copies_until: None,
             is_asked_for_copies: false,
+            loss: LossMeter::default(),
         }
     }
 }

@@ -19,6 +19,13 @@ impl Zones {
         self.0.is_empty()
     }
 
+    /// Whether these nodes are all in one zone, and there is another.
+    pub fn is_one_of_several(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
+        let mut zones = nodes.map(|node| self.0.get(&node));
+        let Some(Some(first)) = zones.next() else { return false };
+        zones.all(|zone| zone == Some(first)) && self.0.values().any(|zone| zone != first)
+    }
+
     /// Whether two nodes are known not to fail together.
     pub fn are_apart(&self, one: NodeId, other: NodeId) -> bool {
         matches!((self.0.get(&one), self.0.get(&other)), (Some(one), Some(other)) if one != other)

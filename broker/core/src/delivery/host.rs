@@ -12,7 +12,7 @@ use posthorn_cluster::zones::Zones;
 use posthorn_session::Accepted;
 use posthorn_session::outgoing::Outgoing;
 use posthorn_types::connection_info::ConnectionInfo;
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{NodeId, NodeRun};
 pub use posthorn_types::lease::LeaseStatus;
 use posthorn_types::limits::key_budget::KeyKind;
 use posthorn_types::message::command::AudienceRequest;
@@ -62,6 +62,9 @@ pub trait Host: Sized + Send + Sync + 'static {
 
     fn zones(&self) -> Arc<Zones>;
 
+    /// Whether the replica of a node, which may be this one, does not keep up with the log.
+    fn is_behind(&self, node: NodeId) -> bool;
+
     /// Queues a change of the directory. `None` if the run is over.
     fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber>;
 
@@ -70,6 +73,10 @@ pub trait Host: Sized + Send + Sync + 'static {
 
     /// Waits until the replica has all that was committed before the call. After `timeout`, [`Known::Runs`] is enough.
     fn synchronize(&self, timeout: Option<Duration>, then: impl Then<Known>);
+
+    /// True once the replica has all that was committed before the call, and the disk has finished a later sync. Ask before a
+    /// change that cannot be undone, and that ends only when the replica shows it.
+    fn prove_replica(&self, then: impl Then<bool>);
 
     /// Carries a request to [`Delivery::on_request`](super::Delivery::on_request) at another node, and its reply back.
     /// Requests for one run with the same `lane` arrive in the order of the calls.

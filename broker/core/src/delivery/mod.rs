@@ -64,7 +64,7 @@ use crate::delivery::peers::{PeerEvent, Peers, decode_rpc};
 pub use crate::delivery::posts::{Location, Posts};
 pub use crate::delivery::publish::Publisher;
 use crate::delivery::publish::receiver::Receiver;
-pub use crate::delivery::settings::{FindProtocol, REVIEW_INTERVAL, SLICE, Settings};
+pub use crate::delivery::settings::{FindProtocol, REVIEW_INTERVAL, SLICE, Settings, Sizes};
 pub use crate::delivery::standby::Standbys;
 pub use crate::delivery::standby::copies::Copies;
 use crate::delivery::standby::fail_over::FailOver;
@@ -109,13 +109,13 @@ impl<H: Host> Delivery<H> {
                     router.on_peer_event(event);
                 }
             };
-            let peers = Peers::new(&host, node, Arc::new(listener));
+            let peers = Peers::new(&host, node, settings.sizes, Arc::new(listener));
             let local = Local::new(&host, &budget, &peers, settings);
             let (registry, members) = (local.registry.clone(), local.members.clone());
             let interest = Interest::new(&host, &members, &peers);
             let history = HistoryClient::new(&host, &peers, disk);
             let readers = Readers::new(&host, &local, &history);
-            let flushes = Flushes::new(&host, &peers, &local);
+            let flushes = Flushes::new(&host, &peers, &local, &interest);
             let standbys = Standbys::new(&host, &peers, &local, &flushes);
             let copies = Copies::new(&host, &local, &interest, &readers, find_protocol);
             let fail_over = FailOver::new(&host, &peers, &local, &interest, &copies);
@@ -128,7 +128,7 @@ impl<H: Host> Delivery<H> {
                 Partitions::new(&host, &peers, &interest, &history, &publisher, history_bytes_max);
             let watches = Watches::new(&host, &peers, &members, &interest);
             Delivery {
-                leaving: Leaving::new(&host, &peers, &copies.by_id),
+                leaving: Leaving::new(&host, &peers, &standbys, &copies),
                 repairs: Repairs::new(&host, &peers, &local, &standbys),
                 monitor: peers.monitor.clone(),
                 host,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use posthorn_cluster::directory::Directory;
+use posthorn_cluster::pacing::ASKED_RUNS_MAX;
 use posthorn_session::protocol::Protocol;
 use posthorn_types::ids::{DiskId, NodeId};
 
@@ -27,12 +28,28 @@ pub struct Settings {
     pub slice: usize,
     /// The number of threads that can work on one fan-out.
     pub workers: usize,
+    pub sizes: Sizes,
     /// The memory for all histories at this node.
     pub history_bytes_max: u64,
     /// The memory for idempotency keys.
     pub key_bytes_max: u64,
     /// Finds a client protocol by the name that the copy of a connection contains.
     pub find_protocol: FindProtocol,
+}
+
+/// The numbers of runs beyond which a cluster works differently. The simulation lowers them.
+#[derive(Debug, Clone, Copy)]
+pub struct Sizes {
+    /// In a larger cluster, telling all runs of each handshake would cost more than a second commit.
+    pub told_runs_max: usize,
+    /// With more runs, a publisher or a watch does not ask all of them.
+    pub asked_runs_max: usize,
+}
+
+impl Default for Sizes {
+    fn default() -> Sizes {
+        Sizes { told_runs_max: 8, asked_runs_max: ASKED_RUNS_MAX }
+    }
 }
 
 pub type FindProtocol = fn(&str) -> Option<&'static dyn Protocol>;

@@ -47,6 +47,7 @@ struct State {
     timers: Vec<(Duration, Box<dyn FnOnce() + Send>)>,
     directory: Directory,
     batcher: UpdateBatcher,
+    behind: Option<NodeId>,
     /// The messages that were queued in this turn, and the most in any.
     queued: usize,
     queued_max: usize,
@@ -80,6 +81,7 @@ pub(super) fn node(runs: &[NodeRun]) -> Arc<Delivery<TestHost>> {
         recovery_timeout: Duration::from_secs(30),
         slice: 8,
         workers: 2,
+        sizes: Sizes::default(),
         history_bytes_max: 1 << 20,
         key_bytes_max: 1 << 20,
         find_protocol: posthorn_session::encodings::named,
@@ -165,6 +167,10 @@ impl TestHost {
         batcher.push(change);
         let update = batcher.poll_update().unwrap().clone();
         self.commit(&directory::Command::Update { run: OTHER, update });
+    }
+
+    pub(super) fn fall_behind(&self, run: NodeRun) {
+        self.state.lock().behind = Some(run.node);
     }
 
     pub(super) fn most_queued_in_a_turn(&self) -> usize {
@@ -260,6 +266,10 @@ impl Host for TestHost {
         Arc::default()
     }
 
+    fn is_behind(&self, node: NodeId) -> bool {
+        self.state.lock().behind == Some(node)
+    }
+
     fn change(&self, _: NodeRun, change: Change) -> Option<ChangeNumber> {
         Some(self.state.lock().batcher.push(change))
     }
@@ -270,6 +280,10 @@ impl Host for TestHost {
 
     fn synchronize(&self, _: Option<Duration>, then: impl Then<Known>) {
         self.after(Duration::ZERO, || then(Known::Everything));
+    }
+
+    fn prove_replica(&self, then: impl Then<bool>) {
+        self.after(Duration::ZERO, || then(true));
     }
 
     fn send(

@@ -201,9 +201,10 @@ impl World {
             }
             Target::Many(audience) => {
                 let topic = Topic { api: "api".into(), stage: "stage".into(), audience };
-                // Some are made by clients of this node.
+                // Some are made by clients of this node. It checks its lease for them, and may pause just afterwards.
                 let is_publish = command.post().is_some() && id.is_multiple_of(4);
-                let client_of = process.run().filter(|_| is_publish);
+                let client_of =
+                    process.run().filter(|run| is_publish && self.truth.is_current(*run));
                 let request = AudienceRequest::new(topic, command);
                 process.delivery.publisher.send(request, deadline, client_of, Box::new(report));
             }

@@ -78,6 +78,12 @@ pub(crate) enum Happened {
     CarriedOneWay,
     /// A standby has kept its copies, although records have waited for longer than any timeout.
     StandbyLagged,
+    /// A replica was behind, and is no longer.
+    CaughtUp,
+    StalledTooLong,
+    /// The number of runs has crossed one of the sizes beyond which a cluster works differently.
+    GrewLarge,
+    BecameSmall,
 }
 
 #[derive(Debug, Default)]
@@ -136,6 +142,10 @@ impl Coverage {
         Happened::Carried,
         Happened::CarriedOneWay,
         Happened::StandbyLagged,
+        Happened::CaughtUp,
+        Happened::StalledTooLong,
+        Happened::GrewLarge,
+        Happened::BecameSmall,
     ];
 
     pub(crate) fn count(&mut self, happened: Happened) {

@@ -13,6 +13,7 @@ use posthorn_core::ids::NodeRun;
 use crate::host::Request;
 use crate::links::Links;
 use crate::process::TIMING;
+use crate::slowness::Slow;
 use crate::world::World;
 
 #[derive(Default)]
@@ -68,7 +69,8 @@ impl World {
         let (there, back) = (self.is_linked(from, index), self.is_linked(index, from));
         let is_given_up = self.process(from, life).map(|own| own.state.lock().replica.is_over(to));
         // A frame that is held up delays those behind it.
-        let (mut arrives, mut records_left) = (there, self.records_per_step(index));
+        let is_slow = [from, index].iter().any(|end| self.waits_for(*end, Slow::Link));
+        let (mut arrives, mut records_left) = (there && !is_slow, self.records_per_step(index));
         for frame in frames.iter_mut() {
             frame.is_sent |= there && receiver.is_some() && is_given_up == Some(false);
             if frame.body.is_some() {
@@ -117,7 +119,9 @@ impl World {
         let Some(process) = &self.machines[index].process else { return };
         let state = &mut *process.state.lock();
         for mut barrier in mem::take(&mut state.barriers) {
-            barrier.confirmed = barrier.confirmed.or(committed);
+            barrier.confirmed =
+                barrier.confirmed.or(committed
+                    .filter(|_| !barrier.needs_disk || !self.waits_for(index, Slow::HungDisk)));
             let waited = state.now - barrier.since;
             let is_patient = barrier.timeout.is_none_or(|timeout| waited < timeout);
             let known = match barrier.confirmed {

@@ -101,7 +101,7 @@ impl World {
             life,
             disk.incarnation,
             (boot, self.start + self.now),
-            self.slice,
+            (self.slice, self.sizes),
         ));
     }
 
@@ -124,7 +124,7 @@ impl World {
     }
 
     /// Starts a graceful shutdown, as SIGTERM does.
-    fn terminate(&mut self, index: usize) {
+    pub(crate) fn terminate(&mut self, index: usize) {
         let now = self.start + self.now;
         if let Some(process) = &mut self.machines[index].process
             && !process.is_draining()

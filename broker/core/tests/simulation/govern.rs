@@ -8,6 +8,7 @@ use posthorn_core::cluster::directory::{Command, VERSION_3};
 use posthorn_core::cluster::group::{Following, Group};
 use posthorn_core::cluster::liveness::{BootTime, FailureDetector};
 use posthorn_core::cluster::membership::{Membership, Rules, Step};
+use posthorn_core::delivery::host::Host as _;
 use posthorn_core::ids::{DiskId, NodeId, NodeRun};
 
 use crate::coverage::Happened;
@@ -188,7 +189,7 @@ impl World {
         leader
             .detector
             .watch(boot, process.state.lock().replica.current_runs().map(|(run, _)| run));
-        let silent = leader.detector.check(boot);
+        let silent = leader.detector.check(boot, &process.delivery.host.zones());
         let term = leader.term;
         for run in silent {
             if self.leader.as_mut().is_some_and(|leader| leader.evicting.insert(run)) {

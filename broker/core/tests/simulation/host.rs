@@ -34,6 +34,7 @@ pub(crate) struct State {
     pub(crate) replica: Directory,
     pub(crate) batcher: UpdateBatcher,
     pub(crate) accepts_copies: bool,
+    pub(crate) behind: Vec<NodeId>,
     /// By when they are due, in the order of the calls.
     pub(crate) timers: BTreeMap<(Instant, u64), Job>,
     jobs: u64,
@@ -51,6 +52,7 @@ pub(crate) struct Barrier {
     pub(crate) timeout: Option<Duration>,
     /// The length of the log and the epoch, once the leader has confirmed them.
     pub(crate) confirmed: Option<(usize, u64)>,
+    pub(crate) needs_disk: bool,
     pub(crate) then: BoxThen<Known>,
 }
 
@@ -74,6 +76,7 @@ impl State {
             replica: Directory::default(),
             batcher: UpdateBatcher::default(),
             accepts_copies: true,
+            behind: Vec::new(),
             timers: BTreeMap::new(),
             jobs: 0,
             commits: Vec::new(),
@@ -145,6 +148,10 @@ impl Host for SimulatedHost {
         ZONES.clone()
     }
 
+    fn is_behind(&self, node: NodeId) -> bool {
+        self.state(|state| state.behind.contains(&node))
+    }
+
     fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
         self.state(|state| (state.standing.run == Some(run)).then(|| state.batcher.push(change)))
     }
@@ -162,8 +169,19 @@ impl Host for SimulatedHost {
     fn synchronize(&self, timeout: Option<Duration>, then: impl Then<Known>) {
         self.state(|state| {
             let (since, then) = (state.now, Box::new(then));
-            state.barriers.push(Barrier { since, timeout, confirmed: None, then });
+            state.barriers.push(Barrier {
+                since,
+                timeout,
+                confirmed: None,
+                needs_disk: false,
+                then,
+            });
         });
+    }
+
+    fn prove_replica(&self, then: impl Then<bool>) {
+        self.synchronize(None, |known| then(known == Known::Everything));
+        self.state(|state| state.barriers.last_mut().expect("it was just added").needs_disk = true);
     }
 
     fn send(

@@ -117,7 +117,7 @@ impl Links {
             if self.pass(now, (from, carrier)).is_some()
                 && let Some(paths) = self.pass(now, (carrier, to))
             {
-                paths.on_copy(now, from, carrier, copies.asks_for);
+                paths.on_copy(now, from, carrier, copies.asks_for, &[]);
                 has_arrived = true;
             }
         }
@@ -128,7 +128,7 @@ impl Links {
     fn pass(&mut self, now: Instant, (from, to): Direction) -> Option<&mut Paths<usize>> {
         let (_, paths) =
             self.sockets.get_mut(&to).filter(|_| !self.broken.contains(&(from, to)))?;
-        paths.on_received(now, from);
+        paths.on_received(now, from, []);
         Some(paths)
     }
 }

@@ -25,6 +25,7 @@ mod process;
 mod promises;
 mod raft;
 mod slow_standbys;
+mod slowness;
 mod tasks;
 mod watches;
 mod world;

@@ -8,6 +8,7 @@ use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::connection::{CloseCause, Verdict};
 use posthorn_core::ids::{ConnectionId, NodeRun};
 
+use crate::slowness::Slow;
 use crate::world::{DELAY_MAX, STEP, World};
 
 pub(crate) enum Packet {
@@ -82,7 +83,10 @@ impl World {
             let much_later = self.chance.up_to(Duration::from_secs(6));
             self.deliver_at(self.now + much_later, twin);
         }
-        self.later(packet);
+        match self.waits_for(node, Slow::Link) {
+            true => self.deliver_at(self.now + DELAY_MAX, packet),
+            false => self.later(packet),
+        }
     }
 
     pub(crate) fn later(&mut self, packet: Packet) {
@@ -143,6 +147,7 @@ impl World {
                 match (self.process(to, life), current) {
                     (Some(process), true) => {
                         process.run_lifecycle.on_acknowledged(boot, run, sent_at);
+                        self.tell_progress(to, life, run);
                     }
                     (Some(process), false) => process.run_lifecycle.on_fenced(run),
                     (None, _) => (),

@@ -11,11 +11,13 @@ use posthorn_core::cluster::directory::Command;
 use posthorn_core::cluster::drain::{self, Drain, Left, Pace, Phase};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::cluster::placement;
+use posthorn_core::cluster::replica_lag::ReplicaLag;
 use posthorn_core::cluster::run_lifecycle::{self, RunLifecycle, Timing};
 use posthorn_core::cluster::update_batcher::UpdateBatcher;
 use posthorn_core::connection::message::Message;
 use posthorn_core::connection::outbox::{OutboxLimits, Position};
 use posthorn_core::connection::{CloseCause, CloseFrame};
+use posthorn_core::delivery::Sizes;
 use posthorn_core::delivery::host::LeaseStatus;
 use posthorn_core::delivery::{REVIEW_INTERVAL, Settings};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
@@ -74,6 +76,7 @@ pub(crate) struct Process {
     /// The epoch and the lease at the last review, and when that was.
     reviewed: ((u64, bool), Instant),
     pub(crate) applied: usize,
+    pub(crate) lag: ReplicaLag,
     pub(crate) connections: BTreeMap<ConnectionId, Task>,
     /// Other runs' connections whose `$disconnect` was called, until the directory has removed them.
     settling: BTreeSet<ConnectionId>,
@@ -152,7 +155,7 @@ impl Process {
         life: u64,
         on_disk: Option<u32>,
         (boot, now): (BootTime, Instant),
-        slice: usize,
+        (slice, sizes): (usize, Sizes),
     ) -> Process {
         let state = Arc::new(Mutex::new(State::new(now)));
         let host = Arc::new(SimulatedHost(Arc::downgrade(&state)));
@@ -162,6 +165,7 @@ impl Process {
             standby_timeout: Duration::from_millis(500),
             recovery_timeout: Duration::from_secs(30),
             slice,
+            sizes,
             workers: slice.min(4),
             history_bytes_max: 1 << 20,
             key_bytes_max: 1 << 20,
@@ -182,6 +186,7 @@ impl Process {
             delivery,
             reviewed: ((0, false), now),
             applied: 0,
+            lag: ReplicaLag::new(Duration::from_millis(1200)),
             connections: BTreeMap::new(),
             settling: BTreeSet::new(),
             ending: Arc::default(),

@@ -10,6 +10,7 @@ use posthorn_core::cluster::directory::{Applied, Command, Directory, VERSION_3};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::connection::{CloseCause, Verdict};
 use posthorn_core::delivery::SLICE;
+use posthorn_core::delivery::Sizes;
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_core::message::outcome::{DeliverError, Reached};
 
@@ -26,6 +27,7 @@ use crate::histories::Histories;
 use crate::network::Packet;
 use crate::process::{Effect, Process};
 use crate::raft::Raft;
+use crate::slowness::Slow;
 
 /// How long a leader that is cut off may still consider itself the leader. No other leader is elected before that.
 const ELECTION: Duration = Duration::from_millis(500);
@@ -81,6 +83,10 @@ pub(crate) struct World {
     pub(crate) is_gentle: bool,
     /// With small slices, a few connections are treated like those of a large node.
     pub(crate) slice: usize,
+    /// With low ones, a few nodes work like a large cluster.
+    pub(crate) sizes: Sizes,
+    /// The machine that is slow, and until when.
+    pub(crate) slow: Option<(usize, Slow, Duration)>,
     pub(crate) calm: bool,
     pub(crate) coverage: Coverage,
 }
@@ -159,6 +165,11 @@ impl World {
             visitors: BTreeMap::new(),
             is_shown,
             slice: [SLICE, 2, 5][(seed % 3) as usize],
+            sizes: match (seed % 5) as usize {
+                runs @ 2.. => Sizes { told_runs_max: runs - 1, asked_runs_max: runs },
+                _ => Sizes::default(),
+            },
+            slow: None,
             calm: false,
             coverage: Coverage::default(),
         };
@@ -233,6 +244,7 @@ impl World {
         }
         self.cut_link();
         self.slow_standby();
+        self.turn_slowness();
         self.turn_links();
         self.disturb_leader();
         self.elect();
@@ -244,7 +256,12 @@ impl World {
         }
         self.operate();
         for index in 0..self.machines.len() {
-            self.replicate(index);
+            if self.waits_for(index, Slow::Processor) {
+                continue;
+            }
+            if !self.waits_for(index, Slow::Disk) && !self.waits_for(index, Slow::HungDisk) {
+                self.replicate(index);
+            }
             self.pass_barriers(index);
             self.turn(index);
         }
@@ -311,7 +328,15 @@ impl World {
         };
         let before = fenced.then(|| self.truth.clone());
         self.histories.before_commit(&self.truth, &command);
-        let applied = self.truth.apply(&command);
+        let is_large = |all: &Directory| all.current_runs().count() > self.sizes.asked_runs_max;
+        let (was_large, applied) = (is_large(&self.truth), self.truth.apply(&command));
+        if was_large != is_large(&self.truth) {
+            self.coverage.count(if was_large {
+                Happened::BecameSmall
+            } else {
+                Happened::GrewLarge
+            });
+        }
         if let Some(before) = before {
             assert_eq!(applied, Applied::Fenced, "{command:?}");
             assert_eq!(

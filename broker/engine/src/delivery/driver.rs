@@ -24,7 +24,7 @@ use posthorn_runtime::telemetry::{Metrics, Posted};
 use posthorn_session::Accepted;
 use posthorn_session::outgoing::Outgoing;
 use posthorn_types::connection_info::ConnectionInfo;
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{NodeId, NodeRun};
 use posthorn_types::message::command::ConnectionRequest;
 use posthorn_types::message::history::Rule;
 use posthorn_types::message::outcome::{DeliverError, Reached};
@@ -41,6 +41,8 @@ use crate::sessions::tail::{MessagePreview, TailEventKind};
 
 /// How much publishers are slowed when the queues of clients are full, or memory is short.
 const FULL_DELAY: Duration = Duration::from_secs(4);
+/// How long a publish waits for a replica that is behind. New copies at all nodes wait for it, too.
+const BEHIND_WAIT_MAX: Duration = Duration::from_millis(750);
 
 pub struct Driver {
     pub consensus: Consensus,
@@ -215,6 +217,10 @@ impl Host for Driver {
         self.consensus.zones()
     }
 
+    fn is_behind(&self, node: NodeId) -> bool {
+        self.consensus.is_behind(node)
+    }
+
     fn change(&self, run: NodeRun, change: Change) -> Option<ChangeNumber> {
         self.consensus.registrar().change(run, change)
     }
@@ -236,8 +242,14 @@ impl Host for Driver {
             then(tokio::select! {
                 passed = consensus.barrier() => passed.map_or(Known::Nothing, |()| Known::Everything),
                 Some(()) = knows_runs => Known::Runs,
+                () = async { tokio::time::sleep(BEHIND_WAIT_MAX).await }, if timeout.is_some() && consensus.lease().is_behind() => Known::Nothing,
             });
         });
+    }
+
+    fn prove_replica(&self, then: impl Then<bool>) {
+        let consensus = self.consensus.clone();
+        self.runtime.spawn(async move { then(consensus.prove_replica().await.is_ok()) });
     }
 
     fn send(

@@ -119,7 +119,7 @@ impl Balancer {
             for (run, _) in directory.current_runs().filter(|(run, _)| run.node != consensus.node())
             {
                 let count = directory.connections_of(run);
-                match consensus.is_leaving(run.node) {
+                match consensus.is_leaving(run.node) || consensus.is_behind(run.node) {
                     true => counts.homeless += count,
                     false => drop(counts.others.insert(run, count)),
                 }

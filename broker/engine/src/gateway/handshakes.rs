@@ -76,7 +76,8 @@ impl Handshakes {
         if self.delivery.host.draining.phase() >= Some(Phase::Closing) {
             return Admission::Draining;
         }
-        match self.delivery.host.consensus.lease().held() {
+        let lease = self.delivery.host.consensus.lease();
+        match lease.held().filter(|_| !lease.is_behind()) {
             Some(owner) => Admission::Admitted(Admitted { stage: stage.clone(), owner }),
             None => Admission::NotReady,
         }

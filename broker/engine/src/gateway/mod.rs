@@ -18,7 +18,7 @@ use posthorn_base::striped_sum::StripedSum;
 use posthorn_cluster::drain::Phase;
 use posthorn_config::node::{EdgeSettings, SlowClients};
 use posthorn_consensus::{Consensus, LeaseState};
-use posthorn_core::delivery::{SLICE, Settings};
+use posthorn_core::delivery::{SLICE, Settings, Sizes};
 use posthorn_fabric::Fabric;
 use posthorn_routing::stages::Stages;
 use posthorn_runtime::load::Load;
@@ -104,6 +104,7 @@ impl Gateway {
             standby_timeout,
             recovery_timeout: edge.recovery_timeout_s.0,
             slice: SLICE,
+            sizes: Sizes::default(),
             workers: tokio::runtime::Handle::current().metrics().num_workers(),
             history_bytes_max,
             key_bytes_max,

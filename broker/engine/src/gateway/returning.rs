@@ -121,6 +121,11 @@ impl ReturningClients {
         self.delivery.monitor.listen_to(run)
     }
 
+    /// The time that an answer of the run may spend on a slow link.
+    pub fn allowance(&self, run: NodeRun) -> Duration {
+        self.delivery.host.fabric.allowance(run.node)
+    }
+
     /// Opens a stream to another node for the bytes of a client. `None` if the node cannot be reached.
     pub async fn relay_to(&self, run: NodeRun) -> Option<PeerStream> {
         let peer = self

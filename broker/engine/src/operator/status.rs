@@ -42,7 +42,7 @@ impl Operator {
             node_id: self.consensus.node().0,
             // Filled in by the node that asked, which knows the address.
             address: String::new(),
-            state: state_of(not_ready).into(),
+            state: state_of(not_ready, self.consensus.lease().run().is_some()).into(),
             is_ready: not_ready.is_none(),
             not_ready_because: not_ready.map_or_else(String::new, |why| why.to_string()),
             incarnation: run.map_or(0, |run| run.incarnation),
@@ -72,9 +72,10 @@ impl Operator {
     }
 }
 
-fn state_of(not_ready: Option<NotReady>) -> NodeState {
+fn state_of(not_ready: Option<NotReady>, has_run: bool) -> NodeState {
     match not_ready {
-        Some(NotReady::Fenced) => NodeState::Fenced,
+        Some(NotReady::Behind) if has_run => NodeState::Serving,
+        Some(NotReady::Fenced | NotReady::Behind) => NodeState::Fenced,
         Some(NotReady::Draining) => NodeState::Draining,
         Some(NotReady::Paused) => NodeState::Paused,
         None => NodeState::Serving,

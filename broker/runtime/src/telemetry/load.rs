@@ -7,6 +7,7 @@ use crate::telemetry::metric_registry::Registry;
 #[derive(Clone)]
 pub struct LoadMetrics {
     pub is_paused: Gauge,
+    pub is_stalled: Gauge,
     pub pauses: Counter,
     pub is_overloaded: Gauge,
     pub delay_seconds: Histogram,
@@ -17,6 +18,10 @@ pub struct LoadMetrics {
 impl LoadMetrics {
     pub(super) fn new(registry: &mut Registry) -> LoadMetrics {
         LoadMetrics {
+            is_stalled: registry.gauge(
+                "posthorn_replica_stalled",
+                "1 while this node has stepped aside, because its replica does not keep up with the log.",
+            ),
             is_paused: registry.gauge(
                 "posthorn_paused",
                 "1 while this node has no lease and keeps its connections.",

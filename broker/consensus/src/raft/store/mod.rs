@@ -129,8 +129,10 @@ impl LogStore {
     /// Frees the memory of entries that were stored before the previous call. Later reads get them from the disk.
     pub fn release_old_entries(&self) {
         self.shared.view.lock().release_old();
-        // A writer whose queue is full soon fills a batch anyway.
-        if let Some(Ok(permit)) = self.queue.requests.as_ref().map(mpsc::Sender::try_reserve) {
+        // A busy writer soon fills a batch anyway. If its disk hangs, these requests must not fill its queue and stop raft.
+        let idle =
+            self.queue.requests.as_ref().filter(|queue| queue.capacity() == QUEUED_REQUESTS_MAX);
+        if let Some(Ok(permit)) = idle.map(mpsc::Sender::try_reserve) {
             self.send(permit, Work::EmptyJournal, Answer::Nobody);
         }
     }
@@ -149,6 +151,11 @@ impl LogStore {
     /// disk.
     pub async fn save_version(&self, version: u32) -> io::Result<()> {
         self.save(Work::SaveVersion(version)).await
+    }
+
+    /// Returns when the disk has finished a sync that began after the call.
+    pub async fn probe(&self) -> io::Result<()> {
+        self.save(Work::Probe).await
     }
 
     /// Resolves if the store fails. The process must then end without a retry: the disk may report
@@ -200,7 +207,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         LogReader { shared: self.shared.clone() }
     }
 
+    /// The news that the stored candidate has won is no promise, and reaches the disk with the next entry. A sync of its own would
+    /// add two to each election.
     async fn save_vote(&mut self, vote: &RaftVote) -> io::Result<()> {
+        if self
+            .shared
+            .view
+            .lock()
+            .vote
+            .is_some_and(|own| own.leader_id == vote.leader_id && own < *vote)
+        {
+            let permit = self.reserve().await?;
+            self.shared.view.lock().vote = Some(*vote);
+            self.send(permit, Work::ConfirmVote(*vote), Answer::Nobody);
+            return Ok(());
+        }
         self.save(Work::SaveVote(*vote)).await
     }
 

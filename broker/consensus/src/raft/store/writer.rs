@@ -61,6 +61,10 @@ pub(super) enum Work {
         ticket: u64,
     },
     SaveVote(RaftVote),
+    /// The candidate of the stored vote has won. Not synced.
+    ConfirmVote(RaftVote),
+    /// Writes only the head.
+    Probe,
     SaveCluster(ClusterId),
     SaveIncarnation(u32),
     SaveVersion(u32),
@@ -186,7 +190,7 @@ impl Writer {
 
     fn perform(&mut self, work: Vec<Work>, committed: Option<LogId>) -> Result<(), StoreFailure> {
         let must_sync = work.iter().any(Work::must_sync) || self.purging.is_some();
-        let are_appends = work.iter().all(|work| matches!(work, Work::Append { .. }));
+        let are_appends = work.iter().all(|work| matches!(work, Work::Append { .. } | Work::Probe));
         let before = (self.head.sequence, self.head.version);
         for work in work {
             self.stage(work)?;
@@ -225,7 +229,7 @@ impl Writer {
                 self.ticket = ticket;
                 entries.iter().try_for_each(|entry| self.stage_entry(entry))?;
             }
-            Work::SaveVote(vote) => {
+            Work::SaveVote(vote) | Work::ConfirmVote(vote) => {
                 self.head.vote = Some(vote);
                 self.batch.is_empty = false;
             }
@@ -238,6 +242,7 @@ impl Writer {
                 self.batch.is_empty = false;
             }
             Work::SaveVersion(version) => self.stage_version(version),
+            Work::Probe => self.batch.is_empty = false,
             Work::EmptyJournal => (),
             Work::Truncate { after } => self.stage_truncation(after)?,
             Work::Purge { upto } => {
@@ -345,7 +350,10 @@ impl Writer {
 
     fn publish(&self) {
         let mut view = self.shared.view.lock();
-        view.vote = self.head.vote;
+        // The view may have a confirmation that is still in the queue.
+        if view.vote.map(|vote| vote.leader_id) != self.head.vote.map(|vote| vote.leader_id) {
+            view.vote = self.head.vote;
+        }
         view.identity = self.head.identity;
         view.on_stored(self.stored);
     }
@@ -376,11 +384,12 @@ impl Work {
         match self {
             Work::Append { .. }
             | Work::EmptyJournal
+            | Work::Probe
             | Work::SaveVote(_)
             | Work::SaveCluster(_)
             | Work::SaveIncarnation(_)
             | Work::SaveVersion(_) => true,
-            Work::Truncate { .. } | Work::Purge { .. } => false,
+            Work::ConfirmVote(_) | Work::Truncate { .. } | Work::Purge { .. } => false,
         }
     }
 }

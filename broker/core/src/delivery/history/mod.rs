@@ -255,7 +255,7 @@ impl<H: Host> HistoryClient<H> {
         });
     }
 
-    /// Makes one attempt. If the primary is silent, its standby gets the call and takes over.
+    /// Makes one attempt. If the primary is silent or behind, its standby gets the call and takes over.
     fn call_primary(
         self: Arc<Self>,
         topic: &Topic,
@@ -269,7 +269,9 @@ impl<H: Host> HistoryClient<H> {
             });
         let to = match (primary, standby) {
             _ if version < VERSION => None,
-            (Some(primary), Some(standby)) if self.peers.is_silent(primary) => {
+            (Some(primary), Some(standby))
+                if self.peers.is_unfit(primary) && !self.host.is_behind(standby.node) =>
+            {
                 call.silent_term = Some(term);
                 Some(standby)
             }

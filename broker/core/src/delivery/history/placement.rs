@@ -15,7 +15,7 @@ use crate::delivery::peers::Peers;
 /// How long a run that has failed to hold a copy gets none.
 const AVOIDED: Duration = Duration::from_millis(500);
 
-/// Leaves out runs that are silent, are leaving or have just failed.
+/// Leaves out runs that are silent, behind or leaving, or have just failed.
 pub(crate) struct Candidates<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
@@ -38,7 +38,7 @@ impl<H: Host> Candidates<H> {
     /// The runs that can keep a partition now, the preferred one first.
     pub(crate) fn of(&self, id: PartitionId) -> Vec<NodeRun> {
         let mut runs = self.host.directory(|directory| placement::candidates(directory, id));
-        runs.retain(|run| !self.peers.is_silent(*run));
+        runs.retain(|run| !self.peers.is_unfit(*run));
         let (now, avoided) = (self.host.now(), self.avoided.lock());
         let has_failed = |run| avoided.failed.get(run).is_some_and(|at| now < *at + AVOIDED);
         runs.iter()

@@ -93,7 +93,8 @@ impl<H: Host> Readers<H> {
             let then = Box::new(move |confirmed: Answered| then(outcome.and(confirmed.map(drop))));
             joiner.with(|session, out| session.confirm(then, out));
         });
-        let deadline = self.host.now() + CHANGE_TIMEOUT;
+        // The first use of a partition takes several changes.
+        let deadline = self.host.now() + 3 * CHANGE_TIMEOUT;
         for topic in joined {
             let reader = Reader { handle: handle.clone(), join: Some((tally.split(), deadline)) };
             self.read_for(&topic, [reader]);

@@ -24,10 +24,9 @@ use crate::delivery::interest::publisher_leases::PublisherLeases;
 use crate::delivery::local::topic_members::Members;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{Joined, Reply, Rpc, Verdict, is_done};
+use crate::delivery::settings::CHANGE_TIMEOUT;
 use crate::delivery::tally::{Once, Tally};
 
-/// In a larger cluster, telling all runs of each handshake would cost more than the second commit.
-const OTHER_RUNS_MAX: usize = 7;
 /// After this time, the commit may be the faster way.
 const ANSWER_MAX: Duration = Duration::from_millis(20);
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -110,7 +109,7 @@ impl<H: Host> EarlyJoins<H> {
         *last_told = (*last_told).max(Some((run, last)));
         drop(last_told);
         let others = self.peers.other_runs();
-        if others.len() > OTHER_RUNS_MAX {
+        if others.len() >= self.peers.sizes.told_runs_max {
             return then(false);
         }
         let then = Once::new(then);
@@ -208,7 +207,7 @@ impl<H: Host> EarlyJoins<H> {
         drop(heard);
         for run in due {
             let this = self.clone();
-            self.peers.call(run, 0, Rpc::Settle(()), TIMEOUT, move |reply| {
+            self.peers.call(run, 0, Rpc::Settle(()), CHANGE_TIMEOUT, move |reply| {
                 if !is_done(&reply) {
                     return this.on_settled(run, false);
                 }

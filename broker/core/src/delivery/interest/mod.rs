@@ -4,6 +4,7 @@
 //! early joins save a handshake the wait for a commit.
 
 pub(crate) mod early_joins;
+mod open_barriers;
 pub(crate) mod publisher_leases;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use posthorn_types::message::topic::TopicId;
 
 use crate::delivery::host::{Host, Then};
 use crate::delivery::interest::early_joins::EarlyJoins;
+use crate::delivery::interest::open_barriers::OpenBarriers;
 use crate::delivery::interest::publisher_leases::PublisherLeases;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::topic_members::{Joins, Members};
@@ -24,6 +26,7 @@ use crate::delivery::peers::Peers;
 pub struct Interest<H: Host> {
     host: Arc<H>,
     members: Arc<Members<H>>,
+    pub(crate) barriers: OpenBarriers,
     pub leases: Arc<PublisherLeases<H>>,
     pub early_joins: Arc<EarlyJoins<H>>,
 }
@@ -36,7 +39,13 @@ impl<H: Host> Interest<H> {
     ) -> Arc<Self> {
         let leases = PublisherLeases::new(host, peers, members);
         let early_joins = EarlyJoins::new(host, peers, members, &leases);
-        Arc::new(Interest { host: host.clone(), members: members.clone(), leases, early_joins })
+        Arc::new(Interest {
+            host: host.clone(),
+            members: members.clone(),
+            barriers: OpenBarriers::default(),
+            leases,
+            early_joins,
+        })
     }
 
     /// The runs that may have members of a topic.

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use posthorn_cluster::assignments::VERSION;
 use posthorn_cluster::liveness::BootTime;
-use posthorn_cluster::pacing::ASKED_RUNS_MAX;
 use posthorn_cluster::update_batcher::ChangeNumber;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::topic::TopicId;
@@ -95,7 +94,7 @@ impl<H: Host> PublisherLeases<H> {
                 let needed = directory.current_runs().count().max(PUBLISHES_MIN);
                 directory.version() >= VERSION
                     && count + publishes >= needed
-                    && needed <= ASKED_RUNS_MAX
+                    && needed <= self.peers.sizes.asked_runs_max
             })
         };
         if held.renewal.is_none()

@@ -80,9 +80,9 @@ impl<H: Host> Partitions<H> {
             (partition.role, partition.term, partition.number) = (Role::Primary, term, 0);
             partition.links.extend(standby.map(Link::to_former_primary));
         }
-        let is_silent = |primary| self.peers.is_silent(primary) || cause == Cause::Call(Some(term));
+        let is_silent = |primary| self.peers.is_unfit(primary) || cause == Cause::Call(Some(term));
         let step = match primary {
-            _ if !lease.is_held => None,
+            _ if !lease.is_held || self.host.is_behind(self.peers.node()) => None,
             _ if partition.role == Role::Primary => {
                 return self.reconcile_primary(id, partition, cause);
             }
@@ -117,7 +117,7 @@ impl<H: Host> Partitions<H> {
         cause: Cause,
     ) -> bool {
         for link in &mut partition.links {
-            link.has_failed |= !self.peers.is_current(link.run) || self.peers.is_silent(link.run);
+            link.has_failed |= !self.peers.is_current(link.run) || self.peers.is_unfit(link.run);
         }
         partition.links.retain(|link| link.is_named || !link.has_failed);
         let candidates = self.history.candidates.of(id);
@@ -173,8 +173,20 @@ impl<H: Host> Partitions<H> {
     fn propose(self: &Arc<Self>, partition: &mut Partition, change: AssignmentChange) -> bool {
         let Some(run) = partition.run else { return false };
         partition.proposed = Some(change.step);
-        let (this, number) = (self.clone(), self.host.change(run, Change::Assignment(change)));
-        self.host.when_committed(run, number, move |_| this.after_proposal(run, change.partition));
+        let this = self.clone();
+        let commit = move |keeps_up: bool| {
+            let (host, id) = (this.host.clone(), change.partition);
+            if !keeps_up {
+                return this.after_proposal(run, id);
+            }
+            let number = host.change(run, Change::Assignment(change));
+            host.when_committed(run, number, move |_| this.after_proposal(run, id));
+        };
+        match change.step {
+            // A primary without a standby cannot be replaced.
+            Step::Claim | Step::TakeOver => self.host.prove_replica(commit),
+            _ => commit(true),
+        }
         true
     }
 
@@ -269,9 +281,7 @@ impl<H: Host> Partitions<H> {
         let (others, is_news) = (self.peers.other_runs(), !self.history.candidates.is_leaving(run));
         let staying = others
             .iter()
-            .filter(|run| {
-                !self.history.candidates.is_leaving(**run) && !self.peers.is_silent(**run)
-            })
+            .filter(|run| !self.history.candidates.is_leaving(**run) && !self.peers.is_unfit(**run))
             .count();
         // The last node that stays goes on alone.
         let is_needed = |(_, Assignment { primary, standby, .. }): &(PartitionId, Assignment)| {

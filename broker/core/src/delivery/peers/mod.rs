@@ -16,6 +16,7 @@ use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::peers::monitor::PeerMonitor;
 use crate::delivery::peers::request::{Lost, PeerReply, PeerRequest};
 use crate::delivery::peers::rpc::{Envelope, Reply, Rpc, pack, unpack};
+use crate::delivery::settings::Sizes;
 use crate::delivery::tally::Once;
 
 /// An event that begins in a timer, so that there is no caller to return it to. No lock is held.
@@ -33,15 +34,17 @@ pub(crate) type Listener = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 pub(crate) struct Peers<H: Host> {
     host: Arc<H>,
     node: NodeId,
+    pub(crate) sizes: Sizes,
     pub(crate) monitor: Arc<PeerMonitor<H>>,
     listener: Listener,
 }
 
 impl<H: Host> Peers<H> {
-    pub(crate) fn new(host: &Arc<H>, node: NodeId, listener: Listener) -> Arc<Self> {
+    pub(crate) fn new(host: &Arc<H>, node: NodeId, sizes: Sizes, listener: Listener) -> Arc<Self> {
         Arc::new(Peers {
             host: host.clone(),
             node,
+            sizes,
             monitor: PeerMonitor::new(host, listener.clone()),
             listener,
         })
@@ -67,6 +70,11 @@ impl<H: Host> Peers<H> {
 
     pub(crate) fn is_silent(&self, run: NodeRun) -> bool {
         self.monitor.is_silent(run)
+    }
+
+    /// Whether a run is silent or its replica is behind. Either way, it cannot finish a change.
+    pub(crate) fn is_unfit(&self, run: NodeRun) -> bool {
+        self.is_silent(run) || self.host.is_behind(run.node)
     }
 
     /// Sends a request to a run, which may be this node's. Requests with the same `lane` arrive in order. The continuation is

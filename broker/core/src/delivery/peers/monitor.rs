@@ -18,6 +18,8 @@ use crate::delivery::peers::{Listener, PeerEvent};
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const UNANSWERED_MAX: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+/// For a silent run, which may only be slow.
+const LATER_PROBE_TIMEOUT: Duration = Duration::from_millis(1600);
 
 /// Watches the runs from which this node expects a reply.
 pub struct PeerMonitor<H: Host> {
@@ -131,7 +133,8 @@ impl<H: Host> PeerMonitor<H> {
             if self.host.now() < since + UNANSWERED_MAX {
                 return self.watch(run);
             }
-            self.host.clone().send(run, 0, PeerRequest::Probe, PROBE_TIMEOUT, move |reply| {
+            let timeout = if self.is_silent(run) { LATER_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
+            self.host.clone().send(run, 0, PeerRequest::Probe, timeout, move |reply| {
                 match reply {
                     Ok(_) => self.on_heard(run),
                     Err(_) => self.on_unanswered(run, since),

@@ -27,7 +27,7 @@ fn a_request_for_this_node_becomes_an_event_in_a_later_turn() {
             then(Reply::default());
         }
     };
-    let peers = Peers::new(&host, HERE.node, Arc::new(listener));
+    let peers = Peers::new(&host, HERE.node, Sizes::default(), Arc::new(listener));
     peers.call(HERE, 0, Rpc::Lease(()), Duration::MAX, results.push());
     assert_eq!(results.take(), []);
     assert_eq!((host.sent(), results.take()), (vec![], vec![Ok(Reply::default())]));

@@ -322,12 +322,16 @@ impl<H: Host> Publisher<H> {
             }
             self.on_synchronized(topic, &shared, covered, Known::Everything);
         };
-        let this = self.clone();
-        let then = move |known| match this.on_synchronized(topic, &shared, covered, known) {
-            true => this.settle_topic(topic, shared),
-            false => {
-                let host = this.host.clone();
-                host.after(RETRY_INTERVAL, move || this.settle_topic(topic, shared));
+        let (this, barrier) = (self.clone(), self.interest.barriers.begin());
+        let then = move |known| {
+            let is_all = this.on_synchronized(topic, &shared, covered, known);
+            this.interest.barriers.end(barrier);
+            match is_all {
+                true => this.settle_topic(topic, shared),
+                false => {
+                    let host = this.host.clone();
+                    host.after(RETRY_INTERVAL, move || this.settle_topic(topic, shared));
+                }
             }
         };
         match self.host.lease_status().is_paused() {
@@ -351,9 +355,11 @@ impl<H: Host> Publisher<H> {
             Known::Nothing => BTreeSet::new(),
         };
         let (lease, now) = (self.host.lease_status(), self.host.now());
+        // A node that is only behind has a quorum, whose guarantees hold.
+        let is_alone = || !lease.is_held || !self.host.is_behind(self.peers.node());
         let is_settled = |sent: &Sent| {
             known != Known::Nothing
-                || lease.serves_without_quorum && sent.broadcast.request.is_publish()
+                || lease.serves_without_quorum && is_alone() && sent.broadcast.request.is_publish()
         };
         let waits = |sent: &Sent| {
             let is_own = sent.client_of.is_some_and(|run| lease.run == Some(run));

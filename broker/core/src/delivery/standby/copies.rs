@@ -28,6 +28,7 @@ use crate::delivery::local::handle::Handle;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::local::slices::Turns;
 use crate::delivery::settings::FindProtocol;
+use crate::delivery::settings::RETRY_PAUSE;
 use crate::delivery::standby::payloads::Payloads;
 use crate::delivery::tally::Tally;
 
@@ -104,6 +105,13 @@ impl<H: Host> Copies<H> {
 
     pub(crate) fn arriving(&self) -> usize {
         self.orphans.waiting() + self.state.lock().arriving
+    }
+
+    /// Whether the owner of some copies may have been evicted since their last review.
+    pub(super) fn may_have_orphans(&self) -> bool {
+        let (epoch, state) = (self.host.directory(|all| all.epoch()), self.state.lock());
+        self.count() > 0
+            && (state.is_reviewing || state.reviewed.is_none_or(|(last, _)| last != epoch))
     }
 
     /// The copy of a connection of another node.
@@ -232,11 +240,29 @@ impl<H: Host> Copies<H> {
         }
         state.arriving += 1;
         drop(state);
-        let this = self.clone();
-        match handle.read(|session| session.promised_for(now)) {
-            Duration::ZERO => this.commit_takeover(handle),
-            promised => self.host.after(promised, || this.commit_takeover(handle)),
+        let (promised, owner) =
+            handle.read(|session| (session.promised_for(now), session.copied_from()));
+        let (this, run) = (self.clone(), handle.owner);
+        let ready = Tally::new((), |()| this.commit_takeover(handle));
+        if !promised.is_zero() {
+            let ready = ready.split();
+            self.host.after(promised, || ready.finish());
         }
+        self.clone().await_proof((owner, run), ready);
+    }
+
+    /// If this node's disk hangs, the connection is better left with an owner that may be alive.
+    fn await_proof(self: Arc<Self>, (owner, run): (Option<NodeRun>, NodeRun), ready: Tally<()>) {
+        let host = self.host.clone();
+        if host.lease_status().run != Some(run)
+            || owner.is_none_or(|owner| host.directory(|all| all.is_over(owner)))
+        {
+            return ready.finish();
+        }
+        self.host.clone().prove_replica(move |keeps_up| match keeps_up {
+            true => ready.finish(),
+            false => host.after(RETRY_PAUSE, move || self.await_proof((owner, run), ready)),
+        });
     }
 
     fn commit_takeover(self: Arc<Self>, handle: Arc<Handle<H>>) {

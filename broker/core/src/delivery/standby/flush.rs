@@ -11,6 +11,7 @@ use posthorn_types::ids::NodeRun;
 use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
+use crate::delivery::interest::Interest;
 use crate::delivery::local::Local;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest};
@@ -22,6 +23,7 @@ pub(crate) struct Flushes<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
     local: Arc<Local<H>>,
+    interest: Arc<Interest<H>>,
     /// Set during a round, with the callers that share the next one.
     next: Mutex<Option<Callers>>,
 }
@@ -30,11 +32,17 @@ pub(crate) struct Flushes<H: Host> {
 type Callers = BTreeMap<Arc<str>, Vec<BoxThen<bool>>>;
 
 impl<H: Host> Flushes<H> {
-    pub(crate) fn new(host: &Arc<H>, peers: &Arc<Peers<H>>, local: &Arc<Local<H>>) -> Arc<Self> {
+    pub(crate) fn new(
+        host: &Arc<H>,
+        peers: &Arc<Peers<H>>,
+        local: &Arc<Local<H>>,
+        interest: &Arc<Interest<H>>,
+    ) -> Arc<Self> {
         Arc::new(Flushes {
             host: host.clone(),
             peers: peers.clone(),
             local: local.clone(),
+            interest: interest.clone(),
             next: Mutex::default(),
         })
     }
@@ -92,12 +100,13 @@ impl<H: Host> Flushes<H> {
     /// Another node asks for what this node has published. True once that has arrived there.
     pub(crate) fn on_flush(self: &Arc<Self>, to: NodeRun, then: impl Then<bool>) {
         let host = self.host.clone();
-        // Then later messages also go to the standbys of that node.
-        self.host.synchronize(None, move |known| {
-            let Some(run) = host.lease_status().known().filter(|_| known == Known::Everything)
-            else {
-                return then(false);
-            };
+        // Later publishes find that node's standbys through their own barriers. So this replica may be behind.
+        self.interest.barriers.when_ended(move |()| {
+            let Some(run) = host.lease_status().known() else { return then(false) };
+            if host.directory(|all| all.latest(to.node)) < Some(to.incarnation) {
+                // Nothing was sent to a run that this replica has never known.
+                return then(true);
+            }
             let all = Tally::new(true, then);
             for lane in 0..H::LANES {
                 let all = all.split();

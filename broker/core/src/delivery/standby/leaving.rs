@@ -4,21 +4,24 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use posthorn_cluster::assignments::VERSION;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::Host;
-use crate::delivery::local::registry::Registry;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{Rpc, is_done};
 use crate::delivery::settings::{CHANGE_TIMEOUT, RETRY_PAUSE};
+use crate::delivery::standby::Standbys;
+use crate::delivery::standby::copies::Copies;
 
 pub struct Leaving<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
-    copies: Arc<Registry<H>>,
+    standbys: Arc<Standbys<H>>,
+    copies: Arc<Copies<H>>,
     /// The runs that were asked, and whether each has finished.
     asked: Mutex<BTreeMap<NodeRun, bool>>,
 }
@@ -27,31 +30,36 @@ impl<H: Host> Leaving<H> {
     pub(crate) fn new(
         host: &Arc<H>,
         peers: &Arc<Peers<H>>,
-        copies: &Arc<Registry<H>>,
+        standbys: &Arc<Standbys<H>>,
+        copies: &Arc<Copies<H>>,
     ) -> Arc<Self> {
         Arc::new(Leaving {
             host: host.clone(),
             peers: peers.clone(),
+            standbys: standbys.clone(),
             copies: copies.clone(),
             asked: Mutex::default(),
         })
     }
 
-    /// Call this again and again during a drain. Returns the number of runs that are still moving copies.
+    /// Call this again and again during a drain. Returns 0 once no copy is moving to or from another node.
     pub fn hand_over_copies(self: &Arc<Self>) -> usize {
         if !self.host.lease_status().is_held || self.host.directory(|all| all.version()) < VERSION {
             return 0;
         }
-        let (others, mut asked) = (self.peers.other_runs(), self.asked.lock());
+        let others = self.peers.other_runs();
+        let own = self.standbys.departing.load(Ordering::Relaxed)
+            + usize::from(self.copies.may_have_orphans());
+        let mut asked = self.asked.lock();
         // With no copy left, the last ones may still be on their way to their new standby. This node cannot help with that.
         let is_moving = |run: &NodeRun| {
             let has_finished = *asked.entry(*run).or_insert_with(|| {
                 self.ask(*run);
                 false
             });
-            !has_finished && !self.copies.is_empty()
+            !has_finished && !self.copies.by_id.is_empty()
         };
-        others.into_iter().filter(is_moving).count()
+        own + others.into_iter().filter(is_moving).count()
     }
 
     fn ask(self: &Arc<Self>, run: NodeRun) {

@@ -13,6 +13,7 @@ pub(crate) mod repairs;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use posthorn_cluster::placement;
@@ -22,7 +23,7 @@ use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::Answered;
 use posthorn_types::sync::Mutex;
 
-use crate::delivery::host::{BoxThen, Host, Responder};
+use crate::delivery::host::{BoxThen, Host, Responder, Then};
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::slices::{Turn, Turns};
@@ -51,6 +52,8 @@ pub struct Standbys<H: Host> {
     used: Mutex<BTreeSet<NodeRun>>,
     /// The runs that are drained.
     leaving: Mutex<BTreeSet<NodeRun>>,
+    /// The connections of a drain that wait for a standby, or for its takeover.
+    departing: AtomicUsize,
 }
 
 /// How well a run suits as a standby, the best first.
@@ -63,6 +66,7 @@ enum Fitness {
     Avoided {
         is_near: bool,
     },
+    /// It is drained, or its replica is behind.
     Leaving,
 }
 
@@ -81,6 +85,7 @@ impl<H: Host> Standbys<H> {
             paced: Turns::new(&local.repairing, COPY_SLICES * local.repairing.size),
             used: Mutex::default(),
             leaving: Mutex::default(),
+            departing: AtomicUsize::new(0),
         })
     }
 
@@ -110,18 +115,32 @@ impl<H: Host> Standbys<H> {
         if !handle.read(|session| session.is_reliable() && session.profile.is_visible) {
             return handle.close(cause);
         }
-        self.assign_standby(&handle.clone(), None, Box::new(move |_| _ = handle.close(cause)));
+        let connection = handle.clone();
+        self.assign_standby(&connection, None, self.counted(move |_| _ = handle.close(cause)));
         true
     }
 
     /// Gives a connection to its standby. Its client must have no socket. False if this node still has it.
     pub fn hand_over(self: &Arc<Self>, handle: &Arc<Handle<H>>, then: BoxThen<bool>) {
-        self.try_hand_over(handle, 1, then);
+        self.try_hand_over(handle, 1, self.counted(then));
+    }
+
+    /// A drain waits until the result is called.
+    fn counted(self: &Arc<Self>, then: impl Then<bool>) -> BoxThen<bool> {
+        self.departing.fetch_add(1, Ordering::Relaxed);
+        let this = self.clone();
+        Box::new(move |result| {
+            then(result);
+            this.departing.fetch_sub(1, Ordering::Relaxed);
+        })
     }
 
     /// Gives a connection to the run at which its client has returned, by making that run its standby first.
     /// The client must have no socket. False if this node still has the connection.
     pub fn move_to(self: &Arc<Self>, handle: &Arc<Handle<H>>, to: NodeRun, then: BoxThen<bool>) {
+        if self.host.is_behind(to.node) || self.is_behind() {
+            return then(false);
+        }
         if handle.read(|session| session.is_protected() && session.standby() == Some(to)) {
             return self.copy_and_move(handle, to, then);
         }
@@ -306,13 +325,19 @@ impl<H: Host> Standbys<H> {
         let (id, owner) = (handle.info.connection, handle.owner);
         let mut candidates =
             self.host.directory(|directory| placement::standbys(directory, id, owner));
+        candidates.retain(|run| !self.host.is_behind(run.node));
         candidates.sort_by_cached_key(|run| self.fitness(*run));
         candidates
     }
 
+    /// Then this node could give a standby up, but get no other.
+    fn is_behind(&self) -> bool {
+        self.host.is_behind(self.peers.node())
+    }
+
     fn fitness(&self, run: NodeRun) -> Fitness {
         let is_near = !self.host.zones().are_apart(self.peers.node(), run.node);
-        if self.leaving.lock().contains(&run) {
+        if self.leaving.lock().contains(&run) || self.host.is_behind(run.node) {
             Fitness::Leaving
         } else if self.local.replicator.silent_standbys().avoids(run, self.host.now()) {
             Fitness::Avoided { is_near }

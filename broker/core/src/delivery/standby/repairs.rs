@@ -1,4 +1,4 @@
-//! Replaces the standbys of this node's connections: lost ones, those that are drained, and those in this node's zone.
+//! Replaces the standbys of this node's connections: lost ones, those that are drained or behind, and those in this node's zone.
 //!
 //! A connection has no second copy while that moves. So only a few move at a time, and none once the better runs refuse them.
 
@@ -71,8 +71,13 @@ impl<H: Host> Repairs<H> {
         evicted.into_iter().for_each(|standby| self.on_evicted(standby));
         let is_apart = |run: &NodeRun| self.standbys.fitness(*run) == Fitness::Apart;
         let elsewhere = current.iter().copied().filter(is_apart).collect();
-        let replaces = self.standbys.paced.waiting() == 0 && !self.host.lease_status().is_paused();
+        let replaces = self.standbys.paced.waiting() == 0
+            && !self.host.lease_status().is_paused()
+            && !self.standbys.is_behind();
         let may_move = replaces && self.moves.len() == 0 && !self.standbys.used.lock().is_empty();
+        let behind = current.iter().copied().filter(|run| self.host.is_behind(run.node));
+        let behind: Vec<_> =
+            behind.filter(|run| may_move && self.standbys.used.lock().contains(run)).collect();
         let mut state = self.state.lock();
         state.vacated.retain(|run| current.contains(run));
         if state.review_at.is_some_and(|at| now < at) || mem::replace(&mut state.is_reviewing, true)
@@ -84,6 +89,7 @@ impl<H: Host> Repairs<H> {
         if moves {
             self.move_copies(None, drop);
         }
+        behind.into_iter().for_each(|run| self.move_copies(Some(run), drop));
         self.review_unprotected(replaces);
     }
 
@@ -212,7 +218,9 @@ impl<H: Host> Repairs<H> {
         };
         let best = *self.standbys.candidates(handle).first()?;
         // A new copy needs an answer from every run.
-        (self.standbys.fitness(best) <= needed && !self.peers.monitor.is_any_silent())
-            .then_some(standby)
+        (self.standbys.fitness(best) <= needed
+            && !self.peers.monitor.is_any_silent()
+            && !self.standbys.is_behind())
+        .then_some(standby)
     }
 }

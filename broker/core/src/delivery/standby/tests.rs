@@ -99,3 +99,28 @@ fn copies_leave_a_drained_run_a_few_at_a_time() {
     node.host.pass_ms(0);
     assert_eq!((node.repairs.on_leaving(third), node.local.unprotected.len()), (true, 0));
 }
+
+#[test]
+fn a_flush_waits_for_earlier_barriers_but_not_for_later_ones() {
+    let (node, results) = (node(&[HERE, OTHER]), Results::new());
+    let earlier = node.interest.barriers.begin();
+    node.flushes.on_flush(OTHER, results.push());
+    node.interest.barriers.begin();
+    assert!(node.host.sent().is_empty());
+    node.interest.barriers.end(earlier);
+    node.host.confirm_all();
+    assert_eq!(results.take(), [true]);
+}
+
+#[test]
+fn a_run_that_is_behind_gets_no_connection_and_loses_its_copies() {
+    let third = NodeRun { node: posthorn_types::ids::NodeId(2), incarnation: 1 };
+    let (node, results) = (node(&[HERE, OTHER, third]), Results::new());
+    let handles = open_protected(&node, 20);
+    node.host.fall_behind(OTHER);
+    handles.iter().for_each(|handle| node.standbys.move_to(handle, OTHER, results.push()));
+    assert_eq!(results.take(), [false; 20]);
+    node.repairs.review();
+    node.host.confirm_all();
+    assert!(handles.iter().all(|handle| handle.read(Session::standby) == Some(third)));
+}

@@ -19,7 +19,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use posthorn_cluster::pacing::ASKED_RUNS_MAX;
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::member_view::{Facts, Member};
 use posthorn_types::message::outcome::{DeliverError, Outcome};
@@ -267,7 +266,7 @@ impl<H: Host> Watches<H> {
     /// The runs that must feed a watch.
     fn sources(&self, topic: &Topic) -> BTreeSet<NodeRun> {
         let all = self.peers.current_runs();
-        if all.len() <= ASKED_RUNS_MAX {
+        if all.len() <= self.peers.sizes.asked_runs_max {
             return all;
         }
         let mut runs = self.interest.runs_with(topic.id());

@@ -259,7 +259,10 @@ impl MemberView {
             });
         }
         for id in update.moved {
-            effective.extend(self.withdraw(facts, (run, id), Cause::Moved));
+            // A replica that has known the connection also shows its end, of which the new node may never tell.
+            let is_known = !self.doubts.contains_key(&id) || (facts.holder)(id).is_some();
+            let cause = if is_known { Cause::Missing } else { Cause::Moved };
+            effective.extend(self.withdraw(facts, (run, id), cause));
         }
         if update.is_complete {
             (source.complete_list, source.next_outdated) = (source.list, None);
@@ -455,6 +458,16 @@ mod tests {
         assert_eq!(view.review_after(MOVE_MAX / 2), []);
         assert_eq!(view.review_after(MOVE_MAX), [left(1)]);
         assert!(view.view.doubts.is_empty());
+    }
+
+    #[test]
+    fn a_member_that_has_moved_leaves_as_soon_as_the_directory_lacks_it() {
+        let mut view = Watcher::new();
+        view.on_update(run(0), list(1, &[1]));
+        let update = MemberUpdate { number: 2, moved: [id_of(1)].into(), ..Default::default() };
+        assert_eq!(view.on_update(run(0), update), []);
+        view.holder = None;
+        assert_eq!(view.review_after(Duration::ZERO), [left(1)]);
     }
 
     #[test]
