@@ -24,6 +24,8 @@ use crate::packet::{Packet, Sender, TTL};
 pub enum Trick {
     /// Delays three of four datagrams by about `mean`. The fourth is not delayed.
     Delay { mean: Duration, spread: Duration },
+    /// Delays each datagram by half of this time.
+    RoundTrip(Duration),
     /// Duplicates each datagram.
     Double,
     /// Changes one byte in this percentage of datagrams.
@@ -120,7 +122,7 @@ impl Player {
             let Some(packet) = Packet::read(&bytes[..length]) else { continue };
             for (after, packet) in self.play(packet) {
                 number += 1;
-                late.insert((now + after, number), packet);
+                late.insert((Instant::now() + after, number), packet);
             }
         }
     }
@@ -135,6 +137,10 @@ impl Player {
                 let part = self.chance.below(2001) as f64 / 1000.0;
                 self.count();
                 vec![(mean - spread + spread.mul_f64(part), packet)]
+            }
+            Trick::RoundTrip(time) => {
+                self.count();
+                vec![(time / 2, packet)]
             }
             Trick::Double => {
                 self.count();

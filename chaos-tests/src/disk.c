@@ -3,6 +3,7 @@
    * fail-sync: the next fdatasync fails once with EIO, and removes the file. Later syncs are
      recorded in synced-after.
    * slow-sync: each fdatasync takes this many milliseconds longer.
+   * hold-sync: each fdatasync blocks until this file is removed.
    * hold-partial: writes to files whose names end in .partial block until this file is removed. */
 
 #define _GNU_SOURCE
@@ -38,6 +39,7 @@ int fdatasync(int fd) {
         errno = EIO;
         return -1;
     }
+    while (path_of(path, "hold-sync") && access(path, F_OK) == 0) usleep(10000);
     if (path_of(path, "slow-sync")) {
         FILE *file = fopen(path, "r");
         int ms = 0;

@@ -198,6 +198,12 @@ impl Hosts {
         self.change(|all| all.push(loss_rule(percent)));
     }
 
+    /// Drops this percentage of the datagrams between two nodes.
+    pub fn lose_between(&self, one: Host, other: Host, percent: u8) {
+        let rule = |(from, to)| format!("{} {}", self.between(from, to), loss_rule(percent));
+        self.change(|all| all.extend([(one, other), (other, one)].map(rule)));
+    }
+
     /// Silently drops longer datagrams between nodes.
     pub fn shorten(&self, bytes_max: u16) {
         self.change(|all| all.push(format!("udp dport {FABRIC_PORT} udp length > {bytes_max}")));

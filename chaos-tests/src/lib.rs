@@ -8,6 +8,7 @@ pub mod audiences;
 pub mod backend;
 pub mod balancer;
 pub mod build;
+pub mod bustle;
 pub mod certificates;
 pub mod cgroup;
 pub mod chance;

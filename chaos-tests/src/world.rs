@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use posthorn_proto::v1::ListConnectionsRequest;
 
+use crate::bustle::{self, Bustle};
 use crate::cluster::{Cluster, Founding, Options};
 use crate::detour::Trick;
 use crate::history::{self, Event, History, Kind, Record};
@@ -25,6 +27,7 @@ pub struct World {
     pub history: Arc<History>,
     pub recorder: Arc<Recorder>,
     pub load: Load,
+    bustle: Bustle,
     /// When each node's process was started, on the clock of the history.
     started_at: Vec<u64>,
 }
@@ -129,10 +132,11 @@ impl World {
         let recorder = Arc::new(Recorder::start((outside, 0).into(), history.clone()).await);
         let logged = "dev: { access_log_settings: { destination: access.log, \
              format: $context.requestId $context.eventType $context.connectionId } }";
-        let apis = crate::backend::backend_api(&recorder.url()).replace("dev: {}", logged);
-        let settings = "edge: { listen: \"{ip}:8080\", insecure: true, ping_interval_s: 4, pong_timeout_s: 4 }\n\
+        let apis =
+            crate::backend::backend_api(&recorder.url()).replace("dev: {}", logged) + bustle::API;
+        let settings = "edge: { listen: \"{ip}:8080\", insecure: true, ping_interval_s: 4, pong_timeout_s: 4, recovery_timeout_s: 10 }\n\
              api: { listen: \"{ip}:8081\", insecure: true, allow_anonymous: true, post_timeout_ms: 3000 }\n";
-        let settings = settings.to_owned();
+        let settings = [settings, bustle::PRINCIPAL].concat();
         let options = Options { nodes: layout.nodes(), apis, settings };
         let cluster = Cluster::start_on(hosts.clone(), options, layout.founding()).await;
         let listeners = |index| {
@@ -142,7 +146,15 @@ impl World {
         let listeners = (0..cluster.len()).map(listeners).collect();
         let load = Load::start(listeners, history.clone(), recorder.clone(), plan);
         let started_at = vec![0; cluster.len()];
-        let world = World { cluster, hosts, history, recorder, load, started_at };
+        let world = World {
+            bustle: Bustle::start(&cluster),
+            cluster,
+            hosts,
+            history,
+            recorder,
+            load,
+            started_at,
+        };
         world.peace().await;
         world
     }
@@ -206,6 +218,7 @@ impl World {
     async fn spawn(&mut self, nodes: &[usize]) {
         for node in nodes {
             self.started_at[*node] = self.history.now();
+            self.bustle.on_restart(*node);
             self.cluster.spawn(*node).await;
         }
     }
@@ -257,8 +270,14 @@ impl World {
         .await;
         for node in 0..self.cluster.len() {
             self.until("the directory to match the clients", async || {
-                let held = self.load.sitting().len() as f64;
-                let entries = self.metric(node, "posthorn_directory_entries").await?;
+                let held = self.load.sitting().len();
+                let all = ListConnectionsRequest {
+                    page_size: 1000,
+                    api_id: "dev".to_owned(),
+                    ..Default::default()
+                };
+                let entries = self.cluster.grpc(node).await.list_connections(all).await;
+                let entries = entries.ok()?.into_inner().connections.len();
                 let orphans = self.metric(node, "posthorn_directory_orphans").await?;
                 (entries == held && orphans == 0.0).then_some(())
             })
@@ -273,6 +292,9 @@ impl World {
     ///
     /// If a guarantee was violated.
     pub async fn finish(mut self, name: &str) {
+        self.bustle.settle().await;
+        self.bustle.goes_on(&self.cluster.running()).await;
+        self.bustle.end().await;
         self.load.end().await;
         for node in 0..self.cluster.len() {
             self.until("the directory to be empty", async || {
@@ -291,7 +313,7 @@ impl World {
         let mut violations = Vec::new();
         for (node, since) in self.started_at.iter().copied().enumerate() {
             let (_, metrics) = self.cluster.get(node, "/metrics").await.expect("the node answers");
-            let counted = Counted { node, since, metrics };
+            let counted = Counted { node, since, metrics, further: self.bustle.opened_at(node) };
             violations.extend(oracle::check_counters(&records, &counted));
         }
         self.demand_none(name, &records, &violations);

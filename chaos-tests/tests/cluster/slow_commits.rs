@@ -4,12 +4,15 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use posthorn_chaos::backend::backend_api;
+use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::crowd;
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::HubClient;
+use posthorn_chaos::hub_key::hub_key_variable;
 use posthorn_chaos::management::Management;
+use posthorn_chaos::reliable::await_copies;
 use posthorn_chaos::server::{Reply, Server};
 
 const LEADER: usize = 0;
@@ -98,4 +101,25 @@ async fn slow_cluster(options: Options) -> Cluster {
     }
     faults.begin(LEADER, "slow-sync", "2500");
     cluster
+}
+
+/// Nothing is committed before the drain, so no node can know of the disk.
+#[tokio::test]
+async fn a_drain_hands_no_connection_to_a_node_whose_disk_has_just_begun_to_hang() {
+    let backend = Backend::start(crowd::echo).await;
+    let founding = Founding { voters: 1, keys: "  voters_max: 1\n".to_owned() };
+    let mut options = crowd::options(3, &backend);
+    options.settings += "drain: { grace_s: 0 }\n";
+    let mut cluster = Cluster::prepare_founded(options, founding);
+    let faults = DiskFaults::build(cluster.folder());
+    for node in 0..3 {
+        cluster.equip(node, [faults.environment(node), vec![hub_key_variable()]].concat());
+    }
+    cluster.bring_up(0..3).await;
+    cluster.await_latest_version(1).await;
+    drop(join_all((0..12).map(|_| HubClient::connect(&cluster, 1))).await);
+    await_copies(&cluster, 12).await;
+    faults.begin(2, "hold-sync", "");
+    cluster.stop(1).await;
+    cluster.await_metric(LEADER, "posthorn_connections", 12.0).await;
 }

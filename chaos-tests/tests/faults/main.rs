@@ -12,6 +12,7 @@ mod outages;
 mod overload;
 mod recovery;
 mod slow_link;
+mod slowness;
 mod strangers;
 
 use std::sync::Arc;

@@ -1,0 +1,230 @@
+//! With the default timings, slow disks, links and processors only slow a busy cluster. A node whose disk hangs steps aside.
+
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use nix::unistd::Pid;
+use posthorn_chaos::bustle::{self, Bustle, RESIDENTS_PER_NODE};
+use posthorn_chaos::cgroup::ControlGroup;
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::{Cluster, ECHO_API, Founding, Options};
+use posthorn_chaos::detour::Trick;
+use posthorn_chaos::disk::DiskFaults;
+use posthorn_chaos::eventually;
+use posthorn_chaos::hosts::{Host, Hosts};
+
+const STALLED: &str = "posthorn_replica_stalled";
+
+struct Scene {
+    hosts: Arc<Hosts>,
+    cluster: Cluster,
+    disks: DiskFaults,
+    bustle: Bustle,
+    /// A plain client at each node that has not been stopped.
+    plain: Vec<Option<Client>>,
+}
+
+#[test]
+fn syncs_of_500_ms() {
+    slow_disks(500);
+}
+
+#[test]
+fn round_trips_of_300_ms() {
+    slow_links(300);
+}
+
+#[test]
+#[ignore = "takes minutes, and the slowest disks have their own test"]
+fn shorter_syncs() {
+    [50, 150].into_iter().for_each(slow_disks);
+}
+
+#[test]
+#[ignore = "takes minutes, and the slowest links have their own test"]
+fn shorter_round_trips() {
+    [20, 60, 140].into_iter().for_each(slow_links);
+}
+
+#[test]
+fn a_processor_quota_that_lasts_for_20_of_100_ms() {
+    let _alone = crate::PROCESSORS.blocking_lock();
+    play(3, "", async |scene| {
+        let limits = [0, 1, 2].map(|node| {
+            // Stands for workers that use the quota up.
+            let mut spin = Command::new("bash");
+            spin.args(["-c", "while ((SECONDS < 300)); do :; done"]);
+            let spinner = tokio::process::Command::from(spin).kill_on_drop(true).spawn().unwrap();
+            let group = ControlGroup::with_processor(20);
+            group.take(Pid::from_raw(spinner.id().unwrap() as i32));
+            group.take(scene.cluster.node(node).pid());
+            (spinner, group)
+        });
+        scene.kill_leader().await;
+        scene.restart(scene.cluster.leader().await).await;
+        drop(limits);
+    });
+}
+
+#[test]
+fn a_lossy_link_is_bypassed() {
+    play(4, "", async |scene| {
+        scene.hosts.lose_between(Host::Node(0), Host::Node(1), 40);
+        scene.cluster.await_metric(0, "posthorn_fabric_links_broken", 1.0).await;
+        scene.restart(3).await;
+        scene.hosts.heal();
+        scene.cluster.await_metric(0, "posthorn_fabric_links_broken", 0.0).await;
+    });
+}
+
+#[test]
+fn a_node_whose_disk_hangs_for_a_moment_steps_aside_and_keeps_its_clients() {
+    play(3, "", async |scene| {
+        let hung = (scene.cluster.leader().await + 1) % 3;
+        scene.hang(hung).await;
+        let mut new = scene.cluster.client((hung + 1) % 3).await;
+        let id = new.id().await;
+        scene.plain[hung].as_mut().unwrap().id().await;
+        scene.disks.end(hung, "hold-sync");
+        scene.cluster.wait_ready(hung).await;
+        scene.cluster.post(hung, &id, "caught up").await.unwrap();
+        scene.goes_on().await;
+    });
+}
+
+#[test]
+fn a_leader_whose_disk_keeps_hanging_ends_its_run_and_returns() {
+    play(3, "", async |scene| {
+        let hung = scene.cluster.leader().await;
+        scene.hang(hung).await;
+        assert!(scene.cluster.metric(hung, "posthorn_directory_lag_entries").await > Some(0.0));
+        scene.outlast(hung).await;
+    });
+}
+
+#[test]
+fn a_node_restarts_while_the_disk_of_another_hangs() {
+    play(4, "", async |scene| {
+        scene.hang(3).await;
+        scene.plain[1] = None;
+        scene.cluster.stop(1).await;
+        scene.cluster.bring_up([1]).await;
+        scene.outlast(3).await;
+    });
+}
+
+#[test]
+fn no_node_steps_aside_while_all_disks_hang() {
+    play(3, ", balance: {}", async |scene| {
+        (0..3).for_each(|node| scene.disks.begin(node, "hold-sync", ""));
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        (0..3).for_each(|node| scene.disks.end(node, "hold-sync"));
+        scene.goes_on().await;
+        assert!((0..3).all(|node| !scene.cluster.node(node).log().contains("stepping aside")));
+    });
+}
+
+fn slow_disks(ms: u64) {
+    play(3, "", async |scene| {
+        (0..3).for_each(|node| scene.disks.begin(node, "slow-sync", &ms.to_string()));
+        scene.kill_leader().await;
+        scene.restart(scene.cluster.leader().await).await;
+    });
+}
+
+fn slow_links(ms: u64) {
+    play(3, "", async |scene| {
+        scene.hosts.play(Trick::RoundTrip(Duration::from_millis(ms)));
+        scene.kill_leader().await;
+        scene.restart(scene.cluster.leader().await).await;
+    });
+}
+
+fn play(nodes: usize, edge: &str, scenario: impl AsyncFnOnce(&mut Scene) + Send) {
+    let hosts = Arc::new(Hosts::build(nodes));
+    hosts.run_outside(async || {
+        let settings = format!(
+            "edge: {{ listen: '{{ip}}:8080', insecure: true{edge} }}\n\
+             api: {{ listen: '{{ip}}:8081', insecure: true, allow_anonymous: true }}\n\
+             drain: {{ grace_s: 0 }}\n{}",
+            bustle::PRINCIPAL
+        );
+        let options =
+            Options { nodes: nodes as u32, apis: [ECHO_API, bustle::API].concat(), settings };
+        let mut cluster = Cluster::prepare_on(
+            hosts.clone(),
+            options,
+            Founding { voters: 3, keys: String::new() },
+        );
+        let disks = DiskFaults::build(cluster.folder());
+        (0..nodes).for_each(|node| cluster.equip(node, disks.environment(node)));
+        cluster.bring_up(0..nodes).await;
+        join_all((0..nodes).map(|node| cluster.await_latest_version(node))).await;
+        let plain = join_all((0..nodes).map(async |node| Some(cluster.client(node).await))).await;
+        let mut scene =
+            Scene { hosts: hosts.clone(), bustle: Bustle::start(&cluster), cluster, disks, plain };
+        scene.await_copies().await;
+        Box::pin(scenario(&mut scene)).await;
+    });
+}
+
+impl Scene {
+    /// Its successor must stay, also when it returns.
+    async fn kill_leader(&mut self) {
+        self.goes_on().await;
+        self.await_copies().await;
+        let leader = self.cluster.leader().await;
+        self.plain[leader] = None;
+        self.cluster.take(leader).kill().await;
+        let next = self.cluster.leader().await;
+        self.goes_on().await;
+        self.cluster.bring_up([leader]).await;
+        self.await_copies().await;
+        assert_eq!(self.cluster.leader().await, next);
+        println!("pauses: {:?}", self.cluster.metric(next, "posthorn_pauses_total").await);
+    }
+
+    async fn restart(&mut self, node: usize) {
+        self.plain[node] = None;
+        self.cluster.stop(node).await;
+        self.cluster.bring_up([node]).await;
+        self.goes_on().await;
+    }
+
+    async fn hang(&self, node: usize) {
+        self.disks.begin(node, "hold-sync", "");
+        self.cluster.await_metric(node, STALLED, 1.0).await;
+        let (status, why) = self.cluster.get(node, "/readyz").await.unwrap();
+        assert!(status == 503 && why.contains("check its disk"), "{why}");
+        assert!(self.cluster.try_client(node).await.is_err());
+    }
+
+    /// The standbys take over from a node whose disk hangs, and it joins again when that works.
+    async fn outlast(&mut self, hung: usize) {
+        assert_eq!(self.plain[hung].take().unwrap().closed().await.0, 1012);
+        let others: Vec<_> = (0..self.cluster.len()).filter(|node| *node != hung).collect();
+        self.bustle.goes_on(&others).await;
+        self.disks.end(hung, "hold-sync");
+        self.cluster.await_metric(hung, STALLED, 0.0).await;
+        self.goes_on().await;
+    }
+
+    async fn goes_on(&mut self) {
+        self.bustle.goes_on(&self.cluster.running()).await;
+        join_all(self.plain.iter_mut().flatten().map(Client::id)).await;
+        let seen = self.bustle.seen();
+        println!("visits: {:?}, failed: {:?}", seen.visits, seen.failed_visits);
+    }
+
+    async fn await_copies(&self) {
+        eventually("copies of all residents", || async {
+            let count = |node| self.cluster.metric(node, "posthorn_connections_protected");
+            let counts = join_all((0..self.cluster.len()).map(count)).await;
+            let sum: f64 = counts.into_iter().flatten().sum();
+            (sum as usize >= self.cluster.len() * RESIDENTS_PER_NODE).then_some(())
+        })
+        .await;
+    }
+}
