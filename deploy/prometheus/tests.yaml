@@ -310,6 +310,18 @@ tests:
         exp_samples:
           - { labels: '{alertname="PosthornReplicaBehind",severity="ticket",instance="0"}', value: 1 }
 
+  - name: PosthornReplicaStalled
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_replica_stalled{job="posthorn",instance="0"}', values: '0x10 1 0x40' }
+      - { series: 'posthorn_replica_stalled{job="posthorn",instance="1"}', values: '0x50' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="PosthornReplicaStalled",severity="ticket",instance="0"}', value: 1 }
+
   - name: PosthornPostsSlow
     interval: 15s
     input_series:

@@ -291,12 +291,21 @@ spec:
           severity: ticket
       - alert: PosthornReplicaBehind
         annotations:
-          description: Posts through it to new connections are slow, because it must ask
-            the leader first.
+          description: Posts through it to new connections are slow, because it must catch
+            up first.
           runbook: docs/runbook.md#posthornreplicabehind
           summary: '{{ $labels.instance }} is {{ $value }} log entries behind'
         expr: posthorn_directory_lag_entries > 10000
         for: 5m
+        labels:
+          severity: ticket
+      - alert: PosthornReplicaStalled
+        annotations:
+          description: Its copy of the directory did not keep up with the other nodes.
+            Its disk may hang.
+          runbook: docs/runbook.md#posthornreplicastalled
+          summary: '{{ $labels.instance }} has stepped aside within the last 15 minutes'
+        expr: max_over_time(posthorn_replica_stalled[15m]) == 1
         labels:
           severity: ticket
       - alert: PosthornPostsSlow

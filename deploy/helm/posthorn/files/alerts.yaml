@@ -180,8 +180,16 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: '{{ $labels.instance }} is {{ $value }} log entries behind'
-          description: 'Posts through it to new connections are slow, because it must ask the leader first.'
+          description: 'Posts through it to new connections are slow, because it must catch up first.'
           runbook: docs/runbook.md#posthornreplicabehind
+      - alert: PosthornReplicaStalled
+        expr: >-
+          max_over_time(posthorn_replica_stalled[15m]) == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} has stepped aside within the last 15 minutes'
+          description: 'Its copy of the directory did not keep up with the other nodes. Its disk may hang.'
+          runbook: docs/runbook.md#posthornreplicastalled
       - alert: PosthornPostsSlow
         expr: >-
           installation:posthorn_posts_forward_seconds:p99_5m > 0.25
