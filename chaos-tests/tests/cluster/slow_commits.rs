@@ -123,3 +123,17 @@ async fn a_drain_hands_no_connection_to_a_node_whose_disk_has_just_begun_to_hang
     cluster.stop(1).await;
     cluster.await_metric(LEADER, "posthorn_connections", 12.0).await;
 }
+
+/// The followers commit without it, so its replica goes on.
+#[tokio::test]
+async fn the_leader_of_a_quiet_cluster_steps_aside_when_its_disk_hangs() {
+    let mut cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
+    let faults = DiskFaults::build(cluster.folder());
+    (0..3).for_each(|node| cluster.equip(node, faults.environment(node)));
+    cluster.bring_up(0..3).await;
+    let hung = cluster.leader().await;
+    faults.begin(hung, "hold-sync", "");
+    let _client = cluster.client((hung + 1) % 3).await;
+    cluster.await_metric(hung, "posthorn_replica_stalled", 1.0).await;
+    cluster.await_metric(hung, "posthorn_raft_is_leader", 0.0).await;
+}

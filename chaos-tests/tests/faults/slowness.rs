@@ -99,7 +99,8 @@ fn a_leader_whose_disk_keeps_hanging_ends_its_run_and_returns() {
     play(3, "", async |scene| {
         let hung = scene.cluster.leader().await;
         scene.hang(hung).await;
-        assert!(scene.cluster.metric(hung, "posthorn_directory_lag_entries").await > Some(0.0));
+        let lag = || scene.cluster.metric(hung, "posthorn_directory_lag_entries");
+        eventually("the lag to show", || async { lag().await.filter(|lag| *lag > 0.0) }).await;
         scene.outlast(hung).await;
     });
 }
@@ -145,8 +146,9 @@ fn slow_links(ms: u64) {
 fn play(nodes: usize, edge: &str, scenario: impl AsyncFnOnce(&mut Scene) + Send) {
     let hosts = Arc::new(Hosts::build(nodes));
     hosts.run_outside(async || {
+        // The plain clients read only now and then.
         let settings = format!(
-            "edge: {{ listen: '{{ip}}:8080', insecure: true{edge} }}\n\
+            "edge: {{ listen: '{{ip}}:8080', insecure: true, pong_timeout_s: 600{edge} }}\n\
              api: {{ listen: '{{ip}}:8081', insecure: true, allow_anonymous: true }}\n\
              drain: {{ grace_s: 0 }}\n{}",
             bustle::PRINCIPAL

@@ -162,7 +162,9 @@ impl RunHolder {
     }
 
     fn check_replica(&mut self, run: NodeRun, at_leader: u64) {
-        let applied = self.replica.applied_index().unwrap_or_default();
+        // A leader applies what its followers have stored, even if its own disk hangs.
+        let applied =
+            self.replica.applied_index().unwrap_or_default().min(self.store.written_index());
         let remedy = self.lag.on_answer(boot_now(), at_leader, applied);
         self.lease_state.leader_index.fetch_max(at_leader, Ordering::Relaxed);
         let is_behind = self.lag.is_behind();
@@ -172,6 +174,10 @@ impl RunHolder {
             }
             (true, false) => info!(%run, "the replica has caught up"),
             _ => (),
+        }
+        if is_behind {
+            let proposals = self.proposals.clone();
+            tokio::spawn(async move { proposals.hand_over().await });
         }
         match remedy {
             // No connection has this ID, so the commit changes nothing.

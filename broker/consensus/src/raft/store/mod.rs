@@ -36,6 +36,7 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use futures_util::Stream;
@@ -82,6 +83,8 @@ struct Shared {
     /// deleted there. Locked before `view`.
     deletions: RwLock<()>,
     view: Mutex<View>,
+    /// The index of the last entry that the writer has finished.
+    written_index: AtomicU64,
     /// Set once, never cleared.
     failure: watch::Sender<Option<StoreFailure>>,
     /// Dropped after `db`: no other process may open the directory before sled has closed it.
@@ -106,7 +109,8 @@ impl LogStore {
         let Opened { db, file, journal, sync_marker, head, view, lock } = opened;
         let (failure, _) = watch::channel(None);
         let (deletions, view) = (RwLock::new(()), Mutex::new(view));
-        let shared = Arc::new(Shared { db, deletions, view, failure, _lock: lock });
+        let written_index = AtomicU64::new(head.last.map_or(0, |last| last.index));
+        let shared = Arc::new(Shared { db, deletions, view, written_index, failure, _lock: lock });
         let writer = Writer::new(shared.clone(), file, journal, sync_marker, head);
         let (requests, queue) = mpsc::channel(QUEUED_REQUESTS_MAX);
         let writer = std::thread::Builder::new()
@@ -119,6 +123,11 @@ impl LogStore {
     /// The node's identity, which belongs to the data directory.
     pub fn identity(&self) -> Identity {
         self.shared.view.lock().identity
+    }
+
+    /// How far the log is on the disk.
+    pub fn written_index(&self) -> u64 {
+        self.shared.written_index.load(Ordering::Relaxed)
     }
 
     /// The approximate size of the entries from an index on.

@@ -21,6 +21,7 @@ use std::fs::File;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
@@ -349,6 +350,9 @@ impl Writer {
     }
 
     fn publish(&self) {
+        self.shared
+            .written_index
+            .store(self.head.last.map_or(0, |last| last.index), Ordering::Relaxed);
         let mut view = self.shared.view.lock();
         // The view may have a confirmation that is still in the queue.
         if view.vote.map(|vote| vote.leader_id) != self.head.vote.map(|vote| vote.leader_id) {
