@@ -233,8 +233,9 @@ impl AsyncUdpSocket for ForwardingSocket {
         self.inner.state.max_gso_segments()
     }
 
+    /// quinn sizes its buffers by this. The kernel joins at most 64 KiB, which is 45 of the largest datagrams.
     fn max_receive_segments(&self) -> usize {
-        self.inner.state.gro_segments()
+        self.inner.state.gro_segments().min(45)
     }
 
     fn may_fragment(&self) -> bool {

@@ -3,6 +3,8 @@
 //! Requests and responses use the standard JSON mapping of protocol buffers, except that 64-bit numbers are numbers. A stream
 //! of responses has one line for each. If it fails, its last line is the error.
 
+use std::sync::LazyLock;
+
 use axum::Router;
 use axum::body::Body;
 use axum::http::request::Parts;
@@ -23,8 +25,12 @@ use tonic::{Code, Status};
 /// The prefix of a message: a flag, and the length in four bytes.
 const PREFIX_BYTES: usize = 5;
 
+/// They take two megabytes, and most nodes never need them.
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(FILE_DESCRIPTOR_SET).expect("the descriptors are compiled in")
+});
+
 pub(super) struct Calls {
-    descriptors: DescriptorPool,
     services: Router,
 }
 
@@ -39,12 +45,7 @@ struct Responses {
 
 impl Calls {
     pub(super) fn new(services: Router) -> Calls {
-        let descriptors = match DescriptorPool::decode(FILE_DESCRIPTOR_SET) {
-            Ok(descriptors) => descriptors,
-            // They are compiled in, so this cannot fail at run time.
-            Err(error) => unreachable!("{error}"),
-        };
-        Calls { descriptors, services }
+        Calls { services }
     }
 
     /// `head` belongs to the page's request.
@@ -55,7 +56,7 @@ impl Calls {
         head: &Parts,
         json: &[u8],
     ) -> Response {
-        let Some(method) = self.method(service, method) else {
+        let Some(method) = Calls::method(service, method) else {
             return refusal(&Status::unimplemented(format!(
                 "there is no method {service}/{method}"
             )));
@@ -80,8 +81,8 @@ impl Calls {
     }
 
     /// Methods that take a stream of requests are not supported.
-    fn method(&self, service: &str, method: &str) -> Option<MethodDescriptor> {
-        let service = self.descriptors.get_service_by_name(service)?;
+    fn method(service: &str, method: &str) -> Option<MethodDescriptor> {
+        let service = DESCRIPTORS.get_service_by_name(service)?;
         service.methods().find(|known| known.name() == method && !known.is_client_streaming())
     }
 }
