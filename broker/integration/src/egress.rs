@@ -266,7 +266,7 @@ async fn connect(
                 return Ok(stream.into_inner());
             }
             _ if attempts < ATTEMPTS_MAX => {
-                addresses[..preferred].rotate_left(leap(preferred, chance()))
+                addresses[..preferred].rotate_left(leap(preferred, chance()));
             }
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => return Err(io::Error::from(io::ErrorKind::TimedOut).into()),

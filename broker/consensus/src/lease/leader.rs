@@ -183,7 +183,7 @@ impl Leadership {
             metrics.directory.is_leader.set(f64::from(u8::from(term.is_some())));
             match term {
                 Some(term) if is_answered && self.begin_term(term).await => {
-                    self.evict_silent(&metrics).await
+                    self.evict_silent(&metrics).await;
                 }
                 Some(_) => (),
                 None => {

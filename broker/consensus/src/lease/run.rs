@@ -170,7 +170,7 @@ impl RunHolder {
         let is_behind = self.lag.is_behind();
         match (self.lease_state.is_behind.swap(is_behind, Ordering::Relaxed), is_behind) {
             (false, true) => {
-                warn!(%run, applied, at_leader, "stepping aside: the replica does not keep up; check the disk")
+                warn!(%run, applied, at_leader, "stepping aside: the replica does not keep up; check the disk");
             }
             (true, false) => info!(%run, "the replica has caught up"),
             _ => (),
@@ -182,7 +182,7 @@ impl RunHolder {
         match remedy {
             // No connection has this ID, so the commit changes nothing.
             Some(Remedy::Probe) if self.registrar.backlog() == 0 => {
-                self.registrar.close(run, ConnectionId::from_random([0; ConnectionId::BYTES]))
+                self.registrar.close(run, ConnectionId::from_random([0; ConnectionId::BYTES]));
             }
             Some(Remedy::GiveUp) => self.run_lifecycle.on_fenced(run),
             Some(Remedy::Probe) | None => (),
