@@ -163,7 +163,11 @@ impl Members {
         }
         info!(%node, "removing a node from the cluster");
         let gone = async {
-            while self.look().is_some_and(|(group, _)| group.has(node)) {
+            // Until the change is committed, the next leader could dismiss the node as absent, and let it return.
+            let is_open = |known: &StoredMembership| {
+                *known.log_id() > self.raft.metrics().borrow_watched().last_applied
+            };
+            while self.look().is_some_and(|(group, known)| group.has(node) || is_open(&known)) {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
