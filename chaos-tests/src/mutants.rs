@@ -55,7 +55,7 @@ pub const ALL: &[Mutant] = &[
     Mutant {
         name: "leave-events-unanswered-after-a-takeover",
         file: "broker/core/session/src/moving.rs",
-        old: "self.conclude_requests(&mut Effects::default());",
+        old: "self.adopt_requests(now);",
         new: "",
         caught_by: Test::File("cluster", "owners::a_former_owner_drops_its_calls"),
     },

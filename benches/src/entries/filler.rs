@@ -81,6 +81,7 @@ impl Filler {
             connected_at_ms: now_ms(),
             api_key: None,
             authorized: Some(Box::new(Authorized {
+                claim_types: None,
                 principal_id: user.as_str().into(),
                 context: Vec::new(),
             })),

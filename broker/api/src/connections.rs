@@ -24,6 +24,7 @@ use posthorn_types::connection::message::{Message, MessageKind};
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::content::DataType;
 use posthorn_types::message::outcome::Details;
 use posthorn_types::message::post::Post;
 use tokio::sync::mpsc;
@@ -35,6 +36,7 @@ use crate::call_span::{begin_grpc, begin_in_stream, end_grpc, end_in_stream, set
 use crate::framing::LastRequest;
 use crate::grpc_service::{Responses, grpc_service};
 use crate::grpc_status::{ApiError, BadRequest};
+use crate::http_request::{named_type, typed_post};
 use crate::listing;
 use crate::request_streams::next_request;
 
@@ -91,7 +93,8 @@ impl Connections {
         let deadline = self.deadline(&request);
         let scope = self.authorize(&request, Verb::Post)?;
         let caller = caller_of(&request)?;
-        let post = post_of(&caller, request.into_inner(), self.payload_bytes_max);
+        let data_type = named_type(request.metadata().as_ref()).map_err(ApiError::from)?;
+        let post = post_of(&caller, request.into_inner(), data_type, self.payload_bytes_max);
         let (id, post) = post.map_err(ApiError::from)?;
         let post = Post { trace: span.context().map(Box::new), ..post };
         Ok(self.gateway.calls.post(id, scope, post, deadline).await.map_err(ApiError::from)?)
@@ -127,6 +130,7 @@ impl Connections {
             payload_bytes_max: self.payload_bytes_max,
             post_timeout: self.post_timeout,
             last: LastRequest::of(&request),
+            data_type: named_type(request.metadata().as_ref()).map_err(ApiError::from)?,
             answers,
         };
         tokio::spawn(posts.run(request.into_inner()));
@@ -202,6 +206,7 @@ struct Posts {
     payload_bytes_max: usize,
     post_timeout: Duration,
     last: LastRequest,
+    data_type: Option<DataType>,
     answers: mpsc::Sender<Result<PostToConnectionsResponse, Status>>,
 }
 
@@ -229,7 +234,7 @@ impl Posts {
             match self
                 .last
                 .check_size()
-                .and_then(|()| post_of(&self.caller, post, self.payload_bytes_max))
+                .and_then(|()| post_of(&self.caller, post, self.data_type, self.payload_bytes_max))
             {
                 Ok((id, post)) => {
                     let deadline = Instant::now() + self.post_timeout;
@@ -258,6 +263,7 @@ fn answer_of(sequence: u64, outcome: Result<(), ApiError>) -> PostToConnectionsR
 fn post_of(
     caller: &Caller,
     request: PostToConnectionRequest,
+    data_type: Option<DataType>,
     payload_bytes_max: usize,
 ) -> Result<(ConnectionId, Post), BadRequest> {
     let progress = progress_of(request.wait_for());
@@ -277,7 +283,11 @@ fn post_of(
     }
     let idempotency_key =
         (!idempotency_key.is_empty()).then(|| IdempotencyKey::new(caller.name(), &idempotency_key));
-    Ok((connection, Post { progress, idempotency_key, ..Post::new(message) }))
+    let post = match data_type {
+        Some(data_type) => typed_post(data_type, message.payload)?,
+        None => Post::new(message),
+    };
+    Ok((connection, Post { progress, idempotency_key, ..post }))
 }
 
 pub(super) fn progress_of(wait_for: WaitFor) -> Progress {

@@ -1,7 +1,7 @@
 //! The gRPC service for groups and users.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use posthorn_auth::principal::Verb;
 use posthorn_config::node::ApiSettings;
@@ -25,6 +25,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::attempt::Attempt;
 use crate::authentication::caller_of;
 use crate::call_span::{begin_grpc, end_grpc};
 use crate::connections::{close_frame_of, deadline_of};
@@ -82,18 +83,23 @@ impl Groups {
         verb: Verb,
         parse: impl FnOnce(T) -> Result<(Option<Audience>, Command), BadRequest>,
     ) -> Result<Reached, Status> {
-        let (caller, deadline) = self.begin(&request)?;
+        let (caller, attempt) = self.begin(&request)?;
         let (audience, command) = parse(request.into_inner()).map_err(ApiError::from)?;
         let reached =
-            Target::new(&caller, verb, audience)?.call(&self.gateway, command, deadline).await;
+            attempt.call(&self.gateway, Target::new(&caller, verb, audience)?, command).await;
         Ok(reached.map_err(ApiError::from)?)
     }
 
     /// Charges a call to the rate limits.
-    fn begin<T>(&self, request: &Request<T>) -> Result<(Caller, Instant), Status> {
+    fn begin<T>(&self, request: &Request<T>) -> Result<(Caller, Attempt), Status> {
         let caller = caller_of(request)?;
         caller.take().and_then(|()| self.gateway.calls.charge_call()).map_err(ApiError::from)?;
-        Ok((caller, deadline_of(request, self.timeout)))
+        let attempt = Attempt::of(
+            caller.name(),
+            request.metadata().as_ref(),
+            deadline_of(request, self.timeout),
+        );
+        Ok((caller, attempt))
     }
 
     async fn publish(
@@ -103,14 +109,14 @@ impl Groups {
         let span = begin_grpc(PUBLISH, request.metadata());
         let (gateway, trace) = (&self.gateway, span.context());
         let reached = async {
-            let (caller, deadline) = self.begin(&request)?;
+            let (caller, attempt) = self.begin(&request)?;
             let (target, command) = publish::accept(
                 gateway,
                 (&caller, self.payload_bytes_max),
                 request.into_inner(),
                 trace,
             )?;
-            Ok::<_, Status>(target.call(gateway, command, deadline).await.map_err(ApiError::from)?)
+            Ok::<_, Status>(attempt.call(gateway, target, command).await.map_err(ApiError::from)?)
         };
         let reached = reached.await;
         end_grpc(span, &reached);
@@ -252,8 +258,9 @@ impl Groups {
         &self,
         request: Request<ReadHistoryRequest>,
     ) -> Result<Response<ReadHistoryResponse>, Status> {
-        let (caller, deadline) = self.begin(&request)?;
-        let page = history::read(&self.gateway, &caller, request.into_inner(), deadline).await?;
+        let (caller, attempt) = self.begin(&request)?;
+        let page =
+            history::read(&self.gateway, &caller, request.into_inner(), attempt.deadline).await?;
         Ok(Response::new(history::response_of(&page)))
     }
 
@@ -261,8 +268,8 @@ impl Groups {
         &self,
         request: Request<DeleteHistoryRequest>,
     ) -> Result<Response<DeleteHistoryResponse>, Status> {
-        let (caller, deadline) = self.begin(&request)?;
-        history::delete(&self.gateway, &caller, request.into_inner().audience, deadline).await?;
+        let (caller, attempt) = self.begin(&request)?;
+        history::delete(&self.gateway, &caller, request.into_inner().audience, attempt).await?;
         Ok(Response::new(DeleteHistoryResponse {}))
     }
 }

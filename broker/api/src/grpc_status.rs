@@ -55,6 +55,8 @@ pub(super) enum BadRequest {
     Tag(TagError),
     #[error("json: {0}")]
     Json(ContentError),
+    #[error("posthorn-data-type: {0}")]
+    DataType(ContentError),
     #[error("{0}")]
     Invalid(&'static str),
 }
@@ -177,6 +179,7 @@ impl From<BadRequest> for ApiError {
             BadRequest::Filter(_)
             | BadRequest::Tag(_)
             | BadRequest::Json(_)
+            | BadRequest::DataType(_)
             | BadRequest::Gzip(_)
             | BadRequest::Invalid(_) => "INVALID_REQUEST",
         };

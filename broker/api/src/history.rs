@@ -15,6 +15,7 @@ use posthorn_types::message::history::{Position, Replay, Start};
 use posthorn_types::message::post::Post;
 use posthorn_types::message::topic::{Audience as Members, Topic};
 
+use crate::attempt::Attempt;
 use crate::grpc_status::{ApiError, BadRequest};
 use crate::target::{Target, topic_of};
 
@@ -49,10 +50,10 @@ pub(super) async fn delete(
     gateway: &Gateway,
     caller: &Caller,
     audience: Option<Audience>,
-    deadline: Instant,
+    attempt: Attempt,
 ) -> Result<(), ApiError> {
     let topic = known_topic(gateway, (caller, Verb::Delete), audience)?;
-    Ok(gateway.topics.delete_history(topic, deadline).await?)
+    Ok(attempt.delete_history(gateway, topic).await?)
 }
 
 fn known_topic(

@@ -3,6 +3,7 @@
 
 mod admin;
 mod administration;
+mod attempt;
 mod authentication;
 mod call_span;
 mod connections;
@@ -183,10 +184,24 @@ fn services(settings: &ApiSettings, gateway: Arc<Gateway>, operator: Arc<Operato
         // The descriptors are compiled in, so this cannot fail at run time.
         Err(error) => unreachable!("{error}"),
     };
+    // The earlier version has the same messages.
+    let reflection = router_of(reflection, OTHER_REQUEST_BYTES_MAX);
+    let alpha = Router::new()
+        .route_service(
+            "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+            axum::routing::any_service(reflection.clone()),
+        )
+        .route_layer(axum::middleware::map_request(|mut request: Request| async {
+            *request.uri_mut() = axum::http::Uri::from_static(
+                "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+            );
+            request
+        }));
     router_of(connections, request_bytes_max)
         .merge(router_of(groups, publish_bytes_max))
         .merge(router_of(administration, OTHER_REQUEST_BYTES_MAX))
-        .merge(router_of(reflection, OTHER_REQUEST_BYTES_MAX))
+        .merge(reflection)
+        .merge(alpha)
 }
 
 /// The routes of a gRPC service whose requests have at most `bytes_max` bytes.

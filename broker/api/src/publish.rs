@@ -30,8 +30,6 @@ use crate::grpc_status::{ApiError, BadRequest};
 use crate::request_streams::next_request;
 use crate::target::Target;
 
-/// The header in HTTP.
-pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const PUBLISH_MANY: &str = "posthorn.v1.GroupService/PublishMany";
 /// Longer than any call lasts by default. Each bounded publish keeps a timer for its time.
 const WAIT_MAX_MS: u32 = 10_000;

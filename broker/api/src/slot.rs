@@ -14,6 +14,9 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of health checks in progress on one connection, including `Watch` streams.
 const HEALTH_CALLS_MAX: usize = 8;
 
+/// The user agents of the gRPC project. Its libraries for Python, C++, Ruby and PHP also name `grpc-c`.
+const LIBRARIES: [&str; 5] = ["grpc-go/", "grpc-c/", "grpc-java-", "grpc-node-js/", "grpc-dotnet/"];
+
 pub(super) type SharedSlots = Arc<Mutex<Slots<CancellationToken>>>;
 
 /// The slot of one connection, shared with its requests.
@@ -91,15 +94,19 @@ pub(super) fn on_authenticated(extensions: &Extensions) {
     }
 }
 
-/// Records an authenticated gRPC call. The libraries of the gRPC project, whose user agents have `grpc-`, send a call that
-/// meets a GOAWAY again (gRFC A6). Others, such as tonic, report it as failed, so they keep their connection.
+/// Records an authenticated gRPC call. The libraries of the gRPC project send a call that
+/// meets a GOAWAY again (gRFC A6). Others, such as tonic and grpclib, report it as failed, so they keep their connection.
 pub(super) fn on_grpc_call(extensions: &Extensions, headers: &HeaderMap) {
     let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
     if let Some(slot) = extensions.get::<Arc<Slot>>()
-        && agent.is_some_and(|agent| agent.split(' ').any(|word| word.starts_with("grpc-")))
+        && agent.is_some_and(is_of_grpc_project)
     {
         slot.replaceable.notify_one();
     }
+}
+
+fn is_of_grpc_project(agent: &str) -> bool {
+    agent.split(' ').any(|word| LIBRARIES.iter().any(|name| word.starts_with(name)))
 }
 
 #[cfg(test)]
@@ -121,5 +128,11 @@ mod tests {
         let expired = caller.expired(Duration::ZERO);
         let expired = tokio::time::timeout(Duration::from_millis(20), expired).await;
         assert!(expired.is_err(), "it stays open");
+    }
+
+    #[test]
+    fn grpclib_is_not_asked_to_replace_its_connection() {
+        assert!(is_of_grpc_project("grpc-python/1.76.0 grpc-c/51.0.0 (linux; chttp2)"));
+        assert!(!is_of_grpc_project("grpc-python-grpclib/0.4.9 (linux; cpython/3.11.2)"));
     }
 }

@@ -26,7 +26,7 @@ const EXCEPT_MAX: usize = 1000;
 
 pub(super) enum Target {
     Audience { topic: Topic, except: BTreeSet<ConnectionId>, filter: Option<Filter> },
-    Connection { id: ConnectionId, scope: Scope },
+    Connection { api: Arc<str>, id: ConnectionId, scope: Scope },
 }
 
 impl Target {
@@ -60,8 +60,9 @@ impl Target {
             Some(WireMembers::UserId(user)) => Members::User(user.into()),
             Some(WireMembers::Group(group)) => Members::Group(group_of(group)?),
             Some(WireMembers::ConnectionId(id)) => {
-                let scope = caller.scope(verb)?.within_stage(api_id.into(), stage.into());
-                return Ok(Target::Connection { id: id_of(&id)?, scope });
+                let api = Arc::<str>::from(api_id);
+                let scope = caller.scope(verb)?.within_stage(api.clone(), stage.into());
+                return Ok(Target::Connection { api, id: id_of(&id)?, scope });
             }
         };
         let topic = Topic { api: api_id.into(), stage: stage.into(), audience };
@@ -120,7 +121,7 @@ impl Target {
                     AudienceRequest { topic, except, filter, command, taken_over_after: None };
                 gateway.publishers.send(request, publisher, Box::new(respond));
             }
-            Target::Connection { id, scope } => {
+            Target::Connection { id, scope, .. } => {
                 gateway.calls.send_to_connection(id, scope, command, publisher.deadline(), respond);
             }
         }

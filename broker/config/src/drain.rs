@@ -26,7 +26,7 @@ pub struct DrainSettings {
     /// If it is not set: one second for each 5,000 connections or copies that the node has, at least 30 and at most 200.
     #[serde(serialize_with = "shortest_window")]
     pub window_s: Option<Pause>,
-    /// Status code of the Close frames: 1000 to 1003, 1007 to 1014, or 3000 to 4999.
+    /// Status code of the Close frames: 1000 to 1003, 1007 to 1014, or 3000 to 4999. Posthorn's library gets 1012 instead of a code that it would take for final.
     #[serde(deserialize_with = "close_code")]
     #[schemars(range(min = 1000, max = 4999))]
     pub close_code: u16,

@@ -1,10 +1,11 @@
 //! Issuers of JSON Web Tokens, and rules for their tokens: as written and as validated.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use hyper::Uri;
-use posthorn_auth::jwt::{KeySet, Rules};
+use posthorn_auth::jwt::{KeySet, KeySetError, Rules};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +21,7 @@ pub struct JwtSettings {
     pub rules: Rules,
 }
 
-/// The location of an issuer's public keys (a JWK Set, RFC 7517).
+/// The location of an issuer's keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySource {
     Uri(Uri),
@@ -29,25 +30,53 @@ pub enum KeySource {
         uri: Uri,
         issuer: Box<str>,
     },
-    File(PathBuf),
+    File(PathBuf, KeyFormat),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyFormat {
+    Jwks,
+    Pem,
+    Secret,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum OptionalClaim {
+    Iss,
+    Aud,
 }
 
 /// An issuer of JSON Web Tokens, and rules for its tokens.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawJwt {
-    /// The exact value of the claim `iss`.
+    /// The exact value of the claim `iss`. Required, unless that is in `optional_claims`.
+    #[serde(default)]
     issuer: String,
     /// Accepted audiences. A token must have one of them in its claim `aud`, or in `client_id` if it has no
-    /// `aud`.
+    /// `aud`. Required, unless that is in `optional_claims`.
+    #[serde(default)]
     audience: Vec<String>,
+    /// For clients' tokens: the claims that a token may lack, of `iss` and `aud`. A token that has such a claim must still match.
+    #[serde(default)]
+    optional_claims: Vec<OptionalClaim>,
+    /// The claim that names the user, such as `user_id` or `data.id`. Tokens without it are rejected. Default: `sub`, if the token has it.
+    user_claim: Option<String>,
+    /// Claims that must be these strings, or lists that contain them, such as `token_type: access`. `"true"` also matches the boolean.
+    #[serde(default)]
+    required_claims: BTreeMap<String, String>,
     /// URL of the issuer's public keys. The node fetches them when it needs them first, when they expire,
-    /// and when a token names an unknown key. Without it and `jwks_file`, the node asks the issuer for the URL, at
+    /// and when a token names an unknown key. Without it and a file, the node asks the issuer for the URL, at
     /// `/.well-known/openid-configuration`.
     #[schemars(extend("x-secret" = Secret::Address))]
     jwks_uri: Option<String>,
     /// A file with the issuer's public keys, relative to the configuration. It is reloaded when it changes.
     jwks_file: Option<PathBuf>,
+    /// Like `jwks_file`, for public keys or certificates in PEM.
+    public_key_file: Option<PathBuf>,
+    /// Like `jwks_file`, for the secret of HS256, HS384 and HS512: text of at least 32 bytes. White space around it is ignored.
+    secret_file: Option<PathBuf>,
     /// Allowed difference between the issuer's clock and the node's, in seconds: at most 600.
     #[schemars(extend("default" = LEEWAY_DEFAULT_S))]
     leeway_s: Option<u64>,
@@ -64,40 +93,53 @@ impl RawJwt {
         folder: &Path,
         scopes: Vec<Box<str>>,
     ) -> Result<JwtSettings, Fault> {
-        let RawJwt { issuer, audience, jwks_uri, jwks_file, leeway_s } = self;
-        if issuer.is_empty() {
-            return Err(Fault::new(format!("{place}.issuer"), "must not be empty"));
+        let RawJwt { issuer, audience, jwks_uri, leeway_s, .. } = self;
+        let [is_issuer_optional, is_audience_optional] = [OptionalClaim::Iss, OptionalClaim::Aud]
+            .map(|claim| self.optional_claims.contains(&claim));
+        if issuer.is_empty() && !is_issuer_optional {
+            return Err(Fault::new(
+                format!("{place}.issuer"),
+                "must not be empty, unless optional_claims has iss",
+            ));
         }
-        if audience.is_empty() || audience.iter().any(String::is_empty) {
-            let rule = "must have at least one entry, and no empty ones";
+        if audience.is_empty() && !is_audience_optional || audience.iter().any(String::is_empty) {
+            let rule =
+                "must have at least one entry, and no empty ones, unless optional_claims has aud";
             return Err(Fault::new(format!("{place}.audience"), rule));
         }
         if leeway_s.is_some_and(|leeway_s| leeway_s > LEEWAY_MAX_S) {
             let rule = format!("must be at most {LEEWAY_MAX_S}");
             return Err(Fault::new(format!("{place}.leeway_s"), rule));
         }
-        let keys = match (jwks_uri, jwks_file) {
-            (Some(uri), None) => {
+        let files = [
+            ("jwks_file", &self.jwks_file, KeyFormat::Jwks),
+            ("public_key_file", &self.public_key_file, KeyFormat::Pem),
+            ("secret_file", &self.secret_file, KeyFormat::Secret),
+        ];
+        let files: Vec<_> = files.into_iter().filter(|(_, file, _)| file.is_some()).collect();
+        let keys = match (jwks_uri, &files[..]) {
+            (Some(uri), []) => {
                 let key = format!("{place}.jwks_uri");
                 let parsed = http_uri(uri).map_err(|rule| Fault::new(key, rule))?;
                 KeySource::Uri(parsed)
             }
-            (None, Some(file)) => {
+            (None, [(key, Some(file), format)]) => {
                 let path = folder.join(file);
-                check_keys(&path).map_err(|rule| Fault::new(format!("{place}.jwks_file"), rule))?;
-                KeySource::File(path)
+                check_keys(&path, *format)
+                    .map_err(|rule| Fault::new(format!("{place}.{key}"), rule))?;
+                KeySource::File(path, *format)
             }
-            (None, None) => {
+            (None, []) => {
                 let uri =
                     format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
                 let rule =
-                    "must be an http or https URL, unless there is a jwks_uri or a jwks_file";
+                    "must be an http or https URL, unless there is a jwks_uri or a file with keys";
                 let uri =
                     http_uri(&uri).map_err(|_| Fault::new(format!("{place}.issuer"), rule))?;
                 KeySource::Discovery { uri, issuer: issuer.as_str().into() }
             }
-            (Some(_), Some(_)) => {
-                let rule = "this issuer needs either a jwks_uri or a jwks_file, not both";
+            _ => {
+                let rule = "this issuer needs only one of jwks_uri, jwks_file, public_key_file and secret_file";
                 return Err(Fault::new(format!("{place}.issuer"), rule));
             }
         };
@@ -106,15 +148,29 @@ impl RawJwt {
             audiences: audience.iter().map(|text| text.as_str().into()).collect(),
             scopes,
             leeway_s: leeway_s.unwrap_or(LEEWAY_DEFAULT_S),
+            is_issuer_optional,
+            is_audience_optional,
+            user_claim: self.user_claim.clone(),
+            required_claims: self.required_claims.clone(),
         };
         Ok(JwtSettings { keys, rules })
     }
 }
 
-fn check_keys(file: &Path) -> Result<(), String> {
+impl KeyFormat {
+    pub fn parse(self, bytes: &[u8]) -> Result<KeySet, KeySetError> {
+        match self {
+            KeyFormat::Jwks => KeySet::parse(bytes),
+            KeyFormat::Pem => KeySet::of_pem(bytes),
+            KeyFormat::Secret => KeySet::of_secret(bytes),
+        }
+    }
+}
+
+fn check_keys(file: &Path, format: KeyFormat) -> Result<(), String> {
     let name = file.display();
     let text = text_of(file).map_err(|error| format!("{name}: {error}"))?;
-    let keys = KeySet::parse(text.as_bytes()).map_err(|error| format!("{name}: {error}"))?;
+    let keys = format.parse(text.as_bytes()).map_err(|error| format!("{name}: {error}"))?;
     match keys.counts() {
         (0, _) => Err(format!("{name}: contains no usable key")),
         (_, _) => Ok(()),
@@ -128,7 +184,7 @@ impl fmt::Display for KeySource {
             KeySource::Uri(uri) | KeySource::Discovery { uri, .. } => {
                 f.write_str(uri.to_string().split('?').next().unwrap_or_default())
             }
-            KeySource::File(file) => file.display().fmt(f),
+            KeySource::File(file, _) => file.display().fmt(f),
         }
     }
 }

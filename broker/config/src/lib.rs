@@ -306,8 +306,20 @@ impl Config {
     fn load_with(path: &Path, environment: &[(String, String)]) -> Result<Config, ConfigErrors> {
         let findings = Findings::default();
         let config = Config::read(path, environment, &findings);
+        if let Some(Config { edge, api, .. }) = config.as_ref().filter(|config| config.has_hubs()) {
+            let ineffective =
+                node::hubs::ineffective(edge, api, &source::tree_of(path, environment));
+            ineffective.into_iter().for_each(|limit| findings.at(path, "").warn(limit));
+        }
         let (config, warnings) = findings.finish(config)?;
         Ok(Config { warnings, ..config })
+    }
+
+    /// Whether any client could connect to a hub.
+    fn has_hubs(&self) -> bool {
+        let mut stages = self.apis.iter().flat_map(|api| api.stages.values());
+        !self.principals.hub_keys.is_empty()
+            || stages.any(|stage| stage.hub_authorization == api::HubAuthorization::Stage)
     }
 
     /// The result must not be used if there are errors among the findings.

@@ -1,7 +1,7 @@
 //! Settings of one node, without its APIs.
 
 mod cluster;
-mod hubs;
+pub(crate) mod hubs;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

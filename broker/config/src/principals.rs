@@ -214,6 +214,12 @@ impl RawToken {
         }
         let place = format!("{place}.jwt_configuration");
         let jwt = jwt_configuration.validate(&place, folder, Vec::new())?;
+        if jwt.rules.is_issuer_optional || jwt.rules.is_audience_optional {
+            return Err(Fault::new(
+                format!("{place}.optional_claims"),
+                "is only valid for clients: remove it",
+            ));
+        }
         Ok(JwtRule { principal: name.clone(), jwt, claims: claims.clone() })
     }
 }

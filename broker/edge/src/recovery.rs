@@ -366,7 +366,7 @@ async fn refuse_for_now<S: AsyncRead + AsyncWrite + Unpin, T>(
     None
 }
 
-/// Tells a client that its connection has ended, so that it opens a new one.
+/// Tells a client that its connection has ended, so that it opens a new one, unless a backend has closed it for good.
 pub(super) async fn refuse_recovery<S>(edge: &Edge, mut stream: S, client: &Returning)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -374,7 +374,12 @@ where
     edge.gateway.metrics().edge.refused.at(Refused::NotRecoverable).increment(1);
     let subprotocol = Some(&*client.subprotocol).filter(|name| !name.is_empty());
     let response = switching_protocols(&client.key, subprotocol, None);
-    let frame = CloseFrame { code: 1008, reason: "The connection cannot be recovered".into() };
+    let missed =
+        client.token.as_deref().and_then(|token| edge.gateway.returning.final_close(token));
+    let frame = missed.unwrap_or_else(|| CloseFrame {
+        code: 1008,
+        reason: "The connection cannot be recovered".into(),
+    });
     let ended = async {
         stream.write_all(response.as_bytes()).await.ok()?;
         let limits = edge.hubs.socket.clone();

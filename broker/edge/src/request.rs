@@ -372,7 +372,7 @@ impl<'a> Fields<'a> {
 
     fn owned(&self) -> Headers {
         let own = |field: &httparse::Header<'_>| {
-            (field.name.to_owned(), String::from_utf8_lossy(field.value).into_owned())
+            (field.name.to_owned(), posthorn_types::text::decode(field.value).into_owned())
         };
         self.0.iter().map(own).collect()
     }

@@ -363,7 +363,17 @@ impl<T: Transport> Task<T> {
 
     fn due_close_frame(&self) -> Option<Arc<CloseFrame>> {
         let frame = self.close_frame.as_ref()?;
-        self.guard.handle.read(|session| session.close_frame(frame))
+        let should_return = matches!(
+            self.guard.machine.close_cause(),
+            Some(CloseCause::Drained(_) | CloseCause::Shed(_))
+        );
+        self.guard.handle.read(|session| {
+            // The operator's code would look like a backend's.
+            match should_return && frame.is_final() && session.profile.is_extended() {
+                true => session.close_frame(&CloseCause::Moved.frame()),
+                false => session.close_frame(frame),
+            }
+        })
     }
 
     fn send_close_frame(&mut self, frame: &CloseFrame) {

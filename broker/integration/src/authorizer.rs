@@ -55,7 +55,7 @@ impl Authorizer {
             match &self.target {
                 AuthorizerTarget::Lambda(function) => {
                     let payload = event.to_json().into();
-                    let caller = Caller { trace: event.into(), gate: None };
+                    let caller = Caller { trace: event.into(), gate: None, idempotency_key: None };
                     let invoked = self.clients.aws.invoke(function, payload, &[], caller).await;
                     match invoked.map_err(|error| failed(&error))? {
                         Invoked::Returned(answer) => Ok(answer),

@@ -11,10 +11,16 @@ pub(super) struct Caller<'e> {
     pub(super) trace: CallTrace<'e>,
     /// Absent for an authorizer, which is asked before there is a connection.
     pub(super) gate: Option<&'e dyn Gate>,
+    /// Set for a request that its client may repeat.
+    pub(super) idempotency_key: Option<&'e str>,
 }
 
 impl<'e> Caller<'e> {
     pub(super) fn new(event: &Event<'e>, gate: &'e dyn Gate) -> Caller<'e> {
-        Caller { trace: event.into(), gate: Some(gate) }
+        Caller {
+            trace: event.into(),
+            gate: Some(gate),
+            idempotency_key: event.client().idempotency_key,
+        }
     }
 }

@@ -108,7 +108,7 @@ pub(super) async fn call(
         }
     };
     match event {
-        Event::Connect(_) => accepted(answer),
+        Event::Connect(_) => accepted(answer, hub.user_id),
         Event::Message(message) if RouteKey::is_for_messages(message.route_key) => replied(answer),
         Event::Message(_) if event.is_question() => {
             let (status, headers, _) = answer.into_parts();
@@ -201,7 +201,7 @@ fn body_of(connect: &ConnectEvent<'_>) -> String {
 }
 
 /// Converts the answer to headers, as other backends send them.
-fn accepted(answer: HttpAnswer) -> Result<Answer, CallError> {
+fn accepted(answer: HttpAnswer, user: Option<&str>) -> Result<Answer, CallError> {
     let (status, headers, body) = answer.into_unencoded_parts()?;
     if !(200..300).contains(&status) {
         return Ok(Answer::new(status, Vec::new(), None));
@@ -222,8 +222,11 @@ fn accepted(answer: HttpAnswer) -> Result<Answer, CallError> {
         ));
     }
     let mut put = |name: &str, value: String| answered.push((name.to_owned(), value));
-    user_id.into_iter().for_each(|user| put(USER_HEADER, user));
-    groups.into_iter().flatten().for_each(|group| put(GROUP_HEADER, group));
+    // The handlers' libraries pass the header's text on as the user.
+    let restore =
+        |name: String| user.filter(|user| header_text(user) == name).map_or(name, str::to_owned);
+    user_id.into_iter().for_each(|user| put(USER_HEADER, restore(user)));
+    groups.into_iter().flatten().for_each(|group| put(GROUP_HEADER, restore(group)));
     if let Some(roles) = roles {
         // An empty one takes all roles.
         put(ROLE_HEADER, String::new());

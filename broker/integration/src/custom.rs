@@ -34,7 +34,7 @@ pub(super) async fn call(
     let facts = Facts::of(event);
     let outgoing = mapping.request.outgoing(&facts, event.message());
     let outgoing = outgoing.map_err(|error| not_sent(&error))?;
-    let answered = send(clients, backend, outgoing, caller).await?;
+    let answered = send(clients, backend, event, outgoing, caller).await?;
     let Answered { status, headers, body, failure } = answered;
     if let (Event::Disconnect(_), None) = (event, &failure) {
         // The client has disconnected, so there is no reply.
@@ -60,13 +60,17 @@ pub(super) async fn call(
 async fn send(
     clients: &Clients,
     backend: &CustomBackend,
+    event: &Event<'_>,
     outgoing: Outgoing,
     caller: Caller<'_>,
 ) -> Result<Answered, CallError> {
     let Outgoing { body, is_templated, mapped } = outgoing;
     match backend {
         CustomBackend::Http(address) => {
-            let answer = clients.http_target(address).send_message(body, &mapped, caller).await?;
+            let answer = clients
+                .http_target(address)
+                .send_message(event.info(), body, &mapped, caller)
+                .await?;
             let (status, headers, body) = answer.into_unencoded_parts()?;
             Ok(Answered { status, headers, body, failure: None })
         }

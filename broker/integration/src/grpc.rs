@@ -2,6 +2,7 @@
 
 use std::error::Error as _;
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures_util::{StreamExt as _, stream};
 use h2::Reason;
@@ -17,6 +18,7 @@ use posthorn_proto::v1::{
 };
 use posthorn_types::connection::message::{Message, MessageKind};
 use tokio::sync::oneshot;
+use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 use tonic::{Code, Extensions, Status};
 use tonic_prost::ProstCodec;
@@ -47,8 +49,12 @@ impl Grpc {
         &self,
         event: &Event<'_>,
         gate: Arc<dyn Gate>,
+        deadline: Option<Instant>,
     ) -> Result<Answer, CallError> {
         let mut request = tonic::Request::new(request_of(event));
+        if let Some(deadline) = deadline {
+            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
         let mut span = CallTrace::from(event).begin_grpc(&PATH[1..], &mut request);
         let answered = self.send(request, gate).await?;
         if let Some(span) = span.recording() {
@@ -109,7 +115,9 @@ async fn send_once(
         };
         stream::once(passed).flat_map(stream::iter)
     });
-    let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = tonic::client::Grpc::new(channel)
+        .max_decoding_message_size(ANSWER_BYTES_MAX)
+        .accept_compressed(CompressionEncoding::Gzip);
     let path = PathAndQuery::from_static(PATH);
     let answered = match client.ready().await {
         Ok(()) => client.client_streaming(request, path, ProstCodec::default()).await,
@@ -154,6 +162,12 @@ fn request_of(event: &Event<'_>) -> HandleEventRequest {
             let wire = MessageEvent {
                 message_id: message.message_id.to_string(),
                 payload: Some(payload),
+                idempotency_key: message.hub.idempotency_key.unwrap_or_default().to_owned(),
+                data_type: message
+                    .hub
+                    .event
+                    .map_or("", |(_, content)| content.data_type.name())
+                    .to_owned(),
                 event: message.hub.event.map(|(name, _)| name.to_owned()).unwrap_or_default(),
             };
             (message.route_key, WireEvent::Message(wire))
@@ -177,6 +191,7 @@ fn context(event: &Event<'_>) -> EventContext {
     let (info, request, origin) = (event.info(), event.request(), event.origin());
     let authorizer = info.authorized.as_ref().map(|authorized| AuthorizerContext {
         principal_id: authorized.principal_id.to_string(),
+        claims_json: authorized.claims_json().unwrap_or_default(),
         context: authorized
             .context
             .iter()

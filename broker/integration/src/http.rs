@@ -2,38 +2,41 @@
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::Request;
 use hyper::header::{HeaderName, HeaderValue};
+use hyper::{Method, Request};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use posthorn_api_gateway::event::context::Origin;
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::mapping::content_handling::ContentHandling;
 use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
+use posthorn_api_gateway::media_type::DATA_TYPE_HEADER;
 use posthorn_config::api::{HttpAddress, HttpFormat};
 use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::connection_info::ConnectionInfo;
 
 use crate::call_context::Caller;
 use crate::call_trace::end_http;
 use crate::http_client::{HttpAnswer, HttpClient, USER_AGENT, with_defaults};
-use crate::{Answer, CallError, map, not_mapped};
+use crate::{Answer, CallError, GROUP_HEADER, USER_HEADER, map, not_mapped};
 
-/// Headers of the handshake that are not forwarded. They are hop-by-hop headers, describe a body that a
-/// handshake does not have, or would make an HTTP server reject the request as an incomplete WebSocket
-/// handshake.
+/// Headers of the handshake that are not forwarded. They are hop-by-hop headers, or describe a body that a
+/// handshake does not have.
 const NOT_PASSED_ON: &[&str] = &[
     "connection",
     "content-length",
     "host",
     "keep-alive",
     "proxy-authorization",
-    "sec-websocket-extensions",
-    "sec-websocket-key",
-    "sec-websocket-version",
     "te",
     "trailer",
     "transfer-encoding",
     "upgrade",
+    API_ID_HEADER,
 ];
+
+const API_ID_HEADER: &str = "x-amzn-apigateway-api-id";
+/// The characters of names that are percent-encoded in requests, besides those beyond ASCII.
+const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'+').add(b',').add(b'=');
 
 /// An HTTP server's address, with placeholders for parameters.
 pub(super) struct HttpTarget<'a> {
@@ -60,11 +63,19 @@ impl HttpTarget<'_> {
         };
         if let Event::Connect(_) = event {
             // The client receives the header `content-encoding`, and may have requested that encoding.
-            let (status, headers, body) = answer.into_parts();
+            let (status, mut headers, body) = answer.into_parts();
+            if matches!(format, HttpFormat::Event) {
+                restore_echoes(event, &mut headers);
+            }
             return Ok(Answer::new(status, headers, Some(body)));
         }
         let (status, headers, body) = answer.into_unencoded_parts()?;
-        Ok(Answer::new(status, headers, Some(body).filter(|body| !body.payload.is_empty())))
+        let is_typed = headers.iter().any(|(name, _)| name == DATA_TYPE_HEADER);
+        Ok(Answer::new(
+            status,
+            headers,
+            Some(body).filter(|body| is_typed || !body.payload.is_empty()),
+        ))
     }
 
     async fn send_event(
@@ -97,8 +108,11 @@ impl HttpTarget<'_> {
                 let is_passed_on = |name: &str| {
                     !NOT_PASSED_ON.iter().any(|other| other.eq_ignore_ascii_case(name))
                 };
-                let headers: Vec<_> =
-                    headers.pairs().filter(|(name, _)| is_passed_on(name)).collect();
+                let headers: Vec<_> = headers
+                    .pairs()
+                    .filter(|(name, _)| is_passed_on(name))
+                    .chain([(API_ID_HEADER, &*connect.info.endpoint.api_id)])
+                    .collect();
                 let query = connect.handshake.query;
                 return self.send(&headers, query, Bytes::new(), mapped, caller).await;
             }
@@ -108,12 +122,13 @@ impl HttpTarget<'_> {
             }
             (Event::Disconnect(_), _) => Message::text(""),
         };
-        self.send_message(body, mapped, caller).await
+        self.send_message(event.info(), body, mapped, caller).await
     }
 
     /// Sends a message, with the content type for text or binary data.
     pub(super) async fn send_message(
         &self,
+        info: &ConnectionInfo,
         message: Message,
         mapped: &Mapped,
         caller: Caller<'_>,
@@ -122,7 +137,15 @@ impl HttpTarget<'_> {
             MessageKind::Text => "application/json",
             MessageKind::Binary => "application/octet-stream",
         };
-        let headers = [("content-type", content_type), ("user-agent", USER_AGENT)];
+        // Applications that were written for API Gateway look for these.
+        let (api, address) = (&*info.endpoint.api_id, info.source_ip.to_string());
+        let agent = format!("{USER_AGENT} AmazonAPIGateway_{api}");
+        let headers = [
+            ("content-type", content_type),
+            ("user-agent", &agent),
+            (API_ID_HEADER, api),
+            ("x-forwarded-for", &address),
+        ];
         self.send(&headers, "", message.payload, mapped, caller).await
     }
 
@@ -138,7 +161,12 @@ impl HttpTarget<'_> {
         let HttpAddress { method, uri } = self.address;
         let uri = uri.fill(&mapped.path, query, &mapped.query).map_err(not_mapped)?;
         let mut request = Request::builder().method(method).uri(uri);
-        for (name, value) in with_defaults(headers.iter().copied(), &mapped.headers) {
+        if body.is_empty() && matches!(*method, Method::POST | Method::PUT | Method::PATCH) {
+            // RFC 9110 section 8.6. Some servers answer 411 without it.
+            request = request.header("content-length", 0);
+        }
+        let key = caller.idempotency_key.map(|key| ("idempotency-key", key));
+        for (name, value) in with_defaults(headers.iter().copied().chain(key), &mapped.headers) {
             let name = HeaderName::from_bytes(name.as_bytes());
             let value = HeaderValue::from_bytes(value.as_bytes());
             if let (Ok(name), Ok(value)) = (name, value) {
@@ -153,14 +181,47 @@ impl HttpTarget<'_> {
     }
 }
 
-/// The connection's user and tags, and the name of a hub client's event.
+/// The connection's user and tags, and the name and type of a hub client's event.
 fn client_headers(event: &Event<'_>) -> Vec<(&'static str, String)> {
-    const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'+').add(b',').add(b'=');
     let (client, tags) = (event.client(), event.tags());
-    let tag = |(name, value)| format!("{name}={}", utf8_percent_encode(value, ENCODED));
-    let tags = tags.iter().map(tag).collect::<Vec<_>>().join(",");
+    let tags = tags.iter().map(encode_tag).collect::<Vec<_>>().join(",");
     let user = utf8_percent_encode(client.user_id.unwrap_or_default(), ENCODED).to_string();
     let name = client.event.map(|(name, _)| name.to_owned()).unwrap_or_default();
-    let headers = [("posthorn-user-id", user), ("posthorn-tags", tags), ("posthorn-event", name)];
+    let data_type = client.event.map_or("", |(_, content)| content.data_type.name()).to_owned();
+    let headers = [
+        ("posthorn-user-id", user),
+        ("posthorn-tags", tags),
+        ("posthorn-event", name),
+        (DATA_TYPE_HEADER, data_type),
+    ];
     headers.into_iter().filter(|(_, value)| !value.is_empty()).collect()
+}
+
+/// A name that the reply has copied from the request's headers is still encoded.
+fn restore_echoes(event: &Event<'_>, headers: &mut Vec<(String, String)>) {
+    let user = event.client().user_id.unwrap_or_default();
+    let (sent, mut groups) = (utf8_percent_encode(user, ENCODED).to_string(), Vec::new());
+    let others = |list: &str, is_echo: &dyn Fn(&str) -> bool| {
+        list.split(',').filter(|one| !is_echo(one.trim())).collect::<Vec<_>>().join(",")
+    };
+    for (name, value) in headers.iter_mut().filter(|(_, value)| value.contains('%')) {
+        match name.as_str() {
+            USER_HEADER | GROUP_HEADER if *value == sent => user.clone_into(value),
+            "posthorn-groups" if value.split(',').any(|one| one.trim() == sent) => {
+                *value = others(value, &|one| one == sent);
+                groups.push((GROUP_HEADER.to_owned(), user.to_owned()));
+            }
+            // The connection has these already.
+            "posthorn-tags" => {
+                *value =
+                    others(value, &|one| event.tags().iter().any(|tag| encode_tag(tag) == one));
+            }
+            _ => (),
+        }
+    }
+    headers.append(&mut groups);
+}
+
+fn encode_tag((name, value): (&str, &str)) -> String {
+    format!("{name}={}", utf8_percent_encode(value, ENCODED))
 }

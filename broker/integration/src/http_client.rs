@@ -11,8 +11,10 @@ use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
 use hyper_util::rt::TokioTimer;
+use posthorn_api_gateway::media_type::MediaType;
 use posthorn_base::batch::OnCurrent;
 use posthorn_types::connection::message::{Message, MessageKind};
+use posthorn_types::text;
 
 use crate::CallError;
 use crate::egress::{Connector, EgressPolicy};
@@ -90,13 +92,16 @@ impl HttpClient {
 }
 
 impl HttpAnswer {
-    /// Rejects an encoded body: the node did not request it, and a message has no header for the encoding.
+    /// Rejects an encoded body: the node did not request it, and a message has no header for the encoding. Text becomes UTF-8.
     pub(super) fn into_unencoded_parts(self) -> Result<Parts, CallError> {
         match self.headers.get("content-encoding") {
             Some(encoding) if encoding != "identity" => {
                 Err(CallError::BadAnswer(format!("unsupported content encoding {encoding:?}")))
             }
-            _ => Ok(self.into_parts()),
+            _ => {
+                let body = MediaType::of(self.headers.get("content-type")).to_utf8(self.body);
+                Ok(HttpAnswer { body, ..self }.into_parts())
+            }
         }
     }
 
@@ -153,7 +158,7 @@ pub(super) fn with_defaults<'a>(
 
 fn owned(headers: &HeaderMap) -> Vec<(String, String)> {
     let own = |(name, value): (&hyper::header::HeaderName, &hyper::header::HeaderValue)| {
-        (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
+        (name.as_str().to_owned(), text::decode(value.as_bytes()).into_owned())
     };
     headers.iter().map(own).collect()
 }

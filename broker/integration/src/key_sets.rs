@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use posthorn_auth::jwt::key_cache::{Advice, KeyCache};
 use posthorn_auth::jwt::{self, Claims, ClaimsError, KEY_SET_BYTES_MAX, KeySet, Rules, TokenError};
 use posthorn_base::text_file;
-use posthorn_config::jwt::KeySource;
+use posthorn_config::jwt::{KeyFormat, KeySource};
 use serde::Deserialize;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -45,6 +45,8 @@ pub struct IssuerKeys {
     cache: Mutex<KeyCache>,
     /// Number of completed fetches.
     fetched: watch::Sender<u64>,
+    /// Why the last fetch failed.
+    fault: Mutex<String>,
 }
 
 /// The reason why a token is rejected.
@@ -55,8 +57,8 @@ pub enum NotVerified {
     #[error(transparent)]
     Claims(#[from] ClaimsError),
     /// The token could not be verified, because the issuer's keys are unavailable.
-    #[error("the keys of {0} are unavailable")]
-    NoKeys(KeySource),
+    #[error("the keys of {0} are unavailable: {1}")]
+    NoKeys(Box<KeySource>, String),
 }
 
 impl KeySets {
@@ -76,6 +78,7 @@ impl KeySets {
             client: self.client.clone(),
             cache: Mutex::new(KeyCache::new(Instant::now())),
             fetched: watch::Sender::new(0),
+            fault: Mutex::default(),
         });
         known.push(Arc::downgrade(&keys));
         keys
@@ -90,23 +93,30 @@ impl IssuerKeys {
         rules: &Rules,
         now_s: u64,
     ) -> Result<Claims, NotVerified> {
-        let claims = self.verify(token).await?;
-        claims.check(rules, now_s)?;
-        Ok(claims)
+        Ok(self.verify(token).await?.accept(rules, now_s)?)
     }
 
     /// Returns the token's claims, if this issuer signed it.
     async fn verify(self: &Arc<IssuerKeys>, token: &str) -> Result<Claims, NotVerified> {
-        let no_keys = || NotVerified::NoKeys(self.source.clone());
+        let no_keys =
+            || NotVerified::NoKeys(Box::new(self.source.clone()), self.fault.lock().clone());
         let keys = self.follow(|cache, now| cache.ask(now)).await.ok_or_else(no_keys)?;
         match jwt::verify(token, &keys) {
-            Err(TokenError::UnknownKey) => {
+            Err(error)
+                if error == TokenError::UnknownKey
+                    || error == TokenError::Signature && self.may_lack_key(token) =>
+            {
                 let newer = self.follow(|cache, now| cache.ask_for_newer(now, &keys)).await;
-                let newer = newer.ok_or(TokenError::UnknownKey)?;
+                let newer = newer.ok_or(error)?;
                 Ok(jwt::verify(token, &newer)?)
             }
             verified => Ok(verified?),
         }
+    }
+
+    /// Files are read often anyway.
+    fn may_lack_key(&self, token: &str) -> bool {
+        !matches!(self.source, KeySource::File(..)) && !jwt::names_key(token)
     }
 
     async fn follow(
@@ -139,13 +149,15 @@ impl IssuerKeys {
                 KeySource::Discovery { uri, issuer } => {
                     self.get(&self.discover(uri, issuer).await?).await
                 }
-                KeySource::File(file) => read(file).await,
+                KeySource::File(file, _) => read(file).await,
             }
         };
         let read = tokio::time::timeout(FETCH_TIMEOUT, read).await;
         let read = read.unwrap_or_else(|_| Err("timed out".to_owned()));
         let parsed = read.and_then(|(bytes, age_max)| {
-            let keys = KeySet::parse(&bytes).map_err(|error| error.to_string())?;
+            let format =
+                if let KeySource::File(_, format) = self.source { format } else { KeyFormat::Jwks };
+            let keys = format.parse(&bytes).map_err(|error| error.to_string())?;
             Ok((keys, age_max))
         });
         match parsed {
@@ -156,6 +168,7 @@ impl IssuerKeys {
             }
             Err(error) => {
                 warn!(source = %self.source, %error, "cannot fetch the keys of an issuer");
+                *self.fault.lock() = error;
                 self.cache.lock().on_failed(Instant::now());
             }
         }
@@ -192,6 +205,9 @@ impl IssuerKeys {
         let answer = answer.map_err(|error| error.to_string())?;
         match answer.status {
             200 => Ok((answer.body, age_max(&answer.headers))),
+            status @ 300..400 => Err(format!(
+                "the issuer answered with status {status}: configure the URL that it redirects to"
+            )),
             status => Err(format!("the issuer answered with status {status}")),
         }
     }
@@ -240,11 +256,11 @@ mod tests {
     async fn a_token_is_rejected_while_the_issuers_keys_are_unavailable() {
         let sets = KeySets::new(HttpClient::new(&EgressPolicy::default()));
         let folder = tempfile::TempDir::new().expect("a temporary folder");
-        let source = KeySource::File(folder.path().join("keys.json"));
+        let source = KeySource::File(folder.path().join("keys.json"), KeyFormat::Jwks);
         let keys = sets.of(&source);
         assert!(Arc::ptr_eq(&keys, &sets.of(&source)));
         let verified = keys.verify("a.b.c").await;
-        assert!(matches!(verified, Err(NotVerified::NoKeys(_))), "{verified:?}");
+        assert!(matches!(verified, Err(NotVerified::NoKeys(..))), "{verified:?}");
         std::fs::write(folder.path().join("keys.json"), r#"{"keys":[]}"#).expect("a file");
         let verified = keys.verify("a.b.c").await;
         assert!(matches!(verified, Err(NotVerified::Token(TokenError::Malformed))));

@@ -32,12 +32,13 @@ use std::time::{Duration, Instant};
 use posthorn_api_gateway::event::proxy::Event;
 use posthorn_api_gateway::mapping::facts::Facts;
 use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
+use posthorn_api_gateway::media_type::{DATA_TYPE_HEADER, MediaType};
 use posthorn_config::api::{CustomBackend, HttpAddress, IntegrationKind, IntegrationSettings};
 use posthorn_config::aws::AwsSettings;
 use posthorn_runtime::telemetry::{Called, GaugeGuard, Metrics};
-use posthorn_types::connection::message::Message;
+use posthorn_types::connection::message::{Message, MessageKind};
 use posthorn_types::connection_info::ConnectionInfo;
-use posthorn_types::message::content::{DataType, Metadata};
+use posthorn_types::message::content::{Content, ContentError, DataType, Metadata};
 
 pub use crate::authorizer::{Authorizer, AuthorizerError};
 use crate::aws::AwsClient;
@@ -96,6 +97,33 @@ pub const ROLE_HEADER: &str = "posthorn-role";
 impl Answer {
     fn new(status: u16, headers: Vec<(String, String)>, body: Option<Message>) -> Answer {
         Answer { status, headers, body, is_mapped: false, data_type: None, metadata: None }
+    }
+
+    /// Gives the body the type that the headers state.
+    pub fn typed(mut self) -> Result<Answer, CallError> {
+        let header = |wanted: &str| {
+            self.headers
+                .iter()
+                .find(|(name, _)| name.eq_ignore_ascii_case(wanted))
+                .map(|(_, value)| value)
+        };
+        let Some(Message { payload, kind, .. }) = &self.body else { return Ok(self) };
+        match header(DATA_TYPE_HEADER)
+            .map(|name| Content::parse_named(name.as_bytes(), payload.clone()))
+        {
+            Some(Ok(content)) => {
+                (self.data_type, self.body) = (Some(content.data_type), Some(content.plain()));
+            }
+            Some(Err(ContentError::Null)) => self.data_type = Some(DataType::Json),
+            Some(Err(error)) => {
+                return Err(CallError::BadAnswer(format!("Posthorn-Data-Type: {error}")));
+            }
+            None if self.data_type.is_none() && *kind == MessageKind::Text => {
+                self.data_type = MediaType::of(header("content-type")).of_reply(payload);
+            }
+            None => (),
+        }
+        Ok(self)
     }
 }
 
@@ -288,6 +316,7 @@ impl Integration {
         event: &Event<'_>,
         gate: &Arc<dyn Gate>,
     ) -> Result<Answer, CallError> {
+        let deadline = self.timeout.map(|timeout| (Instant::now() + timeout, timeout));
         let _permit = self.limiter.take().await?;
         let caller = Caller::new(event, &**gate);
         let clients = &self.clients;
@@ -303,7 +332,17 @@ impl Integration {
             }
             IntegrationKind::Grpc { uri } => {
                 let grpc = self.grpc.get_or_init(|| Grpc::new(uri, &clients.egress));
-                grpc.call(event, gate.clone()).await
+                let called = grpc.call(event, gate.clone(), deadline.map(|(at, _)| at)).await;
+                // The channel or the server may notice the deadline first. Their timers round it.
+                match (
+                    called,
+                    deadline.filter(|(at, _)| *at <= Instant::now() + Duration::from_millis(2)),
+                ) {
+                    (Err(CallError::Failed(_)), Some((_, timeout))) => {
+                        Err(CallError::TimedOut(timeout))
+                    }
+                    (called, _) => called,
+                }
             }
             IntegrationKind::Http { address, parameters, format } => {
                 clients.http_target(address).call(*format, parameters, event, caller).await

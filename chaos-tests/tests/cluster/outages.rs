@@ -99,12 +99,12 @@ async fn a_client_cannot_fill_a_paused_node_with_ends_of_streams() {
     cluster.await_metric(0, "posthorn_paused", 1.0).await;
     let open = json!({ "type": "sendToGroup", "group": "room", "stream": { "streamId": "s" } });
     let end = json!({ "type": "streamEnd", "streamId": "s" });
-    for request in [&open, &end].repeat(400) {
+    for request in [&open, &end].repeat(2200) {
         sender.client.send(&request.to_string()).await;
     }
     sleep(PAUSE).await;
     let waiting = cluster.metric(0, "posthorn_publishes_waiting").await.unwrap();
-    assert!((1.0..=256.0).contains(&waiting), "{waiting}");
+    assert!((1.0..=2048.0).contains(&waiting), "{waiting}");
 }
 
 async fn sender(cluster: &Cluster) -> HubClient {

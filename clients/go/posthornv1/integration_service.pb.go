@@ -306,9 +306,12 @@ func (x *EventContext) GetTags() map[string]string {
 }
 
 type AuthorizerContext struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	PrincipalId   string                 `protobuf:"bytes,1,opt,name=principal_id,json=principalId,proto3" json:"principal_id,omitempty"`
-	Context       map[string]string      `protobuf:"bytes,2,rep,name=context,proto3" json:"context,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	PrincipalId string                 `protobuf:"bytes,1,opt,name=principal_id,json=principalId,proto3" json:"principal_id,omitempty"`
+	// Every value is text, also `false` and `7`.
+	Context map[string]string `protobuf:"bytes,2,rep,name=context,proto3" json:"context,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// If the client has a JSON Web Token: an object with its claims, each with its JSON type.
+	ClaimsJson    string `protobuf:"bytes,3,opt,name=claims_json,json=claimsJson,proto3" json:"claims_json,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -355,6 +358,13 @@ func (x *AuthorizerContext) GetContext() map[string]string {
 		return x.Context
 	}
 	return nil
+}
+
+func (x *AuthorizerContext) GetClaimsJson() string {
+	if x != nil {
+		return x.ClaimsJson
+	}
+	return ""
 }
 
 // A client is connecting.
@@ -474,7 +484,11 @@ type MessageEvent struct {
 	//	*MessageEvent_Binary
 	Payload isMessageEvent_Payload `protobuf_oneof:"payload"`
 	// The name that a client of a hub has given its event or request. Empty for other messages.
-	Event         string `protobuf:"bytes,4,opt,name=event,proto3" json:"event,omitempty"`
+	Event string `protobuf:"bytes,4,opt,name=event,proto3" json:"event,omitempty"`
+	// Set if the client may repeat this request. Each repetition has the same key, so store it with the request's effect.
+	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	// The type that a client of a hub has given its data: `text`, `json`, `binary` or `protobuf`. Empty for other messages.
+	DataType      string `protobuf:"bytes,6,opt,name=data_type,json=dataType,proto3" json:"data_type,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -544,6 +558,20 @@ func (x *MessageEvent) GetBinary() []byte {
 func (x *MessageEvent) GetEvent() string {
 	if x != nil {
 		return x.Event
+	}
+	return ""
+}
+
+func (x *MessageEvent) GetIdempotencyKey() string {
+	if x != nil {
+		return x.IdempotencyKey
+	}
+	return ""
+}
+
+func (x *MessageEvent) GetDataType() string {
+	if x != nil {
+		return x.DataType
 	}
 	return ""
 }
@@ -628,6 +656,7 @@ type HandleEventResponse struct {
 	// offered. `Posthorn-User-Id` sets the user of the connection, and `Posthorn-Groups` adds it to
 	// groups, with commas between their names. If the client is rejected, it gets all headers.
 	// For `$mayJoin`: `Posthorn-Presence` is `member`, `observer`, `observed` or `none`.
+	// For messages: `Posthorn-Data-Type` is `text`, `json` or `binary`. Without it, text that is valid JSON counts as JSON.
 	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
 	// Sent to the client if the route has a route response. If `$connect` is rejected: the response
 	// body.
@@ -767,10 +796,12 @@ const file_posthorn_v1_integration_service_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb9\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xda\x01\n" +
 	"\x11AuthorizerContext\x12!\n" +
 	"\fprincipal_id\x18\x01 \x01(\tR\vprincipalId\x12E\n" +
-	"\acontext\x18\x02 \x03(\v2+.posthorn.v1.AuthorizerContext.ContextEntryR\acontext\x1a:\n" +
+	"\acontext\x18\x02 \x03(\v2+.posthorn.v1.AuthorizerContext.ContextEntryR\acontext\x12\x1f\n" +
+	"\vclaims_json\x18\x03 \x01(\tR\n" +
+	"claimsJson\x1a:\n" +
 	"\fContextEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"S\n" +
@@ -779,13 +810,15 @@ const file_posthorn_v1_integration_service_proto_rawDesc = "" +
 	"\x05query\x18\x02 \x01(\tR\x05query\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"~\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xc4\x01\n" +
 	"\fMessageEvent\x12\x1d\n" +
 	"\n" +
 	"message_id\x18\x01 \x01(\tR\tmessageId\x12\x14\n" +
 	"\x04text\x18\x02 \x01(\tH\x00R\x04text\x12\x18\n" +
 	"\x06binary\x18\x03 \x01(\fH\x00R\x06binary\x12\x14\n" +
-	"\x05event\x18\x04 \x01(\tR\x05eventB\t\n" +
+	"\x05event\x18\x04 \x01(\tR\x05event\x12'\n" +
+	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1b\n" +
+	"\tdata_type\x18\x06 \x01(\tR\bdataTypeB\t\n" +
 	"\apayload\"J\n" +
 	"\x0fDisconnectEvent\x12\x1f\n" +
 	"\vstatus_code\x18\x01 \x01(\rR\n" +

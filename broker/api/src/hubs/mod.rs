@@ -19,6 +19,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, head};
 use http_body_util::{BodyExt as _, Limited};
 use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::media_type::MediaType;
 use posthorn_auth::principal::{Principal, Verb};
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::Throttled;
@@ -31,7 +32,6 @@ use posthorn_routing::stages::Stage;
 use posthorn_session::encodings::web_pubsub::client_token::AccessKey;
 use posthorn_session::encodings::web_pubsub::upstream::TTL_MAX_S;
 use posthorn_types::connection::CloseFrame;
-use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::command::{Change, Command, PermissionCommand};
 use posthorn_types::message::content::{Content, DataType, parse_metadata};
@@ -47,11 +47,11 @@ use serde::Deserialize;
 use serde_json::json;
 use tracing::info;
 
+use crate::attempt::Attempt;
 use crate::call_span::{begin_http, end_http};
 use crate::http_request::HttpRequest;
 use crate::hubs::operation::{Operation, Who};
 use crate::hubs::reply::Refusal;
-use crate::publish::IDEMPOTENCY_KEY;
 use crate::slot::on_authenticated;
 use crate::target::Target;
 
@@ -161,7 +161,8 @@ impl Hubs {
         let query = head.uri.query().unwrap_or_default();
         let query = Fields::of_query(query);
         check_version(&query)?;
-        let call = Call { hubs: self, principal, stage, query };
+        let attempt = Attempt::of(&principal.name, &head.headers, Instant::now() + self.timeout);
+        let call = Call { hubs: self, principal, stage, query, attempt };
         let status = match operation {
             // It needs the caller's key, and is handled before.
             Operation::GenerateToken => return Err(Refusal::NoSuchOperation),
@@ -171,10 +172,9 @@ impl Hubs {
             }
             Operation::Send(who) => {
                 let content = content_of(&head.headers, body)?.with_time_to_live(call.ttl_s()?);
-                let idempotency_key = key_of(&head.headers, principal);
                 let post = Post {
                     trace: trace.map(Box::new),
-                    idempotency_key,
+                    idempotency_key: attempt.key,
                     ..post::Body::Typed(content).into()
                 };
                 call.send(Verb::Post, who, Command::Post(post)).await?;
@@ -228,6 +228,7 @@ struct Call<'c> {
     principal: &'c Arc<Principal>,
     stage: &'c Stage,
     query: Fields<'c>,
+    attempt: Attempt,
 }
 
 impl Call<'_> {
@@ -245,8 +246,8 @@ impl Call<'_> {
         let target = self.target(verb, who, filter)?;
         // A connection with an invalid ID does not exist.
         let Some(target) = target else { return Ok(Reached::default()) };
-        let deadline = Instant::now() + self.hubs.timeout;
-        match target.call(&self.hubs.gateway, command, deadline).await.and_then(Reached::whole) {
+        match self.attempt.call(&self.hubs.gateway, target, command).await.and_then(Reached::whole)
+        {
             Ok(Reached { accepted, rejected, closed, .. }) if rejected > closed => {
                 Err(Refusal::Partial { accepted, rejected })
             }
@@ -298,7 +299,15 @@ impl Call<'_> {
     ) -> Result<StatusCode, Refusal> {
         let group = self.query.last("targetName").ok_or(Refusal::bad("`targetName` is missing"))?;
         let group = group_of(group)?;
-        let Some(Target::Connection { id, scope }) =
+        if self.attempt.key.is_some() && action != PermissionAction::Check {
+            let change = Change::Permission(PermissionCommand { action, permission, group });
+            let reached = self
+                .send(Verb::Group, Who::Connection(id.to_owned()), Command::Change(change))
+                .await?;
+            let has_it = reached.accepted > 0 && action == PermissionAction::Grant;
+            return if has_it { Ok(StatusCode::OK) } else { missing_connection(action) };
+        }
+        let Some(Target::Connection { id, scope, .. }) =
             self.target(Verb::Group, Who::Connection(id.to_owned()), None)?
         else {
             return missing_connection(action);
@@ -328,8 +337,9 @@ impl Call<'_> {
             Who::Group(group) => Audience::Group(group_of(&group)?),
             Who::User(user) => Audience::User(user.into()),
             Who::Connection(id) => {
-                let scope = Scope::permitted(self.principal.clone(), verb).within_stage(api, stage);
-                return Ok(id.parse().ok().map(|id| Target::Connection { id, scope }));
+                let scope =
+                    Scope::permitted(self.principal.clone(), verb).within_stage(api.clone(), stage);
+                return Ok(id.parse().ok().map(|id| Target::Connection { api, id, scope }));
             }
         };
         let filter = filter.filter(|filter| !filter.is_empty()).map(str::parse).transpose();
@@ -424,11 +434,6 @@ fn group_change_of(
     Ok((groups.collect::<Result<_, _>>()?, filter))
 }
 
-fn key_of(headers: &HeaderMap, principal: &Principal) -> Option<IdempotencyKey> {
-    let key = headers.get(IDEMPOTENCY_KEY).filter(|key| !key.is_empty())?;
-    Some(IdempotencyKey::new(&principal.name, &String::from_utf8_lossy(key.as_bytes())))
-}
-
 fn type_of(headers: &HeaderMap) -> Option<&str> {
     let kind = headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
     Some(kind.split(';').next().unwrap_or_default().trim())
@@ -447,6 +452,7 @@ fn content_of(headers: &HeaderMap, body: Bytes) -> Result<Content, Refusal> {
     });
     let metadata = parse_metadata(metadata.collect());
     let metadata = metadata.map_err(|error| Refusal::bad(error.to_string()))?;
-    let content = Content::parse(data_type, body);
+    let content =
+        Content::parse(data_type, MediaType::of(headers.get(header::CONTENT_TYPE)).to_utf8(body));
     Ok(content.map_err(|error| Refusal::bad(error.to_string()))?.with_metadata(metadata))
 }

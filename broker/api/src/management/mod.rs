@@ -36,14 +36,16 @@ use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::Post;
+use posthorn_types::text;
 
 use tonic::Status;
 
+use crate::attempt::IDEMPOTENCY_KEY;
 use crate::call_span::{begin_http, end_http, set_connection_id};
 use crate::connections::IDEMPOTENCY_KEY_BYTES_MAX;
-use crate::grpc_status::is_grpc;
+use crate::grpc_status::{ApiError, is_grpc};
 use crate::hosts::host_of;
-use crate::http_request::HttpRequest;
+use crate::http_request::{HttpRequest, named_type, typed_post};
 use crate::listener::{Remote, log_refusal};
 use crate::management::answer::{Done, Refusal};
 use crate::management::body::Bodies;
@@ -51,7 +53,6 @@ use crate::management::call::Call;
 use crate::management::identity::Identity;
 pub(crate) use crate::management::path::is_for_connections;
 use crate::management::path::{Resource, Target};
-use crate::publish::IDEMPOTENCY_KEY;
 use crate::slot::on_authenticated;
 
 /// An ID that AWS's SDKs create for each call and repeat in its retries.
@@ -175,12 +176,14 @@ impl Management {
     }
 
     fn post_of(&self, caller: &Caller, head: &Parts, body: Bytes) -> Result<Post, Refusal> {
-        let message = match (str::from_utf8(&body), self.non_utf8_payload) {
-            (Ok(_), _) => Message::new(MessageKind::Text, body),
-            (Err(_), NonUtf8Payload::Replace) => {
-                Message::text(String::from_utf8_lossy(&body).into_owned())
+        let named = named_type(&head.headers).map_err(ApiError::from)?;
+        let post = match (named, str::from_utf8(&body), self.non_utf8_payload) {
+            (Some(named), ..) => typed_post(named, body).map_err(ApiError::from)?,
+            (_, Ok(_), _) => Post::new(Message::new(MessageKind::Text, body)),
+            (.., NonUtf8Payload::Replace) => {
+                Post::new(Message::text(String::from_utf8_lossy(&body)))
             }
-            (Err(_), NonUtf8Payload::Binary) => Message::new(MessageKind::Binary, body),
+            (.., NonUtf8Payload::Binary) => Post::new(Message::binary(body)),
         };
         let idempotency_key = match key_of(&head.headers) {
             None => None,
@@ -189,7 +192,7 @@ impl Management {
             }
             Some((header, _)) => return Err(Refusal::Key(header)),
         };
-        Ok(Post { idempotency_key, ..Post::new(message) })
+        Ok(Post { idempotency_key, ..post })
     }
 }
 
@@ -236,7 +239,7 @@ fn verb_of(method: &Method, target: &Target) -> Result<Verb, Refusal> {
 fn key_of(headers: &HeaderMap) -> Option<(&'static str, Cow<'_, str>)> {
     [IDEMPOTENCY_KEY, INVOCATION_ID].into_iter().find_map(|name| {
         let key = headers.get(name).filter(|key| !key.is_empty())?;
-        Some((name, String::from_utf8_lossy(key.as_bytes())))
+        Some((name, text::decode(key.as_bytes())))
     })
 }
 

@@ -7,6 +7,8 @@
 //! separate segments. If an endpoint ends in a slash, the SDK for JavaScript writes two:
 //! `/prod//@connections/AbC%3D`.
 
+use std::borrow::Cow;
+
 use percent_encoding::percent_decode_str;
 use posthorn_proto::v1::audience::Members;
 
@@ -52,8 +54,7 @@ impl Resource {
 
 /// Whether a path belongs to the `@connections` API, even if it is incomplete.
 pub(crate) fn is_for_connections(path: &str) -> bool {
-    path.split('/')
-        .any(|step| Resource::named(&percent_decode_str(step).decode_utf8_lossy()).is_some())
+    path.split('/').any(|step| Resource::named(&decode(step)).is_some())
 }
 
 impl Target {
@@ -61,8 +62,7 @@ impl Target {
     pub(super) fn parse(path: &str) -> Option<Target> {
         let path = path.strip_prefix('/')?;
         let path = path.strip_suffix('/').unwrap_or(path);
-        let steps: Vec<_> =
-            path.split('/').map(|step| percent_decode_str(step).decode_utf8_lossy()).collect();
+        let steps: Vec<_> = path.split('/').map(decode).collect();
         let at = steps.iter().position(|step| Resource::named(step).is_some())?;
         let (prefix, resource) = (&steps[..at], Resource::named(&steps[at])?);
         let (id, is_history, member) = match &steps[at + 1..] {
@@ -91,6 +91,11 @@ impl Target {
             member,
         })
     }
+}
+
+fn decode(step: &str) -> Cow<'_, str> {
+    let bytes = percent_decode_str(step);
+    bytes.clone().decode_utf8().unwrap_or_else(|_| bytes.map(char::from).collect())
 }
 
 #[cfg(test)]
@@ -133,7 +138,7 @@ mod tests {
         assert_eq!(Target::parse("/prod/@connections/A%253D"), target("/prod", "A%3D"));
         assert_eq!(Target::parse("/prod/@connections/A%2FB"), target("/prod", "A/B"));
         assert_eq!(Target::parse("/chat%2Fprod/@connections/A"), None);
-        assert_eq!(Target::parse("/prod/@connections/%zz%FF"), target("/prod", "%zz\u{fffd}"));
+        assert_eq!(Target::parse("/prod/@connections/%zz%FF"), target("/prod", "%zzÿ"));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use axum::body::Bytes;
 use axum::http::request::Parts;
 use axum::http::{Method, header};
 use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::media_type::MediaType;
 use posthorn_auth::principal::Verb;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::publish_request::Payload;
@@ -19,14 +20,16 @@ use posthorn_session::encodings::envelope::Envelope;
 use posthorn_session::protocol::Protocol as _;
 use posthorn_session::reading::Page;
 use posthorn_types::message::command::{Change, Command};
+use posthorn_types::message::content::DataType;
 use posthorn_types::message::outcome::Reached;
 use posthorn_types::message::post::Source;
 
 use serde_json::json;
 
+use crate::attempt::Attempt;
 use crate::groups::groups_of;
 use crate::grpc_status::{ApiError, BadRequest};
-use crate::http_request::HttpRequest;
+use crate::http_request::{HttpRequest, named_type};
 use crate::management::answer::{Done, Refusal};
 use crate::management::path::{Resource, Target};
 use crate::management::{Management, key_of};
@@ -42,6 +45,7 @@ impl Management {
         HttpRequest { head, body, trace }: HttpRequest<'_>,
     ) -> Result<Done, Refusal> {
         let (gateway, deadline) = (&self.gateway, Instant::now() + self.timeout);
+        let attempt = Attempt::of(caller.name(), &head.headers, deadline);
         let Some(stage) = stage else {
             if head.method == Method::POST {
                 gateway.topics.on_misdirected("", &target.prefix);
@@ -54,7 +58,7 @@ impl Management {
             let audience = audience_of(stage, member);
             let change = change_of(&head.method, &query, &audience, target.id)?;
             let member = Recipients::new(caller, Verb::Group, Some(audience))?;
-            let reached = member.call(gateway, Command::Change(change), deadline).await;
+            let reached = attempt.call(gateway, member, Command::Change(change)).await;
             let Reached { accepted, rejected, .. } =
                 reached.and_then(Reached::whole).map_err(ApiError::from)?;
             return Ok(Done::Json(
@@ -69,7 +73,7 @@ impl Management {
                 let is_bounded = request.wait_max_ms > 0;
                 let (target, command) =
                     publish::accept(gateway, (caller, usize::MAX), request, trace)?;
-                let reached = target.call(gateway, command, deadline).await;
+                let reached = attempt.call(gateway, target, command).await;
                 let reached = if is_bounded { reached } else { reached.and_then(Reached::whole) };
                 let Reached { accepted, rejected, nodes_unknown, position, .. } =
                     reached.map_err(ApiError::from)?;
@@ -94,7 +98,7 @@ impl Management {
                 Ok(Done::Json(json_of(&page, group.as_deref())))
             }
             (&Method::DELETE, true) => {
-                history::delete(gateway, caller, audience, deadline).await?;
+                history::delete(gateway, caller, audience, attempt).await?;
                 Ok(Done::Deleted)
             }
             _ => Err(Refusal::Method),
@@ -128,14 +132,19 @@ fn change_of(
 }
 
 fn publish_of(head: &Parts, query: &Fields<'_>, body: Bytes) -> Result<PublishRequest, ApiError> {
-    let text = |name| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let kind = text(header::CONTENT_TYPE).unwrap_or_default().to_ascii_lowercase();
-    let payload = match (kind.split(';').next().unwrap_or_default().trim(), str::from_utf8(&body)) {
-        ("application/json", Ok(json)) => Payload::Json(json.to_owned()),
-        ("application/json" | "text/plain", Err(_)) => {
-            return Err(BadRequest::Invalid("the body is not UTF-8").into());
+    let media_type = MediaType::of(head.headers.get(header::CONTENT_TYPE));
+    let (named, body) = (named_type(&head.headers)?, media_type.to_utf8(body));
+    let payload = match (named.or_else(|| media_type.data_type()), str::from_utf8(&body)) {
+        (Some(DataType::Json), Ok(json)) => Payload::Json(json.to_owned()),
+        (Some(DataType::Json | DataType::Text), Err(_))
+            if named.is_some() || media_type.demands_text() =>
+        {
+            return Err(BadRequest::Invalid(
+                "the body is not UTF-8, nor in a charset that Content-Type names",
+            )
+            .into());
         }
-        ("application/octet-stream", _) | (_, Err(_)) => Payload::Binary(body),
+        (Some(DataType::Binary | DataType::Protobuf), _) | (_, Err(_)) => Payload::Binary(body),
         (_, Ok(text)) => Payload::Text(text.to_owned()),
     };
     Ok(PublishRequest {

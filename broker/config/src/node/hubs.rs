@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use serde_json::Value;
+
+use crate::error::Fault;
 use crate::node::{ApiSettings, EdgeSettings};
 use crate::values::{Limit, Seconds};
 
@@ -28,6 +31,10 @@ impl EdgeSettings {
         if own.outbox_bytes_max == default.outbox_bytes_max {
             own.outbox_bytes_max = 8 * MESSAGE_BYTES_MAX;
         }
+        // One large request must not stop the node from reading pings and new tokens.
+        if own.messages_in_flight_bytes_max == default.messages_in_flight_bytes_max {
+            own.messages_in_flight_bytes_max = 2 * MESSAGE_BYTES_MAX;
+        }
         // The URL contains the token.
         if own.url_bytes_max == default.url_bytes_max {
             own.url_bytes_max = own.header_bytes_max;
@@ -50,6 +57,30 @@ impl ApiSettings {
     }
 }
 
+/// The limits that are `written` with their usual default, and so do not apply to hubs.
+pub(crate) fn ineffective(edge: &EdgeSettings, api: &ApiSettings, written: &Value) -> Vec<Fault> {
+    let hubs = edge.for_hubs();
+    let limits = [
+        ("edge", "message_bytes_max", hubs.message_bytes_max != edge.message_bytes_max),
+        ("edge", "frame_bytes_max", hubs.frame_bytes_max != edge.frame_bytes_max),
+        ("edge", "idle_timeout_s", hubs.idle_timeout_s != edge.idle_timeout_s),
+        ("edge", "lifetime_s", hubs.lifetime_s != edge.lifetime_s),
+        ("edge", "outbox_bytes_max", hubs.outbox_bytes_max != edge.outbox_bytes_max),
+        (
+            "edge",
+            "messages_in_flight_bytes_max",
+            hubs.messages_in_flight_bytes_max != edge.messages_in_flight_bytes_max,
+        ),
+        ("edge", "url_bytes_max", hubs.url_bytes_max != edge.url_bytes_max),
+        ("api", "payload_bytes_max", api.hub_payload_bytes_max() != api.payload_bytes_max),
+    ];
+    let rule = "with exactly this value, hubs keep their own default: remove it, or change it by 1 to limit hubs, too";
+    let ignored = limits
+        .into_iter()
+        .filter(|(section, key, differs)| *differs && written[section].get(key).is_some());
+    ignored.map(|(section, key, _)| Fault::new(format!("{section}.{key}"), rule)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -62,5 +93,15 @@ mod tests {
         let own = EdgeSettings { idle_timeout_s, message_bytes_max, ..EdgeSettings::default() };
         assert_eq!(own.for_hubs().idle_timeout_s, idle_timeout_s);
         assert_eq!(own.for_hubs().frame_bytes_max, message_bytes_max);
+    }
+
+    #[test]
+    fn a_limit_that_is_written_with_its_default_gets_a_warning() {
+        let written = serde_json::json!({ "edge": { "message_bytes_max": 0 } });
+        for (bytes, warnings) in [(128 * 1024, 1), (128 * 1024 + 1, 0)] {
+            let edge =
+                EdgeSettings { message_bytes_max: Limit(Some(bytes)), ..EdgeSettings::default() };
+            assert_eq!(ineffective(&edge, &ApiSettings::default(), &written).len(), warnings);
+        }
     }
 }

@@ -5,6 +5,7 @@ pub mod address;
 pub mod event;
 pub mod failures;
 pub mod mapping;
+pub mod media_type;
 pub mod model;
 pub mod proxies;
 pub mod retries;

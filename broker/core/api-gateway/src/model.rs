@@ -89,8 +89,9 @@ impl Model {
             return Err(ValidationError("the model is unusable".into()));
         };
         // Checks the nesting depth before a tree is built.
-        let is_shallow = json::parse(text).is_ok();
-        let message: Option<Value> = is_shallow.then(|| serde_json::from_str(text).ok()).flatten();
+        let message: Option<Value> = json::parse(text).ok().and_then(|value| {
+            serde_json::from_str(text).or_else(|_| serde_json::from_str(&value.normalized())).ok()
+        });
         let message = message.ok_or_else(|| ValidationError("not JSON".into()))?;
         validator.validate(&message).map_err(|error| {
             let at = error.instance_path().to_string();

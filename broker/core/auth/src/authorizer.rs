@@ -64,7 +64,7 @@ impl AuthorizerAnswer {
         let Members { principal_id, policy_document, context, usage_identifier_key } =
             Members::of(answer);
         let principal_id = principal_id
-            .filter(|id| matches!(id.kind(), Kind::String | Kind::Number))
+            .filter(|id| id.kind() == Kind::Number || id.as_name().is_some())
             .map(stringify);
         let principal_id = principal_id.ok_or(AuthorizerAnswerError::PrincipalId)?.into();
         let policy = Policy::parse(policy_document.ok_or(AuthorizerAnswerError::NoPolicy)?)?;
@@ -74,7 +74,7 @@ impl AuthorizerAnswer {
             Some(Some(key)) => Some(key.into()),
             None => None,
         };
-        let authorized = Authorized { principal_id, context };
+        let authorized = Authorized { principal_id, context, claim_types: None };
         Ok(AuthorizerAnswer { authorized, policy, usage_identifier_key })
     }
 }
@@ -158,6 +158,7 @@ mod tests {
         let answer = AuthorizerAnswer::parse(text.as_bytes()).unwrap();
         let context = [("plan", "paid"), ("level", "7"), ("ratio", "1.5"), ("beta", "true")];
         let authorized = Authorized {
+            claim_types: None,
             principal_id: "ada".into(),
             context: context.map(|(name, value)| (name.into(), value.into())).into(),
         };

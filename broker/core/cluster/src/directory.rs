@@ -32,6 +32,8 @@ use super::topic_set::TopicSet;
 
 /// The protocol version that follows release 0.3. Use its features only while [`Directory::version`] is at least this.
 pub const VERSION_3: u32 = 3;
+/// The same for release 0.4.
+pub const VERSION_4: u32 = 4;
 
 /// Enough shards that copying one causes no noticeable pause, and that an update copies few of them.
 pub(crate) const SHARDS: usize = 2048;

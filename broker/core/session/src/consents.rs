@@ -3,12 +3,12 @@
 //! A join that waits is cancelled by whatever would have ended the membership. It does not move with the connection: the client
 //! gets an error, and asks again. Consents that were given move.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use posthorn_types::message::presence_role::PresenceRole;
 
-/// The groups that a backend has let the client join, each with the role that it has named.
+/// The groups that the client has joined by itself, each with the role that the backend has named.
 pub(super) type Given = BTreeMap<Arc<str>, Option<PresenceRole>>;
 
 #[derive(Default)]
@@ -17,6 +17,8 @@ pub struct Consents {
     waiting: BTreeMap<JoinId, Arc<str>>,
     last: JoinId,
     pub(super) given: Given,
+    /// Those of `given` that its credentials or a backend have put it into, too.
+    pub(super) assigned: BTreeSet<Arc<str>>,
 }
 
 /// Tells the joins of one connection apart, also those for the same group.
@@ -48,13 +50,12 @@ impl Consents {
         self.given.contains_key(group)
     }
 
-    pub fn give(&mut self, group: Arc<str>, role: Option<PresenceRole>) {
-        self.given.insert(group, role);
+    pub(super) fn copied(given: Given, assigned: BTreeSet<Arc<str>>) -> Consents {
+        Consents { given, assigned, ..Consents::default() }
     }
-}
 
-impl From<Given> for Consents {
-    fn from(given: Given) -> Consents {
-        Consents { given, ..Consents::default() }
+    pub fn withdraw(&mut self, group: &str) {
+        self.given.remove(group);
+        self.assigned.remove(group);
     }
 }

@@ -10,11 +10,13 @@
 //! * After the standby has taken over, each message that it received in either way has one number. Those of one publisher for
 //!   one topic are in order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use posthorn_types::message::filter::Filter;
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::publication::{PublicationId, Received};
+use posthorn_types::message::topic::TopicId;
 
 use crate::record::MessageRecord;
 use crate::resend::{Pushed, ResendBuffer, ResendLimits};
@@ -43,6 +45,7 @@ struct Unnumbered {
     frame: SharedFrame,
     expires_at: Option<Instant>,
     since: Instant,
+    filter: Option<Box<Filter>>,
 }
 
 impl CopiedMessages {
@@ -114,9 +117,7 @@ impl CopiedMessages {
             return;
         }
         let now = self.ended_at.unwrap_or(now);
-        while self.unnumbered.front().is_some_and(|first| !is_recent(now, first.since)) {
-            self.take_unnumbered(0);
-        }
+        self.drop_rejected(now);
         let fits = self.unnumbered_bytes + frame.bytes() <= limits.bytes_max;
         if self.unnumbered.len() >= limits.messages_max || !fits {
             self.dropped.retain(|(other, since)| {
@@ -125,7 +126,33 @@ impl CopiedMessages {
             return self.dropped.push((id, now));
         }
         self.unnumbered_bytes += frame.bytes();
-        self.unnumbered.push_back(Unnumbered { id, frame, expires_at, since: now });
+        self.unnumbered.push_back(Unnumbered { id, frame, expires_at, since: now, filter: None });
+    }
+
+    /// Drops the messages that the owner would have numbered by this time.
+    pub(super) fn drop_rejected(&mut self, at: Instant) {
+        while self.unnumbered.front().is_some_and(|first| !is_recent(at, first.since)) {
+            self.take_unnumbered(0);
+        }
+    }
+
+    pub(super) fn on_filtered(&mut self, id: PublicationId, filter: &Filter) {
+        if let Some(last) = self.unnumbered.back_mut().filter(|last| last.id == id) {
+            last.filter = Some(Box::new(filter.clone()));
+        }
+    }
+
+    pub(super) fn drop_passed_over(
+        &mut self,
+        left: &BTreeSet<TopicId>,
+        matches: impl Fn(&Filter) -> bool,
+    ) {
+        self.dropped.retain(|(id, _)| !left.contains(&id.topic));
+        self.unnumbered.retain(|Unnumbered { id, frame, filter, .. }| {
+            let is_due = !left.contains(&id.topic) && filter.as_deref().is_none_or(&matches);
+            self.unnumbered_bytes -= if is_due { 0 } else { frame.bytes() };
+            is_due
+        });
     }
 
     /// This node refuses the owner's further records.
@@ -171,7 +198,6 @@ mod tests {
     use posthorn_types::ids::{NodeId, NodeRun};
     use posthorn_types::message::content::{Content, DataType};
     use posthorn_types::message::post::Source;
-    use posthorn_types::message::topic::TopicId;
 
     use super::*;
     use crate::encodings::web_pubsub::downstream::shared;
@@ -230,6 +256,18 @@ mod tests {
                 copy.on_acknowledged(number);
             }
             assert_eq!(copy.take_over(now, LIMITS).0.is_recoverable(), is_recoverable);
+        }
+    }
+
+    #[test]
+    fn a_takeover_delivers_nothing_that_the_owner_has_passed_over() {
+        for (left, matches, expected) in [(2, true, 2), (1, true, 0), (2, false, 1)] {
+            let (now, mut copy) = (Instant::now(), CopiedMessages::new(1, 0, Received::default()));
+            (1..=2).for_each(|number| copy.on_published(now, LIMITS, id(number), (frame(), None)));
+            copy.on_filtered(id(2), &"userId eq 'ann'".parse().unwrap());
+            copy.drop_passed_over(&[TopicId(left)].into(), |_| matches);
+            assert_eq!(copy.size(), (expected, expected * frame().bytes()));
+            assert_eq!(copy.take_over(now, LIMITS).0.len(), expected);
         }
     }
 }

@@ -4,6 +4,7 @@
 //! standby. Every call returns its [`Effects`], and none waits.
 
 pub mod acks;
+mod answers;
 pub mod budget;
 mod closing;
 pub mod consents;
@@ -58,6 +59,9 @@ use crate::replication::{Held, Replication};
 pub use crate::replication::{InOrder, StandbyEvent};
 pub use crate::standby::Applied;
 use crate::standby::Standby;
+
+/// A message of this size arrives within a client's patience, even on a link of 4 kB/s.
+const UNANNOUNCED_BYTES_MAX: usize = 32 * 1024;
 
 /// `R` identifies a caller that waits.
 pub struct Session<R> {
@@ -320,6 +324,12 @@ impl<R> Session<R> {
                 }
                 splice => work.splice = splice,
             }
+            if message.payload.len() > UNANNOUNCED_BYTES_MAX
+                && let Some(protocol) =
+                    self.profile.protocol().filter(|_| self.profile.is_extended())
+            {
+                work.messages.extend(protocol.announcement(message.payload.len()));
+            }
             bytes += message.payload.len();
             work.messages.push(message);
         }
@@ -390,7 +400,7 @@ impl<R> Session<R> {
             let _ = self.queue(now, &Outgoing::for_one(&Post::from(Body::Encoded(message))), out);
         }
         if matches!(cause, CloseCause::Fenced | CloseCause::CutOff) {
-            self.conclude_requests(out);
+            self.abandon_requests(out);
         }
         self.request_close(cause, out)
     }

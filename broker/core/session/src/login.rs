@@ -26,7 +26,10 @@ impl Login {
     /// `claims` have passed the `rules`.
     pub fn new(claims: &Claims, rules: &Rules, groups_claim: Option<&str>) -> Login {
         let values = |name: &str| {
-            let mut values: Vec<_> = claims.strings_at(name).collect();
+            let mut values: Vec<_> = claims.names_at(name).into_iter().flatten().collect();
+            if name == TAGS {
+                values = claims.tags().into_iter().collect();
+            }
             values.sort_unstable();
             values
         };

@@ -1,5 +1,4 @@
-//! The calls of a session that give it a standby and move it: at its owner, and at the standby. The client's requests
-//! move with it.
+//! The calls of a session that give it a standby and move it: at its owner, and at the standby.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -9,11 +8,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use posthorn_cluster::liveness::BootTime;
 use posthorn_types::connection::CloseCause;
-use posthorn_types::connection::message::Message;
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::limits::key_budget::KeyKind;
-use posthorn_types::message::outcome::{DeliverError, Outcome, SessionDetails};
+use posthorn_types::message::filter::Filter;
+use posthorn_types::message::outcome::{DeliverError, SessionDetails};
+use posthorn_types::message::publication::PublicationId;
+use posthorn_types::message::topic::TopicId;
 
 use crate::budget::Budget;
 use crate::effects::{Effects, ToStandby};
@@ -24,7 +25,6 @@ use crate::protocol::Protocol;
 use crate::record::{CopyRecord, MessageRecord, Record};
 use crate::replication::Held;
 use crate::standby::Standby;
-use crate::unanswered::{ClientRequest, RequestState, Tell, Unanswered};
 use crate::{Applied, InOrder, Queued, Role, Session, StandbyEvent};
 
 /// The keys in a copy take the room that its state leaves of this. Nodes do not send much larger requests.
@@ -154,7 +154,7 @@ impl<R> Session<R> {
         let released = replication.on(event, &mut self.profile, out);
         owner.release(&mut self.outbox, released, out);
         if matches!(event, StandbyEvent::Moved) && self.has_moved() {
-            self.conclude_requests(out);
+            self.abandon_requests(out);
             (self.close_request, out.wakes) = (Some(CloseCause::Moved), true);
         }
     }
@@ -232,86 +232,6 @@ impl<R> Session<R> {
         self.role.replication()?.effects.as_mut()?.pop_front()
     }
 
-    // ---- the client's requests ----
-
-    /// From now on, a client that can return gets an answer to this request, at any socket and any node.
-    pub fn on_request(&mut self, request: &ClientRequest, out: &mut Effects<R>) {
-        self.with_unanswered(out, |unanswered, tell| {
-            if unanswered.set(request, RequestState::Open) {
-                tell(request, RequestState::Open);
-            }
-        });
-    }
-
-    /// Queues the answer to a request. After an error, a client that can return gets a short one instead.
-    pub fn answer(
-        &mut self,
-        request: &ClientRequest,
-        answer: Message,
-        out: &mut Effects<R>,
-    ) -> Outcome {
-        let is_reachable = !self.is_shut && !self.is_suspended();
-        let open = self
-            .owner()
-            .map(|owner| &owner.unanswered)
-            .filter(|unanswered| unanswered.is_open(request));
-        let kept = open.map(Unanswered::kept_bytes);
-        let (bytes, budget) = (answer.payload.len(), &self.charge.budget);
-        let queued = match kept {
-            _ if is_reachable => self.push_plain(answer.clone(), 1, None, out).map(Some),
-            None => Err(DeliverError::Gone),
-            Some(kept) => {
-                let fits = kept + bytes <= budget.limits.protocol_outbox_bytes_max
-                    && budget.has_room(bytes, kept as u64);
-                if fits { Ok(None) } else { Err(DeliverError::TooSlow) }
-            }
-        };
-        out.wakes |= is_reachable;
-        match queued {
-            _ if kept.is_none() => (),
-            Ok(at) => {
-                self.with_unanswered(out, |own, tell| own.on_answered(request, (answer, at), tell));
-            }
-            Err(_) => self.conclude(request, out),
-        }
-        queued.map(drop)
-    }
-
-    /// The client will continue at another node, or has come from one: no answer will follow for its open requests.
-    pub(super) fn conclude_requests(&mut self, out: &mut Effects<R>) {
-        for request in self.owner().map_or(Vec::new(), |owner| owner.unanswered.open()) {
-            self.conclude(&request, out);
-        }
-    }
-
-    fn conclude(&mut self, request: &ClientRequest, out: &mut Effects<R>) {
-        let has_succeeded = matches!((request, self.profile.client()),
-            (ClientRequest::Numbered(id), Some(client)) if client.acks.contains(*id));
-        let answer = self
-            .profile
-            .protocol()
-            .and_then(|protocol| protocol.conclusion(request, has_succeeded));
-        let Some(answer) = answer else { return };
-        // The limit for unanswered requests bounds these.
-        let is_reachable = !self.is_shut && !self.is_suspended();
-        let at = is_reachable.then(|| self.outbox.push_always(answer.clone(), None));
-        out.wakes |= is_reachable;
-        self.with_unanswered(out, |own, tell| own.on_answered(request, (answer, at), tell));
-    }
-
-    pub(super) fn with_unanswered(
-        &mut self,
-        out: &mut Effects<R>,
-        call: impl FnOnce(&mut Unanswered, Tell<'_>),
-    ) {
-        let Role::Owner(owner) = &mut self.role else { return };
-        call(&mut owner.unanswered, &mut |request, state| {
-            if let Some(replication) = &mut owner.replication {
-                replication.send(|| Record::Request(request.clone(), state), out);
-            }
-        });
-    }
-
     // ---- at the standby ----
 
     /// The copy of a connection of `owner`, and the groups that it must join. `None` if the record is malformed.
@@ -365,10 +285,25 @@ impl<R> Session<R> {
         applied
     }
 
+    /// The message that this copy has just got was only for connections that match a filter.
+    pub fn on_filtered(&mut self, id: PublicationId, filter: &Filter) {
+        if let Role::Standby(standby) = &mut self.role {
+            standby.messages.on_filtered(id, filter);
+        }
+    }
+
+    /// The profile of this copy has changed later than the owner's. Drops the messages that the owner has passed over meanwhile.
+    pub fn drop_passed_over(&mut self, info: &ConnectionInfo, left: &BTreeSet<TopicId>) {
+        if let Role::Standby(standby) = &mut self.role {
+            standby.messages.drop_passed_over(left, |filter| self.profile.matches(info, filter));
+        }
+    }
+
     /// Refuses all further records. False if the copy was dropped before.
     pub fn begin_takeover(&mut self, now: Instant) -> bool {
         let Role::Standby(standby) = &mut self.role else { return false };
         standby.is_taking_over = true;
+        standby.messages.drop_rejected(standby.copied_at);
         standby.messages.on_last_record(now);
         true
     }
@@ -388,7 +323,6 @@ impl<R> Session<R> {
             self.close_request = Some(CloseCause::Unacknowledged);
         }
         (self.role, self.is_shut) = (Role::Owner(Box::new(owner)), false);
-        // Without a socket or a standby, this has no effects.
-        self.conclude_requests(&mut Effects::default());
+        self.adopt_requests(now);
     }
 }

@@ -12,8 +12,10 @@ use posthorn_types::message::filter::{Fields, Filter};
 use posthorn_types::message::group_state::GroupStates;
 use posthorn_types::message::history::Replay;
 use posthorn_types::message::member_view::Member;
+use posthorn_types::message::notice::Notice;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::permissions::{Permission, Permissions};
+use posthorn_types::message::post::{Body, Post};
 use posthorn_types::message::presence_role::PresenceRole;
 use posthorn_types::message::tags::{TagError, Tags};
 use posthorn_types::message::topic::{Audience, TopicId};
@@ -80,6 +82,8 @@ pub struct Client {
     pub consents: Consents,
     /// Whether it has asked to be told its first position in each history.
     pub shows_joins: bool,
+    /// Whether its answers are numbered like messages, and it learns of removals and of final closes.
+    pub is_extended: bool,
 }
 
 /// The options of a client in the request that opens its connection.
@@ -113,6 +117,10 @@ pub struct CopiedProfile {
     consents: Given,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     shows_joins: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_extended: bool,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    assigned: BTreeSet<Arc<str>>,
 }
 
 impl Profile {
@@ -159,6 +167,15 @@ impl Profile {
         self.encoding().is_some_and(|encoding| {
             encoding.shows_joins() || self.client().is_some_and(|client| client.shows_joins)
         })
+    }
+
+    pub fn is_extended(&self) -> bool {
+        self.client().is_some_and(|client| client.is_extended)
+    }
+
+    /// A notice that only clients with extensions get.
+    pub fn extended_notice(&self, notice: Notice<'_>, audience: &Audience) -> Option<Post> {
+        self.is_extended().then(|| Post::from(Body::Typed(notice.content(audience))))
     }
 
     pub fn protocol(&self) -> Option<&'static dyn Protocol> {
@@ -288,6 +305,37 @@ impl Profile {
         Ok(())
     }
 
+    /// Joins by the credentials or a backend. That outlasts the client's own join.
+    pub fn assign(&mut self, audience: &Audience) -> Outcome {
+        if let Audience::Group(group) = audience
+            && self.groups().contains(group)
+            && !self.is_assigned(group)
+            && let Some(client) = self.client_mut()
+        {
+            client.consents.assigned.insert(group.clone());
+        }
+        self.join(audience)
+    }
+
+    /// Joins at the client's request.
+    pub fn join_itself(&mut self, group: Arc<str>, role: Option<PresenceRole>) -> Outcome {
+        let is_assigned = self.is_assigned(&group);
+        self.join(&Audience::Group(group.clone()))?;
+        if let Some(Client { consents, .. }) = self.client_mut() {
+            consents.assigned.extend(is_assigned.then(|| group.clone()));
+            consents.given.insert(group, role);
+        }
+        Ok(())
+    }
+
+    /// Whether the client would be a member without its own join.
+    pub fn is_assigned(&self, group: &str) -> bool {
+        self.groups().contains(group)
+            && self.client().is_none_or(|Client { consents, .. }| {
+                !consents.is_given(group) || consents.assigned.contains(group)
+            })
+    }
+
     /// Whether the connection has left an audience that it had joined.
     pub fn has_left(&self, info: &ConnectionInfo, audience: &Audience) -> bool {
         self.has_left_any
@@ -316,7 +364,7 @@ impl Profile {
             self.labels_mut().groups.remove(name);
             if let Some(client) = &mut self.client {
                 client.group_states.remove(name);
-                client.consents.given.remove(name);
+                client.consents.withdraw(name);
             }
         }
     }
@@ -352,6 +400,8 @@ impl Profile {
             login: client.login.clone(),
             consents: client.consents.given.clone(),
             shows_joins: client.shows_joins,
+            is_extended: client.is_extended,
+            assigned: client.consents.assigned.clone(),
         };
         // Texts, numbers and sets of them can always be serialized.
         serde_json::to_vec(&copied).unwrap_or_default().into()
@@ -375,7 +425,8 @@ impl Profile {
             group_states: copied.group_states,
             subscriptions: copied.subscriptions,
             login: copied.login,
-            consents: copied.consents.into(),
+            consents: Consents::copied(copied.consents, copied.assigned),
+            is_extended: copied.is_extended,
             shows_joins: copied.shows_joins,
         }));
         copied.groups

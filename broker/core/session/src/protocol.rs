@@ -9,6 +9,15 @@ use posthorn_types::message::post::Source;
 
 use crate::unanswered::ClientRequest;
 
+/// All that a client learns of a request whose own answer it cannot get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Conclusion {
+    Succeeded,
+    Failed,
+    /// The node that had the request has lost the connection.
+    Interrupted,
+}
+
 /// Encodes what a session sends. A client without a protocol gets payloads as they are.
 pub trait Protocol: Sync {
     fn name(&self) -> &'static str;
@@ -40,7 +49,17 @@ pub trait Protocol: Sync {
     }
 
     /// A short answer to a request whose own answer is lost, or will never come.
-    fn conclusion(&self, _request: &ClientRequest, _has_succeeded: bool) -> Option<Message> {
+    fn conclusion(&self, _request: &ClientRequest, _conclusion: Conclusion) -> Option<Message> {
+        None
+    }
+
+    /// Lets an answer take a number, for a client with extensions.
+    fn numberable(&self, _answer: Message) -> Option<SharedFrame> {
+        None
+    }
+
+    /// Tells such a client that the next message is large, so that it does not take the wait for silence.
+    fn announcement(&self, _bytes: usize) -> Option<Message> {
         None
     }
 

@@ -18,7 +18,7 @@ use crate::resend::ResendLimits;
 use crate::unanswered::Unanswered;
 
 /// An owner that fails may have sent more events than its standby knows. Their numbers are skipped.
-const UNKNOWN_EVENTS_MAX: u64 = 1 << 32;
+pub(super) const UNKNOWN_EVENTS_MAX: u64 = 1 << 32;
 
 pub(super) struct Standby {
     pub(super) messages: CopiedMessages,

@@ -162,14 +162,20 @@ fn answers_wait_for_their_client_until_they_are_written() {
     let (mut session, mut out, now) = (reliable(), Effects::default(), Instant::now());
     let requests = ["queued", "kept", "large"].map(|name| ClientRequest::Named(name.into()));
     requests.iter().for_each(|request| session.on_request(request, &mut out));
-    assert_eq!(session.answer(&requests[0], Message::text("1"), &mut out), Ok(()));
+    assert_eq!(session.answer(Instant::now(), &requests[0], Message::text("1"), &mut out), Ok(()));
     session.suspend(now, &mut out);
-    assert_eq!(session.answer(&requests[1], Message::text("2"), &mut out), Ok(()));
-    let large = session.answer(&requests[2], Message::text("3".repeat(20_000)), &mut out);
+    assert_eq!(session.answer(Instant::now(), &requests[1], Message::text("2"), &mut out), Ok(()));
+    let large =
+        session.answer(Instant::now(), &requests[2], Message::text("3".repeat(20_000)), &mut out);
     assert_eq!(large, Err(DeliverError::TooSlow));
     session.resume(now);
     let messages = session.take_work(now, (true, 1000), &mut out).unwrap().messages;
-    let failure = session.profile.protocol().unwrap().conclusion(&requests[2], false).unwrap();
+    let failure = session
+        .profile
+        .protocol()
+        .unwrap()
+        .conclusion(&requests[2], crate::protocol::Conclusion::Failed)
+        .unwrap();
     assert_eq!(*messages, [Message::text("1"), Message::text("2"), failure]);
     assert!(session.take_work(now, (true, 1000), &mut out).is_none());
     session.suspend(now, &mut out);
@@ -304,7 +310,7 @@ fn a_client_that_repeats_one_request_without_reading_cannot_grow_its_outbox() {
     for _ in 0..100_000 {
         let out = &mut Effects::default();
         session.on_request(&request, out);
-        let _ = session.answer(&request, Message::text("forbidden"), out);
+        let _ = session.answer(Instant::now(), &request, Message::text("forbidden"), out);
     }
     assert!(session.outbox.len() <= 1000, "{} answers wait", session.outbox.len());
 }

@@ -15,6 +15,7 @@
 //! | `standby` | copies connections to other nodes, and takes them over |
 //! | `history` | appends to histories and reads them, at any node |
 //! | `interest` | knows which runs have members of a topic |
+//! | `finished` | tells all nodes of calls that have succeeded, and of final closes |
 //! | `local` | holds this node's connections, and fans messages out to them |
 //! | `peers` | calls other runs, and notices silent ones |
 //!
@@ -22,6 +23,7 @@
 //! members, a session, the queue of records.
 
 mod commands;
+mod finished;
 pub mod group_query;
 mod history;
 pub mod host;
@@ -44,6 +46,8 @@ use posthorn_types::ids::NodeRun;
 use prost::Message as _;
 
 pub use crate::delivery::commands::{Commands, client_joins, joining};
+pub use crate::delivery::finished::calls::FinishedCalls;
+pub use crate::delivery::finished::closes::FinalCloses;
 use crate::delivery::group_query::{GroupQuery, GroupSize};
 pub use crate::delivery::history::HistoryClient;
 use crate::delivery::history::readers::Readers;
@@ -80,6 +84,8 @@ pub struct Delivery<H: Host> {
     pub registry: Arc<Registry<H>>,
     pub members: Arc<Members<H>>,
     pub local: Arc<Local<H>>,
+    pub finished: Arc<FinishedCalls<H>>,
+    pub closes: Arc<FinalCloses<H>>,
     pub interest: Arc<Interest<H>>,
     pub history: Arc<HistoryClient<H>>,
     pub standbys: Arc<Standbys<H>>,
@@ -119,7 +125,9 @@ impl<H: Host> Delivery<H> {
             let standbys = Standbys::new(&host, &peers, &local, &flushes);
             let copies = Copies::new(&host, &local, &interest, &readers, find_protocol);
             let fail_over = FailOver::new(&host, &peers, &local, &interest, &copies);
-            let commands = Commands::new(&host, &local, &interest, &readers);
+            let (finished, closes) =
+                (FinishedCalls::new(&host, &peers, &local), FinalCloses::new(&host, &peers));
+            let commands = Commands::new(&host, &local, &interest, &readers, &finished, &closes);
             let posts = Posts::new(&host, &peers, &registry, &copies, &commands, disk);
             let receiver = Receiver::new(&host, &local, &readers, &copies, &commands);
             let publisher =
@@ -136,6 +144,8 @@ impl<H: Host> Delivery<H> {
                 registry,
                 members,
                 local,
+                finished,
+                closes,
                 interest,
                 history,
                 standbys,
@@ -239,6 +249,8 @@ impl<H: Host> Delivery<H> {
         let Interest { leases, early_joins, .. } = &*self.interest;
         match rpc {
             Rpc::Announce(topics) => leases.on_announced(from, &topics.ids),
+            Rpc::Finished(call) => self.finished.on_finished(&call),
+            Rpc::Closed(closes) => self.closes.on_closed(closes),
             _ if self.host.lease_status().run != Some(to) => return then(Verdict::Refused.into()),
             Rpc::Lease(()) => leases.grant(from),
             Rpc::Leaving(()) => {
@@ -250,6 +262,7 @@ impl<H: Host> Delivery<H> {
             Rpc::Joined(joined) => return then(early_joins.on_joined(from, joined).into()),
             Rpc::Settle(()) => return early_joins.on_settle(from, to, then),
             Rpc::FailOver(request) => return self.fail_over.on_request(&request, then),
+            Rpc::Call(call) if self.finished.has(&call.topic.api, call.key) => (),
             Rpc::Call(call) => return self.partitions.on_call(to, call, then),
             Rpc::Record(record) => return then(self.partitions.on_record(to, record).into()),
         }

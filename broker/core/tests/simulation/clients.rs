@@ -187,6 +187,7 @@ impl World {
             None if json["type"] == "message" => &json["data"],
             None => &json,
         };
+        self.memberships.entry(id).and_modify(|own| own.on_notice(data));
         if json["position"].is_string() {
             return self.receive_of_history(id, &json, data);
         }

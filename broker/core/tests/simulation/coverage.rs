@@ -54,6 +54,11 @@ pub(crate) enum Happened {
     /// A call was dropped, because its connection had moved.
     CallLeftBehind,
     LeftGroup,
+    MembershipChanged,
+    /// A removal has ended a join that waited for its consent.
+    ConsentCancelled,
+    /// An attempt has arrived after its call had succeeded.
+    LateAttempt,
     CalledGone,
     /// A post was rejected for lack of room.
     QueueFull,
@@ -126,6 +131,9 @@ impl Coverage {
         Happened::CallWithdrawn,
         Happened::CallLeftBehind,
         Happened::LeftGroup,
+        Happened::MembershipChanged,
+        Happened::ConsentCancelled,
+        Happened::LateAttempt,
         Happened::CalledGone,
         Happened::QueueFull,
         Happened::Overflowed,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use posthorn_core::connection::message::{Message, Volume};
 use posthorn_core::delivery::owner_check::{OwnerCheck, Step};
@@ -13,6 +13,7 @@ use posthorn_core::gateway::retries::Retries;
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::session::Session;
 use posthorn_core::session::permit::Permit;
+use posthorn_core::session::protocol::Conclusion;
 use posthorn_core::session::unanswered::ClientRequest;
 
 use crate::clients::Kind;
@@ -63,7 +64,9 @@ enum Stage {
 impl Events {
     /// A node writes these to a socket.
     pub(crate) fn on_written(&mut self, id: ConnectionId, messages: &[Message]) {
-        for message in messages.iter().filter(|own| own.payload.starts_with(br#"{"type":"ack""#)) {
+        let is_ack =
+            |own: &&Message| str::from_utf8(&own.payload).is_ok_and(|text| text.contains("ackId"));
+        for message in messages.iter().filter(is_ack) {
             let ack: serde_json::Value = serde_json::from_slice(&message.payload).expect("JSON");
             let number = ack["ackId"].as_u64().expect("an acknowledgement has an ID");
             self.unanswered.remove(&(id, number));
@@ -80,7 +83,7 @@ impl EventCall {
         move |_| is_awake.store(true, Ordering::Relaxed)
     }
 
-    fn end(&mut self, has_succeeded: bool) {
+    fn end(&mut self, now: Instant, has_succeeded: bool) {
         self.stage = Stage::Over;
         let request = ClientRequest::Numbered(self.number);
         self.handle.with(|session, out| {
@@ -88,8 +91,13 @@ impl EventCall {
                 if has_succeeded {
                     session.on_succeeded(self.number, out);
                 }
-                let ack = protocol.conclusion(&request, has_succeeded).expect("a hub has one");
-                let _ = session.answer(&request, ack, out);
+                let ack = protocol
+                    .conclusion(
+                        &request,
+                        if has_succeeded { Conclusion::Succeeded } else { Conclusion::Failed },
+                    )
+                    .expect("a hub has one");
+                let _ = session.answer(now, &request, ack, out);
             }
             session.calls.end_turn(out);
             session.calls.end(Volume::default(), out);
@@ -173,7 +181,7 @@ impl World {
                 Permit::Lost => {
                     let has_moved = call.handle.has_moved();
                     has_moved.then(|| self.coverage.count(Happened::CallLeftBehind));
-                    call.end(false);
+                    call.end(self.start + self.now, false);
                 }
             },
             Stage::BeforeWrite => match call.check.before_write() {
@@ -188,7 +196,7 @@ impl World {
                 let status = if !self.calm && self.chance.one_in(6) { 503 } else { 200 };
                 match call.retries.on_status(status) {
                     Some(wait) => (call.stage, call.due) = (Stage::BeforeWrite, self.now + wait),
-                    None => call.end(status == 200),
+                    None => call.end(self.start + self.now, status == 200),
                 }
             }
             Stage::Over => (),

@@ -20,6 +20,7 @@ mod host;
 mod idle_histories;
 mod last_message;
 mod links;
+mod memberships;
 mod network;
 mod process;
 mod promises;

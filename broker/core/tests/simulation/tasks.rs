@@ -23,6 +23,7 @@ use crate::clients::{Kind, has_envelope};
 use crate::coverage::Happened;
 use crate::handshakes::Handshake;
 use crate::host::{Handle, SimulatedHost};
+use crate::memberships::{is_extended, login};
 use crate::process::{Effect, Process};
 
 const RELIABLE: &str = "json.reliable.webpubsub.azure.v1";
@@ -93,13 +94,18 @@ impl Process {
                 protocol: posthorn_core::protocol::named(RELIABLE),
                 subprotocol: RELIABLE.into(),
                 permissions: Permissions::from_roles(["webpubsub.sendToGroup"]).expect("a role"),
+                is_extended: is_extended(id),
+                login: is_extended(id).then(|| login(0)),
                 ..Client::default()
             });
         }
         let options =
             ConnectOptions { encoding: has_envelope(id).then_some(&Envelope::Json), replay };
-        let authorize =
-            |user: Arc<str>| Authorized { principal_id: (*user).into(), context: Vec::new() };
+        let authorize = |user: Arc<str>| Authorized {
+            claim_types: None,
+            principal_id: (*user).into(),
+            context: Vec::new(),
+        };
         let info = ConnectionInfo { authorized: user.map(authorize).map(Box::new), ..info(id) };
         let connection = NewConnection { info, owner: run, client, options, attachment: () };
         let joining = self.delivery.commands.open(connection, groups);

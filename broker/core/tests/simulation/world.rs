@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_core::cluster::directory::{Applied, Command, Directory, VERSION_3};
+use posthorn_core::cluster::directory::{Applied, Command, Directory, VERSION_4};
 use posthorn_core::cluster::liveness::BootTime;
 use posthorn_core::connection::{CloseCause, Verdict};
 use posthorn_core::delivery::SLICE;
@@ -24,6 +24,7 @@ use crate::fabric::Fabric;
 use crate::govern::Leader;
 use crate::handshakes::Visitor;
 use crate::histories::Histories;
+use crate::memberships::Memberships;
 use crate::network::Packet;
 use crate::process::{Effect, Process};
 use crate::raft::Raft;
@@ -75,6 +76,7 @@ pub(crate) struct World {
     /// The groups that connections were certain to be in at some time.
     pub(crate) joined: BTreeSet<(ConnectionId, Arc<str>)>,
     pub(crate) histories: Histories,
+    pub(crate) memberships: Memberships,
     pub(crate) visitors: BTreeMap<ConnectionId, Visitor>,
     is_shown: bool,
     /// Divides the frequency of faults.
@@ -162,6 +164,7 @@ impl World {
             outcomes: Arc::default(),
             joined: BTreeSet::new(),
             histories: Histories::default(),
+            memberships: Memberships::new(),
             visitors: BTreeMap::new(),
             is_shown,
             slice: [SLICE, 2, 5][(seed % 3) as usize],
@@ -207,6 +210,7 @@ impl World {
         self.crash_at_last_message();
         self.assert_settled();
         self.assert_events_answered();
+        self.assert_removals_told();
         self.assert_histories_read();
         self.assert_watches_agree();
         self.assert_visitors_connect();
@@ -251,7 +255,7 @@ impl World {
         self.deliver();
         self.govern();
         // The upgrade ends early.
-        if self.truth.version() < VERSION_3 && self.is_governed() && self.chance.one_in(50) {
+        if self.truth.version() < VERSION_4 && self.is_governed() && self.chance.one_in(50) {
             self.commit(Command::Raise { version: self.truth.version() + 1 });
         }
         self.operate();
@@ -269,6 +273,7 @@ impl World {
         self.turn_clients();
         self.turn_events();
         self.turn_backends();
+        self.turn_memberships();
         self.turn_histories();
         self.turn_visitors();
         self.turn_watches();

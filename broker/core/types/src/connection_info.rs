@@ -86,6 +86,8 @@ pub struct Authorized {
     pub principal_id: Box<str>,
     /// In the authorizer's order, with numbers and booleans as text.
     pub context: Vec<(Box<str>, Box<str>)>,
+    /// If the context has the claims of a token: for each, `s` if it is a string, and `j` if it is JSON text.
+    pub claim_types: Option<Box<str>>,
 }
 
 /// The bytes are not a valid encoding.
@@ -104,6 +106,9 @@ pub const GROUPS: &str = "posthornGroups";
 pub const TAGS: &str = "posthornTags";
 /// The key of its roles at a hub.
 pub const ROLES: &str = "posthornRoles";
+
+/// The types of claims are stored as the last entry of the context, so that all releases can read them.
+const CLAIM_TYPES: &str = "~types";
 
 const VERSION: u8 = 1;
 
@@ -261,11 +266,23 @@ impl ConnectionInfo {
 }
 
 impl Authorized {
+    /// An object with the claims of a token, each with its type.
+    pub fn claims_json(&self) -> Option<String> {
+        let quote = |text: &str| serde_json::Value::from(text).to_string();
+        let claims = self.context.iter().zip(self.claim_types.as_ref()?.chars());
+        let members = claims.map(|((name, text), kind)| match kind {
+            'j' => format!("{}:{text}", quote(name)),
+            _ => format!("{}:{}", quote(name), quote(text)),
+        });
+        Some(format!("{{{}}}", members.collect::<Vec<_>>().join(",")))
+    }
+
     fn encode(&self, bytes: &mut Vec<u8>) {
-        let Authorized { principal_id, context } = self;
+        let Authorized { principal_id, context, claim_types } = self;
+        let types = claim_types.as_ref().map(|types| (CLAIM_TYPES.into(), types.clone()));
         put_text(bytes, principal_id);
-        put_number(bytes, context.len() as u64);
-        for (key, value) in context {
+        put_number(bytes, context.len() as u64 + u64::from(types.is_some()));
+        for (key, value) in context.iter().chain(&types) {
             put_text(bytes, key);
             put_text(bytes, value);
         }
@@ -275,11 +292,12 @@ impl Authorized {
         let principal_id = reader.text()?.into();
         let count = reader.number()?;
         // Each entry has at least two bytes, so a wrong count cannot cause a long loop.
-        let mut context = Vec::new();
+        let mut context: Vec<(Box<str>, _)> = Vec::new();
         for _ in 0..count {
             context.push((reader.text()?.into(), reader.text()?.into()));
         }
-        Some(Authorized { principal_id, context })
+        let claim_types = context.pop_if(|(key, _)| **key == *CLAIM_TYPES).map(|(_, types)| types);
+        Some(Authorized { principal_id, context, claim_types })
     }
 }
 
@@ -422,6 +440,7 @@ mod tests {
             user_arn: "arn:aws:iam::123456789012:user/ada".into(),
         };
         let authorized = Authorized {
+            claim_types: None,
             principal_id: "ada".into(),
             context: vec![("plan".into(), "free".into()), ("level".into(), "7".into())],
         };

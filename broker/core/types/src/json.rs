@@ -113,6 +113,31 @@ impl<'a> Value<'a> {
         Some(Quoted { raw, escaped: raw.contains('\\') }.decode())
     }
 
+    /// Like [`Value::as_string`], but None if it has a lone surrogate. Use it for names.
+    pub fn as_name(self) -> Option<Cow<'a, str>> {
+        let is_whole = || serde_json::from_str::<String>(self.text).is_ok();
+        self.as_string().filter(|text| !text.contains(char::REPLACEMENT_CHARACTER) || is_whole())
+    }
+
+    /// JSON that every parser reads: without spaces and lone surrogates. Numbers keep their digits.
+    pub fn normalized(self) -> String {
+        let quote = |text: Cow<'_, str>| serde_json::Value::from(text).to_string();
+        let member = |(name, value): (Quoted<'_>, Value<'_>)| {
+            format!("{}:{}", quote(name.decode()), value.normalized())
+        };
+        match self.kind() {
+            Kind::Null | Kind::Boolean | Kind::Number => self.text.to_owned(),
+            Kind::String => quote(self.as_string().unwrap_or_default()),
+            Kind::Array => format!(
+                "[{}]",
+                self.elements().map(Value::normalized).collect::<Vec<_>>().join(",")
+            ),
+            Kind::Object => {
+                format!("{{{}}}", self.members().map(member).collect::<Vec<_>>().join(","))
+            }
+        }
+    }
+
     /// The members of an object. Empty for other kinds.
     pub fn members(self) -> Members<'a> {
         Members(Items::new(self, Kind::Object))

@@ -11,5 +11,6 @@ pub mod message;
 pub mod probe;
 pub mod sum;
 pub mod sync;
+pub mod text;
 pub mod timestamps;
 pub mod trace;

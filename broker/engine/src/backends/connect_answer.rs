@@ -11,11 +11,14 @@
 //! | `Posthorn-Role` | one role of a client of a hub; can be repeated |
 //! | `Posthorn-History-After` | positions between commas, after which the histories of its user and groups begin |
 //! | `Posthorn-History-Last` | the number of earlier messages from the other histories |
+//!
+//! With a `*` after its name, a header with names has values in the form of RFC 8187, between commas.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::header::{HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
 use posthorn_api_gateway::access_log::failure::Failure;
 use posthorn_api_gateway::event::handshake::{HandshakeParts, SUBPROTOCOL};
 use posthorn_api_gateway::event::ids::RequestId;
@@ -56,6 +59,8 @@ pub struct ConnectAnswer {
     pub roles: Option<Vec<String>>,
     /// Tags: `name=value` between commas.
     pub tags: Option<String>,
+    /// Further ones, whose values may contain commas.
+    exact_tags: Vec<(String, String)>,
     /// A text that the backend gets with later events.
     pub state: Option<String>,
     /// The backend's response, if it rejected the client.
@@ -78,6 +83,7 @@ impl ConnectAnswer {
             replay: Replay::default(),
             roles: None,
             tags: None,
+            exact_tags: Vec::new(),
             state: None,
             headers,
             body,
@@ -129,6 +135,12 @@ impl ConnectAnswer {
             }
         }
         add_tags(handle, self.tags.as_deref());
+        let exact = self.exact_tags.iter().map(|(name, value)| (&**name, &**value));
+        if exact.len() > 0
+            && let Err(error) = handle.with(|session, _| session.profile.set_tags(exact))
+        {
+            info!(%api, %connection, %error, "could not tag a connection");
+        }
         self.state.iter().for_each(|state| set_connection_state(handle, state));
         let Some(roles) = &self.roles else { return };
         // A client with an invalid role has no permissions.
@@ -154,7 +166,10 @@ pub fn add_tags(handle: &Arc<ConnectionHandle>, text: Option<&str>) {
 }
 
 /// Interprets the backend's response to `$connect`. Returns an error if the response is invalid.
-pub(super) fn authorize(answer: Answer, parts: &HandshakeParts) -> Result<ConnectAnswer, Verdict> {
+pub(super) fn authorize(
+    answer: Answer,
+    parts: &HandshakeParts,
+) -> Result<ConnectAnswer, &'static str> {
     let Answer { status, headers, body, .. } = answer;
     if !(200..300).contains(&status) {
         // A status below 200 would be taken for an interim response, or for a successful handshake.
@@ -174,17 +189,38 @@ pub(super) fn authorize(answer: Answer, parts: &HandshakeParts) -> Result<Connec
     let header = |name| all(name).next();
     let chosen = header(SUBPROTOCOL).map(str::to_owned);
     if chosen.as_ref().is_some_and(|chosen| !parts.subprotocols.contains(chosen)) {
-        return Err(Verdict::Refused { status: 500 });
+        return Err("the backend selected a subprotocol that the client did not offer");
     }
-    let groups = header(GROUPS_HEADER).into_iter().flat_map(|names| names.split(','));
-    let groups = groups.map(str::trim).chain(all(GROUP_HEADER)).filter(|name| !name.is_empty());
-    let roles: Vec<_> = all(ROLE_HEADER).map(str::to_owned).collect();
+    let [mut users, group, more_groups, more_roles, tags] = {
+        let exact = |name| {
+            exact_values(&headers, name)
+                .ok_or("a header that ends in * must have the form UTF-8''percent-encoded")
+        };
+        [
+            exact(USER_HEADER)?,
+            exact(GROUP_HEADER)?,
+            exact(GROUPS_HEADER)?,
+            exact(ROLE_HEADER)?,
+            exact(TAGS_HEADER)?,
+        ]
+    };
+    let tags =
+        tags.iter().map(|tag| tag.split_once('=').map(|(name, value)| (name.into(), value.into())));
+    let groups = all(GROUPS_HEADER).flat_map(|names| names.split(','));
+    let groups = groups
+        .map(str::trim)
+        .chain(all(GROUP_HEADER))
+        .chain(group.iter().chain(&more_groups).map(String::as_str))
+        .filter(|name| !name.is_empty());
+    let roles: Vec<_> = all(ROLE_HEADER).map(str::to_owned).chain(more_roles).collect();
     let after = Replay::parse_positions(header(AFTER_HEADER).unwrap_or_default()).ok();
     let last = header(LAST_HEADER).map(|last| last.trim().parse()).transpose().ok();
-    let (after, last) = after.zip(last).ok_or(Verdict::Refused { status: 500 })?;
+    let (after, last) =
+        after.zip(last).ok_or("Posthorn-History-After or Posthorn-History-Last is invalid")?;
     Ok(ConnectAnswer {
         replay: Replay { after, last },
-        user_id: header(USER_HEADER).map(str::to_owned),
+        user_id: users.pop().or(header(USER_HEADER).map(str::to_owned)),
+        exact_tags: tags.collect::<Option<_>>().ok_or("a tag has the form name=value")?,
         groups: groups.map(Arc::from).collect(),
         // One empty header takes all roles.
         roles: (!roles.is_empty()).then_some(roles),
@@ -192,6 +228,22 @@ pub(super) fn authorize(answer: Answer, parts: &HandshakeParts) -> Result<Connec
         state: header(STATE_HEADER).map(str::to_owned),
         ..ConnectAnswer::accepted(chosen.or_else(|| parts.subprotocol_default.clone()))
     })
+}
+
+/// The values of the header `name*`. `None` if one is malformed.
+fn exact_values(headers: &[(String, String)], name: &str) -> Option<Vec<String>> {
+    let found = headers
+        .iter()
+        .filter(|(own, _)| own.strip_suffix('*').is_some_and(|own| own.eq_ignore_ascii_case(name)));
+    let decode = |value: &str| {
+        let (_, rest) = value
+            .trim()
+            .split_once('\'')
+            .filter(|(charset, _)| charset.eq_ignore_ascii_case("utf-8"))?;
+        let (_language, text) = rest.split_once('\'')?;
+        Some(percent_decode_str(text).decode_utf8().ok()?.into_owned())
+    };
+    found.flat_map(|(_, values)| values.split(',')).map(decode).collect()
 }
 
 /// Drops hop-by-hop headers, headers that the broker sets itself, and invalid ones, which could split the response.

@@ -50,6 +50,7 @@ impl ClientFacts {
             subprotocol: self.subprotocol,
             state,
             event: None,
+            idempotency_key: None,
         }
     }
 }

@@ -18,6 +18,8 @@ pub struct InFlight {
     pub message: Message,
     /// The name and the content of the client's event, if its protocol has events.
     pub event: Option<Box<(Box<str>, Content)>>,
+    /// Set if the client may repeat the event.
+    pub idempotency_key: Option<Box<str>>,
     /// Set if the client's protocol has its own way to answer.
     pub ticket: Option<Box<dyn Ticket>>,
     /// The client did not send it.
@@ -46,7 +48,15 @@ impl InFlight {
     pub fn new(handle: &Arc<ConnectionHandle>, message: Message) -> InFlight {
         handle.with(|session, _| session.calls.begin());
         let (handle, volume) = (handle.clone(), Volume::of(&message));
-        InFlight { handle, message, event: None, ticket: None, is_notification: false, volume }
+        InFlight {
+            handle,
+            message,
+            event: None,
+            idempotency_key: None,
+            ticket: None,
+            is_notification: false,
+            volume,
+        }
     }
 
     /// A backend must be notified.

@@ -30,6 +30,7 @@ use posthorn_session::Session;
 use posthorn_types::connection::message::{Message, MessageKind};
 use posthorn_types::connection::{CloseCause, Verdict};
 use posthorn_types::connection_info::ConnectionInfo;
+use posthorn_types::message::content::DataType;
 use posthorn_types::message::post::Body;
 use posthorn_types::trace::TraceContext;
 use tracing::field::display;
@@ -105,10 +106,16 @@ impl Inbound {
             });
             let mut record = RequestRecord::of(&stage, &event).with_span(span);
             let answer = match record.call(route, &event, &gate).await {
-                Ok(answer) => authorize(answer, &parts).unwrap_or_else(|verdict| {
-                    let error = "the backend selected a subprotocol that the client did not offer";
+                // Its `Location` is an address of the backend.
+                Ok(Answer { status: 300..400, .. })
+                    if handle.attachment.protocol_state.get().is_some() =>
+                {
+                    ConnectAnswer::failed(Verdict::Refused { status: 502 }, info, request.id)
+                }
+                Ok(answer) => authorize(answer, &parts).unwrap_or_else(|error| {
+                    record.on_unusable(&error);
                     log_failure(info, Some(RouteKey::CONNECT), request, &error);
-                    ConnectAnswer::failed(verdict, info, request.id)
+                    ConnectAnswer::failed(Verdict::Refused { status: 500 }, info, request.id)
                 }),
                 Err(error) => {
                     log_failure(info, Some(RouteKey::CONNECT), request, &error);
@@ -262,7 +269,7 @@ impl Inbound {
                 Ok(())
             }
             Err(error) => Err(error),
-            Ok(Answer { status: status @ (429 | 500..), .. }) => {
+            Ok(Answer { status: status @ (300..400 | 429 | 500..), .. }) => {
                 Err(CallError::Failed(format!("the backend answered with status {status}")))
             }
             _ => Ok(()),
@@ -333,6 +340,7 @@ impl MessageCall {
             shows_origin: stage.has_legacy_events,
             hub: HubFacts {
                 event: in_flight.event.as_deref().map(|(name, content)| (&**name, content)),
+                idempotency_key: in_flight.idempotency_key.as_deref(),
                 ..client.for_event()
             },
         });
@@ -342,7 +350,17 @@ impl MessageCall {
             Ok(Answer { status: status @ 500.., is_mapped: false, .. }) => {
                 Err(CallError::ErrorStatus(status))
             }
-            Ok(answer) => reply(in_flight, route, (answer, request.trace), inbound),
+            Ok(Answer { status: status @ (..200 | 300..400), is_mapped: false, .. })
+                if in_flight.event.is_some() =>
+            {
+                Err(CallError::ErrorStatus(status))
+            }
+            Ok(answer) => reply(in_flight, route, (answer, request.trace), inbound)
+                .inspect_err(|error| record.on_unusable(error)),
+            // Dropping the ticket tells the client that it may repeat the request.
+            Err(error @ CallError::Withdrawn) if in_flight.ticket.is_some() => {
+                return record.end(error.status(), None);
+            }
             Err(error) => Err(error),
         };
         let failed = called.err().map(|error| {
@@ -443,7 +461,12 @@ fn reply(
     if let Some(state) = cloud_event::state_in(&answer.headers) {
         set_connection_state(&in_flight.handle, state);
     }
-    let body = answer.body.filter(|_| route.is_two_way);
+    let answer = if route.is_two_way { answer.typed()? } else { answer };
+    // The protocols of hubs have no null.
+    let may_be_null = answer.data_type == Some(DataType::Json) && in_flight.event.is_some();
+    let body = answer
+        .body
+        .filter(|body| route.is_two_way && !(may_be_null && body.payload.trim_ascii() == b"null"));
     let bytes = body.as_ref().map_or(0, |body| body.payload.len());
     let is_of_hub = in_flight.event.is_some() || route.integration.is_webhook();
     let bytes_max = if is_of_hub { inbound.hub_reply_bytes_max } else { inbound.reply_bytes_max };

@@ -15,6 +15,7 @@ use posthorn_routing::stages::request_record::set_connection;
 use posthorn_runtime::load::Load;
 use posthorn_runtime::telemetry::{GaugeGuard, SpanKind, TraceSpan};
 use posthorn_types::connection::outbox::Progress;
+use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::limits::publish_window::{PublishWindow, Ticket, WINDOW, cost};
 use posthorn_types::limits::topic_sizes::TopicSizes;
@@ -40,7 +41,7 @@ const LATE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time to publish a client's message, once it has begun. It outlasts a pause of the default length.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(65);
 /// A client may have this many publishes waiting, however many others wait. Its socket is no longer read before that.
-const CLIENT_ALLOWANCE: usize = 1024;
+const CLIENT_ALLOWANCE: usize = 4096;
 
 type AudienceResponder = BoxThen<Result<Reached, DeliverError>>;
 
@@ -93,11 +94,12 @@ struct Publish {
 }
 
 /// A message of a client for a group.
-struct GroupMessage {
-    group: Arc<str>,
-    content: Content,
+pub struct GroupMessage {
+    pub group: Arc<str>,
+    pub content: Content,
     /// Whether the sender is left out.
-    no_echo: bool,
+    pub no_echo: bool,
+    pub key: Option<IdempotencyKey>,
 }
 
 impl Publishers {
@@ -111,13 +113,11 @@ impl Publishers {
     pub fn publish_from(
         self: &Arc<Publishers>,
         sender: &Arc<ConnectionHandle>,
-        group: Arc<str>,
-        content: Content,
-        no_echo: bool,
+        message: GroupMessage,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
         let publisher = Publisher::Client { sender: sender.clone(), ends_stream: false };
-        self.publish_as(sender, publisher, GroupMessage { group, content, no_echo }, respond);
+        self.publish_as(sender, publisher, message, respond);
     }
 
     /// The same, for the message that ends a stream of the client.
@@ -130,14 +130,19 @@ impl Publishers {
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
         let publisher = Publisher::Client { sender: sender.clone(), ends_stream: true };
-        self.publish_as(sender, publisher, GroupMessage { group, content, no_echo }, respond);
+        self.publish_as(
+            sender,
+            publisher,
+            GroupMessage { group, content, no_echo, key: None },
+            respond,
+        );
     }
 
     fn publish_as(
         self: &Arc<Publishers>,
         sender: &ConnectionHandle,
         publisher: Publisher,
-        GroupMessage { group, content, no_echo }: GroupMessage,
+        GroupMessage { group, content, no_echo, key }: GroupMessage,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
         let mut span = TraceSpan::begin(SpanKind::Server, "publish", None);
@@ -151,6 +156,7 @@ impl Publishers {
             taken_over_after: None,
             command: Command::Post(Post {
                 from_user: sender.user_id(),
+                idempotency_key: key,
                 trace: span.context().map(Box::new),
                 ..Post::from(Body::Typed(content))
             }),

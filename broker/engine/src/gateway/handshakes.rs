@@ -1,8 +1,11 @@
 //! The steps of a handshake, from its admission until `$connect` has answered.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_api_gateway::failures::FailureReason;
+use posthorn_cluster::directory::VERSION_4;
 use posthorn_cluster::drain::Phase;
 use posthorn_cluster::update_batcher::Change;
 use posthorn_core::delivery::joining::NewConnection;
@@ -14,12 +17,15 @@ use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::Verdict;
 use posthorn_types::connection_info::{ConnectionInfo, TAGS};
 use posthorn_types::ids::NodeRun;
+use tracing::info;
 
 use crate::backends::connect_answer::{ConnectAnswer, add_tags};
 use crate::backends::inbound::Inbound;
 use crate::backends::protocols::Protocols;
 use crate::delivery::{ConnectionHandle, Delivery, Joining, later};
 use crate::sessions::Attachment;
+
+const FIRST_RAISE_MAX: Duration = Duration::from_secs(3);
 
 /// Whether a handshake may continue.
 pub enum Admission {
@@ -95,10 +101,21 @@ impl Handshakes {
             self.delivery.host.stages.load_full(),
             hub.and_then(|_| self.delivery.host.consensus.cluster_id()),
         );
+        let delivery = self.delivery.clone();
         async move {
             let hub = hub.map(|name| HubRequest { name, keys: &stages.hub_keys, cluster_id });
             let authorized = stage.clients.authorize(info, parts, hub).await;
-            authorized.inspect_err(|rejection| request_record::rejection(stage, info, rejection))
+            let mut accepted = authorized
+                .inspect_err(|rejection| request_record::rejection(stage, info, rejection))?;
+            if let Some(fault) = &accepted.fault {
+                info!(api = %info.endpoint.api_id, connection = %info.connection, fault, "ignored a part of a client's token");
+                stage.on_rejected(info, "$connect", FailureReason::Credentials, fault);
+            }
+            if let Some(client) = accepted.hub.as_mut().filter(|client| client.is_extended) {
+                // The connection may move to any node.
+                client.is_extended = Box::pin(version(&delivery)).await >= VERSION_4;
+            }
+            Ok(accepted)
         }
     }
 
@@ -170,6 +187,13 @@ impl Handshakes {
             answer
         }
     }
+}
+
+/// The cluster's protocol version. A new cluster raises it from 1 just after its nodes are ready.
+async fn version(delivery: &Delivery) -> u32 {
+    let mut version = delivery.host.consensus.replica().watch_version();
+    let _ = tokio::time::timeout(FIRST_RAISE_MAX, version.wait_for(|version| *version > 1)).await;
+    *version.borrow()
 }
 
 /// Whether the groups in the answer to `$connect` replace those of the token. Otherwise they are added.

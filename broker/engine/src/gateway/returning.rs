@@ -11,6 +11,7 @@ use posthorn_base::clock::epoch_ms;
 use posthorn_core::delivery::Location;
 use posthorn_fabric::PeerStream;
 use posthorn_session::encodings::web_pubsub::reconnection_token;
+use posthorn_types::connection::CloseFrame;
 use posthorn_types::connection_info::Endpoint;
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use tokio::sync::{Mutex, mpsc};
@@ -61,6 +62,11 @@ impl ReturningClients {
                 && client.principal.as_deref().is_none_or(may_connect)
                 && !client.login.as_ref().is_some_and(|login| login.has_ended(epoch_ms()))
         })
+    }
+
+    /// The frame with which a backend has closed the connection that had this token.
+    pub fn final_close(&self, token: &str) -> Option<CloseFrame> {
+        self.delivery.closes.get(token)
     }
 
     /// Takes a connection over for a client that returns, if this node has a copy and the client may have it.

@@ -66,8 +66,33 @@ impl Topics {
         until(deadline, later(read)).await
     }
 
-    pub async fn delete_history(&self, topic: Topic, deadline: Instant) -> Outcome {
-        until(deadline, later(|then| self.delivery.history.delete(topic, deadline, then))).await
+    /// With a key, no later attempt deletes anything once [`Topics::finish_change`] has succeeded.
+    pub async fn delete_history(
+        &self,
+        topic: Topic,
+        key: Option<u64>,
+        deadline: Instant,
+    ) -> Outcome {
+        until(deadline, later(|then| self.delivery.history.delete(topic, key, deadline, then)))
+            .await
+    }
+
+    /// Makes sure that no other attempt of a change has an effect.
+    pub async fn finish_change(&self, api: &str, key: u64, deadline: Instant) -> Outcome {
+        until(
+            deadline,
+            later(|then| self.delivery.finished.finish_change(api, key, deadline, then)),
+        )
+        .await
+    }
+
+    /// The same for a publish.
+    pub async fn finish_publish(&self, topic: &Topic, key: u64, deadline: Instant) -> Outcome {
+        until(
+            deadline,
+            later(|then| self.delivery.finished.finish_publish(topic, key, deadline, then)),
+        )
+        .await
     }
 
     /// Shows the connections of a topic, and then every change.

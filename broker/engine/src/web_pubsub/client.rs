@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use posthorn_api_gateway::route::error_frame::ErrorFrame;
@@ -14,6 +15,7 @@ use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
 use posthorn_session::unanswered::ClientRequest;
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::Progress;
+use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::message::outcome::Outcome;
 use posthorn_types::message::permissions::Permission;
 use posthorn_types::message::post::Body;
@@ -79,6 +81,30 @@ pub(super) fn send_frame(handle: &Arc<ConnectionHandle>, frame: ServerFrame<'_>)
     }
 }
 
+/// Answers a client that has returned. All earlier answers precede this one.
+pub(super) fn resume(handle: &Arc<ConnectionHandle>, ack_id: u64) {
+    handle.with(|session, out| {
+        // Otherwise the answer would have no number, and could overtake others.
+        if !session.is_over() {
+            let answer = requests::resumed(ack_id, session.open_requests(), session.failovers());
+            let _ = session.answer(Instant::now(), &ClientRequest::Numbered(ack_id), answer, out);
+        }
+    });
+}
+
+pub(super) fn is_open(handle: &ConnectionHandle, invocation_id: &str) -> bool {
+    handle.read(|session| {
+        session.open_requests().contains(&ClientRequest::Named(invocation_id.into()))
+    })
+}
+
+/// Differs between stages, users, and the names of events or groups. So no client can get the stored reply of another user.
+pub(super) fn scoped_key(handle: &ConnectionHandle, name: &str, key: &str) -> IdempotencyKey {
+    let endpoint = &handle.info.endpoint;
+    let scope = serde_json::json!([&*endpoint.api_id, &*endpoint.stage, handle.user_id(), name]);
+    IdempotencyKey::new(&scope.to_string(), key)
+}
+
 impl Ack {
     /// `None` if the request repeats one that has succeeded or is in progress. It then needs no other answer.
     pub(super) fn begin(
@@ -114,8 +140,9 @@ impl Ack {
     }
 
     fn respond(&self, id: &str, response: Message) -> Outcome {
-        self.handle
-            .with(|session, out| session.answer(&ClientRequest::Named(id.into()), response, out))
+        self.handle.with(|session, out| {
+            session.answer(Instant::now(), &ClientRequest::Named(id.into()), response, out)
+        })
     }
 
     /// Tells the client the result of its request, if it asked for one. Only the first call counts.
@@ -140,8 +167,9 @@ impl Ack {
         let repeats = hub.pending_acks.lock().end(ack_id);
         let frame = ServerFrame::Ack { ack_id, result }.encode(hub.subprotocol.encoding());
         let send = move |handle: &Arc<ConnectionHandle>| {
-            let _ = handle
-                .with(|session, out| session.answer(&ClientRequest::Numbered(ack_id), frame, out));
+            let _ = handle.with(|session, out| {
+                session.answer(Instant::now(), &ClientRequest::Numbered(ack_id), frame, out)
+            });
             let result = result.and(Err(AckError::Duplicate));
             (0..repeats).for_each(|_| send_frame(handle, ServerFrame::Ack { ack_id, result }));
         };
@@ -161,7 +189,10 @@ impl Ticket for Ack {
         let Some(id) = &self.invocation_id else {
             let has_reply = reply.is_some();
             let replied = send_reply(&self.handle, reply, metrics);
-            self.send_behind(Ok(()), has_reply);
+            self.send_behind(
+                if status < 400 { Ok(()) } else { Err(AckError::Status(status)) },
+                has_reply,
+            );
             return replied;
         };
         let content = reply.as_ref().map(Body::content);
@@ -179,6 +210,6 @@ impl Ticket for Ack {
 
 impl Drop for Ack {
     fn drop(&mut self) {
-        self.send(Err(AckError::InternalServerError));
+        self.send(Err(AckError::Interrupted));
     }
 }

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::route::table::RouteKey;
-use posthorn_core::delivery::client_joins::{ClientJoin, Consent, JoinError};
+use posthorn_core::delivery::client_joins::{self, ClientJoin, Consent, JoinError};
 use posthorn_routing::stages::Stage;
 use posthorn_session::encodings::web_pubsub::downstream::AckError;
 use posthorn_session::profile::Client;
-use posthorn_types::message::command::Change;
-use posthorn_types::message::outcome::{Answered, DeliverError};
+use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::permissions::Permission::JoinLeaveGroup;
 
 use crate::backends::in_flight::InFlight;
@@ -62,7 +61,7 @@ impl Joins {
                 Ok(consent) => {
                     return joins.perform(Some(&stage), (ack, in_flight), join, Some(consent));
                 }
-                Err(NoConsent::Refused) => return joins.refuse((ack, in_flight), join.group),
+                Err(NoConsent::Refused) => return joins.refuse((ack, in_flight), &join.group),
                 Err(NoConsent::Cancelled) => AckError::JoinCancelled,
                 Err(NoConsent::Throttled) => AckError::TooManyRequests,
                 Err(NoConsent::Failed) => AckError::InternalServerError,
@@ -100,17 +99,16 @@ impl Joins {
     }
 
     /// The backend's answer also replaces an earlier consent, of which the client may never have heard.
-    fn refuse(&self, (ack, in_flight): (Ack, InFlight), group: Arc<str>) {
+    fn refuse(&self, (ack, in_flight): (Ack, InFlight), group: &Arc<str>) {
         let handle = in_flight.handle.clone();
-        let is_given = |client: &Client| client.consents.is_given(&group);
+        let is_given = |client: &Client| client.consents.is_given(group);
         if !handle.read(|session| session.profile.client().is_some_and(is_given)) {
             return ack.send(Err(AckError::JoinRefused));
         }
-        let answer = Box::new(move |left: Answered| {
+        client_joins::leave(&self.delivery.commands, &handle, group, move |left| {
             ack.send(Err(left.map_or(AckError::InternalServerError, |_| AckError::JoinRefused)));
             drop((ack, in_flight));
         });
-        self.delivery.commands.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
     }
 
     /// Without a role, a client cannot leave a group that its credentials or a backend have put it into.
@@ -118,29 +116,23 @@ impl Joins {
         &self,
         stage: Option<&Arc<Stage>>,
         (ack, in_flight): (Ack, InFlight),
-        group: Arc<str>,
+        group: &Arc<str>,
     ) {
         let (handle, in_flight) = (in_flight.handle.clone(), Arc::new(in_flight));
         let may_ask = stage.is_some_and(|stage| stage.routes.may_join().is_some());
-        let may_leave = handle.with(|session, _| {
-            let profile = &mut session.profile;
-            let is_own = profile.consents_mut().is_some_and(|consents| {
-                consents.cancel(|asked| *asked == *group);
-                consents.is_given(&group)
-            });
-            is_own
-                || profile.may(JoinLeaveGroup, &group)
-                || may_ask && !profile.groups().contains(&group)
-        });
-        if !may_leave {
+        let is_member = handle.read(|session| session.profile.groups().contains(group));
+        if !is_member && !may_ask && !may(&handle, JoinLeaveGroup, group) {
             return ack.send(Err(AckError::Forbidden));
         }
         let held = in_flight.clone();
-        let answer = Box::new(move |left: Answered| {
-            ack.send(left.map(drop).map_err(|_| AckError::InternalServerError));
+        client_joins::leave(&self.delivery.commands, &handle, group, move |has_left| {
+            ack.send(match has_left {
+                Ok(true) => Ok(()),
+                Ok(false) => Err(AckError::Forbidden),
+                Err(_) => Err(AckError::InternalServerError),
+            });
             drop((ack, held));
         });
-        self.delivery.commands.change(&handle, &Change::RemoveFromGroups(vec![group]), answer);
         wait_for_notifications(stage, in_flight);
     }
 }

@@ -59,6 +59,7 @@ impl ClientProtocol for WebPubSub {
             principal: client.principal.clone(),
             login: client.login.clone(),
             shows_joins: client.shows_joins,
+            is_extended: client.is_extended,
             ..Client::default()
         };
         if let Some((protocol, subprotocol)) = client.protocol.clone() {
@@ -87,6 +88,7 @@ impl ClientProtocol for WebPubSub {
                 user_id: session.profile.user(&handle.info),
                 reconnection_token: session.profile.client()?.reconnection_token.as_deref(),
                 expires_in_ms: session.profile.login().map(|login| login.left_ms(epoch_ms())),
+                groups: session.profile.is_extended().then(|| session.profile.groups()),
             };
             Some(frame.encode(hub.subprotocol.encoding()))
         })

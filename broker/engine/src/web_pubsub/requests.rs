@@ -22,9 +22,9 @@ use posthorn_types::message::post::Body;
 
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::{Inbound, is_granted, reply_error, show_received};
-use crate::delivery::publishers::Publishers;
+use crate::delivery::publishers::{GroupMessage, Publishers};
 use crate::delivery::{ConnectionHandle, Delivery};
-use crate::web_pubsub::client::{Ack, Hub, hub_of, may, send_frame};
+use crate::web_pubsub::client::{Ack, Hub, hub_of, is_open, may, resume, scoped_key, send_frame};
 use crate::web_pubsub::group_states::GroupStates;
 use crate::web_pubsub::joins::Joins;
 use crate::web_pubsub::refresh::refresh;
@@ -70,6 +70,7 @@ impl Requests {
         let handle = in_flight.handle.clone();
         match frame {
             ClientFrame::Ping => send_frame(&handle, ServerFrame::Pong),
+            ClientFrame::Resume { ack_id } => resume(&handle, ack_id),
             ClientFrame::SequenceAck { sequence_id } => {
                 handle.with(|session, out| session.on_acknowledged(sequence_id, out));
             }
@@ -79,18 +80,22 @@ impl Requests {
                 self.joins.join(stages.of(&handle.info), (ack, in_flight), join);
             }
             ClientFrame::LeaveGroup { group, .. } => {
-                self.joins.leave(stages.of(&handle.info), (ack, in_flight), group.into());
+                self.joins.leave(stages.of(&handle.info), (ack, in_flight), &group.into());
             }
             ClientFrame::SendToGroup { group, .. } if !may(&handle, SendToGroup, &group) => {
                 ack.send(Err(AckError::Forbidden));
             }
-            ClientFrame::SendToGroup { group, content, no_echo, .. } => {
-                let answer = answer((ack, in_flight));
-                self.publishers.publish_from(&handle, group.into(), content, no_echo, answer);
+            ClientFrame::SendToGroup { group, content, no_echo, key, .. } => {
+                let key = key.map(|key| scoped_key(&handle, &group, &key));
+                let message = GroupMessage { group: group.into(), content, no_echo, key };
+                self.publishers.publish_from(&handle, message, answer((ack, in_flight)));
             }
-            ClientFrame::Invoke { invocation_id, event, content } => {
+            // The first attempt will answer.
+            ClientFrame::Invoke { invocation_id, key: Some(_), .. }
+                if is_open(&handle, &invocation_id) => {}
+            ClientFrame::Invoke { invocation_id, event, content, key } => {
                 ack.set_invocation(invocation_id);
-                self.dispatch(stages, (ack, in_flight), (event, content));
+                self.dispatch(stages, (ack, in_flight), (event, content), key.as_deref());
             }
             // The client ignores the reply.
             ClientFrame::CancelInvocation => (),
@@ -100,14 +105,23 @@ impl Requests {
             ClientFrame::GroupState { group, request, .. } => {
                 self.on_group_state((ack, in_flight), &group, request);
             }
-            ClientFrame::Event { event, content, .. } => {
-                self.dispatch(stages, (ack, in_flight), (event, content));
+            ClientFrame::Event { event, content, key, .. } => {
+                self.dispatch(stages, (ack, in_flight), (event, content), key.as_deref());
             }
         }
     }
 
-    fn dispatch(&self, stages: &Stages, request: (Ack, InFlight), event: (Box<str>, Content)) {
+    fn dispatch(
+        &self,
+        stages: &Stages,
+        request: (Ack, InFlight),
+        event: (Box<str>, Content),
+        key: Option<&str>,
+    ) {
         let (ack, mut in_flight) = request;
+        let key = key.map(|key| *scoped_key(&in_flight.handle, &event.0, key).as_bytes());
+        in_flight.idempotency_key =
+            key.map(|key| format!("{:032x}", u128::from_be_bytes(key)).into());
         in_flight.message = event.1.plain();
         in_flight.event = Some(Box::new(event));
         in_flight.ticket = Some(Box::new(ack));
@@ -184,7 +198,8 @@ impl Requests {
             return reply_error(&in_flight, &handle.attachment.metrics.unrouted, frame);
         }
         let content = Body::Unchecked(in_flight.message.clone(), None).content().into_owned();
-        self.publishers.publish_from(&handle, group.clone(), content, no_echo, |_| drop(in_flight));
+        let message = GroupMessage { group: group.clone(), content, no_echo, key: None };
+        self.publishers.publish_from(&handle, message, |_| drop(in_flight));
     }
 }
 
@@ -227,6 +242,7 @@ fn is_for_group(frame: &ClientFrame) -> bool {
         | ClientFrame::CancelInvocation
         | ClientFrame::SequenceAck { .. }
         | ClientFrame::RefreshToken(_)
+        | ClientFrame::Resume { .. }
         | ClientFrame::Ping => false,
     }
 }
@@ -243,6 +259,7 @@ fn ack_id_of(frame: &ClientFrame) -> Option<u64> {
         | ClientFrame::RefreshToken(_)
         | ClientFrame::Invoke { .. }
         | ClientFrame::CancelInvocation
+        | ClientFrame::Resume { .. }
         | ClientFrame::Stream { .. } => None,
     }
 }
@@ -251,6 +268,7 @@ fn result_of(outcome: Result<(), DeliverError>) -> Result<(), AckError> {
     outcome.map_err(|error| match error {
         // The libraries repeat a request after other errors.
         DeliverError::History(_) => AckError::NotForHistory,
+        DeliverError::Unknown | DeliverError::Unavailable(_) => AckError::Interrupted,
         _ => AckError::InternalServerError,
     })
 }

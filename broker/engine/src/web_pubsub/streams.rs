@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backends::in_flight::InFlight;
 use crate::delivery::ConnectionHandle;
-use crate::delivery::publishers::Publishers;
+use crate::delivery::publishers::{GroupMessage, Publishers};
 use crate::web_pubsub::client::hub_of;
 
 #[derive(Clone)]
@@ -88,7 +88,11 @@ impl GroupStreams {
                     }
                 };
                 let Stream { group, no_echo, .. } = stream;
-                self.publishers.publish_from(&handle, group, content, no_echo, respond);
+                self.publishers.publish_from(
+                    &handle,
+                    GroupMessage { group, content, no_echo, key: None },
+                    respond,
+                );
             }
             (Piece::Missing(next), _) => send(&handle, requests::stream_nack(&id, next)),
             (Piece::Repeated(next), _) => send(&handle, requests::stream_ack(&id, next)),

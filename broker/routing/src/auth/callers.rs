@@ -246,7 +246,12 @@ impl Issuer {
         let accepted = match (&mut accepted).now_or_never() {
             Some(accepted) => accepted,
             None => {
-                let no_keys = |_| NotVerified::NoKeys(self.jwt.keys.clone());
+                let no_keys = |_| {
+                    NotVerified::NoKeys(
+                        Box::new(self.jwt.keys.clone()),
+                        "too many calls wait for them".into(),
+                    )
+                };
                 let _waiting = self.waiting.try_acquire().map_err(no_keys)?;
                 accepted.await
             }
@@ -263,7 +268,7 @@ impl Issuer {
 impl TokenFault {
     /// Whether the token may be valid, but the issuer's keys are unavailable.
     fn lacks_keys(&self) -> bool {
-        matches!(self, TokenFault::NotVerified(NotVerified::NoKeys(_)))
+        matches!(self, TokenFault::NotVerified(NotVerified::NoKeys(..)))
     }
 }
 

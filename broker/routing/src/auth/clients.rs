@@ -31,7 +31,7 @@ use tracing::info;
 use crate::auth::StageIdentity;
 use crate::auth::api_keys::ApiKeys;
 use crate::auth::hubs::{self, HubClient, HubHandshake, HubRequest};
-use crate::auth::jwt::JwtAuthorizer;
+use crate::auth::jwt::{HubToken, JwtAuthorizer};
 use crate::auth::refusal::{BROKEN, FORBIDDEN, Refusal, Rejection, UNAUTHORIZED};
 use crate::auth::sigv4::Signers;
 use crate::auth::throttles::Limiter;
@@ -80,6 +80,8 @@ pub struct Accepted {
     pub hub: Option<HubClient>,
     /// Set if the connection ends with its token.
     pub login: Option<Login>,
+    /// A part of the credentials that has no effect, for operators.
+    pub fault: Option<String>,
     /// The API key that the authorizer returned.
     usage_identifier_key: Option<Box<str>>,
 }
@@ -172,10 +174,17 @@ impl ClientPolicy {
                     connection: info.connection,
                 };
                 let client = hub.keys.accept_client(handshake, parts, request.at_ms / 1000);
-                let (client, authorized) = client.inspect_err(|reason| {
+                let (client, claims) = client.inspect_err(|reason| {
                     log_rejected_token(info, request, &reason);
                 })?;
-                Accepted { authorized, hub: Some(client), ..Accepted::default() }
+                let (authorized, fault) =
+                    claims.map(|claims| (claims.authorized(), claims.fault(None))).unzip();
+                Accepted {
+                    authorized,
+                    fault: fault.flatten(),
+                    hub: Some(client),
+                    ..Accepted::default()
+                }
             }
             // Boxed, because the call of an authorizer would take kilobytes before the client has sent anything.
             None => Box::pin(self.check_credentials(info, parts, (request, None))).await?,
@@ -222,13 +231,14 @@ impl ClientPolicy {
         request: Request,
         hub: HubRequest<'_>,
     ) -> Result<Accepted, Refusal> {
-        let token = hubs::take_offered_token(parts).or_else(|| hubs::find_token(parts));
-        hubs::set_token_header(parts, token.as_deref());
-        let accepted = self.check_credentials(info, parts, (request, token.as_deref())).await?;
+        let token = hubs::find_token(parts);
+        hubs::remove_offered_token(parts);
+        hubs::set_token_header(parts, token.as_ref());
+        let accepted = self.check_credentials(info, parts, (request, token.as_ref())).await?;
         hubs::take_token(parts);
         if matches!(self.authorizer, ConnectAuthorizer::Open) {
             // Only `$connect` can check it.
-            hubs::set_token_header(parts, token.as_deref());
+            hubs::set_token_header(parts, token.as_ref());
         }
         let client = hub.accept_authorized(info.connection, parts, accepted.authorized.as_ref());
         let client = client.inspect_err(|reason| log_rejected_token(info, request, &reason))?;
@@ -266,7 +276,7 @@ impl ClientPolicy {
         &self,
         info: &ConnectionInfo,
         parts: &mut HandshakeParts,
-        request: (Request, Option<&str>),
+        request: (Request, Option<&HubToken>),
     ) -> Result<Accepted, Refusal> {
         let ConnectAuthorizer::Any(authorizers) = &self.authorizer else {
             return self.ask_one(&self.authorizer, info, parts, request).await;
@@ -293,7 +303,7 @@ impl ClientPolicy {
         authorizer: &ConnectAuthorizer,
         info: &ConnectionInfo,
         parts: &mut HandshakeParts,
-        (request, hub_token): (Request, Option<&str>),
+        (request, hub_token): (Request, Option<&HubToken>),
     ) -> Result<Accepted, Refusal> {
         match authorizer {
             // The configuration allows no nesting.
@@ -316,6 +326,7 @@ impl ClientPolicy {
                 Ok(Accepted {
                     authorized: Some(authorizer.context_of(&claims)),
                     login: authorizer.login_of(&claims),
+                    fault: authorizer.fault_of(&claims),
                     ..Accepted::default()
                 })
             }

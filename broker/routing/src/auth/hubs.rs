@@ -8,6 +8,7 @@ use std::sync::Arc;
 use percent_encoding::percent_decode_str;
 use posthorn_api_gateway::event::fields::Fields;
 use posthorn_api_gateway::event::handshake::HandshakeParts;
+use posthorn_auth::jwt::Claims;
 use posthorn_auth::principal::{Principal, Verb, bearer_token};
 use posthorn_auth::token_source::TokenSource;
 use posthorn_config::principals::PrincipalSettings;
@@ -22,8 +23,10 @@ use posthorn_types::connection_info::{Authorized, ROLES};
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::names;
 use posthorn_types::message::permissions::{Permissions, RoleError};
+use posthorn_types::text;
 use serde_json::json;
 
+use crate::auth::jwt::{HubToken, TOKEN_PARAMETER, TOKEN_SUBPROTOCOL};
 use crate::auth::{StageIdentity, jwt};
 
 /// The access keys of all principals.
@@ -53,6 +56,8 @@ pub struct HubClient {
     pub login: Option<Login>,
     /// Whether it wants the notice `joined`.
     pub shows_joins: bool,
+    /// Whether it gets the frames that Posthorn's library understands.
+    pub is_extended: bool,
     /// The first subprotocol with groups that the client offers, and its name as the client wrote it.
     pub protocol: Option<(Subprotocol, Box<str>)>,
     /// With it, the client can recover its connection. Only for reliable subprotocols.
@@ -82,6 +87,8 @@ impl HubClient {
             principal: None,
             login: None,
             shows_joins: parameter(&parts.query, "notices").is_some_and(|value| value == "joined"),
+            is_extended: matches!(protocol, Some((Subprotocol::ReliableJson, _)))
+                && parameter(&parts.query, "posthorn_extensions").is_some(),
             reconnection_token: is_reliable.then(|| reconnection_token().into()),
             sends_to_group: raw_group(&parts.query).filter(|_| protocol.is_none()),
             protocol,
@@ -218,16 +225,21 @@ impl HubKeys {
         HubHandshake { stage, allows_anonymous, hub, connection }: HubHandshake<'_>,
         parts: &mut HandshakeParts,
         now_s: u64,
-    ) -> Result<(HubClient, Option<Authorized>), HubError> {
+    ) -> Result<(HubClient, Option<Claims>), HubError> {
         let may_connect =
             |key: &usize| self.principals[*key].may(Verb::Connect, &stage.api_id, &stage.name);
-        let (key, permissions, authorized) = match take_token(parts) {
+        let (key, permissions, claims) = match take_token(parts) {
             Some(token) => {
                 let token = ClientToken::verify(&token, &self.keys, "", hub, now_s)?;
                 let permissions = Permissions::from_roles(token.roles.iter().map(|role| &**role))?;
-                parts.groups = token.groups.into_iter().map(Arc::from).collect();
+                parts.groups = token
+                    .groups
+                    .into_iter()
+                    .chain(token.claims.groups(None))
+                    .map(Arc::from)
+                    .collect();
                 parts.claims = token.claims.pairs();
-                (Some(token.key).filter(may_connect), permissions, Some(token.claims.authorized()))
+                (Some(token.key).filter(may_connect), permissions, Some(token.claims))
             }
             None if allows_anonymous => {
                 ((0..self.keys.len()).find(may_connect), Permissions::default(), None)
@@ -237,13 +249,14 @@ impl HubKeys {
         let key = key.ok_or(HubError::Denied)?;
         let create = || reconnection_token::create(&self.keys[key], hub, connection);
         let principal = Some(self.principals[key].name.clone());
-        Ok((HubClient { principal, ..HubClient::new(parts, permissions, create) }, authorized))
+        Ok((HubClient { principal, ..HubClient::new(parts, permissions, create) }, claims))
     }
 
     /// Whether one of the keys has signed the client's token.
     pub fn have_signed(&self, parts: &HandshakeParts) -> bool {
         !self.keys.is_empty()
-            && find_token(parts).is_some_and(|token| ClientToken::is_signed_by(&token, &self.keys))
+            && find_token(parts)
+                .is_some_and(|token| ClientToken::is_signed_by(&token.text, &self.keys))
     }
 
     /// Checks the token of a client that wants to recover a connection of a stage.
@@ -311,11 +324,7 @@ fn parameter(query: &str, name: &str) -> Option<String> {
     found.map(|(_, value)| value.to_owned())
 }
 
-const TOKEN_PARAMETER: &str = "access_token";
-/// A client offers the subprotocol with this name, a dot, and its percent-encoded token.
-const TOKEN_SUBPROTOCOL: &str = "bearer";
-
-pub(super) fn find_token(parts: &HandshakeParts) -> Option<String> {
+pub(super) fn find_token(parts: &HandshakeParts) -> Option<HubToken> {
     let in_header = || parts.header("authorization").and_then(bearer_token).map(str::to_owned);
     let offered = || {
         let source = TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into());
@@ -325,32 +334,36 @@ pub(super) fn find_token(parts: &HandshakeParts) -> Option<String> {
             .find_map(|offered| source.token_in_subprotocol(offered))
             .map(decode)
     };
-    parameter(&parts.query, TOKEN_PARAMETER).or_else(in_header).or_else(offered)
+    let deliberate = offered().or_else(|| parameter(&parts.query, TOKEN_PARAMETER));
+    let (is_deliberate, text) = (deliberate.is_some(), deliberate.or_else(in_header)?);
+    Some(HubToken { text: TokenSource::token_in(&text).unwrap_or(&text).to_owned(), is_deliberate })
 }
 
 /// Removes the token from all places where it can be.
 pub(super) fn take_token(parts: &mut HandshakeParts) -> Option<String> {
-    let token = find_token(parts);
+    let token = find_token(parts).map(|token| token.text);
     let is_token = |pair: &&str| parameter(pair, TOKEN_PARAMETER).is_some();
     let others: Vec<_> = parts.query.split('&').filter(|pair| !is_token(pair)).collect();
     parts.query = others.join("&");
     parts.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
-    take_offered_token(parts);
+    remove_offered_token(parts);
     token
 }
 
-pub(super) fn take_offered_token(parts: &mut HandshakeParts) -> Option<String> {
-    jwt::take(&[TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into())], parts).as_deref().map(decode)
+pub(super) fn remove_offered_token(parts: &mut HandshakeParts) {
+    jwt::take(&[TokenSource::Subprotocol(TOKEN_SUBPROTOCOL.into())], parts);
 }
 
 /// Replaces the header `Authorization`, which may be meant for a proxy.
-pub(super) fn set_token_header(parts: &mut HandshakeParts, token: Option<&str>) {
-    if let Some(token) = token.filter(|token| !token.contains(char::is_control)) {
+pub(super) fn set_token_header(parts: &mut HandshakeParts, token: Option<&HubToken>) {
+    if let Some(token) =
+        token.map(|token| &token.text).filter(|token| !token.contains(char::is_control))
+    {
         parts.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
         parts.headers.push(("Authorization".to_owned(), format!("Bearer {token}")));
     }
 }
 
 fn decode(token: &str) -> String {
-    percent_decode_str(token).decode_utf8_lossy().into_owned()
+    text::decode(&percent_decode_str(token).collect::<Vec<_>>()).into_owned()
 }

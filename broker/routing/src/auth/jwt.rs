@@ -17,7 +17,10 @@ use posthorn_integration::key_sets::{IssuerKeys, NotVerified};
 use posthorn_session::encodings::web_pubsub::downstream::refresh::RefreshError;
 use posthorn_session::login::Login;
 use posthorn_types::connection_info::Authorized;
-use posthorn_types::message::names;
+
+pub(super) const TOKEN_PARAMETER: &str = "access_token";
+/// A client offers the subprotocol with this name, a dot, and its percent-encoded token.
+pub(super) const TOKEN_SUBPROTOCOL: &str = "bearer";
 
 /// Accepts clients with a valid token of one issuer.
 pub struct JwtAuthorizer {
@@ -27,6 +30,13 @@ pub struct JwtAuthorizer {
     closes_on_expiry: bool,
     groups_claim: Option<String>,
     kept_claims: Option<Vec<String>>,
+}
+
+/// The token that a hub's client has sent in one of the usual places.
+pub(super) struct HubToken {
+    pub(super) text: String,
+    /// It came as a subprotocol or in the URL, so neither a browser nor a proxy has added it.
+    pub(super) is_deliberate: bool,
 }
 
 /// Why a token was rejected. This is logged; most clients only get a status.
@@ -68,13 +78,16 @@ impl JwtAuthorizer {
     pub(super) async fn authorize(
         &self,
         parts: &mut HandshakeParts,
-        hub_token: Option<&str>,
+        hub_token: Option<&HubToken>,
         origins: Option<&OriginRules>,
         now_s: u64,
     ) -> Result<Claims, TokenRefused> {
         let offers_any = !parts.subprotocols.is_empty();
         let is_foreign = !Page::of(parts).may_use_cookies(origins) && self.remove_cookies(parts);
-        let token = take(&self.token_sources, parts).or_else(|| hub_token.map(str::to_owned));
+        let (before, after) =
+            self.token_sources.split_at(hub_token.map_or(0, |token| self.rank(token)));
+        let (first, last) = (take(before, parts), take(after, parts));
+        let token = first.or(hub_token.map(|token| token.text.clone())).or(last);
         let token = token.ok_or(if is_foreign {
             TokenRefused::ForeignCookie
         } else {
@@ -84,10 +97,32 @@ impl JwtAuthorizer {
             return Err(TokenRefused::NoSubprotocol);
         }
         let claims = self.keys.accept(&token, &self.rules, now_s).await?;
-        let groups = self.groups_claim.iter().flat_map(|name| claims.strings_at(name));
-        parts.groups = groups.filter(|name| names::is_group(name)).map(Arc::from).collect();
+        parts.groups =
+            claims.groups(self.groups_claim.as_deref()).into_iter().map(Arc::from).collect();
         parts.claims = claims.pairs();
         Ok(claims)
+    }
+
+    /// The number of sources that precede a hub's token. Its places count as one.
+    fn rank(&self, token: &HubToken) -> usize {
+        let is_place = |source: &TokenSource| match source {
+            TokenSource::Header(name) => name.eq_ignore_ascii_case("authorization"),
+            TokenSource::Query(name) => token.is_deliberate && **name == *TOKEN_PARAMETER,
+            TokenSource::Subprotocol(name) => token.is_deliberate && **name == *TOKEN_SUBPROTOCOL,
+            TokenSource::Cookie(_) => false,
+        };
+        let yields =
+            |source: &TokenSource| token.is_deliberate && matches!(source, TokenSource::Cookie(_));
+        let sources = &self.token_sources;
+        sources
+            .iter()
+            .position(is_place)
+            .or(sources.iter().position(yields))
+            .unwrap_or(sources.len())
+    }
+
+    pub(super) fn fault_of(&self, claims: &Claims) -> Option<String> {
+        claims.fault(self.groups_claim.as_deref())
     }
 
     /// True if one of them had a token.
@@ -97,17 +132,13 @@ impl JwtAuthorizer {
     }
 
     pub(super) fn context_of(&self, claims: &Claims) -> Authorized {
-        let mut authorized = claims.authorized();
-        if let Some(kept) = &self.kept_claims {
-            let is_kept = |name: &str| {
-                name.starts_with("posthorn")
-                    || kept
-                        .iter()
-                        .any(|claim| claim == name || claim.split('.').next() == Some(name))
+        let Some(kept) = &self.kept_claims else { return claims.authorized() };
+        claims.authorized_with(|name| {
+            let is_within = |path: &String| {
+                path.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
             };
-            authorized.context.retain(|(name, _)| is_kept(name));
-        }
-        authorized
+            name.starts_with("posthorn") || kept.iter().any(is_within)
+        })
     }
 
     /// `None` if a connection may outlive its token.
@@ -119,7 +150,7 @@ impl JwtAuthorizer {
     pub(super) async fn refresh(&self, token: &str, now_s: u64) -> Result<Login, RefreshError> {
         match self.keys.accept(token, &self.rules, now_s).await {
             Ok(claims) => Ok(Login::new(&claims, &self.rules, self.groups_claim.as_deref())),
-            Err(NotVerified::NoKeys(_)) => Err(RefreshError::Unavailable),
+            Err(NotVerified::NoKeys(..)) => Err(RefreshError::Unavailable),
             Err(error) => Err(RefreshError::Invalid(error.to_string())),
         }
     }

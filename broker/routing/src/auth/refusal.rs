@@ -116,12 +116,15 @@ impl From<TokenRefused> for Refusal {
                 ClaimsError::Scope => FORBIDDEN,
                 ClaimsError::Issuer
                 | ClaimsError::Audience
+                | ClaimsError::Missing(_)
+                | ClaimsError::NoUser
+                | ClaimsError::Required
                 | ClaimsError::NoExpiry
                 | ClaimsError::Expired
                 | ClaimsError::NotYetValid
                 | ClaimsError::IssuedInTheFuture => UNAUTHORIZED,
             },
-            TokenRefused::NotVerified(NotVerified::NoKeys(_)) => BROKEN,
+            TokenRefused::NotVerified(NotVerified::NoKeys(..)) => BROKEN,
             TokenRefused::NoSubprotocol => NO_SUBPROTOCOL,
         };
         Refusal { reason: Some(refused.to_string()), ..refusal }

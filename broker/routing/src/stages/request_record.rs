@@ -136,7 +136,10 @@ impl<'a> RequestRecord<'a> {
             latency_ms: u64::try_from(latency.as_millis()).unwrap_or(u64::MAX),
             status: called.as_ref().ok().map(|answer| answer.status),
             error: called.as_ref().err().map(ToString::to_string),
-            failure: failure_of(&called),
+            failure: failure_of(
+                &called,
+                event.is_question() || route.is_two_way && event.message().is_some(),
+            ),
         });
         if let (Some(span), Err(error)) = (self.span.recording(), &called) {
             span.fail(error.summary());
@@ -144,10 +147,19 @@ impl<'a> RequestRecord<'a> {
         called
     }
 
+    /// The backend has answered, but its answer cannot be used.
+    pub fn on_unusable(&mut self, error: &dyn std::fmt::Display) {
+        self.called.iter_mut().for_each(|called| called.error = Some(error.to_string()));
+    }
+
     /// Writes the access log entry. `status` is what the client received, and `failure` the error if there was one.
     pub fn end(mut self, status: u16, failure: Option<Failure<'_>>) {
         self.describe_span(status, failure);
-        if status >= 400
+        let is_unnoticed = self
+            .called
+            .as_ref()
+            .is_some_and(|called| matches!(called.failure, Some(FailureReason::Status(..500))));
+        if (status >= 400 || is_unnoticed)
             && let Some(reason) = self.failure_reason(status, failure)
         {
             self.keep_failure(reason, failure);
@@ -229,9 +241,13 @@ impl<'a> RequestRecord<'a> {
     }
 }
 
-fn failure_of(called: &Result<Answer, CallError>) -> Option<FailureReason> {
+/// `is_seen`: the client gets the reply, so a status of 4xx may be the backend's decision.
+fn failure_of(called: &Result<Answer, CallError>, is_seen: bool) -> Option<FailureReason> {
     Some(match called {
-        Ok(Answer { status: status @ (429 | 500..), .. }) => FailureReason::Status(*status),
+        Ok(Answer { status: status @ (300..400 | 429 | 500..), .. }) => {
+            FailureReason::Status(*status)
+        }
+        Ok(Answer { status: status @ 400.., .. }) if !is_seen => FailureReason::Status(*status),
         Ok(_) => return None,
         Err(CallError::Overloaded | CallError::QueuedTooLong(_)) => FailureReason::QueueFull,
         Err(CallError::NotCalled(_)) => FailureReason::Unreachable,

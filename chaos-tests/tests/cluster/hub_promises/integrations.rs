@@ -63,7 +63,7 @@ async fn events_carry_the_user_and_tags_and_a_functions_status_decides_a_join() 
             }
         }
     };
-    assert_eq!(ask(event("web", "1"), 1).await, "ok");
+    assert_eq!(ask(event("web", "1"), 1).await, "BadRequest");
     let headers = ["posthorn-user-id", "posthorn-tags", "posthorn-event"]
         .map(|name| seen.lock()[name].clone());
     assert_eq!(headers, ["ann%20b", "lang=de,plan=pro%2B", "web"]);

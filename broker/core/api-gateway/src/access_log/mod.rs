@@ -316,7 +316,11 @@ mod tests {
                 assert_eq!(value["a"], value["b"]);
             }
         }
-        let long = Authorized { principal_id: "ü".repeat(5000).into(), context: Vec::new() };
+        let long = Authorized {
+            claim_types: None,
+            principal_id: "ü".repeat(5000).into(),
+            context: Vec::new(),
+        };
         let long = ConnectionInfo { authorized: Some(long.into()), ..info };
         let format = Format::parse("$context.requestId $context.authorizer.principalId").unwrap();
         assert!(format.line(&message(&long)).len() <= 18 + VALUE_BYTES_MAX);
@@ -395,6 +399,7 @@ mod tests {
             connected_at_ms: 1_701_245_041_796,
             api_key: None,
             authorized: Some(Box::new(Authorized {
+                claim_types: None,
                 principal_id: "ada".into(),
                 context: vec![("plan".into(), "fr\\ee".into())],
             })),

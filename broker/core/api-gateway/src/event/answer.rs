@@ -148,7 +148,8 @@ fn expect(value: Value<'_>, kind: Kind) -> Option<()> {
 
 fn scalar(value: Value<'_>) -> Option<String> {
     match value.kind() {
-        Kind::String | Kind::Number | Kind::Boolean => Some(stringify(value).into_owned()),
+        Kind::String => value.as_name().map(Into::into),
+        Kind::Number | Kind::Boolean => Some(stringify(value).into_owned()),
         Kind::Null | Kind::Array | Kind::Object => None,
     }
 }

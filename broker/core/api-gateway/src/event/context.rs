@@ -10,6 +10,7 @@ use posthorn_types::timestamps::CommonLogTime;
 use posthorn_types::trace::{TraceContext, TraceId};
 use serde::Serialize;
 use serde::ser::{SerializeMap as _, Serializer};
+use serde_json::value::RawValue;
 
 use crate::event::ids::{MessageId, RequestId};
 
@@ -65,6 +66,10 @@ pub(super) struct RequestContext<'a> {
     api_id: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     posthorn: Option<Origin>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    claims: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    idempotency_key: Option<&'a str>,
 }
 
 /// The type of an event, with the fields that only this type has.
@@ -140,7 +145,13 @@ impl<'a> RequestContext<'a> {
             connection_id: info.connection,
             api_id: &info.endpoint.api_id,
             posthorn: None,
+            claims: authorized.and_then(|own| RawValue::from_string(own.claims_json()?).ok()),
+            idempotency_key: None,
         }
+    }
+
+    pub(super) fn with_key(self, idempotency_key: Option<&'a str>) -> RequestContext<'a> {
+        RequestContext { idempotency_key, ..self }
     }
 
     /// Adds the member `posthorn`, which API Gateway does not have.
@@ -170,7 +181,7 @@ impl<'a> Identity<'a> {
 
 impl Serialize for Authorizer<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Authorized { principal_id, context } = self.authorized;
+        let Authorized { principal_id, context, .. } = self.authorized;
         let mut map = serializer.serialize_map(None)?;
         for (key, value) in context {
             // These two are written below, and an object must not have a member twice.

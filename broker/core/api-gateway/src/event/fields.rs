@@ -35,7 +35,7 @@ impl<'a> Fields<'a> {
     /// not sort them.
     ///
     /// A `+` is a space, and `%` with two hexadecimal digits is a byte. Invalid escapes stay as
-    /// they are, and invalid UTF-8 becomes U+FFFD. A name without `=` has an empty value.
+    /// they are, and text that is not UTF-8 is read as Latin-1. A name without `=` has an empty value.
     pub fn of_query(query: &'a str) -> Fields<'a> {
         let mut fields = Vec::<(Cow<str>, Vec<Cow<str>>)>::new();
         let mut places = BTreeMap::new();
@@ -119,7 +119,7 @@ pub(crate) fn decode(text: &str) -> Cow<'_, str> {
     }
     match String::from_utf8(decoded) {
         Ok(text) => Cow::Owned(text),
-        Err(error) => Cow::Owned(String::from_utf8_lossy(error.as_bytes()).into_owned()),
+        Err(error) => Cow::Owned(posthorn_types::text::latin1(error.as_bytes())),
     }
 }
 
@@ -166,7 +166,7 @@ mod tests {
             ("a=%", "%"),
             ("a=%4", "%4"),
             ("a=%%41", "%A"),
-            ("a=%ff", "\u{fffd}"),
+            ("a=%ff", "ÿ"),
             ("a=%00", "\0"),
             ("%61=100%25", "100%"),
         ] {

@@ -57,6 +57,8 @@ pub struct HubFacts<'a> {
     pub state: Option<&'a str>,
     /// The name and the content of the client's event, if the subprotocol has events.
     pub event: Option<(&'a str, &'a Content)>,
+    /// Set if the client may repeat its event. Each repetition has the same key.
+    pub idempotency_key: Option<&'a str>,
 }
 
 /// For a message's integration, and for notifications.
@@ -248,6 +250,7 @@ impl<'a> MessageEvent<'a> {
     fn context(&self) -> RequestContext<'a> {
         let MessageEvent { info, request, route_key, message_id, .. } = *self;
         RequestContext::new(info, request, &Occasion::Message { route_key, id: message_id })
+            .with_key(self.hub.idempotency_key)
             .with_origin(self.origin.filter(|_| self.shows_origin))
     }
 }

@@ -1,9 +1,14 @@
 //! The claims of a token, and their validation.
 
-use posthorn_types::connection_info::Authorized;
-use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+use posthorn_types::connection_info::{Authorized, GROUPS, ROLES, TAGS};
+use posthorn_types::json::{Kind, Value};
+use posthorn_types::message::names::is_group;
+use posthorn_types::message::tags::Tags;
 
 use crate::jwt::TokenError;
+use crate::jwt::members::{self, Members, seconds, string, strings, text, values};
 
 /// The claims of a token with a valid signature.
 #[derive(Debug, Clone, PartialEq)]
@@ -17,19 +22,27 @@ pub struct Claims {
     expires_at_s: Option<u64>,
     not_before_s: Option<u64>,
     issued_at_s: Option<u64>,
-    members: Map<String, Value>,
+    members: Members,
 }
 
 /// The requirements for a token.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rules {
+    /// Empty for none.
     pub issuer: Box<str>,
-    /// The token must be for one of these audiences. If there are none, all tokens are rejected.
+    /// The token must be for one of these audiences.
     pub audiences: Vec<Box<str>>,
     /// The token must have one of these scopes. If there are none, any token is accepted.
     pub scopes: Vec<Box<str>>,
     /// Maximum difference between the clocks of issuer and verifier.
     pub leeway_s: u64,
+    /// Whether a token may lack `iss`, or `aud`. One that has the claim must match.
+    pub is_issuer_optional: bool,
+    pub is_audience_optional: bool,
+    /// The path of the claim that names the user instead of `sub`.
+    pub user_claim: Option<String>,
+    /// Claims that must have these values.
+    pub required_claims: BTreeMap<String, String>,
 }
 
 /// `Scope` causes a 403, all others a 401.
@@ -39,6 +52,12 @@ pub enum ClaimsError {
     Issuer,
     #[error("the token is for another audience")]
     Audience,
+    #[error("the token has no claim `{0}`: if its issuer sets none, name it in `optional_claims`")]
+    Missing(&'static str),
+    #[error("the token has no user in the claim that `user_claim` names")]
+    NoUser,
+    #[error("the token does not match `required_claims`")]
+    Required,
     #[error("the token has no expiry time")]
     NoExpiry,
     #[error("the token has expired")]
@@ -52,31 +71,63 @@ pub enum ClaimsError {
 }
 
 impl Claims {
-    pub(super) fn parse(members: Map<String, Value>) -> Result<Claims, TokenError> {
-        let audiences = match members.get("aud") {
-            Some(audience) => texts(audience).ok_or(TokenError::Claim("aud"))?,
-            None => text(&members, "client_id")?.into_iter().collect(),
+    pub(super) fn parse(members: Members) -> Result<Claims, TokenError> {
+        let audiences = match members.typed("aud", strings)? {
+            Some(audiences) => audiences,
+            None => members.typed("client_id", members::name)?.into_iter().collect(),
         };
+        // Words separated by spaces (RFC 8693 section 4.2), or a list.
+        let scopes = [members.typed("scope", strings)?, members.typed("scp", strings)?];
+        let scopes = scopes.iter().flatten().flatten().flat_map(|text| text.split(' '));
         Ok(Claims {
-            issuer: text(&members, "iss")?,
-            subject: text(&members, "sub")?,
+            issuer: members.typed("iss", string)?,
+            subject: members.typed("sub", members::name)?,
             audiences,
-            scopes: scopes(&members)?,
-            expires_at_s: seconds(&members, "exp")?,
-            not_before_s: seconds(&members, "nbf")?,
-            issued_at_s: seconds(&members, "iat")?,
+            scopes: scopes.filter(|word| !word.is_empty()).map(str::to_owned).collect(),
+            expires_at_s: members.typed("exp", seconds)?,
+            not_before_s: members.typed("nbf", seconds)?,
+            issued_at_s: members.typed("iat", seconds)?,
             members,
         })
     }
 
+    /// Checks the claims, and takes the user from where the rules say.
+    pub fn accept(mut self, rules: &Rules, now_s: u64) -> Result<Claims, ClaimsError> {
+        self.check(rules, now_s)?;
+        if let Some(path) = &rules.user_claim {
+            let user =
+                self.members.at(path).and_then(members::name).filter(|user| !user.is_empty());
+            self.subject = Some(user.ok_or(ClaimsError::NoUser)?);
+        }
+        Ok(self)
+    }
+
     /// `now_s` is in seconds since 1970.
     pub fn check(&self, rules: &Rules, now_s: u64) -> Result<(), ClaimsError> {
-        let Rules { issuer, audiences, scopes, leeway_s } = rules;
-        if self.issuer.as_deref() != Some(&**issuer) {
-            return Err(ClaimsError::Issuer);
+        let Rules { issuer, audiences, scopes, leeway_s, .. } = rules;
+        match self.issuer.as_deref() {
+            None if !rules.is_issuer_optional => return Err(ClaimsError::Missing("iss")),
+            Some(own) if *own != **issuer => return Err(ClaimsError::Issuer),
+            _ => (),
         }
-        if !share_one(&self.audiences, audiences) {
+        // `client_id` stands in for `aud` only if an audience is wanted.
+        let has_audience = !self.audiences.is_empty() && !audiences.is_empty()
+            || self.members.get("aud").is_some();
+        if !has_audience && !rules.is_audience_optional {
+            return Err(ClaimsError::Missing("aud"));
+        }
+        if has_audience && !share_one(&self.audiences, audiences) {
             return Err(ClaimsError::Audience);
+        }
+        let is_literally = |name: &str, wanted: &str| {
+            self.members.get(name).is_some_and(|own| own.raw() == wanted)
+        };
+        if !rules
+            .required_claims
+            .iter()
+            .all(|(name, wanted)| self.says(name, wanted) || is_literally(name, wanted))
+        {
+            return Err(ClaimsError::Required);
         }
         self.check_times(*leeway_s, now_s)?;
         let is_in_scope = scopes.is_empty() || share_one(&self.scopes, scopes);
@@ -107,19 +158,23 @@ impl Claims {
         self.subject.as_deref()
     }
 
-    /// A claim that is one string or a list of strings. Empty if it is missing.
+    /// A claim that is one name or a list of names. Empty if it is missing.
     pub fn texts(&self, name: &'static str) -> Result<Vec<String>, TokenError> {
-        let value = self.members.get(name).filter(|value| !value.is_null());
-        value.map_or(Ok(Vec::new()), |value| texts(value).ok_or(TokenError::Claim(name)))
+        let value = self.members.get(name).filter(|value| value.kind() != Kind::Null);
+        value
+            .into_iter()
+            .flat_map(values)
+            .map(|one| members::name(one).ok_or(TokenError::Claim(name)))
+            .collect()
     }
 
     /// Whether a claim is this text, or a list that contains it.
     pub fn says(&self, name: &str, wanted: &str) -> bool {
-        match self.members.get(name) {
-            Some(Value::String(text)) => text == wanted,
-            Some(Value::Array(values)) => values.iter().any(|value| value == wanted),
-            _ => false,
-        }
+        self.members
+            .get(name)
+            .into_iter()
+            .flat_map(values)
+            .any(|one| one.as_name().is_some_and(|text| text == wanted))
     }
 
     /// `exp`, after which the connection is no longer authorized.
@@ -127,98 +182,101 @@ impl Claims {
         self.expires_at_s
     }
 
-    /// The strings of a claim. Dots lead into objects, as in `realm_access.roles`, unless a claim has the whole name.
-    pub fn strings_at(&self, name: &str) -> impl Iterator<Item = &str> {
-        let mut steps = name.split('.');
-        let first = steps.next().and_then(|first| self.members.get(first));
-        let found = self
-            .members
-            .get(name)
-            .or_else(|| steps.try_fold(first?, |value, step| value.get(step)));
-        found.into_iter().flat_map(values_of).filter_map(Value::as_str)
+    /// The names in the claim with this path. `None` stands for a value that is no name.
+    pub fn names_at(&self, path: &str) -> Vec<Option<String>> {
+        let Some(value) = self.members.at(path) else { return Vec::new() };
+        if value.kind() != Kind::Object {
+            return values(value).map(members::name).collect();
+        }
+        // `{"admins": false}` must not make an admin.
+        let granted = value.members().filter(|(_, own)| {
+            let text: String = own.raw().split_whitespace().collect();
+            !matches!(text.trim_matches('"'), "false" | "null" | "0" | "" | "[]" | "{}")
+        });
+        let name = |key: String| (!key.contains(char::REPLACEMENT_CHARACTER)).then_some(key);
+        granted.map(|(key, _)| name(key.decode().into_owned())).collect()
+    }
+
+    /// The groups of `groups_claim`, and those of [`GROUPS`] that the context cannot carry.
+    pub fn groups(&self, groups_claim: Option<&str>) -> Vec<String> {
+        let listed = self.members.get(GROUPS).filter(|value| members::name(*value).is_none());
+        let paths = groups_claim.into_iter().chain(listed.map(|_| GROUPS));
+        paths.flat_map(|path| self.names_at(path)).flatten().filter(|name| is_group(name)).collect()
+    }
+
+    /// [`TAGS`] in the form of [`Tags::parse`]. `None` if it has no such form.
+    pub fn tags(&self) -> Option<String> {
+        let value = self.members.get(TAGS)?;
+        let pairs: Option<Vec<_>> = match value.kind() {
+            Kind::Array => strings(value),
+            Kind::Object => value
+                .members()
+                .map(|(name, own)| Some(format!("{}={}", name.decode(), members::name(own)?)))
+                .collect(),
+            _ => return string(value),
+        };
+        pairs
+            .filter(|pairs| !pairs.iter().any(|pair| pair.contains(',')))
+            .map(|pairs| pairs.join(","))
+    }
+
+    /// Describes a claim that nodes interpret, and of which some part has no effect.
+    pub fn fault(&self, groups_claim: Option<&str>) -> Option<String> {
+        let is_usable = |path: &str, name: &str| {
+            name.is_empty() || is_group(name) || Some(path) != groups_claim && name.contains(',')
+        };
+        let is_unusable = |path: &&str| {
+            !self
+                .names_at(path)
+                .iter()
+                .all(|name| name.as_ref().is_some_and(|name| is_usable(path, name)))
+        };
+        let has_bad_tags = self.members.at(TAGS).is_some()
+            && self.tags().is_none_or(|tags| Tags::parse(&tags).is_err());
+        let has_bad_roles = self.members.at(ROLES).is_some_and(|roles| strings(roles).is_none());
+        let path = groups_claim.into_iter().chain([GROUPS]).find(is_unusable);
+        let path = path.or(has_bad_tags.then_some(TAGS)).or(has_bad_roles.then_some(ROLES))?;
+        Some(format!(
+            "the client was accepted, but the claim `{path}` has a value that cannot be used"
+        ))
     }
 
     /// The name and the text of each claim. A list gives one pair for each of its values.
     pub fn pairs(&self) -> Vec<(String, String)> {
-        let mut pairs = Vec::new();
-        for (name, value) in &self.members {
-            pairs
-                .extend(values_of(value).iter().filter_map(text_of).map(|one| (name.clone(), one)));
-        }
-        pairs
+        let all =
+            self.members.iter().flat_map(|(name, value)| values(value).map(move |one| (name, one)));
+        let read = |name, one| if name == ROLES { string(one) } else { text(one) };
+        all.filter_map(|(name, one)| Some((name.to_owned(), read(name, one)?))).collect()
     }
 
     /// The same information as from an authorizer: the subject, and the claims. Lists and objects are JSON text, unless the
     /// node itself interprets the claim.
     pub fn authorized(&self) -> Authorized {
-        let context = self.members.iter().filter_map(|(name, value)| {
-            let is_own = name.starts_with("posthorn") || name == "webpubsub.group";
-            let text =
-                text_of(value).filter(|_| !(is_own && (value.is_array() || value.is_object())))?;
-            Some((name.as_str().into(), text.into()))
-        });
-        Authorized {
-            principal_id: self.subject.as_deref().unwrap_or_default().into(),
-            context: context.collect(),
-        }
+        self.authorized_with(|_| true)
     }
-}
 
-fn values_of(value: &Value) -> &[Value] {
-    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
-}
-
-fn text_of(value: &Value) -> Option<String> {
-    match value {
-        Value::Null => None,
-        Value::String(text) => Some(text.clone()),
-        other => Some(other.to_string()),
+    /// The same with only some claims.
+    pub fn authorized_with(&self, is_kept: impl Fn(&str) -> bool) -> Authorized {
+        let entry = |(name, value): (&str, Value<'_>)| {
+            let is_own = name.starts_with("posthorn") || name == "webpubsub.group";
+            let text = match (name, value.kind()) {
+                (TAGS, _) => self.tags(),
+                (GROUPS, _) => members::name(value),
+                (_, Kind::Array | Kind::Object) if is_own => None,
+                _ => text(value),
+            };
+            Some((
+                (name.into(), text?.into()),
+                if name == TAGS || value.kind() == Kind::String { 's' } else { 'j' },
+            ))
+        };
+        let (context, types): (_, String) =
+            self.members.iter().filter(|(name, _)| is_kept(name)).filter_map(entry).unzip();
+        let principal_id = self.subject.as_deref().unwrap_or_default().into();
+        Authorized { principal_id, context, claim_types: Some(types.into()) }
     }
 }
 
 fn share_one(own: &[String], wanted: &[Box<str>]) -> bool {
     own.iter().any(|one| wanted.iter().any(|other| **other == **one))
-}
-
-fn text(members: &Map<String, Value>, name: &'static str) -> Result<Option<String>, TokenError> {
-    match members.get(name) {
-        None => Ok(None),
-        Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(_) => Err(TokenError::Claim(name)),
-    }
-}
-
-/// One string or a list of strings.
-fn texts(value: &Value) -> Option<Vec<String>> {
-    match value {
-        Value::String(text) => Some(vec![text.clone()]),
-        Value::Array(values) => {
-            values.iter().map(|value| value.as_str().map(str::to_owned)).collect()
-        }
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => None,
-    }
-}
-
-/// Words separated by spaces (RFC 8693 section 4.2), or a list.
-fn scopes(members: &Map<String, Value>) -> Result<Vec<String>, TokenError> {
-    let mut scopes = Vec::new();
-    for name in ["scope", "scp"] {
-        let Some(value) = members.get(name) else { continue };
-        let texts = texts(value).ok_or(TokenError::Claim(name))?;
-        let words = texts.iter().flat_map(|text| text.split(' ')).filter(|word| !word.is_empty());
-        scopes.extend(words.map(str::to_owned));
-    }
-    Ok(scopes)
-}
-
-/// Seconds since 1970. Fractions are dropped.
-fn seconds(members: &Map<String, Value>, name: &'static str) -> Result<Option<u64>, TokenError> {
-    // Up to this number, a double represents every integer exactly.
-    const SECONDS_MAX: f64 = 9_007_199_254_740_992.0;
-    let Some(value) = members.get(name) else { return Ok(None) };
-    let seconds = value.as_u64().or_else(|| {
-        let seconds = value.as_f64().filter(|seconds| (0.0..=SECONDS_MAX).contains(seconds));
-        seconds.map(|seconds| seconds as u64)
-    });
-    seconds.map(Some).ok_or(TokenError::Claim(name))
 }

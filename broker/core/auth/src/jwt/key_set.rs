@@ -1,25 +1,33 @@
-//! The public keys of an issuer (a JWK Set, RFC 7517).
+//! The keys of an issuer: a JWK Set (RFC 7517), public keys in PEM, or a shared secret.
 //!
 //! Unsupported keys are skipped, as section 5 requires: an issuer may have keys for other purposes.
 
+use std::fmt;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
 use ring::signature::{
     self, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
 };
 use serde::Deserialize;
 
+use crate::jwt::public_keys::PublicKey;
 use crate::jwt::{Algorithm, TokenError};
 
 /// Longer key sets are rejected before they are parsed.
 pub const KEY_SET_BYTES_MAX: usize = 256 * 1024;
 /// Key sets with more keys are rejected.
 pub const KEYS_MAX: usize = 100;
+/// RFC 7518 section 3.2, for HS256.
+const SECRET_BYTES_MIN: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeySet {
     keys: Vec<Key>,
     skipped: usize,
+    /// Their format has no key IDs, so that of a token says nothing.
+    ignores_ids: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -28,8 +36,14 @@ pub enum KeySetError {
     TooLong,
     #[error("the key set has more than {KEYS_MAX} keys")]
     TooMany,
-    #[error("not a JSON Web Key Set")]
+    #[error("not a JSON Web Key Set: it has no list `keys`")]
     NotAKeySet,
+    #[error("not a public key or a certificate in PEM, for RSA, P-256, P-384 or Ed25519")]
+    NotPem,
+    #[error("a secret must have at least {SECRET_BYTES_MIN} bytes")]
+    ShortSecret,
+    #[error("this is the key of a key pair, and no secret: use public_key_file or jwks_file")]
+    NotASecret,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,17 +54,10 @@ pub(super) struct Key {
     material: Material,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 enum Material {
-    /// Big-endian, without leading zeros.
-    Rsa {
-        modulus: Vec<u8>,
-        exponent: Vec<u8>,
-    },
-    /// Uncompressed points.
-    P256(Vec<u8>),
-    P384(Vec<u8>),
-    Ed25519(Vec<u8>),
+    Public(PublicKey),
+    Secret(Vec<u8>),
 }
 
 #[derive(Deserialize)]
@@ -87,7 +94,39 @@ impl KeySet {
         let understood = raw.into_iter().filter_map(|raw| serde_json::from_value(raw).ok());
         let keys: Vec<_> = understood.filter_map(Key::parse).collect();
         let skipped = count - keys.len();
-        Ok(KeySet { keys, skipped })
+        Ok(KeySet { keys, skipped, ignores_ids: false })
+    }
+
+    /// The text may have several keys.
+    pub fn of_pem(text: &[u8]) -> Result<KeySet, KeySetError> {
+        let blocks = pem::parse_many(text).map_err(|_| KeySetError::NotPem)?;
+        let keys: Option<Vec<_>> =
+            blocks.iter().map(|block| PublicKey::of_der(block.contents())).collect();
+        let keys = keys.filter(|keys| !keys.is_empty()).ok_or(KeySetError::NotPem)?;
+        Ok(KeySet::unnamed(keys.into_iter().map(Material::Public)))
+    }
+
+    /// Rejects the usual forms of public keys, because anyone could sign with these.
+    pub fn of_secret(secret: &[u8]) -> Result<KeySet, KeySetError> {
+        let secret = secret.trim_ascii();
+        let text = String::from_utf8_lossy(secret);
+        let decoded = decode(&text.split_whitespace().collect::<String>()).unwrap_or_default();
+        let marks = ["-----BEGIN", r#""kty""#, "ssh-rsa ", "ssh-ed25519 ", "ecdsa-sha2-"];
+        if marks.iter().any(|mark| text.contains(mark))
+            || decoded.starts_with(b"-----BEGIN")
+            || PublicKey::of_der(&decoded).is_some()
+        {
+            return Err(KeySetError::NotASecret);
+        }
+        if secret.len() < SECRET_BYTES_MIN {
+            return Err(KeySetError::ShortSecret);
+        }
+        Ok(KeySet::unnamed([Material::Secret(secret.to_vec())]))
+    }
+
+    fn unnamed(keys: impl IntoIterator<Item = Material>) -> KeySet {
+        let keys = keys.into_iter().map(|material| Key { id: None, algorithm: None, material });
+        KeySet { keys: keys.collect(), skipped: 0, ignores_ids: true }
     }
 
     /// The number of usable keys and of skipped ones, for the log.
@@ -95,21 +134,29 @@ impl KeySet {
         (self.keys.len(), self.skipped)
     }
 
-    /// Finds the key of a token. Without a key ID, exactly one key must match.
-    pub(super) fn find(&self, id: Option<&str>, algorithm: Algorithm) -> Result<&Key, TokenError> {
-        let mut fitting = self.keys.iter().filter(|key| key.fits(algorithm));
-        let Some(id) = id else {
-            return match (fitting.next(), fitting.next()) {
-                (Some(key), None) => Ok(key),
-                (Some(_) | None, _) => Err(TokenError::UnknownKey),
-            };
-        };
-        let has_id = |key: &&Key| key.id.as_deref() == Some(id);
-        match fitting.find(has_id) {
-            Some(key) => Ok(key),
-            None if self.keys.iter().any(|key| has_id(&key)) => Err(TokenError::KeyMismatch),
-            None => Err(TokenError::UnknownKey),
+    /// The keys that may have signed a token.
+    pub(super) fn find(
+        &self,
+        id: Option<&str>,
+        algorithm: Algorithm,
+    ) -> Result<Vec<&Key>, TokenError> {
+        let is_named = |key: &&Key| self.ignores_ids || id.is_none() || key.id.as_deref() == id;
+        let (fitting, others): (Vec<_>, _) =
+            self.keys.iter().filter(is_named).partition(|key| key.fits(algorithm));
+        match algorithm {
+            _ if !fitting.is_empty() => Ok(fitting),
+            Algorithm::Hs(_) => Err(TokenError::Algorithm),
+            _ if self.ignores_ids || id.is_some() && !others.is_empty() => {
+                Err(TokenError::KeyMismatch)
+            }
+            _ => Err(TokenError::UnknownKey),
         }
+    }
+}
+
+impl fmt::Debug for Material {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Material").finish_non_exhaustive()
     }
 }
 
@@ -128,13 +175,13 @@ impl Key {
             None => None,
         };
         let material = match (&*kty, crv.as_deref()) {
-            ("RSA", _) => Material::Rsa { modulus: magnitude(&n?)?, exponent: magnitude(&e?)? },
-            ("EC", Some("P-256")) => Material::P256(point(&x?, &y?, 32)?),
-            ("EC", Some("P-384")) => Material::P384(point(&x?, &y?, 48)?),
-            ("OKP", Some("Ed25519")) => Material::Ed25519(bytes(&x?, 32)?),
+            ("RSA", _) => PublicKey::Rsa { modulus: magnitude(&n?)?, exponent: magnitude(&e?)? },
+            ("EC", Some("P-256")) => PublicKey::P256(point(&x?, &y?, 32)?),
+            ("EC", Some("P-384")) => PublicKey::P384(point(&x?, &y?, 48)?),
+            ("OKP", Some("Ed25519")) => PublicKey::Ed25519(bytes(&x?, 32)?),
             _ => return None,
         };
-        let key = Key { id: kid, algorithm: None, material };
+        let key = Key { id: kid, algorithm: None, material: Material::Public(material) };
         let is_whole = algorithm.is_none_or(|algorithm| key.fits(algorithm));
         is_whole.then_some(Key { algorithm, ..key })
     }
@@ -146,10 +193,11 @@ impl Key {
             | Algorithm::Rs512
             | Algorithm::Ps256
             | Algorithm::Ps384
-            | Algorithm::Ps512 => matches!(self.material, Material::Rsa { .. }),
-            Algorithm::Es256 => matches!(self.material, Material::P256(_)),
-            Algorithm::Es384 => matches!(self.material, Material::P384(_)),
-            Algorithm::EdDsa => matches!(self.material, Material::Ed25519(_)),
+            | Algorithm::Ps512 => matches!(self.material, Material::Public(PublicKey::Rsa { .. })),
+            Algorithm::Es256 => matches!(self.material, Material::Public(PublicKey::P256(_))),
+            Algorithm::Es384 => matches!(self.material, Material::Public(PublicKey::P384(_))),
+            Algorithm::Hs(_) => matches!(self.material, Material::Secret(_)),
+            Algorithm::EdDsa => matches!(self.material, Material::Public(PublicKey::Ed25519(_))),
         };
         is_kind && self.algorithm.is_none_or(|own| own == algorithm)
     }
@@ -164,19 +212,26 @@ impl Key {
         if !self.fits(algorithm) {
             return false;
         }
-        let verified = match (&self.material, algorithm) {
-            (Material::Rsa { modulus, exponent }, algorithm) => {
+        let public = match (&self.material, algorithm) {
+            (Material::Public(public), _) => public,
+            (Material::Secret(secret), Algorithm::Hs(hash)) => {
+                return hmac::verify(&hmac::Key::new(hash, secret), message, signature).is_ok();
+            }
+            (Material::Secret(_), _) => return false,
+        };
+        let verified = match (public, algorithm) {
+            (PublicKey::Rsa { modulus, exponent }, algorithm) => {
                 let Some(parameters) = rsa_parameters(algorithm) else { return false };
                 let key = RsaPublicKeyComponents { n: modulus, e: exponent };
                 return key.verify(parameters, message, signature).is_ok();
             }
-            (Material::P256(point), _) => {
+            (PublicKey::P256(point), _) => {
                 elliptic(&signature::ECDSA_P256_SHA256_FIXED, point).verify(message, signature)
             }
-            (Material::P384(point), _) => {
+            (PublicKey::P384(point), _) => {
                 elliptic(&signature::ECDSA_P384_SHA384_FIXED, point).verify(message, signature)
             }
-            (Material::Ed25519(point), _) => {
+            (PublicKey::Ed25519(point), _) => {
                 elliptic(&signature::ED25519, point).verify(message, signature)
             }
         };
@@ -199,7 +254,7 @@ fn rsa_parameters(algorithm: Algorithm) -> Option<&'static RsaParameters> {
         Algorithm::Ps256 => Some(&signature::RSA_PSS_2048_8192_SHA256),
         Algorithm::Ps384 => Some(&signature::RSA_PSS_2048_8192_SHA384),
         Algorithm::Ps512 => Some(&signature::RSA_PSS_2048_8192_SHA512),
-        Algorithm::Es256 | Algorithm::Es384 | Algorithm::EdDsa => None,
+        Algorithm::Es256 | Algorithm::Es384 | Algorithm::EdDsa | Algorithm::Hs(_) => None,
     }
 }
 

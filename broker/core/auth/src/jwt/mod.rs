@@ -2,13 +2,15 @@
 //!
 //! Invariants:
 //!
-//! * [`verify`] accepts only public-key algorithms, and the algorithm must match the key. [`verify_hs256`] accepts only
-//!   HS256. So `none` is rejected, and a public key is never used as an HMAC secret.
+//! * The algorithm must match the key. So `none` is rejected, and a public key is never used as an HMAC secret.
+//! * Only [`KeySet::of_secret`] makes a key for HMAC.
 //! * No content of a token is trusted before its signature is verified.
 
 mod claims;
 pub mod key_cache;
 mod key_set;
+mod members;
+mod public_keys;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -17,10 +19,12 @@ pub use key_set::{KEY_SET_BYTES_MAX, KEYS_MAX, KeySet, KeySetError};
 use ring::hmac;
 use serde::Deserialize;
 
+use crate::token_source::TokenSource;
+
 /// Longer tokens are rejected before they are parsed.
 pub const TOKEN_BYTES_MAX: usize = 64 * 1024;
 
-/// The accepted public-key algorithms of RFC 7518 section 3.1 and RFC 8037 section 3.1.
+/// The accepted algorithms of RFC 7518 section 3.1 and RFC 8037 section 3.1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Algorithm {
     Rs256,
@@ -32,6 +36,7 @@ pub enum Algorithm {
     Es256,
     Es384,
     EdDsa,
+    Hs(hmac::Algorithm),
 }
 
 /// All of these cause a 401.
@@ -78,8 +83,8 @@ struct Parts<'t> {
 pub fn verify(token: &str, keys: &KeySet) -> Result<Claims, TokenError> {
     let parts = Parts::parse(token)?;
     let algorithm = Algorithm::named(&parts.header.alg).ok_or(TokenError::Algorithm)?;
-    let key = keys.find(parts.header.kid.as_deref(), algorithm)?;
-    if !key.has_signed(algorithm, parts.signed, &parts.signature) {
+    let fitting = keys.find(parts.header.kid.as_deref(), algorithm)?;
+    if !fitting.iter().any(|key| key.has_signed(algorithm, parts.signed, &parts.signature)) {
         return Err(TokenError::Signature);
     }
     parts.claims()
@@ -97,6 +102,11 @@ pub fn verify_hs256<'k>(
     let has_signed = |key: &hmac::Key| hmac::verify(key, parts.signed, &parts.signature).is_ok();
     let index = keys.into_iter().position(has_signed).ok_or(TokenError::Signature)?;
     Ok((index, parts.claims()?))
+}
+
+/// Without a key ID, a wrong signature may also mean that the issuer has a new key.
+pub fn names_key(token: &str) -> bool {
+    Parts::parse(token).is_ok_and(|parts| parts.header.kid.is_some())
 }
 
 /// The issuer that a token names. It is not verified: use it only to select the keys for
@@ -120,6 +130,7 @@ impl Parts<'_> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(TokenError::TooLong);
         }
+        let token = TokenSource::token_in(token).ok_or(TokenError::Malformed)?;
         let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
         let (header, payload) = signed.split_once('.').ok_or(TokenError::Malformed)?;
         let [header, payload, signature] = [decode(header)?, decode(payload)?, decode(signature)?];
@@ -131,8 +142,7 @@ impl Parts<'_> {
     }
 
     fn claims(&self) -> Result<Claims, TokenError> {
-        let members = serde_json::from_slice(&self.payload).map_err(|_| TokenError::Malformed)?;
-        Claims::parse(members)
+        Claims::parse(members::Members::parse(&self.payload).ok_or(TokenError::Malformed)?)
     }
 }
 
@@ -152,6 +162,9 @@ impl Algorithm {
             "ES256" => Algorithm::Es256,
             "ES384" => Algorithm::Es384,
             "EdDSA" => Algorithm::EdDsa,
+            "HS256" => Algorithm::Hs(hmac::HMAC_SHA256),
+            "HS384" => Algorithm::Hs(hmac::HMAC_SHA384),
+            "HS512" => Algorithm::Hs(hmac::HMAC_SHA512),
             _ => return None,
         })
     }

@@ -133,7 +133,7 @@ fn without_a_key_id_exactly_one_key_must_match() {
     let header = json!({ "alg": "EdDSA" });
     let token = issuer.sign(&header, &claims());
     assert!(verify(&token, &issuer.keys(&["a"])).is_ok());
-    assert_eq!(verify(&token, &issuer.keys(&["a", "b"])), Err(TokenError::UnknownKey));
+    assert!(verify(&token, &issuer.keys(&["a", "b"])).is_ok());
     assert_eq!(verify(&token, &KeySet::default()), Err(TokenError::UnknownKey));
 }
 
@@ -143,11 +143,11 @@ fn claims_are_checked_against_the_rules() {
     let now = ISSUED_AT_S;
     for (name, value, outcome) in [
         ("iss", json!("https://other.example"), Err(Issuer)),
-        ("iss", Value::Null, Err(Issuer)),
+        ("iss", Value::Null, Err(Missing("iss"))),
         ("aud", json!(["other", "chat"]), Ok(())),
         ("aud", json!("other"), Err(Audience)),
         ("aud", json!([]), Err(Audience)),
-        ("aud", Value::Null, Err(Audience)),
+        ("aud", Value::Null, Err(Missing("aud"))),
         ("exp", Value::Null, Err(NoExpiry)),
         ("exp", json!(now - 59), Ok(())),
         ("exp", json!(now - 60), Err(Expired)),
@@ -328,6 +328,7 @@ fn rules() -> Rules {
         audiences: vec!["chat".into()],
         scopes: Vec::new(),
         leeway_s: 60,
+        ..Rules::default()
     }
 }
 

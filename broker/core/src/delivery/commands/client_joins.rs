@@ -1,4 +1,4 @@
-//! Joins a connection to a group at its client's own request.
+//! Joins and leaves a group at the client's own request.
 //!
 //! A consent is checked under the lock that adds the member. So a removal either cancels the join, or finds the member.
 
@@ -8,11 +8,12 @@ use std::sync::Arc;
 use posthorn_session::consents::JoinId;
 use posthorn_session::profile::Profile;
 use posthorn_types::message::history::Replay;
-use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::outcome::{Answered, DeliverError, Outcome};
+use posthorn_types::message::permissions::Permission;
 use posthorn_types::message::presence_role::PresenceRole;
 use posthorn_types::message::topic::Audience;
 
-use crate::delivery::commands::Commands;
+use crate::delivery::commands::{Commands, cancel_joins};
 use crate::delivery::host::{Host, Then};
 use crate::delivery::local::handle::Handle;
 
@@ -67,14 +68,17 @@ impl ClientJoin {
                 is_cancelled.set(true);
                 return Err(DeliverError::Gone);
             }
-            profile.join(&audience)?;
-            if !replay.is_empty() && profile.follows().is_some() {
-                profile.follows_mut().forget_requested(id);
+            let kept_role = profile.presence_role(&group);
+            match consent.is_some() || profile.is_extended() {
+                true => {
+                    profile
+                        .join_itself(group, consent.map_or(kept_role, |consent| consent.role))?;
+                }
+                false => profile.join(&audience)?,
             }
-            if let Some(consent) = consent
-                && let Some(client) = profile.client_mut()
-            {
-                client.consents.give(group, consent.role);
+            // A client with extensions names its position in each join that has one.
+            if (!replay.is_empty() || profile.is_extended()) && profile.follows().is_some() {
+                profile.follows_mut().forget_requested(id);
             }
             Ok(())
         };
@@ -85,4 +89,35 @@ impl ClientJoin {
         let then = move |outcome: Outcome| then(outcome.map_err(JoinError::Failed));
         commands.complete_joins(handle, joins, move |joined| *joined == audience, then);
     }
+}
+
+/// Undoes the client's own join. Continues with false if its credentials or a backend keep it in the group. With a role and
+/// without extensions, it leaves even then.
+pub fn leave<H: Host>(
+    commands: &Commands<H>,
+    handle: &Arc<Handle<H>>,
+    group: &Arc<str>,
+    then: impl Then<Result<bool, DeliverError>>,
+) {
+    if handle.is_over() {
+        return then(Err(DeliverError::Gone));
+    }
+    handle.with(|session, _| cancel_joins(&mut session.profile, |asked| *asked == **group));
+    let (members, audience, mut stays) =
+        (&commands.local.members, Audience::Group(group.clone()), false);
+    members.leave_unless(handle, audience.clone(), |profile| {
+        stays = profile.is_assigned(group)
+            && (profile.is_extended() || !profile.may(Permission::JoinLeaveGroup, group));
+        stays
+    });
+    if stays {
+        // The role from the consent ends, which watchers must see.
+        let _ = members.join_with(handle, handle.topic(audience), &Replay::default(), |profile| {
+            let is_assigned = profile.is_assigned(group);
+            let client = profile.client_mut().filter(|_| is_assigned);
+            client.map(|client| client.consents.withdraw(group)).ok_or(DeliverError::Gone)
+        });
+    }
+    let then = Box::new(move |confirmed: Answered| then(confirmed.map(|_| !stays)));
+    handle.with(|session, out| session.confirm(then, out));
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use posthorn_session::Session;
 use posthorn_session::outgoing::Outgoing;
 use posthorn_session::profile::Profile;
-use posthorn_types::connection::CloseCause;
+use posthorn_types::connection::{CloseCause, CloseFrame};
 use posthorn_types::message::command::{Change, Command, PermissionCommand};
 use posthorn_types::message::history::Replay;
 use posthorn_types::message::outcome::{Answered, CommandResult, DeliverError, Outcome};
@@ -18,6 +18,8 @@ use posthorn_types::message::permissions::{Permission, PermissionAction, TooMany
 use posthorn_types::message::topic::Audience;
 
 use crate::delivery::commands::joining::{Joining, NewConnection};
+use crate::delivery::finished::calls::FinishedCalls;
+use crate::delivery::finished::closes::FinalCloses;
 use crate::delivery::history::readers::Readers;
 use crate::delivery::host::{Host, Responder, Then};
 use crate::delivery::interest::Interest;
@@ -35,6 +37,8 @@ pub struct Commands<H: Host> {
     local: Arc<Local<H>>,
     interest: Arc<Interest<H>>,
     readers: Arc<Readers<H>>,
+    finished: Arc<FinishedCalls<H>>,
+    closes: Arc<FinalCloses<H>>,
 }
 
 impl<H: Host> Commands<H> {
@@ -43,12 +47,16 @@ impl<H: Host> Commands<H> {
         local: &Arc<Local<H>>,
         interest: &Arc<Interest<H>>,
         readers: &Arc<Readers<H>>,
+        finished: &Arc<FinishedCalls<H>>,
+        closes: &Arc<FinalCloses<H>>,
     ) -> Arc<Self> {
         Arc::new(Commands {
             host: host.clone(),
             local: local.clone(),
             interest: interest.clone(),
             readers: readers.clone(),
+            finished: finished.clone(),
+            closes: closes.clone(),
         })
     }
 
@@ -89,12 +97,20 @@ impl<H: Host> Commands<H> {
                 let (info, details) = (Arc::new(handle.info.clone()), Box::new(handle.details()));
                 responder(Ok(CommandResult::Found { info, details }));
             }
+            Command::Keyed(key, _)
+                if self.finished.has(&handle.info.endpoint.api_id, Some(*key)) =>
+            {
+                responder(Ok(CommandResult::Done));
+            }
             Command::Change(Change::AddToGroups(..))
+            | Command::Keyed(_, Change::AddToGroups(..))
                 if handle.read(|session| session.calls.in_flight()) >= CALLS_MAX =>
             {
                 responder(Err(DeliverError::BUSY));
             }
-            Command::Change(change) => self.change(handle, change, responder),
+            Command::Change(change) | Command::Keyed(_, change) => {
+                self.change(handle, change, responder);
+            }
         }
     }
 
@@ -135,12 +151,33 @@ impl<H: Host> Commands<H> {
             Change::Close(frame) => {
                 let is_closed = handle.close(CloseCause::ByBackend(Arc::new(frame.clone())));
                 let outcome = is_closed.then_some(()).ok_or(DeliverError::Gone);
+                let responder = self.remember_close(handle, frame, responder);
                 // The client may take seconds to answer. If this node fails meanwhile, no other may continue.
                 return handle.with(|session, out| session.when_ended(responder, outcome, out));
             }
         };
         let confirmed = Box::new(|confirmed: Answered| responder(confirmed.and(changed)));
         handle.with(|session, out| session.confirm(confirmed, out));
+    }
+
+    /// The client may be away, or its socket dead.
+    fn remember_close(
+        &self,
+        handle: &Handle<H>,
+        frame: &CloseFrame,
+        responder: Responder,
+    ) -> Responder {
+        let token = handle.read(|session| {
+            session.profile.client().filter(|client| client.is_extended)?.reconnection_token.clone()
+        });
+        let Some(token) = token.filter(|_| frame.is_final()) else { return responder };
+        let (closes, frame) = (self.closes.clone(), frame.clone());
+        Box::new(move |closed: Answered| {
+            if closed.is_ok() {
+                closes.add(&token, frame);
+            }
+            responder(closed);
+        })
     }
 
     fn add_to_groups(

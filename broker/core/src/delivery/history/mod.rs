@@ -219,8 +219,14 @@ impl<H: Host> HistoryClient<H> {
     }
 
     /// Deletes all messages, and lets an ended history continue. Readers that have got them all notice nothing.
-    pub fn delete(self: &Arc<Self>, topic: Topic, deadline: Instant, then: impl Then<Outcome>) {
-        let call = Call { deletes: true, ..Call::default() };
+    pub fn delete(
+        self: &Arc<Self>,
+        topic: Topic,
+        key: Option<u64>,
+        deadline: Instant,
+        then: impl Then<Outcome>,
+    ) {
+        let call = Call { deletes: true, key, ..Call::default() };
         self.clone().call_until(
             topic,
             call,

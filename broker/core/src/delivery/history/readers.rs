@@ -11,6 +11,7 @@ use posthorn_session::Session;
 use posthorn_session::outgoing::{Encodings, Outgoing};
 use posthorn_session::reading::{Due, Next, Page, PageRead};
 use posthorn_types::message::history::Start;
+use posthorn_types::message::notice::Notice;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::sync::Mutex;
@@ -218,7 +219,13 @@ impl<H: Host> Readers<H> {
             let handle = reader.handle.clone();
             let queue = |session: &mut Session<_>, out: &mut _, due: Due<'_>| match due {
                 Due::InPage(index) if page.messages[index].1.contains(&handle.info.connection) => {
-                    Ok(())
+                    let position = page.from.at(page.from.offset + 1 + index as u64);
+                    let notice = session
+                        .profile
+                        .extended_notice(Notice::Skipped { position }, &topic.audience);
+                    notice.map_or(Ok(()), |post| {
+                        session.queue(now, &Outgoing::for_one(&post), out).map(drop)
+                    })
                 }
                 Due::InPage(index) => handle.queue(session, out, now, &outgoing[index], None),
                 Due::Early(post) => {

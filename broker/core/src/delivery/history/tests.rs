@@ -26,7 +26,7 @@ fn an_append_is_repeated_before_the_next_one_is_sent() {
 #[test]
 fn a_deletion_is_repeated_only_if_it_has_not_arrived() {
     let (node, results) = (node(&[OTHER]), Results::new());
-    node.history.delete(group(KEPT), node.host.deadline(), results.push());
+    node.history.delete(group(KEPT), None, node.host.deadline(), results.push());
     for lost in [Lost::NotSent, Lost::Unknown] {
         node.host.reply("rpc", Err(lost));
         node.host.pass_ms(10);

@@ -13,6 +13,7 @@ use posthorn_session::effects::Effects;
 use posthorn_session::outgoing::Outgoing;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::message::command::AudienceRequest;
+use posthorn_types::message::notice::Notice;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached};
 use posthorn_types::sync::Mutex;
 
@@ -67,7 +68,7 @@ impl FanOut {
             let fingerprint = fingerprint(request, outgoing.post);
             let attempt = FirstAttempt { fingerprint, takeovers: takeovers(), rejected: 0 };
             first = local.keys.on_attempt(now, &request.topic.api, key, attempt);
-            if first.is_some_and(|first| first.fingerprint != fingerprint) {
+            if first.is_some_and(|first| first.differs_from(fingerprint)) {
                 then(Err(DeliverError::KeyReused));
                 return None;
             }
@@ -108,6 +109,9 @@ impl FanOut {
                 } else if is_for(request, handle, session) {
                     slice.sum.count_backlog(session);
                     slice.queue(handle, session, out);
+                    if let (Some(filter), Some(id)) = (&request.filter, outgoing.publication) {
+                        session.on_filtered(id, filter);
+                    }
                 }
             });
         }
@@ -213,7 +217,10 @@ impl Slice<'_> {
         let is_left_out = self.request.except.contains(&handle.info.connection);
         self.sum.reached.accepted += u64::from(!is_left_out);
         let published = (&self.request.topic.audience, mark.position);
-        let outgoing = Some(self.outgoing).filter(|_| !is_left_out);
+        let notice = is_left_out.then_some(Notice::Skipped { position: mark.position });
+        let notice = notice.and_then(|notice| session.profile.extended_notice(notice, published.0));
+        let notice = notice.as_ref().map(Outgoing::for_one);
+        let outgoing = if is_left_out { notice.as_ref() } else { Some(self.outgoing) };
         session.on_published(published, outgoing, |session, outgoing| {
             handle.queue(session, out, self.fan_out.arrived_at, outgoing, None)
         })

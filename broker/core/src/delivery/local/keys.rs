@@ -1,4 +1,4 @@
-//! The idempotency keys of a node: the budget for all, and the keys of the messages that it has given to its members.
+//! The idempotency keys of a node: the budget for all, and the keys of its publishes and of finished calls.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -17,7 +17,7 @@ use crate::delivery::host::{Event, Host};
 /// How often connections that get no more messages return their part of the budget.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) struct Keys {
+pub(crate) struct Keys {
     pub(super) budget: KeyBudget,
     /// By API.
     published: Mutex<BTreeMap<Arc<str>, KeyTable<8, FirstAttempt>>>,
@@ -31,6 +31,16 @@ pub(super) struct FirstAttempt {
     /// The connections that this node had taken over by then. It has not seen the later ones.
     pub(super) takeovers: u64,
     pub(super) rejected: u64,
+}
+
+impl FirstAttempt {
+    /// Stands for an attempt that has succeeded, perhaps without this node. No connection gets a later one.
+    const FINISHED: FirstAttempt =
+        FirstAttempt { fingerprint: 0, takeovers: u64::MAX, rejected: 0 };
+
+    pub(super) fn differs_from(self, fingerprint: u64) -> bool {
+        ![fingerprint, FirstAttempt::FINISHED.fingerprint].contains(&self.fingerprint)
+    }
 }
 
 impl Keys {
@@ -55,6 +65,19 @@ impl Keys {
         keys.insert(now, key.to_le_bytes(), attempt);
         keys.charge(&self.budget, api, KeyKind::Publish);
         None
+    }
+
+    pub(crate) fn on_finished(&self, now: Instant, api: &Arc<str>, key: u64) {
+        if self.on_attempt(now, api, key, FirstAttempt::FINISHED).is_some() {
+            self.with(now, api, key, |first| first.takeovers = FirstAttempt::FINISHED.takeovers);
+        }
+    }
+
+    pub(crate) fn has(&self, now: Instant, api: &str, key: u64) -> bool {
+        self.published
+            .lock()
+            .get(api)
+            .is_some_and(|keys| keys.get(now, &key.to_le_bytes()).is_some())
     }
 
     pub(super) fn with(

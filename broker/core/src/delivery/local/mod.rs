@@ -64,7 +64,7 @@ pub struct Local<H: Host> {
     /// For work that also changes standbys, and so waits for the disks.
     pub(crate) repairing: Arc<Slices<H>>,
     recovery_timeout: Duration,
-    keys: Keys,
+    pub(crate) keys: Keys,
     passed_on: AtomicU64,
 }
 

@@ -9,11 +9,13 @@ use std::sync::Arc;
 use posthorn_cluster::directory::TopicChange;
 use posthorn_cluster::update_batcher::{Change, ChangeNumber};
 use posthorn_session::Session;
+use posthorn_session::outgoing::Outgoing;
 use posthorn_session::profile::Profile;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::group_state::{Texts, TooLong};
 use posthorn_types::message::history::Replay;
 use posthorn_types::message::member_view::{Member, MemberEvent};
+use posthorn_types::message::notice::Notice;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::sync::{Mutex, RwLock};
@@ -82,7 +84,7 @@ impl<H: Host> Members<H> {
         let mut joins = Joins { last: None, outcome: Ok(()) };
         for audience in audiences {
             let topic = handle.topic(audience.clone());
-            match self.add(handle, topic, replay, |profile| profile.join(&audience)) {
+            match self.add(handle, topic, replay, |profile| profile.assign(&audience)) {
                 Ok(change) => joins.last = joins.last.max(Some(change)),
                 Err(error) => joins.outcome = joins.outcome.and(Err(error)),
             }
@@ -156,6 +158,16 @@ impl<H: Host> Members<H> {
 
     /// From now on, no message for the audience reaches the connection.
     pub(crate) fn leave(&self, handle: &Arc<Handle<H>>, audience: Audience) {
+        self.leave_unless(handle, audience, |_| false);
+    }
+
+    /// No join of the audience can happen between the check and the leave.
+    pub(crate) fn leave_unless(
+        &self,
+        handle: &Arc<Handle<H>>,
+        audience: Audience,
+        stays: impl FnOnce(&Profile) -> bool,
+    ) {
         let topic = handle.topic(audience);
         let mut shard = self.shard(topic.id()).write();
         let Some(same_id) = shard.get_mut(&topic.id()) else { return };
@@ -163,7 +175,7 @@ impl<H: Host> Members<H> {
         else {
             return;
         };
-        if !connections.contains(handle) {
+        if !connections.contains(handle) || handle.read(|session| stays(&session.profile)) {
             return;
         }
         connections.remove(handle);
@@ -172,7 +184,16 @@ impl<H: Host> Members<H> {
         if is_visible {
             self.feeds.on_member(&topic, || MemberEvent::Left(member(handle, &topic)));
         }
-        handle.with(|session, _| session.profile.leave(&topic.audience));
+        handle.with(|session, out| {
+            session.profile.leave(&topic.audience);
+            if !is_over
+                && matches!(topic.audience, Audience::Group(_))
+                && let Some(notice) = session.profile.extended_notice(Notice::Left, &topic.audience)
+            {
+                // Without room for it, the connection ends.
+                let _ = session.queue(self.host.now(), &Outgoing::reply(&notice), out);
+            }
+        });
         // The end of a connection says that it has left all groups.
         if let (Audience::Group(group), true) = (&topic.audience, is_visible && !is_over) {
             self.host.on_event(Event::Group { handle, group, has_joined: false });

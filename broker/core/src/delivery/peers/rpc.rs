@@ -1,4 +1,4 @@
-//! The requests between nodes that protocol versions 2 and 3 have added, and their replies. These types are their encoding.
+//! The requests between nodes that protocol versions 2 to 4 have added, and their replies. These types are their encoding.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::delivery::peers::request::Lost;
 pub(super) struct Envelope {
     #[prost(uint64, tag = "1")]
     pub(super) from: u64,
-    #[prost(oneof = "Rpc", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "Rpc", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub(super) rpc: Option<Rpc>,
 }
 
@@ -44,6 +44,37 @@ pub(crate) enum Rpc {
     /// Since version 3: reply once all such changes are committed.
     #[prost(message, tag = "9")]
     Settle(()),
+    /// Since version 4: a call has succeeded, so its other attempts must have no effect.
+    #[prost(message, tag = "10")]
+    Finished(FinishedCall),
+    /// Since version 4: backends have closed these connections for good.
+    #[prost(message, tag = "11")]
+    Closed(Closes),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct FinishedCall {
+    #[prost(string, tag = "1")]
+    pub(crate) api: String,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) key: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Closes {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) all: Vec<Close>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Close {
+    /// A hash of the reconnection token.
+    #[prost(fixed64, tag = "1")]
+    pub(crate) token: u64,
+    #[prost(uint32, tag = "2")]
+    pub(crate) code: u32,
+    #[prost(string, tag = "3")]
+    pub(crate) reason: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -75,7 +106,7 @@ pub(crate) struct FailOverRequest {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Name {
     #[prost(string, tag = "1")]
-    api: String,
+    pub(crate) api: String,
     #[prost(string, tag = "2")]
     stage: String,
     #[prost(string, optional, tag = "3")]
@@ -105,6 +136,9 @@ pub(crate) struct Call {
     pub(crate) offset: u64,
     #[prost(uint32, tag = "8")]
     pub(crate) messages_max: u32,
+    /// Since version 4: the key of the call that deletes.
+    #[prost(fixed64, optional, tag = "9")]
+    pub(crate) key: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -87,7 +87,7 @@ impl<H: Host> MemberCommand<H> {
             return;
         }
         match &request.command {
-            Command::Change(_) => pending.push(handle.clone()),
+            Command::Change(_) | Command::Keyed(..) => pending.push(handle.clone()),
             // Its standby may still take it over. Then the request is repeated.
             _ if session.is_over() => pending.push(handle.clone()),
             Command::List { after, members_max } if Some(id) > *after => {

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::{NodeId, NodeRun};
-use posthorn_types::message::command::{AudienceRequest, Change, Command};
+use posthorn_types::message::command::{AudienceRequest, Change};
 use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::publication::PublicationId;
@@ -199,7 +199,7 @@ impl<H: Host> Publisher<H> {
             }
             Ok(Reached { is_incomplete: true, accepted, .. }) => {
                 // A repetition finds the same members again, unless they were closed.
-                let adds_up = matches!(again.command, Command::Change(Change::Close(_)));
+                let adds_up = matches!(again.command.change(), Some(Change::Close(_)));
                 let closed = if adds_up { closed + accepted } else { 0 };
                 this.host.clone().after(RETRY_PAUSE, move || {
                     this.broadcast_until_complete(again, deadline, closed, then);

@@ -3,6 +3,7 @@
 use posthorn_cluster::directory::TopicChange;
 use posthorn_cluster::update_batcher;
 use posthorn_types::connection::CloseCause;
+use posthorn_types::message::command::Command;
 
 use super::*;
 use crate::delivery::peers::rpc::Verdict;

@@ -175,6 +175,9 @@ impl<H: Host> Copies<H> {
                 }
                 let joined = groups.difference(&before).cloned().map(Audience::Group);
                 self.join_copy(&handle, joined, later());
+                let left = before.difference(&groups).cloned().map(Audience::Group);
+                let left = left.map(|group| handle.topic(group).id()).collect();
+                handle.with(|session, _| session.drop_passed_over(&handle.info, &left));
             }
             Applied::TakeOver => self.take_over(id, later()),
             Applied::Ended => drop(self.drop_copy(&handle)),

@@ -22,6 +22,11 @@ impl CloseFrame {
         CloseCode::from(code).is_allowed() || code == 1014
     }
 
+    /// Whether Posthorn's library stays away after this frame.
+    pub fn is_final(&self) -> bool {
+        matches!(self.code, 1000 | 3000..) && self.code != 4410
+    }
+
     /// For a client that has missed messages of a history, and gets no notice of it.
     pub fn missed_messages() -> Arc<CloseFrame> {
         Arc::new(CloseFrame { code: 4410, reason: "Missed messages".into() })

@@ -23,6 +23,8 @@ pub enum Command {
         members_max: usize,
     },
     Change(Change),
+    /// One attempt of a call. It has no effect once an attempt with the same key has succeeded.
+    Keyed(u64, Change),
 }
 
 /// Making a change twice has the same effect as making it once.
@@ -80,7 +82,27 @@ impl Command {
     pub fn post(&self) -> Option<&Post> {
         match self {
             Command::Post(post) => Some(post),
-            Command::Get | Command::List { .. } | Command::Change(_) => None,
+            Command::Get | Command::List { .. } | Command::Change(_) | Command::Keyed(..) => None,
+        }
+    }
+
+    pub fn change(&self) -> Option<&Change> {
+        match self {
+            Command::Change(change) | Command::Keyed(_, change) => Some(change),
+            Command::Post(_) | Command::Get | Command::List { .. } => None,
+        }
+    }
+
+    pub fn change_key(&self) -> Option<u64> {
+        let Command::Keyed(key, _) = self else { return None };
+        Some(*key)
+    }
+
+    /// Only a change takes the key.
+    pub fn with_change_key(self, key: Option<u64>) -> Command {
+        match (self, key) {
+            (Command::Change(change), Some(key)) => Command::Keyed(key, change),
+            (command, _) => command,
         }
     }
 }

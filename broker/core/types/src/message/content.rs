@@ -55,6 +55,8 @@ pub enum ContentError {
     Null,
     #[error("the payload is not an encoded `google.protobuf.Any`")]
     NotAny,
+    #[error("the type must be text, json or binary")]
+    UnknownType,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -76,7 +78,31 @@ struct Any {
     value: Bytes,
 }
 
+impl DataType {
+    pub fn name(self) -> &'static str {
+        match self {
+            DataType::Text => "text",
+            DataType::Json => "json",
+            DataType::Binary => "binary",
+            DataType::Protobuf => "protobuf",
+        }
+    }
+
+    /// Ignores case.
+    pub fn named(name: &[u8]) -> Result<DataType, ContentError> {
+        let mut all =
+            [DataType::Json, DataType::Text, DataType::Binary, DataType::Protobuf].into_iter();
+        all.find(|own| own.name().as_bytes().eq_ignore_ascii_case(name))
+            .ok_or(ContentError::UnknownType)
+    }
+}
+
 impl Content {
+    /// The same as [`Content::parse`], for the name of a type.
+    pub fn parse_named(name: &[u8], payload: Bytes) -> Result<Content, ContentError> {
+        Content::parse(DataType::named(name)?, payload)
+    }
+
     pub fn new(data_type: DataType, payload: impl Into<Bytes>) -> Content {
         let (payload, metadata) = (payload.into(), Metadata::default());
         let (time_to_live, stream, mark, notice) = (None, None, None, None);

@@ -20,6 +20,10 @@ pub enum Notice<'n> {
     /// This node cannot watch one more group. `Online` follows once it can.
     #[serde(rename = "online_unknown")]
     OnlineUnknown,
+    /// The client is no longer a member.
+    Left,
+    /// The message at this position leaves the client out.
+    Skipped { position: Position },
 }
 
 #[derive(Serialize)]
@@ -39,6 +43,8 @@ impl Notice<'_> {
             Notice::Reset { position, .. } => ("reset", Some(position)),
             Notice::Online { .. } => ("online", None),
             Notice::OnlineUnknown => ("online_unknown", None),
+            Notice::Left => ("left", None),
+            Notice::Skipped { position } => ("skipped", Some(position)),
         };
         let group = if let Audience::Group(group) = audience { Some(&**group) } else { None };
         // Texts and numbers can always be serialized.

@@ -66,7 +66,7 @@ pub(super) fn encode_request(
     let command = match &request.command {
         Command::Post(post) => WireCommand::Post(encode_post(post)),
         Command::Get | Command::List { .. } => WireCommand::Get(wire::GetCommand {}),
-        Command::Change(change) => match change {
+        Command::Change(change) | Command::Keyed(_, change) => match change {
             AddToGroups(groups, replay) => WireCommand::AddToGroups(encode_join(groups, replay)),
             RemoveFromGroups(groups) => WireCommand::RemoveFromGroups(encode_groups(groups)),
             SetTags(tags) => WireCommand::SetTags(encode_tags(tags)),
@@ -77,13 +77,21 @@ pub(super) fn encode_request(
     let owner = Some(encode_run(owner));
     let connection_id = Bytes::copy_from_slice(request.connection.as_bytes());
     let (command, trace) = (Some(command), trace::encode(span));
-    let request = wire::OwnerRequest { owner, connection_id, command, publication: None, trace };
+    let request = wire::OwnerRequest {
+        owner,
+        connection_id,
+        command,
+        publication: None,
+        trace,
+        change_key: request.command.change_key(),
+    };
     request.encode_to_vec().into()
 }
 
 /// The request without the run that it is for: see [`encode_broadcast`].
 fn encode_audience_request(request: &AudienceRequest) -> Bytes {
     let AudienceRequest { topic, except, filter, command, taken_over_after } = request;
+    let change_key = command.change_key();
     let command = match command {
         Command::Post(Post { body, from_user, progress, time_to_live, .. }) => {
             let content = body.content();
@@ -100,16 +108,17 @@ fn encode_audience_request(request: &AudienceRequest) -> Bytes {
                 is_last: content.mark.is_some_and(|mark| mark.is_last),
             }))
         }
-        Command::Change(AddToGroups(names, replay)) => {
-            Some(TopicCommand::AddToGroups(encode_join(names, replay)))
-        }
-        Command::Change(RemoveFromGroups(names)) => {
-            Some(TopicCommand::RemoveFromGroups(encode_groups(names)))
-        }
-        Command::Change(SetTags(tags)) => Some(TopicCommand::SetTags(encode_tags(tags))),
-        Command::Change(Close(frame)) => Some(TopicCommand::Close(encode_close(frame))),
-        // No API changes the permissions of an audience.
-        Command::Get | Command::Change(Change::Permission(_)) => None,
+        Command::Change(change) | Command::Keyed(_, change) => match change {
+            AddToGroups(names, replay) => {
+                Some(TopicCommand::AddToGroups(encode_join(names, replay)))
+            }
+            RemoveFromGroups(names) => Some(TopicCommand::RemoveFromGroups(encode_groups(names))),
+            SetTags(tags) => Some(TopicCommand::SetTags(encode_tags(tags))),
+            Close(frame) => Some(TopicCommand::Close(encode_close(frame))),
+            // No API changes the permissions of an audience.
+            Change::Permission(_) => None,
+        },
+        Command::Get => None,
         Command::List { after, members_max } => Some(TopicCommand::List(wire::ListCommand {
             after: encode_id(*after),
             members_max: *members_max as u32,
@@ -123,7 +132,7 @@ fn encode_audience_request(request: &AudienceRequest) -> Bytes {
         ..encode_topic(topic)
     };
     let command = Some(WireCommand::Audience(request));
-    wire::OwnerRequest { command, ..Default::default() }.encode_to_vec().into()
+    wire::OwnerRequest { command, change_key, ..Default::default() }.encode_to_vec().into()
 }
 
 fn encode_topic(Topic { api, stage, audience }: &Topic) -> wire::AudienceRequest {
@@ -243,7 +252,8 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
     let request = wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?;
     let owner = decode_run(request.owner)?;
     let trace = trace::decode(request.trace);
-    let change = Command::Change;
+    let key = request.change_key;
+    let change = |change| Command::Change(change).with_change_key(key);
     let command = match request.command.ok_or(Malformed)? {
         WireCommand::Post(post) => {
             let trace = trace.map(Box::new);
@@ -258,7 +268,8 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
         WireCommand::Audience(audience) => {
             let publication = request.publication.map(|id| decode_publication(id).ok_or(Malformed));
             let (publication, encoded) = (publication.transpose()?, OnceLock::new());
-            let request = decode_audience_request(audience, trace)?;
+            let mut request = decode_audience_request(audience, trace)?;
+            request.command = request.command.with_change_key(key);
             let broadcast = Broadcast { request, publication, encoded };
             return Ok((owner, PeerRequest::Broadcast(Cow::Owned(broadcast))));
         }

@@ -95,7 +95,10 @@ impl PartialEq for AccessKey {
 impl ClientToken {
     /// Whether one of the keys has signed a token, whatever it says.
     pub fn is_signed_by(token: &str, keys: &[AccessKey]) -> bool {
-        jwt::verify_hs256(token, keys.iter().map(|key| &key.tokens)).is_ok()
+        matches!(
+            jwt::verify_hs256(token, keys.iter().map(|key| &key.tokens)),
+            Ok(_) | Err(TokenError::Claim(_))
+        )
     }
 
     /// Verifies the token of a client that connects to this hub. `prefix` is the path of the endpoint's URL.
@@ -204,7 +207,7 @@ mod tests {
         assert_eq!(claims("role", json!(["a", "b"])).unwrap().roles, ["a", "b"]);
         assert_eq!(claims("webpubsub.group", json!(["a"])).unwrap().groups, ["a"]);
         assert_eq!(claims("webpubsub.group", json!(" ")), Err(AccessError::Group));
-        assert_eq!(claims("role", json!(1)), Err(TokenError::Claim("role").into()));
+        assert_eq!(claims("role", json!(true)), Err(TokenError::Claim("role").into()));
         let context = claims("tier", json!("gold")).unwrap().claims.authorized().context;
         assert!(context.iter().any(|(name, value)| (&**name, &**value) == ("tier", "gold")));
     }

@@ -7,7 +7,7 @@ use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::post::Source;
 
 use crate::encodings::web_pubsub::downstream::{self, ServerFrame};
-use crate::protocol::Protocol;
+use crate::protocol::{Conclusion, Protocol};
 use crate::unanswered::ClientRequest;
 
 /// A WebSocket subprotocol (RFC 6455 section 1.9).
@@ -76,15 +76,26 @@ impl Protocol for Subprotocol {
         Some(downstream::number(frame, number))
     }
 
-    fn conclusion(&self, request: &ClientRequest, has_succeeded: bool) -> Option<Message> {
-        let error = downstream::AckError::InternalServerError;
+    fn conclusion(&self, request: &ClientRequest, conclusion: Conclusion) -> Option<Message> {
+        let error = match conclusion {
+            Conclusion::Interrupted => downstream::AckError::Interrupted,
+            Conclusion::Succeeded | Conclusion::Failed => downstream::AckError::InternalServerError,
+        };
         Some(match request {
             ClientRequest::Numbered(ack_id) => {
-                let result = if has_succeeded { Ok(()) } else { Err(error) };
+                let result = if conclusion == Conclusion::Succeeded { Ok(()) } else { Err(error) };
                 ServerFrame::Ack { ack_id: *ack_id, result }.encode(self.encoding())
             }
             ClientRequest::Named(id) => downstream::requests::invoke_response(id, Err(error)),
         })
+    }
+
+    fn numberable(&self, answer: Message) -> Option<SharedFrame> {
+        SharedFrame::new(answer, 1)
+    }
+
+    fn announcement(&self, bytes: usize) -> Option<Message> {
+        Some(downstream::requests::announcement(bytes))
     }
 
     fn closing_message(&self, frame: &CloseFrame) -> Option<Message> {

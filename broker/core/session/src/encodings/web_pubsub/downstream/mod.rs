@@ -4,6 +4,9 @@ pub mod group_state;
 pub mod refresh;
 pub mod requests;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -31,6 +34,8 @@ pub enum ServerFrame<'f> {
         reconnection_token: Option<&'f str>,
         /// Set if the connection ends with its token. Protobuf has no place for it.
         expires_in_ms: Option<u64>,
+        /// Set if the client has the extensions.
+        groups: Option<&'f BTreeSet<Arc<str>>>,
     },
     /// The last message before a Close frame of the server.
     Disconnected {
@@ -66,6 +71,11 @@ pub enum AckError {
     /// The client is not told the cause.
     #[error("the request could not be handled")]
     InternalServerError,
+    /// A node has failed, and not the backend. With an idempotency key, the client may repeat the request.
+    #[error("the request could not be handled")]
+    Interrupted,
+    #[error("the backend has answered with {0}")]
+    Status(u16),
 }
 
 impl ServerFrame<'_> {
@@ -89,11 +99,12 @@ impl AckError {
             | AckError::NotForHistory
             | AckError::JoinRefused
             | AckError::JoinCancelled
-            | AckError::TooManyGroups => "Forbidden",
-            AckError::ForeignPosition => "BadRequest",
+            | AckError::TooManyGroups
+            | AckError::Status(401 | 403) => "Forbidden",
+            AckError::TooManyRequests | AckError::Status(429) => "TooManyRequests",
+            AckError::ForeignPosition | AckError::Status(_) => "BadRequest",
             AckError::Duplicate => "Duplicate",
-            AckError::TooManyRequests => "TooManyRequests",
-            AckError::InternalServerError => "InternalServerError",
+            AckError::InternalServerError | AckError::Interrupted => "InternalServerError",
         }
     }
 }
@@ -154,6 +165,8 @@ enum JsonSystem<'f> {
         reconnection_token: Option<&'f str>,
         #[serde(skip_serializing_if = "Option::is_none")]
         expires_in: Option<f64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        groups: Option<&'f BTreeSet<Arc<str>>>,
     },
     Disconnected {
         message: &'f str,
@@ -164,6 +177,8 @@ enum JsonSystem<'f> {
 struct JsonError {
     name: &'static str,
     message: String,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    interrupted: bool,
 }
 
 /// A published message without its data.
@@ -192,7 +207,11 @@ struct JsonHead<'f> {
 
 impl From<AckError> for JsonError {
     fn from(error: AckError) -> JsonError {
-        JsonError { name: error.name(), message: error.to_string() }
+        JsonError {
+            name: error.name(),
+            message: error.to_string(),
+            interrupted: error == AckError::Interrupted,
+        }
     }
 }
 
@@ -204,6 +223,7 @@ impl<'f> From<ServerFrame<'f>> for JsonFrame<'f> {
                 user_id,
                 reconnection_token,
                 expires_in_ms,
+                groups,
             } => {
                 let expires_in = expires_in_ms.map(seconds);
                 let connected = JsonSystem::Connected {
@@ -211,6 +231,7 @@ impl<'f> From<ServerFrame<'f>> for JsonFrame<'f> {
                     user_id,
                     reconnection_token,
                     expires_in,
+                    groups,
                 };
                 JsonFrame::System(connected)
             }
@@ -262,7 +283,7 @@ pub(in crate::encodings) fn json(source: Source<'_>, content: &Content) -> Strin
         group: source.group(),
         from_user_id: source.user(),
         metadata: &content.metadata,
-        data_type: data_type_name(content.data_type),
+        data_type: content.data_type.name(),
         position: content.mark.map(|mark| mark.position),
         is_last: content.mark.is_some_and(|mark| mark.is_last),
     };
@@ -271,15 +292,6 @@ pub(in crate::encodings) fn json(source: Source<'_>, content: &Content) -> Strin
 
 fn seconds(milliseconds: u64) -> f64 {
     milliseconds as f64 / 1000.0
-}
-
-fn data_type_name(data_type: DataType) -> &'static str {
-    match data_type {
-        DataType::Text => "text",
-        DataType::Json => "json",
-        DataType::Binary => "binary",
-        DataType::Protobuf => "protobuf",
-    }
 }
 
 /// Adds the data to a JSON object. It is not part of `head`, so that JSON is copied as it is.

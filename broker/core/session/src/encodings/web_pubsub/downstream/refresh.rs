@@ -48,7 +48,9 @@ pub fn answer(result: Result<Option<u64>, RefreshError>) -> Message {
                 RefreshError::TooManyRequests => "TooManyRequests",
                 RefreshError::Unavailable => "InternalServerError",
             };
-            Answer::TokenRejected { error: JsonError { name, message: error.to_string() } }
+            Answer::TokenRejected {
+                error: JsonError { interrupted: false, name, message: error.to_string() },
+            }
         }
     };
     Message::text(serde_json::to_string(&Frame::System(answer)).expect(JSON))

@@ -4,7 +4,8 @@ use posthorn_types::connection::message::Message;
 use posthorn_types::message::content::Content;
 use serde::Serialize;
 
-use super::{AckError, JSON, JsonError, data_type_name, with_data};
+use super::{AckError, JSON, JsonError, with_data};
+use crate::unanswered::ClientRequest;
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]
@@ -23,6 +24,14 @@ enum Frame<'f> {
         stream_id: &'f str,
         #[serde(skip_serializing_if = "Option::is_none")]
         error: Option<&'f StreamError>,
+    },
+    Resumed {
+        ack_id: u64,
+        open: Vec<String>,
+        failovers: u64,
+    },
+    Next {
+        bytes: usize,
     },
     InvokeResponse {
         invocation_id: &'f str,
@@ -110,12 +119,25 @@ pub fn invoke_response(
     let (success, error) = (result.is_ok(), result.err().map(JsonError::from));
     let (status, content) = result.unwrap_or_default();
     let status = Some(status).filter(|status| *status >= 400);
-    let data_type = content.map(|content| data_type_name(content.data_type));
+    let data_type = content.map(|content| content.data_type.name());
     let frame = Frame::InvokeResponse { invocation_id, success, error, data_type, status };
     match content {
         Some(content) => Message::text(with_data(&frame, content)),
         None => encode(&frame),
     }
+}
+
+/// The requests that the node still works on, and how often a node has failed with this connection.
+pub fn resumed(ack_id: u64, open: Vec<ClientRequest>, failovers: u64) -> Message {
+    let open = open.into_iter().map(|request| match request {
+        ClientRequest::Numbered(id) => id.to_string(),
+        ClientRequest::Named(id) => id.into(),
+    });
+    encode(&Frame::Resumed { ack_id, open: open.collect(), failovers })
+}
+
+pub fn announcement(bytes: usize) -> Message {
+    encode(&Frame::Next { bytes })
 }
 
 fn encode(frame: &Frame<'_>) -> Message {

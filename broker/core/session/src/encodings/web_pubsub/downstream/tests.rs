@@ -13,12 +13,14 @@ fn messages_about_the_connection_are_encoded_as_json() {
         user_id: Some("\"ann\""),
         reconnection_token: Some("t"),
         expires_in_ms: None,
+        groups: None,
     };
     let anonymous = ServerFrame::Connected {
         connection_id: "c",
         user_id: None,
         reconnection_token: None,
         expires_in_ms: None,
+        groups: None,
     };
     let failed = |error| ServerFrame::Ack { ack_id: u64::MAX, result: Err(error) };
     for (frame, json) in [
@@ -57,6 +59,7 @@ fn messages_about_the_connection_are_encoded_as_protobuf() {
         user_id: Some("u"),
         reconnection_token: Some("t"),
         expires_in_ms: None,
+        groups: None,
     };
     let duplicate = ServerFrame::Ack { ack_id: 4, result: Err(AckError::Duplicate) };
     for (frame, bytes) in [

@@ -43,6 +43,7 @@ struct Fields<'f> {
     after: Option<Value<'f>>,
     last: Option<Value<'f>>,
     token: Option<Value<'f>>,
+    key: Option<Value<'f>>,
 }
 
 pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
@@ -59,12 +60,13 @@ pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
             content: with_ttl(fields.content()?, ttl_s)?,
             ack_id: fields.ack_id()?,
             no_echo: optional("noEcho", fields.no_echo, literal)?.unwrap_or_default(),
+            key: fields.key()?,
         });
     }
     if is("event") {
         let event = event(required("event", fields.event, text)?)?;
         let (content, ack_id) = (fields.content()?, fields.ack_id()?);
-        return Ok(ClientFrame::Event { event, content, ack_id });
+        return Ok(ClientFrame::Event { event, content, ack_id, key: fields.key()? });
     }
     if is("joinGroup") {
         let (group, replay) = (fields.group()?, fields.replay()?);
@@ -91,6 +93,9 @@ pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
     match fields.stream_or_invocation(&kind) {
         Some(frame) => frame,
         None if is("ping") => Ok(ClientFrame::Ping),
+        None if is("resume") => {
+            Ok(ClientFrame::Resume { ack_id: required("ackId", fields.ack_id, literal)? })
+        }
         None if is("refreshToken") => {
             Ok(ClientFrame::RefreshToken(required("token", fields.token, text)?.into()))
         }
@@ -126,6 +131,7 @@ impl<'f> Fields<'f> {
                 "after" => &mut fields.after,
                 "last" => &mut fields.last,
                 "token" => &mut fields.token,
+                "idempotencyKey" => &mut fields.key,
                 _ => continue,
             };
             *field = Some(value).filter(|value| value.kind() != Kind::Null);
@@ -188,6 +194,7 @@ impl<'f> Fields<'f> {
             invocation_id: id(required("invocationId", self.invocation_id, text)?)?,
             event: event(required("event", self.event, text)?)?,
             content,
+            key: self.key()?,
         })
     }
 
@@ -196,7 +203,7 @@ impl<'f> Fields<'f> {
     }
 
     fn group(&self) -> Result<Box<str>, FrameError> {
-        group(required("group", self.group, text)?)
+        group(required("group", self.group, Value::as_name)?)
     }
 
     fn replay(&self) -> Result<Replay, FrameError> {
@@ -206,6 +213,10 @@ impl<'f> Fields<'f> {
             after: after.into_iter().collect(),
             last: optional("last", self.last, literal)?,
         })
+    }
+
+    fn key(&self) -> Result<Option<Box<str>>, FrameError> {
+        optional("idempotencyKey", self.key, |key| id(key.as_name()?).ok())
     }
 
     fn ack_id(&self) -> Result<Option<u64>, FrameError> {
@@ -220,7 +231,7 @@ impl<'f> Fields<'f> {
 
     fn payload(&self, data: Value<'f>) -> Result<Content, FrameError> {
         let data_type = match optional("dataType", self.data_type, text)? {
-            Some(name) => data_type(&name)?,
+            Some(name) => DataType::named(name.as_bytes()).map_err(|_| FrameError::DataType)?,
             None => DataType::Json,
         };
         if data_type == DataType::Json {
@@ -241,17 +252,6 @@ fn id(id: Cow<'_, str>) -> Result<Box<str>, FrameError> {
         1..=ID_BYTES_MAX => Ok(id.into()),
         _ => Err(FrameError::Id),
     }
-}
-
-fn data_type(name: &str) -> Result<DataType, FrameError> {
-    let names = [
-        ("json", DataType::Json),
-        ("text", DataType::Text),
-        ("binary", DataType::Binary),
-        ("protobuf", DataType::Protobuf),
-    ];
-    let found = names.into_iter().find(|(own, _)| own.eq_ignore_ascii_case(name));
-    found.map(|(_, data_type)| data_type).ok_or(FrameError::DataType)
 }
 
 fn required<'f, T>(

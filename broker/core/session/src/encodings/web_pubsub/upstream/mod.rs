@@ -17,7 +17,7 @@ use crate::encodings::web_pubsub::subprotocol::Encoding;
 
 /// One message of a client.
 ///
-/// A client that sets `ack_id` gets exactly one acknowledgement with this ID.
+/// A client that sets `ack_id` gets exactly one acknowledgement with this ID. A `key` is the same in each repetition of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClientFrame {
     JoinGroup {
@@ -36,12 +36,14 @@ pub enum ClientFrame {
         ack_id: Option<u64>,
         /// Do not send the message back to this client if it is a member.
         no_echo: bool,
+        key: Option<Box<str>>,
     },
     /// Sends an event, and gets the reply in the acknowledgement.
     Invoke {
         invocation_id: Box<str>,
         event: Box<str>,
         content: Content,
+        key: Option<Box<str>>,
     },
     /// The client no longer waits for the reply.
     CancelInvocation,
@@ -61,12 +63,17 @@ pub enum ClientFrame {
         event: Box<str>,
         content: Content,
         ack_id: Option<u64>,
+        key: Option<Box<str>>,
     },
     /// The client has received all published messages up to this one.
     SequenceAck {
         sequence_id: u64,
     },
     Ping,
+    /// A client that has returned asks which of its requests the node has.
+    Resume {
+        ack_id: u64,
+    },
     /// A later token for a connection that ends with its token.
     RefreshToken(Box<str>),
 }

@@ -20,10 +20,11 @@ pub(super) fn parse(message: &[u8]) -> Result<ClientFrame, FrameError> {
             )?,
             ack_id: request.ack_id,
             no_echo: request.no_echo,
+            key: None,
         },
         Request::Event(protobuf::Event { event: name, data, ack_id, metadata }) => {
             let content = content(payload(data)?, metadata)?;
-            ClientFrame::Event { event: event(name)?, content, ack_id }
+            ClientFrame::Event { event: event(name)?, content, ack_id, key: None }
         }
         Request::JoinGroup(request) => {
             let (group, replay) = (group(request.group)?, Replay::default());

@@ -9,12 +9,14 @@ use super::*;
 fn json_messages_are_parsed() {
     let group: Box<str> = "room".into();
     let send = |content: Content, ttl_s| ClientFrame::SendToGroup {
+        key: None,
         group: "room".into(),
         content: content.with_time_to_live(ttl_s),
         ack_id: None,
         no_echo: ttl_s > 0,
     };
-    let event = |content| ClientFrame::Event { event: "Say".into(), content, ack_id: Some(1) };
+    let event =
+        |content| ClientFrame::Event { key: None, event: "Say".into(), content, ack_id: Some(1) };
     let json = |json: &str| Content::new(DataType::Json, json.to_owned());
     let metadata = content::parse_metadata([("a".to_owned(), "b".to_owned())].into()).unwrap();
     for (message, frame) in [
@@ -80,6 +82,7 @@ fn requests_that_only_json_has_are_parsed() {
         (
             r#"{"type":"invoke","invocationId":"i","target":"event","event":"ask"}"#,
             ClientFrame::Invoke {
+                key: None,
                 invocation_id: "i".into(),
                 event: "ask".into(),
                 content: Content::new(DataType::Text, ""),
@@ -146,6 +149,7 @@ fn invalid_json_messages_are_rejected() {
 fn protobuf_messages_are_parsed() {
     let json = Content::new(DataType::Json, "[1]");
     let send = ClientFrame::SendToGroup {
+        key: None,
         group: "r".into(),
         content: Content::new(DataType::Text, "a").with_time_to_live(5),
         ack_id: Some(0),
@@ -155,7 +159,7 @@ fn protobuf_messages_are_parsed() {
         (&b"\x0a\x0e\x0a\x01r\x10\x00\x1a\x03\x0a\x01a\x20\x01\x28\x05"[..], send),
         (
             b"\x2a\x0a\x0a\x01e\x12\x05\x22\x03[1]",
-            ClientFrame::Event { event: "e".into(), content: json, ack_id: None },
+            ClientFrame::Event { key: None, event: "e".into(), content: json, ack_id: None },
         ),
         (
             b"\x32\x05\x0a\x01r\x10\x07",
