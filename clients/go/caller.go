@@ -6,7 +6,9 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -36,8 +38,11 @@ func (c *caller) Invoke(ctx context.Context, method string, request, reply any, 
 	request = withKey(request)
 	kind := kindOf(request)
 	isForGroups := strings.HasPrefix(method, "/"+pb.GroupService_ServiceDesc.ServiceName)
+	ctx, attempts := withChangeKey(ctx, kind), 0
 	return c.repeat(ctx, kind, affinityOf(request), func(ctx context.Context, l *link, timeout time.Duration) *failure {
-		ctx, cancel := context.WithTimeout(ctx, timeout)
+		// From the second attempt on, the node makes sure that earlier ones have no later effect.
+		attempts++
+		ctx, cancel := context.WithTimeout(withHeader(ctx, "posthorn-attempt", strconv.Itoa(attempts)), timeout)
 		defer cancel()
 		var trailer metadata.MD
 		var reached peer.Peer
@@ -73,13 +78,15 @@ func (c *caller) NewStream(ctx context.Context, description *grpc.StreamDesc, me
 	err := c.repeat(ctx, once, affinityOf(nil), func(opening context.Context, l *link, _ time.Duration) *failure {
 		// The stream has the attempt's token, but outlives its deadline.
 		headers, _ := metadata.FromOutgoingContext(opening)
+		l.users.Add(1)
+		release := sync.OnceFunc(l.release)
+		all := append([]grpc.CallOption{grpc.OnFinish(func(error) { release() })}, options...)
 		var err error
-		if stream, err = l.NewStream(metadata.NewOutgoingContext(ctx, headers), description, method, options...); err != nil {
+		if stream, err = l.NewStream(metadata.NewOutgoingContext(ctx, headers), description, method, all...); err != nil {
+			release()
 			f := failureOf(err, nil, false, false)
 			return &f
 		}
-		l.users.Add(1)
-		context.AfterFunc(stream.Context(), l.release)
 		return nil
 	})
 	return stream, err
@@ -183,5 +190,15 @@ func (c *caller) authorize(ctx context.Context) (_ context.Context, err error) {
 	if token == "" {
 		return ctx, nil
 	}
-	return metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+strings.TrimSpace(token)), nil
+	return withHeader(ctx, "authorization", "Bearer "+strings.TrimSpace(token)), nil
+}
+
+// withHeader replaces any value that the context has from a call of another service.
+func withHeader(ctx context.Context, name, value string) context.Context {
+	headers, ok := metadata.FromOutgoingContext(ctx)
+	if !ok {
+		headers = metadata.MD{}
+	}
+	headers.Set(name, value)
+	return metadata.NewOutgoingContext(ctx, headers)
 }

@@ -20,7 +20,8 @@ type Event struct {
 	// The connection's user. It is empty if there is none.
 	UserID string
 	Tags   map[string]string
-	// The claims of the client's token, or the context that its authorizer has returned.
+	// The claims of the client's token, or the context that its authorizer has returned. Each is text, also `false`:
+	// [Event.DecodeClaims] keeps the types.
 	Claims map[string]string
 
 	// Only for Connect: the handshake.
@@ -31,6 +32,10 @@ type Event struct {
 	Name     string
 	Data     []byte
 	IsBinary bool
+	// The type that a hub's client has given its data: "json", "text", "binary" or "protobuf".
+	DataType string
+	// Set if the client may repeat the request. Store it in the transaction that performs the request, with the reply.
+	IdempotencyKey string
 
 	// Only for Disconnect. The code is 1006 if no Close frame was received.
 	CloseCode   int
@@ -43,15 +48,17 @@ type Event struct {
 func eventOf(request *pb.HandleEventRequest) Event {
 	context, message := request.GetContext(), request.GetMessage()
 	event := Event{
-		ConnectionID: context.GetConnectionId(),
-		UserID:       context.GetUserId(),
-		Tags:         context.GetTags(),
-		Claims:       context.GetAuthorizer().GetContext(),
-		Name:         message.GetEvent(),
-		Data:         message.GetBinary(),
-		CloseCode:    int(request.GetDisconnect().GetStatusCode()),
-		CloseReason:  request.GetDisconnect().GetReason(),
-		Request:      request,
+		ConnectionID:   context.GetConnectionId(),
+		UserID:         context.GetUserId(),
+		Tags:           context.GetTags(),
+		Claims:         context.GetAuthorizer().GetContext(),
+		Name:           message.GetEvent(),
+		Data:           message.GetBinary(),
+		CloseCode:      int(request.GetDisconnect().GetStatusCode()),
+		CloseReason:    request.GetDisconnect().GetReason(),
+		Request:        request,
+		DataType:       message.GetDataType(),
+		IdempotencyKey: message.GetIdempotencyKey(),
 	}
 	if _, event.IsBinary = message.GetPayload().(*pb.MessageEvent_Binary); !event.IsBinary {
 		event.Data = []byte(message.GetText())
@@ -73,6 +80,11 @@ func (e Event) Decode(into any) error {
 		return Refuse(http.StatusBadRequest, "invalid message: "+err.Error())
 	}
 	return nil
+}
+
+// DecodeClaims parses the claims of the client's JSON Web Token. Without such a token, it changes nothing.
+func (e Event) DecodeClaims(into any) error {
+	return json.Unmarshal([]byte(cmp.Or(e.Request.GetContext().GetAuthorizer().GetClaimsJson(), "{}")), into)
 }
 
 // A Welcome accepts a client. The zero value changes nothing about its connection.

@@ -41,8 +41,8 @@ type Handler struct {
 // Routes are a handler's functions for messages, by name.
 type Routes = map[string]Route
 
-// A Route handles a message. Its reply is sent as JSON, unless it is nil, [Text] or [Binary]. The client gets the reply
-// only if the route is two-way.
+// A Route handles a message. Its reply is sent as JSON, unless it is nil, [Text], [PlainText] or [Binary]. The client
+// gets the reply only if the route is two-way.
 type Route func(ctx context.Context, event Event) (reply any, err error)
 
 // JSON makes a route of a function that takes the decoded message. It refuses other messages with 400.
@@ -148,6 +148,9 @@ func replyOf(value any) (*pb.HandleEventResponse, error) {
 	case nil:
 	case Text:
 		reply.Payload = &pb.HandleEventResponse_Text{Text: string(value)}
+	case PlainText:
+		reply.Payload = &pb.HandleEventResponse_Text{Text: string(value)}
+		reply.Headers = []*pb.Header{{Name: dataTypeHeader, Value: "text"}}
 	case Binary:
 		reply.Payload = &pb.HandleEventResponse_Binary{Binary: value}
 	default:

@@ -3,6 +3,7 @@
 package posthorn
 
 import (
+	"context"
 	"crypto/rand"
 	"strconv"
 	"strings"
@@ -27,7 +28,7 @@ const (
 	read
 	// Its key makes a second or a late attempt harmless.
 	message
-	// A second attempt is harmless, but a late one is not: see Config.ChangeTimeout.
+	// The same, with its key in the metadata. It needs the answers of all nodes: see Config.ChangeTimeout.
 	change
 )
 
@@ -62,6 +63,13 @@ func withKey(request any) any {
 		}
 	}
 	return request
+}
+
+func withChangeKey(ctx context.Context, kind kind) context.Context {
+	if kind != change {
+		return ctx
+	}
+	return withHeader(ctx, "idempotency-key", rand.Text())
 }
 
 // affinityOf is equal for calls to one audience. A single node then gets them, and gives them one order.

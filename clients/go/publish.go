@@ -13,8 +13,14 @@ import (
 	pb "posthorn/posthornv1"
 )
 
-// Text is a message or a reply that is sent as it is, and not as JSON. It must be UTF-8.
+// Text is a message or a reply that is sent as it is, and not as JSON. It must be UTF-8. A hub's client gets such a post
+// or reply as JSON if it has that form.
 type Text string
+
+// PlainText is like [Text], but a hub's client always gets a string, also for "1.10".
+type PlainText string
+
+const dataTypeHeader = "posthorn-data-type"
 
 // Binary is a message or a reply that is sent as a binary message.
 type Binary []byte
@@ -58,8 +64,8 @@ func count(duration, unit time.Duration) uint32 {
 	return uint32(min(max(math.Ceil(float64(duration)/float64(unit)), 0), math.MaxUint32))
 }
 
-// Publish sends a message as JSON, unless it is [Text] or [Binary]. Each member gets it once, however many attempts
-// that takes. Members get it before any message for this audience that is published after Publish has succeeded.
+// Publish sends a message as JSON, unless it is [Text], [PlainText] or [Binary]. Each member gets it once, however many
+// attempts that takes. Members get it before any message for this audience that is published after Publish has succeeded.
 func (c *Client) Publish(ctx context.Context, to Audience, message any, options ...Option) (Result, error) {
 	request, err := requestOf(message, options)
 	if err != nil {
@@ -76,7 +82,7 @@ func (c *Client) Publish(ctx context.Context, to Audience, message any, options 
 }
 
 // Post sends a message to one connection of any stage. Unlike [Client.Publish], it fails unless the connection accepts
-// the message, for example with [ErrGone] or [ErrTooSlow]. A hub's client gets [Text] as JSON if it has that form.
+// the message, for example with [ErrGone] or [ErrTooSlow].
 func (c *Client) Post(ctx context.Context, connectionID string, message any, options ...Option) error {
 	request, err := requestOf(message, options)
 	if err != nil {
@@ -94,6 +100,9 @@ func (c *Client) Post(ctx context.Context, connectionID string, message any, opt
 	if binary, ok := message.(Binary); ok {
 		post.Payload = &pb.PostToConnectionRequest_Binary{Binary: binary}
 	}
+	if _, ok := message.(PlainText); ok {
+		ctx = withHeader(ctx, dataTypeHeader, "text")
+	}
 	_, err = c.Connections.PostToConnection(ctx, post)
 	return err
 }
@@ -102,6 +111,8 @@ func requestOf(message any, options []Option) (*pb.PublishRequest, error) {
 	request := &pb.PublishRequest{IdempotencyKey: rand.Text()}
 	switch message := message.(type) {
 	case Text:
+		request.Payload = &pb.PublishRequest_Text{Text: string(message)}
+	case PlainText:
 		request.Payload = &pb.PublishRequest_Text{Text: string(message)}
 	case Binary:
 		request.Payload = &pb.PublishRequest_Binary{Binary: message}
