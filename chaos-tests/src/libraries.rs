@@ -29,7 +29,7 @@ impl JavaScript {
         node.args([
             "--test",
             "--test-concurrency=1",
-            "--test-timeout=180000",
+            "--test-timeout=400000",
             "--test-reporter=spec",
         ]);
         node.args(names.iter().map(|name| format!("tests/{name}.test.js")));

@@ -14,6 +14,16 @@ async fn the_library_works_as_a_package_and_in_pages() {
 }
 
 #[tokio::test]
+async fn names_values_and_memberships_arrive_unchanged() {
+    run_tests(&["values", "memberships", "places", "backends"]).await;
+}
+
+#[tokio::test]
+async fn repeated_requests_have_one_effect() {
+    run_tests(&["repeat"]).await;
+}
+
+#[tokio::test]
 async fn the_library_follows_a_fast_stream() {
     run_tests(&["speed"]).await;
 }

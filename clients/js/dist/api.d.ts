@@ -32,6 +32,8 @@ export interface Handlers<Data = unknown> {
     /** Gets the first 1,000 users that are online in a group, and the number of all. */
     onOnline?(users: string[], count: number, group: string): void;
     onReset?(reset: Reset): void;
+    /** The client is no longer a member, and the group's joins have ended. A join without this handler gets `onError` instead. */
+    onRemoved?(group: string): void;
 }
 /** The handlers get everything that belongs to no group of `join`. */
 export interface Options<Data = unknown> extends Handlers<Data> {
@@ -66,6 +68,8 @@ export interface Membership {
 export interface RequestOptions {
     /** Includes the wait for a connection. Default: 30,000. */
     timeoutMs?: number;
+    /** Repeat it if its node or its connection fails. Your backend gets the same idempotency key each time, and must check it. */
+    repeat?: boolean;
 }
 export interface GroupRequestOptions extends RequestOptions {
     /** Do not send the message to this connection. */
@@ -78,18 +82,20 @@ export interface Client {
     readonly userId: string | undefined;
     /** Joins a group, and joins it again on each new connection. Throws a `TypeError` if an argument is invalid. */
     join<Data = unknown>(group: string, options?: JoinOptions<Data>): Membership;
-    /** Sends an event to the route with this name, at most once, and returns the reply. */
+    /** Sends an event to the route with this name, and returns the reply. */
     request<Reply = unknown>(event: string, data?: unknown, options?: RequestOptions): Promise<Reply>;
-    /** Sends an event, at most once. You may ignore the promise: a failure also goes to `onError`. */
+    /** The same without the reply. You may ignore the promise: a failure also goes to `onError`. */
     send(event: string, data?: unknown, options?: RequestOptions): Promise<void>;
     /** Like `send`, but to the members of a group. The client needs a role for this. */
     sendToGroup(group: string, data: unknown, options?: GroupRequestOptions): Promise<void>;
     /** Calls the listener now and after each change. Returns a function that ends the calls. */
     onState(listener: (state: State, cause?: PosthornError) => void): () => void;
+    /** Checks the socket now, or ends the pause before the next attempt. In a page, the library does this by itself. */
+    wake(): void;
     close(): void;
 }
 /**
- * - `not sent`: the request has not left the client. It is safe to repeat it.
+ * - `not sent`: the request has not reached a node. It is safe to repeat it.
  * - `rejected`: the node has not performed the request, or the backend has answered with a status of 4xx.
  * - `outcome unknown`: the request may have been performed.
  * - `disconnected`: the client has lost its socket, or could not open one.

@@ -1,144 +1,89 @@
-// The frames that expect an answer: queues them, sends a few at a time, and matches the answers.
+// The frames that expect an answer: sends a few at a time, matches the answers, and finds out what a lost socket has taken.
 //
-// Invariants:
-//
-// * A request is sent at most once, and its promise settles within its time limit.
-// * A join or a leave is sent again after a return, with the same ID, until it is answered.
+// After a return, nothing is sent until the node has named the frames that it still works on. All answers that it has given
+// precede that list. So any other frame has not arrived, unless a node has failed meanwhile.
 
-import { PosthornError } from './api.js';
+import type { PosthornError } from './api.js';
+import { Changes } from './changes.js';
 import type { Connection } from './connection.js';
-import { decode, type Frame } from './frames.js';
-import { Timer } from './timer.js';
+import type { Frame } from './frames.js';
+import { Requests } from './requests.js';
 
 /** By default, a node stops reading at 16 unanswered frames. It would then miss pings and acknowledgements. */
 const IN_FLIGHT_MAX = 12;
-const REQUESTS_MAX = 1000;
-const REQUEST_CHARS_MAX = 16 * 1024 * 1024;
-
-/** A join or a leave. */
-export interface Change {
-  /** Is called each time the frame is sent. */
-  frame(): object;
-  onAnswer(error: Frame['error']): void;
-}
-
-interface Request {
-  text: string;
-  isSent?: boolean;
-  settle(error?: PosthornError, reply?: unknown): void;
-}
+/** Joins and leaves let requests have the other places. */
+const CHANGES_MAX = 8;
+/** With one more request of the largest size, the node still reads. */
+const CHARS_MAX = 256 * 1024;
 
 export class Calls {
   /** Whether a request was sent on this connection. */
   hasSentData = false;
+  readonly changes: Changes;
+  readonly requests: Requests;
   readonly #connection: Connection;
-  readonly #changes = new Map<number, Change>();
-  readonly #requests = new Map<number, Request>();
-  /** The unanswered IDs on this socket, also those for which nothing waits any more. */
-  readonly #inFlight = new Set<number>();
+  /** The unanswered IDs of this connection, also those for which nothing waits any more. With the size of a request, or 0. */
+  readonly #inFlight = new Map<number, number>();
   #lastId = 0;
-  #requestChars = 0;
+  /** Set while the client waits for the node's list. */
+  #resumeId?: number;
+  #failovers = 0;
 
-  constructor(connection: Connection) {
+  constructor(connection: Connection, onError: (error: unknown) => void) {
+    const sender = { nextId: () => ++this.#lastId, flush: () => this.#flush() };
     this.#connection = connection;
+    this.changes = new Changes(sender, onError);
+    this.requests = new Requests(sender, connection);
   }
 
-  /** Returns a function that cancels the change. */
-  change(change: Change): () => void {
-    const id = ++this.#lastId;
-    this.#changes.set(id, change);
-    this.#flush();
-    return () => this.#changes.delete(id);
-  }
-
-  /** `frame` may throw. */
-  request(frame: (id: number) => object, timeoutMs = 30_000): Promise<unknown> {
-    return new Promise((resolve, reject) => {
-      const id = ++this.#lastId;
-      let text: string;
-      try {
-        text = JSON.stringify(frame(id));
-      } catch (error) {
-        throw new PosthornError('not sent', `${error}`);
-      }
-      if (this.#connection.state === 'closed') throw new PosthornError('not sent', 'the client is closed');
-      if (this.#requests.size >= REQUESTS_MAX || this.#requestChars >= REQUEST_CHARS_MAX) {
-        throw new PosthornError('not sent', 'too many requests are waiting');
-      }
-      const timer = new Timer();
-      const request: Request = {
-        text,
-        settle: (error, reply) => {
-          timer.clear();
-          this.#requests.delete(id);
-          this.#requestChars -= text.length;
-          if (error) reject(error);
-          else resolve(reply);
-        },
-      };
-      timer.set(timeoutMs, () => {
-        fail(request, `no answer within ${timeoutMs} ms`);
-        if (request.isSent && this.#connection.canSend) this.#connection.check();
-      });
-      this.#requests.set(id, request);
-      this.#requestChars += text.length;
-      this.#flush();
-    });
-  }
-
-  /** The node still answers the requests that it has got through earlier sockets. */
-  onOpen(): void {
+  onOpen(isReturn: boolean): void {
+    this.#resumeId = isReturn && this.#connection.isExtended ? ++this.#lastId : undefined;
+    if (this.#resumeId) return this.#connection.send(`{"type":"resume","ackId":${this.#resumeId}}`);
     this.#inFlight.clear();
+    this.#failovers = 0;
+    this.#flush();
+  }
+
+  onResumed({ ackId, open, failovers }: Frame): void {
+    if (ackId !== this.#resumeId) return;
+    for (const id of this.#inFlight.keys()) {
+      if (open.includes(`${id}`)) continue;
+      this.#inFlight.delete(id);
+      this.requests.onLost(id, failovers !== this.#failovers);
+    }
+    this.#resumeId = undefined;
+    this.#failovers = failovers;
     this.#flush();
   }
 
   onAnswer(frame: Frame): void {
     const id = frame.ackId ?? Number(frame.invocationId);
-    const change = this.#changes.get(id);
+    if (id === this.#resumeId) return this.#connection.renew('the node has no room for its answer');
+    if (frame.error?.name === 'Duplicate') frame.error = undefined;
+    // A callback may send frames, and must not send this one again.
+    this.requests.onAnswer(id, frame);
+    this.changes.onAnswer(id, frame.error);
     this.#inFlight.delete(id);
-    this.#changes.delete(id);
-    change?.onAnswer(frame.error?.name === 'Duplicate' ? undefined : frame.error);
-    this.#requests.get(id)?.settle(failureOf(frame), decode(frame));
     this.#flush();
   }
 
-  /** The unsent requests wait for the next connection. */
-  onEnded(cause: string): void {
-    for (const request of this.#requests.values()) if (request.isSent) fail(request, cause);
-    this.#changes.clear();
+  onEnded(cause: PosthornError): void {
+    this.requests.onEnded(cause);
+    this.changes.clear();
     this.hasSentData = false;
-  }
-
-  failAll(cause: string): void {
-    for (const request of this.#requests.values()) fail(request, cause);
   }
 
   /** Joins go first, so that the client gets the messages that its requests cause. */
   #flush(): void {
-    const hasRoom = () => this.#connection.canSend && this.#inFlight.size < IN_FLIGHT_MAX;
-    const send = (id: number, text: string) => {
-      this.#inFlight.add(id);
-      this.#connection.send(text);
-    };
-    for (const [ackId, change] of this.#changes) {
-      if (!hasRoom()) return;
-      if (!this.#inFlight.has(ackId)) send(ackId, JSON.stringify({ ...change.frame(), ackId }));
-    }
-    for (const [id, request] of this.#requests) {
-      if (!hasRoom()) return;
-      if (!request.isSent) send(id, request.text);
-      request.isSent = this.hasSentData = true;
+    const inFlight = this.#inFlight;
+    while (this.#connection.canSend && !this.#resumeId && inFlight.size < IN_FLIGHT_MAX) {
+      const sizes = [...inFlight.values()];
+      const change = sizes.filter((size) => !size).length < CHANGES_MAX && this.changes.take(inFlight);
+      const next = change || (sizes.reduce((sum, size) => sum + size, 0) < CHARS_MAX && this.requests.take());
+      if (!next) return;
+      this.hasSentData ||= !change;
+      inFlight.set(next.id, change ? 0 : next.text.length);
+      this.#connection.send(next.text);
     }
   }
-}
-
-function failureOf(frame: Frame): PosthornError | undefined {
-  const { error, status } = frame;
-  if (status) return new PosthornError('rejected', `the backend has answered with ${status}`, status, decode(frame));
-  // A backend that fails or answers too late may have done its work.
-  return error && new PosthornError(error.name === 'InternalServerError' ? 'outcome unknown' : 'rejected', error.message, error.name);
-}
-
-function fail(request: Request, cause: string): void {
-  request.settle(new PosthornError(request.isSent ? 'outcome unknown' : 'not sent', cause));
 }

@@ -7,33 +7,36 @@
 // * Each numbered message is passed on once.
 
 import { PosthornError, type State } from './api.js';
-import { type Frame, SUBPROTOCOL } from './frames.js';
+import { type Frame, isBadFrame, SUBPROTOCOL } from './frames.js';
 import { type Settings, Socket } from './socket.js';
 import { pauseMs, Timer } from './timer.js';
+import { isServed, positionsIn, withParameters } from './url.js';
 
 /** A socket that ends sooner counts as a failed attempt. */
 const STABLE_MS = 1000;
 const POSITIONS_MAX = 100;
-/** The close codes for a frame that is invalid or too large. */
-const BAD_FRAME = [1002, 1003, 1007, 1009];
+// After failed handshakes, Firefox delays the next by up to a minute. So in a long outage, the client probes with HTTP instead.
+const SHORT_OUTAGE_FAILURES = 7;
+/** A handshake is tried after this time anyway, because the probe may be forbidden. */
+const PROBING_MS_MAX = 75_000;
 
 /** 4410 is a node's own code, for a close that could not wait for all messages. */
 const isByBackend = (code: number): boolean => code === 1000 || (code >= 3000 && code !== 4410);
 
 export interface Owner {
-  url(): URL | Promise<URL>;
+  url(): Promise<string>;
   /** Undefined if the client needs no token. */
-  token(): Promise<string | null | undefined>;
+  token(): Promise<string | undefined>;
   /** The most important first. */
   positions(): string[];
   /** Whether the application's data may be the reason for a close. */
   hasSentData(): boolean;
   onConnected(frame: Frame): void;
   /** Follows `onConnected`, and each return. */
-  onOpen(): void;
+  onOpen(isReturn: boolean): void;
   onFrame(frame: Frame): void;
   /** The connection is over, and the next one is new. */
-  onEnded(cause: string): void;
+  onEnded(cause: PosthornError): void;
   onState(cause?: PosthornError): void;
   onError(error: unknown): void;
 }
@@ -50,6 +53,7 @@ export class Connection {
   #attempt = 0;
   #failures = 0;
   #openedAt = 0;
+  #dialedAt = 0;
   #sequenceId = 0;
 
   constructor(settings: Settings, owner: Owner) {
@@ -61,6 +65,11 @@ export class Connection {
 
   get canSend(): boolean {
     return this.state === 'open' && !!this.#socket;
+  }
+
+  /** False while the cluster has nodes of release 0.4. */
+  get isExtended(): boolean {
+    return !!this.connected?.groups;
   }
 
   send(text: string): void {
@@ -82,7 +91,7 @@ export class Connection {
 
   close(cause?: PosthornError): void {
     if (this.state === 'closed') return;
-    this.#drop(true, cause?.message ?? 'the client was closed');
+    this.#drop(true, cause ?? new PosthornError('disconnected', 'the client was closed'));
     this.#setState('closed', cause);
   }
 
@@ -99,12 +108,13 @@ export class Connection {
     try {
       const url = await this.#owner.url();
       if (!isCurrent()) return;
+      if (this.#probes && !(await isServed(url, this.#settings.patienceMs / 2)) && isCurrent()) this.#retry(false, new PosthornError('disconnected', '1006', 1006));
+      if (!isCurrent()) return;
       const token = this.connected ? undefined : await this.#owner.token();
       if (!isCurrent()) return;
-      if (token === null) return this.close();
       const protocols = token ? [SUBPROTOCOL, `bearer.${percentEncoded(token)}`] : [SUBPROTOCOL];
-      this.#addParameters(url.searchParams);
-      this.#socket = new Socket(url.href, protocols, this.#settings, {
+      this.#dialedAt = performance.now();
+      this.#socket = new Socket(withParameters(url, this.#parameters(url)), protocols, this.#settings, {
         onFrame: (frame) => this.#onFrame(frame),
         onLost: (code, reason) => this.#onLost(code, reason),
       });
@@ -114,21 +124,23 @@ export class Connection {
     }
   }
 
-  #addParameters(query: URLSearchParams): void {
-    if (this.connected) {
-      query.set('awps_connection_id', this.connected.connectionId);
-      query.set('awps_reconnection_token', this.connected.reconnectionToken);
-      return;
-    }
-    query.set('notices', 'joined');
+  get #probes(): boolean {
+    const isDue = this.#failures >= SHORT_OUTAGE_FAILURES && performance.now() < this.#dialedAt + PROBING_MS_MAX;
+    return isDue && /Firefox/.test(globalThis.navigator?.userAgent);
+  }
+
+  #parameters(url: string): Record<string, string> {
+    const { connected } = this;
+    if (connected) return { awps_connection_id: connected.connectionId, awps_reconnection_token: connected.reconnectionToken };
     // Of two positions in one history, the first counts.
-    const positions = [...this.#owner.positions(), ...(query.get('history_after')?.split(',') ?? [])];
-    if (positions.length) query.set('history_after', positions.slice(0, POSITIONS_MAX).join());
+    const positions = [...this.#owner.positions(), ...positionsIn(url)];
+    return { notices: 'joined', posthorn_extensions: '1', history_after: positions.slice(0, POSITIONS_MAX).join() };
   }
 
   #onFrame(frame: Frame): void {
     const socket = this.#socket;
-    if (frame.event === 'connected' && !this.connected) {
+    const isReturn = !!this.connected;
+    if (frame.event === 'connected' && !isReturn) {
       this.connected = frame;
       this.#sequenceId = 0;
       this.#owner.onConnected(frame);
@@ -136,7 +148,7 @@ export class Connection {
     if (socket === this.#socket && this.connected && this.state !== 'open') {
       this.#openedAt = performance.now();
       this.state = 'open';
-      this.#owner.onOpen();
+      this.#owner.onOpen(isReturn);
       this.#owner.onState();
     }
     // A callback may have closed the client.
@@ -150,23 +162,25 @@ export class Connection {
 
   #onLost(code: number, reason: string): void {
     const cause = new PosthornError('disconnected', `${code} ${reason}`.trim(), code);
-    const isBadFrame = BAD_FRAME.includes(code);
-    // Data is never sent again. Any other frame would be, and would end the next connection too.
-    if (isByBackend(code) || (isBadFrame && !this.#owner.hasSentData())) this.close(cause);
-    else this.#retry(isBadFrame || code === 1008, cause);
-    if (isBadFrame) this.#owner.onError(cause);
+    const isBad = isBadFrame(code);
+    // A node has answered, so the outage is over.
+    if (code === 1008 && this.#failures >= SHORT_OUTAGE_FAILURES) this.#failures = 3;
+    // Data is not sent again after that. Any other frame would be, and would end the next connection too.
+    if (isByBackend(code) || (isBad && !this.#owner.hasSentData())) this.close(cause);
+    else this.#retry(isBad || code === 1008, cause);
+    if (isBad) this.#owner.onError(cause);
   }
 
   #retry(endsConnection: boolean, cause: PosthornError): void {
     if (this.state === 'open' && performance.now() - this.#openedAt > STABLE_MS) this.#failures = 0;
-    this.#drop(endsConnection || !this.connected, cause.message);
+    this.#drop(endsConnection || !this.connected, cause);
     const failures = this.#failures++;
     if (this.connected && !failures) return void this.#dial();
     this.#timer.set(pauseMs(Math.max(failures - 1, 0)), () => this.#dial());
     this.#setState('waiting', cause);
   }
 
-  #drop(endsConnection: boolean, cause: string): void {
+  #drop(endsConnection: boolean, cause: PosthornError): void {
     this.#attempt++;
     this.#timer.clear();
     this.#socket?.end(endsConnection);

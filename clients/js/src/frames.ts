@@ -6,18 +6,24 @@ export const SUBPROTOCOL = 'json.reliable.webpubsub.azure.v1';
 
 /** The members of all frames that a node sends. Each type of frame has only some of them. */
 export interface Frame extends Message {
-  type: 'system' | 'message' | 'ack' | 'invokeResponse' | 'pong';
+  type: 'system' | 'message' | 'ack' | 'invokeResponse' | 'resumed' | 'next' | 'pong';
   connectionId: string;
   reconnectionToken: string;
   userId?: string | null;
   expiresIn?: number;
+  /** The connection's first groups, if the node has the extensions. */
+  groups?: string[];
+  open: string[];
+  failovers: number;
+  /** The size of the next frame. */
+  bytes?: number;
   sequenceId?: number;
   ackId?: number;
   invocationId?: string;
   /** Only if a backend has answered a request with 4xx. */
   status?: number;
-  error?: { name: string; message: string };
-  notice?: 'joined' | 'reset' | 'online' | 'online_unknown';
+  error?: { name: string; message: string; interrupted?: boolean };
+  notice?: 'joined' | 'reset' | 'online' | 'online_unknown' | 'left' | 'skipped';
   data?: unknown;
 }
 
@@ -29,6 +35,21 @@ export interface Notice {
   count: number;
 }
 
+/** A frame that expects an answer. */
+export interface Outgoing {
+  id: number;
+  text: string;
+}
+
+/** Takes such frames from their queues. */
+export interface Sender {
+  nextId(): number;
+  flush(): void;
+}
+
+/** Whether a close code is for a frame that is invalid or too large. */
+export const isBadFrame = (code: unknown): boolean => [1002, 1003, 1007, 1009].includes(code as number);
+
 /** Whether a request that has failed with this error may succeed later. */
 export const isTemporary = (name: string): boolean => name === 'TooManyRequests' || name === 'InternalServerError';
 
@@ -38,7 +59,11 @@ export function decode({ dataType, data }: Frame): unknown {
 }
 
 export function encode(data: unknown): { dataType: Message['dataType']; data: unknown } {
-  if (data instanceof ArrayBuffer) data = new Uint8Array(data);
+  // `instanceof` fails for the objects of another frame or context.
+  const kind = Object.prototype.toString.call(data).slice(8, -1);
+  // Reading them takes time, in which later requests would overtake this one.
+  check(!/^(Blob|File|ReadableStream|Promise)$/.test(kind), 'data must be read first, for example with arrayBuffer()', kind);
+  if (kind.endsWith('ArrayBuffer')) data = new Uint8Array(data as ArrayBuffer);
   if (ArrayBuffer.isView(data)) {
     let text = '';
     for (const byte of new Uint8Array(data.buffer, data.byteOffset, data.byteLength)) text += String.fromCharCode(byte);

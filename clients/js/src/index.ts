@@ -6,8 +6,10 @@ import { Connection, type Owner } from './connection.js';
 import { check, checkEvent, checkGroup, checkStart, encode } from './frames.js';
 import { watchPage } from './page.js';
 import { Refresh } from './refresh.js';
+import type { Build } from './requests.js';
 import type { Settings } from './socket.js';
 import { Topics } from './topics.js';
+import { parseUrl } from './url.js';
 
 export * from './api.js';
 
@@ -23,42 +25,31 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
   let user: string | null | undefined;
   let lastCause: PosthornError | undefined;
 
-  const onError = (error: unknown) => {
-    try {
-      (options.onError ?? console.error)(error);
-    } catch (thrown) {
-      console.error(thrown);
-    }
-  };
-  const guard = (callback: () => void) => {
-    try {
-      callback();
-    } catch (error) {
-      onError(error);
-    }
-  };
+  const onError = (error: unknown): void => callSafely(() => (options.onError ?? console.error)(error), console.error);
+  const guard = (callback: () => unknown): void => callSafely(callback, onError);
 
   const owner: Owner = {
     url: async () => parseUrl(typeof url === 'function' ? await url() : url),
-    token: tokensOf(options),
+    token: tokensOf(options, () => connection.close()),
     positions: () => topics.positions(),
     hasSentData: () => calls.hasSentData,
-    onConnected({ userId = null, expiresIn }) {
+    onConnected({ userId = null, expiresIn, groups }) {
       const isFirst = user === undefined;
       const isOtherUser = !isFirst && userId !== user;
       user = userId;
-      if (isOtherUser) calls.failAll('the user has changed');
+      if (isOtherUser) calls.requests.failAll('the user has changed');
       refresh.plan(expiresIn);
-      for (const topic of topics.all()) topic.onConnected(isOtherUser);
+      topics.onConnected(isOtherUser, groups);
       if (!isFirst) guard(() => options.onReset?.({ reason: 'reconnected' }));
     },
-    onOpen() {
+    onOpen(isReturn) {
       refresh.check();
-      calls.onOpen();
+      calls.onOpen(isReturn);
     },
     onFrame(frame) {
       if (frame.type === 'message') topics.onMessage(frame);
       else if (frame.type === 'system') refresh.onFrame(frame);
+      else if (frame.type === 'resumed') calls.onResumed(frame);
       else if (frame.type === 'ack' || frame.type === 'invokeResponse') calls.onAnswer(frame);
     },
     onEnded(cause) {
@@ -71,7 +62,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
       lastCause = cause;
       if (state === 'closed') {
         unwatch();
-        calls.failAll('the client is closed');
+        calls.requests.failAll('the client is closed');
         for (const topic of topics.all()) topic.end();
       }
       // A listener may close the client, or remove another listener.
@@ -83,8 +74,8 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
   };
   const connection = new Connection(settings, owner);
   const refresh = new Refresh(connection, owner, settings.patienceMs);
-  const calls = new Calls(connection);
-  const topics = new Topics({ calls, handlers: options, guard, onError });
+  const calls = new Calls(connection, onError);
+  const topics = new Topics({ changes: calls.changes, handlers: options, guard, onError, isClosed: () => connection.state === 'closed' });
   const onWake = () => {
     connection.check();
     refresh.check();
@@ -92,9 +83,9 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
   // Otherwise the user would seem to be online until the node stops waiting for a return.
   const unwatch = watchPage(onWake, () => connection.renew('the user has left the page'));
 
-  const send = (frame: (ackId: number) => object, { timeoutMs }: RequestOptions = {}) => {
-    const sent = calls.request(frame, timeoutMs) as Promise<void>;
-    sent.catch((error) => connection.state === 'closed' || onError(error));
+  const send = (build: Build, request?: RequestOptions) => {
+    const sent = calls.requests.add(build, request).then(() => {});
+    sent.catch(onError);
     return sent;
   };
 
@@ -113,11 +104,9 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
       checkStart(join.after, join.last);
       return connection.state === 'closed' ? { joined: Promise.resolve(false), leave() {} } : topics.join(group, join);
     },
-    request<Reply>(event: string, data?: unknown, { timeoutMs }: RequestOptions = {}) {
-      const frame = (id: number) => ({ type: 'invoke', target: 'event', invocationId: `${id}`, ...eventOf(event, data) });
-      return calls.request(frame, timeoutMs) as Promise<Reply>;
-    },
-    send: (event, data, request) => send((ackId) => ({ type: 'event', ackId, ...eventOf(event, data) }), request),
+    request: <Reply>(event: string, data?: unknown, request?: RequestOptions) =>
+      calls.requests.add(invocationOf(event, data), request) as Promise<Reply>,
+    send: (event, data, request) => send(invocationOf(event, data), request),
     sendToGroup: (group, data, request) =>
       send((ackId) => {
         checkGroup(group);
@@ -130,6 +119,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
       guard(() => listener(connection.state, lastCause));
       return () => void listeners.delete(own);
     },
+    wake: onWake,
     close: () => connection.close(),
   };
 }
@@ -141,25 +131,33 @@ function settingsOf({ WebSocket = globalThis.WebSocket, pingAfterMs = 15_000, pa
   return { WebSocket, pingAfterMs, patienceMs };
 }
 
-/** In a page, the URL may be relative. */
-function parseUrl(text: string): URL {
-  const url = new URL(text, globalThis.location?.href);
-  url.protocol = url.protocol.replace('http', 'ws');
-  url.hash = '';
-  check(/^wss?:$/.test(url.protocol), 'the URL must begin with ws: or wss:', url.protocol);
-  return url;
+/** Also catches the exception of an `async` callback. */
+function callSafely(callback: () => unknown, onError: (error: unknown) => void): void {
+  try {
+    (callback() as Promise<unknown> | undefined)?.catch?.(onError);
+  } catch (error) {
+    onError(error);
+  }
 }
 
 /**
  * A token that comes too late for its own call answers the newest one. Otherwise, a slow function could never succeed: while
  * one request hangs on a dead socket, Chromium delays all others for that URL by 20 seconds.
  */
-function tokensOf(options: Options): Owner['token'] {
-  let answerNewest: (token: string) => void;
+function tokensOf(options: Options, close: () => void): Owner['token'] {
+  let answerNewest: (token: string | undefined) => void;
+  let calls = 0;
+  let lastWithToken = 0;
   return () =>
     new Promise((resolve, reject) => {
       answerNewest = resolve;
-      tokenOf(options).then((token) => (token ? answerNewest(token) : resolve(token)), reject);
+      const call = ++calls;
+      tokenOf(options).then((token) => {
+        // A logout counts however late it is, unless a later call has had a token.
+        if (token === null) return call > lastWithToken && close();
+        lastWithToken = Math.max(lastWithToken, call);
+        answerNewest(token);
+      }, reject);
     });
 }
 
@@ -171,7 +169,9 @@ async function tokenOf(options: Options): Promise<string | null | undefined> {
   return token;
 }
 
-function eventOf(event: string, data: unknown): object {
-  checkEvent(event);
-  return { event, ...encode(data) };
+function invocationOf(event: string, data: unknown): Build {
+  return (id) => {
+    checkEvent(event);
+    return { type: 'invoke', target: 'event', invocationId: `${id}`, event, ...encode(data) };
+  };
 }

@@ -10,7 +10,13 @@ export function watchPage(onWake: () => void, onLeave: () => void): () => void {
   const listen = (name: string, listener: () => void) =>
     globalThis.addEventListener?.(name, listener, { capture: true, signal: controller.signal });
   for (const name of ['online', 'pageshow', 'resume']) listen(name, onWake);
-  listen('visibilitychange', () => document.hidden || onWake());
-  listen('pagehide', onLeave);
+  // The page's own listeners of both events come first, because they may still send something.
+  const last = (name: string, listener: () => void, once = false) => {
+    globalThis.removeEventListener?.(name, listener);
+    globalThis.addEventListener?.(name, listener, { once, signal: controller.signal });
+  };
+  const onHide = () => (document.hidden ? onLeave() : last('visibilitychange', onLeave, true));
+  listen('visibilitychange', () => (document.hidden ? last('pagehide', onHide) : onWake()));
+  last('pagehide', onHide);
   return () => controller.abort();
 }

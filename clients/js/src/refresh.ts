@@ -60,8 +60,7 @@ export class Refresh {
     try {
       const token = await this.#tokens.token();
       if (!isCurrent()) return;
-      if (token === null) this.#connection.close();
-      else if (token) this.#connection.send(JSON.stringify({ type: 'refreshToken', token }));
+      if (token) this.#connection.send(JSON.stringify({ type: 'refreshToken', token }));
       else this.plan();
     } catch (error) {
       if (isCurrent()) this.#onFailed(error);

@@ -9,6 +9,11 @@ const UNACKNOWLEDGED_MAX = 100;
 const UNACKNOWLEDGED_CHARS_MAX = 256 * 1024;
 const UNACKNOWLEDGED_MS_MAX = 500;
 
+/** A larger frame gets the time that it takes on the slowest link. */
+const SMALL_BYTES_MAX = 32 * 1024;
+const BYTES_PER_MS_MIN = 4;
+const PING = '{"type":"ping"}';
+
 export type Settings = Required<Pick<Options, 'WebSocket' | 'pingAfterMs' | 'patienceMs'>>;
 
 export interface SocketEvents {
@@ -23,7 +28,10 @@ export class Socket {
   readonly #events: SocketEvents;
   readonly #silence = new Timer();
   readonly #acknowledgement = new Timer();
-  #heardAt = 0;
+  /** Until these times, a large frame may be on its way, to the client and to the node. */
+  #receivesUntil = 0;
+  #sendsUntil = 0;
+  #unansweredPings = 0;
   #isWaiting = true;
   #sequenceId = 0;
   #unacknowledged = 0;
@@ -34,7 +42,7 @@ export class Socket {
     this.#events = events;
     const socket = (this.#socket = new settings.WebSocket(url, protocols) as WebSocket);
     // A node also rejects a return with 101, and accepts one without a frame. So only the answer proves success.
-    socket.onopen = () => this.send('{"type":"ping"}');
+    socket.onopen = () => this.#sendPing();
     socket.onmessage = ({ data }) => this.#onMessage(data);
     let failure = '';
     socket.onclose = ({ code, reason }) => events.onLost(code, reason || failure);
@@ -48,12 +56,16 @@ export class Socket {
 
   send(text: string): void {
     this.#socket.send(text);
+    if (text.length <= SMALL_BYTES_MAX) return;
+    this.#sendsUntil = Math.max(this.#sendsUntil, performance.now()) + text.length / BYTES_PER_MS_MIN;
+    // Its answer shows that the frame has arrived.
+    this.#sendPing();
   }
 
   /** Finds out whether the socket still works. The time limit begins now, however late a timer has fired. */
   ping(): void {
     if (this.#isWaiting) return;
-    this.send('{"type":"ping"}');
+    this.#sendPing();
     this.#awaitAnswer();
   }
 
@@ -75,22 +87,28 @@ export class Socket {
     } catch {
       return this.#events.onLost(1006, 'received a frame that is not JSON');
     }
-    this.#heardAt = performance.now();
-    if (this.#isWaiting) this.#watchSilence();
+    this.#receivesUntil = frame.bytes ? performance.now() + frame.bytes / BYTES_PER_MS_MIN : 0;
+    if (frame.type === 'pong' && !--this.#unansweredPings) this.#sendsUntil = 0;
+    this.#isWaiting = false;
+    // Set here each time, because a hidden tab delays a chain of timers by up to a minute.
+    this.#silence.set(this.#settings.pingAfterMs, () => this.ping());
     if (frame.sequenceId) this.#count(frame.sequenceId, text.length);
     this.#events.onFrame(frame);
   }
 
   #awaitAnswer(): void {
     this.#isWaiting = true;
-    this.#silence.set(this.#settings.patienceMs, () => this.#events.onLost(1006, 'no answer in time'));
+    this.#silence.set(this.#settings.patienceMs, () => {
+      if (performance.now() > Math.max(this.#receivesUntil, this.#sendsUntil)) return this.#events.onLost(1006, 'no answer in time');
+      // Shows the node that the client is alive.
+      this.#sendPing();
+      this.#awaitAnswer();
+    });
   }
 
-  #watchSilence(): void {
-    this.#isWaiting = false;
-    const leftMs = this.#heardAt + this.#settings.pingAfterMs - performance.now();
-    if (leftMs > 0) this.#silence.set(leftMs, () => this.#watchSilence());
-    else this.ping();
+  #sendPing(): void {
+    this.#unansweredPings++;
+    this.send(PING);
   }
 
   /** The count and the size need no timer, which a hidden tab would delay. */

@@ -3,19 +3,22 @@
 // Invariants:
 //
 // * The joins of a group share one membership. Without joins, the client's own handlers get the messages.
-// * Nothing is passed on between a leave and its answer, which follows all messages of the old membership.
+// * Messages wait between a leave and its answer. They are passed on if the client stays a member, for example by its token.
 
 import { type Handlers, type JoinOptions, type Membership, PosthornError, type Reset } from './api.js';
-import type { Calls } from './calls.js';
-import { decode, type Frame, isTemporary, type Notice } from './frames.js';
-import { pauseMs, Timer } from './timer.js';
+import type { Changes } from './changes.js';
+import { decode, type Frame, type Notice } from './frames.js';
+
+/** Beyond this many waiting messages, the handlers get a reset instead. */
+const HELD_MAX = 10_000;
 
 export interface Context {
-  calls: Calls;
+  changes: Changes;
   handlers: Handlers;
   /** Calls the application, and reports its exception. */
-  guard(callback: () => void): void;
+  guard(callback: () => unknown): void;
   onError(error: unknown): void;
+  isClosed(): boolean;
 }
 
 interface Join {
@@ -28,7 +31,9 @@ export class Topic {
   readonly #group?: string;
   readonly #context: Context;
   readonly #joins = new Set<Join>();
-  readonly #retry = new Timer();
+  #held: Frame[] = [];
+  /** The node has reported the end of the membership since the last change was sent. */
+  #hasLeft = false;
   /** The membership on this connection. `asked`: the node may have got a join. */
   #phase: 'none' | 'asked' | 'joined' | 'leaving' = 'none';
   #cancel?: () => void;
@@ -37,8 +42,9 @@ export class Topic {
   /** The client has been a member, on any connection. */
   #hasBegun = false;
   #hasMessages = false;
-  /** This connection has got a message or a notice. */
+  /** The node has shown that this connection is a member. */
   #isHeard = false;
+  #wasHeard = false;
   /** The client is a member without a join, for example by its token. So the position outlasts the joins. */
   #isGiven = false;
   /** The joins are owed a reset, once the client is a member again. */
@@ -63,17 +69,22 @@ export class Topic {
 
   onMessage(frame: Frame): void {
     const { notice, position } = frame;
+    if (notice === 'left') return this.#onRemoved();
+    this.#isHeard = true;
+    if (this.#phase === 'leaving') return this.#hold(frame);
+    // Messages can overtake the answer to the join. A callback for the reset may leave, or close the client.
+    if (this.#hasGap) {
+      this.#tellGap();
+      if (this.isInUse) this.onMessage(frame);
+      return;
+    }
     const { reason, users, count } = (notice ? frame.data : {}) as Notice;
     const isMoved = notice === 'joined' && this.position && this.position !== position;
     this.position = position ?? this.position;
-    this.#hasBegun = this.#isHeard = true;
+    this.#hasBegun = true;
     this.#isGiven ||= this.#phase === 'none';
     if (notice?.startsWith('online')) this.#online = users && (frame.data as Notice);
     this.#hasMessages ||= !notice;
-    // Messages can overtake the answer to the join. A callback for the reset may leave, or close the client.
-    const hadJoins = this.#joins.size > 0;
-    this.#tellGap();
-    if (this.#phase === 'leaving' || (hadJoins && !this.#joins.size)) return;
     if (!notice) {
       const data = decode(frame);
       this.#tell((handlers) => handlers.onMessage?.(data, frame));
@@ -83,30 +94,54 @@ export class Topic {
 
   /** The connection is over, and its memberships with it. */
   onEnded(): void {
-    this.#stop();
+    this.#cancel?.();
     this.#online = undefined;
+    this.#held = [];
     if (this.#phase === 'leaving') this.#onLeft();
     this.#phase = 'none';
+    this.#wasHeard = this.#isHeard;
     this.#isHeard = false;
   }
 
   /** The positions of another user say nothing about this one. */
-  onConnected(isOtherUser: boolean): void {
+  onConnected(isOtherUser: boolean, isListed?: boolean): void {
+    if (isListed) this.#isGiven = this.#isHeard = true;
     this.#hasGap ||= this.#hasBegun && (isOtherUser || !this.position) && this.#joins.size > 0;
     if (isOtherUser) this.position = undefined;
     if (this.#joins.size) this.#ask();
+    else if (this.#wasHeard && this.#isGiven && isListed === false) this.#tellRemoved();
   }
 
   /** Ends all joins. With an error, it tells them why. */
   end(error?: PosthornError): void {
     const joins = [...this.#joins];
-    this.#stop();
+    this.#cancel?.();
     this.#joins.clear();
     this.#forget();
     for (const { options, settle } of joins) {
       settle(false);
-      if (error) this.#context.guard(() => (options.onError ? options.onError(error) : this.#context.onError(error)));
+      if (error?.reason === 'Removed' && options.onRemoved) this.#context.guard(() => options.onRemoved?.(this.#group!));
+      else if (error) this.#context.guard(() => (options.onError ? options.onError(error) : this.#context.onError(error)));
     }
+  }
+
+  #hold(frame: Frame): void {
+    if (this.#held.push(frame) > HELD_MAX) this.#held = [{ ...frame, notice: 'reset', data: { reason: 'moved' } }];
+  }
+
+  /** While a change is on its way, its answer decides. */
+  #onRemoved(): void {
+    this.#hasLeft = true;
+    this.#isGiven = this.#isHeard = false;
+    this.#held = [];
+    const hadJoins = this.isInUse;
+    if (hadJoins && this.#phase !== 'joined') return;
+    this.end(new PosthornError('rejected', `the backend has removed the client from ${this.#group}`, 'Removed'));
+    if (!hadJoins) this.#tellRemoved();
+  }
+
+  #tellRemoved(): void {
+    this.#tell((handlers) => handlers.onRemoved?.(this.#group!));
   }
 
   /** Only the first join chooses where the messages begin. The others are told if they have asked for more. */
@@ -133,9 +168,12 @@ export class Topic {
     this.#phase = 'leaving';
     this.#hasGap = false;
     this.#change(() => ({ type: 'leaveGroup' }), (error) => {
+      const held = error || this.#hasLeft ? this.#held : [];
+      this.#held = [];
       // A client that may not leave stays a member.
       this.#isGiven = this.#isHeard &&= !!error;
       this.#onLeft();
+      for (const frame of held) if (!this.#context.isClosed()) this.onMessage(frame);
     });
   }
 
@@ -154,7 +192,12 @@ export class Topic {
       return { type: 'joinGroup', after, last: after ? undefined : this.#last };
     };
     this.#change(frame, (error) => {
-      if (!error) return this.#onJoined();
+      if (!error && !this.#hasLeft) return this.#onJoined();
+      if (!error) {
+        // The removal may have come after the join.
+        this.#hasGap ||= this.#hasMessages && !this.position;
+        return this.#ask();
+      }
       if (error.name !== 'BadRequest' || !after || !this.#hasBegun) {
         this.#isGiven = this.#isHeard;
         return this.end(new PosthornError('rejected', `join ${this.#group}: ${error.message}`, error.name));
@@ -179,21 +222,11 @@ export class Topic {
     this.#reset('reconnected');
   }
 
-  /** Replaces the change in progress, and repeats this one until its answer is final. */
-  #change(frame: () => object, onAnswer: (error: Frame['error']) => void, failures = 0): void {
-    this.#stop();
-    this.#cancel = this.#context.calls.change({
-      frame: () => ({ ...frame(), group: this.#group }),
-      onAnswer: (error) => {
-        if (error && isTemporary(error.name)) this.#retry.set(pauseMs(failures), () => this.#change(frame, onAnswer, failures + 1));
-        else onAnswer(error);
-      },
-    });
-  }
-
-  #stop(): void {
+  /** Replaces the change in progress. */
+  #change(frame: () => object, onAnswer: (error: Frame['error']) => void): void {
     this.#cancel?.();
-    this.#retry.clear();
+    this.#hasLeft = false;
+    this.#cancel = this.#context.changes.add({ frame: () => ({ ...frame(), group: this.#group }), onAnswer });
   }
 
   #forget(): void {
@@ -209,7 +242,7 @@ export class Topic {
   }
 
   /** A callback may end any join, or add one. */
-  #tell(call: (handlers: Handlers) => void, joins = [...this.#joins]): void {
+  #tell(call: (handlers: Handlers) => unknown, joins = [...this.#joins]): void {
     const { guard, handlers } = this.#context;
     if (!joins.length) guard(() => call(handlers));
     for (const join of joins) if (this.#joins.has(join)) guard(() => call(join.options));

@@ -4,7 +4,7 @@ import type { JoinOptions, Membership } from './api.js';
 import type { Frame, Notice } from './frames.js';
 import { type Context, Topic } from './topic.js';
 
-/** A connection is in at most 1,000 groups. The client does not learn when a backend removes it from one. */
+/** A connection is in at most 1,000 groups. */
 const GROUPS_MAX = 1000;
 
 export class Topics {
@@ -25,6 +25,12 @@ export class Topics {
 
   join(group: string, options: JoinOptions): Membership {
     return this.#use(group).join(options);
+  }
+
+  /** `groups` are those that the connection begins with, if the node names them. */
+  onConnected(isOtherUser: boolean, groups?: string[]): void {
+    const listed = groups && new Set([this.#user, ...groups.map((group) => this.#use(group))]);
+    for (const topic of this.all()) topic.onConnected(isOtherUser, listed?.has(topic));
   }
 
   onMessage(frame: Frame): void {

@@ -65,9 +65,14 @@ it('a page checks its socket when it wakes, long before the next ping', async (t
   }
 });
 
-it('a page that is left ends its connection at once', async (t) => {
+it('a page that is left sends its last events, and ends its connection at once', async (t) => {
   const { page } = await openClient(t, 'leaving');
+  await page.evaluate(() => {
+    addEventListener('pagehide', () => globalThis.client.send('note', 'pagehide'));
+    document.addEventListener('visibilitychange', () => globalThis.client.send('note', 'hidden'));
+  });
   await page.goto('about:blank');
+  await until(() => cluster.eventsOf('leaving', 'note').map(({ body }) => body).sort(), ['hidden', 'pagehide']);
   await until(() => cluster.eventsOf('leaving', '$disconnect').map(({ code }) => code), [1000]);
 });
 

@@ -64,9 +64,10 @@ describe('a connection', { concurrency: true }, () => {
     await until(acknowledged, [1]);
     await user.client.sendToGroup('loop', 'x'.repeat(300_000));
     await user.client.sendToGroup('loop', 'small');
-    await until(acknowledged, [1, 2, 3]);
+    // Answers have numbers, too.
+    await until(() => [acknowledged()[1], acknowledged().at(-1)], [2, 5]);
     await Promise.all(range(300).map((number) => user.client.sendToGroup('loop', number)));
-    await until(() => acknowledged().at(-1), 303);
+    await until(() => acknowledged().at(-1), 605);
     assert(acknowledged().every((id, place, all) => id - (all[place - 1] ?? 0) <= 100), `${acknowledged()}`);
   });
 

@@ -66,19 +66,64 @@ describe('a request', { concurrency: true }, () => {
     await assert.rejects(client.request('fails'), { code: 'outcome unknown', reason: 'InternalServerError' });
   });
 
-  it('gets its reply through the next socket, and is never sent again', async (t) => {
+  it('runs once and gets its reply, whatever a cut socket has swallowed', async (t) => {
     const { release, reply } = slowBackend();
     const user = await startUser(t, cluster, { reply });
-    const slow = user.client.request('slow', 'answered');
-    await until(() => user.events('$default').length, 1);
+    await user.open();
+    user.proxy.stall(['down']);
+    const replies = [user.client.request('slow', 'open'), user.client.request('echo', 'answered')];
+    await until(() => user.events('$default').length, 2);
     user.proxy.stall();
-    const lost = assert.rejects(user.client.request('echo', 'lost', { timeoutMs: 1500 }), { code: 'outcome unknown' });
+    replies.push(user.client.request('echo', 'lost'));
     user.proxy.cut();
-    await until(() => user.states.length, 4);
+    await replies[2];
     release();
-    assert.equal(await slow, 'answered');
-    await lost;
-    assert.equal(user.events('$default').length, 1);
+    assert.deepEqual([await Promise.all(replies), user.events('$default').length], [['open', 'answered', 'lost'], 3]);
+  });
+
+  it('keeps its place in the window after a return', async (t) => {
+    const { release, reply } = slowBackend();
+    const user = await startUser(t, cluster, { reply });
+    const replies = Promise.all(range(24).map((number) => user.client.request('slow', number)));
+    await until(() => user.events('$default').length, 12);
+    user.proxy.cut();
+    await until(() => user.received.some((text) => text.includes('resumed')));
+    assert.equal(user.sent.filter(({ type }) => type === 'invoke').length, 12);
+    release();
+    assert.deepEqual(await replies, range(24));
+  });
+
+  it('with repeat has the same key on a new connection', async (t) => {
+    const { release, reply } = slowBackend();
+    const user = await startUser(t, cluster, { reply, claims: { posthornRoles: 'webpubsub.sendToGroup' } });
+    const group = (await startUser(t, cluster)).join('repeated');
+    await Promise.all([user.open(), group.joined]);
+    user.proxy.stall(['down']);
+    const replies = [user.client.request('slow', 1, { repeat: true }), user.client.sendToGroup('repeated', 2, { repeat: true })];
+    await until(() => [user.events('$default').length, group.messages], [1, [2]]);
+    await user.away();
+    release();
+    assert.deepEqual(await Promise.all(replies), [1, undefined]);
+    await user.client.sendToGroup('repeated', 3);
+    await until(() => group.messages, [2, 3]);
+    const keys = user.events('$default').flatMap(({ context, headers }) => [context.idempotencyKey, headers['idempotency-key']]);
+    assert.match(keys.join(), /^([0-9a-f]{32})(,\1){3}$/);
+  });
+
+  it('with repeat is not repeated if it is too large', async (t) => {
+    const user = await startUser(t, cluster);
+    await assert.rejects(user.client.request('echo', 'x'.repeat(1_100_000), { repeat: true }), { code: 'outcome unknown', message: /1009/ });
+    await user.settle();
+  });
+
+  it('by send fails unless the status is 2xx, and shows no reply', async (t) => {
+    const user = await startUser(t, cluster, { reply: ({ name, body }) => name && { status: Number(body), body: 'page' } });
+    for (const status of [200, 307, 403, 413]) assert.equal(await user.client.send('two-way', status).catch(() => {}), undefined);
+    user.client.close();
+    user.client.send('note');
+    await until(() => user.errors.map(({ code, reason }) => reason ?? code), ['InternalServerError', 403, 413, 'not sent']);
+    assert.deepEqual(user.messages, []);
+    assert.match(await cluster.failures(), /"status":307/);
   });
 
   it('fails with its connection if it was sent, and otherwise waits for the next', async (t) => {
@@ -97,12 +142,15 @@ describe('a request', { concurrency: true }, () => {
     assert.deepEqual(user.events('$default').map(({ body }) => body), ['sent', 'waiting']);
   });
 
-  it('does not keep the node from reading pings, however many are slow', async (t) => {
+  it('does not keep the node from reading pings, however many are slow or large', async (t) => {
     const { release, reply } = slowBackend();
     const user = await startUser(t, cluster, { reply, pingAfterMs: 50 });
     const replies = Promise.all(range(40).map((number) => user.client.request('slow', number)));
-    await until(() => user.sent.filter(({ type }) => type === 'ping').length > 5);
+    const other = await startUser(t, cluster, { reply, pingAfterMs: 50 });
+    const large = Promise.all(range(8).map(() => other.client.send('slow', 'x'.repeat(300_000))));
+    for (const { received } of [user, other]) await until(() => received.filter((text) => text.includes('pong')).length > 10);
     release();
-    assert.deepEqual([await replies, user.states], [range(40), ['connecting', 'open']]);
+    await large;
+    assert.deepEqual([await replies, user.states, other.states], [range(40), ['connecting', 'open'], ['connecting', 'open']]);
   });
 });

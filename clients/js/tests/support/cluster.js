@@ -13,40 +13,46 @@ import { text } from 'node:stream/consumers';
 const { publicKey, privateKey } = generateKeyPairSync('ec', { namedCurve: 'P-256' });
 const base64 = (value) => Buffer.from(JSON.stringify(value)).toString('base64url');
 
-export function tokenOf(user, { seconds = 600, ...claims } = {}) {
+export function tokenOf(user, { seconds = 600, header = { kid: 'key' }, ...claims } = {}) {
   const exp = Math.ceil(Date.now() / 1000 + seconds);
-  const signed = `${base64({ alg: 'ES256', kid: 'key' })}.${base64({ iss: 'https://login.test/', aud: 'app', sub: user, exp, ...claims })}`;
+  const signed = `${base64({ alg: 'ES256', ...header })}.${base64({ iss: 'https://login.test/', aud: 'app', sub: user, exp, ...claims })}`;
   return `${signed}.${sign('sha256', Buffer.from(signed), { key: privateKey, dsaEncoding: 'ieee-p1363' }).toString('base64url')}`;
 }
 
-/** Remembers the events of each user. `replies` has functions by user, which may return a `status` and a `body`. */
+/** Remembers the events of each user. `replies` has functions by user, which may return a `status`, `headers` and a `body`. */
 async function startBackend() {
   const [events, replies] = [[], new Map()];
   const server = createServer(async (request, response) => {
-    const { requestContext: { routeKey: route, disconnectStatusCode: code }, body } = JSON.parse(await text(request));
-    const event = { user: request.headers['posthorn-user-id'], name: request.headers['posthorn-event'], route, body, code };
+    const { requestContext: context, body, isBase64Encoded } = JSON.parse(await text(request));
+    const { headers } = request;
+    const [user, name] = [decodeURIComponent(headers['posthorn-user-id']), headers['posthorn-event']];
+    const { routeKey: route, disconnectStatusCode: code } = context;
+    const event = { user, name, route, body, code, context, headers, isBase64Encoded };
     events.push(event);
     const reply = await replies.get(event.user)?.(event);
-    response.writeHead(reply?.status ?? 200).end(reply?.body ?? (route === '$default' ? body : ''));
+    response.writeHead(reply?.status ?? 200, reply?.headers).end(reply?.body ?? (route === '$default' ? body : ''));
   });
   await once(server.listen(0, '127.0.0.1'), 'listening');
   const eventsOf = (user, route) => events.filter((event) => event.user === user && event.route === route);
   return { server, replies, eventsOf };
 }
 
-export async function startCluster(nodes = 1) {
+/** `edit` changes the text of api.yaml. */
+export async function startCluster(nodes = 1, edit = (api) => api) {
   const binary = process.env.POSTHORN_UNDER_TEST;
   assert(binary, 'set POSTHORN_UNDER_TEST to the path of the binary posthorn');
   const { server, ...backend } = await startBackend();
   const folder = mkdtempSync(join(tmpdir(), 'posthorn-client-'));
   const [keys, api] = [join(folder, 'keys.json'), join(folder, 'api.yaml')];
-  writeFileSync(keys, JSON.stringify({ keys: [{ ...publicKey.export({ format: 'jwk' }), kid: 'key', alg: 'ES256' }] }));
+  const pairs = Object.entries({ old: generateKeyPairSync('ec', { namedCurve: 'P-256' }).publicKey, key: publicKey });
+  writeFileSync(keys, JSON.stringify({ keys: pairs.map(([kid, key]) => ({ ...key.export({ format: 'jwk' }), kid, alg: 'ES256' })) }));
   const template = readFileSync(new URL('api.yaml', import.meta.url), 'utf8');
-  writeFileSync(api, template.replace('BACKEND', `http://127.0.0.1:${server.address().port}/`).replace('KEYS', keys));
+  writeFileSync(api, edit(template).replace('BACKEND', `http://127.0.0.1:${server.address().port}/`).replace('KEYS', keys));
 
   // An address of its own, so that its ports are free.
   const ip = `127.255.${randomInt(255)}.${randomInt(1, 255)}`;
-  const dev = spawn(binary, ['dev', '--json', '--nodes', nodes, '--ip', ip, '--base-port', 18080, '--api-file', api]);
+  const files = ['--api-file', api, '--data-dir', join(folder, 'data')];
+  const dev = spawn(binary, ['dev', '--json', '--nodes', nodes, '--ip', ip, '--base-port', 18080, ...files]);
   let log = '';
   dev.stderr.on('data', (chunk) => (log += chunk));
   process.once('exit', () => dev.kill());
@@ -63,8 +69,17 @@ export async function startCluster(nodes = 1) {
     assert(response.ok, `${url}: ${response.status} ${answer}`);
     return answer && JSON.parse(answer);
   }
+  const read = (pid, file) => readFileSync(`/proc/${pid}/${file}`, 'utf8');
+  const processes = read(dev.pid, `task/${dev.pid}/children`).trim().split(' ').map((pid) => ({ pid: Number(pid), line: read(pid, 'cmdline') }));
+  const processOf = (node) => processes.find(({ line }) => line.includes(`node-${node}.yaml`));
+  const restarted = [];
+  const endRestarted = () => restarted.forEach((child) => child.kill('SIGKILL'));
+  process.once('exit', endRestarted);
   return {
     ...backend,
+    apiHosts: ready.map(({ api }) => api),
+    failures: async () => JSON.stringify(await post(`http://${admin}/console/call/posthorn.v1.AdminService/ListFailures`, {})),
+    isReady: (node) => fetch(`http://${ready[node].admin}/readyz`).then(({ ok }) => ok, () => false),
     hosts,
     apiHost,
     /** `to` is such as `@groups/room`. */
@@ -74,17 +89,27 @@ export async function startCluster(nodes = 1) {
       post(`http://${admin}/console/call/posthorn.v1.GroupService/${method}`, { audience: { apiId: 'app', stage: 'prod', ...audience }, ...request }),
     hasStandby: async (connectionId) =>
       JSON.stringify(await post(`http://${admin}/console/call/posthorn.v1.ConnectionService/GetConnection`, { connectionId })).includes('standbyNodeId'),
-    kill(node) {
-      const children = readFileSync(`/proc/${dev.pid}/task/${dev.pid}/children`, 'utf8').trim().split(' ');
-      process.kill(Number(children.find((pid) => readFileSync(`/proc/${pid}/cmdline`, 'utf8').includes(`node-${node}.yaml`))), 'SIGKILL');
+    kill: (node, signal = 'SIGKILL') => process.kill(processOf(node).pid, signal),
+    /** Only for a node that was restarted. */
+    drain(node) {
+      const child = restarted.find(({ pid }) => pid === processOf(node).pid);
+      child.kill();
+      return once(child, 'exit');
+    },
+    restart(node, edit = (text) => text) {
+      const config = processOf(node).line.split('\0').find((word) => word.endsWith('.yaml'));
+      writeFileSync(config, edit(readFileSync(config, 'utf8')));
+      restarted.push(spawn(binary, ['serve', '--config', config], { stdio: 'ignore' }));
+      processOf(node).pid = restarted.at(-1).pid;
     },
     async stop() {
+      endRestarted();
       // The second signal kills the nodes.
       dev.kill('SIGTERM');
       dev.kill('SIGINT');
       await exited;
       server.close().closeAllConnections();
-      rmSync(folder, { recursive: true });
+      rmSync(folder, { recursive: true, maxRetries: 5 });
     },
   };
 }

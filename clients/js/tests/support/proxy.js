@@ -6,17 +6,22 @@ import { connect, createServer } from 'node:net';
 const CLOSE = Buffer.from([0x88, 0x82, 0, 0, 0, 0, 0x03, 0xe8]);
 
 export async function startProxy(target) {
-  const { hostname, port } = new URL(`http://${target}`);
   const links = new Set();
   const server = createServer({ noDelay: true }, (client) => {
     proxy.attempts.push(performance.now());
     client.on('error', () => {});
     if (proxy.mode === 'refuse') return client.destroy();
+    const { hostname, port } = new URL(`http://${proxy.target()}`);
     const node = connect({ port, host: hostname, noDelay: true }).on('error', () => {});
     const link = { client, node, up: proxy.mode === 'pass', down: proxy.mode === 'pass' };
     links.add(link);
     client.on('data', (chunk) => link.up && node.write(chunk)).on('close', () => link.up && node.end());
-    node.on('data', (chunk) => link.down && client.write(chunk)).on('close', () => link.down && client.end());
+    node.on('close', () => link.down && client.end()).on('data', (chunk) => {
+      if (link.down) client.write(chunk);
+      if (proxy.bytesPerMs === Infinity) return;
+      node.pause();
+      setTimeout(() => node.resume(), chunk.length / proxy.bytesPerMs);
+    });
   });
   await once(server.listen(0, '127.0.0.1'), 'listening');
   const proxy = {
@@ -24,6 +29,9 @@ export async function startProxy(target) {
     /** For new sockets: `pass`, `refuse` or `stall`. */
     mode: 'pass',
     attempts: [],
+    target: () => target,
+    /** Limits the link to the client. */
+    bytesPerMs: Infinity,
     /** The open sockets silently drop all bytes in these directions. */
     stall(directions = ['up', 'down']) {
       for (const link of links) for (const direction of directions) link[direction] = false;

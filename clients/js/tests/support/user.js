@@ -1,5 +1,6 @@
 // A client of the library with a user and a proxy of its own, and helpers that wait for what it gets.
 import assert from 'node:assert/strict';
+import { createHash } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { connect } from 'posthorn-client';
@@ -12,6 +13,12 @@ const PATIENCE_MS = 30_000;
 let users = 0;
 
 export const range = (count) => [...Array(count).keys()];
+
+/** Returns a function that gives numbers below its argument. `SEED` selects another sequence. */
+export function seeded(seed) {
+  let count = 0;
+  return (below) => createHash('sha256').update(`${process.env.SEED} ${seed} ${count++}`).digest().readUInt32LE() % below;
+}
 
 /** Waits until `read` returns `expected`. */
 export async function until(read, expected = true) {
@@ -35,13 +42,14 @@ export function recorder(options) {
 
 /** `token` gets the user's name, and the number of its earlier calls. */
 export async function startUser(t, cluster, { claims, token = (name) => tokenOf(name, claims), reply, mode = 'pass', ...options } = {}) {
-  const name = `user-${users++}`;
+  const name = options.name ?? `user-${users++}`;
   const proxy = Object.assign(await startProxy(cluster.hosts[0]), { mode });
-  const user = { name, proxy, tokens: 0, states: [], causes: [], sent: [], urls: [], ...recorder() };
+  const user = { name, proxy, tokens: 0, states: [], causes: [], sent: [], received: [], urls: [], ...recorder() };
   class Watched extends WebSocket {
     constructor(url, protocols) {
       super(url, protocols);
       user.urls.push(url);
+      this.on('message', (text) => user.received.push(`${text}`));
     }
 
     send(text) {
