@@ -10,6 +10,7 @@ mod conformance;
 mod console;
 mod costs;
 mod event_streams;
+mod framework_logins;
 mod go;
 mod grpcio;
 mod hubs;
