@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::{pages, root};
 
-const SECRET: &str = "a secret that is long enough";
+const SECRET: &str = "a secret that is long enough for HS256";
 
 #[test]
 fn documented_configurations_are_valid() {
@@ -150,7 +150,9 @@ fn fill(config: &mut Value, identity: &Path, variables: &mut Vec<(String, String
                     "ca_file" => nodes.join("ca.pem"),
                     "cert_file" => nodes.join("node-0.pem"),
                     "key_file" => nodes.join("node-0.key"),
-                    "secret_access_key_file" | "value_file" => identity.join("../secret"),
+                    "secret_access_key_file" | "value_file" | "secret_file" => {
+                        identity.join("../secret")
+                    }
                     "value_env" | "secret_access_key_env" => {
                         let name = value.as_str().unwrap_or_default().to_owned();
                         variables.push((name, SECRET.to_owned()));
