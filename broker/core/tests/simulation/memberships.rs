@@ -1,5 +1,5 @@
 //! Each client with extensions and its backend take turns to change one membership and the login, while the connection moves.
-//! What has succeeded must hold at any owner, the client must learn of each removal, and no late attempt may undo anything.
+//! A successful change must hold at any owner, the client must learn of each removal, and no late attempt may undo anything.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
