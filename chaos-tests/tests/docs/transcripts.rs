@@ -5,7 +5,7 @@
 //! any lines. A connection ID stands for the actual one, and for the same one each time.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 
@@ -23,8 +23,11 @@ use crate::pages::{Block, Page};
 use crate::root;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_quick_start_works_as_documented() {
-    play("docs/quick-start.md", 1).await;
+async fn the_tutorial_works_as_documented() {
+    let mut stage = Stage::new(1);
+    stage.working_folder.push("docs/examples/order-tracking");
+    stage.perform("docs/order-tracking.md").await;
+    stage.leave().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,6 +88,8 @@ struct Stage {
     ids: BTreeMap<String, String>,
     /// A copy of the files that the page uses, laid out like the project.
     folder: TestFolder,
+    /// Where terminals open, relative to `folder`.
+    working_folder: PathBuf,
     /// Where terminals find programs: their `PATH`.
     path: String,
 }
@@ -110,7 +115,8 @@ impl Stage {
         let binary = binary();
         let programs = binary.parent().expect("a file is in a folder").display();
         let path = format!("{programs}:{}", std::env::var("PATH").unwrap_or_default());
-        Stage { terminals: BTreeMap::new(), address, ids: BTreeMap::new(), folder, path }
+        let (terminals, ids) = (BTreeMap::new(), BTreeMap::new());
+        Stage { terminals, address, ids, folder, working_folder: PathBuf::new(), path }
     }
 
     /// Runs all terminals of a page. The page's loopback addresses are replaced by one of this test.
@@ -128,7 +134,7 @@ impl Stage {
 
     async fn play(&mut self, terminal: &str, block: &Block) {
         if !self.terminals.contains_key(terminal) {
-            let opened = Terminal::open(self.folder.path(), &self.path);
+            let opened = Terminal::open(&self.folder.path().join(&self.working_folder), &self.path);
             self.terminals.insert(terminal.to_owned(), opened);
         }
         let mut lines = block.text.lines();

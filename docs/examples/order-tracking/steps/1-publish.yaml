@@ -1,0 +1,5 @@
+# Anyone can connect, and gets what is published.
+apis:
+  orders:
+    stages:
+      prod: { clients: [plain] }

@@ -1,0 +1,16 @@
+# Customers log in, and the backend decides which orders they may follow.
+apis:
+  orders:
+    authorizers:
+      login:
+        jwt_configuration: { issuer: demo-login, audience: [orders], jwks_uri: "http://127.0.0.1:8000/keys" }
+        close_when_token_expires: true
+    routes:
+      $connect: { authorizer_id: login }
+      $mayJoin: { target: integrations/backend }
+    integrations:
+      backend: { integration_type: GRPC, integration_uri: "http://127.0.0.1:9000" }
+    stages:
+      prod:
+        clients: [hub]
+        hub_authorization: stage
