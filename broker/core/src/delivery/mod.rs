@@ -43,7 +43,6 @@ use std::sync::{Arc, Weak};
 
 use posthorn_session::budget::Budget;
 use posthorn_types::ids::NodeRun;
-use prost::Message as _;
 
 pub use crate::delivery::commands::{Commands, client_joins, joining};
 pub use crate::delivery::finished::calls::FinishedCalls;
@@ -63,8 +62,8 @@ pub use crate::delivery::partitions::histories::HistorySize;
 pub use crate::delivery::peers::monitor::PeerMonitor;
 pub use crate::delivery::peers::request;
 use crate::delivery::peers::request::{PeerReply, PeerRequest};
-use crate::delivery::peers::rpc::{Reply, Rpc, Verdict};
-use crate::delivery::peers::{PeerEvent, Peers, decode_rpc};
+use crate::delivery::peers::rpc::{Envelope, Reply, Rpc, Verdict, unpack};
+use crate::delivery::peers::{PeerEvent, Peers};
 pub use crate::delivery::posts::{Location, Posts};
 pub use crate::delivery::publish::Publisher;
 use crate::delivery::publish::receiver::Receiver;
@@ -186,10 +185,11 @@ impl<H: Host> Delivery<H> {
             PeerRequest::Flush(from) => {
                 self.flushes.on_flush(from, |is_done| then(PeerReply::Flush(is_done)));
             }
-            PeerRequest::Rpc(encoded) => {
-                let then = |reply: Reply| then(PeerReply::Rpc(reply.encode_to_vec().into()));
-                match decode_rpc(encoded) {
-                    Some((from, rpc)) => self.on_rpc(from, to, rpc, Box::new(then)),
+            PeerRequest::Rpc(Envelope { from, rpc }) => {
+                let then = |reply| then(PeerReply::Rpc(reply));
+                match rpc {
+                    Some(rpc) => self.on_rpc(unpack(from), to, rpc, Box::new(then)),
+                    // Only a later release knows it.
                     None => then(Verdict::Refused.into()),
                 }
             }

@@ -153,7 +153,7 @@ pub(super) fn publish(name: &str, text: &'static str) -> AudienceRequest {
 }
 
 pub(super) fn rpc_reply(reply: impl Into<Reply>) -> Result<PeerReply, Lost> {
-    Ok(PeerReply::Rpc(reply.into().encode_to_vec().into()))
+    Ok(PeerReply::Rpc(reply.into()))
 }
 
 impl TestHost {

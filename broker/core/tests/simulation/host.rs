@@ -260,7 +260,7 @@ fn copy(request: PeerRequest<'_>) -> PeerRequest<'static> {
             PeerRequest::Records(owner, records.into())
         }
         PeerRequest::Flush(from) => PeerRequest::Flush(from),
-        PeerRequest::Rpc(encoded) => PeerRequest::Rpc(encoded),
+        PeerRequest::Rpc(envelope) => PeerRequest::Rpc(envelope),
         PeerRequest::Probe => PeerRequest::Probe,
     }
 }

@@ -16,7 +16,9 @@ use posthorn_cluster::zones::Zones;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::{Event, Host, Known, LeaseStatus, Responder, Then};
-use posthorn_core::delivery::request::{Broadcast, Lost, PeerReply, PeerRequest, ReplyHandler};
+use posthorn_core::delivery::request::{
+    Broadcast, Lost, PeerReply, PeerRequest, Reply, ReplyHandler,
+};
 use posthorn_fabric::{Destination, Fabric, LANES, PostError, PostRefused};
 use posthorn_routing::stages::Stages;
 use posthorn_runtime::load::Load;
@@ -30,6 +32,7 @@ use posthorn_types::message::history::Rule;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::topic::Topic;
 use posthorn_types::probe::{Probe, Section};
+use prost::Message as _;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
@@ -278,9 +281,9 @@ impl Host for Driver {
             PeerRequest::Flush(from) => (wire::encode_flush(to, from), |answer| {
                 Ok(PeerReply::Flush(answers::decode_outcome(&answer).is_ok()))
             }),
-            PeerRequest::Rpc(rpc) => {
-                (wire::encode_question(to, rpc), |answer| Ok(PeerReply::Rpc(answer)))
-            }
+            PeerRequest::Rpc(rpc) => (wire::encode_question(to, &rpc), |answer| {
+                Reply::decode(answer).map(PeerReply::Rpc).map_err(|_| Lost::Unknown)
+            }),
             PeerRequest::Probe => {
                 let consensus = self.consensus.clone();
                 return self.runtime.spawn(async move {

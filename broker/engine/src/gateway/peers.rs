@@ -6,6 +6,7 @@ use bytes::Bytes;
 use posthorn_core::delivery::request::PeerReply;
 use posthorn_fabric::{PeerIdentity, PeerStream, PostService, Reply};
 use posthorn_types::message::outcome::{CommandResult, DeliverError, Outcome};
+use prost::Message as _;
 use tokio::sync::mpsc;
 
 use crate::delivery::Delivery;
@@ -38,7 +39,7 @@ impl PostService for PeerService {
             PeerReply::Records(refused) => reply.send(encode_refused(&refused)),
             PeerReply::Flush(true) | PeerReply::Probe => send(reply, Ok(())),
             PeerReply::Flush(false) => send(reply, Err(DeliverError::Unknown)),
-            PeerReply::Rpc(encoded) => reply.send(encoded),
+            PeerReply::Rpc(answer) => reply.send(answer.encode_to_vec().into()),
         });
     }
 

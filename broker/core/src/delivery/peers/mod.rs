@@ -8,14 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use posthorn_types::ids::{NodeId, NodeRun};
-use prost::Message as _;
 
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::peers::monitor::PeerMonitor;
 use crate::delivery::peers::request::{Lost, PeerReply, PeerRequest};
-use crate::delivery::peers::rpc::{Envelope, Reply, Rpc, pack, unpack};
+use crate::delivery::peers::rpc::{Envelope, Reply, Rpc, pack};
 use crate::delivery::settings::Sizes;
 use crate::delivery::tally::Once;
 
@@ -96,16 +94,15 @@ impl<H: Host> Peers<H> {
             let event = PeerEvent::Loopback { from, to, rpc, then };
             return host.after(Duration::ZERO, move || listener(event));
         }
-        let encoded = Envelope { from: pack(from), rpc: Some(rpc) }.encode_to_vec();
-        let decode = |reply| match reply {
-            PeerReply::Rpc(encoded) => Reply::decode(encoded).map_err(|_| Lost::Unknown),
-            _ => Err(Lost::Unknown),
+        let request = PeerRequest::Rpc(Envelope { from: pack(from), rpc: Some(rpc) });
+        let on_reply = move |reply: Result<PeerReply, Lost>| match reply {
+            Ok(PeerReply::Rpc(reply)) => then(Ok(reply)),
+            other => {
+                let lost = other.err().unwrap_or(Lost::Unknown);
+                host.after(Duration::ZERO, move || then(Err(lost)));
+            }
         };
-        let on_reply = move |reply: Result<PeerReply, Lost>| match reply.and_then(decode) {
-            Ok(reply) => then(Ok(reply)),
-            Err(lost) => host.after(Duration::ZERO, move || then(Err(lost))),
-        };
-        self.host.send(to, lane, PeerRequest::Rpc(encoded.into()), timeout, on_reply);
+        self.host.send(to, lane, request, timeout, on_reply);
     }
 
     /// Like [`Peers::call`], but gives up once the run is silent.
@@ -135,12 +132,6 @@ impl<H: Host> Peers<H> {
             }
         });
     }
-}
-
-/// The sender and its request. `None` if this release does not know the request.
-pub(crate) fn decode_rpc(encoded: Bytes) -> Option<(NodeRun, Rpc)> {
-    let Envelope { from, rpc } = Envelope::decode(encoded).ok()?;
-    Some((unpack(from), rpc?))
 }
 
 #[cfg(test)]

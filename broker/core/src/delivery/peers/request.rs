@@ -12,6 +12,8 @@ use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached}
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::Topic;
 
+pub use crate::delivery::peers::rpc::{Envelope, Reply};
+
 /// A request for a run of another node. The sender lends the large parts, and the receiver owns them.
 pub enum PeerRequest<'a> {
     /// A command for one connection of the receiver.
@@ -23,8 +25,8 @@ pub enum PeerRequest<'a> {
     Records(NodeRun, Cow<'a, [Numbered]>),
     /// Reply once everything that the receiver has published has arrived at this run.
     Flush(NodeRun),
-    /// A request that the core encodes itself, as `rpc.rs` defines.
-    Rpc(Bytes),
+    /// For topics, histories and finished calls.
+    Rpc(Envelope),
     /// Asks whether the process is alive. A node answers on its control plane, however full its lanes are.
     Probe,
 }
@@ -37,7 +39,7 @@ pub enum PeerReply {
     Records(Refused),
     /// True if everything has arrived.
     Flush(bool),
-    Rpc(Bytes),
+    Rpc(Reply),
     Probe,
 }
 

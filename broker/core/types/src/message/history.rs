@@ -62,6 +62,7 @@ pub struct Rule {
     pub replay: u32,
 }
 
+/// The limits of a history. It stands in for the message of this name in `delivery.proto`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Retention {
     #[prost(uint32, tag = "1")]

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use posthorn_core::delivery::request::{Broadcast, WatchRequest, Watcher};
+use posthorn_core::delivery::request::{Broadcast, Envelope, WatchRequest, Watcher};
 use posthorn_proto::cluster::v1 as wire;
 use posthorn_proto::cluster::v1::audience_request::{
     Audience as WireAudience, Command as TopicCommand,
@@ -234,7 +234,8 @@ pub(super) fn encode_flush(run: NodeRun, asker: NodeRun) -> Bytes {
     wire::OwnerRequest { owner, command, ..Default::default() }.encode_to_vec().into()
 }
 
-pub(super) fn encode_question(run: NodeRun, question: Bytes) -> Bytes {
+pub(super) fn encode_question(run: NodeRun, envelope: &Envelope) -> Bytes {
+    let question = envelope.encode_to_vec().into();
     let (owner, command) = (Some(encode_run(run)), Some(WireCommand::Question(question)));
     wire::OwnerRequest { owner, command, ..Default::default() }.encode_to_vec().into()
 }
@@ -284,7 +285,10 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
         WireCommand::Flush(asker) => {
             return Ok((owner, PeerRequest::Flush(decode_run(Some(asker))?)));
         }
-        WireCommand::Question(question) => return Ok((owner, PeerRequest::Rpc(question))),
+        WireCommand::Question(question) => {
+            // An empty one is refused. The sender could not decode the usual answer to a malformed request.
+            return Ok((owner, PeerRequest::Rpc(Envelope::decode(question).unwrap_or_default())));
+        }
         WireCommand::Watch(watch) => {
             return Ok((owner, PeerRequest::Watch(Cow::Owned(decode_watch(watch)?))));
         }
