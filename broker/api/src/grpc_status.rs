@@ -246,7 +246,7 @@ impl From<ApiError> for Status {
 
 fn reason_of(why: Unavailable) -> &'static str {
     match why {
-        Unavailable::OwnerUnreachable => "OWNER_UNREACHABLE",
+        Unavailable::OwnerUnreachable | Unavailable::Moved => "OWNER_UNREACHABLE",
         Unavailable::NoQuorum => "NO_QUORUM",
         Unavailable::Fenced => "FENCED",
         Unavailable::NoPrimary => "HISTORY_UNREACHABLE",

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use posthorn_engine::delivery::publishers::Publisher;
+use posthorn_engine::delivery::publishers::Source;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{
@@ -76,7 +76,7 @@ impl PublishStream {
                     target.send(
                         &self.gateway,
                         command,
-                        Publisher::Stream { deadline, waiting },
+                        Source::Stream { deadline, waiting },
                         answer,
                     );
                     // Nothing is ever sent: the channel closes.

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
-use posthorn_engine::delivery::publishers::Publisher;
+use posthorn_engine::delivery::publishers::Source;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::Audience;
 use posthorn_proto::v1::audience::Members as WireMembers;
@@ -94,7 +94,7 @@ impl Target {
     ) -> Result<Reached, DeliverError> {
         let (respond, reached) = oneshot::channel();
         // The caller may have stopped waiting.
-        self.send(gateway, command, Publisher::Call { deadline }, |reached| {
+        self.send(gateway, command, Source::Call { deadline }, |reached| {
             drop(respond.send(reached));
         });
         let reached = tokio::time::timeout_at(deadline.into(), reached).await;
@@ -105,7 +105,7 @@ impl Target {
         self,
         gateway: &Gateway,
         command: Command,
-        publisher: Publisher,
+        source: Source,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
         match self {
@@ -119,10 +119,10 @@ impl Target {
                 };
                 let request =
                     AudienceRequest { topic, except, filter, command, taken_over_after: None };
-                gateway.publishers.send(request, publisher, Box::new(respond));
+                gateway.publishers.send(request, source, Box::new(respond));
             }
             Target::Connection { id, scope, .. } => {
-                gateway.calls.send_to_connection(id, scope, command, publisher.deadline(), respond);
+                gateway.calls.send_to_connection(id, scope, command, source.deadline(), respond);
             }
         }
     }

@@ -76,7 +76,7 @@ impl CopiedMessages {
         let index = id.and_then(|id| self.unnumbered.iter().position(|other| other.id == id));
         let published = index.and_then(|index| self.take_unnumbered(index));
         let frame = published.map_or(frame, |published| published.frame);
-        // The owner has done the same, without a record.
+        // The owner sends no record of the messages that it drops for room. The same rule drops the same ones here.
         self.numbered.make_room(now, limits, &frame);
         self.numbered.push_numbered(number, frame, expires_at);
         let Some(id) = id else { return };

@@ -54,7 +54,7 @@ pub struct Publishers {
 }
 
 /// Where a request for a topic comes from.
-pub enum Publisher {
+pub enum Source {
     Call {
         deadline: Instant,
     },
@@ -88,7 +88,7 @@ struct Publish {
     request: AudienceRequest,
     topic: TopicId,
     payload_bytes: usize,
-    publisher: Publisher,
+    source: Source,
     received_at: Instant,
     respond: AudienceResponder,
 }
@@ -116,8 +116,8 @@ impl Publishers {
         message: GroupMessage,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
-        let publisher = Publisher::Client { sender: sender.clone(), ends_stream: false };
-        self.publish_as(sender, publisher, message, respond);
+        let source = Source::Client { sender: sender.clone(), ends_stream: false };
+        self.publish_as(sender, source, message, respond);
     }
 
     /// The same, for the message that ends a stream of the client.
@@ -129,10 +129,10 @@ impl Publishers {
         no_echo: bool,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
-        let publisher = Publisher::Client { sender: sender.clone(), ends_stream: true };
+        let source = Source::Client { sender: sender.clone(), ends_stream: true };
         self.publish_as(
             sender,
-            publisher,
+            source,
             GroupMessage { group, content, no_echo, key: None },
             respond,
         );
@@ -141,7 +141,7 @@ impl Publishers {
     fn publish_as(
         self: &Arc<Publishers>,
         sender: &ConnectionHandle,
-        publisher: Publisher,
+        source: Source,
         GroupMessage { group, content, no_echo, key }: GroupMessage,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
@@ -168,29 +168,28 @@ impl Publishers {
             drop(span);
             respond(reached);
         };
-        self.send(request, publisher, Box::new(respond));
+        self.send(request, source, Box::new(respond));
     }
 
     /// Sends a request to all connections of its topic, when it is its turn.
     pub fn send(
         self: &Arc<Publishers>,
         request: AudienceRequest,
-        publisher: Publisher,
+        source: Source,
         respond: AudienceResponder,
     ) {
         let Some(post) = request.command.post() else {
-            return self.delivery.publisher.send(request, publisher.deadline(), None, respond);
+            return self.delivery.publisher.send(request, source.deadline(), None, respond);
         };
         let (topic, payload_bytes, now) = (request.topic.id(), post.body.bytes(), Instant::now());
-        let (sender, allowance) = match &publisher {
-            Publisher::Client { sender, .. } => {
+        let (sender, allowance) = match &source {
+            Source::Client { sender, .. } => {
                 (Sender::Client(sender.info.connection), CLIENT_ALLOWANCE)
             }
-            Publisher::Call { .. } | Publisher::Stream { .. } => (Sender::Backends(topic), 0),
+            Source::Call { .. } | Source::Stream { .. } => (Sender::Backends(topic), 0),
         };
         let api = request.topic.api.clone();
-        let publish =
-            Publish { request, topic, payload_bytes, publisher, received_at: now, respond };
+        let publish = Publish { request, topic, payload_bytes, source, received_at: now, respond };
         let is_paused = self.is_paused();
         let mut state = self.state.lock();
         let is_full = state.windows.get_mut(&api).is_some_and(|window| !window.has_room(now));
@@ -279,7 +278,7 @@ impl Publishers {
     }
 
     fn begin(self: &Arc<Publishers>, publish: Publish, charge: Option<Ticket>) {
-        let Publish { request, topic, payload_bytes, publisher, respond, received_at } = publish;
+        let Publish { request, topic, payload_bytes, source, respond, received_at } = publish;
         let (publishers, api, began_at) = (self.clone(), request.topic.api.clone(), Instant::now());
         let awaits_nodes =
             request.command.post().is_some_and(|post| post.progress == Progress::Accepted);
@@ -309,8 +308,8 @@ impl Publishers {
             metrics.publishes.on_published(&reached, received_at.elapsed());
             respond(reached);
         };
-        match publisher {
-            Publisher::Client { sender, ends_stream } => {
+        match source {
+            Source::Client { sender, ends_stream } => {
                 let (delivery, owner) = (self.delivery.clone(), sender.owner);
                 let publish = move |permitted: Answered| match permitted {
                     Err(error) if !(error == DeliverError::MOVED && ends_stream) => {
@@ -331,7 +330,7 @@ impl Publishers {
                 };
                 OwnerCheck::in_order(&sender, Box::new(publish));
             }
-            Publisher::Call { deadline } | Publisher::Stream { deadline, .. } => {
+            Source::Call { deadline } | Source::Stream { deadline, .. } => {
                 self.delivery.publisher.send_and_settle(request, deadline, None, respond, settle);
             }
         }
@@ -354,12 +353,12 @@ impl Publishers {
     }
 }
 
-impl Publisher {
+impl Source {
     /// When the outcome of a request that begins now must be known.
     pub fn deadline(&self) -> Instant {
         match self {
-            Publisher::Call { deadline } | Publisher::Stream { deadline, .. } => *deadline,
-            Publisher::Client { .. } => Instant::now() + PUBLISH_TIMEOUT,
+            Source::Call { deadline } | Source::Stream { deadline, .. } => *deadline,
+            Source::Client { .. } => Instant::now() + PUBLISH_TIMEOUT,
         }
     }
 }
@@ -376,10 +375,10 @@ impl Publish {
     /// Half of a backend's time is left for the delivery.
     fn is_late(&self, now: Instant) -> bool {
         let half = |deadline: Instant| (deadline - self.received_at) / 2;
-        let wait_max = match self.publisher {
-            Publisher::Call { deadline } => half(deadline).min(CALL_WAIT_MAX),
-            Publisher::Stream { deadline, .. } => half(deadline),
-            Publisher::Client { .. } => return false,
+        let wait_max = match self.source {
+            Source::Call { deadline } => half(deadline).min(CALL_WAIT_MAX),
+            Source::Stream { deadline, .. } => half(deadline),
+            Source::Client { .. } => return false,
         };
         now > self.received_at + wait_max
     }

@@ -196,9 +196,10 @@ impl Calls {
         let (until, mut pause) = (deadline.min(Instant::now() + MOVE_MAX), FIRST_PAUSE);
         loop {
             match self.ask_once(request.clone(), scope.clone(), deadline).await {
-                // Other nodes report a move as `FENCED`. Leave the last attempt as much time as its pause.
-                Err(DeliverError::MOVED | DeliverError::FENCED)
-                    if Instant::now() + 2 * pause < until => {}
+                // Older nodes report a move as `FENCED`. Leave the last attempt as much time as its pause.
+                Err(
+                    DeliverError::MOVED | DeliverError::OWNER_UNREACHABLE | DeliverError::FENCED,
+                ) if Instant::now() + 2 * pause < until => {}
                 answered => return answered,
             }
             tokio::time::sleep(pause).await;

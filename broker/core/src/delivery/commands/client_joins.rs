@@ -2,7 +2,6 @@
 //!
 //! A consent is checked under the lock that adds the member. So a removal either cancels the join, or finds the member.
 
-use std::cell::Cell;
 use std::sync::Arc;
 
 use posthorn_session::consents::JoinId;
@@ -16,6 +15,7 @@ use posthorn_types::message::topic::Audience;
 use crate::delivery::commands::{Commands, cancel_joins};
 use crate::delivery::host::{Host, Then};
 use crate::delivery::local::handle::Handle;
+use crate::delivery::local::topic_members::Joins;
 
 pub struct ClientJoin {
     pub group: Arc<str>,
@@ -39,6 +39,12 @@ pub enum JoinError {
     Failed(DeliverError),
 }
 
+impl From<DeliverError> for JoinError {
+    fn from(error: DeliverError) -> JoinError {
+        JoinError::Failed(error)
+    }
+}
+
 impl ClientJoin {
     /// False if it names a position that is not in the group's history.
     pub fn has_valid_position<H: Host>(&self, handle: &Handle<H>) -> bool {
@@ -60,15 +66,14 @@ impl ClientJoin {
             return then(Err(JoinError::Failed(DeliverError::Gone)));
         }
         let ClientJoin { group, replay } = self;
-        let (audience, is_cancelled) = (Audience::Group(group.clone()), Cell::new(false));
+        let audience = Audience::Group(group.clone());
         let topic = handle.topic(audience.clone());
         let id = topic.id();
         let join = |profile: &mut Profile| {
             let waits =
                 |consent: Consent| profile.consents_mut().is_some_and(|all| all.end(consent.join));
             if !consent.is_none_or(waits) {
-                is_cancelled.set(true);
-                return Err(DeliverError::Gone);
+                return Err(JoinError::Cancelled);
             }
             let kept_role = profile.presence_role(&group);
             match consent.is_some() || profile.is_extended() {
@@ -89,10 +94,11 @@ impl ClientJoin {
             }
             Ok(())
         };
-        let joins = commands.local.members.join_with(handle, topic, &replay, join);
-        if is_cancelled.get() {
-            return then(Err(JoinError::Cancelled));
-        }
+        let joins = match commands.local.members.join_with(handle, topic, &replay, join) {
+            Ok(change) => Joins { last: Some(change), outcome: Ok(()) },
+            Err(JoinError::Failed(error)) => Joins { last: None, outcome: Err(error) },
+            Err(JoinError::Cancelled) => return then(Err(JoinError::Cancelled)),
+        };
         let then = move |outcome: Outcome| then(outcome.map_err(JoinError::Failed));
         commands.complete_joins(handle, joins, move |joined| *joined == audience, then);
     }
@@ -122,7 +128,7 @@ pub fn leave<H: Host>(
         let _ = members.join_with(handle, handle.topic(audience), &Replay::default(), |profile| {
             let is_assigned = profile.is_assigned(group);
             let client = profile.client_mut().filter(|_| is_assigned);
-            client.map(|client| client.consents.withdraw(group)).ok_or(DeliverError::Gone)
+            client.map(|client| client.consents.withdraw(group)).ok_or(JoinError::Cancelled)
         });
     }
     let then = Box::new(move |confirmed: Answered| then(confirmed.map(|_| !stays)));

@@ -84,7 +84,7 @@ impl<H: Host> Members<H> {
         let mut joins = Joins { last: None, outcome: Ok(()) };
         for audience in audiences {
             let topic = handle.topic(audience.clone());
-            match self.add(handle, topic, replay, |profile| profile.assign(&audience)) {
+            match self.join_with(handle, topic, replay, |profile| profile.assign(&audience)) {
                 Ok(change) => joins.last = joins.last.max(Some(change)),
                 Err(error) => joins.outcome = joins.outcome.and(Err(error)),
             }
@@ -93,24 +93,13 @@ impl<H: Host> Members<H> {
     }
 
     /// `join` adds the topic to the profile, unless it fails. Meanwhile the topic's members cannot change.
-    pub(crate) fn join_with(
+    pub(crate) fn join_with<E: From<DeliverError>>(
         &self,
         handle: &Arc<Handle<H>>,
         topic: Topic,
         replay: &Replay,
-        join: impl FnOnce(&mut Profile) -> Outcome,
-    ) -> Joins {
-        let added = self.add(handle, topic, replay, join);
-        Joins { last: added.ok(), outcome: added.map(drop) }
-    }
-
-    fn add(
-        &self,
-        handle: &Arc<Handle<H>>,
-        topic: Topic,
-        replay: &Replay,
-        join: impl FnOnce(&mut Profile) -> Outcome,
-    ) -> Result<ChangeNumber, DeliverError> {
+        join: impl FnOnce(&mut Profile) -> Result<(), E>,
+    ) -> Result<ChangeNumber, E> {
         let (id, run, rule) = (topic.id(), handle.owner, self.host.history(&topic));
         let mut shard = self.shard(id).write();
         let role = |profile: &Profile| match &topic.audience {
@@ -121,12 +110,12 @@ impl<H: Host> Members<H> {
             // A copy gets its positions from the owner.
             let (rule, profile) = (rule.filter(|_| !session.is_copy()), &mut session.profile);
             if rule.is_some() && !profile.may_follow(id) {
-                return Err(DeliverError::TooManyGroups);
+                return Err(E::from(DeliverError::TooManyGroups));
             }
             if rule.is_some_and(|rule| rule.retention.keeps_values())
                 && profile.encoding().is_none()
             {
-                return Err(DeliverError::History(HistoryError::NeedsEnvelope));
+                return Err(DeliverError::History(HistoryError::NeedsEnvelope).into());
             }
             let role_before = role(profile);
             join(profile)?;
@@ -162,7 +151,7 @@ impl<H: Host> Members<H> {
         } else if is_visible && has_new_role {
             self.feeds.on_member(topic, || MemberEvent::Changed(member(handle, topic)));
         }
-        same_id.added.ok_or(DeliverError::FENCED)
+        Ok(same_id.added.ok_or(DeliverError::FENCED)?)
     }
 
     /// From now on, no message for the audience reaches the connection.

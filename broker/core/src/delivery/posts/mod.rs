@@ -336,7 +336,7 @@ impl<H: Host> ReplyHandler for Forwarded<H> {
         match lost {
             Lost::Busy => DeliverError::BUSY,
             Lost::NotSent if !posts.peers.is_current(*owner) => posts.absent(*connection),
-            Lost::NotSent | Lost::Refused => DeliverError::MOVED,
+            Lost::NotSent | Lost::Refused => DeliverError::OWNER_UNREACHABLE,
             Lost::Unknown => DeliverError::Unknown,
         }
     }

@@ -19,7 +19,7 @@ fn an_unknown_connection_is_gone_only_after_a_synchronization() {
 #[test]
 fn a_lost_request_is_gone_only_if_it_was_not_sent_and_the_owner_was_evicted() {
     for (lost, is_evicted, error) in [
-        (Lost::NotSent, false, DeliverError::MOVED),
+        (Lost::NotSent, false, DeliverError::OWNER_UNREACHABLE),
         (Lost::NotSent, true, DeliverError::Gone),
         (Lost::Unknown, true, DeliverError::Unknown),
     ] {

@@ -64,12 +64,13 @@ pub enum DeliverError {
 pub enum Unavailable {
     #[error("the node that owns the connection cannot be reached")]
     OwnerUnreachable,
+    /// Another node has the connection, or is about to.
+    #[error("the connection is moving to another node")]
+    Moved,
     #[error("this node is not part of a quorum")]
     NoQuorum,
-    /// The owner's lease has expired. Between nodes, this also stands for [`DeliverError::MOVED`].
-    #[error(
-        "the node that owns the connection has lost its lease, or has just given the connection to another node"
-    )]
+    /// The owner's lease has expired. Nodes of release 0.4 and earlier also report a move this way.
+    #[error("the node that owns the connection has lost its lease")]
     Fenced,
     #[error("the nodes of the history cannot be reached, or not all nodes have been upgraded")]
     NoPrimary,
@@ -130,8 +131,9 @@ pub struct Reached {
 }
 
 impl DeliverError {
-    /// Another node has the connection, or is about to.
-    pub const MOVED: DeliverError = DeliverError::Unavailable(Unavailable::OwnerUnreachable);
+    pub const MOVED: DeliverError = DeliverError::Unavailable(Unavailable::Moved);
+    pub const OWNER_UNREACHABLE: DeliverError =
+        DeliverError::Unavailable(Unavailable::OwnerUnreachable);
     pub const BUSY: DeliverError = DeliverError::Unavailable(Unavailable::Busy);
     pub const FENCED: DeliverError = DeliverError::Unavailable(Unavailable::Fenced);
     pub const NO_PRIMARY: DeliverError = DeliverError::Unavailable(Unavailable::NoPrimary);

@@ -123,13 +123,17 @@ pub fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> Bytes {
         Err(DeliverError::History(HistoryError::NeedsEnvelope)) => (Outcome::NeedsEnvelope, None),
         // A join has been made, but has no position yet.
         Err(DeliverError::NO_PRIMARY | DeliverError::History(_)) => (Outcome::Unknown, None),
-        // Only `Fenced` can come from an owner. The other two mean that the owner was not reached.
+        // Only the first two can come from an owner. The others mean that the owner was not reached.
         Err(DeliverError::Unavailable(
-            Unavailable::Fenced | Unavailable::OwnerUnreachable | Unavailable::NoQuorum,
+            Unavailable::Fenced
+            | Unavailable::Moved
+            | Unavailable::OwnerUnreachable
+            | Unavailable::NoQuorum,
         )) => (Outcome::Fenced, None),
         Err(DeliverError::Unknown) => (Outcome::Unknown, None),
     };
-    wire::OwnerReply { outcome: outcome.into(), connection, ..Default::default() }
+    let has_moved = matches!(answered, Err(DeliverError::MOVED));
+    wire::OwnerReply { outcome: outcome.into(), connection, has_moved, ..Default::default() }
         .encode_to_vec()
         .into()
 }
@@ -173,6 +177,7 @@ pub fn decode_answer(
         Outcome::KeyReused => Err(DeliverError::KeyReused),
         Outcome::NeedsEnvelope => Err(DeliverError::History(HistoryError::NeedsEnvelope)),
         Outcome::TooManyGroups => Err(DeliverError::TooManyGroups),
+        Outcome::Fenced if answer.has_moved => Err(DeliverError::MOVED),
         Outcome::Fenced => Err(DeliverError::Unavailable(Unavailable::Fenced)),
         Outcome::Busy => Err(DeliverError::Unavailable(Unavailable::Busy)),
         // The nodes disagree: the owner does not know yet that this node joined, or this node does not know yet that it
@@ -234,6 +239,7 @@ mod tests {
             DeliverError::TooSlow,
             DeliverError::KeyReused,
             DeliverError::TooManyGroups,
+            DeliverError::MOVED,
             DeliverError::Unavailable(Unavailable::Fenced),
             DeliverError::Unavailable(Unavailable::Busy),
             DeliverError::Unknown,
