@@ -19,6 +19,7 @@ use posthorn_consensus::{Consensus, Failure, Fence, StartError, Started};
 use posthorn_edge::{self as edge, Edge, MemoryListener};
 use posthorn_engine::gateway::{Gateway, Limits};
 use posthorn_engine::operator::Operator;
+use posthorn_engine::services::Services;
 use posthorn_fabric::{Fabric, FabricError, FabricSettings, ProtocolVersions};
 use posthorn_integration::egress::EgressPolicy;
 use posthorn_integration::forward_proxy::ForwardProxy;
@@ -155,14 +156,8 @@ impl Node {
             key_bytes_max: config.api.idempotency_keys_bytes_max,
         };
         let consensus = started.consensus.clone();
-        let gateway = Gateway::new(
-            consensus,
-            fabric.clone(),
-            stages,
-            &config.edge,
-            limits,
-            (load, metrics.clone()),
-        );
+        let services = Services::new(consensus, fabric.clone(), stages, load, metrics.clone());
+        let gateway = Gateway::new(services, &config.edge, limits);
         keep_definitions(&config);
         let definitions =
             Definitions::new(&config, gateway.clone(), callers.clone(), reload_state, metrics);

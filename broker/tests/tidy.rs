@@ -26,7 +26,7 @@ const LINES_MAX: usize = 600;
 #[test]
 fn the_modules_of_the_engine_use_only_those_before_them() {
     const ORDER: &[&str] =
-        &["sessions", "delivery", "backends", "web_pubsub", "gateway", "operator"];
+        &["services", "sessions", "delivery", "backends", "web_pubsub", "gateway", "operator"];
     for (index, module) in ORDER.iter().enumerate() {
         for (path, text) in sources(&format!("engine/src/{module}")) {
             for (number, line) in code_of(&text) {

@@ -153,6 +153,7 @@ mod tests {
     use posthorn_config::Config;
     use posthorn_consensus::Consensus;
     use posthorn_engine::gateway::Limits;
+    use posthorn_engine::services::Services;
     use posthorn_fabric::{DevAuthority, Fabric, FabricSettings};
     use posthorn_integration::egress::EgressPolicy;
     use posthorn_routing::stages::{ReloadState, Stages};
@@ -252,9 +253,13 @@ mod tests {
         let consensus = started.consensus.clone();
         let reload_state = ReloadState::new(config.aws.clone(), EgressPolicy::default());
         let gateway = Gateway::new(
-            consensus.clone(),
-            fabric.clone(),
-            Stages::new(config, &reload_state, &metrics),
+            Services::new(
+                consensus.clone(),
+                fabric.clone(),
+                Stages::new(config, &reload_state, &metrics),
+                load,
+                metrics.clone(),
+            ),
             &config.edge,
             Limits {
                 reply_bytes_max: 1024,
@@ -264,7 +269,6 @@ mod tests {
                 history_bytes_max: 0,
                 key_bytes_max: 0,
             },
-            (load, metrics),
         );
         fabric.serve(started.service.clone(), gateway.peers.clone()).unwrap();
         // The tasks end with the test's runtime.

@@ -4,5 +4,6 @@ pub mod backends;
 pub mod delivery;
 pub mod gateway;
 pub mod operator;
+pub mod services;
 pub mod sessions;
 mod web_pubsub;

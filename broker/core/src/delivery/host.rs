@@ -106,8 +106,30 @@ pub trait Host: Sized + Send + Sync + 'static {
     /// `None` if this node holds no copy of such a connection.
     fn attach_copy(&self, info: &ConnectionInfo) -> Option<Self::Attachment>;
 
-    /// Most events are reported under locks, so this must not block.
-    fn on_event(&self, event: Event<'_, Self>);
+    // ---- notifications, most of which come under locks and must not block ----
+
+    /// This node has taken a connection over, which needs a task. Its client has no socket yet.
+    fn on_taken_over(&self, handle: Arc<Handle<Self>>);
+
+    /// An open connection has joined or left a group.
+    fn on_group(&self, _handle: &Arc<Handle<Self>>, _group: &str, _has_joined: bool) {}
+
+    /// A backend's message has reached a session. The result is called when the message is written.
+    fn on_queued(
+        &self,
+        _handle: &Handle<Self>,
+        _outgoing: &Outgoing<'_>,
+        _outcome: Result<Accepted, DeliverError>,
+    ) -> Option<Responder> {
+        None
+    }
+
+    /// A publish begins at this node's members. The result is called with its outcome.
+    fn on_fan_out(&self, _request: &AudienceRequest) -> Option<BoxThen<Reached>> {
+        None
+    }
+
+    fn on_event(&self, _event: Event) {}
 }
 
 /// How much a replica knows of what was committed.
@@ -120,21 +142,9 @@ pub enum Known {
     Nothing,
 }
 
-/// Something has happened at this node. The host must act on `TakenOver` and `Group`, and only observes the others.
-pub enum Event<'a, H: Host> {
-    /// This node has taken a connection over, which needs a task. Its client has no socket yet.
-    TakenOver(Arc<Handle<H>>),
-    /// An open connection has joined or left a group.
-    Group { handle: &'a Arc<Handle<H>>, group: &'a str, has_joined: bool },
-    /// A backend's message has reached a session. The host sets `observer` to learn when it is written.
-    Queued {
-        handle: &'a Handle<H>,
-        outgoing: &'a Outgoing<'a>,
-        outcome: Result<Accepted, DeliverError>,
-        observer: &'a mut Option<Responder>,
-    },
-    /// A publish begins at this node's members. The host sets `observer` to learn its outcome.
-    FanOut { request: &'a AudienceRequest, observer: &'a mut Option<BoxThen<Reached>> },
+/// Something for the metrics or the log of this node.
+#[derive(Debug, Clone, Copy)]
+pub enum Event {
     /// A connection now would, or no longer would, continue at another node.
     Protected(bool),
     /// This many connections should have a standby, but have had none since the previous report.

@@ -54,6 +54,7 @@ use crate::delivery::host::{BoxThen, Host, Then};
 pub use crate::delivery::interest::Interest;
 pub use crate::delivery::interest::early_joins::EarlyJoins;
 pub use crate::delivery::interest::publisher_leases::PublisherLeases;
+use crate::delivery::local::owner_check::OwnerCheck;
 use crate::delivery::local::registry::Registry;
 use crate::delivery::local::topic_members::Members;
 pub use crate::delivery::local::{Local, handle, owner_check, registry, topic_members};
@@ -78,7 +79,6 @@ use crate::delivery::watches::Watches;
 
 /// The components of one node. Callers use the public ones directly, as in `delivery.posts.send(…)`.
 pub struct Delivery<H: Host> {
-    pub host: Arc<H>,
     pub budget: Arc<Budget>,
     pub registry: Arc<Registry<H>>,
     pub members: Arc<Members<H>>,
@@ -96,6 +96,7 @@ pub struct Delivery<H: Host> {
     pub partitions: Arc<Partitions<H>>,
     pub watches: Arc<Watches<H>>,
     pub monitor: Arc<PeerMonitor<H>>,
+    host: Arc<H>,
     peers: Arc<Peers<H>>,
     readers: Arc<Readers<H>>,
     repairs: Arc<Repairs<H>>,
@@ -206,6 +207,11 @@ impl<H: Host> Delivery<H> {
         self.readers.review();
         self.local.review(&self.copies.by_id);
         self.watches.review();
+    }
+
+    /// Allows the `$disconnect` call of a connection that has ended, for as long as this run may act.
+    pub fn check_of_ended(&self, run: NodeRun) -> OwnerCheck<H> {
+        OwnerCheck::of_ended(self.host.clone(), run)
     }
 
     /// Looks at all topics of this node.

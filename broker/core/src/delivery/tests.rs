@@ -9,7 +9,9 @@ use posthorn_cluster::directory::{self, Directory, VERSION_3};
 use posthorn_cluster::liveness::BootTime;
 use posthorn_cluster::update_batcher::{Change, ChangeNumber, UpdateBatcher};
 use posthorn_cluster::zones::Zones;
+use posthorn_session::Accepted;
 use posthorn_session::budget::{BudgetLimits, Sum};
+use posthorn_session::outgoing::Outgoing;
 use posthorn_session::profile::{Client, ConnectOptions};
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::OutboxLimits;
@@ -23,7 +25,7 @@ use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::{Audience, Topic};
 
 use super::handle::Handle;
-use super::host::{Event, Known, LeaseStatus};
+use super::host::{Known, LeaseStatus, Responder};
 use super::joining::NewConnection;
 use super::request::{Broadcast, Lost, ReplyHandler, Total};
 use super::*;
@@ -324,10 +326,18 @@ impl Host for TestHost {
         Some(())
     }
 
-    fn on_event(&self, event: Event<'_, Self>) {
+    fn on_taken_over(&self, _: Arc<Handle<Self>>) {}
+
+    fn on_queued(
+        &self,
+        _: &Handle<Self>,
+        _: &Outgoing<'_>,
+        _: Result<Accepted, DeliverError>,
+    ) -> Option<Responder> {
         let state = &mut *self.state.lock();
-        state.queued += usize::from(matches!(event, Event::Queued { .. }));
+        state.queued += 1;
         state.queued_max = state.queued_max.max(state.queued);
+        None
     }
 }
 

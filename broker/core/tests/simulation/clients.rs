@@ -134,7 +134,7 @@ impl World {
     }
 
     fn read(&mut self, id: ConnectionId, (index, life): (usize, u64)) {
-        let now = self.process(index, life).map(|process| process.delivery.host.now());
+        let now = self.process(index, life).map(|process| process.host.now());
         let is_impatient =
             self.chance.one_in(if self.machines[index].cut_at.is_some() { 40 } else { 400 });
         // The node does not notice if the client gives its socket up.

@@ -189,7 +189,7 @@ impl World {
         leader
             .detector
             .watch(boot, process.state.lock().replica.current_runs().map(|(run, _)| run));
-        let silent = leader.detector.check(boot, &process.delivery.host.zones());
+        let silent = leader.detector.check(boot, &process.host.zones());
         let term = leader.term;
         for run in silent {
             if self.leader.as_mut().is_some_and(|leader| leader.evicting.insert(run)) {

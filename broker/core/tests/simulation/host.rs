@@ -221,9 +221,12 @@ impl Host for SimulatedHost {
         self.state(|state| state.accepts_copies.then_some(()))
     }
 
-    fn on_event(&self, event: Event<'_, Self>) {
+    fn on_taken_over(&self, handle: Arc<Handle>) {
+        self.state(|state| state.taken_over.push(handle));
+    }
+
+    fn on_event(&self, event: Event) {
         match event {
-            Event::TakenOver(handle) => self.state(|state| state.taken_over.push(handle)),
             Event::Protected(is) => self.state(|state| state.protected += if is { 1 } else { -1 }),
             Event::Unprotected(count) => self.state(|state| state.unprotected = count),
             Event::CopiesLost { connections, .. } => {

@@ -72,6 +72,7 @@ pub(crate) struct Process {
     /// Before `state`, which a watch needs when it is dropped.
     pub(crate) readers: Vec<Reader>,
     pub(crate) state: Arc<Mutex<State>>,
+    pub(crate) host: Arc<SimulatedHost>,
     pub(crate) delivery: Arc<Delivery>,
     /// The epoch and the lease at the last review, and when that was.
     reviewed: ((u64, bool), Instant),
@@ -171,7 +172,7 @@ impl Process {
             key_bytes_max: 1 << 20,
             find_protocol: posthorn_core::protocol::named,
         };
-        let delivery = Delivery::new(host, Budget::new(BUDGET, Bytes::default()), settings);
+        let delivery = Delivery::new(host.clone(), Budget::new(BUDGET, Bytes::default()), settings);
         Process {
             node,
             disk,
@@ -183,6 +184,7 @@ impl Process {
             paused_at: None,
             readers: Vec::new(),
             state,
+            host,
             delivery,
             reviewed: ((0, false), now),
             applied: 0,

@@ -142,7 +142,7 @@ impl Process {
             return false;
         }
         out.extend(self.on_left(id, CloseCause::Lost));
-        let now = self.delivery.host.now();
+        let now = self.host.now();
         let task = self.connections.get_mut(&id).filter(|task| task.is_suspended);
         let Some(task) = task else { return false };
         task.machine.on_resumed(now);
@@ -233,12 +233,12 @@ impl Process {
         change: impl FnOnce(&mut Connection, Instant),
     ) -> Vec<Effect> {
         let Some(task) = self.connections.get_mut(&id) else { return Vec::new() };
-        change(&mut task.machine, self.delivery.host.now());
+        change(&mut task.machine, self.host.now());
         self.perform_actions(id)
     }
 
     fn perform_actions(&mut self, id: ConnectionId) -> Vec<Effect> {
-        let (mut effects, host) = (Vec::new(), self.delivery.host.clone());
+        let (mut effects, host) = (Vec::new(), self.host.clone());
         while let Some(task) = self.connections.get_mut(&id)
             && let Some(action) = task.machine.poll_action()
         {
@@ -287,7 +287,7 @@ impl Process {
 
     /// Calls `$disconnect`, unless another node has the connection.
     fn retire(&self, handle: &Arc<Handle>) {
-        let (id, run, host) = (handle.info.connection, handle.owner, self.delivery.host.clone());
+        let (id, run, host) = (handle.info.connection, handle.owner, self.host.clone());
         let (held, ending) = (self.held.clone(), self.ending.clone());
         self.delivery.local.end(handle);
         let own = handle.clone();

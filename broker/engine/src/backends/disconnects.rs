@@ -22,7 +22,6 @@ use posthorn_cluster::directory::Context;
 use posthorn_cluster::orphan_scan::{OrphanScan, Part};
 use posthorn_cluster::placement;
 use posthorn_consensus::Consensus;
-use posthorn_core::delivery::owner_check::OwnerCheck;
 use posthorn_integration::Gate;
 use posthorn_routing::stages::Stages;
 use posthorn_runtime::telemetry::{Metrics, SpanKind, TraceSpan};
@@ -40,6 +39,7 @@ use crate::backends::gate::OwnerGate;
 use crate::backends::inbound::{DisconnectCall, Inbound};
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
+use crate::services::{CurrentStages, Services};
 
 /// Maximum number of pending calls. Each takes about 200 bytes here, and as much in every node's directory.
 const ENTRIES_MAX: usize = 1_000_000;
@@ -47,6 +47,7 @@ const ENTRIES_MAX: usize = 1_000_000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub struct DisconnectRetrier {
+    stages: CurrentStages,
     consensus: Consensus,
     delivery: Arc<Delivery>,
     inbound: Inbound,
@@ -96,15 +97,25 @@ struct InProgress {
 
 impl DisconnectRetrier {
     pub fn new(
+        services: &Services,
         delivery: &Arc<Delivery>,
         inbound: Inbound,
         retry_max: Duration,
     ) -> DisconnectRetrier {
-        let (consensus, metrics) = (delivery.host.consensus.clone(), delivery.host.metrics.clone());
+        let (consensus, metrics) = (services.consensus.clone(), services.metrics.clone());
         let limits = Limits { age_max: retry_max, entries_max: ENTRIES_MAX };
         let (delivery, backlog) = (delivery.clone(), Mutex::new(Backlog::new(limits)));
         let (changed, own) = (Notify::new(), CountLimit::default());
-        DisconnectRetrier { consensus, delivery, inbound, metrics, backlog, changed, own }
+        DisconnectRetrier {
+            stages: services.stages.clone(),
+            consensus,
+            delivery,
+            inbound,
+            metrics,
+            backlog,
+            changed,
+            own,
+        }
     }
 
     /// Number of this node's own connections whose `$disconnect` call is pending.
@@ -130,7 +141,7 @@ impl DisconnectRetrier {
         cause: CloseCause,
         own: CountPermit,
     ) {
-        let stages = self.delivery.host.stages.load();
+        let stages = self.stages.load();
         if stages.of(&handle.info).is_some_and(|stage| stage.routes.disconnect().is_none()) {
             return self.consensus.registrar().close(handle.owner, handle.info.connection);
         }
@@ -148,7 +159,7 @@ impl DisconnectRetrier {
                 self.metrics.directory.disconnects.pending.set(backlog.pending() as f64);
                 (calls, backlog.take_given_up(), backlog.poll_timeout())
             };
-            let stages = self.delivery.host.stages.load_full();
+            let stages = self.stages.load_full();
             self.give_up(&stages, given_up);
             for call in calls {
                 let in_progress = InProgress { disconnects: self.clone(), call: Some(call) };
@@ -261,7 +272,7 @@ impl DisconnectRetrier {
 
     async fn attempt(&self, stages: &Stages, call: &Call<StageId, PendingCall>) -> Attempt {
         let Call { pending, failures, .. } = call;
-        let check = OwnerCheck::of_ended(self.delivery.host.clone(), pending.origin.run);
+        let check = self.delivery.check_of_ended(pending.origin.run);
         let gate: Arc<dyn Gate> = Arc::new(OwnerGate(check));
         if !gate.wait().await {
             return Attempt::NotOurs;

@@ -19,7 +19,7 @@ impl Gate for OwnerGate {
                     Permit::Lost => return false,
                     Permit::Pending => self.renew().await,
                     Permit::Paused => {
-                        self.0.host().consensus.lease().wait_to_act(self.0.run()).await;
+                        self.0.host().wait_to_act(self.0.run()).await;
                     }
                 }
             }

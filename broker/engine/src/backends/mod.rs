@@ -8,4 +8,3 @@ pub mod in_flight;
 pub mod inbound;
 pub mod may_join;
 mod notifications;
-pub mod protocols;

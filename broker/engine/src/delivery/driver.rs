@@ -4,7 +4,6 @@ use std::panic::Location;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use posthorn_base::batch::Batches;
 use posthorn_base::clock::boot_now;
@@ -15,19 +14,18 @@ use posthorn_cluster::update_batcher::{Change, ChangeNumber};
 use posthorn_cluster::zones::Zones;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::handle::Handle;
-use posthorn_core::delivery::host::{Event, Host, Known, LeaseStatus, Responder, Then};
+use posthorn_core::delivery::host::{BoxThen, Event, Host, Known, LeaseStatus, Responder, Then};
 use posthorn_core::delivery::request::{
     Broadcast, Lost, PeerReply, PeerRequest, Reply, ReplyHandler,
 };
 use posthorn_fabric::{Destination, Fabric, LANES, PostError, PostRefused};
-use posthorn_routing::stages::Stages;
 use posthorn_runtime::load::Load;
 use posthorn_runtime::telemetry::{Metrics, Posted};
 use posthorn_session::Accepted;
 use posthorn_session::outgoing::Outgoing;
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::{NodeId, NodeRun};
-use posthorn_types::message::command::ConnectionRequest;
+use posthorn_types::message::command::{AudienceRequest, ConnectionRequest};
 use posthorn_types::message::history::Rule;
 use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::topic::Topic;
@@ -39,6 +37,7 @@ use tracing::{info, warn};
 use crate::delivery::pacer::{Pacer, Recipients};
 use crate::delivery::wire::{answers, records};
 use crate::delivery::{trace, wire};
+use crate::services::{CurrentStages, Services};
 use crate::sessions::Attachment;
 use crate::sessions::tail::{MessagePreview, TailEventKind};
 
@@ -48,12 +47,12 @@ const FULL_DELAY: Duration = Duration::from_secs(4);
 const BEHIND_WAIT_MAX: Duration = Duration::from_millis(750);
 
 pub struct Driver {
-    pub consensus: Consensus,
-    pub fabric: Fabric,
-    pub stages: ArcSwap<Stages>,
-    pub draining: Draining,
-    pub load: Arc<Load>,
-    pub metrics: Arc<Metrics>,
+    consensus: Consensus,
+    fabric: Fabric,
+    stages: CurrentStages,
+    draining: Arc<Draining>,
+    load: Arc<Load>,
+    metrics: Arc<Metrics>,
     /// Called with a connection that is open and the name of a group, when it has joined (true) or left.
     pub on_group: OnceLock<Box<OnGroup>>,
     pacer: Arc<Pacer<Driver>>,
@@ -67,17 +66,14 @@ type OnGroup = dyn Fn(&Arc<Handle<Driver>>, &str, bool) + Send + Sync;
 
 impl Driver {
     /// The receiver gets the connections that this node takes over.
-    pub fn new(
-        (consensus, fabric): (Consensus, Fabric),
-        stages: Stages,
-        (load, metrics): (Arc<Load>, Arc<Metrics>),
-    ) -> (Driver, mpsc::UnboundedReceiver<Arc<Handle<Driver>>>) {
+    pub fn new(services: &Services) -> (Driver, mpsc::UnboundedReceiver<Arc<Handle<Driver>>>) {
         let (taken_over, receiver) = mpsc::unbounded_channel();
+        let Services { consensus, fabric, stages, draining, load, metrics } = services.clone();
         let driver = Driver {
             consensus,
             fabric,
-            stages: ArcSwap::from_pointee(stages),
-            draining: Draining::default(),
+            stages,
+            draining,
             load,
             metrics,
             on_group: OnceLock::new(),
@@ -87,6 +83,11 @@ impl Driver {
             workers: tokio::runtime::Handle::current(),
         };
         (driver, receiver)
+    }
+
+    /// Waits until a pause of the run ends, or the run itself.
+    pub async fn wait_to_act(&self, run: NodeRun) {
+        self.consensus.lease().wait_to_act(run).await;
     }
 
     /// Frames with the same `lane` arrive in order.
@@ -153,23 +154,6 @@ impl Driver {
             drop(span);
             handler.on_reply(answer.map(PeerReply::Broadcast));
         });
-    }
-
-    fn on_queued(
-        handle: &Handle<Driver>,
-        outgoing: &Outgoing<'_>,
-        outcome: Result<Accepted, DeliverError>,
-    ) -> Option<Responder> {
-        match outcome {
-            Ok(Accepted { is_repeated: true, .. }) => (),
-            Ok(_) => handle.attachment.metrics.unrouted.messages_sent.increment(1),
-            Err(why) => handle.attachment.tails.show(|with_payload| TailEventKind::Refused {
-                message: MessagePreview::of(&outgoing.post.body.plain(), with_payload),
-                why,
-            }),
-        }
-        let is_traced = outgoing.topic.is_none() && outgoing.post.trace.is_some();
-        is_traced.then(|| trace::on_queued(outgoing.post, &handle.info, outcome))?
     }
 }
 
@@ -323,22 +307,43 @@ impl Host for Driver {
         Some(Attachment::new(stage.metrics.clone(), true))
     }
 
+    fn on_taken_over(&self, handle: Arc<Handle<Self>>) {
+        // The receiver lives as long as the node.
+        let _ = self.taken_over.send(handle);
+    }
+
+    fn on_group(&self, handle: &Arc<Handle<Self>>, group: &str, has_joined: bool) {
+        if let Some(notify) = self.on_group.get() {
+            notify(handle, group, has_joined);
+        }
+    }
+
     // A fan-out calls this for each member.
     #[inline]
-    fn on_event(&self, event: Event<'_, Driver>) {
+    fn on_queued(
+        &self,
+        handle: &Handle<Driver>,
+        outgoing: &Outgoing<'_>,
+        outcome: Result<Accepted, DeliverError>,
+    ) -> Option<Responder> {
+        match outcome {
+            Ok(Accepted { is_repeated: true, .. }) => (),
+            Ok(_) => handle.attachment.metrics.unrouted.messages_sent.increment(1),
+            Err(why) => handle.attachment.tails.show(|with_payload| TailEventKind::Refused {
+                message: MessagePreview::of(&outgoing.post.body.plain(), with_payload),
+                why,
+            }),
+        }
+        let is_traced = outgoing.topic.is_none() && outgoing.post.trace.is_some();
+        is_traced.then(|| trace::on_queued(outgoing.post, &handle.info, outcome))?
+    }
+
+    fn on_fan_out(&self, request: &AudienceRequest) -> Option<BoxThen<Reached>> {
+        trace::begin_publishing(request)
+    }
+
+    fn on_event(&self, event: Event) {
         match event {
-            // The receiver lives as long as the node.
-            Event::TakenOver(handle) => _ = self.taken_over.send(handle),
-            Event::Group { handle, group, has_joined } => {
-                self.on_group
-                    .get()
-                    .into_iter()
-                    .for_each(|notify| notify(handle, group, has_joined));
-            }
-            Event::Queued { handle, outgoing, outcome, observer } => {
-                *observer = Driver::on_queued(handle, outgoing, outcome);
-            }
-            Event::FanOut { request, observer } => *observer = trace::begin_publishing(request),
             Event::Protected(true) => self.metrics.edge.protected.increment(1),
             Event::Protected(false) => self.metrics.edge.protected.decrement(1),
             Event::Unprotected(count) => self.metrics.edge.unprotected.set(count as f64),

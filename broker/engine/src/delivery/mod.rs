@@ -13,9 +13,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _, stream};
+use posthorn_consensus::Consensus;
 use posthorn_core::delivery::handle::Handle;
 use posthorn_core::delivery::host::BoxThen;
 use posthorn_core::delivery::{REVIEW_INTERVAL, SLICE};
+use posthorn_fabric::Fabric;
 use tokio::sync::oneshot;
 
 use crate::delivery::driver::Driver;
@@ -55,8 +57,7 @@ fn in_slices<T>(items: impl IntoIterator<Item = T>) -> impl Stream<Item = T> + U
 }
 
 /// Fails requests to runs that were evicted, and lets `delivery` replace them. Never returns.
-pub async fn follow_evictions(delivery: Arc<Delivery>) {
-    let Driver { consensus, fabric, .. } = &*delivery.host;
+pub async fn follow_evictions(delivery: &Delivery, consensus: &Consensus, fabric: &Fabric) {
     let (mut epoch, mut ready) = (consensus.replica().watch_epoch(), consensus.watch_ready());
     let mut known = BTreeSet::new();
     loop {

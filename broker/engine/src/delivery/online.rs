@@ -25,6 +25,7 @@ use tracing::warn;
 
 use crate::delivery::presence::{Presence, Share};
 use crate::delivery::{ConnectionHandle, Delivery, in_slices, later};
+use crate::services::{CurrentStages, Services};
 
 const USERS_MAX: usize = 1000;
 const USER_BYTES_MAX: usize = 32 * 1024;
@@ -36,6 +37,7 @@ const PAUSE_PER_MEMBER: Duration = Duration::from_micros(10);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub struct Online {
+    stages: CurrentStages,
     delivery: Arc<Delivery>,
     presence: Arc<Presence>,
     groups: Mutex<HashMap<Topic, Group>>,
@@ -49,8 +51,13 @@ struct Group {
 }
 
 impl Online {
-    pub fn new(delivery: &Arc<Delivery>, presence: &Arc<Presence>) -> Arc<Online> {
+    pub fn new(
+        services: &Services,
+        delivery: &Arc<Delivery>,
+        presence: &Arc<Presence>,
+    ) -> Arc<Online> {
         Arc::new(Online {
+            stages: services.stages.clone(),
             delivery: delivery.clone(),
             presence: presence.clone(),
             groups: Mutex::default(),
@@ -60,7 +67,7 @@ impl Online {
     /// The stages have changed, and may name other groups.
     pub fn on_reloaded(self: &Arc<Online>) {
         self.groups.lock().values().for_each(|group| group.joined.notify_one());
-        if self.delivery.host.stages.load().all().any(|stage| !stage.topics.is_empty()) {
+        if self.stages.load().all().any(|stage| !stage.topics.is_empty()) {
             let this = self.clone();
             self.delivery.local.for_each(move |handle| {
                 if handle.read(|session| session.profile.is_visible && !session.is_copy()) {
@@ -72,14 +79,7 @@ impl Online {
 
     /// A connection has opened, or has moved to this node.
     pub fn on_shown(self: &Arc<Online>, handle: &ConnectionHandle) {
-        if self
-            .delivery
-            .host
-            .stages
-            .load()
-            .of(&handle.info)
-            .is_some_and(|stage| !stage.topics.is_empty())
-        {
+        if self.stages.load().of(&handle.info).is_some_and(|stage| !stage.topics.is_empty()) {
             let groups = handle.read(|session| session.profile.groups().clone());
             groups.iter().for_each(|group| self.on_joined(handle, group));
         }
@@ -87,7 +87,7 @@ impl Online {
 
     /// The members of the group may be locked.
     pub fn on_joined(self: &Arc<Online>, handle: &ConnectionHandle, group: &str) {
-        let stages = self.delivery.host.stages.load();
+        let stages = self.stages.load();
         let default = stages.of(&handle.info).and_then(|stage| stage.topics.presence(group));
         if default.is_some() && handle.read(|session| gets_list(&session.profile, group, default)) {
             let mut groups = self.groups.lock();
@@ -192,7 +192,7 @@ impl Online {
     /// The role of members for which no backend has named one. `None` if the group has no list.
     fn default_role(&self, topic: &Topic) -> Option<PresenceRole> {
         let Audience::Group(name) = &topic.audience else { return None };
-        self.delivery.host.stages.load().named(&topic.api, &topic.stage)?.topics.presence(name)
+        self.stages.load().named(&topic.api, &topic.stage)?.topics.presence(name)
     }
 
     /// Tells the members that get the list from the others.

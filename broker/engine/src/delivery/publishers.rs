@@ -13,7 +13,7 @@ use posthorn_core::delivery::host::BoxThen;
 use posthorn_core::delivery::owner_check::OwnerCheck;
 use posthorn_routing::stages::request_record::set_connection;
 use posthorn_runtime::load::Load;
-use posthorn_runtime::telemetry::{GaugeGuard, SpanKind, TraceSpan};
+use posthorn_runtime::telemetry::{GaugeGuard, Metrics, SpanKind, TraceSpan};
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::ids::ConnectionId;
@@ -30,6 +30,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
 use crate::delivery::trace;
+use crate::services::Services;
 
 /// How long a call of a backend waits for room.
 const CALL_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -46,6 +47,7 @@ const CLIENT_ALLOWANCE: usize = 4096;
 type AudienceResponder = BoxThen<Result<Reached, DeliverError>>;
 
 pub struct Publishers {
+    metrics: Arc<Metrics>,
     delivery: Arc<Delivery>,
     consensus: Consensus,
     load: Arc<Load>,
@@ -103,10 +105,17 @@ pub struct GroupMessage {
 }
 
 impl Publishers {
-    pub fn new(delivery: &Arc<Delivery>) -> Arc<Publishers> {
-        let (consensus, load) = (delivery.host.consensus.clone(), delivery.host.load.clone());
+    pub fn new(services: &Services, delivery: &Arc<Delivery>) -> Arc<Publishers> {
+        let (consensus, load) = (services.consensus.clone(), services.load.clone());
         let (delivery, state, answered) = (delivery.clone(), Mutex::default(), Notify::new());
-        Arc::new(Publishers { delivery, consensus, load, state, answered })
+        Arc::new(Publishers {
+            metrics: services.metrics.clone(),
+            delivery,
+            consensus,
+            load,
+            state,
+            answered,
+        })
     }
 
     /// Publishes a message of a client to a group.
@@ -303,7 +312,7 @@ impl Publishers {
                 publishers.answered.notify_waiters();
             }
         };
-        let metrics = self.delivery.host.metrics.clone();
+        let metrics = self.metrics.clone();
         let respond = move |reached: Result<Reached, DeliverError>| {
             metrics.publishes.on_published(&reached, received_at.elapsed());
             respond(reached);
@@ -343,7 +352,7 @@ impl Publishers {
             self.load.on_publisher_slowed();
             self.load.metrics.publishes_refused.increment(1);
         }
-        self.delivery.host.metrics.publishes.on_published(&refusal, publish.received_at.elapsed());
+        self.metrics.publishes.on_published(&refusal, publish.received_at.elapsed());
         (publish.respond)(refusal);
     }
 

@@ -8,7 +8,9 @@ use posthorn_auth::throttle::Throttled;
 use posthorn_cluster::listing::Page;
 use posthorn_cluster::placement::{self, Located};
 use posthorn_config::node::EdgeSettings;
+use posthorn_consensus::Consensus;
 use posthorn_core::delivery::host::Responder;
+use posthorn_runtime::telemetry::Metrics;
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::connection_info::ConnectionInfo;
@@ -23,6 +25,7 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::delivery::Delivery;
 use crate::delivery::driver::label;
 use crate::delivery::listing::{Listings, Wanted};
+use crate::services::{CurrentStages, Services};
 use crate::sessions::tail::{NoTail, TAILS_MAX, Tail};
 
 /// How long a call waits for a connection that may be moving, and its first pause.
@@ -38,6 +41,9 @@ pub struct Found {
 
 /// Posts to connections, and reads, lists and closes them.
 pub struct Calls {
+    consensus: Consensus,
+    stages: CurrentStages,
+    metrics: Arc<Metrics>,
     delivery: Arc<Delivery>,
     /// With `edge.balance`, moves are routine, so backends should not notice them.
     awaits_moves: bool,
@@ -47,23 +53,21 @@ pub struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(delivery: &Arc<Delivery>, edge: &EdgeSettings) -> Calls {
+    pub(super) fn new(services: &Services, delivery: &Arc<Delivery>, edge: &EdgeSettings) -> Calls {
         Calls {
+            consensus: services.consensus.clone(),
+            stages: services.stages.clone(),
+            metrics: services.metrics.clone(),
             delivery: delivery.clone(),
             awaits_moves: edge.balance.is_some(),
-            listings: Listings::new(delivery.host.consensus.clone()),
+            listings: Listings::new(services.consensus.clone()),
             tail_permits: Arc::new(Semaphore::new(TAILS_MAX)),
         }
     }
 
     /// Takes a token from the account's rate limit for a call of the management API.
     pub fn charge_call(&self) -> Result<(), Throttled> {
-        self.delivery
-            .host
-            .stages
-            .load_full()
-            .account()
-            .map_or(Ok(()), |account| account.take(Instant::now()))
+        self.stages.load_full().account().map_or(Ok(()), |account| account.take(Instant::now()))
     }
 
     /// Sends a message to a client, and waits for the outcome.
@@ -76,7 +80,7 @@ impl Calls {
     ) -> Outcome {
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
         let answered = self.ask(request, scope, deadline).await;
-        self.delivery.host.metrics.posts.outcomes.at(label(&answered)).increment(1);
+        self.metrics.posts.outcomes.at(label(&answered)).increment(1);
         answered.map(|_| ())
     }
 
@@ -92,7 +96,7 @@ impl Calls {
     ) {
         let may_wait = post.progress != Progress::Accepted;
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
-        let metrics = self.delivery.host.metrics.clone();
+        let metrics = self.metrics.clone();
         let responder: Responder = Box::new(move |answered| {
             metrics.posts.outcomes.at(label(&answered)).increment(1);
             respond(answered.map(|_| ()));
@@ -115,12 +119,7 @@ impl Calls {
         let answered = self
             .ask(ConnectionRequest { connection: id, command: Command::Get }, scope, deadline)
             .await?;
-        let located = self
-            .delivery
-            .host
-            .consensus
-            .replica()
-            .read(|directory| placement::locate(directory, id));
+        let located = self.consensus.replica().read(|directory| placement::locate(directory, id));
         match (answered, located) {
             (CommandResult::Found { info, details }, Located::At(owner)) => {
                 Ok(Found { info, details, owner })

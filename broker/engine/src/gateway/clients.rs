@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::count_limit::CountPermit;
+use posthorn_consensus::Consensus;
+use posthorn_runtime::telemetry::Metrics;
 use posthorn_session::Session;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
@@ -17,58 +19,39 @@ use tracing::info;
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
-use crate::backends::protocols::Protocols;
 use crate::delivery::online::Online;
 use crate::delivery::{ConnectionHandle, Delivery, for_each_connection, later};
+use crate::services::CurrentStages;
 use crate::sessions::tail::TailEventKind;
+use crate::web_pubsub::WebPubSub;
 
 /// Time between two checks whether all connections have ended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The open connections of this node.
 pub struct Clients {
-    delivery: Arc<Delivery>,
-    inbound: Arc<Inbound>,
-    protocols: Arc<Protocols>,
-    online: Arc<Online>,
-    disconnects: Arc<DisconnectRetrier>,
+    pub(super) consensus: Consensus,
+    pub(super) stages: CurrentStages,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) delivery: Arc<Delivery>,
+    pub(super) inbound: Arc<Inbound>,
+    pub(super) hubs: Arc<WebPubSub>,
+    pub(super) online: Arc<Online>,
+    pub(super) disconnects: Arc<DisconnectRetrier>,
     /// Connections that this node has taken over.
-    taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
+    pub(super) taken_over: Mutex<mpsc::UnboundedReceiver<Arc<ConnectionHandle>>>,
 }
 
 impl Clients {
-    pub(super) fn new(
-        delivery: &Arc<Delivery>,
-        inbound: &Arc<Inbound>,
-        protocols: &Arc<Protocols>,
-        online: &Arc<Online>,
-        disconnects: &Arc<DisconnectRetrier>,
-        taken_over: mpsc::UnboundedReceiver<Arc<ConnectionHandle>>,
-    ) -> Clients {
-        Clients {
-            delivery: delivery.clone(),
-            inbound: inbound.clone(),
-            protocols: protocols.clone(),
-            online: online.clone(),
-            disconnects: disconnects.clone(),
-            taken_over: Mutex::new(taken_over),
-        }
-    }
-
     /// The handshake is answered with status 101. Returns the first message for the client, if its protocol has one.
     pub fn on_opened(&self, handle: &Arc<ConnectionHandle>) -> Option<Message> {
         self.delivery.members.show(handle);
         self.online.on_shown(handle);
         self.protect_if_wanted(handle);
-        self.inbound.notify(
-            &self.delivery.host.stages.load_full(),
-            handle,
-            RouteKey::CONNECTED,
-            None,
-        );
-        self.delivery.host.metrics.edge.opened.increment(1);
-        self.delivery.host.metrics.edge.connections.increment(1);
-        self.protocols.of(handle)?.greeting(handle)
+        self.inbound.notify(&self.stages.load_full(), handle, RouteKey::CONNECTED, None);
+        self.metrics.edge.opened.increment(1);
+        self.metrics.edge.connections.increment(1);
+        WebPubSub::greeting(handle)
     }
 
     /// The client has returned to its connection with another socket. Queues what it has missed.
@@ -81,18 +64,18 @@ impl Clients {
         if let Some(recovery) = &handle.attachment.recovery {
             recovery.returned_at_ms.store(epoch_ms(), Ordering::Relaxed);
         }
-        self.protocols.of(handle).into_iter().for_each(|protocol| protocol.on_recovered(handle));
-        self.delivery.host.metrics.edge.recovered.increment(1);
+        self.hubs.on_recovered(handle);
+        self.metrics.edge.recovered.increment(1);
     }
 
     /// Passes a client's message to its protocol, or to its route.
     pub fn dispatch(&self, handle: &Arc<ConnectionHandle>, message: Message) {
-        self.delivery.host.metrics.edge.messages_received.increment(1);
-        let stages = self.delivery.host.stages.load();
+        self.metrics.edge.messages_received.increment(1);
+        let stages = self.stages.load();
         let in_flight = InFlight::new(handle, message);
-        match self.protocols.of(handle) {
-            Some(protocol) => protocol.on_message(&stages, in_flight),
-            None => self.inbound.dispatch(&stages, in_flight),
+        match WebPubSub::serves(handle) {
+            true => self.hubs.on_message(&stages, in_flight),
+            false => self.inbound.dispatch(&stages, in_flight),
         }
     }
 
@@ -104,32 +87,28 @@ impl Clients {
         match disconnect {
             Some(cause) => self.disconnects.on_ended(handle, cause),
             None => {
-                self.delivery
-                    .host
-                    .consensus
-                    .registrar()
-                    .close(handle.owner, handle.info.connection);
+                self.consensus.registrar().close(handle.owner, handle.info.connection);
             }
         }
     }
 
     /// An open connection has ended.
     pub fn on_closed(&self, cause: &CloseCause) {
-        self.delivery.host.metrics.edge.connections.decrement(1);
-        self.delivery.host.metrics.edge.closed.at(cause.into()).increment(1);
+        self.metrics.edge.connections.decrement(1);
+        self.metrics.edge.closed.at(cause.into()).increment(1);
     }
 
     /// The connection has ended or moved. It may be called again.
     pub fn let_go(&self, handle: &Arc<ConnectionHandle>) {
         self.delivery.local.end(handle);
-        self.protocols.of(handle).into_iter().for_each(|protocol| protocol.on_ended(handle));
+        self.hubs.on_ended(handle);
         // A client that waits for the connection looks for it again.
         drop(handle.attachment.take_recovery_request());
     }
 
     /// False while a move would end a stream that the client sends.
     pub fn is_movable(&self, handle: &ConnectionHandle) -> bool {
-        self.protocols.of(handle).is_none_or(|protocol| protocol.is_movable(handle))
+        WebPubSub::is_movable(handle)
     }
 
     /// Gives a connection whose client has no socket to another node. Returns false if no other node can take it.
@@ -145,15 +124,13 @@ impl Clients {
     /// The next connection that this node has taken over, and its permit of the stage. Only one task may call this.
     pub async fn taken_over(&self) -> Option<(Arc<ConnectionHandle>, Option<CountPermit>)> {
         let handle = self.taken_over.lock().await.recv().await?;
-        self.delivery.host.metrics.edge.taken_over.increment(1);
-        self.delivery.host.metrics.edge.connections.increment(1);
-        self.protocols.on_taken_over(&handle);
+        self.metrics.edge.taken_over.increment(1);
+        self.metrics.edge.connections.increment(1);
+        self.hubs.on_taken_over(&handle);
         self.online.on_shown(&handle);
         self.protect_if_wanted(&handle);
         // It is not a new client, so the limit does not apply.
         let stage_permit = self
-            .delivery
-            .host
             .stages
             .load_full()
             .of(&handle.info)
@@ -163,13 +140,7 @@ impl Clients {
 
     /// Begins to give the connection a standby if its stage says so.
     fn protect_if_wanted(&self, handle: &Arc<ConnectionHandle>) {
-        if self
-            .delivery
-            .host
-            .stages
-            .load_full()
-            .of(&handle.info)
-            .is_some_and(|stage| stage.connection_copies > 1)
+        if self.stages.load_full().of(&handle.info).is_some_and(|stage| stage.connection_copies > 1)
         {
             self.delivery.standbys.keep_standby(handle);
         }

@@ -10,31 +10,38 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
+use posthorn_consensus::Consensus;
 use posthorn_session::Session;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::ids::NodeRun;
 use tracing::warn;
 
 use crate::delivery::{ConnectionHandle, Delivery, for_each_connection};
+use crate::services::Services;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Knows the standbys that this node cannot reach.
 pub struct CutOff {
+    consensus: Consensus,
     delivery: Arc<Delivery>,
     /// Empty, except in a long pause.
     unreachable_standbys: ArcSwap<BTreeSet<NodeRun>>,
 }
 
 impl CutOff {
-    pub(super) fn new(delivery: &Arc<Delivery>) -> CutOff {
-        CutOff { delivery: delivery.clone(), unreachable_standbys: ArcSwap::default() }
+    pub(super) fn new(services: &Services, delivery: &Arc<Delivery>) -> CutOff {
+        CutOff {
+            consensus: services.consensus.clone(),
+            delivery: delivery.clone(),
+            unreachable_standbys: ArcSwap::default(),
+        }
     }
 
     /// Acts in each pause that lasts longer than `after`. Never returns.
     pub async fn fail_over(self: Arc<CutOff>, after: Duration) {
-        let mut ready = self.delivery.host.consensus.watch_ready();
+        let mut ready = self.consensus.watch_ready();
         while ready.wait_for(|is_ready| !is_ready).await.is_ok() {
             // Tasks that have stopped reading now read on, to answer Pings.
             let wake = |handle: Arc<ConnectionHandle>| {
@@ -90,18 +97,16 @@ impl CutOff {
 
     /// If so, the silent nodes are the ones that are cut off or down, and clients would find no standby.
     async fn reaches_half(&self) -> bool {
-        let others: BTreeSet<_> = self.delivery.host.consensus.replica().read(|directory| {
+        let others: BTreeSet<_> = self.consensus.replica().read(|directory| {
             let runs = directory.current_runs().map(|(run, _)| run);
-            runs.filter(|run| run.node != self.delivery.host.consensus.node()).collect()
+            runs.filter(|run| run.node != self.consensus.node()).collect()
         });
         let count = others.len();
         2 * self.unreachable(others).await.len() <= count
     }
 
     async fn unreachable(&self, runs: BTreeSet<NodeRun>) -> BTreeSet<NodeRun> {
-        let probe = async |run| {
-            (!self.delivery.host.consensus.reaches(run, REACH_TIMEOUT).await).then_some(run)
-        };
+        let probe = async |run| (!self.consensus.reaches(run, REACH_TIMEOUT).await).then_some(run);
         join_all(runs.into_iter().map(probe)).await.into_iter().flatten().collect()
     }
 
@@ -111,8 +116,7 @@ impl CutOff {
         }
         // The replica may not know a new standby yet, and the connection forgets one that does not answer.
         let id = handle.info.connection;
-        let named =
-            self.delivery.host.consensus.replica().read(|directory| directory.entry(id)?.standby);
+        let named = self.consensus.replica().read(|directory| directory.entry(id)?.standby);
         named.or_else(|| handle.read(Session::standby))
     }
 }

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use posthorn_api_gateway::event::handshake::HandshakeParts;
 use posthorn_api_gateway::failures::FailureReason;
+use posthorn_base::draining::Draining;
 use posthorn_cluster::directory::VERSION_4;
 use posthorn_cluster::drain::Phase;
 use posthorn_cluster::update_batcher::Change;
+use posthorn_consensus::Consensus;
 use posthorn_core::delivery::joining::NewConnection;
 use posthorn_routing::auth::clients::Accepted;
 use posthorn_routing::auth::hubs::{HubClient, HubRequest};
@@ -17,13 +19,15 @@ use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::Verdict;
 use posthorn_types::connection_info::{ConnectionInfo, TAGS};
 use posthorn_types::ids::NodeRun;
+use tokio::sync::watch;
 use tracing::info;
 
 use crate::backends::connect_answer::{ConnectAnswer, add_tags};
 use crate::backends::inbound::Inbound;
-use crate::backends::protocols::Protocols;
 use crate::delivery::{ConnectionHandle, Delivery, Joining, later};
+use crate::services::{CurrentStages, Services};
 use crate::sessions::Attachment;
+use crate::web_pubsub::WebPubSub;
 
 const FIRST_RAISE_MAX: Duration = Duration::from_secs(3);
 
@@ -45,9 +49,11 @@ pub struct Admitted {
 
 /// Opens connections for the edge.
 pub struct Handshakes {
+    consensus: Consensus,
+    stages: CurrentStages,
+    draining: Arc<Draining>,
     delivery: Arc<Delivery>,
     inbound: Arc<Inbound>,
-    protocols: Arc<Protocols>,
 }
 
 /// A client that may connect, and what it has asked for.
@@ -60,29 +66,31 @@ pub struct AuthorizedClient<'a> {
 
 impl Handshakes {
     pub(super) fn new(
+        services: &Services,
         delivery: &Arc<Delivery>,
         inbound: &Arc<Inbound>,
-        protocols: &Arc<Protocols>,
     ) -> Handshakes {
         Handshakes {
+            consensus: services.consensus.clone(),
+            stages: services.stages.clone(),
+            draining: services.draining.clone(),
             delivery: delivery.clone(),
             inbound: inbound.clone(),
-            protocols: protocols.clone(),
         }
     }
 
     /// Finds the stage of a handshake. `hub` is the name in the path of a hub's client.
     pub fn admit(&self, host: &str, path: &str, hub: Option<&str>, is_sse: bool) -> Admission {
-        let stages = self.delivery.host.stages.load_full();
+        let stages = self.stages.load_full();
         let stage = match hub {
             Some(hub) => stages.for_hub_client(hub).filter(|_| !is_sse),
             None => stages.for_plain_client(host, path, is_sse),
         };
         let Some(stage) = stage else { return Admission::UnknownStage };
-        if self.delivery.host.draining.phase() >= Some(Phase::Closing) {
+        if self.draining.phase() >= Some(Phase::Closing) {
             return Admission::Draining;
         }
-        let lease = self.delivery.host.consensus.lease();
+        let lease = self.consensus.lease();
         match lease.held().filter(|_| !lease.is_behind()) {
             Some(owner) => Admission::Admitted(Admitted { stage: stage.clone(), owner }),
             None => Admission::NotReady,
@@ -97,11 +105,9 @@ impl Handshakes {
         parts: &'a mut HandshakeParts,
         hub: Option<&'a str>,
     ) -> impl Future<Output = Result<Accepted, Rejection>> + Send + use<'a> {
-        let (stages, cluster_id) = (
-            self.delivery.host.stages.load_full(),
-            hub.and_then(|_| self.delivery.host.consensus.cluster_id()),
-        );
-        let delivery = self.delivery.clone();
+        let (stages, cluster_id) =
+            (self.stages.load_full(), hub.and_then(|_| self.consensus.cluster_id()));
+        let versions = self.consensus.replica().watch_version();
         async move {
             let hub = hub.map(|name| HubRequest { name, keys: &stages.hub_keys, cluster_id });
             let authorized = stage.clients.authorize(info, parts, hub).await;
@@ -113,7 +119,7 @@ impl Handshakes {
             }
             if let Some(client) = accepted.hub.as_mut().filter(|client| client.is_extended) {
                 // The connection may move to any node.
-                client.is_extended = Box::pin(version(&delivery)).await >= VERSION_4;
+                client.is_extended = Box::pin(version(versions)).await >= VERSION_4;
             }
             Ok(accepted)
         }
@@ -131,7 +137,7 @@ impl Handshakes {
         let groups = if replaces_groups(stage) { &[] } else { groups }.iter().cloned();
         let is_reliable = client.as_ref().is_some_and(HubClient::is_reliable);
         let attachment = Attachment::new(stage.metrics.clone(), is_reliable);
-        let client = client.and_then(|client| self.protocols.open(&client, &attachment));
+        let client = client.and_then(|client| WebPubSub::open(&client, &attachment));
         let connection = NewConnection { info, owner, client, options, attachment };
         let joining = self.delivery.commands.open(connection, groups);
         add_tags(&joining.handle, joining.handle.info.context(TAGS));
@@ -148,7 +154,7 @@ impl Handshakes {
         handle: &Arc<ConnectionHandle>,
     ) -> impl Future<Output = bool> + Send + 'static {
         let (registrar, delivery, run) =
-            (self.delivery.host.consensus.registrar(), self.delivery.clone(), handle.owner);
+            (self.consensus.registrar(), self.delivery.clone(), handle.owner);
         let change = registrar
             .change(run, Change::Opened(handle.info.connection, handle.info.encode().into()));
         let committed = registrar.committed(run, change);
@@ -193,8 +199,7 @@ impl Handshakes {
 }
 
 /// The cluster's protocol version. A new cluster raises it from 1 just after its nodes are ready.
-async fn version(delivery: &Delivery) -> u32 {
-    let mut version = delivery.host.consensus.replica().watch_version();
+async fn version(mut version: watch::Receiver<u32>) -> u32 {
     let _ = tokio::time::timeout(FIRST_RAISE_MAX, version.wait_for(|version| *version > 1)).await;
     *version.borrow()
 }

@@ -1,4 +1,4 @@
-//! Puts delivery, backends and protocols together. The client listener, the APIs and other nodes enter here.
+//! Puts delivery, backends and hubs together. The client listener, the APIs and other nodes enter here.
 
 pub mod balancer;
 mod calls;
@@ -30,7 +30,6 @@ use tokio::sync::mpsc;
 
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::inbound::Inbound;
-use crate::backends::protocols::Protocols;
 use crate::delivery::driver::Driver;
 use crate::delivery::online::Online;
 use crate::delivery::presence::Presence;
@@ -43,6 +42,7 @@ pub use crate::gateway::handshakes::Handshakes;
 pub use crate::gateway::peers::PeerService;
 pub use crate::gateway::returning::ReturningClients;
 pub use crate::gateway::topics::Topics;
+use crate::services::{CurrentStages, Services};
 use crate::web_pubsub::WebPubSub;
 
 /// Relayed clients that wait to be accepted. Further ones are disconnected, and try again.
@@ -63,6 +63,11 @@ pub struct Gateway {
     inbound: Arc<Inbound>,
     disconnects: Arc<DisconnectRetrier>,
     consensus: Consensus,
+    fabric: Fabric,
+    stages: CurrentStages,
+    draining: Arc<Draining>,
+    load: Arc<Load>,
+    metrics: Arc<Metrics>,
 }
 
 /// Limits enforced by the gateway.
@@ -81,75 +86,73 @@ pub struct Limits {
 }
 
 impl Gateway {
-    pub fn new(
-        consensus: Consensus,
-        fabric: Fabric,
-        stages: Stages,
-        edge: &EdgeSettings,
-        limits: Limits,
-        observers: (Arc<Load>, Arc<Metrics>),
-    ) -> Arc<Gateway> {
-        let Limits {
-            reply_bytes_max,
-            hub_reply_bytes_max,
-            disconnect_retry_max,
-            standby_timeout,
-            history_bytes_max,
-            key_bytes_max,
-        } = limits;
-        let (driver, taken_over) = Driver::new((consensus.clone(), fabric), stages, observers);
+    pub fn new(services: Services, edge: &EdgeSettings, limits: Limits) -> Arc<Gateway> {
+        let (driver, taken_over) = Driver::new(&services);
+        let driver = Arc::new(driver);
         let settings = Settings {
-            node: consensus.node(),
-            disk: consensus.disk(),
-            standby_timeout,
+            node: services.consensus.node(),
+            disk: services.consensus.disk(),
+            standby_timeout: limits.standby_timeout,
             recovery_timeout: edge.recovery_timeout_s.0,
             slice: SLICE,
             sizes: Sizes::default(),
             workers: tokio::runtime::Handle::current().metrics().num_workers(),
-            history_bytes_max,
-            key_bytes_max,
+            history_bytes_max: limits.history_bytes_max,
+            key_bytes_max: limits.key_bytes_max,
             find_protocol: posthorn_session::encodings::named,
         };
-        let delivery = Delivery::new(Arc::new(driver), budget(edge), settings);
-        let (publishers, presence) = (Publishers::new(&delivery), Presence::new(&delivery));
-        let inbound = Arc::new(Inbound::new(reply_bytes_max, hub_reply_bytes_max));
-        let disconnects =
-            DisconnectRetrier::new(&delivery, Inbound::clone(&inbound), disconnect_retry_max);
+        let delivery = Delivery::new(driver.clone(), budget(edge), settings);
+        let (publishers, presence) =
+            (Publishers::new(&services, &delivery), Presence::new(&delivery));
+        let inbound = Arc::new(Inbound::new(limits.reply_bytes_max, limits.hub_reply_bytes_max));
+        let disconnects = DisconnectRetrier::new(
+            &services,
+            &delivery,
+            Inbound::clone(&inbound),
+            limits.disconnect_retry_max,
+        );
         let (relay, relayed) = mpsc::channel(RELAYED_MAX);
-        let online = Online::new(&delivery, &presence);
-        let hubs = WebPubSub::new(&delivery, (&publishers, &presence, &online), &inbound);
-        let protocols = Arc::new(Protocols(vec![Box::new(hubs)]));
-        let disconnects = Arc::new(disconnects);
+        let online = Online::new(&services, &delivery, &presence);
+        let hubs = WebPubSub::new(&services, &delivery, &publishers, &presence, &online, &inbound);
+        let (hubs, disconnects) = (Arc::new(hubs), Arc::new(disconnects));
         let gateway = Arc::new(Gateway {
             publishers,
-            calls: Calls::new(&delivery, edge),
-            topics: Topics::new(&delivery, presence),
-            handshakes: Handshakes::new(&delivery, &inbound, &protocols),
-            clients: Clients::new(
-                &delivery,
-                &inbound,
-                &protocols,
-                &online,
-                &disconnects,
-                taken_over,
-            ),
-            returning: ReturningClients::new(&delivery, relayed),
-            cut_off: Arc::new(CutOff::new(&delivery)),
+            calls: Calls::new(&services, &delivery, edge),
+            topics: Topics::new(&services, &delivery, presence),
+            handshakes: Handshakes::new(&services, &delivery, &inbound),
+            clients: Clients {
+                consensus: services.consensus.clone(),
+                stages: services.stages.clone(),
+                metrics: services.metrics.clone(),
+                delivery: delivery.clone(),
+                inbound: inbound.clone(),
+                hubs,
+                online: online.clone(),
+                disconnects: disconnects.clone(),
+                taken_over: taken_over.into(),
+            },
+            returning: ReturningClients::new(&services, &delivery, relayed),
+            cut_off: Arc::new(CutOff::new(&services, &delivery)),
             peers: Arc::new(PeerService::new(&delivery, relay)),
             delivery,
             online,
             inbound,
             disconnects,
-            consensus,
+            consensus: services.consensus,
+            fabric: services.fabric,
+            stages: services.stages,
+            draining: services.draining,
+            load: services.load,
+            metrics: services.metrics,
         });
-        gateway.notify_of_members();
+        gateway.notify_of_members(&driver);
         gateway
     }
 
     /// Calls `$joined` and `$left` from now on.
-    fn notify_of_members(self: &Arc<Gateway>) {
+    fn notify_of_members(self: &Arc<Gateway>, driver: &Driver) {
         let weak = Arc::downgrade(self);
-        self.delivery.host.on_group.get_or_init(|| {
+        driver.on_group.get_or_init(|| {
             Box::new(move |handle, group, has_joined| {
                 let key = if has_joined { RouteKey::JOINED } else { RouteKey::LEFT };
                 if let Some(gateway) = weak.upgrade() {
@@ -163,11 +166,11 @@ impl Gateway {
     }
 
     pub fn metrics(&self) -> &Arc<Metrics> {
-        &self.delivery.host.metrics
+        &self.metrics
     }
 
     pub fn load(&self) -> &Arc<Load> {
-        &self.delivery.host.load
+        &self.load
     }
 
     pub fn lease(&self) -> &LeaseState {
@@ -197,16 +200,16 @@ impl Gateway {
 
     /// The state of this node's drain.
     pub fn draining(&self) -> &Draining {
-        &self.delivery.host.draining
+        &self.draining
     }
 
     pub fn stages(&self) -> Arc<Stages> {
-        self.delivery.host.stages.load_full()
+        self.stages.load_full()
     }
 
     /// Replaces all stages, including those of open connections.
     pub fn set_stages(&self, stages: Stages) {
-        self.delivery.host.stages.store(Arc::new(stages));
+        self.stages.store(Arc::new(stages));
         self.online.on_reloaded();
     }
 
@@ -228,7 +231,7 @@ impl Gateway {
     /// Handles evictions of other runs: takes over their `$disconnect` calls, and fails requests that wait for them.
     /// Never returns.
     pub async fn follow_evictions(self: Arc<Gateway>) {
-        let delivery = delivery::follow_evictions(self.delivery.clone());
+        let delivery = delivery::follow_evictions(&self.delivery, &self.consensus, &self.fabric);
         tokio::join!(self.disconnects.clone().inherit(), delivery);
     }
 

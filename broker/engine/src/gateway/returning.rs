@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use posthorn_auth::scope::Scope;
 use posthorn_base::clock::epoch_ms;
+use posthorn_consensus::Consensus;
 use posthorn_core::delivery::Location;
+use posthorn_fabric::Fabric;
 use posthorn_fabric::PeerStream;
 use posthorn_session::encodings::web_pubsub::reconnection_token;
 use posthorn_types::connection::CloseFrame;
@@ -17,6 +19,7 @@ use posthorn_types::ids::{ConnectionId, NodeRun};
 use tokio::sync::{Mutex, mpsc};
 
 use crate::delivery::{ConnectionHandle, Delivery, later};
+use crate::services::{CurrentStages, Services};
 
 /// Maximum time to reach another node.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,6 +39,9 @@ pub enum Whereabouts {
 
 /// Serves clients that return to their connections.
 pub struct ReturningClients {
+    consensus: Consensus,
+    fabric: Fabric,
+    stages: CurrentStages,
     delivery: Arc<Delivery>,
     /// Clients that other nodes relay to this one.
     relayed: Mutex<mpsc::Receiver<PeerStream>>,
@@ -43,17 +49,24 @@ pub struct ReturningClients {
 
 impl ReturningClients {
     pub(super) fn new(
+        services: &Services,
         delivery: &Arc<Delivery>,
         relayed: mpsc::Receiver<PeerStream>,
     ) -> ReturningClients {
-        ReturningClients { delivery: delivery.clone(), relayed: Mutex::new(relayed) }
+        ReturningClients {
+            consensus: services.consensus.clone(),
+            fabric: services.fabric.clone(),
+            stages: services.stages.clone(),
+            delivery: delivery.clone(),
+            relayed: Mutex::new(relayed),
+        }
     }
 
     /// Whether a client may continue a connection. `token` is absent if a node of release 0.2 relays it and has checked it.
     pub fn may_return(&self, handle: &ConnectionHandle, token: Option<&str>) -> bool {
         let Endpoint { api_id, stage, .. } = &*handle.info.endpoint;
         let may_connect = |principal: &str| {
-            self.delivery.host.stages.load_full().hub_keys.may_connect(principal, api_id, stage)
+            self.stages.load_full().hub_keys.may_connect(principal, api_id, stage)
         };
         handle.read(|session| {
             let Some(client) = session.profile.client() else { return false };
@@ -91,7 +104,7 @@ impl ReturningClients {
             // It may have moved since this replica was synchronized.
             Some(_) | None => (),
         }
-        match self.delivery.host.consensus.barrier().await {
+        match self.consensus.barrier().await {
             Ok(()) => self.find_now(id, scope).unwrap_or(Whereabouts::Gone),
             Err(_) => Whereabouts::Unknown,
         }
@@ -114,12 +127,12 @@ impl ReturningClients {
 
     /// Whether this node may still decide about a connection that it had.
     pub fn may_act_for(&self, handle: &ConnectionHandle) -> bool {
-        self.delivery.host.consensus.lease().held() == Some(handle.owner)
+        self.consensus.lease().held() == Some(handle.owner)
     }
 
     /// Whether a run is that of this node.
     pub fn is_own(&self, run: NodeRun) -> bool {
-        self.delivery.host.consensus.known_run() == Some(run)
+        self.consensus.known_run() == Some(run)
     }
 
     /// The result tells whether the run has shown since this call that it is alive, however busy.
@@ -129,18 +142,13 @@ impl ReturningClients {
 
     /// The time that an answer of the run may spend on a slow link.
     pub fn allowance(&self, run: NodeRun) -> Duration {
-        self.delivery.host.fabric.allowance(run.node)
+        self.fabric.allowance(run.node)
     }
 
     /// Opens a stream to another node for the bytes of a client. `None` if the node cannot be reached.
     pub async fn relay_to(&self, run: NodeRun) -> Option<PeerStream> {
-        let peer = self
-            .delivery
-            .host
-            .consensus
-            .peer(run)
-            .filter(|peer| peer.disk != self.delivery.host.consensus.disk())?;
-        self.delivery.host.fabric.open_client(&peer, RELAY_TIMEOUT).await.ok()
+        let peer = self.consensus.peer(run).filter(|peer| peer.disk != self.consensus.disk())?;
+        self.fabric.open_client(&peer, RELAY_TIMEOUT).await.ok()
     }
 
     /// Takes the next client that another node relays. Only one task may call this.

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use posthorn_consensus::Consensus;
 use posthorn_core::delivery::group_query::{GroupQuery, GroupSize};
-use posthorn_core::delivery::host::Host as _;
+use posthorn_runtime::telemetry::Metrics;
 use posthorn_session::reading::{Page, Wanted};
 
 use posthorn_types::message::outcome::{DeliverError, Outcome};
@@ -13,32 +14,47 @@ use posthorn_types::message::topic::{Audience, Topic};
 
 use crate::delivery::presence::{MemberWatch, Presence, Share};
 use crate::delivery::{Delivery, later};
+use crate::services::{CurrentStages, Services};
 
 /// Reads the members and histories of groups, users and stages.
 pub struct Topics {
+    consensus: Consensus,
+    stages: CurrentStages,
+    metrics: Arc<Metrics>,
     delivery: Arc<Delivery>,
     presence: Arc<Presence>,
 }
 
 impl Topics {
-    pub(super) fn new(delivery: &Arc<Delivery>, presence: Arc<Presence>) -> Topics {
-        Topics { delivery: delivery.clone(), presence }
+    pub(super) fn new(
+        services: &Services,
+        delivery: &Arc<Delivery>,
+        presence: Arc<Presence>,
+    ) -> Topics {
+        Topics {
+            consensus: services.consensus.clone(),
+            stages: services.stages.clone(),
+            metrics: services.metrics.clone(),
+            delivery: delivery.clone(),
+            presence,
+        }
     }
 
     /// While definitions change, a stage may have connections although this node does not know it.
     pub fn has_stage(&self, api: &str, stage: &str) -> bool {
-        self.delivery.host.stages.load().named(api, stage).is_some() || {
+        self.stages.load().named(api, stage).is_some() || {
             let all = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone };
-            self.delivery
-                .host
-                .consensus
+            self.consensus
                 .replica()
                 .read(|directory| directory.runs_with(all.id()).next().is_some())
         }
     }
 
     pub fn has_history(&self, topic: &Topic) -> bool {
-        self.delivery.host.history(topic).is_some()
+        let stages = self.stages.load();
+        stages
+            .named(&topic.api, &topic.stage)
+            .is_some_and(|stage| stage.topics.history(&topic.audience).is_some())
     }
 
     pub fn is_history_behind(&self, topic: &Topic) -> bool {
@@ -47,8 +63,8 @@ impl Topics {
 
     /// Shows operators that a backend has published to a stage that does not exist.
     pub fn on_misdirected(&self, api: &str, stage: &str) {
-        self.delivery.host.metrics.publishes.on_unknown_stage();
-        self.delivery.host.stages.load_full().on_misdirected(api, stage);
+        self.metrics.publishes.on_unknown_stage();
+        self.stages.load_full().on_misdirected(api, stage);
     }
 
     /// Blocks while it looks at all topics of this node.
@@ -97,8 +113,7 @@ impl Topics {
 
     /// Shows the connections of a topic, and then every change.
     pub async fn watch_members(&self, topic: Topic) -> Result<MemberWatch, DeliverError> {
-        let api = Some(topic.api.clone())
-            .filter(|api| self.delivery.host.stages.load_full().has_api(api));
+        let api = Some(topic.api.clone()).filter(|api| self.stages.load_full().has_api(api));
         let permit = self.presence.reserve(Share::Backends(api))?;
         self.presence.watch(topic, permit).await
     }

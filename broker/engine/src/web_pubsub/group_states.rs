@@ -24,15 +24,16 @@ use posthorn_types::message::topic::{Audience, Topic};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::delivery::ConnectionHandle;
 use crate::delivery::presence::{MemberWatch, Presence, Share};
-use crate::delivery::{ConnectionHandle, Delivery};
+use crate::services::{CurrentStages, Services};
 
 /// Maximum number of groups to whose states one client subscribes.
 const SUBSCRIPTIONS_MAX: usize = 100;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct GroupStates {
-    delivery: Arc<Delivery>,
+    stages: CurrentStages,
     presence: Arc<Presence>,
     by_topic: Mutex<HashMap<Topic, Subscribers>>,
 }
@@ -50,13 +51,13 @@ struct Subscriber {
 }
 
 impl GroupStates {
-    pub(super) fn new(delivery: Arc<Delivery>, presence: Arc<Presence>) -> GroupStates {
-        GroupStates { delivery, presence, by_topic: Mutex::default() }
+    pub(super) fn new(services: &Services, presence: Arc<Presence>) -> GroupStates {
+        GroupStates { stages: services.stages.clone(), presence, by_topic: Mutex::default() }
     }
 
     /// States name their users, so they are not for members that get no list of who is online.
     pub(super) fn may_see(&self, handle: &ConnectionHandle, group: &str) -> bool {
-        let stages = self.delivery.host.stages.load();
+        let stages = self.stages.load();
         let default = stages.of(&handle.info).and_then(|stage| stage.topics.presence(group));
         handle.read(|session| {
             let profile = &session.profile;

@@ -19,12 +19,12 @@ use posthorn_types::connection::message::Message;
 
 use crate::backends::in_flight::InFlight;
 use crate::backends::inbound::Inbound;
-use crate::backends::protocols::ClientProtocol;
 use crate::delivery::online::Online;
 use crate::delivery::presence::Presence;
 use crate::delivery::publishers::Publishers;
 use crate::delivery::{ConnectionHandle, Delivery};
-use crate::sessions::ProtocolState;
+use crate::services::Services;
+use crate::sessions::Attachment;
 use crate::web_pubsub::client::{Hub, Mode, hub_of};
 use crate::web_pubsub::group_states::GroupStates;
 use crate::web_pubsub::joins::Joins;
@@ -35,8 +35,11 @@ pub(crate) struct WebPubSub(Requests);
 
 impl WebPubSub {
     pub(crate) fn new(
+        services: &Services,
         delivery: &Arc<Delivery>,
-        (publishers, presence, online): (&Arc<Publishers>, &Arc<Presence>, &Arc<Online>),
+        publishers: &Arc<Publishers>,
+        presence: &Arc<Presence>,
+        online: &Arc<Online>,
         inbound: &Arc<Inbound>,
     ) -> WebPubSub {
         WebPubSub(Requests {
@@ -44,15 +47,13 @@ impl WebPubSub {
             publishers: publishers.clone(),
             inbound: inbound.clone(),
             joins: Joins { delivery: delivery.clone(), online: online.clone() },
-            states: Arc::new(GroupStates::new(delivery.clone(), presence.clone())),
+            states: Arc::new(GroupStates::new(services, presence.clone())),
             streams: GroupStreams { publishers: publishers.clone() },
         })
     }
-}
 
-impl ClientProtocol for WebPubSub {
     /// `None` if the client cannot use groups by itself.
-    fn open(&self, client: &HubClient) -> Option<(Client, ProtocolState)> {
+    pub(crate) fn open(client: &HubClient, attachment: &Attachment) -> Option<Client> {
         let own = Client {
             permissions: client.permissions.clone(),
             reconnection_token: client.reconnection_token.clone(),
@@ -64,23 +65,23 @@ impl ClientProtocol for WebPubSub {
         };
         if let Some((protocol, subprotocol)) = client.protocol.clone() {
             let (mode, protocol) = (Mode::Hub(Hub::new(protocol)), Some(protocol.as_protocol()));
-            return Some((Client { protocol, subprotocol, ..own }, Box::new(mode)));
+            attachment.protocol_state.get_or_init(|| Box::new(mode));
+            return Some(Client { protocol, subprotocol, ..own });
         }
         let (group, no_echo) = client.sends_to_group.clone()?;
-        Some((own, Box::new(Mode::Sender { group: group.into(), no_echo })))
+        attachment
+            .protocol_state
+            .get_or_init(|| Box::new(Mode::Sender { group: group.into(), no_echo }));
+        Some(own)
     }
 
-    fn adopt(&self, handle: &ConnectionHandle) -> Option<ProtocolState> {
-        let name =
-            handle.read(|session| session.profile.protocol().map(|protocol| protocol.name()))?;
-        Some(Box::new(Mode::Hub(Hub::new(Subprotocol::named(name)?))))
+    /// The messages of other clients go straight to their routes.
+    pub(crate) fn serves(handle: &ConnectionHandle) -> bool {
+        Mode::of(handle).is_some()
     }
 
-    fn has_made(&self, state: &ProtocolState) -> bool {
-        state.is::<Mode>()
-    }
-
-    fn greeting(&self, handle: &ConnectionHandle) -> Option<Message> {
+    /// The first message after the handshake.
+    pub(crate) fn greeting(handle: &ConnectionHandle) -> Option<Message> {
         let (hub, id) = (hub_of(handle)?, handle.info.connection.to_string());
         handle.read(|session| {
             let frame = ServerFrame::Connected {
@@ -94,7 +95,7 @@ impl ClientProtocol for WebPubSub {
         })
     }
 
-    fn on_message(&self, stages: &Stages, in_flight: InFlight) {
+    pub(crate) fn on_message(&self, stages: &Stages, in_flight: InFlight) {
         let handle = in_flight.handle.clone();
         match Mode::of(&handle) {
             Some(Mode::Hub(hub)) => self.0.on_message(stages, hub, in_flight),
@@ -105,13 +106,15 @@ impl ClientProtocol for WebPubSub {
         }
     }
 
-    fn is_movable(&self, handle: &ConnectionHandle) -> bool {
+    /// False while the client would lose something if its connection moved to another node.
+    pub(crate) fn is_movable(handle: &ConnectionHandle) -> bool {
         hub_of(handle).is_none_or(|hub| hub.streams.lock().is_empty())
     }
 
-    fn on_recovered(&self, handle: &Arc<ConnectionHandle>) {
+    /// The client has returned.
+    pub(crate) fn on_recovered(&self, handle: &Arc<ConnectionHandle>) {
         if hub_of(handle).is_some_and(|hub| !hub.streams.lock().is_empty())
-            && let Some(message) = self.greeting(handle)
+            && let Some(message) = WebPubSub::greeting(handle)
         {
             // The libraries continue their streams when they get it. If it is lost, the client returns again.
             let _ = handle.tell(message);
@@ -119,11 +122,20 @@ impl ClientProtocol for WebPubSub {
         self.0.states.on_recovered(handle);
     }
 
-    fn on_taken_over(&self, handle: &Arc<ConnectionHandle>) {
-        self.0.states.on_taken_over(handle);
+    pub(crate) fn on_taken_over(&self, handle: &Arc<ConnectionHandle>) {
+        let name =
+            handle.read(|session| session.profile.protocol().map(|protocol| protocol.name()));
+        if let Some(subprotocol) = name.and_then(Subprotocol::named) {
+            handle
+                .attachment
+                .protocol_state
+                .get_or_init(|| Box::new(Mode::Hub(Hub::new(subprotocol))));
+            self.0.states.on_taken_over(handle);
+        }
     }
 
-    fn on_ended(&self, handle: &Arc<ConnectionHandle>) {
+    /// The connection has ended or moved. It may be called again.
+    pub(crate) fn on_ended(&self, handle: &Arc<ConnectionHandle>) {
         if hub_of(handle).is_some() {
             self.0.streams.end_all(handle);
             self.0.states.unsubscribe_all(handle);

@@ -17,7 +17,7 @@ use posthorn_types::message::notice::Notice;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached};
 use posthorn_types::sync::Mutex;
 
-use crate::delivery::host::{BoxThen, Event, Host, Responder};
+use crate::delivery::host::{BoxThen, Host, Responder};
 use crate::delivery::local::Local;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::keys::{FirstAttempt, fingerprint};
@@ -73,8 +73,7 @@ impl FanOut {
                 return Err(then);
             }
         }
-        let mut observer = None;
-        local.host.on_event(Event::FanOut { request, observer: &mut observer });
+        let observer = local.host.on_fan_out(request);
         let tally = Tally::new(Default::default(), |(mut reached, refused): (Reached, u64)| {
             let refused = refused.min(reached.accepted);
             (reached.accepted, reached.rejected) =

@@ -108,10 +108,7 @@ impl<H: Host> Handle<H> {
         sender: Option<Responder>,
     ) -> Outcome {
         let accepted = session.queue(now, outgoing, out);
-        let mut observer = None;
-        let event =
-            Event::Queued { handle: self, outgoing, outcome: accepted, observer: &mut observer };
-        self.local.host.on_event(event);
+        let observer = self.local.host.on_queued(self, outgoing, accepted);
         if let (Some(observer), Ok(queued @ Queued::At(_))) = (observer, accepted.map(|a| a.queued))
         {
             session.wait(queued, Progress::Written, observer, out);

@@ -41,7 +41,7 @@ impl<H: Host> OwnerCheck<H> {
     }
 
     /// For `$disconnect`, which `run` is responsible for.
-    pub fn of_ended(host: Arc<H>, run: NodeRun) -> OwnerCheck<H> {
+    pub(crate) fn of_ended(host: Arc<H>, run: NodeRun) -> OwnerCheck<H> {
         OwnerCheck { host, run, handle: None, record: 0 }
     }
 

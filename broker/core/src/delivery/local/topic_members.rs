@@ -20,7 +20,7 @@ use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::sync::{Mutex, RwLock};
 
-use crate::delivery::host::{Event, Host};
+use crate::delivery::host::Host;
 use crate::delivery::local::feeds::Feeds;
 use crate::delivery::local::handle::Handle;
 use crate::delivery::local::member_set::MemberSet;
@@ -146,7 +146,7 @@ impl<H: Host> Members<H> {
         if connections.insert(handle) && is_visible {
             self.feeds.on_member(topic, || MemberEvent::Joined(member(handle, topic)));
             if let Audience::Group(group) = &topic.audience {
-                self.host.on_event(Event::Group { handle, group, has_joined: true });
+                self.host.on_group(handle, group, true);
             }
         } else if is_visible && has_new_role {
             self.feeds.on_member(topic, || MemberEvent::Changed(member(handle, topic)));
@@ -194,7 +194,7 @@ impl<H: Host> Members<H> {
         });
         // The end of a connection says that it has left all groups.
         if let (Audience::Group(group), true) = (&topic.audience, is_visible && !is_over) {
-            self.host.on_event(Event::Group { handle, group, has_joined: false });
+            self.host.on_group(handle, group, false);
         }
         same_id.topics.retain(|(_, connections)| connections.len() > 0);
         if same_id.topics.is_empty() {

@@ -299,7 +299,7 @@ impl<H: Host> Copies<H> {
         }
         self.local.members.show(handle);
         self.readers.read_again(handle, |_| true);
-        self.host.on_event(Event::TakenOver(handle.clone()));
+        self.host.on_taken_over(handle.clone());
         takers.into_iter().for_each(|then| then(true));
     }
 
