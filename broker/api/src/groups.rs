@@ -201,7 +201,7 @@ impl Groups {
         let add = |AddToGroupsRequest { audience, groups, history_after, history_last }| {
             let groups = groups_of(groups)?;
             let replay =
-                history::replay_of(audience.as_ref(), &groups, (&history_after, history_last))?;
+                history::replay_of(audience.as_ref(), &groups, &history_after, history_last)?;
             Ok((audience, Command::Change(Change::AddToGroups(groups, replay))))
         };
         let reached = self.call(request, Verb::Group, add).await?;

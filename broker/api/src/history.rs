@@ -30,7 +30,7 @@ pub(super) async fn read(
     deadline: Instant,
 ) -> Result<Page, ApiError> {
     let ReadHistoryRequest { audience, start, page_size } = request;
-    let topic = known_topic(gateway, (caller, Verb::Group), audience)?;
+    let topic = known_topic(gateway, caller, Verb::Group, audience)?;
     let start = match start {
         Some(WireStart::After(text)) => {
             let position =
@@ -42,10 +42,8 @@ pub(super) async fn read(
         Some(WireStart::Last(count)) => Start::Last(count),
         None => Start::Last(u32::MAX),
     };
-    let page = gateway
-        .topics
-        .read_history(topic, (start.into(), size_of_page(page_size)), deadline)
-        .await?;
+    let page =
+        gateway.topics.read_history(topic, start.into(), size_of_page(page_size), deadline).await?;
     if page.values.is_some() {
         return Err(DeliverError::History(HistoryError::OnlyValues).into());
     }
@@ -62,13 +60,14 @@ pub(super) async fn delete(
     audience: Option<Audience>,
     attempt: Attempt,
 ) -> Result<(), ApiError> {
-    let topic = known_topic(gateway, (caller, Verb::Delete), audience)?;
+    let topic = known_topic(gateway, caller, Verb::Delete, audience)?;
     Ok(attempt.delete_history(gateway, topic).await?)
 }
 
 pub(super) fn known_topic(
     gateway: &Gateway,
-    (caller, verb): (&Caller, Verb),
+    caller: &Caller,
+    verb: Verb,
     audience: Option<Audience>,
 ) -> Result<Topic, ApiError> {
     let topic = topic_of(Target::new(caller, verb, audience)?)?;
@@ -83,7 +82,8 @@ pub(super) fn known_topic(
 pub(super) fn replay_of(
     audience: Option<&Audience>,
     groups: &[Arc<str>],
-    (after, last): (&[String], Option<u32>),
+    after: &[String],
+    last: Option<u32>,
 ) -> Result<Replay, BadRequest> {
     let (api, stage) = audience.map_or(("", ""), |audience| (&audience.api_id, &audience.stage));
     let id = |group: &Arc<str>| {

@@ -31,7 +31,7 @@ pub(super) async fn read(
     ReadValuesRequest { audience, page_size, page_token }: ReadValuesRequest,
     deadline: Instant,
 ) -> Result<ValuesPage, ApiError> {
-    let topic = known_topic(gateway, (caller, Verb::Group), audience)?;
+    let topic = known_topic(gateway, caller, Verb::Group, audience)?;
     let no_values = DeliverError::History(HistoryError::NoValues);
     if !gateway.topics.has_history(&topic) {
         return Err(no_values.into());
@@ -42,7 +42,7 @@ pub(super) async fn read(
     let (first_epoch, after_key) = token.transpose()?.unzip();
     let wanted = Wanted { after_key, ..Start::Last(0).into() };
     let page =
-        gateway.topics.read_history(topic, (wanted, size_of_page(page_size)), deadline).await?;
+        gateway.topics.read_history(topic, wanted, size_of_page(page_size), deadline).await?;
     if first_epoch.is_some_and(|epoch| epoch != page.from.epoch) {
         return Err(Gap::Lost.into());
     }

@@ -127,7 +127,7 @@ where
                 Err(Unreleased::Moved) => (),
             },
             Whereabouts::At { owner, standby } => {
-                if let Some(mut answered) = reach(edge, &client, &early, (owner, standby)).await {
+                if let Some(mut answered) = reach(edge, &client, &early, owner, standby).await {
                     match following::read_signal(&mut answered.stream, &mut answered.first).await {
                         Signal::None => {
                             permits.handshake = None;
@@ -265,7 +265,8 @@ async fn reach(
     edge: &Edge,
     client: &Returning,
     early: &[u8],
-    (owner, standby): (NodeRun, Option<NodeRun>),
+    owner: NodeRun,
+    standby: Option<NodeRun>,
 ) -> Option<Answered> {
     let standby = standby.filter(|standby| *standby != owner);
     let is_alive = standby.map(|_| edge.gateway.returning.listen_to(owner));
@@ -283,7 +284,7 @@ async fn reach(
     };
     let answered = tokio::select! {
         biased;
-        answered = open_relay(edge, client, early, (owner, false)) => answered,
+        answered = open_relay(edge, client, early, owner, false) => answered,
         () = given_up => None,
     };
     if answered.is_some() {
@@ -295,7 +296,7 @@ async fn reach(
         edge.gateway.returning.take_over(client.connection, client.token.as_deref()).await;
         return None;
     }
-    let answered = open_relay(edge, client, early, (standby, true));
+    let answered = open_relay(edge, client, early, standby, true);
     tokio::time::timeout(ANSWER_MAX, answered).await.ok()?
 }
 
@@ -303,7 +304,8 @@ async fn open_relay(
     edge: &Edge,
     client: &Returning,
     early: &[u8],
-    (to, take_over): (NodeRun, bool),
+    to: NodeRun,
+    take_over: bool,
 ) -> Option<Answered> {
     let mut stream = edge.gateway.returning.relay_to(to).await?;
     let header = client.encode(take_over);

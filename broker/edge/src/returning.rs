@@ -79,11 +79,8 @@ impl Returning {
         let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;
         let connection = id.parse().map_err(|_| Rejected::ForGood)?;
         let (policy, stage) = (&stage.clients, &stage.identity);
-        let accepted = stages.hub_keys.accept_recovery(
-            stage,
-            (hub, connection),
-            (&token, gateway.cluster_id()),
-        );
+        let accepted =
+            stages.hub_keys.accept_recovery(stage, hub, connection, &token, gateway.cluster_id());
         self.signature = accepted.map_err(|reason| {
             info!(api = %stage.api_id, %connection, %reason, "rejected a returning client");
             Rejected::ForGood

@@ -151,7 +151,7 @@ impl<T: Transport> Task<T> {
         let work = handle.with(|session, out| {
             session
                 .set_listening(*now, !self.is_behind_input && self.guard.machine.wants_messages());
-            session.take_work(*now, (has_written, bytes_max), out)
+            session.take_work(*now, has_written, bytes_max, out)
         });
         if let Some(work) = work {
             self.on_work(*now, work);

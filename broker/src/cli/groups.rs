@@ -201,7 +201,7 @@ pub(super) async fn publish(arguments: PublishArguments) -> Exit {
         let request = access.request(request);
         let answer = GroupServiceClient::new(access.channel).publish(request).await;
         let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
-        audience.report("reached", (answer.reached, &answer.position), json)
+        audience.report("reached", answer.reached, &answer.position, json)
     };
     done.await.unwrap_or_else(|exit| exit)
 }
@@ -230,7 +230,7 @@ async fn add(arguments: AddArguments) -> Result<Exit, Exit> {
     });
     let answer = GroupServiceClient::new(access.channel).add_to_groups(request).await;
     let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
-    audience.report("added", (answer.reached, ""), json)
+    audience.report("added", answer.reached, "", json)
 }
 
 async fn remove(arguments: MembersArguments) -> Result<Exit, Exit> {
@@ -240,7 +240,7 @@ async fn remove(arguments: MembersArguments) -> Result<Exit, Exit> {
         access.request(RemoveFromGroupsRequest { audience: Some(audience.wire()), groups });
     let answer = GroupServiceClient::new(access.channel).remove_from_groups(request).await;
     let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
-    audience.report("removed", (answer.reached, ""), json)
+    audience.report("removed", answer.reached, "", json)
 }
 
 async fn close(arguments: CloseArguments) -> Result<Exit, Exit> {
@@ -253,7 +253,7 @@ async fn close(arguments: CloseArguments) -> Result<Exit, Exit> {
     });
     let answer = GroupServiceClient::new(access.channel).close_connections(request).await;
     let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
-    audience.report("closed", (answer.reached, ""), json)
+    audience.report("closed", answer.reached, "", json)
 }
 
 async fn count(arguments: &CountArguments) -> Result<Exit, Exit> {
@@ -361,7 +361,8 @@ impl AudienceArguments {
     fn report(
         &self,
         done: &str,
-        (reached, position): (Option<Reached>, &str),
+        reached: Option<Reached>,
+        position: &str,
         json: bool,
     ) -> Result<Exit, Exit> {
         let Reached { accepted, rejected, unknown_nodes } = reached.unwrap_or_default();

@@ -126,7 +126,7 @@ fn write(
         keep(&own.join(EVENTS_KEY), 0o600, || Ok(events_key.clone()))?;
         keep(&own.join(APIS), apis_mode, || Ok(apis.clone()))?;
         authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
-        keep(&own.join(CONFIG), 0o644, || Ok(config(name, (node, &hosts), &tokens)))?;
+        keep(&own.join(CONFIG), 0o644, || Ok(config(name, node, &hosts, &tokens)))?;
         faults = faults.or(copy_named_files(folder, &own)?);
     }
     if let Some(faults) = faults {
@@ -231,7 +231,7 @@ apis:
     )
 }
 
-fn config(name: &ClusterName, (node, hosts): (usize, &[String]), tokens: &[String; 3]) -> String {
+fn config(name: &ClusterName, node: usize, hosts: &[String], tokens: &[String; 3]) -> String {
     // Nodes at one address need different ports.
     let port_of = |node: usize, first: u16| {
         first + 10 * hosts[..node].iter().filter(|host| **host == hosts[node]).count() as u16
@@ -342,7 +342,7 @@ mod tests {
     #[test]
     fn nodes_at_one_address_get_different_ports() {
         let hosts = vec!["127.0.0.1".to_owned(); 3];
-        let text = config(&cluster_name("a").unwrap(), (1, &hosts), &Default::default());
+        let text = config(&cluster_name("a").unwrap(), 1, &hosts, &Default::default());
         let ports: Vec<_> = text.split("127.0.0.1:").skip(1).map(|rest| &rest[..4]).collect();
         assert_eq!(ports, ["7946", "7956", "7966", "7956", "7956", "8090", "8091", "9100"]);
     }

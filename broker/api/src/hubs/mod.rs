@@ -132,7 +132,7 @@ impl Hubs {
             return Err(Refusal::NotFound("Error.Hub.NotExisted"));
         };
         if let Operation::GenerateToken = operation {
-            return client_token(&head, &hub, (principal, key), stage);
+            return client_token(&head, &hub, principal, key, stage);
         }
         let span = begin_http(&head, ROUTE);
         let request = HttpRequest { head: &head, body, trace: span.context() };
@@ -372,7 +372,8 @@ fn missing_connection(action: PermissionAction) -> Result<StatusCode, Refusal> {
 fn client_token(
     head: &Parts,
     hub: &str,
-    (principal, key): (&Arc<Principal>, &AccessKey),
+    principal: &Arc<Principal>,
+    key: &AccessKey,
     stage: &Stage,
 ) -> Result<Response, Refusal> {
     let query = Fields::of_query(head.uri.query().unwrap_or_default());

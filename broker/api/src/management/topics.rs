@@ -124,7 +124,7 @@ fn change_of(
     }
     let after = Vec::from_iter(query.last("history_after").map(str::to_owned));
     let last = parameter(query, "history_last", "history_last: must be a number")?;
-    let replay = history::replay_of(Some(audience), &groups, (&after, last))?;
+    let replay = history::replay_of(Some(audience), &groups, &after, last)?;
     Ok(Change::AddToGroups(groups, replay))
 }
 

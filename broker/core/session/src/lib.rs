@@ -318,7 +318,8 @@ impl<R> Session<R> {
     pub fn take_work(
         &mut self,
         now: Instant,
-        (has_written, bytes_max): (bool, usize),
+        has_written: bool,
+        bytes_max: usize,
         out: &mut Effects<R>,
     ) -> Option<Work> {
         if has_written {

@@ -320,7 +320,7 @@ impl<R> Session<R> {
     pub fn take_over(&mut self, now: Instant, takeover: u64) {
         let Role::Standby(standby) = mem::replace(&mut self.role, Role::Simple) else { return };
         let limits = self.charge.budget.limits.unacknowledged;
-        let owner = standby.into_owner((now, limits), takeover, &mut self.profile);
+        let owner = standby.into_owner(now, limits, takeover, &mut self.profile);
         if !owner.messages.is_recoverable() {
             self.close_request = Some(CloseCause::Unacknowledged);
         }

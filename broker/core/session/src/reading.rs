@@ -251,7 +251,7 @@ impl<R> Session<R> {
         let (own, told) = match follow.position().filter(is_within) {
             Some(own) => (own, None),
             None if follow.start != asked.start => return (Next::Read, None),
-            None => match self.begin_at((now, topic), page, out) {
+            None => match self.begin_at(now, topic, page, out) {
                 Ok(told) => (from, told),
                 Err(DeliverError::Gone) => return (Next::Stop, page.gap),
                 Err(_) => return (self.next_step(page, true), None),
@@ -317,7 +317,8 @@ impl<R> Session<R> {
     /// Takes a position, and tells the client where it begins, or that it has missed messages. After an error, it is told later.
     fn begin_at(
         &mut self,
-        (now, topic): (Instant, &Topic),
+        now: Instant,
+        topic: &Topic,
         page: &Page,
         out: &mut Effects<R>,
     ) -> Result<Option<Gap>, DeliverError> {

@@ -120,7 +120,8 @@ impl Standby {
     /// The client has no socket yet.
     pub(super) fn into_owner<R>(
         self,
-        (now, limits): (Instant, ResendLimits),
+        now: Instant,
+        limits: ResendLimits,
         takeover: u64,
         profile: &mut Profile,
     ) -> Owner<R> {

@@ -108,7 +108,7 @@ fn a_message_that_is_sent_again_keeps_its_time_to_live() {
     session.suspend(now, &mut out);
     session.queue(now, &Outgoing::for_one(&post), &mut out).unwrap();
     session.resume(now);
-    assert!(session.take_work(now + time_to_live, (true, 100), &mut out).is_none());
+    assert!(session.take_work(now + time_to_live, true, 100, &mut out).is_none());
 }
 
 #[test]
@@ -129,11 +129,11 @@ fn a_close_does_not_overtake_a_message_that_waits_for_the_standby() {
         assert_eq!(post(&mut session, 1), Ok(()));
         session.close(now, cause.clone(), &mut out);
         // The task gets the request at once, so that its time limit for closing applies.
-        let work = session.take_work(now, (true, 1000), &mut out).unwrap();
+        let work = session.take_work(now, true, 1000, &mut out).unwrap();
         assert_eq!((work.messages.len(), work.close), (0, Some(cause)));
         assert_eq!(session.close_frame(&frame), None);
         session.on_standby(confirmed(2), &mut out);
-        let sent = session.take_work(now, (true, 1000), &mut out).unwrap().messages;
+        let sent = session.take_work(now, true, 1000, &mut out).unwrap().messages;
         assert!(String::from_utf8_lossy(&sent[0].payload).contains("sequenceId"));
         assert_eq!((sent.len(), session.close_frame(&frame)), (messages, Some(frame.clone())));
     }
@@ -169,7 +169,7 @@ fn answers_wait_for_their_client_until_they_are_written() {
         session.answer(Instant::now(), &requests[2], Message::text("3".repeat(20_000)), &mut out);
     assert_eq!(large, Err(DeliverError::TooSlow));
     session.resume(now);
-    let messages = session.take_work(now, (true, 1000), &mut out).unwrap().messages;
+    let messages = session.take_work(now, true, 1000, &mut out).unwrap().messages;
     let failure = session
         .profile
         .protocol()
@@ -177,10 +177,10 @@ fn answers_wait_for_their_client_until_they_are_written() {
         .conclusion(&requests[2], crate::protocol::Conclusion::Failed)
         .unwrap();
     assert_eq!(*messages, [Message::text("1"), Message::text("2"), failure]);
-    assert!(session.take_work(now, (true, 1000), &mut out).is_none());
+    assert!(session.take_work(now, true, 1000, &mut out).is_none());
     session.suspend(now, &mut out);
     session.resume(now);
-    assert!(session.take_work(now, (true, 1000), &mut out).is_none());
+    assert!(session.take_work(now, true, 1000, &mut out).is_none());
 }
 
 #[test]

@@ -52,18 +52,13 @@ impl World {
         }
         let mut lanes = mem::take(&mut self.fabric.lanes);
         lanes.retain(|(from, life, to, _), frames| {
-            self.carry_lane((*from, *life), *to, frames);
+            self.carry_lane(*from, *life, *to, frames);
             !frames.is_empty()
         });
         self.fabric.lanes = lanes;
     }
 
-    fn carry_lane(
-        &mut self,
-        (from, life): (usize, u64),
-        to: NodeRun,
-        frames: &mut VecDeque<Frame>,
-    ) {
+    fn carry_lane(&mut self, from: usize, life: u64, to: NodeRun, frames: &mut VecDeque<Frame>) {
         let (index, now) = (to.node.0 as usize, self.start + self.now);
         let receiver = self.machines[index].process.as_ref().map(|own| own.delivery.clone());
         let (there, back) = (self.is_linked(from, index), self.is_linked(index, from));

@@ -44,11 +44,7 @@ pub(crate) struct Leader {
 }
 
 impl World {
-    pub(crate) fn new_leader(
-        &self,
-        term: u64,
-        (machine, life, disk): (usize, u64, DiskId),
-    ) -> Leader {
+    pub(crate) fn new_leader(&self, term: u64, machine: usize, life: u64, disk: DiskId) -> Leader {
         let rules = Rules { voters_max: self.voters_max, absence_max: ABSENCE_MAX };
         Leader {
             term,

@@ -201,8 +201,7 @@ impl Process {
         }
         let writes = task.upgraded && !task.is_suspended && !task.is_stalled;
         let bytes_max = if writes { 1000 } else { 0 };
-        let work =
-            task.handle.with(|session, out| session.take_work(now, (writes, bytes_max), out));
+        let work = task.handle.with(|session, out| session.take_work(now, writes, bytes_max, out));
         let Work { messages, ping, close, .. } = work.unwrap_or_default();
         if !messages.is_empty() || ping.is_some() {
             out.push(Effect::Write { id, messages: messages.into_vec(), ping });

@@ -315,7 +315,7 @@ impl World {
         let Some(machine) = self.machines.iter().position(holds) else { return };
         let life = self.machines[machine].process.as_ref().map_or(0, |process| process.life);
         self.terms += 1;
-        self.leader = Some(self.new_leader(self.terms, (machine, life, disk)));
+        self.leader = Some(self.new_leader(self.terms, machine, life, disk));
         self.coverage.count(Happened::Elected);
     }
 

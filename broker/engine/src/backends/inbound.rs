@@ -173,7 +173,7 @@ impl Inbound {
         metrics.messages_received.increment(1);
         if !is_granted(handle, stage.account.as_ref(), route.limiter.as_ref()) {
             let frame = ErrorFrame::TooManyRequests;
-            refuse(Some(stage), Some(key), &in_flight, metrics, (frame, None));
+            refuse(Some(stage), Some(key), &in_flight, metrics, frame, None);
             return;
         }
         let validation_error =
@@ -181,11 +181,11 @@ impl Inbound {
         if let Some(validation_error) = validation_error {
             let id = MessageId::from_random(random(), handle.info.connection);
             let frame = |_| ErrorFrame::BadRequestBody(id);
-            refuse(Some(stage), Some(key), &in_flight, metrics, (frame, Some(&validation_error)));
+            refuse(Some(stage), Some(key), &in_flight, metrics, frame, Some(&validation_error));
         } else if let Some(answer) = route.integration.answer_now(&handle.info, Some(message)) {
             let started = handle.attachment.tails.is_on().then(Instant::now);
             let mut span = begin_span();
-            let replied = reply(&in_flight, route, (answer, span.context()), self);
+            let replied = reply(&in_flight, route, answer, span.context(), self);
             let reported = replied.is_err().then_some((500, "Internal server error"));
             show_handled(handle, Some(key), reported, started);
             if stage.access_log.is_some() || replied.is_err() || span.recording().is_some() {
@@ -355,7 +355,7 @@ impl MessageCall {
             {
                 Err(CallError::ErrorStatus(status))
             }
-            Ok(answer) => reply(in_flight, route, (answer, request.trace), inbound)
+            Ok(answer) => reply(in_flight, route, answer, request.trace, inbound)
                 .inspect_err(|error| record.on_unusable(error)),
             // Dropping the ticket tells the client that it may repeat the request.
             Err(error @ CallError::Withdrawn) if in_flight.ticket.is_some() => {
@@ -408,7 +408,7 @@ fn refuse_unrouted(stage: Option<&Arc<Stage>>, account: Option<&Limiter>, in_fli
         true => ErrorFrame::Forbidden,
         false => ErrorFrame::TooManyRequests,
     };
-    refuse(stage, None, in_flight, metrics, (frame, None));
+    refuse(stage, None, in_flight, metrics, frame, None);
 }
 
 /// Reports an error to the client for a message that reached no integration.
@@ -417,7 +417,8 @@ fn refuse(
     key: Option<&str>,
     in_flight: &InFlight,
     metrics: &RouteMetrics,
-    (frame, validation_error): (impl FnOnce(RequestId) -> ErrorFrame, Option<&ValidationError>),
+    frame: impl FnOnce(RequestId) -> ErrorFrame,
+    validation_error: Option<&ValidationError>,
 ) {
     let InFlight { handle, .. } = in_flight;
     let span = begin_span();
@@ -455,7 +456,8 @@ fn end(
 fn reply(
     in_flight: &InFlight,
     route: &Route,
-    (answer, trace): (Answer, Option<TraceContext>),
+    answer: Answer,
+    trace: Option<TraceContext>,
     inbound: &Inbound,
 ) -> Result<(), CallError> {
     if let Some(state) = cloud_event::state_in(&answer.headers) {

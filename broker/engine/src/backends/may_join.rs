@@ -54,7 +54,8 @@ pub enum NoConsent {
 impl ConsentRequest {
     /// `None` if the connection's client cannot join groups by itself.
     pub fn new(
-        (stage, route): (&Arc<Stage>, &Route),
+        stage: &Arc<Stage>,
+        route: &Route,
         in_flight: &InFlight,
         group: &Arc<str>,
     ) -> Option<ConsentRequest> {

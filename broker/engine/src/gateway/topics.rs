@@ -75,7 +75,8 @@ impl Topics {
     pub async fn read_history(
         &self,
         topic: Topic,
-        (wanted, messages_max): (Wanted, u32),
+        wanted: Wanted,
+        messages_max: u32,
         deadline: Instant,
     ) -> Result<Page, DeliverError> {
         let read = |then| self.delivery.history.read(topic, wanted, messages_max, deadline, then);

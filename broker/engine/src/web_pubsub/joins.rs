@@ -46,22 +46,21 @@ impl Joins {
             return ack.send(Err(error));
         }
         let Some((stage, route)) = asked.filter(|_| !has_role) else {
-            return self.perform(stage, (ack, in_flight), join, None);
+            return self.perform(stage, ack, in_flight, join, None);
         };
         if !is_granted(handle, None, route.limiter.as_ref()) {
             return ack.send(Err(AckError::TooManyRequests));
         }
-        let Some(mut may_join) = ConsentRequest::new((stage, route), &in_flight, &join.group)
-        else {
+        let Some(mut may_join) = ConsentRequest::new(stage, route, &in_flight, &join.group) else {
             return;
         };
         let (joins, stage) = (self.clone(), stage.clone());
         tokio::spawn(async move {
             let error = match may_join.ask().await {
                 Ok(consent) => {
-                    return joins.perform(Some(&stage), (ack, in_flight), join, Some(consent));
+                    return joins.perform(Some(&stage), ack, in_flight, join, Some(consent));
                 }
-                Err(NoConsent::Refused) => return joins.refuse((ack, in_flight), &join.group),
+                Err(NoConsent::Refused) => return joins.refuse(ack, in_flight, &join.group),
                 Err(NoConsent::Cancelled) => AckError::JoinCancelled,
                 Err(NoConsent::Throttled) => AckError::TooManyRequests,
                 Err(NoConsent::Failed) => AckError::InternalServerError,
@@ -74,7 +73,8 @@ impl Joins {
     fn perform(
         &self,
         stage: Option<&Arc<Stage>>,
-        (ack, in_flight): (Ack, InFlight),
+        ack: Ack,
+        in_flight: InFlight,
         join: ClientJoin,
         consent: Option<Consent>,
     ) {
@@ -99,7 +99,7 @@ impl Joins {
     }
 
     /// The backend's answer also replaces an earlier consent, of which the client may never have heard.
-    fn refuse(&self, (ack, in_flight): (Ack, InFlight), group: &Arc<str>) {
+    fn refuse(&self, ack: Ack, in_flight: InFlight, group: &Arc<str>) {
         let handle = in_flight.handle.clone();
         let is_given = |client: &Client| client.consents.is_given(group);
         if !handle.read(|session| session.profile.client().is_some_and(is_given)) {
@@ -115,7 +115,8 @@ impl Joins {
     pub(super) fn leave(
         &self,
         stage: Option<&Arc<Stage>>,
-        (ack, in_flight): (Ack, InFlight),
+        ack: Ack,
+        in_flight: InFlight,
         group: &Arc<str>,
     ) {
         let (handle, in_flight) = (in_flight.handle.clone(), Arc::new(in_flight));

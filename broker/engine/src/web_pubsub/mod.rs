@@ -100,7 +100,7 @@ impl WebPubSub {
         match Mode::of(&handle) {
             Some(Mode::Hub(hub)) => self.0.on_message(stages, hub, in_flight),
             Some(Mode::Sender { group, no_echo }) => {
-                self.0.on_raw_message(stages, (group, *no_echo), in_flight);
+                self.0.on_raw_message(stages, group, *no_echo, in_flight);
             }
             None => (),
         }

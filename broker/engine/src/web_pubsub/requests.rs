@@ -64,10 +64,10 @@ impl Requests {
                 _ => ack.send(Err(AckError::TooManyRequests)),
             };
         }
-        self.perform(stages, (ack, in_flight), frame);
+        self.perform(stages, ack, in_flight, frame);
     }
 
-    fn perform(&self, stages: &Stages, (mut ack, in_flight): (Ack, InFlight), frame: ClientFrame) {
+    fn perform(&self, stages: &Stages, mut ack: Ack, in_flight: InFlight, frame: ClientFrame) {
         let handle = in_flight.handle.clone();
         match frame {
             ClientFrame::Ping => send_frame(&handle, ServerFrame::Pong),
@@ -82,7 +82,7 @@ impl Requests {
                 self.joins.join(stages.of(&handle.info), (ack, in_flight), join);
             }
             ClientFrame::LeaveGroup { group, .. } => {
-                self.joins.leave(stages.of(&handle.info), (ack, in_flight), &group.into());
+                self.joins.leave(stages.of(&handle.info), ack, in_flight, &group.into());
             }
             ClientFrame::SendToGroup { group, .. } if !may(&handle, SendToGroup, &group) => {
                 ack.send(Err(AckError::Forbidden));
@@ -105,7 +105,7 @@ impl Requests {
                 self.on_stream(in_flight, stream_id, request);
             }
             ClientFrame::GroupState { group, request, .. } => {
-                self.on_group_state((ack, in_flight), &group, request);
+                self.on_group_state(ack, in_flight, &group, request);
             }
             ClientFrame::Event { event, content, key, .. } => {
                 self.dispatch(stages, (ack, in_flight), (event, content), key.as_deref());
@@ -150,12 +150,7 @@ impl Requests {
         }
     }
 
-    fn on_group_state(
-        &self,
-        (ack, in_flight): (Ack, InFlight),
-        group: &str,
-        request: StateRequest,
-    ) {
+    fn on_group_state(&self, ack: Ack, in_flight: InFlight, group: &str, request: StateRequest) {
         let handle = in_flight.handle.clone();
         let changed = match request {
             StateRequest::Set(texts) => {
@@ -188,7 +183,8 @@ impl Requests {
     pub(super) fn on_raw_message(
         &self,
         stages: &Stages,
-        (group, no_echo): (&Arc<str>, bool),
+        group: &Arc<str>,
+        no_echo: bool,
         in_flight: InFlight,
     ) {
         let handle = in_flight.handle.clone();

@@ -61,7 +61,7 @@ impl Lanes {
             // The budget is the effective limit: it never accepts more frames than this.
             let (queue, posted) = mpsc::channel(limits.lane_frames_max);
             let inbox = Inbox { budget: budget.clone(), posted, current: current.subscribe() };
-            let task = LaneTask::new(common, link, inbox, (node, lane, address.clone()));
+            let task = LaneTask::new(common, link, inbox, node, lane, address.clone());
             common.tasks.spawn(Plane::Data, task.run());
             queue
         });

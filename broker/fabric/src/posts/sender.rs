@@ -126,7 +126,9 @@ impl LaneTask {
         common: &Arc<Common>,
         link: &Link,
         inbox: Inbox,
-        (node, number, address): (NodeId, usize, Arc<str>),
+        node: NodeId,
+        number: usize,
+        address: Arc<str>,
     ) -> LaneTask {
         let now = Instant::now();
         LaneTask {

@@ -263,8 +263,10 @@ impl HubKeys {
     pub fn accept_recovery(
         &self,
         stage: &StageIdentity,
-        (hub, connection): (&str, ConnectionId),
-        (token, cluster_id): (&str, Option<[u8; 16]>),
+        hub: &str,
+        connection: ConnectionId,
+        token: &str,
+        cluster_id: Option<[u8; 16]>,
     ) -> Result<Signature, HubError> {
         let Some(key) = reconnection_token::signer(token, &self.keys, hub, connection)? else {
             let key = cluster_id.as_ref().map(reconnection_token::cluster_key);

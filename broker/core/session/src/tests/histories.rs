@@ -157,7 +157,7 @@ impl Member {
     }
 
     fn take(&mut self) -> Vec<String> {
-        let work = self.session.take_work(self.now, (true, usize::MAX), &mut Effects::default());
+        let work = self.session.take_work(self.now, true, usize::MAX, &mut Effects::default());
         self.session.charge();
         let messages = work.unwrap_or_default().messages;
         messages.iter().map(|own| String::from_utf8_lossy(&own.payload).into_owned()).collect()

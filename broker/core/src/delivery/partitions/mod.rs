@@ -95,7 +95,7 @@ impl<H: Host> Partitions<H> {
         self.history.candidates.forget_ended_runs();
         self.reconcile_all(REBALANCED_MAX);
         if !self.is_reviewing.swap(true, Ordering::AcqRel) {
-            self.scan((0, None), EmptyBytes::new(), Self::expire, Self::on_reviewed);
+            self.scan(0, None, EmptyBytes::new(), Self::expire, Self::on_reviewed);
         }
     }
 
@@ -118,7 +118,8 @@ impl<H: Host> Partitions<H> {
     /// Lets `visit` scan the partitions with histories from a place on, in as many turns as that takes.
     fn scan<T: Send + 'static>(
         self: &Arc<Self>,
-        (first, next): (PartitionId, Option<Topic>),
+        first: PartitionId,
+        next: Option<Topic>,
         mut found: T,
         visit: impl Fn(&Arc<Self>, PartitionId, &mut Scan, &mut T) + Send + 'static,
         then: impl FnOnce(&Arc<Self>, T) + Send + 'static,
@@ -132,7 +133,7 @@ impl<H: Host> Partitions<H> {
                 let this = self.clone();
                 return self
                     .host
-                    .after(Duration::ZERO, move || this.scan((id, scan.next), found, visit, then));
+                    .after(Duration::ZERO, move || this.scan(id, scan.next, found, visit, then));
             }
         }
         then(self, found);
@@ -193,7 +194,7 @@ impl<H: Host> Partitions<H> {
                 *sizes.entry(history.message_bytes()).or_default() += 1;
             });
         };
-        self.scan((0, None), BTreeMap::new(), count, Self::shorten);
+        self.scan(0, None, BTreeMap::new(), count, Self::shorten);
     }
 
     /// `sizes` has the number of histories of each size.
@@ -211,7 +212,7 @@ impl<H: Host> Partitions<H> {
                 });
             });
         };
-        self.scan((0, None), BTreeSet::new(), shorten, move |this, larger| {
+        self.scan(0, None, BTreeSet::new(), shorten, move |this, larger| {
             this.drop_oldest(larger, level);
         });
     }

@@ -251,11 +251,11 @@ impl<H: Host> Copies<H> {
             let ready = ready.split();
             self.host.after(promised, || ready.finish());
         }
-        self.clone().await_proof((owner, run), ready);
+        self.clone().await_proof(owner, run, ready);
     }
 
     /// If this node's disk hangs, the connection is better left with an owner that may be alive.
-    fn await_proof(self: Arc<Self>, (owner, run): (Option<NodeRun>, NodeRun), ready: Tally<()>) {
+    fn await_proof(self: Arc<Self>, owner: Option<NodeRun>, run: NodeRun, ready: Tally<()>) {
         let host = self.host.clone();
         if host.lease_status().run != Some(run)
             || owner.is_none_or(|owner| host.directory(|all| all.is_over(owner)))
@@ -264,7 +264,7 @@ impl<H: Host> Copies<H> {
         }
         self.host.clone().prove_replica(move |keeps_up| match keeps_up {
             true => ready.finish(),
-            false => host.after(RETRY_PAUSE, move || self.await_proof((owner, run), ready)),
+            false => host.after(RETRY_PAUSE, move || self.await_proof(owner, run, ready)),
         });
     }
 

@@ -170,7 +170,7 @@ impl MemberView {
         let mut source = self.sources.remove(&run).unwrap_or_default();
         let mut effective = Vec::new();
         if update.number > source.number {
-            effective = self.apply(facts, (run, &mut source), update);
+            effective = self.apply(facts, run, &mut source, update);
         }
         self.sources.insert(run, source);
         effective
@@ -188,7 +188,7 @@ impl MemberView {
         if source.next_removed.is_none() {
             self.sources.remove(&run);
         }
-        ids.into_iter().filter_map(|id| self.withdraw(facts, (run, id), Cause::Missing)).collect()
+        ids.into_iter().filter_map(|id| self.withdraw(facts, run, id, Cause::Missing)).collect()
     }
 
     /// Call this regularly. The directory may have decided about more members.
@@ -197,7 +197,7 @@ impl MemberView {
         let mut events: Vec<_> = ids.into_iter().filter_map(|id| self.settle(facts, id)).collect();
         let mut sources = mem::take(&mut self.sources);
         for (run, source) in sources.iter_mut().filter(|(_, one)| one.next_outdated.is_some()) {
-            events.extend(self.remove_outdated(facts, (*run, source)));
+            events.extend(self.remove_outdated(facts, *run, source));
         }
         self.sources = sources;
         events
@@ -245,7 +245,8 @@ impl MemberView {
     fn apply(
         &mut self,
         facts: Facts<'_>,
-        (run, source): (NodeRun, &mut Source),
+        run: NodeRun,
+        source: &mut Source,
         update: MemberUpdate,
     ) -> Vec<MemberEvent> {
         source.number = update.number;
@@ -257,7 +258,7 @@ impl MemberView {
                     self.claim(facts, Claim { run, list: source.list, member })
                 }
                 MemberEvent::Left(member) => {
-                    self.withdraw(facts, (run, member.connection), Cause::Left)
+                    self.withdraw(facts, run, member.connection, Cause::Left)
                 }
             });
         }
@@ -265,11 +266,11 @@ impl MemberView {
             // A replica that has known the connection also shows its end, of which the new node may never tell.
             let is_known = !self.doubts.contains_key(&id) || (facts.holder)(id).is_some();
             let cause = if is_known { Cause::Missing } else { Cause::Moved };
-            effective.extend(self.withdraw(facts, (run, id), cause));
+            effective.extend(self.withdraw(facts, run, id, cause));
         }
         if update.is_complete {
             (source.complete_list, source.next_outdated) = (source.list, None);
-            effective.extend(self.remove_outdated(facts, (run, source)));
+            effective.extend(self.remove_outdated(facts, run, source));
         }
         effective
     }
@@ -278,13 +279,14 @@ impl MemberView {
     fn remove_outdated(
         &mut self,
         facts: Facts<'_>,
-        (run, source): (NodeRun, &mut Source),
+        run: NodeRun,
+        source: &mut Source,
     ) -> Vec<MemberEvent> {
         let ids = next_slice(&self.connections, &mut source.next_outdated);
         let remove = |id| {
             self.connections[&id].by(run).filter(|claim| claim.list < source.complete_list)?;
             let cause = if (facts.holder)(id) == Some(run) { Cause::Left } else { Cause::Missing };
-            self.withdraw(facts, (run, id), cause)
+            self.withdraw(facts, run, id, cause)
         };
         ids.into_iter().filter_map(remove).collect()
     }
@@ -301,7 +303,8 @@ impl MemberView {
     fn withdraw(
         &mut self,
         facts: Facts<'_>,
-        (run, id): (NodeRun, ConnectionId),
+        run: NodeRun,
+        id: ConnectionId,
         cause: Cause,
     ) -> Option<MemberEvent> {
         let claims = &mut self.connections.get_mut(&id)?.claims;
