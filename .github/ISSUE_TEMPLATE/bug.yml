@@ -25,7 +25,7 @@ body:
     attributes:
       label: Version
       description: The output of `posthorn version`
-      placeholder: posthorn 0.4.0, protocol versions 1 to 3
+      placeholder: posthorn 0.5.0, protocol versions 1 to 4
     validations:
       required: true
   - type: textarea
