@@ -20,7 +20,7 @@ use crate::{api, source};
 /// `AWS_REGION` or `AWS_DEFAULT_REGION`, `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`. `AWS_ENDPOINT_URL` sets
 /// another endpoint for all services. These variables set it for one service: `AWS_ENDPOINT_URL_SQS`,
 /// `_SNS`, `_DYNAMODB`, `_SFN` (Step Functions), `_EVENTBRIDGE`, `_KINESIS`, `_FIREHOSE`, `_LAMBDA`. Without an access
-/// key, the node uses [its role](installations.md#aws).
+/// key, the node uses [its role](moving-from-aws.md#roles).
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct RawAws {

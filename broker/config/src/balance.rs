@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::values::Pause;
 
-/// A node with more than its share of the clients [sends some to the others](operating.md#even-load). All nodes must have the
+/// A node with more than its share of the clients [sends some to the others](network.md#even-load). All nodes must have the
 /// same size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]

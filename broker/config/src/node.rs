@@ -130,6 +130,7 @@ pub struct EdgeSettings {
     /// client's address. Connections from other addresses must not.
     pub proxy_protocol: bool,
     /// Maximum size of a client's message. A larger one closes the connection with 1009.
+    /// With exactly the default value, hubs have [their own limit](hubs.md#limits) instead.
     pub message_bytes_max: Limit<u64>,
     /// Maximum size of a client's frame. A larger one closes the connection with 1009. API Gateway's limit is 32768, which keeps
     /// browsers from sending larger messages: they choose the size of frames themselves.
@@ -251,6 +252,7 @@ pub struct ApiSettings {
     pub non_utf8_payload: NonUtf8Payload,
     /// Maximum size of a posted payload, and of a backend's reply to a client's message. A larger post is
     /// rejected. Instead of a larger reply, the client receives an error.
+    /// With exactly the default value, hubs have [their own limit](hubs.md#limits) instead.
     pub payload_bytes_max: u32,
     /// Deadline of posts whose caller sets none.
     pub post_timeout_ms: Millis,
@@ -284,7 +286,7 @@ pub struct AdminSettings {
     /// Allow other machines to read the metrics without a credential. Otherwise, callers need the bearer
     /// token of a principal with the permission `*/*/metrics` or `*/*/admin`, unless `listen` is a loopback address.
     pub allow_anonymous: bool,
-    /// Serve the [console](console.md), a web page for operators, at `/console`. It shows and does what its user's bearer
+    /// Serve the [console](operating.md#console), a web page for operators, at `/console`. It shows and does what its user's bearer
     /// token permits, or everything if the API allows anonymous callers.
     pub console: bool,
 }

@@ -42,9 +42,9 @@ fn every_file_states_the_same_version() {
         ("deploy/kubernetes/manifests.yaml", "image: \"posthorn:"),
         ("docs/deploying.md", "tag: \""),
         ("docs/deploying.md", "newTag: \""),
-        ("docs/installing.md", "posthorn_"),
-        ("docs/installing.md", "posthorn-"),
-        ("docs/installing.md", "posthorn:"),
+        ("docs/deploying.md", "packages/posthorn_"),
+        ("docs/deploying.md", "packages/posthorn-"),
+        ("docs/deploying.md", "-t posthorn:"),
         ("docs/upgrading.md", "This release, "),
     ] {
         let text = std::fs::read_to_string(deploy("..").join(file)).unwrap();

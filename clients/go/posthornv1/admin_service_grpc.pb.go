@@ -58,8 +58,8 @@ type AdminServiceClient interface {
 	// Starts a graceful shutdown of a node. Returns once it has begun; `GetCluster` shows the progress. A drain
 	// cannot be cancelled. Repeating the call is harmless.
 	DrainNode(ctx context.Context, in *DrainNodeRequest, opts ...grpc.CallOption) (*DrainNodeResponse, error)
-	// Removes a node from the cluster permanently. Returns when the node is no longer a member. Its connections
-	// are removed from the directory `cluster.node_timeout_ms` later.
+	// Removes a node from the cluster. Returns when the node is no longer a member. Its connections
+	// are removed from the directory `cluster.node_timeout_ms` later. Its process exits, and joins again if it is restarted.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
 	// Streams the events of one open connection, whichever node owns it: messages in both directions and their
 	// results, pings, and the end. The first event confirms that the stream has begun, and the stream ends with
@@ -206,8 +206,8 @@ type AdminServiceServer interface {
 	// Starts a graceful shutdown of a node. Returns once it has begun; `GetCluster` shows the progress. A drain
 	// cannot be cancelled. Repeating the call is harmless.
 	DrainNode(context.Context, *DrainNodeRequest) (*DrainNodeResponse, error)
-	// Removes a node from the cluster permanently. Returns when the node is no longer a member. Its connections
-	// are removed from the directory `cluster.node_timeout_ms` later.
+	// Removes a node from the cluster. Returns when the node is no longer a member. Its connections
+	// are removed from the directory `cluster.node_timeout_ms` later. Its process exits, and joins again if it is restarted.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
 	// Streams the events of one open connection, whichever node owns it: messages in both directions and their
 	// results, pings, and the end. The first event confirms that the stream has begun, and the stream ends with

@@ -33,7 +33,7 @@ pub(super) struct RawHistory {
     groups: Option<String>,
     /// A pattern for IDs of users, instead of `groups`.
     users: Option<String>,
-    /// `messages`, or the `latest` [value of each key](values.md).
+    /// `messages`, or the `latest` [value of each key](history.md#latest-values).
     #[serde(default)]
     keep: Keep,
     /// How long a message or a value is kept, at most a week. Default: 300 for messages, and no limit for values.
