@@ -1,4 +1,4 @@
-// Runs the example of docs/history.md behind a proxy. After each "ready", its node fails. The client must then get exactly what
+// Runs the example of docs/azure.md behind a proxy. After each "ready", its node fails. The client must then get exactly what
 // it has missed.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
@@ -42,7 +42,7 @@ async function urlWithToken() {
   return `ws://${proxy}/client/hubs/dev?access_token=${token}`;
 }
 
-const page = readFileSync(new URL("../../../../docs/history.md", import.meta.url), "utf8");
+const page = readFileSync(new URL("../../../../docs/azure.md", import.meta.url), "utf8");
 const [, example] = page.match(/```js\n((?:(?!```).)*new WebPubSubClient.*?)```/s);
 const client = new Function("WebPubSubClient", "urlWithToken", `${example}; return client;`)(WebPubSubClient, urlWithToken);
 const received = [];
