@@ -26,3 +26,5 @@ export declare function settingsOf({ nodes, token, tls, timeoutMs, attemptTimeou
     changeTimeoutMs: number;
 };
 export declare function check(holds: unknown, rule: string): asserts holds;
+/** Rejects unknown options. An ignored `where`, for example, would send a message to too many clients. */
+export declare function checkOptions(names: string[], options?: unknown): void;

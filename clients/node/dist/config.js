@@ -16,3 +16,11 @@ export function check(holds, rule) {
     if (!holds)
         throw new TypeError(`posthorn: ${rule}`);
 }
+/** Rejects unknown options. An ignored `where`, for example, would send a message to too many clients. */
+export function checkOptions(names, options = {}) {
+    check(options && typeof options === 'object', `options are an object with some of: ${names.join(', ')}`);
+    for (const name of Object.keys(options)) {
+        check(name !== 'where' && name !== 'except', `\`${name}\` belongs in the audience, and not in the options`);
+        check(names.includes(name), `there is no option \`${name}\`, only: ${names.join(', ')}`);
+    }
+}

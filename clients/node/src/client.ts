@@ -2,11 +2,15 @@
 
 import { publishBatch } from './batch.js';
 import { Caller } from './caller.js';
-import { check, type Config, settingsOf } from './config.js';
+import { check, checkOptions, type Config, settingsOf } from './config.js';
 import { PosthornError } from './errors.js';
 import { dataOf, payloadOf, resultOf } from './messages.js';
 import type { Audience, CallOptions, Counted, Member, Message, Payload, PostOptions, Publish, PublishOptions, Result } from './messages.js';
 import type { Fields } from './policy.js';
+
+const CALL = ['signal', 'headers'];
+const POST = ['idempotencyKey', 'waitFor'];
+const PUBLISH = [...POST, 'ttlS', 'waitMaxMs', 'ends', 'transient', 'eventName'];
 
 /** Calls the nodes of one cluster. It connects at its first call, and does not keep the process alive. */
 export class Client {
@@ -14,49 +18,59 @@ export class Client {
   readonly #stage: { apiId: string; stage: string };
 
   constructor(config: Config) {
+    checkOptions(['nodes', 'api', 'stage', 'token', 'tls', 'timeoutMs', 'attemptTimeoutMs', 'changeTimeoutMs'], config);
     this.#caller = new Caller(settingsOf(config));
     this.#stage = { apiId: config.api, stage: config.stage };
   }
 
   /** Sends a message as JSON, unless it is `PlainText` or bytes. Each member gets it once, however many attempts that takes. */
   async publish(to: Audience, message: unknown, options?: PublishOptions & CallOptions): Promise<Result> {
+    checkOptions([...PUBLISH, ...CALL], options);
     return this.#count('Publish', this.#requestOf({ ...options, to, message }), options);
   }
 
   /** Sends up to 1,000 messages or values in one call. Each succeeds or fails alone. Throws a `BatchError` if any has failed. */
   async publishBatch(publishes: Publish[], options: CallOptions = {}): Promise<Result[]> {
+    checkOptions(CALL, options);
+    for (const publish of publishes) checkOptions(['to', 'message', 'key', 'removes', ...PUBLISH], publish);
     return publishBatch(this.#caller, publishes.map((publish) => this.#requestOf(publish)), options);
   }
 
   /** Sends a message to one connection of any stage. Unlike `publish`, it fails unless the connection accepts the message. */
   async post(connectionId: string, message: unknown, options: PostOptions & CallOptions = {}): Promise<void> {
+    checkOptions([...POST, ...CALL], options);
     const payload = payloadOf(message);
     const request = { connectionId, text: payload.json ?? payload.text, binary: payload.binary, ...deliveryOf(options) };
     const headers = { ...options.headers, 'posthorn-data-type': Object.keys(payload)[0] };
-    await this.call('ConnectionService/PostToConnection', request, { ...options, headers });
+    await this.#caller.call('ConnectionService/PostToConnection', request, { ...options, headers });
   }
 
   /** Adds the audience's current connections to 1 to 100 groups. */
   async addToGroups(of: Audience, groups: string[], options?: CallOptions): Promise<Result> {
+    checkOptions(CALL, options);
     return this.#count('AddToGroups', { audience: this.audience(of), groups }, options);
   }
 
   async removeFromGroups(of: Audience, groups: string[], options?: CallOptions): Promise<Result> {
+    checkOptions(CALL, options);
     return this.#count('RemoveFromGroups', { audience: this.audience(of), groups }, options);
   }
 
   /** An empty value removes a tag. */
   async setTags(of: Audience, tags: Record<string, string>, options?: CallOptions): Promise<Result> {
+    checkOptions(CALL, options);
     return this.#count('SetTags', { audience: this.audience(of), tags }, options);
   }
 
   /** The default code is 1000. A repeated call also closes connections that were opened between its attempts. */
   async closeConnections(of: Audience, options: { code?: number; reason?: string } & CallOptions = {}): Promise<Result> {
+    checkOptions(['code', 'reason', ...CALL], options);
     return this.#count('CloseConnections', { audience: this.audience(of), closeCode: options.code, closeReason: options.reason }, options);
   }
 
   /** Yields the audience's connections. It fails if a node does not answer, because the list would be incomplete. */
   async *members(of: Audience, options?: CallOptions): AsyncGenerator<Member> {
+    checkOptions(CALL, options);
     for await (const page of this.#pages<{ members: Member[]; unknownNodes: number }>('ListMembers', of, options)) {
       if (page.unknownNodes) throw new PosthornError('unavailable', `${page.unknownNodes} of the nodes did not list their members`);
       yield* page.members;
@@ -65,28 +79,33 @@ export class Client {
 
   /** Yields all kept messages, or those after a position, oldest first. */
   async *history(of: Audience, options: { after?: string } & CallOptions = {}): AsyncGenerator<Message> {
+    checkOptions(['after', ...CALL], options);
     type Page = { messages: (Payload & { position: string; fromUserId?: string; event: string })[]; position: string; hasMore: boolean };
     for (let after = options.after || undefined, hasMore = true; hasMore; ) {
-      const page: Page = await this.call('GroupService/ReadHistory', { audience: this.audience(of), pageSize: 1000, after }, options);
+      const page: Page = await this.#caller.call('GroupService/ReadHistory', { audience: this.audience(of), pageSize: 1000, after }, options);
       for (const kept of page.messages) yield { position: kept.position, data: dataOf(kept), fromUserId: kept.fromUserId, eventName: kept.event };
       ({ position: after, hasMore } = page);
     }
   }
 
   async deleteHistory(of: Audience, options?: CallOptions): Promise<void> {
-    await this.call('GroupService/DeleteHistory', { audience: this.audience(of) }, options);
+    checkOptions(CALL, options);
+    await this.#caller.call('GroupService/DeleteHistory', { audience: this.audience(of) }, options);
   }
 
   /** Replaces the value of a key. Await one change of a key before the next, or the older value may win. */
   async setValue(of: Audience, key: string, value: unknown, options?: PublishOptions & CallOptions): Promise<Result> {
+    checkOptions([...PUBLISH, ...CALL], options);
     return this.#count('Publish', this.#requestOf({ ...options, to: of, key, message: value }), options);
   }
 
   async removeValue(of: Audience, key: string, options?: PublishOptions & CallOptions): Promise<Result> {
+    checkOptions([...PUBLISH, ...CALL], options);
     return this.#count('Publish', this.#requestOf({ ...options, to: of, key, removes: true }), options);
   }
 
   async values(of: Audience, options?: CallOptions): Promise<Map<string, unknown>> {
+    checkOptions(CALL, options);
     const values = new Map<string, unknown>();
     for await (const page of this.#pages<{ values: (Payload & { key: string })[] }>('ReadValues', of, options)) {
       for (const value of page.values) values.set(value.key, dataOf(value));
@@ -96,11 +115,13 @@ export class Client {
 
   /** Returns a text that changes when the values were lost. Ask regularly, and set all again after a change. */
   async valuesEpoch(of: Audience, options?: CallOptions): Promise<string> {
-    return (await this.call<{ epoch: string }>('GroupService/ReadValues', { audience: this.audience(of), pageSize: 1 }, options)).epoch;
+    checkOptions(CALL, options);
+    return (await this.#caller.call<{ epoch: string }>('GroupService/ReadValues', { audience: this.audience(of), pageSize: 1 }, options)).epoch;
   }
 
   /** Calls any unary method, such as `AdminService/GetCluster`, with the same keys, retries and errors. */
-  call<Reply = Record<string, unknown>>(method: `${string}Service/${string}`, request: Fields = {}, options?: CallOptions): Promise<Reply> {
+  async call<Reply = Record<string, unknown>>(method: `${string}Service/${string}`, request: Fields = {}, options?: CallOptions): Promise<Reply> {
+    checkOptions(CALL, options);
     return this.#caller.call(method.replace(/^\/?posthorn\.v1\./, ''), request, options);
   }
 
@@ -121,13 +142,13 @@ export class Client {
   }
 
   async #count(method: string, request: Fields, options?: CallOptions): Promise<Result> {
-    return resultOf(await this.call<Counted>(`GroupService/${method}`, request, options));
+    return resultOf(await this.#caller.call<Counted>(`GroupService/${method}`, request, options));
   }
 
   async *#pages<Page>(method: string, of: Audience, options?: CallOptions): AsyncGenerator<Page> {
     const request = { audience: this.audience(of), pageSize: 1000, pageToken: '' };
     do {
-      const page = await this.call<Page & { nextPageToken: string }>(`GroupService/${method}`, request, options);
+      const page = await this.#caller.call<Page & { nextPageToken: string }>(`GroupService/${method}`, request, options);
       yield page as Page;
       request.pageToken = page.nextPageToken;
     } while (request.pageToken);

@@ -39,3 +39,12 @@ export function settingsOf({ nodes, token, tls, timeoutMs = 30_000, attemptTimeo
 export function check(holds: unknown, rule: string): asserts holds {
   if (!holds) throw new TypeError(`posthorn: ${rule}`);
 }
+
+/** Rejects unknown options. An ignored `where`, for example, would send a message to too many clients. */
+export function checkOptions(names: string[], options: unknown = {}): void {
+  check(options && typeof options === 'object', `options are an object with some of: ${names.join(', ')}`);
+  for (const name of Object.keys(options)) {
+    check(name !== 'where' && name !== 'except', `\`${name}\` belongs in the audience, and not in the options`);
+    check(names.includes(name), `there is no option \`${name}\`, only: ${names.join(', ')}`);
+  }
+}

@@ -19,6 +19,7 @@ apis:
         clients: [hub]
         hub_authorization: stage
         history: [{ groups: "cart-*", messages_max: 2000 }, { groups: prices, keep: latest }]
+        presence: [cart-shared]
   # A hub without a login or a backend.
   keys:
     stages:

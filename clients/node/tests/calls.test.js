@@ -50,3 +50,13 @@ it('histories and values are read across pages', async (t) => {
   assert.deepEqual(await broker.values(prices), new Map([...texts.map((text) => [text.trim(), text]), ['__proto__', Buffer.from([255])]]));
   assert.match(await broker.valuesEpoch(prices), /./);
 });
+
+it('a test user gets earlier messages, and who is online', async (t) => {
+  const { broker, connect } = await start(t);
+  const [ann, group] = [await connect('ann'), 'cart-shared'];
+  for (const item of ['tea', 'milk']) await broker.publish({ group }, item);
+  await assert.rejects(ann.join(group, { onMessage() {} }), /no option `onMessage`/);
+  await ann.join(group, { last: 1 });
+  assert.equal((await ann.next()).data, 'milk');
+  assert.deepEqual(await ann.nextOnline(group), ['ann']);
+});

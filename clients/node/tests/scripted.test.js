@@ -128,6 +128,11 @@ it('mistakes reach no node', async (t) => {
     await assert.rejects(dial(nodes).closeConnections(audience), /exactly one of/);
   }
   await assert.rejects(dial(nodes).publish(room, undefined), TypeError);
+  await assert.rejects(dial(nodes).publish(room, 1, { where: 'x' }), /belongs in the audience/);
+  await assert.rejects(dial(nodes).publishBatch([{ to: room, message: 1, except: [] }]), /belongs in the audience/);
+  await assert.rejects(dial(nodes).addToGroups(room, ['a'], { where: 'x' }), /belongs in the audience/);
+  await assert.rejects(dial(nodes).closeConnections(room, 4001), /options are an object/);
+  await assert.rejects(dial(nodes).history(room, { last: 2 }).next(), /no option `last`/);
   await assert.rejects(dial(nodes, { token: () => new Promise(() => {}), timeoutMs: 50 }).publish(room, 1), /took too long/);
   assert.throws(() => dial(nodes, { timeoutMs: 120_000 }), /keys last two minutes/);
   assert.throws(() => dial([`ws://${nodes[0]}/dev`]), /host:port/);

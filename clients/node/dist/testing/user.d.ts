@@ -9,12 +9,18 @@ export type Received = {
 };
 export interface User {
     connectionId: string;
-    join(group: string): Promise<void>;
+    /** With an option, the user first gets earlier messages of the history. */
+    join(group: string, options?: {
+        last?: number;
+        after?: string;
+    }): Promise<void>;
     leave(group: string): Promise<void>;
     /** Returns the backend's reply, or throws its `Refusal`. */
     request(event: string, data?: unknown): Promise<unknown>;
     /** Waits for the next message. It skips notices, such as the list of who is online. */
     next(): Promise<Received>;
+    /** Waits for the next list of the users who are online in a group. */
+    nextOnline(group: string): Promise<string[]>;
     /** Waits until the connection has ended, and returns its close code. */
     closed(): Promise<number>;
     close(): void;

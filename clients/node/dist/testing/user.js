@@ -1,6 +1,7 @@
 // A hub's client for tests. It does not reconnect.
 import { EventEmitter, once } from 'node:events';
 import { text } from 'node:stream/consumers';
+import { checkOptions } from '../config.js';
 import { Refusal } from '../event.js';
 import { payloadOf } from '../messages.js';
 import { load } from './installed.js';
@@ -53,13 +54,20 @@ export async function connectUser(url, token, timeoutMs) {
     }
     return {
         connectionId: (await take('the connection', () => true)).connectionId,
-        join: async (group) => void (await ask('joinGroup', { group })),
+        async join(group, options) {
+            checkOptions(['last', 'after'], options);
+            await ask('joinGroup', { ...options, group });
+        },
         leave: async (group) => void (await ask('leaveGroup', { group })),
         request(event, data = {}) {
             const [[dataType, encoded]] = Object.entries(payloadOf(data));
             return ask('invoke', { target: 'event', event, dataType, data: dataType === 'json' ? data : encoded });
         },
         next: () => take('a message', ({ type, notice }) => type === 'message' && !notice),
+        async nextOnline(group) {
+            const { data } = await take(`who is online in ${group}`, ({ notice, data }) => notice === 'online' && Object(data).group === group);
+            return Object(data).users;
+        },
         closed: () => until('the end of the connection', () => closeCode),
         close: () => socket.close(1000),
     };

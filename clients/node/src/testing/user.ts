@@ -3,6 +3,7 @@
 import { EventEmitter, once } from 'node:events';
 import { text } from 'node:stream/consumers';
 
+import { checkOptions } from '../config.js';
 import { Refusal } from '../event.js';
 import { payloadOf } from '../messages.js';
 import { load } from './installed.js';
@@ -12,12 +13,15 @@ export type Received = { data: unknown; dataType: string; group?: string; positi
 
 export interface User {
   connectionId: string;
-  join(group: string): Promise<void>;
+  /** With an option, the user first gets earlier messages of the history. */
+  join(group: string, options?: { last?: number; after?: string }): Promise<void>;
   leave(group: string): Promise<void>;
   /** Returns the backend's reply, or throws its `Refusal`. */
   request(event: string, data?: unknown): Promise<unknown>;
   /** Waits for the next message. It skips notices, such as the list of who is online. */
   next(): Promise<Received>;
+  /** Waits for the next list of the users who are online in a group. */
+  nextOnline(group: string): Promise<string[]>;
   /** Waits until the connection has ended, and returns its close code. */
   closed(): Promise<number>;
   close(): void;
@@ -74,13 +78,20 @@ export async function connectUser(url: string, token: string, timeoutMs: number)
 
   return {
     connectionId: (await take('the connection', () => true)).connectionId,
-    join: async (group) => void (await ask('joinGroup', { group })),
+    async join(group, options) {
+      checkOptions(['last', 'after'], options);
+      await ask('joinGroup', { ...options, group });
+    },
     leave: async (group) => void (await ask('leaveGroup', { group })),
     request(event, data = {}) {
       const [[dataType, encoded]] = Object.entries(payloadOf(data));
       return ask('invoke', { target: 'event', event, dataType, data: dataType === 'json' ? data : encoded });
     },
     next: () => take('a message', ({ type, notice }) => type === 'message' && !notice),
+    async nextOnline(group) {
+      const { data } = await take(`who is online in ${group}`, ({ notice, data }) => notice === 'online' && Object(data).group === group);
+      return Object(data).users;
+    },
     closed: () => until('the end of the connection', () => closeCode),
     close: () => socket.close(1000),
   };
