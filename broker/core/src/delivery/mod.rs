@@ -190,7 +190,7 @@ impl<H: Host> Delivery<H> {
                 let then = |reply| then(PeerReply::Rpc(reply));
                 match rpc {
                     Some(rpc) => self.on_rpc(unpack(from), to, rpc, Box::new(then)),
-                    // Only a later release knows it.
+                    // It is malformed, or only a later release knows it.
                     None => then(Verdict::Refused.into()),
                 }
             }
