@@ -96,7 +96,9 @@ impl Administration {
         authorize(&request)?;
         let asked = request.get_ref();
         if !self.gateway.topics.has_stage(&asked.api_id, &asked.stage) {
-            return Err(ApiError::unknown_stage().into());
+            return Err(
+                ApiError::unknown_stage(&format!("{}/{}", asked.api_id, asked.stage)).into()
+            );
         }
         Ok(Response::new(self.operator.groups(asked).await))
     }
@@ -109,7 +111,8 @@ impl Administration {
         let (caller, stages) = (caller_of(&request)?, self.gateway.stages());
         let CreateClientTokenRequest { api_id, user_id, groups, roles, minutes } =
             request.get_ref();
-        let hub = &stages.for_hub_client(api_id).ok_or_else(ApiError::unknown_stage)?.identity;
+        let hub =
+            &stages.for_hub_client(api_id).ok_or_else(|| ApiError::unknown_stage(api_id))?.identity;
         // The client can do all this.
         let lacks = |verb: &Verb| !caller.may(*verb, &hub.api_id, &hub.name);
         if let Some(verb) = [Verb::Connect, Verb::Group, Verb::Post].into_iter().find(lacks) {

@@ -78,8 +78,11 @@ impl ApiError {
         ApiError { code: Code::Unavailable, reason: "DRAINING", message, retry_after: None }
     }
 
-    pub(super) fn unknown_stage() -> ApiError {
-        let message = "there is no such API, or it has no such stage".to_owned();
+    /// `name` is what the caller has sent, such as `API/STAGE`.
+    pub(super) fn unknown_stage(name: &str) -> ApiError {
+        let name = format!("{name:.NAME_CHARACTERS_MAX$}");
+        let message =
+            format!("there is no such API, or it has no such stage: `{}`", name.escape_debug());
         ApiError { code: Code::NotFound, reason: "UNKNOWN_STAGE", message, retry_after: None }
     }
 

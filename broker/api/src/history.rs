@@ -71,11 +71,10 @@ pub(super) fn known_topic(
     audience: Option<Audience>,
 ) -> Result<Topic, ApiError> {
     let topic = topic_of(Target::new(caller, verb, audience)?)?;
-    gateway
-        .topics
-        .has_stage(&topic.api, &topic.stage)
-        .then_some(topic)
-        .ok_or_else(ApiError::unknown_stage)
+    match gateway.topics.has_stage(&topic.api, &topic.stage) {
+        true => Ok(topic),
+        false => Err(ApiError::unknown_stage(&format!("{}/{}", topic.api, topic.stage))),
+    }
 }
 
 /// The earlier messages for connections that are added to groups.

@@ -82,7 +82,7 @@ impl Target {
         let target = Target::new(caller, Verb::Post, audience)?;
         let Some((api, stage)) = unknown else { return Ok(target) };
         gateway.topics.on_misdirected(&api, &stage);
-        Err(ApiError::unknown_stage())
+        Err(ApiError::unknown_stage(&format!("{api}/{stage}")))
     }
 
     /// Sends a command, and waits for its outcome.

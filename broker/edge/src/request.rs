@@ -115,7 +115,9 @@ pub(super) enum BadHead {
     UrlTooLong,
     #[error("the headers are too large or too many")]
     HeadersTooLarge,
-    #[error("a WebSocket handshake must be a GET request")]
+    #[error(
+        "a WebSocket handshake must be a GET request. This port is for clients: backends call api.listen"
+    )]
     NotGet,
     #[error("this is not a WebSocket handshake. For events, send Accept: text/event-stream")]
     NotWebSocket,

@@ -50,7 +50,7 @@ impl Management {
             if head.method == Method::POST {
                 gateway.topics.on_misdirected("", &target.prefix);
             }
-            return Err(ApiError::unknown_stage().into());
+            return Err(ApiError::unknown_stage(&target.prefix).into());
         };
         let group = (target.resource == Resource::Group).then(|| target.id.clone());
         let query = Fields::of_query(head.uri.query().unwrap_or_default());

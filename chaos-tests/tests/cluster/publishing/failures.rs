@@ -95,6 +95,7 @@ async fn a_publish_to_a_stage_that_does_not_exist_is_an_error_that_operators_see
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::NotFound);
+    assert!(status.message().ends_with("/prod`"), "{status}");
     assert_eq!(
         refusal(&stage.api(0).post("/prod/@groups/room", b"").await),
         (404, "UNKNOWN_STAGE".to_owned())
