@@ -93,7 +93,7 @@ pub struct Config {
     pub tracing: Option<TracingSettings>,
     pub aws: Arc<AwsSettings>,
     pub principals: Arc<PrincipalSettings>,
-    /// Limits all handshakes, messages and calls of the management API at this node together.
+    /// Limits all handshakes, messages and calls of backends at this node together.
     pub account_throttle: Option<Throttle>,
     pub usage_plans: UsagePlans,
     pub apis: Vec<Arc<Api>>,
@@ -143,11 +143,11 @@ struct RawConfig {
     /// Calls of Lambda functions and other AWS services, and names in ARNs.
     #[serde(default)]
     aws: RawAws,
-    /// Callers of the management API, by name.
+    /// Backends and operators, by name.
     #[serde(default)]
     principals: BTreeMap<Arc<str>, RawPrincipal>,
-    /// Rate limit at each node for all APIs together. It counts handshakes, messages and calls of the
-    /// management API. Default: unlimited.
+    /// Rate limit at each node for all APIs together. It counts handshakes, messages and calls of
+    /// backends. Default: unlimited.
     #[serde(default)]
     account: RawThrottle,
     /// API keys by ID.

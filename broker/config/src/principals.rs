@@ -56,7 +56,7 @@ pub struct JwtRule {
     pub claims: BTreeMap<String, String>,
 }
 
-/// A caller of the management API, by name.
+/// A backend or an operator, by name.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawPrincipal {

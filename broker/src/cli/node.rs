@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) enum NodeCommand {
     /// Drain a node: it closes its clients one by one, then leaves the cluster and stops.
     Drain(DrainArguments),
-    /// Remove a node that is gone from the cluster for good.
+    /// Remove a node that you will not start again.
     Remove(NodeArguments),
 }
 

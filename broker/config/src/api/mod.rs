@@ -258,7 +258,7 @@ struct RawStage {
     access_policy_id: Option<Ignored>,
     /// Has no effect: nodes use definitions as soon as their file changes.
     auto_deploy: Option<Ignored>,
-    /// Has no effect: nodes present no certificate to backends.
+    /// Has no effect: `integrations.cert_file` has the certificate for backends.
     client_certificate_id: Option<Ignored>,
     /// Has no effect: nodes use definitions as soon as their file changes.
     deployment_id: Option<Ignored>,
