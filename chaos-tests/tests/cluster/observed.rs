@@ -205,20 +205,7 @@ async fn the_access_log_has_one_line_per_request() {
     );
     let cluster = observed(&backend, &settings).await;
     let log = cluster.folder().join("access.log");
-    Client::connect(&format!("{}?bad=1", cluster.url(0))).await.err().unwrap();
-    let mut request = cluster.url(0).into_client_request().unwrap();
-    request.headers_mut().insert("origin", "https://bad.example".parse().unwrap());
-    tokio_tungstenite::connect_async(request).await.err().unwrap();
-    let lines = lines_of(&log, 2).await;
-    for (line, expected) in lines.iter().zip([
-        json!(["CONNECT", "$connect", 403, null, 403]),
-        json!(["CONNECT", "$connect", 403, "Forbidden", null]),
-    ]) {
-        assert_eq!(outline(line), expected, "{line}");
-    }
-    assert_eq!((&lines[0]["kind"], &lines[0]["said"]), (&Value::Null, &json!("-")));
-    let said = (&json!("ACCESS_DENIED"), &json!("\"Forbidden\""));
-    assert_eq!((&lines[1]["kind"], &lines[1]["said"]), said);
+    check_refused_handshakes(&cluster, &log).await;
 
     // Log rotation only needs to rename the file.
     std::fs::rename(&log, log.with_extension("1")).unwrap();
@@ -228,9 +215,11 @@ async fn the_access_log_has_one_line_per_request() {
     let (mut socket, _) = tokio_tungstenite::connect_async(request).await.unwrap();
     let mut reported = Vec::new();
     for message in [SAY, r#"{"action":"echo"}"#, r#"{"action":"closed"}"#, "no route"] {
+        lines_of(&log, 1 + reported.len()).await;
         socket.send(Message::text(message)).await.unwrap();
         reported.push(socket.next().await.unwrap().unwrap().to_string());
     }
+    lines_of(&log, 5).await;
     socket.close(None).await.unwrap();
     let lines = lines_of(&log, 6).await;
     let expected = [
@@ -268,6 +257,25 @@ async fn the_access_log_has_one_line_per_request() {
     node.wait().await;
     let lines = lines_of(&log, 8).await;
     assert_eq!((&lines[7]["event"], &lines[7]["code"]), (&json!("DISCONNECT"), &json!(1012)));
+}
+
+async fn check_refused_handshakes(cluster: &Cluster, log: &Path) {
+    Client::connect(&format!("{}?bad=1", cluster.url(0))).await.err().unwrap();
+    // A reply can precede its line. So each request waits for the line of the one before.
+    lines_of(log, 1).await;
+    let mut request = cluster.url(0).into_client_request().unwrap();
+    request.headers_mut().insert("origin", "https://bad.example".parse().unwrap());
+    tokio_tungstenite::connect_async(request).await.err().unwrap();
+    let lines = lines_of(log, 2).await;
+    for (line, expected) in lines.iter().zip([
+        json!(["CONNECT", "$connect", 403, null, 403]),
+        json!(["CONNECT", "$connect", 403, "Forbidden", null]),
+    ]) {
+        assert_eq!(outline(line), expected, "{line}");
+    }
+    assert_eq!((&lines[0]["kind"], &lines[0]["said"]), (&Value::Null, &json!("-")));
+    let said = (&json!("ACCESS_DENIED"), &json!("\"Forbidden\""));
+    assert_eq!((&lines[1]["kind"], &lines[1]["said"]), said);
 }
 
 #[tokio::test(flavor = "multi_thread")]
