@@ -286,7 +286,9 @@ async fn the_access_log_has_connections_api_calls_and_validation_errors() {
     let cluster = observed(&backend, &settings).await;
     let log = cluster.folder().join("access.log");
     let mut client = cluster.client(0).await;
-    for message in [r#"{"action":"fitting","name":"a"}"#, r#"{"action":"fitting"}"#] {
+    let messages = [r#"{"action":"fitting","name":"a"}"#, r#"{"action":"fitting"}"#];
+    for (count, message) in (1..).zip(messages) {
+        lines_of(&log, count).await;
         client.send(message).await;
         client.text().await;
     }
