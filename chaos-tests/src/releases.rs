@@ -21,13 +21,14 @@ pub const V0_1: Release = Release { version: "0.1.0", protocol: 1, commit: "bb0e
 pub const V0_2: Release = Release { version: "0.2.0", protocol: 1, commit: "3a391f6" };
 pub const V0_3: Release = Release { version: "0.3.0", protocol: 2, commit: "37de7f9" };
 pub const V0_4: Release = Release { version: "0.4.0", protocol: 3, commit: "63f32135" };
-pub const ALL: [Release; 4] = [V0_1, V0_2, V0_3, V0_4];
+pub const V0_5: Release = Release { version: "0.5.0", protocol: 4, commit: "eafb9525" };
+pub const ALL: [Release; 5] = [V0_1, V0_2, V0_3, V0_4, V0_5];
 /// The suite `upgrade` begins with this release.
 pub const LAST: Release = ALL[ALL.len() - 1];
 
 impl Release {
     /// Starts nodes with the binary of this release. The first call builds it in `target/releases`, unless a variable such
-    /// as `BINARY_OF_RELEASE_0_4_0` has its path.
+    /// as `BINARY_OF_RELEASE_0_5_0` has its path.
     pub fn launch(self) -> Launch {
         let given =
             std::env::var_os(format!("BINARY_OF_RELEASE_{}", self.version.replace('.', "_")));

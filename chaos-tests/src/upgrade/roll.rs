@@ -86,6 +86,37 @@ pub async fn with_histories(release: Release) {
     rooms.finish().await;
 }
 
+/// Leaders stop or fail. Both successors are of the other release than the leader, or one of each.
+pub async fn with_elections(release: Release) {
+    let (old, mut cluster) = (release.launch(), Cluster::prepare_steady(Options::default()));
+    cluster.equip(0, old.clone());
+    cluster.bring_up(0..3).await;
+    let (mut is_old, launches) = ([true, false, false], [Launch::default(), old]);
+    for round in 0..4 {
+        let leader = cluster.leader().await;
+        for (step, other) in [(1, true), (2, round < 2)] {
+            let node = (leader + step) % 3;
+            is_old[node] = is_old[leader] != other;
+            cluster.stop(node).await;
+            cluster.equip(node, launches[usize::from(is_old[node])].clone());
+            cluster.bring_up([node]).await;
+        }
+        if round == 3 {
+            cluster.take(leader).kill().await;
+        } else {
+            cluster.stop(leader).await;
+            let log =
+                std::fs::read_to_string(cluster.config_path(leader).with_extension("log")).unwrap();
+            assert!(
+                log.contains("handed leadership over") && !log.contains("no other node leads"),
+                "{log}"
+            );
+        }
+        cluster.client(cluster.leader().await).await;
+        cluster.bring_up([leader]).await;
+    }
+}
+
 impl Roll {
     async fn start(release: Release, apis: String) -> Roll {
         let hub = "  hub:\n    route_selection_expression: $request.body.action\n    \

@@ -3,7 +3,7 @@
 
 mod first_release;
 
-use posthorn_chaos::releases::{self, Release, V0_2, V0_3};
+use posthorn_chaos::releases::{self, Release, V0_2, V0_3, V0_4};
 use posthorn_chaos::upgrade::{roll, stored};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -19,6 +19,21 @@ async fn nodes_go_from_release_0_3_to_this_one_and_back_and_clients_lose_nothing
 #[tokio::test(flavor = "multi_thread")]
 async fn event_streams_get_whole_histories_while_nodes_come_from_release_0_3() {
     roll::with_histories(V0_3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_go_from_release_0_4_to_this_one_and_back_and_clients_lose_nothing() {
+    roll::with_posts(V0_4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_streams_get_whole_histories_while_nodes_come_from_release_0_4() {
+    roll::with_histories(V0_4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_of_release_0_4_and_of_this_one_elect_each_other_and_hand_over() {
+    roll::with_elections(V0_4).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
