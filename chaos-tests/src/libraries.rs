@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::process::binary;
@@ -23,6 +24,15 @@ impl JavaScript {
         npm.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]);
         output_of(npm.current_dir(&folder)).await;
         JavaScript { folder }
+    }
+
+    /// Runs all other files of its folder `tests`.
+    pub async fn assert_passes_except(&self, left_out: &[&str]) {
+        let files = std::fs::read_dir(self.folder.join("tests")).expect("the library has tests");
+        let files: Vec<_> = files.map(|file| file.expect("it can be read").file_name()).collect();
+        let names = files.iter().filter_map(|file| file.to_str()?.strip_suffix(".test.js"));
+        self.assert_passes(&names.filter(|name| !left_out.contains(name)).collect::<Vec<_>>())
+            .await;
     }
 
     /// Runs these files of its folder `tests`, one at a time.
@@ -59,6 +69,20 @@ pub fn go_test(source: &Path) -> Command {
 pub async fn assert_go_passes(command: &mut Command) {
     processors::reserve();
     assert!(output_of(command).await.contains("--- PASS"), "no test has run");
+}
+
+/// Installs the Python library below `source` as a package, and runs the tests in `folder`.
+pub async fn assert_python_passes(source: &Path, folder: &Path) {
+    let python = tools::python("backend").await;
+    processors::reserve();
+    let packages = TempDir::with_prefix("posthorn-").expect("the folder can be created");
+    let mut pip = python.command("pip");
+    pip.args(["install", "--quiet", "--no-index", "--no-deps", "--no-build-isolation"]);
+    output_of(pip.arg(source.join("clients/python")).arg("--target").arg(packages.path())).await;
+
+    let mut pytest = python.command("pytest");
+    pytest.current_dir(folder).args(["--tb=short", "-p", "no:cacheprovider"]);
+    output_of(pytest.env("PYTHONPATH", packages.path()).env("POSTHORN_UNDER_TEST", binary())).await;
 }
 
 async fn output_of(command: &mut Command) -> String {

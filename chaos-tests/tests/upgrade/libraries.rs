@@ -1,15 +1,28 @@
 //! The client libraries of the last release pass that release's tests against today's nodes.
 
-use posthorn_chaos::libraries::{JavaScript, assert_go_passes, go_test};
+use posthorn_chaos::libraries::{JavaScript, assert_go_passes, assert_python_passes, go_test};
 use posthorn_chaos::releases::LAST;
 use posthorn_chaos::upgrade::PROCESSORS;
 
 #[tokio::test]
 async fn the_built_javascript_library_of_the_last_release_passes_its_tests() {
     let _alone = PROCESSORS.lock().await;
-    // `browser` is absent, because its pages load the library from the node, and so get today's.
-    let names = ["connection", "groups", "requests", "tokens", "package", "speed"];
-    JavaScript::install(&LAST.source()).await.assert_passes(&names).await;
+    // `browser` expects that nodes serve the library of its own release.
+    JavaScript::install(&LAST.source()).await.assert_passes_except(&["browser"]).await;
+}
+
+#[tokio::test]
+async fn the_node_js_library_of_the_last_release_passes_its_tests() {
+    let _alone = PROCESSORS.lock().await;
+    let library = JavaScript::install_in(LAST.source().join("clients/node")).await;
+    library.assert_passes_except(&[]).await;
+}
+
+#[tokio::test]
+async fn the_python_library_of_the_last_release_passes_its_tests() {
+    let _alone = PROCESSORS.lock().await;
+    let source = LAST.source();
+    assert_python_passes(&source, &source.join("clients/python/tests")).await;
 }
 
 #[tokio::test]
