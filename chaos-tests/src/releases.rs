@@ -60,6 +60,11 @@ impl Release {
         self.protocol >= V0_4.protocol
     }
 
+    /// Whether its groups can keep latest values.
+    pub fn has_values(self) -> bool {
+        self.protocol >= V0_5.protocol
+    }
+
     fn binary(self) -> PathBuf {
         let source = self.source();
         let (folder, _lock) = self.lock_folder();

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use posthorn::fabric::PROTOCOL_VERSIONS;
-use posthorn_core::auth::hash::Sha256;
 
-use super::PROCESSORS;
+use super::values::{self, Fleet};
+use super::{PROCESSORS, TOKEN, principals};
 use crate::backend::backend_api;
 use crate::balancer::Balancer;
 use crate::cluster::{Cluster, Options};
@@ -20,9 +20,9 @@ use crate::process::Launch;
 use crate::readers::{self, Rooms};
 use crate::recorder::Recorder;
 use crate::releases::Release;
+use crate::reliable;
 use crate::server::Server;
 
-const TOKEN: &str = "the-token-of-the-backend-in-this-test";
 const CLIENTS: usize = 30;
 const DELIVERY_MAX: Duration = Duration::from_secs(3);
 
@@ -86,6 +86,23 @@ pub async fn with_histories(release: Release) {
     rooms.finish().await;
 }
 
+/// Backends change and remove latest values, and more readers with two copies join at each step. No reader's value may
+/// go back, and all readers must reach the last value of each key.
+pub async fn with_values(release: Release) {
+    let _alone = PROCESSORS.lock().await;
+    let mut roll = Roll::start(release, values::API.to_owned()).await;
+    let mut fleet = Fleet::start(roll.listeners);
+    roll.there_and_back(async |cluster| {
+        fleet.go_on().await;
+        reliable::await_copies(cluster, CLIENTS + fleet.readers()).await;
+        for node in 0..3 {
+            cluster.await_metric(node, "posthorn_histories_unprotected", 0.0).await;
+        }
+    })
+    .await;
+    fleet.finish().await;
+}
+
 /// Leaders stop or fail. Both successors are of the other release than the leader, or one of each.
 pub async fn with_elections(release: Release) {
     let (old, mut cluster) = (release.launch(), Cluster::prepare_steady(Options::default()));
@@ -121,12 +138,7 @@ impl Roll {
     async fn start(release: Release, apis: String) -> Roll {
         let hub = "  hub:\n    route_selection_expression: $request.body.action\n    \
                    stages: { hub: { connection_copies: 2 } }\n";
-        let settings = format!(
-            "drain: {{ grace_s: 1, window_s: 1 }}\n\
-             principals:\n  app:\n    permissions: ['*/*/*']\n    token_sha256: [{}]\n    \
-             hub_keys: [{{ key_file: hub.key }}]\n",
-            Sha256::of(TOKEN.as_bytes())
-        );
+        let settings = format!("drain: {{ grace_s: 1, window_s: 1 }}\n{}", principals());
         let old = release.launch();
         let mut cluster = Cluster::prepare(Options { nodes: 3, apis: apis + hub, settings });
         for node in 0..3 {

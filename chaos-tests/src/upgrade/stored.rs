@@ -1,29 +1,34 @@
-//! The data directory of a node of an earlier release that was killed while it had connections.
+//! The data directories of an earlier release whose nodes were killed while they had connections.
 //!
-//! Most connections are in a snapshot, and the last ones only in the log or its journal. An archive contains the directory,
-//! an earlier state of its log, and what the backend knew of each connection.
+//! Most connections are in a snapshot, and the last ones only in the log or its journal. An archive contains the directories,
+//! an earlier state of the first node's log, and what the backend knew of each connection. A release with latest values runs
+//! on three nodes: see [`stored_cluster`]. Older ones run on one.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use futures_util::future::join_all;
 use posthorn_core::auth::hash::Sha256;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::principals;
+use super::stored_cluster::{self, Remembered};
 use crate::backend::{Backend, backend_api, id_in};
-use crate::cluster::{Cluster, Founding, Options};
+use crate::cluster::{Cluster, Founding, Options, STEADY};
 use crate::releases::{Release, run};
 use crate::{eventually, within};
 
-const API_KEY: &str = "the-api-key-of-the-clients-in-this-test";
+pub(super) const API_KEY: &str = "the-api-key-of-the-clients-in-this-test";
 const EXIT_STORE: Option<i32> = Some(6);
-const DATA: &str = "data-0";
 const LOG: &str = "data-0/log/db";
 const JOURNAL: &str = "data-0/journal";
 /// More entries than wait in the journal, so that some reach the log.
 const BEYOND_JOURNAL: usize = 70;
+/// Of this many connections, one has a second copy and reads values. Then the shortest log still has such a connection.
+const CONNECTIONS_PER_READER: usize = 10;
 const EARLIER_LOG: &str = "earlier-db";
 const FACTS: &str = "facts.json";
 
@@ -32,6 +37,8 @@ struct Facts {
     term: f64,
     /// The context of `$connect`, by connection ID.
     contexts: BTreeMap<String, [Value; 9]>,
+    /// Only for a release with latest values.
+    cluster: Option<Remembered>,
 }
 
 /// The archive of this release in the repository.
@@ -43,16 +50,25 @@ pub fn archive(release: Release) -> PathBuf {
 /// Runs the binary of the release, and packs its data.
 pub async fn record(release: Release, archive: &Path) {
     let (launch, backend) = (release.launch(), Backend::start(answer).await);
-    let mut cluster = prepare(&backend);
-    cluster.equip(0, launch);
-    cluster.bring_up([0]).await;
+    let mut cluster = prepare(release, &backend);
+    let nodes = 0..cluster.len();
+    nodes.clone().for_each(|node| cluster.equip(node, launch.clone()));
+    cluster.bring_up(nodes.clone()).await;
+    for node in nodes.clone().filter(|_| release.has_values()) {
+        cluster.await_metric(node, "posthorn_protocol_version", release.protocol.into()).await;
+    }
     let folder = cluster.folder().to_owned();
     let (mut clients, mut contexts) = (Vec::new(), BTreeMap::new());
+    let mut readers = Vec::new();
     let mut connect = async |count| {
         for _ in 0..count {
-            let agent = format!("Mozilla/5.0 (X11; Linux x86_64) {}", clients.len());
-            let headers = [("x-api-key", API_KEY), ("user-agent", &agent)];
-            clients.push(cluster.handshake("/dev?token=ada", &headers).await.unwrap());
+            if release.has_values() && contexts.len() % CONNECTIONS_PER_READER == 0 {
+                readers.push(Box::pin(stored_cluster::add_reader(&cluster, readers.len())).await);
+            } else {
+                let agent = format!("Mozilla/5.0 (X11; Linux x86_64) {}", clients.len());
+                let headers = [("x-api-key", API_KEY), ("user-agent", &agent)];
+                clients.push(cluster.handshake("/dev?token=ada", &headers).await.unwrap());
+            }
             let event = connect_event(&backend).await;
             contexts.insert(id_in(&event), context_of(&event));
         }
@@ -76,21 +92,31 @@ pub async fn record(release: Release, archive: &Path) {
         })
         .await;
     }
-    cluster.take(0).kill().await;
+    let remembered = match readers.first_mut() {
+        Some(reader) => Some(Remembered::of(&cluster, reader).await),
+        None => None,
+    };
+    join_all(nodes.clone().map(|node| cluster.take(node).kill())).await;
 
-    fs::write(folder.join(FACTS), serde_json::to_vec(&Facts { term, contexts }).unwrap()).unwrap();
+    let facts = Facts { term, contexts, cluster: remembered };
+    fs::write(folder.join(FACTS), serde_json::to_vec(&facts).unwrap()).unwrap();
     let mut tar = Command::new("tar");
     tar.current_dir(folder).args(["--owner=0", "--group=0", "-cJf"]).arg(archive);
-    run(tar.args([DATA, EARLIER_LOG, FACTS]), "cannot pack: this needs tar and xz");
+    tar.args(nodes.map(|node| format!("data-{node}")));
+    run(tar.args([EARLIER_LOG, FACTS]), "cannot pack: this needs tar and xz");
 }
 
 /// Today's binary must call `$disconnect` for each connection, with the context of its `$connect`.
-pub async fn assert_opens_whole(archive: &Path) {
+pub async fn assert_opens_whole(release: Release, archive: &Path) {
     let backend = Backend::start(answer).await;
-    let mut cluster = unpack(archive, &backend);
+    let mut cluster = unpack(release, archive, &backend);
     let facts = fs::read(cluster.folder().join(FACTS)).unwrap();
-    let Facts { term, contexts } = serde_json::from_slice(&facts).unwrap();
-    cluster.bring_up([0]).await;
+    let Facts { term, contexts, cluster: remembered } = serde_json::from_slice(&facts).unwrap();
+    assert_eq!(remembered.is_some(), release.has_values());
+    if let Some(remembered) = &remembered {
+        remembered.restore_addresses(&cluster);
+    }
+    cluster.bring_up(0..cluster.len()).await;
     let mut called = BTreeMap::new();
     while called.len() < contexts.len() {
         let event = backend.event_of("DISCONNECT").await;
@@ -98,23 +124,29 @@ pub async fn assert_opens_whole(archive: &Path) {
     }
     assert_eq!(called, contexts, "{archive:?}");
     cluster.await_metric(0, "posthorn_directory_entries", 0.0).await;
-    // The vote was kept.
-    assert!(cluster.metric(0, "posthorn_raft_term").await.unwrap() > term);
-    assert!(!cluster.node(0).log().contains("sync marker"), "{archive:?}");
+    for node in cluster.running() {
+        // The vote was kept.
+        assert!(cluster.metric(node, "posthorn_raft_term").await.unwrap() > term);
+        assert!(!cluster.node(node).log().contains("sync marker"), "{archive:?}");
+    }
+    if let Some(remembered) = remembered {
+        remembered.assert_is_over(&cluster).await;
+        remembered.assert_values_and_copies_work(&mut cluster).await;
+    }
 }
 
 /// Today's binary must reject the directory if its log lacks the last entries.
-pub async fn assert_loss_is_noticed(archive: &Path) {
+pub async fn assert_loss_is_noticed(release: Release, archive: &Path) {
     let backend = Backend::start(answer).await;
-    let cluster = unpack(archive, &backend);
+    let cluster = unpack(release, archive, &backend);
     fs::copy(cluster.folder().join(EARLIER_LOG), cluster.folder().join(LOG)).unwrap();
     assert_is_damaged(&cluster, archive).await;
 }
 
 /// Today's binary must reject the directory without its journal. This also shows that only the journal has the last entries.
-pub async fn assert_journal_is_needed(archive: &Path) {
+pub async fn assert_journal_is_needed(release: Release, archive: &Path) {
     let backend = Backend::start(answer).await;
-    let cluster = unpack(archive, &backend);
+    let cluster = unpack(release, archive, &backend);
     fs::remove_file(cluster.folder().join(JOURNAL)).unwrap();
     assert_is_damaged(&cluster, archive).await;
 }
@@ -124,16 +156,16 @@ async fn assert_is_damaged(cluster: &Cluster, archive: &Path) {
     assert!(code == EXIT_STORE && log.contains("is damaged"), "{archive:?}: {log}");
 }
 
-fn unpack(archive: &Path, backend: &Backend) -> Cluster {
-    let cluster = prepare(backend);
+fn unpack(release: Release, archive: &Path, backend: &Backend) -> Cluster {
+    let cluster = prepare(release, backend);
     let mut tar = Command::new("tar");
     tar.current_dir(cluster.folder()).arg("-xJf").arg(archive);
     run(&mut tar, "cannot unpack: this needs tar and xz");
     cluster
 }
 
-/// One node, whose clients need an API key and pass an authorizer.
-fn prepare(backend: &Backend) -> Cluster {
+/// Clients need an API key and pass an authorizer.
+fn prepare(release: Release, backend: &Backend) -> Cluster {
     let url = backend.url();
     let guards =
         "$connect: { api_key_required: true, authorization_type: CUSTOM, authorizer_id: who,";
@@ -147,8 +179,16 @@ fn prepare(backend: &Backend) -> Cluster {
          usage_plans: {{ all: {{ api_keys: [app], api_stages: [{{ api_id: dev, stage: dev }}] }} }}\n",
         Sha256::of(API_KEY.as_bytes())
     );
-    let founding = Founding { voters: 1, keys: "  snapshot_entries: 100\n".to_owned() };
-    Cluster::prepare_founded(Options { nodes: 1, apis, settings }, founding)
+    let mut options = Options { nodes: 1, apis, settings };
+    let mut keys = "  snapshot_entries: 100\n".to_owned();
+    if release.has_values() {
+        options.nodes = 3;
+        options.apis = options.apis.replace("dev: {}", stored_cluster::STAGE);
+        options.settings += &principals();
+        keys += STEADY;
+    }
+    let founding = Founding { voters: options.nodes as usize, keys };
+    Cluster::prepare_founded(options, founding)
 }
 
 /// The backend is the authorizer, too.

@@ -53,10 +53,10 @@ async fn record_and_open(release: Release) {
     let folder = tempfile::tempdir().expect("the folder can be created");
     let archive = folder.path().join(release.version);
     stored::record(release, &archive).await;
-    stored::assert_opens_whole(&archive).await;
-    stored::assert_loss_is_noticed(&archive).await;
+    stored::assert_opens_whole(release, &archive).await;
+    stored::assert_loss_is_noticed(release, &archive).await;
     if release.has_journal() {
-        stored::assert_journal_is_needed(&archive).await;
+        stored::assert_journal_is_needed(release, &archive).await;
     }
     if std::env::var_os("UPDATE").is_some() && !stored::archive(release).exists() {
         std::fs::copy(archive, stored::archive(release)).expect("the archive can be copied");

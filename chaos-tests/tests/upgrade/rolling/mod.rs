@@ -1,5 +1,7 @@
 //! Nodes go from the last release to this one and back, under load.
 
+mod late_attempts;
+
 use std::process::Command;
 
 use posthorn_chaos::releases::LAST;
@@ -13,6 +15,11 @@ async fn nodes_go_from_the_last_release_to_this_one_and_back_and_clients_lose_no
 #[tokio::test(flavor = "multi_thread")]
 async fn event_streams_get_whole_histories_while_nodes_change_their_release() {
     roll::with_histories(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn latest_values_never_go_back_while_nodes_change_their_release() {
+    roll::with_values(LAST).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
