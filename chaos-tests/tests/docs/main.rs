@@ -5,6 +5,7 @@
 
 mod commands;
 mod configurations;
+mod corrected;
 mod defaults;
 mod examples;
 mod facts;

@@ -1,0 +1,61 @@
+//! The changelog names the same corrected results as the list that the suite `differential` excuses.
+
+use serde::Deserialize;
+
+use crate::pages::Page;
+use crate::root;
+
+const LIST: &str = "chaos-tests/tests/differential/corrected.json";
+
+#[derive(Deserialize)]
+struct Entry {
+    sentence: String,
+    steps: Vec<String>,
+}
+
+#[test]
+fn the_changelog_has_the_list_of_corrected_results() {
+    let list = std::fs::read_to_string(root().join(LIST)).unwrap();
+    let entries: Vec<Entry> = serde_json::from_str(&list).unwrap();
+    for Entry { sentence, steps } in &entries {
+        assert!(!steps.is_empty(), "{LIST}: this entry names no step: {sentence}");
+    }
+    let sentences: Vec<&str> = entries.iter().map(|entry| &*entry.sentence).collect();
+    assert_eq!(
+        corrected_results(&Page::read("CHANGELOG.md").prose),
+        sentences,
+        "\"Corrected results\" of \"Unreleased\" in CHANGELOG.md must equal {LIST}"
+    );
+}
+
+#[test]
+fn only_the_unreleased_corrected_results_count() {
+    let released = "## 1.0.0\n### Corrected results\n* Old.";
+    let unreleased =
+        "## Unreleased\n### Corrected results\n\n* One\n  result.\n* Two.\n### Added\n* New.";
+    let read = |text: &str| corrected_results(&text.lines().map(str::to_owned).collect::<Vec<_>>());
+    assert_eq!(read(&format!("{unreleased}\n{released}")), ["One result.", "Two."]);
+    assert!(read(&format!("## Unreleased\n{released}")).is_empty());
+}
+
+/// Each item as one line.
+fn corrected_results(changelog: &[String]) -> Vec<String> {
+    let lines = section(section(changelog, "## ", "Unreleased"), "### ", "Corrected results");
+    let mut items: Vec<String> = Vec::new();
+    for line in lines {
+        if let Some(item) = line.strip_prefix("* ") {
+            items.push(item.to_owned());
+        } else if let (Some(rest), Some(item)) = (line.strip_prefix("  "), items.last_mut()) {
+            item.push(' ');
+            item.push_str(rest.trim());
+        }
+    }
+    items
+}
+
+/// Empty if there is no such heading.
+fn section<'a>(lines: &'a [String], level: &str, title: &str) -> &'a [String] {
+    let heading = lines.iter().position(|line| line.strip_prefix(level) == Some(title));
+    let rest = heading.map_or(&[][..], |heading| &lines[heading + 1..]);
+    rest.split(|line| line.starts_with(level)).next().unwrap_or_default()
+}
