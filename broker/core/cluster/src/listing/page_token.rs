@@ -13,7 +13,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use posthorn_types::hash::Sha256;
-use posthorn_types::ids::ConnectionId;
+use posthorn_types::ids::{ConnectionId, NodeId};
+use posthorn_types::stable::{optional, quoted};
 use ring::hmac;
 
 use crate::listing::{Filter, Position};
@@ -45,11 +46,16 @@ impl QueryHash {
             filter;
         // Quotation marks in strings are escaped, so two different listings never have the same
         // text.
-        let text = format!(
-            "{caller:?} {api_id:?} {stage:?} {owner:?} {source_ip:?} {connected_after_ms:?} \
-             {connected_before_ms:?}"
-        );
-        QueryHash(Sha256::of(text.as_bytes()))
+        let parts = [
+            quoted(caller),
+            optional(api_id.as_deref().map(quoted)),
+            optional(stage.as_deref().map(quoted)),
+            optional(owner.map(|NodeId(node)| format!("NodeId({node})"))),
+            optional(*source_ip),
+            optional(*connected_after_ms),
+            optional(*connected_before_ms),
+        ];
+        QueryHash(Sha256::of(parts.join(" ").as_bytes()))
     }
 }
 
@@ -112,7 +118,6 @@ fn parse(said: &[u8]) -> Option<(u64, Position)> {
 
 #[cfg(test)]
 mod tests {
-    use posthorn_types::ids::NodeId;
     use proptest::prelude::*;
 
     use super::*;
@@ -173,6 +178,27 @@ mod tests {
         for (index, one) in queries.iter().enumerate() {
             assert!(!queries[..index].contains(one), "{index}");
         }
+    }
+
+    /// The tokens are those of release 0.5.0.
+    #[test]
+    fn a_token_is_the_same_in_every_release() {
+        let filter = Filter {
+            api_id: Some("chat".into()),
+            stage: Some("\"dev\"".into()),
+            owner: Some(NodeId(2)),
+            source_ip: "2001:db8::1".parse().ok(),
+            connected_after_ms: Some(3),
+            connected_before_ms: Some(4),
+        };
+        let queries = [query("a"), QueryHash::new("a", &filter)];
+        assert_eq!(
+            queries.map(|query| key(1).seal(query, Position::FIRST, 5_000)),
+            [
+                "AQAAAAAAABOIAAAARUZyCog8f-zmz-G5trhGk9Qc4b84m9A8QRk3AIoRpk8",
+                "AQAAAAAAABOIAAAA-atmNstKQfpJ80FCmx2uiFaN-LiBRYVjQPauEcuMQa8"
+            ]
+        );
     }
 
     fn key(cluster: u8) -> TokenKey {

@@ -6,7 +6,6 @@
 //!
 //! Keys belong to their callers: two callers that choose the same key do not affect each other.
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,6 +15,7 @@ use crate::hash::Sha256;
 use crate::limits::key_budget::{KeyBudget, KeyKind};
 pub use crate::limits::key_table::AGE_MAX;
 use crate::limits::key_table::KeyTable;
+use crate::stable::SipHasher;
 
 /// An idempotency key, hashed together with its caller. The hash is short and hard to guess.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,13 +118,14 @@ impl<P: Copy> PostKeys<P> {
 }
 
 impl Fingerprint {
-    /// `details` are the other parts of a post that its client sees.
-    pub fn of(message: &Message, details: impl std::hash::Hash) -> Fingerprint {
-        let mut hasher = DefaultHasher::new();
-        (message.kind == MessageKind::Text).hash(&mut hasher);
-        message.payload.hash(&mut hasher);
+    /// `write_details` adds the other parts of a post that its client sees.
+    pub fn of(message: &Message, write_details: impl FnOnce(&mut SipHasher)) -> Fingerprint {
+        let mut hasher = SipHasher::default();
+        hasher.write(&[u8::from(message.kind == MessageKind::Text)]);
+        hasher.write_number(message.payload.len() as u64);
+        hasher.write(&message.payload);
         let message = hasher.finish();
-        details.hash(&mut hasher);
+        write_details(&mut hasher);
         Fingerprint { message, details: NonZeroU32::new(hasher.finish() as u32) }
     }
 
@@ -148,7 +149,7 @@ mod tests {
 
         assert_eq!(recent.look_up(start + AGE_MAX, key("ada", "key"), one), Seen::Accepted(7));
         assert_eq!(recent.look_up(start + AGE_MAX, key("ada", "key"), other), Seen::Otherwise);
-        let binary = Fingerprint::of(&Message::binary("one"), ());
+        let binary = Fingerprint::of(&Message::binary("one"), |_| ());
         assert_eq!(recent.look_up(start + AGE_MAX, key("ada", "key"), binary), Seen::Otherwise);
         let later = start + AGE_MAX + Duration::from_nanos(1);
         assert_eq!(recent.look_up(later, key("ada", "key"), one), Seen::Never);
@@ -168,7 +169,9 @@ mod tests {
 
     #[test]
     fn details_count_unless_an_older_node_has_dropped_them() {
-        let [one, other] = [1, 2].map(|details| Fingerprint::of(&Message::text("x"), details));
+        let [one, other] = [1, 2].map(|details| {
+            Fingerprint::of(&Message::text("x"), |hasher| hasher.write_number(details))
+        });
         let old = Fingerprint { details: None, ..one };
         assert!(!one.matches(other) && old.matches(other) && !old.matches(text("y")));
     }
@@ -185,7 +188,7 @@ mod tests {
     }
 
     fn text(text: &'static str) -> Fingerprint {
-        Fingerprint::of(&Message::text(text), ())
+        Fingerprint::of(&Message::text(text), |_| ())
     }
 
     fn key(caller: &str, key: &str) -> IdempotencyKey {

@@ -8,6 +8,7 @@ use crate::connection::outbox::Progress;
 use crate::connection::recent::{Fingerprint, IdempotencyKey};
 use crate::message::content::{Content, DataType};
 use crate::message::history::{Mark, ValueKey};
+use crate::stable::SipHasher;
 use crate::trace::TraceContext;
 
 #[derive(Debug, Clone)]
@@ -104,20 +105,17 @@ impl Body {
         }
     }
 
-    /// The same at the node that accepts a post and at the owner.
+    /// The same at the node that accepts a post, at the owner and at its standby, whatever their releases are.
     pub fn fingerprint(&self) -> Fingerprint {
-        let details: (_, &[_]) = match self {
-            Body::Unchecked(_, data_type) => (*data_type, &[]),
-            Body::Typed(content) => (Some(content.data_type), &content.metadata),
-            Body::Encoded(_) => (None, &[]),
-        };
-        match self {
-            Body::Typed(Content { event: Some(name), .. }) => {
-                Fingerprint::of(&self.plain(), (details, name))
+        Fingerprint::of(&self.plain(), |hasher| match self {
+            Body::Unchecked(_, data_type) => write_details(hasher, *data_type, &[]),
+            Body::Encoded(_) => write_details(hasher, None, &[]),
+            Body::Typed(content) => {
+                write_details(hasher, Some(content.data_type), &content.metadata);
+                // Without a name, the result equals that of earlier releases.
+                content.event.iter().for_each(|name| hasher.write_text(name));
             }
-            // Without a name, the result equals that of earlier releases.
-            _ => Fingerprint::of(&self.plain(), details),
-        }
+        })
     }
 
     pub fn mark(&self) -> Option<Mark> {
@@ -157,5 +155,60 @@ impl Body {
                     .unwrap_or_else(|| Content::new(DataType::Text, payload.clone())),
             }
         }))
+    }
+}
+
+fn write_details(
+    hasher: &mut SipHasher,
+    data_type: Option<DataType>,
+    metadata: &[(Box<str>, Box<str>)],
+) {
+    hasher.write_number(data_type.is_some().into());
+    if let Some(data_type) = data_type {
+        hasher.write_number(match data_type {
+            DataType::Text => 0,
+            DataType::Json => 1,
+            DataType::Binary => 2,
+            DataType::Protobuf => 3,
+        });
+    }
+    hasher.write_number(metadata.len() as u64);
+    for (key, value) in metadata {
+        hasher.write_text(key);
+        hasher.write_text(value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The numbers are those of release 0.5.0.
+    #[test]
+    fn the_fingerprint_of_a_post_never_changes() {
+        let content = |data_type| Content::new(data_type, "\"more than two words\"");
+        let metadata = [("a".into(), "1".into()), ("trace".into(), "".into())].into();
+        let bodies = [
+            Body::Encoded(Message::text("")),
+            Body::Unchecked(Message::binary("7 bytes"), Some(DataType::Binary)),
+            Body::Typed(content(DataType::Protobuf)),
+            Body::Typed(Content { metadata, ..content(DataType::Text) }),
+            Body::Typed(Content { event: Some("news".into()), ..content(DataType::Json) }),
+        ];
+        let fingerprints = bodies.map(|body| body.fingerprint());
+        assert_eq!(
+            fingerprints.map(|one| one.message),
+            [
+                0xdc58_fdc2_e5c5_babe,
+                0xd7c8_7948_327c_e3a9,
+                0x8ce9_b89e_134e_43df,
+                0x538e_4598_d48c_1ca3,
+                0x538e_4598_d48c_1ca3
+            ]
+        );
+        assert_eq!(
+            fingerprints.map(|one| one.details.unwrap().get()),
+            [0xf2ba_7a62, 0x2907_89f5, 0x6407_b62d, 0x319d_3e26, 0x3d15_1704]
+        );
     }
 }
