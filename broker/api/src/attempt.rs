@@ -1,16 +1,20 @@
 //! One attempt of a call that its caller may repeat. Once it has succeeded, no other attempt has an effect.
+//!
+//! An attempt sends its command with a key. If it succeeds, it *fences* the other attempts before it answers: it tells all nodes
+//! that the key is finished. They then ignore an attempt that arrives late, which could otherwise undo the caller's next call.
 
-use std::fmt::Debug;
 use std::time::Instant;
 
 use axum::http::HeaderMap;
 use posthorn_engine::gateway::Gateway;
 use posthorn_types::connection::recent::IdempotencyKey;
-use posthorn_types::message::command::Command;
+use posthorn_types::message::command::{Change, Command};
 use posthorn_types::message::outcome::{DeliverError, Outcome, Reached};
+use posthorn_types::message::post::Post;
 use posthorn_types::message::topic::Topic;
 use posthorn_types::text;
 
+use crate::fence_key;
 use crate::target::Target;
 
 /// A header in HTTP, and metadata in gRPC.
@@ -23,6 +27,12 @@ pub(super) struct Attempt {
     pub(super) key: Option<IdempotencyKey>,
     number: Option<u32>,
     pub(super) deadline: Instant,
+}
+
+/// The publish that all nodes must ignore from now on.
+struct PublishFence {
+    topic: Topic,
+    key: u64,
 }
 
 impl Attempt {
@@ -40,56 +50,75 @@ impl Attempt {
         target: Target,
         command: Command,
     ) -> Result<Reached, DeliverError> {
-        let change = command.change().and_then(|change| {
-            Some(match &target {
-                Target::Audience { topic, except, filter } => {
-                    (topic.api.clone(), self.key_for(&(topic, except, filter, change))?)
-                }
-                Target::Connection { api, id, .. } => (api.clone(), self.key_for(&(id, change))?),
-            })
-        });
-        let is_transient = command.post().is_some_and(|post| post.body.is_transient());
-        let publish = match (&target, command.post().and_then(|post| post.idempotency_key)) {
-            // A history has all its keys at one node.
-            (Target::Audience { topic, .. }, Some(key))
-                if self.number > Some(1)
-                    && (is_transient || !gateway.topics.has_history(topic)) =>
-            {
-                Some((topic.clone(), key.within(topic.id().0)))
+        match command {
+            Command::Change(change) => self.change(gateway, target, change).await,
+            Command::Post(post) => self.post(gateway, target, post).await,
+            Command::Get | Command::List { .. } | Command::Keyed(..) => {
+                target.call(gateway, command, self.deadline).await
             }
-            _ => None,
+        }
+    }
+
+    pub(super) async fn delete_history(self, gateway: &Gateway, topic: Topic) -> Outcome {
+        let api = topic.api.clone();
+        let key = self.key.map(|key| fence_key::of_deletion(key, &topic));
+        gateway.topics.delete_history(topic, key, self.deadline).await?;
+        let Some(key) = key else { return Ok(()) };
+        self.fence_change(gateway, &api, key).await
+    }
+
+    async fn change(
+        self,
+        gateway: &Gateway,
+        target: Target,
+        change: Change,
+    ) -> Result<Reached, DeliverError> {
+        let Some(key) = self.key else {
+            return target.call(gateway, Command::Change(change), self.deadline).await;
         };
-        let command = command.with_change_key(change.as_ref().map(|(_, key)| *key));
-        let reached = target.call(gateway, command, self.deadline).await?;
-        match (change, publish) {
-            // The next attempt must still reach the others.
-            _ if reached.nodes_unknown > 0 => (),
-            (Some(_), _) if reached.rejected > 0 => (),
-            (Some((api, key)), _) => self.finish(gateway, &api, key).await?,
-            (_, Some((topic, key))) => {
-                gateway.topics.finish_publish(&topic, key, self.deadline).await?;
-            }
-            (None, None) => (),
+        let key = fence_key::of_change(key, &target, &change);
+        let api = match &target {
+            Target::Audience { topic, .. } => topic.api.clone(),
+            Target::Connection { api, .. } => api.clone(),
+        };
+        let reached = target.call(gateway, Command::Keyed(key, change), self.deadline).await?;
+        // Otherwise the next attempt must still reach the other connections.
+        if reached.nodes_unknown == 0 && reached.rejected == 0 {
+            self.fence_change(gateway, &api, key).await?;
         }
         Ok(reached)
     }
 
-    pub(super) async fn delete_history(self, gateway: &Gateway, topic: Topic) -> Outcome {
-        let (api, key) = (topic.api.clone(), self.key_for(&topic));
-        gateway.topics.delete_history(topic, key, self.deadline).await?;
-        let Some(key) = key else { return Ok(()) };
-        self.finish(gateway, &api, key).await
-    }
-
-    async fn finish(self, gateway: &Gateway, api: &str, key: u64) -> Outcome {
+    async fn fence_change(self, gateway: &Gateway, api: &str, key: u64) -> Outcome {
         if self.number == Some(1) {
             return Ok(());
         }
         gateway.topics.finish_change(api, key, self.deadline).await
     }
 
-    /// A key that is used again for another change must not swallow that.
-    fn key_for(self, change: &impl Debug) -> Option<u64> {
-        self.key.map(|key| key.within(IdempotencyKey::new("", &format!("{change:?}")).within(0)))
+    async fn post(
+        self,
+        gateway: &Gateway,
+        target: Target,
+        post: Post,
+    ) -> Result<Reached, DeliverError> {
+        let fence = self.fence_for(gateway, &target, &post);
+        let reached = target.call(gateway, Command::Post(post), self.deadline).await?;
+        // Otherwise the next attempt must still reach the other nodes.
+        if reached.nodes_unknown == 0
+            && let Some(PublishFence { topic, key }) = fence
+        {
+            gateway.topics.finish_publish(&topic, key, self.deadline).await?;
+        }
+        Ok(reached)
+    }
+
+    /// A connection and a history need no fence: each has all its keys at one node.
+    fn fence_for(self, gateway: &Gateway, target: &Target, post: &Post) -> Option<PublishFence> {
+        let Target::Audience { topic, .. } = target else { return None };
+        let key = post.idempotency_key.filter(|_| self.number > Some(1))?;
+        let is_for_history = !post.body.is_transient() && gateway.topics.has_history(topic);
+        (!is_for_history)
+            .then(|| PublishFence { topic: topic.clone(), key: key.within(topic.id().0) })
     }
 }

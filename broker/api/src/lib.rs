@@ -10,6 +10,7 @@ mod connect;
 mod connections;
 mod console;
 mod edge_calls;
+mod fence_key;
 mod framing;
 mod groups;
 mod grpc_service;
