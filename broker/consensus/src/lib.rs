@@ -171,7 +171,7 @@ impl Consensus {
         let raft_id = store.identity().raft_id;
         fabric.set_disk(DiskId(raft_id));
         let raft = start_raft(settings, &fabric, store.clone(), machine).await?;
-        let leadership = Leadership::new(raft.clone(), replica.clone(), settings);
+        let leadership = Leadership::new(raft.clone(), replica.clone(), fabric.clone(), settings);
         let members = Members::new(&leadership, own, settings, metrics.clone());
         let seeds = Seeds::new(node, settings, raft.clone(), fabric.clone());
         let elections = Elections::new(raft.clone(), settings.election_timeout_ms.0);

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use posthorn_types::ids::{DiskId, NodeId};
 use tokio::sync::watch;
 
-use super::hello::PeerIdentity;
+use super::hello::{PeerIdentity, ProtocolVersions};
 
 /// Above this number, contacts that no link watches are dropped.
 const CONTACTS_MAX: usize = 4096;
@@ -21,6 +21,7 @@ const CONTACTS_MAX: usize = 4096;
 pub(super) struct Contact {
     pub(super) process: u64,
     pub(super) address: SocketAddr,
+    versions: ProtocolVersions,
 }
 
 /// Keyed by node and data directory, so that a replaced node and its successor are never confused.
@@ -30,7 +31,7 @@ pub(super) struct Contacts(Mutex<BTreeMap<(NodeId, DiskId), watch::Sender<Option
 impl Contacts {
     /// Records the address of a peer that has introduced itself.
     pub(super) fn on_met(&self, peer: &PeerIdentity, address: SocketAddr) {
-        let contact = Some(Contact { process: peer.process, address });
+        let contact = Some(Contact { process: peer.process, address, versions: peer.versions });
         let mut contacts = self.0.lock();
         if contacts.len() >= CONTACTS_MAX {
             contacts.retain(|_, contact| contact.receiver_count() > 0);
@@ -43,6 +44,10 @@ impl Contacts {
     /// address.
     pub(super) fn watch(&self, node: NodeId, disk: DiskId) -> watch::Receiver<Option<Contact>> {
         self.0.lock().entry((node, disk)).or_default().subscribe()
+    }
+
+    pub(super) fn versions(&self, node: NodeId, disk: DiskId) -> Option<ProtocolVersions> {
+        self.0.lock().get(&(node, disk))?.borrow().map(|known| known.versions)
     }
 
     /// All addresses at which a node was seen, for any data directory.

@@ -198,6 +198,11 @@ impl Fabric {
         self.common.contacts.addresses(node)
     }
 
+    /// The protocol versions that a peer has named in its last introduction to this process.
+    pub fn versions_of(&self, node: NodeId, disk: DiskId) -> Option<ProtocolVersions> {
+        self.common.contacts.versions(node, disk)
+    }
+
     /// From now on, accepts only peers that belong to this cluster or to none yet. Closes connections to
     /// nodes that are known to belong to another cluster.
     pub fn set_cluster_id(&self, id: ClusterId) {

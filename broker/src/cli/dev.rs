@@ -19,7 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::cli::banner::{self, Entrance};
-use crate::cli::{DevArguments, Exit, front, health, init, print};
+use crate::cli::{DevArguments, Exit, front, init, print};
 
 const CLUSTER: &str = "dev";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -336,10 +336,7 @@ impl Plan {
     async fn wait_ready(&self, children: &mut [(u32, Child)]) -> Result<(), DevError> {
         let all_ready = async {
             for node in &self.nodes {
-                // A new cluster begins with the first protocol version, which lacks most features.
-                while !front::is_ready(node.admin).await
-                    || health::protocol_version(node.admin).await <= Some(1)
-                {
+                while !front::is_ready(node.admin).await {
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 }
             }

@@ -1,9 +1,8 @@
 //! `posthorn health`: the health of a node, as an exit code.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Empty};
+use http_body_util::Empty;
 use hyper::body::Bytes;
 use hyper::{StatusCode, Uri};
 use hyper_util::client::legacy::Client;
@@ -48,15 +47,6 @@ pub(super) async fn health(arguments: &HealthArguments) -> Exit {
             Exit::Unavailable
         }
     }
-}
-
-/// The protocol version that the cluster uses, as far as this node knows.
-pub(super) async fn protocol_version(admin: SocketAddr) -> Option<u32> {
-    let client: Client<_, Empty<Bytes>> = Client::builder(TokioExecutor::new()).build_http();
-    let response = client.get(format!("http://{admin}/metrics").parse().ok()?).await.ok()?;
-    let body = response.into_body().collect().await.ok()?.to_bytes();
-    let mut lines = str::from_utf8(&body).ok()?.lines();
-    lines.find_map(|line| line.strip_prefix("posthorn_protocol_version ")?.parse().ok())
 }
 
 /// Requests a URI, and returns the response's status.

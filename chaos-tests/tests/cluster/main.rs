@@ -49,6 +49,7 @@ mod outcomes;
 mod overload;
 mod pauses;
 mod publishing;
+mod readiness;
 mod recovery;
 mod references;
 mod reload;

@@ -20,12 +20,14 @@ use posthorn_cluster::directory::{Applied, Command, Directory};
 use posthorn_cluster::liveness::FailureDetector;
 use posthorn_cluster::zones::Zones;
 use posthorn_config::node::ClusterSettings;
+use posthorn_fabric::Fabric;
 use posthorn_proto::cluster::v1::{BeatAnswer, BeatRequest, ReadIndexAnswer};
 use posthorn_runtime::load::grid;
 use posthorn_runtime::telemetry::Metrics;
 use posthorn_types::ids::{NodeId, NodeRun};
 use tracing::{info, warn};
 
+use crate::membership::first_raise::FirstRaise;
 use crate::quorum_silence_max;
 use crate::raft::machine::Replica;
 use crate::raft::requests::{AskError, commit, node_of, read_index};
@@ -39,6 +41,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct Leadership {
     pub(crate) raft: Raft,
     pub(crate) replica: Replica,
+    first_raise: FirstRaise,
     /// How long after a quorum's last answer this node still counts as the leader.
     quorum_silence_max: Duration,
     /// For this long after a quorum's answer has arrived, the silence of a run is its own fault.
@@ -71,11 +74,17 @@ struct Leading {
 }
 
 impl Leadership {
-    pub(crate) fn new(raft: Raft, replica: Replica, settings: &ClusterSettings) -> Leadership {
+    pub(crate) fn new(
+        raft: Raft,
+        replica: Replica,
+        fabric: Fabric,
+        settings: &ClusterSettings,
+    ) -> Leadership {
         let (quorum_silence_max, node_timeout) =
             (quorum_silence_max(settings), settings.node_timeout_ms.0);
         let (leading, handed_over) = (Arc::default(), Arc::default());
         Leadership {
+            first_raise: FirstRaise { raft: raft.clone(), replica: replica.clone(), fabric },
             raft,
             replica,
             quorum_silence_max,
@@ -141,6 +150,7 @@ impl Leadership {
     /// An index of the log that covers everything committed so far, if this node leads.
     pub(crate) async fn read_index(&self) -> Result<ReadIndexAnswer, AskError> {
         let index = read_index(&self.raft).await?;
+        self.first_raise.raise_if_new(index).await?;
         let is_applied = self.replica.applied_index() >= Some(index);
         Ok(ReadIndexAnswer {
             index,

@@ -3,6 +3,7 @@
 pub(super) mod announcement;
 pub(super) mod authorize;
 pub(super) mod bootstrap;
+pub(super) mod first_raise;
 pub(super) mod join_loop;
 pub(super) mod members;
 pub(super) mod removal;

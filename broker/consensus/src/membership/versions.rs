@@ -3,7 +3,8 @@
 //!
 //! A release supports a range of versions. The directory records the version in use. The leader
 //! raises it once every member's run supports a later one. It is never lowered. Features of a
-//! version are used only once the cluster uses that version.
+//! version are used only once the cluster uses that version. A new cluster does not wait for the
+//! runs: see `first_raise`.
 //!
 //! Invariants:
 //!

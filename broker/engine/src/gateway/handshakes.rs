@@ -1,7 +1,6 @@
 //! The steps of a handshake, from its admission until `$connect` has answered.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use posthorn_api_gateway::event::handshake::HandshakeParts;
 use posthorn_api_gateway::failures::FailureReason;
@@ -19,7 +18,6 @@ use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::Verdict;
 use posthorn_types::connection_info::{ConnectionInfo, TAGS};
 use posthorn_types::ids::NodeRun;
-use tokio::sync::watch;
 use tracing::info;
 
 use crate::backends::connect_answer::{ConnectAnswer, add_tags};
@@ -28,8 +26,6 @@ use crate::delivery::{ConnectionHandle, Delivery, Joining, later};
 use crate::services::{CurrentStages, Services};
 use crate::sessions::Attachment;
 use crate::web_pubsub::WebPubSub;
-
-const FIRST_RAISE_MAX: Duration = Duration::from_secs(3);
 
 /// Whether a handshake may continue.
 pub enum Admission {
@@ -119,7 +115,7 @@ impl Handshakes {
             }
             if let Some(client) = accepted.hub.as_mut().filter(|client| client.is_extended) {
                 // The connection may move to any node.
-                client.is_extended = Box::pin(version(versions)).await >= VERSION_4;
+                client.is_extended = *versions.borrow() >= VERSION_4;
             }
             Ok(accepted)
         }
@@ -196,12 +192,6 @@ impl Handshakes {
             answer
         }
     }
-}
-
-/// The cluster's protocol version. A new cluster raises it from 1 just after its nodes are ready.
-async fn version(mut version: watch::Receiver<u32>) -> u32 {
-    let _ = tokio::time::timeout(FIRST_RAISE_MAX, version.wait_for(|version| *version > 1)).await;
-    *version.borrow()
 }
 
 /// Whether the groups in the answer to `$connect` replace those of the token. Otherwise they are added.
