@@ -19,7 +19,7 @@ use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId};
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::history::{Retention, Rule};
-use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::outcome::{DeliverError, Reached};
 use posthorn_types::message::post::Post;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::{Audience, Topic};
@@ -53,6 +53,7 @@ struct State {
     /// The messages that were queued in this turn, and the most in any.
     queued: usize,
     queued_max: usize,
+    before_fan_out: Option<Box<dyn FnOnce() + Send>>,
     sent: Vec<(&'static str, BoxThen<Result<PeerReply, Lost>>)>,
 }
 
@@ -173,6 +174,10 @@ impl TestHost {
 
     pub(super) fn fall_behind(&self, run: NodeRun) {
         self.state.lock().behind = Some(run.node);
+    }
+
+    pub(super) fn before_next_fan_out(&self, job: impl FnOnce() + Send + 'static) {
+        self.state.lock().before_fan_out = Some(Box::new(job));
     }
 
     pub(super) fn most_queued_in_a_turn(&self) -> usize {
@@ -327,6 +332,12 @@ impl Host for TestHost {
     }
 
     fn on_taken_over(&self, _: Arc<Handle<Self>>) {}
+
+    fn on_fan_out(&self, _: &AudienceRequest) -> Option<BoxThen<Reached>> {
+        let job = self.state.lock().before_fan_out.take();
+        job.into_iter().for_each(|job| job());
+        None
+    }
 
     fn on_queued(
         &self,

@@ -180,3 +180,7 @@ impl<H: Host> Visit<H> for LargePublish<H> {
 pub(super) fn run_for(lease: LeaseStatus, request: &AudienceRequest) -> Option<NodeRun> {
     if request.is_publish() { lease.run } else { lease.may_act() }
 }
+
+#[cfg(test)]
+#[path = "receiver_tests.rs"]
+mod tests;
