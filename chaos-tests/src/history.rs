@@ -77,6 +77,8 @@ pub enum Event {
         sender: u64,
         sequence: u64,
         outcome: Outcome,
+        /// Absent if the call failed.
+        reached: Option<Reached>,
     },
     /// A backend was called, and answered with this status.
     Called {
@@ -99,6 +101,14 @@ pub enum Event {
     FaultEnd {
         fault: String,
     },
+}
+
+/// The counts in the response to a publish.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reached {
+    pub accepted: u64,
+    pub rejected: u64,
+    pub unknown_nodes: u32,
 }
 
 /// The result that a sender got.

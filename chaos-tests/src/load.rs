@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{PostToConnectionRequest, PublishRequest, Reached};
+use posthorn_proto::v1::{PostToConnectionRequest, PublishRequest};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -25,7 +25,7 @@ use tungstenite::Message;
 
 use crate::audiences::group;
 use crate::authorized;
-use crate::history::{EVERYONE, Event, History, Outcome};
+use crate::history::{EVERYONE, Event, History, Outcome, Reached};
 use crate::recorder::Recorder;
 
 /// A handshake that takes longer has failed.
@@ -38,6 +38,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// A post without a response for this long is recorded as unanswered. Must be longer than
 /// `post_timeout_ms` of the nodes.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
+/// A client answers a Close frame as late as over a real network, so that publishes meet connections that are closing.
+const CLOSE_DELAY: Duration = Duration::from_millis(50);
 /// The number of posts for each message that is published to all clients.
 const POSTS_PER_PUBLISH: u32 = 10;
 
@@ -152,7 +154,7 @@ impl Load {
     pub async fn visit(&self, node: usize) -> Result<Sitting, Option<u16>> {
         let (sitting, mut socket) = self.shared.open(node).await?;
         self.shared.history.record(Event::CloseBegin { client: sitting.client });
-        let code = close_frame(&mut socket).await;
+        let code = self.shared.read_out(sitting.client, &mut socket).await;
         self.shared.history.record(Event::Closed { client: sitting.client, code });
         Ok(sitting)
     }
@@ -262,6 +264,7 @@ impl Shared {
         *seat.sitting.lock() = None;
         self.history.record(Event::Closed { client, code });
         if code.is_some() {
+            tokio::time::sleep(CLOSE_DELAY).await;
             // Sends the client's Close frame to the node.
             let _ = tokio::time::timeout(Duration::from_secs(1), socket.close(None)).await;
         }
@@ -341,8 +344,15 @@ impl Shared {
             }
             self.history.record(Event::PublishBegin { sender, sequence });
             let published = grpc.publish(request(token, publish(sender, sequence)));
-            let outcome = match tokio::time::timeout(ANSWER_TIMEOUT, published).await {
-                Ok(Ok(response)) => match response.into_inner().reached {
+            let answer = tokio::time::timeout(ANSWER_TIMEOUT, published).await;
+            let counts = answer.iter().flatten().find_map(|response| response.get_ref().reached);
+            let reached = counts.map(|counts| Reached {
+                accepted: counts.accepted,
+                rejected: counts.rejected,
+                unknown_nodes: counts.unknown_nodes,
+            });
+            let outcome = match answer {
+                Ok(Ok(_)) => match reached {
                     Some(Reached { rejected: 0, unknown_nodes: 0, .. }) => Outcome::Ok,
                     Some(_) | None => Outcome::Unknown,
                 },
@@ -350,7 +360,7 @@ impl Shared {
                 Ok(Err(status)) if outcome_of(&status) != Outcome::Silence => Outcome::Unknown,
                 Ok(Err(_)) | Err(_) => Outcome::Silence,
             };
-            self.history.record(Event::PublishEnd { sender, sequence, outcome });
+            self.history.record(Event::PublishEnd { sender, sequence, outcome, reached });
         }
     }
 }
@@ -421,18 +431,4 @@ async fn chat(socket: &mut Socket, now: u64) {
     };
     // If sending fails, reading reports the error.
     let _ = tokio::time::timeout(Duration::from_secs(1), both).await;
-}
-
-/// The code of the node's Close frame, if one arrives.
-async fn close_frame(socket: &mut Socket) -> Option<u16> {
-    let close_frame = async {
-        socket.close(None).await.ok()?;
-        while let Some(Ok(message)) = socket.next().await {
-            if let Message::Close(frame) = message {
-                return Some(frame.map_or(1005, |frame| frame.code.into()));
-            }
-        }
-        None
-    };
-    tokio::time::timeout(Duration::from_secs(2), close_frame).await.ok().flatten()
 }

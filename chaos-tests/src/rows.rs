@@ -292,6 +292,8 @@ async fn rolling_restart(world: &mut World) -> Vec<Figure> {
             (oracle::lost(&world.history.records(), began_at) == 0).then_some(())
         })
         .await;
+    let exact = oracle::exact_counts(&world.history.records(), began_at);
+    assert!(exact.in_drains > 0, "no publish in a drain has an exact count: {exact:?}");
     Vec::new()
 }
 

@@ -17,8 +17,9 @@ pub(super) fn check(connection: &Connection, end: End, violations: &mut Vec<Viol
         let received: Vec<_> = received.map(|(_, sequence)| *sequence).collect();
         check_order(connection, &posts, &received, violations);
         check_refused(connection, &posts, &received, violations);
-        check_prefix(connection, end, &posts, &received, violations);
+        check_gaps(connection, &posts, &received, violations);
     }
+    check_tail(connection, end, violations);
     check_after_the_end(connection, violations);
 }
 
@@ -66,11 +67,9 @@ fn check_refused(
     }
 }
 
-/// An accepted post may be missing only if the connection has ended. Then all later posts must be
-/// missing, too.
-fn check_prefix(
+/// If an accepted post is missing, all later posts must be missing, too.
+fn check_gaps(
     connection: &Connection,
-    end: End,
     posts: &[&Post],
     received: &[u64],
     violations: &mut Vec<Violation>,
@@ -88,18 +87,21 @@ fn check_prefix(
         let what = format!("({sender}, {sequence}) was accepted and skipped");
         violations.push(connection.violation(Promise::Prefix, what));
     }
-    let has_ended = connection.ending_at().is_some();
-    if end == End::InPeace && !has_ended {
+}
+
+/// The last accepted messages may be missing only if they are still on their way, or if the client left, or lost its node or its link.
+fn check_tail(connection: &Connection, end: End, violations: &mut Vec<Violation>) {
+    let is_at_rest = end == End::InPeace && connection.ending_at().is_none();
+    if (is_at_rest || connection.was_closed_in_order())
+        && let Some(Post { sender, sequence, .. }) = connection.missing().next()
+    {
         let what = format!("({sender}, {sequence}) was accepted and never received");
         violations.push(connection.violation(Promise::Prefix, what));
     }
 }
 
 fn check_after_the_end(connection: &Connection, violations: &mut Vec<Violation>) {
-    // Without a Close frame, the owner may not have noticed the end yet.
-    let closed = connection.closed.filter(|(_, code)| code.is_some()).map(|(at, _)| at);
-    let reported = connection.disconnects().next().map(|call| call.at);
-    let Some(over_at) = closed.into_iter().chain(reported).min() else { return };
+    let Some(over_at) = connection.over_at() else { return };
     for post in connection.posts.iter().filter(|post| post.begun_at > over_at) {
         if let Some((_, Outcome::Ok)) = post.ended {
             let Post { sender, sequence, .. } = post;

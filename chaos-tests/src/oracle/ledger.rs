@@ -1,7 +1,8 @@
 //! Events that must occur in every history that is long enough. If one is missing, the test covered
 //! less than it seems.
 
-use crate::history::{Event, Kind, Outcome, Record};
+use crate::history::{Event, Outcome, Record};
+use crate::oracle::publishes;
 use crate::oracle::scenario::{Connection, Post, Scenario};
 
 /// The prefixes of the faults' names.
@@ -56,6 +57,7 @@ pub fn ledger(records: &[Record]) -> Vec<(String, usize)> {
             reported(Outcome::Silence, true) + reported(Outcome::Silence, false),
         ),
         ("message published to all".to_owned(), events(&reached_all)),
+        ("publish counted exactly in a drain".to_owned(), publishes::exact(&scenario, 0).in_drains),
         ("handshake answered with 503".to_owned(), events(&refused_with_503)),
         ("client closed with 1012".to_owned(), ends(&|one| closed_with(one, Some(1012)))),
         ("client without a Close frame".to_owned(), ends(&|one| closed_with(one, None))),
@@ -83,6 +85,5 @@ fn closed_with(connection: &Connection, code: Option<u16>) -> bool {
 }
 
 fn was_inherited(connection: &Connection) -> bool {
-    let owner = connection.calls.iter().find(|call| call.kind == Kind::Connect);
-    owner.is_some_and(|owner| connection.disconnects().any(|call| call.run != owner.run))
+    connection.owner().is_some_and(|owner| connection.disconnects().any(|call| call.run != owner))
 }

@@ -7,17 +7,18 @@ mod delivery;
 mod directory;
 mod ledger;
 mod lifecycle;
+mod publishes;
 mod scenario;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::history::{Outcome, Record};
+use crate::history::Record;
 pub use crate::oracle::counters::Counted;
 pub use crate::oracle::ledger::ledger;
-use crate::oracle::scenario::Scenario;
+pub use crate::oracle::publishes::ExactCounts;
+use crate::oracle::scenario::{Connection, Scenario};
 
 /// A violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +45,8 @@ pub enum Promise {
     Reachable,
     /// A node's counters match what others observed.
     TruthInMetrics,
+    /// A publish counts as accepted exactly the clients that got it.
+    TruthInCounts,
 }
 
 /// Whether the cluster was idle at the end of the history, with nothing in progress.
@@ -63,6 +66,7 @@ pub fn check(records: &[Record], end: End) -> Vec<Violation> {
         lifecycle::check(connection, end, &mut violations);
         directory::check(connection, &mut violations);
     }
+    publishes::check(&scenario, &mut violations);
     violations
 }
 
@@ -73,24 +77,21 @@ pub fn check_counters(records: &[Record], counted: &Counted) -> Vec<Violation> {
     violations
 }
 
-/// The number of messages posted and accepted after this time that their clients have not received.
-/// Clients that left by themselves do not count. Nor do publishes for a client that got a Close frame: they succeed without it
-/// while that frame is on its way.
+/// The number of messages sent and accepted after this time that their clients have not received. Clients that left by themselves
+/// do not count.
+///
+/// A publish succeeds without a connection that its node has begun to close. So for a client that got a Close frame, a publish counts
+/// only if a later post was still accepted. [`check`] finds the loss of the others, by the counts in their responses.
 pub fn lost(records: &[Record], since: u64) -> usize {
     let scenario = Scenario::of(records);
     let stayed =
         scenario.connections.values().filter(|connection| connection.close_begun_at.is_none());
-    let publishers: &BTreeSet<_> = &scenario.published.iter().map(|post| post.sender).collect();
-    let lost = stayed.flat_map(|connection| {
-        let was_closed = matches!(connection.closed, Some((_, Some(_))));
-        connection.posts.iter().filter(move |post| {
-            post.begun_at >= since
-                && !(was_closed && publishers.contains(&post.sender))
-                && matches!(post.ended, Some((_, Outcome::Ok)))
-                && !connection.received.contains(&(post.sender, post.sequence))
-        })
-    });
-    lost.count()
+    stayed.flat_map(Connection::missing).filter(|post| post.begun_at >= since).count()
+}
+
+/// How many of the publishes after this time [`check`] compares with an exact number of clients, and not only with bounds.
+pub fn exact_counts(records: &[Record], since: u64) -> ExactCounts {
+    publishes::exact(&Scenario::of(records), since)
 }
 
 impl fmt::Display for Violation {

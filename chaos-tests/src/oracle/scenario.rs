@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{Context, EVERYONE, Event, Kind, Outcome, Record};
+use crate::history::{Context, EVERYONE, Event, Kind, Outcome, Reached, Record};
 use crate::oracle::{Promise, Violation};
 
 #[derive(Default)]
@@ -10,7 +10,7 @@ pub(super) struct Scenario {
     pub(super) connections: BTreeMap<String, Connection>,
     violations: Vec<Violation>,
     /// Messages for the group of all connections.
-    pub(super) published: Vec<Post>,
+    pub(super) published: Vec<Publish>,
 }
 
 /// All that is known about a connection.
@@ -21,6 +21,8 @@ pub(super) struct Connection {
     pub(super) close_begun_at: Option<u64>,
     /// When the client noticed the end, and the close code.
     pub(super) closed: Option<(u64, Option<u16>)>,
+    /// When the last accepted post began. The node had not begun to close the connection then.
+    pub(super) accepting_at: u64,
     /// In the order in which they were sent.
     pub(super) posts: Vec<Post>,
     /// By sender and sequence number, in the order in which they were received.
@@ -34,6 +36,13 @@ pub(super) struct Post {
     pub(super) begun_at: u64,
     /// None while the post is in progress.
     pub(super) ended: Option<(u64, Outcome)>,
+    /// A publish that may have come after the node began to close the connection. It then succeeds without it.
+    pub(super) overlaps_close: bool,
+}
+
+pub(super) struct Publish {
+    pub(super) post: Post,
+    pub(super) reached: Option<Reached>,
 }
 
 pub(super) struct Call {
@@ -46,6 +55,12 @@ pub(super) struct Call {
     pub(super) was_interrupted: bool,
 }
 
+impl Post {
+    fn begin(sender: u64, sequence: u64, begun_at: u64) -> Post {
+        Post { sender, sequence, begun_at, ended: None, overlaps_close: false }
+    }
+}
+
 impl Connection {
     pub(super) fn violation(&self, promise: Promise, what: impl Into<String>) -> Violation {
         Violation { promise, connection: self.id.clone(), what: what.into() }
@@ -56,6 +71,51 @@ impl Connection {
         let reported = self.disconnects().next().map(|call| call.at);
         let closed = self.closed.map(|(at, _)| at);
         [reported, closed, self.close_begun_at].into_iter().flatten().min()
+    }
+
+    /// From this time on, the connection accepts no message. Without a Close frame, the owner may notice the end after the client.
+    pub(super) fn over_at(&self) -> Option<u64> {
+        let reported = self.disconnects().next().map(|call| call.at);
+        self.close_frame_at().into_iter().chain(reported).min()
+    }
+
+    pub(super) fn close_frame_at(&self) -> Option<u64> {
+        self.closed.filter(|(_, code)| code.is_some()).map(|(at, _)| at)
+    }
+
+    /// Whether a working node closed it, which must write all accepted messages first. A fenced node also sends a Close frame,
+    /// but does not call `$disconnect`.
+    pub(super) fn was_closed_in_order(&self) -> bool {
+        self.close_begun_at.is_none()
+            && self.close_frame_at().is_some()
+            && self.disconnects().any(|call| Some(&*call.run) == self.owner())
+    }
+
+    /// The messages that were accepted for this connection, and that it has not received.
+    pub(super) fn missing(&self) -> impl Iterator<Item = &Post> {
+        let received: BTreeSet<_> = self.received.iter().collect();
+        self.posts.iter().filter(move |post| {
+            matches!(post.ended, Some((_, Outcome::Ok)))
+                && !post.overlaps_close
+                && !received.contains(&(post.sender, post.sequence))
+        })
+    }
+
+    pub(super) fn connect(&self) -> Option<&Call> {
+        self.calls.iter().find(|call| call.kind == Kind::Connect)
+    }
+
+    /// The run that called `$connect`.
+    pub(super) fn owner(&self) -> Option<&str> {
+        self.connect().map(|call| &*call.run)
+    }
+
+    fn end_post(&mut self, place: usize, at: u64, outcome: Outcome) {
+        let post = &mut self.posts[place];
+        post.ended = Some((at, outcome));
+        if outcome == Outcome::Ok {
+            self.accepting_at = self.accepting_at.max(post.begun_at);
+        }
     }
 
     /// Whether a call of `run` can have been in progress when its node froze. It needs an earlier cause. The run must
@@ -108,24 +168,21 @@ impl Scenario {
                     let connection = scenario.connection(id);
                     let place = (id.clone(), connection.posts.len());
                     posts.insert((*sender, *sequence), place);
-                    let (sender, sequence) = (*sender, *sequence);
-                    connection.posts.push(Post { sender, sequence, begun_at: at, ended: None });
+                    connection.posts.push(Post::begin(*sender, *sequence, at));
                 }
                 Event::PostEnd { sender, sequence, outcome } => {
                     if let Some((id, place)) = posts.get(&(*sender, *sequence)) {
-                        scenario.connection(id).posts[*place].ended = Some((at, *outcome));
+                        scenario.connection(id).end_post(*place, at, *outcome);
                     }
                 }
                 Event::PublishBegin { sender, sequence } => {
-                    let (sender, sequence) = (*sender, *sequence);
-                    scenario.published.push(Post { sender, sequence, begun_at: at, ended: None });
+                    let post = Post::begin(*sender, *sequence, at);
+                    scenario.published.push(Publish { post, reached: None });
                 }
-                Event::PublishEnd { sender, sequence, outcome } => {
-                    let mut published = scenario.published.iter_mut().rev();
-                    let is_meant =
-                        |post: &&mut Post| (post.sender, post.sequence) == (*sender, *sequence);
-                    if let Some(post) = published.find(is_meant) {
-                        post.ended = Some((at, *outcome));
+                Event::PublishEnd { sender, sequence, outcome, reached } => {
+                    if let Some(publish) = scenario.publish(*sender, *sequence) {
+                        publish.post.ended = Some((at, *outcome));
+                        publish.reached = *reached;
                     }
                 }
                 Event::Called { kind, connection, run, context, status, sent_at, sequence: _ } => {
@@ -155,9 +212,10 @@ impl Scenario {
             let Some(opened_at) = connection.opened_at else { continue };
             let ending_at = connection.ending_at().unwrap_or(u64::MAX);
             let received: BTreeSet<_> = connection.received.iter().copied().collect();
-            for Post { sender, sequence, begun_at, ended } in &self.published {
-                let (sender, sequence, begun_at) = (*sender, *sequence, *begun_at);
-                let ended = match *ended {
+            let has_close_frame = connection.close_frame_at().is_some();
+            for publish in &self.published {
+                let Post { sender, sequence, begun_at, ended, .. } = publish.post;
+                let ended = match ended {
                     Some((at, outcome)) if opened_at <= begun_at && at < ending_at => {
                         Some((at, outcome))
                     }
@@ -169,7 +227,9 @@ impl Scenario {
                     }
                     _ => continue,
                 };
-                connection.posts.push(Post { sender, sequence, begun_at, ended });
+                let overlaps_close =
+                    has_close_frame && ended.is_none_or(|(at, _)| connection.accepting_at <= at);
+                connection.posts.push(Post { sender, sequence, begun_at, ended, overlaps_close });
             }
         }
     }
@@ -206,6 +266,11 @@ impl Scenario {
             let violation = connection.violation(Promise::NeverToAStranger, what);
             self.violations.push(violation);
         }
+    }
+
+    fn publish(&mut self, sender: u64, sequence: u64) -> Option<&mut Publish> {
+        let mut newest_first = self.published.iter_mut().rev();
+        newest_first.find(|Publish { post, .. }| post.sender == sender && post.sequence == sequence)
     }
 
     fn of_client(

@@ -1,5 +1,7 @@
 //! A valid history passes, and each planted violation is detected.
 
+mod publishes;
+
 use super::*;
 use crate::history::{Context, EVERYONE, Event, Kind, Outcome};
 
@@ -69,7 +71,7 @@ fn a_published_message_reaches_all_that_are_open() {
         let (sender, sequence, target) = (8, 0, EVERYONE.to_owned());
         let mut news = vec![Event::PublishBegin { sender, sequence }];
         news.extend(received.then_some(Event::Received { client: 1, target, sender, sequence }));
-        news.push(Event::PublishEnd { sender, sequence, outcome });
+        news.push(Event::PublishEnd { sender, sequence, outcome, reached: None });
         let place = opened.unwrap() + 1;
         events.splice(place..place, news);
         without(&events, is_end)
@@ -80,16 +82,14 @@ fn a_published_message_reaches_all_that_are_open() {
 }
 
 #[test]
-fn a_publish_is_lost_only_for_a_client_without_a_close_frame() {
-    for (code, lost) in [(Some(1001), 0), (None, 1)] {
-        let (mut events, sender, sequence) = (without(&sound(), is_end), 8, 0);
-        events.extend([
-            Event::PublishBegin { sender, sequence },
-            Event::PublishEnd { sender, sequence, outcome: Outcome::Ok },
-            Event::Closed { client: 1, code },
-        ]);
-        assert_eq!(super::lost(&records(&events), 0), lost);
-    }
+fn a_node_that_closes_in_order_must_write_all_accepted_posts() {
+    let drained = without(&sound(), |event| matches!(event, Event::CloseBegin { .. }));
+    assert_eq!(found(&drained, End::Midway), []);
+    let mut lost = without(&drained, |event| matches!(event, Event::Received { sequence: 2, .. }));
+    assert_eq!(found(&lost, End::Midway), [Promise::Prefix]);
+    lost.pop();
+    lost.push(called(Kind::Disconnect, "1/1"));
+    assert_eq!(found(&lost, End::InPeace), [], "the node was fenced");
 }
 
 #[test]

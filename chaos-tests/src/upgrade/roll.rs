@@ -65,6 +65,9 @@ pub async fn with_posts(release: Release) {
         "{CLIENTS} plain clients: {posts} posts, {lost} lost; {connects} connects, {failed} refused"
     );
     assert_eq!(oracle::check(&records, End::InPeace), []);
+    let exact = oracle::exact_counts(&records, 0);
+    println!("publishes with an exact count: {exact:?}");
+    assert!(exact.in_drains > 0, "no publish in a drain has an exact count");
     assert!(posts > 0 && connects > CLIENTS);
     assert_eq!([lost, failed], [0; 2]);
 }

@@ -15,6 +15,7 @@ mod definitions;
 mod dev;
 mod disconnects;
 mod disks;
+mod drain_under_load;
 mod drains;
 mod events;
 mod files;
