@@ -3,10 +3,10 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use parking_lot::Mutex;
@@ -18,10 +18,12 @@ use tungstenite::Message;
 use crate::backend::{Backend, backend_api, id_in};
 use crate::client::Client;
 use crate::cluster::{Cluster, Options};
-use crate::eventually;
-use crate::hub_client::{HubClient, RELIABLE, sequence_ack};
+use crate::hub_client::{HubClient, RELIABLE};
 use crate::hub_key::{HUB_PRINCIPAL, hub_send};
 use crate::management::Management;
+use crate::oracle::Inbox;
+use crate::reliable_client::{Heard, Leave, ReliableClient, open};
+use crate::{PATIENCE, eventually};
 
 const INTERVAL: Duration = Duration::from_millis(300);
 
@@ -36,21 +38,15 @@ pub struct Crowd<'a> {
 #[derive(Debug, Default, Clone)]
 pub struct Seen {
     /// By connection ID.
-    clients: BTreeMap<String, Texts>,
+    clients: BTreeMap<String, Inbox>,
+    /// Why connections have ended.
+    ends: Vec<String>,
     pub accepted: usize,
     pub failed: usize,
     pub replies: usize,
     pub unanswered_pings: usize,
     /// How often a client with two copies has lost its socket.
     pub sent_away: usize,
-}
-
-#[derive(Debug, Default, Clone)]
-struct Texts {
-    expected: BTreeSet<String>,
-    received: BTreeSet<String>,
-    /// Why the connection has ended.
-    end: Option<String>,
 }
 
 /// The answer of the backend.
@@ -78,7 +74,7 @@ impl<'a> Crowd<'a> {
             let id = id_in(&backend.event_of("CONNECT").await);
             let member = HubClient::connect(cluster, *node).await;
             backend.event_of("CONNECT").await;
-            seen.lock().clients.extend([&id, &member.id].map(|id| (id.clone(), Texts::default())));
+            seen.lock().clients.extend([&id, &member.id].map(|id| (id.clone(), Inbox::default())));
             clients.spawn(chat(client, id, seen.clone(), quiet.clone()));
             clients.spawn(stay(member, cluster.node(*node).at("edge"), seen.clone()));
             if cluster.len() > 1 {
@@ -105,12 +101,12 @@ impl<'a> Crowd<'a> {
         .await;
     }
 
-    /// Checks that all connections are open, and that every accepted message and every reply has arrived once.
+    /// Checks that all connections are open, and that every accepted message and every reply has arrived once and in order.
     pub async fn finish(mut self) -> Seen {
         self.goes_on().await;
         self.quiet.cancel();
         std::mem::take(&mut self.senders).join_all().await;
-        let has_all = |texts: &Texts| texts.expected.is_subset(&texts.received);
+        let has_all = |inbox: &Inbox| inbox.missing(Instant::now()) == 0;
         self.until("accepted messages", |seen| seen.clients.values().all(has_all)).await;
         let seen = self.seen();
         for event in self.backend.drain().await {
@@ -123,7 +119,10 @@ impl<'a> Crowd<'a> {
     pub async fn until(&self, what: &str, holds: impl Fn(&Seen) -> bool) {
         eventually(what, || async {
             let seen = self.seen.lock();
-            assert_eq!(seen.clients.values().find_map(|texts| texts.end.as_ref()), None);
+            assert_eq!(seen.ends, [""; 0]);
+            for inbox in seen.clients.values() {
+                assert_eq!(inbox.disordered, [""; 0], "arrived twice or too late");
+            }
             holds(&seen).then_some(())
         })
         .await;
@@ -131,15 +130,13 @@ impl<'a> Crowd<'a> {
 }
 
 impl Seen {
-    fn of(&mut self, id: &str) -> &mut Texts {
+    fn of(&mut self, id: &str) -> &mut Inbox {
         self.clients.get_mut(id).unwrap()
     }
 
     fn on_received(&mut self, id: &str, text: &str) {
         self.replies += usize::from(text.starts_with("chat"));
-        if !self.of(id).received.insert(text.to_owned()) {
-            self.of(id).end = Some(format!("{text} arrived twice"));
-        }
+        self.of(id).on_received(text);
     }
 }
 
@@ -151,11 +148,11 @@ async fn chat(client: Client, id: String, seen: Arc<Mutex<Seen>>, quiet: Cancell
                 Some(Ok(Message::Text(text))) => seen.lock().on_received(&id, &text),
                 Some(Ok(Message::Pong(_))) => seen.lock().unanswered_pings -= 1,
                 Some(Ok(Message::Ping(_))) => (),
-                end => return seen.lock().of(&id).end = Some(format!("{end:?}")),
+                end => return seen.lock().ends.push(format!("{id}: {end:?}")),
             },
             _ = turns.tick(), if !quiet.is_cancelled() => {
-                let text = format!("chat {number}");
-                seen.lock().of(&id).expected.insert(text.clone());
+                let text = format!("chat-{number}");
+                seen.lock().of(&id).on_accepted(&text, Instant::now());
                 seen.lock().unanswered_pings += 1;
                 // If sending fails, reading reports the error.
                 let _ = socket.feed(Message::text(text)).await;
@@ -166,34 +163,27 @@ async fn chat(client: Client, id: String, seen: Arc<Mutex<Seen>>, quiet: Cancell
 }
 
 async fn stay(member: HubClient, edge: SocketAddr, seen: Arc<Mutex<Seen>>) {
-    let url = format!("ws://{edge}{}", member.return_path("dev"));
-    let HubClient { client, id, .. } = member;
-    let (mut socket, mut last) = (client.into_inner(), 0);
-    loop {
-        match socket.next().await {
-            Some(Ok(Message::Text(text))) => {
-                let frame: Value = serde_json::from_str(&text).unwrap();
-                let Some(number) = frame["sequenceId"].as_u64().filter(|number| *number > last)
-                else {
-                    continue;
-                };
-                last = number;
-                seen.lock().on_received(&id, frame["data"].as_str().unwrap());
-                // If sending fails, reading reports the error.
-                let _ = socket.send(Message::text(sequence_ack(number))).await;
-            }
-            Some(Ok(Message::Ping(_))) => (),
-            Some(Ok(Message::Close(Some(close)))) if u16::from(close.code) == 1012 => {
-                seen.lock().sent_away += 1;
-                let attempt = || async {
-                    tokio::time::sleep(INTERVAL).await;
-                    Client::handshake(&url, &[("sec-websocket-protocol", RELIABLE)]).await.ok()
-                };
-                socket =
-                    eventually("the node to take its client back", attempt).await.0.into_inner();
-            }
-            end => return seen.lock().of(&id).end = Some(format!("{end:?}")),
+    let id = member.id;
+    let on_heard = |heard: Heard<'_>| {
+        if let Heard::Message(text) = heard {
+            seen.lock().on_received(&id, text);
         }
+    };
+    let mut client = ReliableClient::new("dev");
+    client.on_frame(&member.connected, on_heard);
+    let mut socket = member.client.into_inner();
+    loop {
+        let code = client.read(socket, Leave::Never, on_heard).await;
+        if code != Some(1012) {
+            return seen.lock().ends.push(format!("{id}: closed with {code:?}"));
+        }
+        seen.lock().sent_away += 1;
+        let path = client.return_path().unwrap();
+        let attempt = || async {
+            tokio::time::sleep(INTERVAL).await;
+            open(edge, &path, RELIABLE, PATIENCE).await.ok()
+        };
+        socket = eventually("the node to take its client back", attempt).await;
     }
 }
 
@@ -205,20 +195,23 @@ async fn send(address: SocketAddr, seen: Arc<Mutex<Seen>>, quiet: CancellationTo
         [(format!("connections/{}/", one[0]), one.to_vec()), (String::new(), ids.clone())]
     });
     let turns: Vec<_> = turns.collect();
+    let mut failures = 0;
     for (number, (who, ids)) in turns.iter().cycle().enumerate() {
         if quiet.run_until_cancelled(tokio::time::sleep(INTERVAL / 3)).await.is_none() {
             return;
         }
-        let text = format!("{address} {number}");
+        // There is no order between a post and a publish, and a call that has failed may arrive late.
+        let text = format!("{address}/{who}{failures}-{number}");
         let reply = hub_send(&api, &format!("/api/hubs/dev/{who}:send"), &text).await;
         let mut seen = seen.lock();
         if reply.status != 202 {
             seen.failed += 1;
+            failures += 1;
             continue;
         }
         seen.accepted += 1;
         for id in ids {
-            seen.of(id).expected.insert(text.clone());
+            seen.of(id).on_accepted(&text, Instant::now());
         }
     }
 }

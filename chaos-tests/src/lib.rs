@@ -44,6 +44,7 @@ pub mod readers;
 pub mod recorder;
 pub mod releases;
 pub mod reliable;
+mod reliable_client;
 pub mod rows;
 pub mod schedule;
 pub mod server;

@@ -25,6 +25,7 @@ use tungstenite::Message;
 
 use crate::audiences::group;
 use crate::authorized;
+use crate::cluster::Cluster;
 use crate::history::{EVERYONE, Event, History, Outcome, Reached};
 use crate::recorder::Recorder;
 
@@ -48,6 +49,12 @@ const POSTS_PER_PUBLISH: u32 = 10;
 pub struct Listeners {
     pub edge: SocketAddr,
     pub api: SocketAddr,
+}
+
+impl Listeners {
+    pub fn of(cluster: &Cluster, node: usize) -> Listeners {
+        Listeners { edge: cluster.node(node).at("edge"), api: cluster.node(node).at("api") }
+    }
 }
 
 pub struct Plan {
@@ -100,7 +107,7 @@ pub struct Sitting {
     pub node: usize,
 }
 
-type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
+pub type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
 impl Load {
     pub fn start(
@@ -366,7 +373,7 @@ impl Shared {
 }
 
 /// Adds the token, if the senders have one.
-fn request<T>(token: Option<&str>, message: T) -> Request<T> {
+pub(crate) fn request<T>(token: Option<&str>, message: T) -> Request<T> {
     match token {
         Some(token) => authorized(token, message),
         None => Request::new(message),

@@ -1,68 +1,88 @@
-//! Clients of a hub that return to their connections, and a sender whose messages all of them must receive.
+//! Reliable clients of a hub that return to their connections, and senders whose messages all of them must receive.
 
-use std::collections::HashSet;
+use std::mem::take;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::{SinkExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use posthorn_core::protocol::web_pubsub::client_token::AccessKey;
 use posthorn_proto::v1::audience::Members as Who;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::publish_request::Payload;
-use posthorn_proto::v1::{GetConnectionRequest, PublishRequest, Reached, Session};
+use posthorn_proto::v1::{GetConnectionRequest, PublishRequest, Session};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio_tungstenite::connect_async;
+use tokio::time::sleep;
 use tonic::transport::Channel;
-use tungstenite::Message;
-use tungstenite::client::IntoClientRequest as _;
 
 use crate::audiences::audience_in;
-use crate::authorized;
-use crate::hub_client::{NOT_RECOVERABLE, RELIABLE, return_path, sequence_ack};
+use crate::hub_client::{NOT_RECOVERABLE, RELIABLE};
 use crate::hub_key::token_with;
-use crate::load::{Listeners, channel};
+use crate::load::{Listeners, Socket, channel, request};
+use crate::oracle::Inbox;
+use crate::reliable_client::{Failure, Heard, Leave, ReliableClient, open};
 
-/// The API, its stage and the group have the same name.
-const HUB: &str = "hub";
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// A client that receives nothing for this long returns with a new socket.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// How long a member is away after it was refused, or has left by itself.
+const ABSENCE: Duration = Duration::from_millis(200);
 
-/// Dropping it ends all clients and the sender.
+/// Dropping it ends all clients and senders.
 pub struct Members {
-    shared: Arc<Shared>,
-    _tasks: JoinSet<()>,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) tasks: JoinSet<()>,
 }
 
-struct Shared {
-    listeners: Listeners,
-    token: &'static str,
-    key: AccessKey,
-    /// Accepted messages, and when they were accepted.
-    accepted: Mutex<Vec<(Instant, u64)>>,
-    members: Vec<Mutex<Member>>,
+pub(crate) struct Plan {
+    /// The API, its stage and the members' group have this name.
+    pub(crate) name: &'static str,
+    /// Each has a sender. A member takes the next one for each socket.
+    pub(crate) nodes: Vec<Listeners>,
+    pub(crate) token: Option<&'static str>,
+    pub(crate) key: AccessKey,
+    /// The claims of each client, besides its group.
+    pub(crate) claims: Value,
+    pub(crate) members: usize,
+    pub(crate) publish_interval: Duration,
+    pub(crate) handshake_max: Duration,
+    pub(crate) leave: Leave,
+    /// Whether a publish that has failed may arrive after later ones.
+    pub(crate) allows_strays: bool,
+}
+
+pub(crate) struct Hub {
+    plan: Plan,
+    pub(crate) members: Vec<Mutex<Member>>,
+    /// When the publishes began that were accepted for all members.
+    pub(crate) accepted: Mutex<Vec<Instant>>,
+    /// By node.
+    opened: Vec<Mutex<Opened>>,
 }
 
 #[derive(Default)]
-struct Member {
+pub(crate) struct Member {
     connection: Option<Connection>,
-    /// Connections that could not continue.
-    ended: usize,
+    pub(crate) inbox: Inbox,
+    /// Why connections could not continue.
+    pub(crate) ends: Vec<String>,
     refused: usize,
     /// New sockets for a connection that it already had.
     returns: usize,
-    received: Vec<u64>,
+    /// Those of these sockets that have ended without the connection.
+    pub(crate) stays: usize,
 }
 
-#[derive(Clone)]
 struct Connection {
     id: String,
-    reconnection_token: String,
+    since: Instant,
+}
+
+/// The new connections that a process has opened.
+#[derive(Default)]
+struct Opened {
+    surely: u64,
+    perhaps: u64,
 }
 
 /// The observations of all members since the last report.
@@ -79,6 +99,8 @@ pub struct Report {
 }
 
 impl Members {
+    /// Members of the hub `hub`, behind a load balancer.
+    ///
     /// # Panics
     ///
     /// If the key is too short.
@@ -92,30 +114,46 @@ impl Members {
         token: &'static str,
         key: &str,
         members: usize,
-        interval: Duration,
+        publish_interval: Duration,
     ) -> Members {
-        let key = AccessKey::new(key).expect("the key is long enough");
-        let members = (0..members).map(|_| Mutex::default()).collect();
-        let shared = Shared { listeners, token, key, accepted: Mutex::default(), members };
-        let shared = Arc::new(shared);
+        Members::of(Plan {
+            name: "hub",
+            nodes: vec![listeners],
+            token: Some(token),
+            key: AccessKey::new(key).expect("the key is long enough"),
+            claims: json!({}),
+            members,
+            publish_interval,
+            handshake_max: Duration::from_secs(4),
+            leave: Leave::WhenSilentFor(Duration::from_secs(5)),
+            allows_strays: false,
+        })
+    }
+
+    pub(crate) fn of(plan: Plan) -> Members {
+        let members = (0..plan.members).map(|_| Mutex::default()).collect();
+        let opened = plan.nodes.iter().map(|_| Mutex::default()).collect();
+        let hub = Arc::new(Hub { plan, members, accepted: Mutex::default(), opened });
         let mut tasks = JoinSet::new();
-        for number in 0..shared.members.len() {
-            tasks.spawn(shared.clone().stay(number));
+        for number in 0..hub.members.len() {
+            tasks.spawn(hub.clone().keep_connected(number));
         }
-        tasks.spawn(shared.clone().publish(interval));
-        Members { shared, _tasks: tasks }
+        for node in 0..hub.plan.nodes.len() {
+            tasks.spawn(hub.clone().keep_publishing(node));
+        }
+        Members { hub, tasks }
     }
 
     /// Whether each member has a socket, and a second node has a copy of its connection.
     pub async fn are_safe(&self) -> bool {
-        let mut grpc = ConnectionServiceClient::new(channel(self.shared.listeners.api));
-        for member in &self.shared.members {
-            let connection = member.lock().connection.clone();
-            let Some(Connection { id, .. }) = connection else { return false };
-            let request = GetConnectionRequest { connection_id: id };
-            let found = grpc.get_connection(authorized(self.shared.token, request)).await;
-            let found = found.ok().and_then(|found| found.into_inner().connection);
-            let session = found.and_then(|connection| connection.session);
+        let Hub { plan, members, .. } = &*self.hub;
+        let mut grpc = ConnectionServiceClient::new(channel(plan.nodes[0].api));
+        for member in members {
+            let id = member.lock().connection.as_ref().map(|connection| connection.id.clone());
+            let Some(connection_id) = id else { return false };
+            let get = request(plan.token, GetConnectionRequest { connection_id });
+            let found = grpc.get_connection(get).await.ok();
+            let session = found.and_then(|found| found.into_inner().connection?.session);
             let Some(Session { away_ms: None, standby_node_id: Some(_), .. }) = session else {
                 return false;
             };
@@ -125,124 +163,147 @@ impl Members {
 
     /// How often members have returned to their connections since the last call.
     pub fn take_returns(&self) -> usize {
-        self.shared.members.iter().map(|member| std::mem::take(&mut member.lock().returns)).sum()
+        self.hub.members.iter().map(|member| take(&mut member.lock().returns)).sum()
     }
 
     /// Reports on messages that were accepted at least `delivery_max` ago.
     pub fn report(&self, delivery_max: Duration) -> Report {
-        let mut accepted = self.shared.accepted.lock();
-        let end = accepted.partition_point(|(at, _)| at.elapsed() > delivery_max);
-        let expected: Vec<_> = accepted.drain(..end).map(|(_, number)| number).collect();
-        let mut report = Report { accepted: expected.len(), ..Report::default() };
-        for member in &self.shared.members {
+        let until = Instant::now() - delivery_max;
+        let accepted = self.hub.accepted.lock().extract_if(.., |at| *at <= until).count();
+        let mut report = Report { accepted, ..Report::default() };
+        for member in &self.hub.members {
             let mut member = member.lock();
-            let received: HashSet<_> = member.received.iter().collect();
-            report.missing += expected.iter().filter(|number| !received.contains(number)).count();
-            report.disordered += member.received.windows(2).filter(|two| two[0] >= two[1]).count();
-            report.ended += std::mem::take(&mut member.ended);
-            report.refused += std::mem::take(&mut member.refused);
-            // Later reports need the rest.
-            if let Some(last) = expected.last() {
-                member.received.retain(|number| number > last);
-            }
+            report.missing += member.inbox.take_missing(until);
+            report.disordered += take(&mut member.inbox.disordered).len();
+            report.ended += take(&mut member.ends).len();
+            report.refused += take(&mut member.refused);
         }
         report
     }
 }
 
-impl Shared {
-    /// Keeps one member connected.
-    async fn stay(self: Arc<Shared>, number: usize) {
-        let mut last = 0;
-        loop {
-            let mut request = self.url(number).into_client_request().expect("a URL");
-            let subprotocol = RELIABLE.parse().expect("a header's value");
-            request.headers_mut().insert("sec-websocket-protocol", subprotocol);
-            let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, connect_async(request)).await;
-            let Ok(Ok((mut socket, _))) = opened else {
-                self.members[number].lock().refused += 1;
-                tokio::time::sleep(RETRY_PAUSE).await;
+impl Hub {
+    /// A node gets a new process.
+    pub(crate) fn on_restart(&self, node: usize) {
+        self.opened[node].lock().surely = 0;
+    }
+
+    /// How many connections the process of a node has opened at this hub.
+    pub(crate) fn opened_at(&self, node: usize) -> RangeInclusive<u64> {
+        let opened = self.opened[node].lock();
+        opened.surely..=opened.surely + opened.perhaps
+    }
+
+    /// Opens a new connection, as a member of a group.
+    pub(crate) async fn connect(&self, node: usize, group: &str, protocol: &str) -> Option<Socket> {
+        let path = format!("/client/hubs/{}", self.plan.name);
+        let mut claims = self.plan.claims.clone();
+        claims["webpubsub.group"] = json!([group]);
+        let path = format!("{path}?access_token={}", token_with(&self.plan.key, &path, &claims));
+        // It stays uncertain if the caller gives up.
+        self.opened[node].lock().perhaps += 1;
+        let socket = self.open(node, &path, protocol).await;
+        if !matches!(socket, Err(Failure::Unknown)) {
+            let mut opened = self.opened[node].lock();
+            opened.perhaps -= 1;
+            opened.surely += u64::from(socket.is_ok());
+        }
+        socket.ok()
+    }
+
+    pub(crate) fn sender(&self, node: usize) -> GroupServiceClient<Channel> {
+        GroupServiceClient::new(channel(self.plan.nodes[node].api))
+    }
+
+    /// `None` unless all members of the group have accepted it.
+    pub(crate) async fn publish(
+        &self,
+        sender: &mut GroupServiceClient<Channel>,
+        group: &str,
+        text: &str,
+    ) -> Option<()> {
+        let Plan { name, token, .. } = self.plan;
+        let publish = PublishRequest {
+            audience: Some(audience_in(name, name, Some(Who::Group(group.to_owned())))),
+            payload: Some(Payload::Text(text.to_owned())),
+            ..PublishRequest::default()
+        };
+        let reached = sender.publish(request(token, publish)).await.ok()?.into_inner().reached?;
+        (reached.unknown_nodes == 0 && reached.rejected == 0).then_some(())
+    }
+
+    async fn open(&self, node: usize, path: &str, protocol: &str) -> Result<Socket, Failure> {
+        open(self.plan.nodes[node].edge, path, protocol, self.plan.handshake_max).await
+    }
+
+    async fn keep_connected(self: Arc<Hub>, number: usize) {
+        let Plan { name, leave, .. } = self.plan;
+        let member = &self.members[number];
+        let mut client = ReliableClient::new(name);
+        for node in (0..self.plan.nodes.len()).cycle().skip(number) {
+            let return_path = client.return_path();
+            let socket = match &return_path {
+                Some(path) => self.open(node, path, RELIABLE).await.ok(),
+                None => self.connect(node, name, RELIABLE).await,
+            };
+            let Some(socket) = socket else {
+                member.lock().refused += 1;
+                sleep(ABSENCE).await;
                 continue;
             };
-            self.count_return(number);
-            while let Ok(Some(Ok(message))) = tokio::time::timeout(SILENCE_MAX, socket.next()).await
-            {
-                match message {
-                    Message::Text(text) => {
-                        let frame = serde_json::from_str(&text).expect("a frame is JSON");
-                        if let Some(acknowledged) = self.receive(number, &frame, &mut last) {
-                            // If sending fails, reading reports the error.
-                            let _ = socket.send(Message::text(acknowledged)).await;
-                        }
-                    }
-                    Message::Close(Some(close)) if u16::from(close.code) == NOT_RECOVERABLE => {
-                        let mut member = self.members[number].lock();
-                        member.connection = None;
-                        member.ended += 1;
-                    }
-                    _ => (),
-                }
+            member.lock().returns += usize::from(return_path.is_some());
+            match client.read(socket, leave, |heard| member.lock().on_heard(&heard)).await {
+                Some(NOT_RECOVERABLE) => member.lock().on_ended(node),
+                _ => member.lock().stays += usize::from(return_path.is_some()),
+            }
+            if let Leave::After(_) = leave {
+                sleep(ABSENCE).await;
             }
         }
     }
 
-    fn count_return(&self, number: usize) {
-        let mut member = self.members[number].lock();
-        member.returns += usize::from(member.connection.is_some());
-    }
-
-    /// The URL of a new connection, or of the one that the member has.
-    fn url(&self, number: usize) -> String {
-        let path = match &self.members[number].lock().connection {
-            Some(Connection { id, reconnection_token }) => return_path(HUB, id, reconnection_token),
-            None => {
-                let path = format!("/client/hubs/{HUB}");
-                let groups = json!({ "webpubsub.group": [HUB] });
-                format!("{path}?access_token={}", token_with(&self.key, &path, &groups))
-            }
-        };
-        format!("ws://{}{path}", self.listeners.edge)
-    }
-
-    /// Returns the acknowledgement of a message.
-    fn receive(&self, number: usize, frame: &Value, last: &mut u64) -> Option<String> {
-        let mut member = self.members[number].lock();
-        if frame["event"] == "connected" {
-            let text = |name: &str| frame[name].as_str().unwrap_or_default().to_owned();
-            let (id, reconnection_token) = (text("connectionId"), text("reconnectionToken"));
-            if member.connection.as_ref().is_none_or(|connection| connection.id != id) {
-                *last = 0;
-            }
-            member.connection = Some(Connection { id, reconnection_token });
-        }
-        let sequence = frame["sequenceId"].as_u64()?;
-        // The node repeats what it does not know to be received.
-        if sequence > *last {
-            *last = sequence;
-            let number = frame["data"].as_str().and_then(|text| text.parse().ok());
-            member.received.push(number.expect("the sender publishes numbers"));
-        }
-        Some(sequence_ack(sequence))
-    }
-
-    async fn publish(self: Arc<Shared>, interval: Duration) {
-        let mut grpc: GroupServiceClient<Channel> =
-            GroupServiceClient::new(channel(self.listeners.api));
+    async fn keep_publishing(self: Arc<Hub>, node: usize) {
+        let mut sender = self.sender(node);
+        let mut series = 0;
         for number in 0_u64.. {
-            tokio::time::sleep(interval).await;
-            let audience = audience_in(HUB, HUB, Some(Who::Group(HUB.to_owned())));
-            let payload = Some(Payload::Text(number.to_string()));
-            let request =
-                PublishRequest { audience: Some(audience), payload, ..PublishRequest::default() };
-            let all_are_members =
-                self.members.iter().all(|member| member.lock().connection.is_some());
-            let published = grpc.publish(authorized(self.token, request)).await;
-            let reached = published.ok().and_then(|response| response.into_inner().reached);
-            if let Some(Reached { rejected: 0, unknown_nodes: 0, .. }) = reached
-                && all_are_members
-            {
-                self.accepted.lock().push((Instant::now(), number));
+            sleep(self.plan.publish_interval).await;
+            let text = format!("{node}/{series}-{number}");
+            let began = Instant::now();
+            match self.publish(&mut sender, self.plan.name, &text).await {
+                Some(()) => self.on_accepted(&text, began),
+                None => series += u64::from(self.plan.allows_strays),
             }
         }
+    }
+
+    /// The message must reach each connection that was open when its publish began.
+    fn on_accepted(&self, text: &str, began: Instant) {
+        let mut is_for_all = true;
+        for member in &self.members {
+            let mut member = member.lock();
+            match &member.connection {
+                Some(open) if open.since < began => member.inbox.on_accepted(text, Instant::now()),
+                Some(_) | None => is_for_all = false,
+            }
+        }
+        self.accepted.lock().extend(is_for_all.then_some(began));
+    }
+}
+
+impl Member {
+    fn on_heard(&mut self, heard: &Heard<'_>) {
+        match *heard {
+            Heard::Connected(id) => {
+                self.connection = Some(Connection { id: id.to_owned(), since: Instant::now() });
+            }
+            Heard::Message(text) => self.inbox.on_received(text),
+        }
+    }
+
+    fn on_ended(&mut self, node: usize) {
+        let id = self.connection.take().map(|connection| connection.id);
+        self.ends.push(format!("{id:?} was closed with {NOT_RECOVERABLE} at node {node}"));
+        self.inbox.on_connection_ended();
+        self.stays = 0;
     }
 }

@@ -12,6 +12,8 @@ use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
 use crate::cluster::{Cluster, Options};
+use crate::load::Listeners;
+use crate::oracle::Inbox;
 use crate::server::{Reply, Request};
 use crate::{eventually, within};
 
@@ -138,8 +140,8 @@ pub struct Rooms {
 
 #[derive(Default)]
 struct Shared {
-    /// The listeners for clients and for backends, by node.
-    addresses: Mutex<BTreeMap<usize, (SocketAddr, SocketAddr)>>,
+    /// By node.
+    addresses: Mutex<BTreeMap<usize, Listeners>>,
     /// More headers of each publish, as lines that end in CR LF.
     headers: String,
     published: AtomicU64,
@@ -165,8 +167,7 @@ impl Rooms {
 
     /// Call this when a node has new addresses.
     pub fn look_at(&self, cluster: &Cluster) {
-        let addresses =
-            |node| (node, (cluster.node(node).at("edge"), cluster.node(node).at("api")));
+        let addresses = |node| (node, Listeners::of(cluster, node));
         self.shared.addresses.lock().extend(cluster.running().into_iter().map(addresses));
     }
 
@@ -207,21 +208,23 @@ impl Rooms {
             eventually("a reader to get all", has_all).await;
             reader.abort();
             let seen = seen.lock().clone();
+            let mut inbox = Inbox::default();
+            let now = Instant::now();
             for publisher in publishers {
-                let own =
-                    seen.iter().filter_map(|text| text.strip_prefix(&format!("{publisher}-")));
-                assert!(
-                    own.map(str::parse).eq((0..counts[publisher]).map(Ok)),
-                    "publisher {publisher}: {seen:?}"
-                );
+                for number in 0..counts[publisher] {
+                    inbox.on_accepted(&format!("{publisher}-{number}"), now);
+                }
             }
+            seen.iter().for_each(|text| inbox.on_received(text));
+            let faults = [inbox.missing(now), inbox.disordered.len(), inbox.unconfirmed.len()];
+            assert_eq!(faults, [0; 3], "room {room}: {inbox:?}");
             assert_eq!(*orders.entry(room).or_insert_with(|| seen.clone()), seen);
         }
     }
 }
 
 impl Shared {
-    fn at(&self, node: usize) -> (SocketAddr, SocketAddr) {
+    fn at(&self, node: usize) -> Listeners {
         let addresses = self.addresses.lock();
         addresses[&(node % addresses.len())]
     }
@@ -239,7 +242,7 @@ async fn publish(shared: Arc<Shared>, number: usize) -> u64 {
             shared.headers,
             text.len()
         );
-        while tokio::time::timeout(ATTEMPT_MAX, call(shared.at(node).1, &request)).await
+        while tokio::time::timeout(ATTEMPT_MAX, call(shared.at(node).api, &request)).await
             != Ok(Some(()))
         {
             node += 1;
@@ -266,7 +269,7 @@ async fn read(shared: Arc<Shared>, (room, first): (usize, usize), seen: Arc<Mute
     for node in first.. {
         let header = format!("Last-Event-ID: {last_id}\r\n");
         let opened =
-            tokio::time::timeout(ATTEMPT_MAX, Events::open(shared.at(node).0, &query, &header))
+            tokio::time::timeout(ATTEMPT_MAX, Events::open(shared.at(node).edge, &query, &header))
                 .await;
         let mut events = opened.ok().flatten();
         while let Some(events) = &mut events

@@ -139,11 +139,7 @@ impl World {
         let settings = [settings, bustle::PRINCIPAL].concat();
         let options = Options { nodes: layout.nodes(), apis, settings };
         let cluster = Cluster::start_on(hosts.clone(), options, layout.founding()).await;
-        let listeners = |index| {
-            let node = cluster.node(index);
-            Listeners { edge: node.at("edge"), api: node.at("api") }
-        };
-        let listeners = (0..cluster.len()).map(listeners).collect();
+        let listeners = (0..cluster.len()).map(|node| Listeners::of(&cluster, node)).collect();
         let load = Load::start(listeners, history.clone(), recorder.clone(), plan);
         let started_at = vec![0; cluster.len()];
         let world = World {

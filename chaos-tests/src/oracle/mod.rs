@@ -5,6 +5,7 @@
 mod counters;
 mod delivery;
 mod directory;
+mod inbox;
 mod ledger;
 mod lifecycle;
 mod publishes;
@@ -16,6 +17,7 @@ use std::fmt;
 
 use crate::history::Record;
 pub use crate::oracle::counters::Counted;
+pub use crate::oracle::inbox::Inbox;
 pub use crate::oracle::ledger::ledger;
 pub use crate::oracle::publishes::ExactCounts;
 use crate::oracle::scenario::{Connection, Scenario};

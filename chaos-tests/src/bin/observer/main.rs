@@ -17,9 +17,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use axum::Router;
-use posthorn_chaos::load::Listeners;
-use tokio::net::{TcpListener, TcpStream, lookup_host};
-use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async_with_config};
+use posthorn_chaos::load::{Listeners, Socket};
+use tokio::net::{TcpListener, lookup_host};
+use tokio_tungstenite::connect_async_with_config;
 use tungstenite::protocol::WebSocketConfig;
 
 /// The maximum time for an accepted message to reach its client.
@@ -27,8 +27,6 @@ const DELIVERY_MAX: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// What a crowded node asks for in `Retry-After`.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 
 #[tokio::main]
 async fn main() {

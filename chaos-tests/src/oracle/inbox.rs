@@ -1,0 +1,92 @@
+//! Checks that one client gets each accepted message once and in order, for loads that record no history.
+//!
+//! A message is a text `SERIES-NUMBER`. The messages of one series are sent one after the other, with growing numbers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+#[derive(Debug, Default, Clone)]
+pub struct Inbox {
+    /// By series: the number of the last message.
+    last: BTreeMap<String, u64>,
+    /// Messages that have not arrived yet, and when they were accepted.
+    missing: BTreeMap<String, Instant>,
+    /// Messages that have arrived, although their senders have got no success, or not yet.
+    pub unconfirmed: BTreeSet<String>,
+    /// Messages that have arrived twice or too late, or that belong to no series.
+    pub disordered: Vec<String>,
+}
+
+impl Inbox {
+    pub fn on_accepted(&mut self, text: &str, at: Instant) {
+        if !self.unconfirmed.remove(text) {
+            self.missing.insert(text.to_owned(), at);
+        }
+    }
+
+    pub fn on_received(&mut self, text: &str) {
+        if self.advance(text).is_none() {
+            self.disordered.push(text.to_owned());
+        }
+        if self.missing.remove(text).is_none() {
+            self.unconfirmed.insert(text.to_owned());
+        }
+    }
+
+    /// The client's next connection need not get what this one has missed, and may get a message in progress again.
+    pub fn on_connection_ended(&mut self) {
+        self.missing.clear();
+        self.last.clear();
+    }
+
+    /// The number of messages that were accepted until this time, and have not arrived.
+    pub fn missing(&self, until: Instant) -> usize {
+        self.missing.values().filter(|at| **at <= until).count()
+    }
+
+    /// The same, and forgets these messages.
+    pub fn take_missing(&mut self, until: Instant) -> usize {
+        self.missing.extract_if(.., |_, at| *at <= until).count()
+    }
+
+    /// `None` unless the message is the newest of its series.
+    fn advance(&mut self, text: &str) -> Option<()> {
+        let (series, number) = text.rsplit_once('-')?;
+        let number = number.parse().ok()?;
+        let last = self.last.insert(series.to_owned(), number);
+        (last < Some(number)).then_some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn an_accepted_message_is_missing_until_it_arrives() {
+        let mut inbox = Inbox::default();
+        let early = Instant::now();
+        let late = early + Duration::from_secs(1);
+        inbox.on_received("a-0");
+        inbox.on_accepted("a-0", early);
+        inbox.on_accepted("a-1", early);
+        inbox.on_accepted("a-2", late);
+        assert_eq!([inbox.missing(early), inbox.missing(late)], [1, 2]);
+        assert_eq!(inbox.take_missing(early), 1);
+        inbox.on_received("a-2");
+        assert_eq!(inbox.missing(late), 0);
+        assert_eq!(inbox.unconfirmed, BTreeSet::new());
+    }
+
+    #[test]
+    fn repeated_late_and_foreign_messages_are_found() {
+        let mut inbox = Inbox::default();
+        for text in ["a-0", "b-5", "a-2", "a-2", "b-4", "reset"] {
+            inbox.on_received(text);
+        }
+        inbox.on_connection_ended();
+        assert_eq!(inbox.disordered, ["a-2", "b-4", "reset"]);
+    }
+}
