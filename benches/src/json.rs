@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use posthorn_chaos::audiences::user;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::readers;
 use posthorn_chaos::server::Server;
 use posthorn_proto::v1::PublishRequest;
@@ -38,8 +38,8 @@ pub async fn run() -> Result<Vec<Figure>, LoadError> {
     let (backend, token) = (Server::start(readers::answer).await, Sha256::of(b"backend"));
     let settings =
         format!("principals: {{ app: {{ permissions: ['dev/*/*'], token_sha256: [{token}] }} }}\n");
-    let cluster =
-        Cluster::start(Options { settings, ..readers::options(&backend.url(), "") }).await;
+    let apis = readers::apis(&backend.url(), "");
+    let cluster = Cluster::of(3).apis(apis).settings(settings).start().await;
     let (mut client, mut reader) =
         (Client::open(edge(&cluster, 1), "/dev?user=customer", "").await?, JoinSet::new());
     reader.spawn(async move { while client.next().await.is_ok() {} });

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use clap::{Parser, ValueEnum};
 use posthorn_chaos::build;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 
 use crate::comparison::Comparison;
 use crate::comparison::floor::{self, FloorOptions};
@@ -247,7 +247,7 @@ async fn run(
     figures: &mut Vec<Figure>,
 ) -> Result<(), LoadError> {
     let Arguments { connections, nodes, ref comparison, .. } = *arguments;
-    let cluster = || Cluster::start(Options::default());
+    let cluster = || Cluster::of(3).start();
     let measured = match scenario {
         Scenario::Connects => connects::run(&cluster().await).await?,
         Scenario::Posts => posts::run(&cluster().await).await?,

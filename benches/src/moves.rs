@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::backend_api;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::{NOT_RECOVERABLE, connect_path, return_path, sequence_ack};
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::management::Management;
@@ -85,8 +85,7 @@ async fn start(copies: u8) -> Cluster {
         .replace("$connect: { target: integrations/backend }", "");
     let apis = apis.replace("$disconnect: { target: integrations/backend }", "");
     let apis = apis.replace("dev: {}", &format!("dev: {{ connection_copies: {copies} }}"));
-    let options = Options { apis, settings: settings.to_owned(), ..Options::default() };
-    Cluster::start(options).await
+    Cluster::of(3).apis(apis).settings(settings).start().await
 }
 
 async fn connect(cluster: &Cluster, node: usize, groups: &[&str]) -> io::Result<Member> {

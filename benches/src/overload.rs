@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
-use posthorn_chaos::cluster::{Cluster, ECHO_API, Options};
-use posthorn_chaos::hub_key::{HUB_PRINCIPAL, hub_key_variable, hub_send};
+use posthorn_chaos::cluster::{Cluster, ECHO_API};
+use posthorn_chaos::hub_key::{HUB_PRINCIPAL, hub_send};
 use posthorn_chaos::management::Management;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
@@ -54,13 +54,7 @@ pub async fn run(figures: &mut Vec<Figure>) -> Result<(), LoadError> {
 impl Scene {
     async fn start(clients: u64, bytes: usize) -> io::Result<Scene> {
         let apis = ECHO_API.to_owned() + &ECHO_API.replace("apis:\n", "").replace("dev:", "other:");
-        let mut cluster = Cluster::prepare(Options {
-            nodes: NODES as u32,
-            apis,
-            settings: HUB_PRINCIPAL.to_owned(),
-        });
-        (0..NODES).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
-        cluster.bring_up(0..NODES).await;
+        let cluster = Cluster::of(NODES).apis(apis).settings(HUB_PRINCIPAL).start().await;
         let edges: Vec<_> = (0..NODES).map(|node| edge(&cluster, node)).collect();
         let mut holders = try_join_all(
             (0..NODES).map(|_| Holder::start(clients / NODES as u64, Clients::Plain, &edges)),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream;
 use posthorn_chaos::audiences::group;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::{connect_path, sequence_ack};
 use posthorn_chaos::raw::frame;
 use posthorn_chaos::readers;
@@ -32,8 +32,8 @@ pub async fn run() -> Result<Vec<Figure>, LoadError> {
     let backend = Server::start(readers::answer).await;
     let settings = "api: { listen: '{ip}:0', allow_anonymous: true }\n\
                     principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
-    let options = readers::options(&backend.url(), "  - { groups: fleet, keep: latest }");
-    let cluster = Cluster::start(Options { settings: settings.to_owned(), ..options }).await;
+    let apis = readers::apis(&backend.url(), "  - { groups: fleet, keep: latest }");
+    let cluster = Cluster::of(3).apis(apis).settings(settings).start().await;
     cluster.await_latest_version(0).await;
     let mut figures = vec![update(&cluster, 0).await?];
     let mut times = Times::default();

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use crate::client::Client;
-use crate::cluster::{Cluster, Options};
+use crate::cluster::Cluster;
 
 const APIS: &str = r#"
 apis:
@@ -32,8 +32,7 @@ apis:
 
 /// Starts a cluster, and makes requests that succeed and that fail.
 pub async fn start() -> (Cluster, [Client; 2]) {
-    let cluster =
-        Cluster::start_steady(Options { apis: APIS.to_owned(), ..Options::default() }).await;
+    let cluster = Cluster::of(3).apis(APIS).steady().start().await;
     cluster.try_client(0).await.err().unwrap();
     let url = cluster.url(0).replace("/dev", "/open");
     let mut client = Client::connect(&url).await.unwrap();

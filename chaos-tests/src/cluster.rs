@@ -1,6 +1,7 @@
 //! A cluster of real nodes. Each cluster has its own loopback addresses.
 
-use std::fmt::Write as _;
+mod builder;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,8 +13,6 @@ use hyper::body::Bytes;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::TokioExecutor;
 use nix::sys::signal::Signal;
-use posthorn::fabric::DevAuthority;
-use posthorn_core::ids::{ClusterName, NodeId};
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
@@ -22,10 +21,10 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tungstenite::http::HeaderMap;
 
+pub use self::builder::ClusterBuilder;
 use crate::client::{Client, Refused};
 use crate::failures::TestFolder;
-use crate::hosts::{ADMIN_PORT, FABRIC_PORT, Host, Hosts};
-use crate::hub_key::HUB_KEY;
+use crate::hosts::{FABRIC_PORT, Host, Hosts};
 use crate::process::{Launch, Process};
 use crate::{eventually, post};
 
@@ -51,27 +50,9 @@ apis:
 /// lose its leader.
 pub const STEADY: &str = "  election_timeout_ms: 2000\n";
 
-/// The configuration of a cluster.
-pub struct Options {
-    pub nodes: u32,
-    /// API definitions, in YAML from `apis:` on.
-    pub apis: String,
-    /// Additional sections of every node's configuration, in YAML.
-    pub settings: String,
-}
-
-/// How the cluster is formed, and its common settings.
-pub struct Founding {
-    /// The number of initial voters. The remaining nodes join later.
-    pub voters: usize,
-    /// Keys of the section `cluster`, in YAML, indented by two spaces.
-    pub keys: String,
-}
-
 pub struct Cluster {
     nodes: Vec<Option<Process>>,
-    options: Options,
-    founding: Founding,
+    description: ClusterBuilder,
     place: Place,
     /// How each node is started.
     launches: Vec<Launch>,
@@ -87,89 +68,12 @@ enum Place {
     Hosts(Arc<Hosts>),
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options { nodes: 3, apis: ECHO_API.to_owned(), settings: String::new() }
-    }
-}
-
-impl Founding {
-    fn by_all(options: &Options) -> Founding {
-        Founding { voters: options.nodes as usize, keys: String::new() }
-    }
-}
-
 impl Cluster {
-    /// Starts the nodes and waits until all are ready.
-    pub async fn start(options: Options) -> Cluster {
-        Cluster::prepare(options).started().await
-    }
-
-    /// Like `start`, for a test in which no node fails: see [`STEADY`].
-    pub async fn start_steady(options: Options) -> Cluster {
-        Cluster::prepare_steady(options).started().await
-    }
-
-    /// Like `start`, but each node runs on its own host, with the default ports. The first
-    /// `voters` nodes form the cluster.
-    pub async fn start_on(hosts: Arc<Hosts>, options: Options, founding: Founding) -> Cluster {
-        Cluster::prepare_on(hosts, options, founding).started().await
-    }
-
-    pub fn prepare_on(hosts: Arc<Hosts>, options: Options, founding: Founding) -> Cluster {
-        let cluster = Cluster::prepare_at(options, founding, Place::Hosts(hosts));
-        cluster.know_names(true);
-        cluster
-    }
-
-    async fn started(self) -> Cluster {
-        let mut cluster = self;
-        cluster.bring_up(0..cluster.len()).await;
-        cluster
-    }
-
-    /// Prepares files and addresses, but starts no process.
-    pub fn prepare(options: Options) -> Cluster {
-        let founding = Founding::by_all(&options);
-        Cluster::prepare_founded(options, founding)
-    }
-
-    /// Like `prepare`, for a test in which no node fails: see [`STEADY`].
-    pub fn prepare_steady(options: Options) -> Cluster {
-        let founding = Founding { keys: STEADY.to_owned(), ..Founding::by_all(&options) };
-        Cluster::prepare_founded(options, founding)
-    }
-
-    pub fn prepare_founded(options: Options, founding: Founding) -> Cluster {
-        let fabric = pick_addresses(options.nodes);
-        Cluster::prepare_at(options, founding, Place::Loopback(fabric))
-    }
-
-    fn prepare_at(options: Options, founding: Founding, place: Place) -> Cluster {
-        crate::processors::share();
-        // Tests hold thousands of sockets, and the usual soft limit is 1,024.
-        posthorn::descriptors::Shares::claim();
-        let folder = TestFolder::create();
-        let name = ClusterName::try_from("test").expect("the name is valid");
-        let authority = DevAuthority::new(&name).expect("an authority can be created");
-        for id in 0..options.nodes {
-            authority.write(folder.path(), NodeId(id)).expect("the certificate can be written");
-        }
-        std::fs::write(folder.path().join("hub.key"), HUB_KEY).expect("the file can be written");
-        let nodes = (0..options.nodes).map(|_| None).collect();
-        let launches = vec![Launch::default(); options.nodes as usize];
-        let cluster = Cluster { nodes, options, founding, place, launches, folder };
-        for index in 0..cluster.nodes.len() {
-            cluster.write_config(index);
-        }
-        cluster
-    }
-
     /// Gives stopped nodes new addresses behind the same names, see [`Hosts::shift`].
     pub fn move_nodes(&self, nodes: &[usize]) {
         self.hosts().shift(nodes);
         for index in nodes {
-            self.write_config(*index);
+            self.write_config(*index, &self.config(*index));
         }
         self.know_names(true);
     }
@@ -188,11 +92,6 @@ impl Cluster {
             Place::Hosts(hosts) => hosts,
             Place::Loopback(_) => panic!("nodes on loopback have no hosts"),
         }
-    }
-
-    fn write_config(&self, index: usize) {
-        std::fs::write(self.config_path(index), self.config(index))
-            .expect("the file can be written");
     }
 
     fn names_path(&self) -> PathBuf {
@@ -262,7 +161,8 @@ impl Cluster {
     }
 
     fn launch(&self, index: usize) -> Launch {
-        let launch = self.launches[index].clone();
+        let mut launch = self.launches[index].clone();
+        launch.environment = [&self.description.environment[..], &launch.environment].concat();
         match &self.place {
             Place::Loopback(_) => launch,
             Place::Hosts(hosts) => Launch {
@@ -383,20 +283,20 @@ impl Cluster {
         self.folder.path().join(format!("node-{index}.yaml"))
     }
 
-    /// Makes a node keep its ports when it restarts. No other cluster uses its address.
-    pub fn fix_ports(&self, index: usize) {
-        let with_port = |config: String, port| config.replacen(":0\"", &format!(":{port}\""), 1);
-        let config =
-            (0..3).map(|place| 18_080 + index * 10 + place).fold(self.config(index), with_port);
-        std::fs::write(self.config_path(index), config).expect("the folder can be written");
-    }
-
     pub fn folder(&self) -> &std::path::Path {
         self.folder.path()
     }
 
     pub fn data_dir(&self, index: usize) -> PathBuf {
         self.folder.path().join(format!("data-{index}"))
+    }
+
+    /// The address of a node's listeners for clients and callers.
+    pub fn ip(&self, index: usize) -> IpAddr {
+        match &self.place {
+            Place::Loopback(fabric) => fabric[index].ip(),
+            Place::Hosts(hosts) => hosts.address(Host::Node(index)),
+        }
     }
 
     fn listen(&self, index: usize) -> SocketAddr {
@@ -413,52 +313,6 @@ impl Cluster {
             Place::Hosts(_) => format!("{}:{FABRIC_PORT}", name(index)),
         }
     }
-
-    /// The configuration of a node, as it is written to its file.
-    pub fn config(&self, index: usize) -> String {
-        let folder = self.folder.path().display();
-        let (listen, advertise) = (self.listen(index), self.address(index));
-        let ip = match &self.place {
-            Place::Loopback(_) => listen.ip(),
-            Place::Hosts(hosts) => hosts.address(Host::Node(index)),
-        };
-        let mut text = format!(
-            "node: {{ id: {index}, data_dir: \"{folder}/data-{index}\" }}\n\
-             cluster:\n  name: test\n  initial_voters:\n"
-        );
-        for id in 0..self.founding.voters {
-            let _ = writeln!(text, "    - {{ id: {id}, address: \"{}\" }}", self.address(id));
-        }
-        text.push_str(&self.founding.keys);
-        let _ = write!(
-            text,
-            "fabric:\n  listen: \"{listen}\"\n  advertise: \"{advertise}\"\n  \
-               ca_file: \"{folder}/ca.pem\"\n  cert_file: \"{folder}/node-{{id}}.pem\"\n  \
-               key_file: \"{folder}/node-{{id}}.key\"\n"
-        );
-        if !self.options.settings.contains("admin:") {
-            let admin = match self.place {
-                Place::Loopback(_) => format!("{ip}:0\""),
-                Place::Hosts(_) => format!("{ip}:{ADMIN_PORT}\", allow_anonymous: true"),
-            };
-            let _ = writeln!(text, "admin: {{ listen: \"{admin} }}");
-        }
-        let has = |section| self.options.settings.lines().any(|line| line.starts_with(section));
-        if !has("api:") {
-            let who = if has("principals:") { "" } else { ", allow_anonymous: true" };
-            let _ = writeln!(text, "api: {{ listen: \"{ip}:0\", insecure: true{who} }}");
-        }
-        if !has("drain:") {
-            let _ = writeln!(text, "drain: {{ grace_s: 0, window_s: 1 }}");
-        }
-        if !has("edge:") {
-            let _ = writeln!(text, "edge: {{ listen: \"{ip}:0\" }}");
-        }
-        text.push_str(&self.options.settings.replace("{ip}", &ip.to_string()));
-        text.push('\n');
-        text.push_str(&self.options.apis);
-        text
-    }
 }
 
 /// The host name of a node that has its own host.
@@ -473,11 +327,6 @@ pub async fn http_get(url: &str) -> Option<(u16, String)> {
     let status = response.status().as_u16();
     let body = response.into_body().collect().await.ok()?.to_bytes();
     Some((status, String::from_utf8_lossy(&body).into_owned()))
-}
-
-fn pick_addresses(nodes: u32) -> Vec<SocketAddr> {
-    let ip = own_ip();
-    (0..nodes).map(|_| fabric_address(ip)).collect()
 }
 
 /// An address for a node that starts later. The system could give a port that it has chosen to another socket meanwhile, or

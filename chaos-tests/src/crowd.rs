@@ -17,7 +17,7 @@ use tungstenite::Message;
 
 use crate::backend::{Backend, backend_api, id_in};
 use crate::client::Client;
-use crate::cluster::{Cluster, Options};
+use crate::cluster::{Cluster, ClusterBuilder};
 use crate::hub_client::{HubClient, RELIABLE};
 use crate::hub_key::{HUB_PRINCIPAL, hub_send};
 use crate::management::Management;
@@ -54,14 +54,14 @@ pub fn echo(event: &Value) -> (u16, String) {
     (200, event["body"].as_str().unwrap_or_default().to_owned())
 }
 
-/// Nodes with default timeouts. They need [`crate::hub_key::hub_key_variable`].
-pub fn options(nodes: u32, backend: &Backend) -> Options {
+/// Nodes with default timeouts.
+pub fn crowd_cluster(nodes: usize, backend: &Backend) -> ClusterBuilder {
     let other =
         "  other: { route_selection_expression: $request.body.action, stages: { other: {} } }\n";
     let apis =
         backend_api(&backend.url()).replace("dev: {}", "dev: { connection_copies: 2 }") + other;
     let edge = "edge: { listen: \"{ip}:0\", insecure: true, compression: message }\n";
-    Options { nodes, apis, settings: format!("{edge}{HUB_PRINCIPAL}") }
+    Cluster::of(nodes).apis(apis).settings(edge).settings(HUB_PRINCIPAL)
 }
 
 impl<'a> Crowd<'a> {

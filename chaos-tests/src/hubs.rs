@@ -1,8 +1,9 @@
 //! Clusters that serve a hub, for tests in which no node fails.
 
-use crate::cluster::{Cluster, Options};
+use crate::cluster::{Cluster, ClusterBuilder};
 
-const APIS: &str = "
+/// The hub `chat`, which echoes the event `echo`.
+pub const HUB_API: &str = "
 apis:
   chat:
     route_selection_expression: $request.body.action
@@ -13,21 +14,12 @@ apis:
     stages: { live: {} }
 ";
 
+const SETTINGS: &str = "
+edge: { listen: '{ip}:0', compression: connection }
+principals: { app: { permissions: ['chat/*/*'], hub_keys: [{ key_file: hub.key }] } }
+";
+
 /// The access key belongs to a principal that may use the hub `chat`.
-pub async fn start(nodes: u32) -> Cluster {
-    start_as("chat", nodes).await
-}
-
-pub async fn start_as(hub: &str, nodes: u32) -> Cluster {
-    start_with(hub, nodes, APIS.replace("chat:", &format!("{hub}:"))).await
-}
-
-pub async fn start_with(hub: &str, nodes: u32, apis: String) -> Cluster {
-    let settings = format!(
-        "edge: {{ listen: \"{{ip}}:0\", compression: connection }}\n\
-         principals:\n  app:\n    permissions: ['{hub}/*/*']\n    \
-         hub_keys: [{{ key_file: hub.key }}]\n"
-    );
-    let options = Options { nodes, apis, settings };
-    Cluster::start_steady(options).await
+pub fn hub_cluster(nodes: usize) -> ClusterBuilder {
+    Cluster::of(nodes).apis(HUB_API).settings(SETTINGS).steady()
 }

@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use crate::cluster::{Cluster, Options};
+use crate::cluster::Cluster;
 use crate::load::Listeners;
 use crate::oracle::Inbox;
 use crate::server::{Reply, Request};
@@ -23,8 +23,8 @@ const ROOMS: usize = 4;
 const PUBLISHERS_PER_ROOM: usize = 2;
 
 /// `stage` is one more line of the stage's settings.
-pub fn options(backend: &str, stage: &str) -> Options {
-    let apis = format!(
+pub fn apis(backend: &str, stage: &str) -> String {
+    format!(
         "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
          routes: {{ $connect: {{ target: integrations/backend }}, $disconnect: {{ target: integrations/backend }} }}\n    \
          integrations: {{ backend: {{ integration_type: HTTP_EVENT, integration_uri: '{backend}' }} }}\n    \
@@ -33,8 +33,7 @@ pub fn options(backend: &str, stage: &str) -> Options {
          - {{ groups: 'room-*', messages_max: 1000000, bytes_max: 100000000 }}\n          \
          - {{ groups: 'short', messages_max: 3, replay: 1 }}\n          - {{ users: 'kept-*' }}\n        {stage}\n  \
          other: {{ route_selection_expression: $request.body.action, stages: {{ live: {{}} }} }}\n"
-    );
-    Options { apis, ..Options::default() }
+    )
 }
 
 /// Answers `$connect` as the client's query says: with a `status`, a `user`, `groups`, `tags`, and the `last` messages.

@@ -1,7 +1,7 @@
 //! A hub whose clients have a reliable subprotocol, and return to their connections.
 
 use crate::backend::{Backend, backend_api};
-use crate::cluster::{Cluster, Options};
+use crate::cluster::Cluster;
 use crate::eventually;
 use crate::hub_key::hub_token;
 use crate::management::{Management, Reply};
@@ -26,8 +26,7 @@ pub async fn start_with(backend: &Backend, edge: &str, stage: &str) -> Cluster {
         Sha256::of(TOKEN.as_bytes())
     );
     let apis = backend_api(&backend.url()).replace("dev: {}", &format!("dev: {{ {stage} }}"));
-    let options = Options { apis, settings, ..Options::default() };
-    Cluster::start(options).await
+    Cluster::of(3).apis(apis).settings(settings).start().await
 }
 
 /// Waits until this number of connections could continue at another node.

@@ -1,7 +1,7 @@
 //! A node whose clients must sign their handshakes.
 
 use crate::backend::Backend;
-use crate::cluster::{Cluster, Options};
+use crate::cluster::Cluster;
 
 pub const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 pub const REGION: &str = "eu-west-1";
@@ -46,10 +46,6 @@ principals:
           Resource: 'arn:aws:execute-api:eu-west-1:123456789012:chat/*'
         - { Effect: Deny, Action: '*', Resource: '*/other/$connect' }
 "#;
-    let options = Options { nodes: 1, apis, settings: settings.to_owned() };
-    let mut cluster = Cluster::prepare(options);
-    std::fs::write(cluster.folder().join("secret"), format!("{SECRET}\n"))
-        .expect("the file can be written");
-    cluster.bring_up([0]).await;
-    cluster
+    let builder = Cluster::of(1).apis(apis).settings(settings);
+    builder.file("secret", format!("{SECRET}\n")).start().await
 }

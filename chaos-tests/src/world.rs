@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use posthorn_proto::v1::ListConnectionsRequest;
 
 use crate::bustle::{self, Bustle};
-use crate::cluster::{Cluster, Founding, Options};
+use crate::cluster::{Cluster, ClusterBuilder};
 use crate::detour::Trick;
 use crate::history::{self, Event, History, Kind, Record};
 use crate::hosts::{Cut, Host, Hosts};
@@ -54,7 +54,7 @@ impl Layout {
         }
     }
 
-    fn founding(self) -> Founding {
+    fn cluster(self) -> ClusterBuilder {
         let voters = if self == Layout::Five { 5 } else { 3 };
         let keys = match self {
             Layout::Far => concat!(
@@ -63,7 +63,7 @@ impl Layout {
             ),
             _ => "",
         };
-        Founding { voters, keys: keys.to_owned() }
+        Cluster::of(self.nodes() as usize).voters(voters).cluster_keys(keys)
     }
 }
 
@@ -137,8 +137,7 @@ impl World {
         let settings = "edge: { listen: \"{ip}:8080\", insecure: true, ping_interval_s: 4, pong_timeout_s: 4, recovery_timeout_s: 10 }\n\
              api: { listen: \"{ip}:8081\", insecure: true, allow_anonymous: true, post_timeout_ms: 3000 }\n";
         let settings = [settings, bustle::PRINCIPAL].concat();
-        let options = Options { nodes: layout.nodes(), apis, settings };
-        let cluster = Cluster::start_on(hosts.clone(), options, layout.founding()).await;
+        let cluster = layout.cluster().on(&hosts).apis(apis).settings(settings).start().await;
         let listeners = (0..cluster.len()).map(|node| Listeners::of(&cluster, node)).collect();
         let load = Load::start(listeners, history.clone(), recorder.clone(), plan);
         let started_at = vec![0; cluster.len()];

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use posthorn_chaos::audiences::audience;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::raw::frame;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
@@ -90,7 +90,7 @@ impl Peer {
 pub async fn run(comparison: &Comparison) -> Result<Vec<Figure>, LoadError> {
     let (mut clusters, mut processes, mut servers) = (Vec::new(), Vec::new(), Vec::new());
     for (name, binary) in comparison.binaries() {
-        let cluster = start_cluster(binary, Options { nodes: 1, ..Options::default() }).await;
+        let cluster = start_cluster(binary, Cluster::of(1)).await;
         servers.push(posthorn(name, &cluster).await?);
         clusters.push(cluster);
     }

@@ -2,7 +2,7 @@
 //!
 //! Each round has a new cluster, since a process does not return to its first size.
 
-use posthorn_chaos::cluster::Options;
+use posthorn_chaos::cluster::Cluster;
 
 use super::posthorn::start_cluster;
 use super::{Comparison, Samples, in_turn};
@@ -17,8 +17,8 @@ pub async fn run(comparison: &Comparison) -> Result<Vec<Figure>, LoadError> {
     let mut owners = vec![Samples::default(); binaries.len()];
     let mut others = owners.clone();
     for place in in_turn(comparison.rounds, binaries.len()) {
-        let options = Options { settings: SETTINGS.to_owned(), ..Options::default() };
-        let cluster = start_cluster(binaries[place].1.clone(), options).await;
+        let builder = Cluster::of(3).settings(SETTINGS);
+        let cluster = start_cluster(binaries[place].1.clone(), builder).await;
         let growth = idle::measure(&cluster).await?;
         owners[place].add(growth.kib_per_connection(0));
         others[place].add((growth.kib_per_connection(1) + growth.kib_per_connection(2)) / 2.0);

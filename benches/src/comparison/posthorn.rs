@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use posthorn_chaos::cluster::{Cluster, Options};
-use posthorn_chaos::hub_key::{hub_key_variable, hub_token};
+use posthorn_chaos::cluster::{Cluster, ClusterBuilder};
+use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::process::Launch;
 use serde_json::{Value, json};
 
@@ -32,20 +32,16 @@ pub struct Posthorn {
 }
 
 /// Starts a cluster of this binary. Without a path, it is the one next to this program.
-pub async fn start_cluster(binary: Option<PathBuf>, options: Options) -> Cluster {
-    let mut cluster = Cluster::prepare(options);
-    let launch = Launch { release: binary, ..vec![hub_key_variable()].into() };
-    (0..cluster.len()).for_each(|node| cluster.equip(node, launch.clone()));
-    cluster.bring_up(0..cluster.len()).await;
-    cluster
+pub async fn start_cluster(binary: Option<PathBuf>, builder: ClusterBuilder) -> Cluster {
+    builder.launch(Launch { release: binary, ..Launch::default() }).start().await
 }
 
 impl Posthorn {
     pub async fn start(binary: Option<PathBuf>, setup: &Setup) -> io::Result<Posthorn> {
         let _backend = Backend::start().await?;
         let (apis, settings) = (apis(setup, &_backend), settings(setup.credentials()));
-        let options = Options { nodes: setup.nodes.into(), apis, settings };
-        Ok(Posthorn { cluster: start_cluster(binary, options).await, _backend })
+        let builder = Cluster::of(setup.nodes.into()).apis(apis).settings(settings);
+        Ok(Posthorn { cluster: start_cluster(binary, builder).await, _backend })
     }
 
     pub fn handshake(

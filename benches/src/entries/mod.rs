@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::post;
 use posthorn_chaos::process::Launch;
 use tokio::task::JoinSet;
@@ -127,10 +127,9 @@ fn add(figures: &mut Vec<Figure>, what: &str, time: Duration, limit: String) {
 
 impl Bench {
     async fn start(apis: String) -> io::Result<Bench> {
-        let options = Options { apis, nodes: NEW as u32 + 1, settings: EDGE.to_owned() };
         let keys = format!("  voters_max: 3\n{}", size::pick("", "  snapshot_bytes: 1048576\n"));
-        let founding = Founding { voters: VOTERS.len(), keys };
-        let mut cluster = Cluster::prepare_founded(options, founding);
+        let builder = Cluster::of(NEW + 1).voters(VOTERS.len()).cluster_keys(&keys).apis(apis);
+        let mut cluster = builder.settings(EDGE).prepare();
         for node in [SMALL, LARGE] {
             cluster.equip(
                 node,

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::Launch;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -260,7 +260,6 @@ impl Drop for Bench<'_> {
 async fn start_cluster(options: LargeNode) -> io::Result<Cluster> {
     let apis = hub::api(if options.reliable { 2 } else { 1 });
     let settings = options.settings() + hub::PRINCIPALS;
-    let mut cluster = Cluster::prepare(Options { apis, settings, ..Options::default() });
     let workers =
         options.workers.map(|count| ("TOKIO_WORKER_THREADS".to_owned(), count.to_string()));
     let launch = Launch {
@@ -269,8 +268,8 @@ async fn start_cluster(options: LargeNode) -> io::Result<Cluster> {
         environment: workers.into_iter().collect(),
         ..Launch::default()
     };
-    NODES.into_iter().for_each(|node| cluster.equip(node, launch.clone()));
-    cluster.bring_up(NODES).await;
+    let cluster =
+        Cluster::of(NODES.len()).apis(apis).settings(settings).launch(launch).start().await;
     for node in NODES {
         cluster.await_latest_version(node).await;
     }

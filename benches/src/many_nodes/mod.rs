@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::post;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
@@ -108,9 +108,7 @@ impl Fleet {
     async fn start(connections: u64, nodes: usize) -> io::Result<Fleet> {
         let backend = Backend::start().await?;
         let apis = backend.api();
-        let options = Options { apis, nodes: nodes as u32 + 1, settings: EDGE.to_owned() };
-        let founding = Founding { voters: VOTERS, keys: String::new() };
-        let mut cluster = Cluster::prepare_founded(options, founding);
+        let mut cluster = Cluster::of(nodes + 1).voters(VOTERS).apis(apis).settings(EDGE).prepare();
         if nodes > DEFAULT_HEARTBEATS_NODES_MAX {
             let environment =
                 FEWER_HEARTBEATS.map(|(key, value)| (key.to_owned(), value.to_owned()));

@@ -9,7 +9,7 @@ use super::values::{self, Fleet};
 use super::{PROCESSORS, TOKEN, principals};
 use crate::backend::backend_api;
 use crate::balancer::Balancer;
-use crate::cluster::{Cluster, Options};
+use crate::cluster::Cluster;
 use crate::eventually;
 use crate::history::{Event, History, Outcome};
 use crate::hub_key::HUB_KEY;
@@ -77,7 +77,7 @@ pub async fn with_posts(release: Release) {
 pub async fn with_histories(release: Release) {
     let _alone = PROCESSORS.lock().await;
     let backend = Server::start(readers::answer).await;
-    let mut roll = Roll::start(release, readers::options(&backend.url(), "").apis).await;
+    let mut roll = Roll::start(release, readers::apis(&backend.url(), "")).await;
     let mut rooms = Rooms::open_with(&roll.cluster, format!("Authorization: Bearer {TOKEN}\r\n"));
     roll.there_and_back(async |cluster| {
         println!("the longest publish took {:?}", rooms.go_on().await);
@@ -108,7 +108,8 @@ pub async fn with_values(release: Release) {
 
 /// Leaders stop or fail. Both successors are of the other release than the leader, or one of each.
 pub async fn with_elections(release: Release) {
-    let (old, mut cluster) = (release.launch(), Cluster::prepare_steady(Options::default()));
+    let old = release.launch();
+    let mut cluster = Cluster::of(3).steady().prepare();
     cluster.equip(0, old.clone());
     cluster.bring_up(0..3).await;
     let (mut is_old, launches) = ([true, false, false], [Launch::default(), old]);
@@ -143,7 +144,7 @@ impl Roll {
                    stages: { hub: { connection_copies: 2 } }\n";
         let settings = format!("drain: {{ grace_s: 1, window_s: 1 }}\n{}", principals());
         let old = release.launch();
-        let mut cluster = Cluster::prepare(Options { nodes: 3, apis: apis + hub, settings });
+        let mut cluster = Cluster::of(3).apis(apis + hub).settings(settings).prepare();
         for node in 0..3 {
             cluster.fix_ports(node);
             cluster.equip(node, old.clone());

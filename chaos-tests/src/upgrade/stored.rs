@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::principals;
 use super::stored_cluster::{self, Remembered};
 use crate::backend::{Backend, backend_api, id_in};
-use crate::cluster::{Cluster, Founding, Options, STEADY};
+use crate::cluster::Cluster;
 use crate::releases::{Release, run};
 use crate::{eventually, within};
 
@@ -179,16 +179,14 @@ fn prepare(release: Release, backend: &Backend) -> Cluster {
          usage_plans: {{ all: {{ api_keys: [app], api_stages: [{{ api_id: dev, stage: dev }}] }} }}\n",
         Sha256::of(API_KEY.as_bytes())
     );
-    let mut options = Options { nodes: 1, apis, settings };
-    let mut keys = "  snapshot_entries: 100\n".to_owned();
-    if release.has_values() {
-        options.nodes = 3;
-        options.apis = options.apis.replace("dev: {}", stored_cluster::STAGE);
-        options.settings += &principals();
-        keys += STEADY;
-    }
-    let founding = Founding { voters: options.nodes as usize, keys };
-    Cluster::prepare_founded(options, founding)
+    let builder = match release.has_values() {
+        true => {
+            let apis = apis.replace("dev: {}", stored_cluster::STAGE);
+            Cluster::of(3).steady().apis(apis).settings(principals())
+        }
+        false => Cluster::of(1).apis(apis),
+    };
+    builder.cluster_keys("  snapshot_entries: 100\n").settings(settings).prepare()
 }
 
 /// The backend is the authorizer, too.

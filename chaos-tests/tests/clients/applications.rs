@@ -10,7 +10,7 @@ use std::process::Stdio;
 
 use posthorn_chaos::certificates::Authority;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options, own_ip};
+use posthorn_chaos::cluster::{Cluster, own_ip};
 use posthorn_chaos::{tools, within};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -329,9 +329,8 @@ impl Application {
              access_keys: [{{ access_key_id: {ACCESS_KEY}, secret_access_key_file: secret }}]\n",
             functions.port
         );
-        let nodes = u32::try_from(self.ips.len()).unwrap();
-        let mut cluster = Cluster::prepare_steady(Options { nodes, apis, settings });
-        std::fs::write(cluster.folder().join("secret"), SECRET).unwrap();
+        let builder = Cluster::of(self.ips.len()).apis(apis).settings(settings);
+        let mut cluster = builder.steady().file("secret", SECRET).prepare();
         let ips: Vec<_> = self.ips.iter().map(ToString::to_string).collect();
         let names: Vec<_> = ips.iter().map(|ip| &**ip).collect();
         self.authority.issue(&names).write(cluster.folder(), "edge");

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use posthorn_chaos::backend::{Backend, echo_api_with};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::{tools, within};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -113,11 +113,7 @@ async fn start(backend: &Backend) -> Cluster {
          access_keys: [{{ access_key_id: {KEY}, secret_access_key_file: secret }}]\n"
     );
     let apis = echo_api_with("$connect", &backend.url());
-    let options = Options { apis, settings, ..Options::default() };
-    let mut cluster = Cluster::prepare_steady(options);
-    std::fs::write(cluster.folder().join("secret"), SECRET).unwrap();
-    cluster.bring_up(0..cluster.len()).await;
-    cluster
+    Cluster::of(3).apis(apis).settings(settings).steady().file("secret", SECRET).start().await
 }
 
 fn script(name: &str) -> PathBuf {

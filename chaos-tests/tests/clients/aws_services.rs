@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use posthorn_chaos::backend::backend_api;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::server::{Reply, Server};
 use posthorn_chaos::{tools, within};
 use serde_json::{Value, json};
@@ -67,7 +67,7 @@ async fn start(aws: &Aws) -> Cluster {
     for name in ["region", "jobs", "topic", "machine"] {
         apis = apis.replace(&format!("{{{name}}}"), aws.fact(name));
     }
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let mut cluster = Cluster::of(1).apis(apis).prepare();
     let environment = [
         ("AWS_ENDPOINT_URL", aws.fact("endpoint")),
         ("AWS_ACCESS_KEY_ID", aws.fact("key")),
@@ -141,7 +141,7 @@ async fn the_role_of_a_web_identity_is_renewed() {
     })
     .await;
     let apis = backend_api("echo").replace("HTTP_EVENT", "AWS_PROXY");
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let mut cluster = Cluster::of(1).apis(apis).prepare();
     let token = cluster.folder().join("token");
     std::fs::write(&token, "a token of the cluster").unwrap();
     let environment = [

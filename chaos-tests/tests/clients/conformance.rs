@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::tools;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
@@ -36,7 +36,7 @@ async fn autobahn_cases_with_compression_pass() {
 async fn run(compression: &str, cases: &[&str]) -> usize {
     let python = tools::python("kosoku").await;
     let settings = WIDE.replace("edge: {", &format!("edge: {{ compression: {compression},"));
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let address = rooted(cluster.node(0).at("edge")).await;
     let report = cluster.folder().join("report");
     let mut kosoku = python.command("kosoku");

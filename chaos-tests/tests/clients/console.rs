@@ -1,7 +1,7 @@
 //! The console in a browser.
 
 use posthorn_chaos::backend::{Backend, backend_api};
-use posthorn_chaos::cluster::{Cluster, Options, own_ip};
+use posthorn_chaos::cluster::{Cluster, own_ip};
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::management::{Management, now_ms};
@@ -59,7 +59,7 @@ async fn start(backend: &Backend, issuer: &Issuer) -> Cluster {
         issuer.url()
     );
     let apis = backend_api(&backend.url()).replace("dev: {}", "dev: { connection_copies: 2 }");
-    Cluster::start_steady(Options { apis, settings, ..Options::default() }).await
+    Cluster::of(3).apis(apis).settings(settings).steady().start().await
 }
 
 /// The ID of a connection whose client has lost its socket and may return.

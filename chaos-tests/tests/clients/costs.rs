@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use posthorn_chaos::audiences::group;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::Launch;
 use posthorn_chaos::{eventually, tools};
 use posthorn_proto::v1::WatchMembersRequest;
@@ -101,9 +101,7 @@ async fn a_connect_takes_no_more_instructions_when_the_node_has_many_connections
 
 /// Starts a node under callgrind, which does not count yet.
 async fn counted_node() -> (Cluster, Counter) {
-    let options = Options { nodes: 1, settings: QUIET_EDGE.to_owned(), ..Options::default() };
-    let founding = Founding { voters: 1, keys: PATIENT.to_owned() };
-    let mut cluster = Cluster::prepare_founded(options, founding);
+    let mut cluster = Cluster::of(1).cluster_keys(PATIENT).settings(QUIET_EDGE).prepare();
     let counter = Counter {
         output: cluster.folder().join("instructions"),
         read_at: Cell::new(Instant::now()),

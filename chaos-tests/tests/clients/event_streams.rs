@@ -77,7 +77,7 @@ async fn libraries_get_each_event_at_once_and_resume_after_a_killed_node() {
     let mut python = tools::python("event-streams").await.command("python");
 
     let backend = Server::start(readers::answer).await;
-    let apis = readers::options(&backend.url(), "allowed_origins: ['http://127.0.0.1:*']").apis;
+    let apis = readers::apis(&backend.url(), "allowed_origins: ['http://127.0.0.1:*']");
     let settings = "edge: { listen: '{ip}:0', ping_interval_s: 1 }\n".to_owned();
     let mut cluster = start_nodes(apis, settings).await;
     recover(&mut cluster).await;

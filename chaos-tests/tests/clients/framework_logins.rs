@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use posthorn_chaos::backend::{Backend, backend_api};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::tools;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -57,7 +57,7 @@ async fn claims_of(issuer: &mut Command, settings: &str) -> Value {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let backend = Backend::start(|_| (200, String::new())).await;
     let apis = apis(&backend.url(), settings, &folder.path().join("key"));
-    let cluster = Cluster::start(Options { nodes: 1, apis, settings: String::new() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     for (index, token) in str::from_utf8(&output.stdout).unwrap().split_whitespace().enumerate() {
         let refusal = cluster.handshake("/dev", &[("authorization", token)]).await.err();
         assert_eq!(refusal.map(|refusal| refusal.status), (index > 0).then_some(401), "{token}");

@@ -1,6 +1,6 @@
 //! Python's grpcio calls a node.
 
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::{tools, within};
 use posthorn_core::auth::hash::Sha256;
 
@@ -34,7 +34,7 @@ async fn run(case: &str, api_settings: &str) -> Vec<String> {
          slow: {{ permissions: ['*/*/*'], token_sha256: [{slow}], \
          throttling_rate_limit: 1, throttling_burst_limit: 1 }}\n"
     );
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let (mut client, node) = (cluster.client(0).await, cluster.node(0));
     let mut command = python.command("python");
     command.current_dir(env!("CARGO_MANIFEST_DIR")).args(["tests/clients/grpcio_calls.py", case]);

@@ -8,7 +8,7 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, ECHO_API};
 use posthorn_chaos::hub_client::UNRELIABLE;
 use posthorn_chaos::hub_key::{HUB_KEY, HUB_PRINCIPAL, hub_token};
-use posthorn_chaos::hubs::{start, start_with};
+use posthorn_chaos::hubs::hub_cluster;
 use posthorn_chaos::reliable::await_copies;
 use posthorn_chaos::tools;
 use serde_json::json;
@@ -32,7 +32,7 @@ pub async fn run(mut command: Command, cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdks_for_javascript_use_every_node() {
-    let cluster = start(3).await;
+    let cluster = hub_cluster(3).start().await;
     let mut command = tools::node("web-pubsub").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/chat.mjs"));
     run(command, &cluster).await;
@@ -40,7 +40,7 @@ async fn the_sdks_for_javascript_use_every_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_invoke_events_and_send_streams() {
-    let cluster = start(3).await;
+    let cluster = hub_cluster(3).start().await;
     let mut command = tools::node("web-pubsub").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/streams.mjs"));
     run(command, &cluster).await;
@@ -48,7 +48,7 @@ async fn clients_invoke_events_and_send_streams() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdks_for_python_use_every_node() {
-    let cluster = start(3).await;
+    let cluster = hub_cluster(3).start().await;
     let mut command = tools::python("web-pubsub").await.command("python");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/chat.py"));
     run(command, &cluster).await;
@@ -56,7 +56,7 @@ async fn the_sdks_for_python_use_every_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_sdk_for_java_calls_every_node() {
-    let cluster = start(3).await;
+    let cluster = hub_cluster(3).start().await;
     let mut command = tools::java("com.azure:azure-messaging-webpubsub:1.4.0").await.command();
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/hubs/Server.java"));
     run(command, &cluster).await;
@@ -93,7 +93,7 @@ async fn handlers_of_the_middleware_for_express_get_all_events() {
         posthorn_chaos::within("an event", lines.next_line()).await.unwrap().expect("a line")
     };
     let port = told().await.split(' ').next_back().unwrap().to_owned();
-    let cluster = start_with("chat", 1, webhook_api(&port)).await;
+    let cluster = hub_cluster(1).apis(webhook_api(&port)).start().await;
     let connect = async |user: &str| {
         let claims = json!({ "sub": user, "plan": "pro" });
         let token = hub_token("/client/hubs/chat", &claims);

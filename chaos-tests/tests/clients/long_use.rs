@@ -5,23 +5,13 @@
 use std::collections::BTreeSet;
 
 use posthorn_chaos::audiences::audience_in;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_key::HUB_KEY;
+use posthorn_chaos::hubs::HUB_API;
 use posthorn_chaos::{tools, within};
 use posthorn_proto::v1::WatchMembersRequest;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::watch_members_response::News;
-
-const API: &str = "
-apis:
-  chat:
-    route_selection_expression: $request.body.action
-    routes:
-      echo: { target: integrations/echo, route_response_selection_expression: $default }
-    integrations:
-      echo: { integration_type: MOCK, mock_response: { echo: true } }
-    stages: { live: { clients: [hub], connection_copies: 2 } }
-";
 
 const SETTINGS: &str = "
 edge: { listen: '{ip}:0' }
@@ -43,8 +33,8 @@ const GAUGES: [&str; 10] = [
 ];
 
 async fn start() -> Cluster {
-    let (apis, settings) = (API.to_owned(), SETTINGS.to_owned());
-    Cluster::start_steady(Options { nodes: 3, apis, settings }).await
+    let apis = HUB_API.replace("live: {}", "live: { clients: [hub], connection_copies: 2 }");
+    Cluster::of(3).apis(apis).settings(SETTINGS).steady().start().await
 }
 
 fn setting(name: &str, default: usize) -> usize {

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::certificates::Authority;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::{tools, within};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -31,7 +31,7 @@ async fn a_token_of_a_real_provider_is_accepted() {
              jwt_configuration: {{ issuer: '{issuer}', audience: [chat] }} }} }}\n"
         );
     let settings = format!("integrations: {{ ca_file: '{}' }}", ca_file.display());
-    let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     cluster.handshake("/dev", &[("authorization", token)]).await.expect(&line);
     let event = backend.event().await;
     assert_eq!(event["requestContext"]["authorizer"]["roles"], r#"["staff","night"]"#);

@@ -9,9 +9,9 @@ use futures_util::future::join_all;
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::certificates::Authority;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options, http_get, own_ip};
+use posthorn_chaos::cluster::{Cluster, http_get, own_ip};
 use posthorn_chaos::hub_client::{RELIABLE, return_path};
-use posthorn_chaos::hub_key::{HUB_PRINCIPAL, hub_key_variable, hub_token};
+use posthorn_chaos::hub_key::{HUB_PRINCIPAL, hub_token};
 use posthorn_chaos::process::binary;
 use posthorn_chaos::reliable::await_copies;
 use posthorn_chaos::{eventually, raw};
@@ -86,7 +86,7 @@ async fn start(program: &str, config: &str, backend: &Backend) -> (Cluster, Entr
 async fn start_compose() -> (Cluster, Entrance) {
     let compose = include_str!("../../../deploy/compose/compose.yaml");
     let compose: Value = serde_saphyr::from_str(compose).unwrap();
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     let folder = cluster.folder().display().to_string();
     let words = compose["services"]["certificates"]["command"].as_array().unwrap().iter();
     let words = words.map(|word| word.as_str().unwrap().replace("/var/lib/posthorn", &folder));
@@ -103,10 +103,10 @@ async fn start_compose() -> (Cluster, Entrance) {
         let config = with_addresses(include_str!("../../../deploy/compose/posthorn.yaml"), ip)
             .replace("/var/lib/posthorn", &format!("{folder}/{node}"))
             .replace("/certificates", &folder);
-        std::fs::write(cluster.config_path(node), config).unwrap();
+        cluster.write_config(node, &config);
         let id = ("POSTHORN_NODE__ID".to_owned(), node.to_string());
         let fabric = ("POSTHORN_FABRIC__LISTEN".to_owned(), format!("{ip}:7946"));
-        cluster.equip(node, vec![id, fabric, hub_key_variable()]);
+        cluster.equip(node, vec![id, fabric]);
     }
     cluster.bring_up(0..3).await;
     let address = SocketAddr::new(own_ip(), 8080);

@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::lambda::Lambda;
 use posthorn_chaos::{tools, within};
 use posthorn_proto::v1::WaitFor;
@@ -95,5 +95,5 @@ apis:
 "
     .to_owned();
     let settings = format!("aws: {{ lambda_endpoint: \"{}\" }}\n", lambda.endpoint());
-    Cluster::start(Options { nodes: 1, apis, settings }).await
+    Cluster::of(1).apis(apis).settings(settings).start().await
 }

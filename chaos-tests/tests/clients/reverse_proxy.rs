@@ -3,8 +3,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
-use posthorn_chaos::cluster::{Cluster, Options, own_ip};
-use posthorn_chaos::hub_key::hub_key_variable;
+use posthorn_chaos::cluster::{Cluster, own_ip};
 use posthorn_chaos::{eventually, tools};
 use tokio::net::TcpStream;
 use tokio::process::Child;
@@ -84,11 +83,8 @@ impl Failure {
 
 /// Starts three nodes that have the hub key in their environment, and keep their ports when they restart.
 pub async fn start_nodes(apis: String, settings: String) -> Cluster {
-    let mut cluster = Cluster::prepare(Options { nodes: 3, apis, settings });
-    for node in 0..3 {
-        cluster.fix_ports(node);
-        cluster.equip(node, vec![hub_key_variable()]);
-    }
+    let mut cluster = Cluster::of(3).apis(apis).settings(settings).prepare();
+    (0..3).for_each(|node| cluster.fix_ports(node));
     cluster.bring_up(0..3).await;
     cluster
 }

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use posthorn_chaos::audiences::{audience, group};
 use posthorn_chaos::backend::backend_api;
 use posthorn_chaos::certificates::Authority;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::server::{Reply, Request, Server};
 use posthorn_chaos::{post, tools, within};
@@ -80,7 +80,7 @@ async fn a_message_and_the_answer_through_another_node_are_one_trace() {
     let apis = backend_api(&format!("{}/events", observer.at("http")))
         .replace("dev: {}", &format!("dev: {{ {log} }}"));
     let settings = settings(observer.at("grpc"), "sample_ratio: 1");
-    let cluster = Cluster::start_steady(Options { apis, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(3).apis(apis).settings(settings).steady().start().await;
     let mut client = cluster.client(0).await;
     let connections = format!("http://{}/dev/@connections/", cluster.node(1).at("api"));
     let text = "a secret";
@@ -138,7 +138,7 @@ async fn a_trace_shows_why_a_message_did_not_arrive() {
     );
     let apis = apis.replace("      $connect: { target: integrations/backend }\n", "");
     let settings = settings(observer.at("http"), &more);
-    let cluster = Cluster::start(Options { apis, settings, nodes: 1 }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let mut grpc = cluster.grpc(0).await;
     let mut request = tonic::Request::new(post("AAAAAAAAAAAAAAAAAAAAAA", "x"));
     request.metadata_mut().insert("traceparent", SAMPLED.parse().unwrap());
@@ -168,7 +168,7 @@ async fn grpc_backends_continue_traces_and_collectors_can_use_tls() {
             authority.display()
         );
         let settings = settings(observer.at(&format!("{protocol}_tls")), &more);
-        let cluster = Cluster::start(Options { apis: apis.clone(), settings, nodes: 1 }).await;
+        let cluster = Cluster::of(1).apis(apis.clone()).settings(settings).start().await;
         let mut client = cluster.client(0).await;
         client.send("x").await;
         let is_message =
@@ -185,7 +185,7 @@ async fn grpc_backends_continue_traces_and_collectors_can_use_tls() {
 async fn published_messages_are_followed_to_each_node() {
     let mut observer = Observer::start().await;
     let settings = settings(observer.at("grpc"), "sample_ratio: 0");
-    let cluster = Cluster::start_steady(Options { settings, ..Options::default() }).await;
+    let cluster = Cluster::of(3).settings(settings).steady().start().await;
     let mut clients = [cluster.client(0).await, cluster.client(2).await];
     let mut groups = cluster.groups(0).await;
     let (audience, news) = (Some(audience(None)), vec!["news".to_owned()]);
@@ -242,7 +242,7 @@ async fn contexts(settings: &str) -> Vec<[Option<String>; 3]> {
     let server = Server::start(|_: &Request| Reply::new(200, "", r#"{"body":"x"}"#)).await;
     let settings = format!("aws: {{ lambda_endpoint: '{}' }}\n{settings}", server.url());
     let apis = every_integration(&server);
-    let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let headers = [("traceparent", SAMPLED), ("tracestate", "other=1")];
     let (mut client, _) = cluster.handshake("/dev", &headers).await.unwrap();
     let of = |request: &Request| {
@@ -290,7 +290,7 @@ async fn traces_of_clients_are_continued_if_they_are_trusted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn spans_are_dropped_and_counted_if_the_collector_is_away() {
     let settings = settings(NOWHERE, "sample_ratio: 1");
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     cluster.post(0, &id, "hello").await.unwrap();

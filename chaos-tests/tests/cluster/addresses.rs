@@ -2,7 +2,7 @@
 
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::Management;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -29,9 +29,7 @@ async fn stages_are_found_by_host_and_path() {
         "apis:\n{closed}domain_names:\n  '*.example.test':\n    api_mappings: \
          [{{ api_mapping_key: closed, api_id: closed, stage: only }}]\n"
     );
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
-    std::fs::write(cluster.folder().join("more.yaml"), more).unwrap();
-    cluster.bring_up([0]).await;
+    let cluster = Cluster::of(1).apis(apis).file("more.yaml", more).start().await;
     let edge = cluster.node(0).at("edge");
     let default_host = "chat.execute-api.eu-west-1.amazonaws.com";
     for (host, path, expected) in [

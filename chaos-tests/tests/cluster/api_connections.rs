@@ -9,7 +9,7 @@ use hyper::Request;
 use hyper::body::{Bytes, Frame};
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::TokioExecutor;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::process::Launch;
 use posthorn_chaos::{eventually, within};
@@ -28,9 +28,8 @@ const CHANNELS: usize = 300;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unauthenticated_connections_do_not_block_authenticated_callers() {
-    let mut cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
-    cluster.equip(0, Launch { files_max: Some(FILES_MAX), ..Launch::default() });
-    cluster.bring_up([0]).await;
+    let builder = Cluster::of(1).launch(Launch { files_max: Some(FILES_MAX), ..Launch::default() });
+    let cluster = builder.start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let api = cluster.node(0).at("api");
@@ -70,7 +69,7 @@ async fn unauthenticated_connections_do_not_block_authenticated_callers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hundreds_of_backends_keep_connections_open() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut channels = Vec::new();
@@ -86,7 +85,7 @@ async fn hundreds_of_backends_keep_connections_open() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_checks_are_limited_in_size_number_and_time() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let api = format!("http://{}", cluster.node(0).at("api"));
     let channel = Channel::from_shared(api.clone()).unwrap().connect().await.unwrap();
     let mut health = HealthClient::new(channel);

@@ -2,7 +2,7 @@
 
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::{Client, Refused};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::signers::{REGION, SECRET, with_signers};
@@ -86,8 +86,8 @@ apis:
 "#,
         backend.url()
     );
-    let settings = "log: { filter: \"info,openraft=error,posthorn=debug\" }".to_owned();
-    Cluster::start(Options { nodes: 1, apis: change(apis), settings }).await
+    let settings = "log: { filter: \"info,openraft=error,posthorn=debug\" }";
+    Cluster::of(1).apis(change(apis)).settings(settings).start().await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::{Launch, Process};
 use posthorn_chaos::raw::{HANDSHAKE, frame};
 use posthorn_chaos::{eventually, within};
@@ -14,8 +14,8 @@ use tungstenite::Message;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_handshakes_get_the_right_status() {
-    let settings = "edge: { listen: \"{ip}:0\", handshake_timeout_ms: 1000 }".to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let settings = "edge: { listen: \"{ip}:0\", handshake_timeout_ms: 1000 }";
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let edge = cluster.node(0).at("edge");
     assert_eq!(exchange(edge, HANDSHAKE.as_bytes()).await.0, 101);
     let long = format!("/dev?{}", "x".repeat(5000));
@@ -76,7 +76,7 @@ async fn invalid_handshakes_get_the_right_status() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frames_sent_before_the_101_response_are_handled() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let mut stream = TcpStream::connect(cluster.node(0).at("edge")).await.unwrap();
     let early = [HANDSHAKE.as_bytes(), &frame(0x81, b"early")].concat();
     stream.write_all(&early).await.unwrap();
@@ -100,7 +100,7 @@ apis:
     stages: { dev: {} }
 ";
     let apis = apis.to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let forbidden = format!(r#"{{"message": "Forbidden", "connectionId":"{id}", "requestId":""#);
@@ -127,7 +127,7 @@ apis:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_at_any_port_does_not_affect_clients() {
-    let cluster = Cluster::start_steady(Options::default()).await;
+    let cluster = Cluster::of(3).steady().start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut garbage = vec![0_u8; 4096];
@@ -201,7 +201,7 @@ const WRONG: &[(&str, &str, &str)] = &[
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_configuration_is_rejected_with_file_and_line() {
-    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let cluster = Cluster::of(1).prepare();
     let good = cluster.config(0);
     let path = cluster.config_path(0);
     let file = path.display().to_string();
@@ -254,7 +254,7 @@ async fn an_invalid_configuration_is_rejected_with_file_and_line() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_error_names_a_port_that_is_in_use() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let config = cluster.config(0);
     let twin = cluster.folder().join("twin.yaml");
     let edge = cluster.node(0).at("edge");
@@ -270,7 +270,7 @@ async fn the_error_names_a_port_that_is_in_use() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_waits_for_the_process_that_still_uses_its_data_directory() {
-    let mut cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let mut cluster = Cluster::of(1).start().await;
     let fabric = cluster.node(0).at("fabric");
     let config = cluster.config(0);
     let config = config.replace(&format!("listen: \"{fabric}\""), "listen: \"127.0.0.1:0\"");

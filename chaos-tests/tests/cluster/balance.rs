@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::grpc::GrpcBackend;
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::reliable::{TOKEN, await_copies, publish, start_with};
@@ -24,8 +24,7 @@ const RECOVERED: &str = "posthorn_connections_recovered_total";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_node_gets_old_clients_until_the_load_is_even() {
     let settings = "edge: { listen: '{ip}:0', balance: { calm_s: 2, age_min_s: 0, closes_percent_per_minute: 600 } }";
-    let mut cluster =
-        Cluster::start(Options { settings: settings.to_owned(), ..Options::default() }).await;
+    let mut cluster = Cluster::of(3).settings(settings).start().await;
     // While the others take as many, no node is crowded, however fast the clients arrive.
     let mut clients = Vec::new();
     cluster.stop(2).await;
@@ -176,7 +175,7 @@ async fn calls_reach_new_pods_behind_one_address() {
     for (kind, url) in [("HTTP_EVENT", http.url()), ("GRPC", grpc.url())] {
         let (service, url) = start_service(&url).await;
         let apis = backend_api(&url).replace("HTTP_EVENT", kind);
-        let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+        let cluster = Cluster::of(1).apis(apis).start().await;
         let mut client = cluster.client(0).await;
         let calls = async {
             while service.load(Ordering::Relaxed) < 4 {

@@ -5,7 +5,7 @@ use std::process::Output;
 use nix::sys::signal::Signal;
 use posthorn_chaos::certificates::{Authority, dial};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, ECHO_API, Options};
+use posthorn_chaos::cluster::{Cluster, ECHO_API};
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::management::{Management, now_ms};
 use posthorn_chaos::process::binary;
@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
 /// One node with TLS at its API, and three principals.
-struct Stage {
+struct TlsNode {
     cluster: Cluster,
     authority: Authority,
     client: Client,
@@ -28,13 +28,13 @@ async fn callers_authenticate_with_certificates_or_tokens() {
     let (key, other_key) = (SigningKey::new("1"), SigningKey::new("1"));
     let (issuer, broken) = (Issuer::start(&[&key]).await, Issuer::start(&[]).await);
     broken.break_down();
-    let mut stage = Stage::start(&issuer, &broken).await;
-    let folder = stage.cluster.folder().to_owned();
+    let mut node = TlsNode::start(&issuer, &broken).await;
+    let folder = node.cluster.folder().to_owned();
     let file = |name: &str| folder.join(name).display().to_string();
 
     // Authentication by certificate.
-    stage.authority.issue(&["batch.internal"]).write(&folder, "batch");
-    stage.authority.issue(&["other.internal"]).write(&folder, "other");
+    node.authority.issue(&["batch.internal"]).write(&folder, "batch");
+    node.authority.issue(&["other.internal"]).write(&folder, "other");
     Authority::new().issue(&["batch.internal"]).write(&folder, "strange");
     let with = |stem: &str| {
         [
@@ -44,25 +44,25 @@ async fn callers_authenticate_with_certificates_or_tokens() {
             file(&format!("{stem}.key")),
         ]
     };
-    stage.accepts(&with("batch"), None).await;
-    stage.refuses(&with("other"), None, 1, "UNAUTHENTICATED").await;
+    node.accepts(&with("batch"), None).await;
+    node.refuses(&with("other"), None, 1, "UNAUTHENTICATED").await;
     // The node rejects the certificate just before or just after the client considers the handshake complete.
-    let strange = stage.post(&with("strange"), None).await;
+    let strange = node.post(&with("strange"), None).await;
     assert!(matches!(strange.status.code(), Some(3 | 5)), "{strange:?}");
-    stage.refuses(&[], None, 1, "UNAUTHENTICATED").await;
+    node.refuses(&[], None, 1, "UNAUTHENTICATED").await;
 
     // Authentication by a token from the environment or a file. A valid certificate does not make up for a wrong token.
-    stage.accepts(&[], Some("static token")).await;
-    stage.refuses(&with("batch"), Some("guess"), 1, "UNAUTHENTICATED").await;
+    node.accepts(&[], Some("static token")).await;
+    node.refuses(&with("batch"), Some("guess"), 1, "UNAUTHENTICATED").await;
     std::fs::write(folder.join("token"), "static token\n").unwrap();
-    stage.accepts(&["--token-file".to_owned(), file("token")], None).await;
-    stage.refuses(&["--token-file".to_owned(), file("none")], None, 2, "none: ").await;
+    node.accepts(&["--token-file".to_owned(), file("token")], None).await;
+    node.refuses(&["--token-file".to_owned(), file("none")], None, 2, "none: ").await;
 
     // Authentication by JSON Web Token.
     let now_s = now_ms() / 1000;
     let claims = |issuer: &str, subject: &str, roles: Value, expires_s: u64| json!({ "iss": issuer, "aud": "posthorn", "sub": subject, "roles": roles, "exp": expires_s });
     let good = claims("https://issuer.test", "ci", json!(["reader", "poster"]), now_s + 600);
-    stage.accepts(&[], Some(&key.token(&good))).await;
+    node.accepts(&[], Some(&key.token(&good))).await;
     for (what, token) in [
         (
             "another subject",
@@ -80,19 +80,19 @@ async fn callers_authenticate_with_certificates_or_tokens() {
         ("another key", other_key.token(&good)),
     ] {
         println!("{what}");
-        stage.refuses(&[], Some(&token), 1, "UNAUTHENTICATED").await;
+        node.refuses(&[], Some(&token), 1, "UNAUTHENTICATED").await;
     }
     let unverifiable =
         key.token(&claims("https://broken.test", "ci", json!("poster"), now_s + 600));
-    stage.refuses(&[], Some(&unverifiable), 3, "ISSUER_UNREACHABLE").await;
-    assert_eq!(stage.http(&unverifiable).await, "503");
-    assert_eq!(stage.http(&key.token(&good)).await, "200");
-    assert_eq!(stage.client.text().await, "by HTTP");
-    assert_eq!(stage.http("guess").await, "403");
+    node.refuses(&[], Some(&unverifiable), 3, "ISSUER_UNREACHABLE").await;
+    assert_eq!(node.http(&unverifiable).await, "503");
+    assert_eq!(node.http(&key.token(&good)).await, "200");
+    assert_eq!(node.client.text().await, "by HTTP");
+    assert_eq!(node.http("guess").await, "403");
 
-    stage.renews_its_principals().await;
-    stage.logs_why_it_refused().await;
-    let log = stage.cluster.node(0).log();
+    node.renews_its_principals().await;
+    node.logs_why_it_refused().await;
+    let log = node.cluster.node(0).log();
     assert!(!log.contains("static token") && !log.contains(&key.token(&good)), "{log}");
 }
 
@@ -103,7 +103,7 @@ async fn a_reload_cannot_allow_anonymous_callers() {
         "principals:\n  backend: {{ permissions: ['dev/dev/get'], token_sha256: [{hash}] }}\n"
     );
     let settings = format!("api: {{ listen: \"{{ip}}:0\", insecure: true }}\n{principals}");
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let api = Management::new(cluster.node(0).at("api"));
     let backend = api.clone().with_token("a backend's token");
     let statuses = async || {
@@ -115,7 +115,7 @@ async fn a_reload_cannot_allow_anonymous_callers() {
     let without_principals = cluster.config(0).replace(&principals, "");
     let anonymous = without_principals.replace("insecure: true", "allow_anonymous: true");
     for (reloads, config) in [(1.0, without_principals), (2.0, anonymous)] {
-        std::fs::write(cluster.config_path(0), &config).unwrap();
+        cluster.write_config(0, &config);
         eventually("a reload", || async {
             let applied = "posthorn_config_reloads_total{outcome=\"applied\"}";
             (cluster.metric(0, applied).await? == reloads).then_some(())
@@ -125,8 +125,8 @@ async fn a_reload_cannot_allow_anonymous_callers() {
     }
 }
 
-impl Stage {
-    async fn start(issuer: &Issuer, broken: &Issuer) -> Stage {
+impl TlsNode {
+    async fn start(issuer: &Issuer, broken: &Issuer) -> TlsNode {
         let hash = Sha256::of(b"static token");
         let jwt = |name: &str, url: &str, claims: &str| {
             format!(
@@ -146,16 +146,14 @@ impl Stage {
         let logged = "dev: { access_log_settings: { destination: access.log, \
                       format: $context.requestId $context.status $context.authorizer.error } }";
         let apis = ECHO_API.replace("dev: {}", logged);
-        let mut cluster = Cluster::prepare(Options { nodes: 1, apis, settings });
+        let mut cluster = Cluster::of(1).apis(apis).settings(settings).prepare();
         let authority = Authority::new();
-        let config = cluster.config(0);
-        let ip = config.split("edge: { listen: \"").nth(1).unwrap().split(':').next().unwrap();
-        authority.issue(&[ip]).write(cluster.folder(), "api");
+        authority.issue(&[&cluster.ip(0).to_string()]).write(cluster.folder(), "api");
         std::fs::write(cluster.folder().join("clients.pem"), authority.pem()).unwrap();
         cluster.bring_up([0]).await;
         let mut client = cluster.client(0).await;
         let id = client.id().await;
-        Stage { cluster, authority, client, id }
+        TlsNode { cluster, authority, client, id }
     }
 
     async fn logs_why_it_refused(&self) {

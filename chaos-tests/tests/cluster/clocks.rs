@@ -2,7 +2,7 @@
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::clock::Clock;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_proto::v1::GetConnectionRequest;
 
@@ -10,7 +10,7 @@ const DAY_S: i64 = 24 * 3600;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_of_the_wall_clock_do_not_change_leases() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     let clocks = [0, 1, 2].map(|node| Clock::build(&cluster.folder().join(node.to_string())));
     for (node, clock) in clocks.iter().enumerate() {
         cluster.equip(node, clock.environment());

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::{Management, Reply, now_ms};
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{authorized, post, within};
@@ -61,12 +61,10 @@ fn principals() -> String {
     .concat()
 }
 
-async fn start(nodes: u32, disconnect: &str, api: &str, more: &str) -> Cluster {
+async fn start(nodes: usize, disconnect: &str, api: &str, more: &str) -> Cluster {
     let settings = format!("api: {{ listen: \"{{ip}}:0\"{api} }}\n{more}{}", principals());
-    let mut cluster = Cluster::prepare(Options { nodes, apis: apis(disconnect), settings });
-    std::fs::write(cluster.folder().join("secret"), format!("{SECRET}\n")).unwrap();
-    cluster.bring_up(0..cluster.len()).await;
-    cluster
+    let builder = Cluster::of(nodes).apis(apis(disconnect)).settings(settings);
+    builder.file("secret", format!("{SECRET}\n")).start().await
 }
 
 fn management(cluster: &Cluster, index: usize) -> Management {
@@ -425,7 +423,7 @@ async fn metrics_at_a_public_address_require_the_admin_permission() {
     let settings = format!("admin: {{ listen: \"0.0.0.0:0\" }}\n{}", principals());
     let settings = settings.replace("file: secret", "env: PATH");
     let apis = apis("http://127.0.0.1:9/");
-    let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let admin = Management::new(cluster.node(0).at("admin"));
     for path in ["/livez", "/readyz"] {
         assert_eq!(admin.get(path).await.status, 200, "{path}");
@@ -440,11 +438,9 @@ async fn metrics_at_a_public_address_require_the_admin_permission() {
 
 #[test]
 fn insecure_public_listeners_and_invalid_principals_are_rejected() {
-    let cluster = Cluster::prepare(Options {
-        nodes: 1,
-        apis: apis("http://127.0.0.1:9/"),
-        settings: format!("api: {{ listen: \"{{ip}}:0\" }}\n{}", principals()),
-    });
+    let builder = Cluster::of(1).apis(apis("http://127.0.0.1:9/"));
+    let cluster =
+        builder.settings(format!("api: {{ listen: \"{{ip}}:0\" }}\n{}", principals())).prepare();
     std::fs::write(cluster.folder().join("secret"), SECRET).unwrap();
     let (good, path) = (cluster.config(0), cluster.config_path(0));
     let ip = good.split("admin: { listen: \"").nth(1).unwrap().split(':').next().unwrap();

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::management::{Management, now_ms};
 use posthorn_chaos::process::binary;
@@ -49,7 +49,7 @@ async fn escaped_keys_added_headers_and_the_stage_default_work() {
     })
     .await;
     let apis = APIS.replace("DOOR", &door.url());
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     for (host, path) in [
         ("localhost", "/$default"),
         ("localhost", "/%24default"),
@@ -84,7 +84,7 @@ async fn a_token_in_a_cookie_counts_only_for_named_pages() {
              jwt_configuration: {{ issuer: i, audience: [chat], jwks_uri: '{}' }} }} }}\n",
             issuer.url()
         );
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let token = key
         .token(&json!({ "iss": "i", "aud": "chat", "sub": "ann", "exp": now_ms() / 1000 + 600 }));
     let cookie = format!("lang=de; login={token}");
@@ -127,7 +127,7 @@ async fn a_backend_gets_no_token_cookie_if_another_authorizer_admits_the_client(
     let apis = backend_api(&backend.url())
         .replace("$connect: {", "$connect: { authorization_type: ANY, authorizer_ids: [a, b],")
         + &format!("    authorizers: {{ a: {a}, b: {b} }}\n");
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let token = key
         .token(&json!({ "iss": "i", "aud": "chat", "sub": "ann", "exp": now_ms() / 1000 + 600 }));
     let headers = [("authorization", &*token), ("cookie", "lang=de; login=secret")];
@@ -140,7 +140,7 @@ async fn a_backend_gets_no_token_cookie_if_another_authorizer_admits_the_client(
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_names_variables_that_the_node_cannot_use() {
     let apis = backend_api("greet").replace("HTTP_EVENT", "AWS_PROXY");
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let mut cluster = Cluster::of(1).apis(apis).prepare();
     let variables = [
         ("HTTPS_PROXY", "ftp://ann:hunter2@proxy.test"),
         ("NO_PROXY", "10.*"),

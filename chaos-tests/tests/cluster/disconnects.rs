@@ -5,18 +5,20 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use posthorn_chaos::backend::{Backend, backend_api};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::lambda::allowed;
 use posthorn_chaos::server::{Reply, Request, Server};
 use posthorn_proto::v1::FailureReason;
 use serde_json::{Value, json};
 
+const SHORT_RETRIES: &str = "  disconnect_retry_max_s: 1\n";
+
 #[tokio::test(flavor = "multi_thread")]
 async fn event_headers_contain_the_run_and_a_sequence_number() {
     let server = Server::start(|_| Reply::new(200, "", "")).await;
     let apis = backend_api(&server.url());
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let mut client = cluster.client(0).await;
     client.send("one").await;
     server.request().await;
@@ -36,10 +38,7 @@ async fn an_unanswered_disconnect_is_given_up_and_counted() {
     })
     .await;
     let apis = backend_api(&backend.url());
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
-    let limit = ("POSTHORN_CLUSTER__DISCONNECT_RETRY_MAX_S".to_owned(), "1".to_owned());
-    cluster.equip(0, vec![limit]);
-    cluster.bring_up([0]).await;
+    let cluster = Cluster::of(1).apis(apis).cluster_keys(SHORT_RETRIES).start().await;
     cluster.client(0).await.close().await;
     cluster.await_metric(0, "posthorn_disconnects_given_up_total", 1.0).await;
     cluster.await_metric(0, "posthorn_directory_entries", 0.0).await;
@@ -83,7 +82,7 @@ async fn functions_are_told(times: usize, answer: fn(usize) -> Reply) {
     .await;
     let apis = backend_api("chat").replace("HTTP_EVENT", "AWS_PROXY, timeout_in_millis: 1000");
     let settings = format!("aws: {{ lambda_endpoint: \"{}\" }}\n", lambda.url());
-    let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     cluster.client(0).await.close().await;
     assert!(is_of(&lambda.request().await, "CONNECT"));
     for _ in 0..times {
@@ -98,13 +97,10 @@ async fn functions_are_told(times: usize, answer: fn(usize) -> Reply) {
 async fn disconnects_of_a_removed_stage_are_given_up_and_counted() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let apis = backend_api(&backend.url());
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
-    let limit = ("POSTHORN_CLUSTER__DISCONNECT_RETRY_MAX_S".to_owned(), "1".to_owned());
-    cluster.equip(0, vec![limit]);
-    cluster.bring_up([0]).await;
+    let cluster = Cluster::of(1).apis(apis).cluster_keys(SHORT_RETRIES).start().await;
     let mut client = cluster.client(0).await;
     let without = cluster.config(0).replace("  dev:\n    route", "  other:\n    route");
-    std::fs::write(cluster.config_path(0), without).expect("the file can be written");
+    cluster.write_config(0, &without);
     cluster.await_metric(0, "posthorn_config_reloads_total{outcome=\"applied\"}", 1.0).await;
     client.close().await;
     cluster.await_metric(0, "posthorn_disconnects_given_up_total", 1.0).await;
@@ -115,11 +111,11 @@ async fn disconnects_of_a_removed_stage_are_given_up_and_counted() {
 async fn a_successor_retries_until_its_configuration_has_the_api() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let apis = backend_api(&backend.url());
-    let mut cluster = Cluster::prepare(Options { apis, ..Options::default() });
+    let mut cluster = Cluster::of(3).apis(apis).prepare();
     // An API is being rolled out, and two nodes do not have it yet.
     for index in [1, 2] {
         let before = cluster.config(index).replace("  dev:\n    route", "  other:\n    route");
-        std::fs::write(cluster.config_path(index), before).expect("the file can be written");
+        cluster.write_config(index, &before);
     }
     cluster.bring_up(0..3).await;
     let _client = cluster.client(0).await;
@@ -131,8 +127,7 @@ async fn a_successor_retries_until_its_configuration_has_the_api() {
     })
     .await;
     for index in [1, 2] {
-        std::fs::write(cluster.config_path(index), cluster.config(index))
-            .expect("the file can be written");
+        cluster.write_config(index, &cluster.config(index));
     }
     assert_eq!(facts(&backend.event_of("DISCONNECT").await), facts(&connected));
 }
@@ -160,7 +155,7 @@ async fn a_backend_is_not_flooded_while_down_and_gets_all_disconnects_later() {
     })
     .await;
     let apis = backend_api(&backend.url());
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         clients.push(cluster.client(0).await);
@@ -211,7 +206,7 @@ async fn a_successors_disconnect_has_the_same_fields_as_the_owners() {
                 authorizer.url()
             ),
         );
-    let mut cluster = Cluster::start(Options { apis, ..Options::default() }).await;
+    let mut cluster = Cluster::of(3).apis(apis).start().await;
     let mut clients = Vec::new();
     let mut connects = Vec::new();
     for node in [0, 2] {

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use nix::sys::signal::Signal;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
 
@@ -15,7 +15,7 @@ const EXIT_STORE: Option<i32> = Some(6);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_disk_affects_only_its_node_and_a_failed_sync_ends_the_node() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     let faults = DiskFaults::build(cluster.folder());
     for node in 0..cluster.len() {
         cluster.equip(node, faults.environment(node));
@@ -72,7 +72,7 @@ async fn a_slow_disk_affects_only_its_node_and_a_failed_sync_ends_the_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_or_foreign_data_directory_is_rejected() {
-    let mut cluster = Cluster::start(Options::default()).await;
+    let mut cluster = Cluster::of(3).start().await;
     for node in [0, 1, 2].repeat(5) {
         cluster.client(node).await;
     }

@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use posthorn_chaos::audiences::group;
 use posthorn_chaos::backend::backend_api;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::history::{EVERYONE, Event, History, Outcome};
 use posthorn_chaos::oracle::{self, End};
 use posthorn_chaos::recorder::Recorder;
@@ -24,7 +24,7 @@ async fn a_drain_writes_a_full_queue_before_the_close_frame() {
     let recorder = Recorder::start(([127, 0, 0, 1], 0).into(), history.clone()).await;
     let settings = "edge: { listen: '{ip}:0', close_timeout_ms: 30000 }\n".to_owned();
     let apis = backend_api(&recorder.url());
-    let mut cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let mut cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let mut client = Client::connect(&format!("{}?client=1", cluster.url(0))).await.unwrap();
     let id = recorder.connection_of(1).unwrap();
     history.record(Event::Opened { client: 1, connection: id.clone() });

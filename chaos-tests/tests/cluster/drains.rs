@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{eventually, within};
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
@@ -27,8 +27,7 @@ const WINDOW: Duration = Duration::from_secs(3);
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_closes_clients_one_by_one_and_loses_no_message() {
     let settings = "drain: { grace_s: 3, window_s: 3, close_code: 4001, close_reason: moving }\n";
-    let options = Options { settings: settings.to_owned(), ..Options::default() };
-    let mut cluster = Cluster::start(options).await;
+    let mut cluster = Cluster::of(3).settings(settings).start().await;
     let leader = cluster.leader().await;
     let others: Vec<_> = (0..cluster.len()).filter(|node| *node != leader).collect();
     // Enough clients that the drain window determines the duration, not the minimum rate of ten a second.
@@ -105,9 +104,9 @@ async fn other_nodes_finish_the_disconnects_of_an_interrupted_drain() {
         (if fails { 500 } else { 200 }, String::new())
     })
     .await;
-    let settings = "drain: { grace_s: 0, window_s: 1, disconnect_timeout_s: 60 }\n".to_owned();
-    let options = Options { apis: backend_api(&backend.url()), settings, ..Options::default() };
-    let mut cluster = Cluster::start(options).await;
+    let settings = "drain: { grace_s: 0, window_s: 1, disconnect_timeout_s: 60 }\n";
+    let builder = Cluster::of(3).apis(backend_api(&backend.url()));
+    let mut cluster = builder.settings(settings).start().await;
     // A second SIGTERM ends the node at once, and so does SIGKILL after the grace period.
     for (victim, second, code) in [(1, Signal::SIGTERM, Some(1)), (2, Signal::SIGKILL, None)] {
         is_down.store(true, Ordering::SeqCst);
@@ -145,7 +144,7 @@ async fn other_nodes_finish_the_disconnects_of_an_interrupted_drain() {
 
 #[tokio::test]
 async fn a_node_shuts_down_although_its_log_pipe_is_closed() {
-    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let cluster = Cluster::of(1).prepare();
     let mut command = Command::new(binary());
     command.arg("serve").arg("--config").arg(cluster.config_path(0)).kill_on_drop(true);
     let mut node = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -159,7 +158,7 @@ async fn a_node_shuts_down_although_its_log_pipe_is_closed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_can_be_drained_through_any_node() {
-    let mut cluster = Cluster::start(Options::default()).await;
+    let mut cluster = Cluster::of(3).start().await;
     for (asked, drained) in [(0, 2), (1, 1)] {
         let mut clients = Vec::new();
         for _ in 0..30 {

@@ -1,7 +1,7 @@
 //! The events that functions receive: the same fields as API Gateway's recorded events, in the same order.
 
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::lambda::Lambda;
 use posthorn_core::gateway::route::json;
 use serde_json::{Value, json};
@@ -55,7 +55,7 @@ async fn events_have_the_fields_of_api_gateway_in_the_same_order() {
     let lambda = Lambda::start(|_, _| Ok(json!({ "statusCode": 200 }))).await;
     let settings = format!("aws: {{ lambda_endpoint: \"{}\" }}\n", lambda.endpoint());
     let apis = APIS.to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let edge = cluster.node(0).at("edge");
 
     let url = "ws://Chat.Example:8080/dev/?a=1&b=%C3%BC&a=2";

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use posthorn_chaos::backend::echo_api_with;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::process::{Launch, Process};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,9 +17,7 @@ async fn connections_cannot_use_up_the_files_that_snapshots_need() {
     let backend = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let uri = format!("http://{}/", backend.local_addr().unwrap());
     let apis = echo_api_with("slow", &uri);
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
-    cluster.equip(0, launch(Some(FILES_MAX)));
-    cluster.bring_up([0]).await;
+    let cluster = Cluster::of(1).apis(apis).launch(launch(Some(FILES_MAX))).start().await;
     let node = cluster.node(0);
 
     // Open more connections of each kind than there are files.
@@ -52,9 +50,7 @@ async fn connections_cannot_use_up_the_files_that_snapshots_need() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_waits_for_a_free_file_and_the_node_keeps_running() {
-    let mut cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
-    cluster.equip(0, launch(None));
-    cluster.bring_up([0]).await;
+    let cluster = Cluster::of(1).launch(launch(None)).start().await;
     let mut clients = Vec::new();
     for _ in 0..100 {
         clients.push(cluster.client(0).await);

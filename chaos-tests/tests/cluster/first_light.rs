@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::future::join_all;
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::{eventually, post, within};
 use posthorn_proto::v1::post_to_connection_request::Payload;
 use posthorn_proto::v1::{
@@ -20,7 +20,7 @@ use tungstenite::Message;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn posts_through_each_node_reach_clients_of_each_node_in_order() {
-    let cluster = Cluster::start_steady(Options::default()).await;
+    let cluster = Cluster::of(3).steady().start().await;
     for owner in 0..cluster.len() {
         let mut client = cluster.client(owner).await;
         let id = client.id().await;
@@ -41,7 +41,7 @@ async fn posts_through_each_node_reach_clients_of_each_node_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_node_reports_only_unknown_connections_as_gone() {
-    let mut cluster = Cluster::start(Options::default()).await;
+    let mut cluster = Cluster::of(3).start().await;
     let unknown = "AAAAAAAAAAAAAAAAAAAAAA";
     for node in 0..cluster.len() {
         assert_gone(&cluster, node, unknown).await;
@@ -66,7 +66,7 @@ async fn a_restarted_node_reports_only_unknown_connections_as_gone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_connection_can_be_reached_from_every_node_at_once() {
-    let cluster = Arc::new(Cluster::start_steady(Options::default()).await);
+    let cluster = Arc::new(Cluster::of(3).steady().start().await);
     let nodes = cluster.len();
     let connect_many = |worker: usize| {
         let cluster = cluster.clone();
@@ -98,7 +98,7 @@ async fn a_new_connection_can_be_reached_from_every_node_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_post_of_a_stream_gets_a_reply_and_they_arrive_in_order() {
-    let cluster = Cluster::start_steady(Options::default()).await;
+    let cluster = Cluster::of(3).steady().start().await;
     let mut client = cluster.client(1).await;
     let id = client.id().await;
     let posts = 2_000_u64;
@@ -128,7 +128,7 @@ async fn each_post_of_a_stream_gets_a_reply_and_they_arrive_in_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_idempotency_key_delivers_once_for_every_wait_for() {
-    let cluster = Cluster::start_steady(Options::default()).await;
+    let cluster = Cluster::of(3).steady().start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     // The client replies to Pings only while it reads.
@@ -160,7 +160,7 @@ async fn a_repeated_idempotency_key_delivers_once_for_every_wait_for() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_can_be_read_and_closed_through_any_node() {
-    let cluster = Cluster::start_steady(Options::default()).await;
+    let cluster = Cluster::of(3).steady().start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut grpc = cluster.grpc(2).await;
@@ -197,9 +197,7 @@ async fn a_rejected_handshake_has_the_status_of_the_backend() {
     let backend =
         Backend::start(move |_| (answered.load(Ordering::Relaxed) as u16, "no entry".to_owned()))
             .await;
-    let cluster =
-        Cluster::start_steady(Options { apis: backend_api(&backend.url()), ..Options::default() })
-            .await;
+    let cluster = Cluster::of(3).apis(backend_api(&backend.url())).steady().start().await;
     for refused in [403, 401, 500, 301] {
         status.store(refused, Ordering::Relaxed);
         let error = cluster.try_client(0).await.err().expect("the handshake is rejected");
@@ -239,9 +237,7 @@ async fn a_backend_can_post_from_inside_its_connect_handler() {
         (200, String::new())
     })
     .await;
-    let cluster =
-        Cluster::start_steady(Options { apis: backend_api(&backend.url()), ..Options::default() })
-            .await;
+    let cluster = Cluster::of(3).apis(backend_api(&backend.url())).steady().start().await;
     let grpc = cluster.grpc(2).await;
     assert!(posting.set((tokio::runtime::Handle::current(), grpc)).is_ok());
     let mut client = cluster.client(0).await;

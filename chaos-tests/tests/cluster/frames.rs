@@ -1,7 +1,7 @@
 //! Invalid frames, too many frames and slow frames: each gets its close code, and other clients are not affected.
 
 use posthorn_chaos::backend::{Backend, echo_api_with};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::raw::{close, closed, frame, id_of, next_frame, open};
 use posthorn_proto::v1::DeleteConnectionRequest;
 use tokio::io::AsyncWriteExt as _;
@@ -16,9 +16,8 @@ async fn strict(backend: &Backend) -> Cluster {
         + "      textual: { binary_messages: refuse }\n";
     let settings = "edge: { listen: \"{ip}:0\", fragments_max: 100, message_timeout_ms: 2000, \
         control_frames_per_s_max: 50, close_timeout_ms: 500, outbox_bytes_max: 65536, \
-        frame_bytes_max: 32768 }"
-        .to_owned();
-    Cluster::start(Options { nodes: 1, apis, settings }).await
+        frame_bytes_max: 32768 }";
+    Cluster::of(1).apis(apis).settings(settings).start().await
 }
 
 async fn silent_backend() -> Backend {
@@ -217,9 +216,8 @@ async fn a_stage_can_reject_binary_messages() {
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_are_closed_when_idle_or_too_old() {
     let settings = "edge: { listen: \"{ip}:0\", idle_timeout_s: 1, lifetime_s: 4, \
-        lifetime_jitter_percent: 0, ping_interval_s: none }"
-        .to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+        lifetime_jitter_percent: 0, ping_interval_s: none }";
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let going_away = (1001, "Going away".to_owned());
     assert_eq!(cluster.client(0).await.closed().await, going_away);
     let mut busy = cluster.client(0).await;

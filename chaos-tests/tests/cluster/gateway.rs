@@ -2,7 +2,7 @@
 
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::grpc::{GrpcBackend, connect_event, message_event};
 use posthorn_chaos::lambda::Lambda;
 use posthorn_core::auth::sigv4::{self, Credentials, Expectation, UnsignedPayload};
@@ -32,11 +32,8 @@ async fn with_function(lambda: &Lambda, connect: &str, more: &str) -> Cluster {
          access_key_id: AKIDEXAMPLE\n  secret_access_key_file: secret\n",
         lambda.endpoint()
     );
-    let options = Options { nodes: 1, apis, settings };
-    let mut cluster = Cluster::prepare(options);
-    std::fs::write(cluster.folder().join("secret"), format!("{SECRET}\n")).unwrap();
-    cluster.bring_up([0]).await;
-    cluster
+    let builder = Cluster::of(1).apis(apis).settings(settings);
+    builder.file("secret", format!("{SECRET}\n")).start().await
 }
 
 fn ok(body: &str) -> Value {
@@ -56,7 +53,7 @@ async fn a_connect_route_without_a_target_checks_only_parameters() {
     stages: { dev: {} }
 ";
     let apis = apis.to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let refused = Client::connect(&cluster.url(0)).await.err().expect("the handshake is rejected");
     let tungstenite::Error::Http(response) = refused else { panic!("{refused}") };
     assert_eq!(response.status(), 400);
@@ -315,7 +312,7 @@ async fn an_http_proxy_integration_gets_the_clients_message() {
          stages:\n      dev: {{}}\n",
         backend.url()
     );
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let mut client = cluster.client(0).await;
     client.send(r#"{"n":1}"#).await;
     assert_eq!(client.text().await, "welcome");
@@ -335,7 +332,7 @@ async fn a_backend_can_use_grpc() {
          stages:\n      dev: {{ stage_variables: {{ color: blue }} }}\n",
         backend.url()
     );
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     assert_eq!(status_of(&format!("{}?refuse", cluster.url(0))).await, 403);
     assert_eq!(connect_event(&backend.request().await).query, "refuse");
     let mut client = Client::connect(&format!("{}?a=1", cluster.url(0))).await.unwrap();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use posthorn_chaos::audiences::{audience, group, user};
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::watch_members_response::News;
@@ -35,7 +35,7 @@ async fn start() -> Stage {
              whoami: { integration_type: MOCK, mock_response: { body: $context.connectionId } }\n",
         )
     };
-    Stage::start_as(|backend| Options { apis: apis(backend), ..Options::default() }).await
+    Stage::start_as(Cluster::of(NODES), apis).await
 }
 
 async fn publish(stage: &Stage, index: usize, audience: Audience, text: &str) -> u64 {
@@ -284,7 +284,7 @@ async fn backends_are_told_of_changes_of_groups() {
             )
         },
     );
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let mut groups = cluster.groups(0).await;
     let mut client = cluster.client(0).await;
     let connected = backend.event_of("MESSAGE").await;

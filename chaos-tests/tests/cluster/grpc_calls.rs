@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use posthorn_chaos::audiences::audience;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::{post, within};
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{PostToConnectionsRequest, PublishManyRequest, PublishRequest};
@@ -24,7 +24,7 @@ const REQUESTS: [(u64, usize); 6] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_is_too_large_fails_alone() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut connections = cluster.grpc(0).await;
@@ -73,8 +73,7 @@ async fn a_request_that_is_too_large_fails_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tonic_keeps_its_connection_beyond_the_maximum_age() {
     let settings = "api: { listen: '{ip}:0', allow_anonymous: true, grpc_connection_age_max_s: 1 }";
-    let options = Options { nodes: 1, settings: settings.to_owned(), ..Options::default() };
-    let cluster = Cluster::start(options).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let (mut grpc, began) = (cluster.grpc(0).await, Instant::now());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::post;
 use posthorn_chaos::backend::Backend;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::lambda::{Lambda, allowed};
 use posthorn_chaos::raw::{self, HANDSHAKE};
 use posthorn_chaos::{eventually, within};
@@ -49,7 +49,7 @@ apis:
       dev: {}
 "#;
     let settings = format!("aws: {{ lambda_endpoint: \"{}\" }}", lambda.endpoint());
-    let cluster = Cluster::start(Options { nodes: 1, apis: apis.to_owned(), settings }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let offer = "Sec-WebSocket-Protocol: chat, superchat\r\n";
     let (status, answer) = shake(&cluster, "/dev?case=one", offer).await;
     assert_eq!(status, 101);
@@ -123,7 +123,7 @@ async fn clients_are_rejected_if_the_authorizer_fails() {
     let apis = [("odd", &*backend.url()), ("silent", &*silent_url), ("gone", &*gone_url)];
     let apis: String = apis.iter().map(|(name, url)| api(name, url)).collect();
     let apis = format!("apis:\n{apis}");
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     for (path, status) in [
         ("/odd/dev?case=large", 500),
         ("/odd/dev?case=nested", 500),
@@ -176,7 +176,7 @@ apis:
 "#,
         backend.url()
     );
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     for leaves_softly in [true, false] {
         let mut stream = TcpStream::connect(cluster.node(0).at("edge")).await.unwrap();
         stream.write_all(HANDSHAKE.as_bytes()).await.unwrap();

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioExecutor;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::echo_api_with;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::{post, within};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -48,7 +48,7 @@ const TAKEN_MAX: u32 = 5000;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_calls_get_an_error_and_invalid_deadlines_are_ignored() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let api = Caller::new(cluster.node(0).at("api"));
@@ -120,7 +120,7 @@ async fn invalid_calls_get_an_error_and_invalid_deadlines_are_ignored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_flooding_connection_is_closed_or_slowed_and_others_are_served() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let api = cluster.node(0).at("api");
@@ -171,7 +171,7 @@ async fn a_flooding_connection_is_closed_or_slowed_and_others_are_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_expired_calls_do_not_end_their_connection() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let (block, body) = (block_of(&[]), prefixed(0, &encoded("AAAAAAAAAAAAAAAAAAAAAA", "x")));
     // Some libraries end a request with its message, and others with another frame.
     let expired = |index: u32| {
@@ -188,8 +188,7 @@ async fn thousands_of_expired_calls_do_not_end_their_connection() {
 async fn the_node_accepts_no_more_posts_while_responses_are_not_read() {
     let settings =
         "api: { listen: \"{ip}:0\", allow_anonymous: true, stream_posts_in_flight_max: 10 }";
-    let options = Options { nodes: 1, settings: settings.to_owned(), ..Options::default() };
-    let cluster = Cluster::start(options).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let api = cluster.node(0).at("api");
     let (mut client, mut other) = (cluster.client(0).await, cluster.client(0).await);
     let (id, other_id) = (client.id().await, other.id().await);
@@ -261,7 +260,7 @@ async fn a_draining_node_still_answers_callers() {
     let backend = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", backend.local_addr().unwrap());
     let apis = echo_api_with("$disconnect", &url);
-    let mut cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let mut cluster = Cluster::of(1).apis(apis).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let address = cluster.node(0).at("api");

@@ -3,14 +3,14 @@
 use posthorn_chaos::client::Client;
 use posthorn_chaos::hub_client::UNRELIABLE;
 use posthorn_chaos::hub_key::hub_token;
-use posthorn_chaos::hubs::start;
+use posthorn_chaos::hubs::hub_cluster;
 use posthorn_chaos::management::{Management, Reply, now_ms};
 use serde_json::{Value, json};
 
 /// Signs a token for a path, with further claims.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_frames_close_the_connection_with_the_code_of_the_protocol() {
-    let cluster = start(1).await;
+    let cluster = hub_cluster(1).start().await;
     let url = cluster.url(0).replace("/dev", "/client/hubs/CHAT");
     let url = format!("{url}?access_token={}", hub_token("/client/hubs/chat", &json!({})));
     let protocol = [("sec-websocket-protocol", "other, JSON.webpubsub.azure.v1")];
@@ -49,7 +49,7 @@ async fn invalid_frames_close_the_connection_with_the_code_of_the_protocol() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_without_a_valid_token_are_rejected() {
-    let cluster = start(1).await;
+    let cluster = hub_cluster(1).start().await;
     let connect = async |query: String| {
         let url = cluster.url(0).replace("/dev", "/client/hubs/chat");
         Client::handshake(&format!("{url}?{query}"), &[]).await
@@ -71,7 +71,7 @@ async fn clients_without_a_valid_token_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_calls_get_the_status_that_sdks_expect() {
-    let cluster = start(1).await;
+    let cluster = hub_cluster(1).start().await;
     let api = Management::new(cluster.node(0).at("edge"));
     let call = async |method: &str, path: &str, kind: &str, body: &str| -> Reply {
         let path = format!("/api/hubs/chat/{path}");
@@ -123,7 +123,7 @@ async fn invalid_calls_get_the_status_that_sdks_expect() {
 /// Subscribers are on another node than the members.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_see_the_states_of_a_groups_members() {
-    let cluster = start(3).await;
+    let cluster = hub_cluster(3).start().await;
     let connect = async |node: usize, user: &str| {
         let claims = json!({ "sub": user, "role": ["webpubsub.joinLeaveGroup"] });
         let url = cluster.url(node).replace("/dev", "/client/hubs/chat");
@@ -181,7 +181,7 @@ async fn clients_see_the_states_of_a_groups_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_without_a_subprotocol_send_to_the_group_in_their_url() {
-    let cluster = start(1).await;
+    let cluster = hub_cluster(1).start().await;
     let connect = async |claims: Value, query: &str| {
         let url = cluster.url(0).replace("/dev", "/client/hubs/chat");
         let token = hub_token("/client/hubs/chat", &claims);
@@ -204,7 +204,7 @@ async fn clients_without_a_subprotocol_send_to_the_group_in_their_url() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_api_makes_tokens_for_clients() {
-    let cluster = start(1).await;
+    let cluster = hub_cluster(1).start().await;
     let path = "/api/hubs/chat/:generateToken";
     let api = Management::new(cluster.node(0).at("edge")).with_token(&hub_token(path, &json!({})));
     for (query, status) in [("minutesToExpire=0", 400), ("clientType=MQTT", 400), ("", 200)] {

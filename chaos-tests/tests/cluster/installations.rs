@@ -8,7 +8,7 @@ use std::sync::Arc;
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
 use posthorn_chaos::certificates::Authority;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options, http_get};
+use posthorn_chaos::cluster::{Cluster, http_get};
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::management::now_ms;
 use posthorn_chaos::process::binary;
@@ -27,16 +27,11 @@ use tokio_rustls::TlsAcceptor;
 const V1: &[u8] = b"PROXY TCP6 2001:db8::7 2001:db8::1 4711 443\r\n";
 const V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xcb\0\x71\x07\x0a\0\0\x01\x12\x67\x01\xbb";
 
-fn one_node(apis: String, settings: &str) -> Cluster {
-    Cluster::prepare(Options { nodes: 1, apis, settings: settings.to_owned() })
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_trusted_proxy_can_name_the_client_and_it_must() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let edge = "edge: { listen: '{ip}:0', trusted_proxies: [127.0.0.9], proxy_protocol: true }";
-    let mut cluster = one_node(backend_api(&backend.url()), edge);
-    cluster.bring_up([0]).await;
+    let cluster = Cluster::of(1).apis(backend_api(&backend.url())).settings(edge).start().await;
     let edge = cluster.node(0).at("edge");
     let connect = async |from: u8, header: &[u8]| {
         let mut stream = raw::connect_from([127, 0, 0, from].into(), edge).await.unwrap();
@@ -57,8 +52,7 @@ async fn only_a_trusted_proxy_can_name_the_client_and_it_must() {
 async fn a_client_that_its_tcp_proxy_does_not_name_cannot_name_itself() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let edge = "edge: { listen: '{ip}:0', trusted_proxies: [127.0.0.9], proxy_protocol: true }";
-    let mut cluster = one_node(backend_api(&backend.url()), edge);
-    cluster.bring_up([0]).await;
+    let cluster = Cluster::of(1).apis(backend_api(&backend.url())).settings(edge).start().await;
     let edge = cluster.node(0).at("edge");
     let claims = "\r\nX-Forwarded-For: 192.0.2.1\r\nX-Forwarded-Proto: https\r\n";
     let request = raw::HANDSHAKE.replacen("\r\n", claims, 1);
@@ -76,7 +70,7 @@ async fn a_client_that_its_tcp_proxy_does_not_name_cannot_name_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_clients_port_says_whether_the_node_is_ready() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     cluster.spawn(0).await;
     let url = format!("http://{}/readyz", cluster.node(0).at("edge"));
     assert_eq!(http_get(&url).await.unwrap().0, 503);
@@ -87,7 +81,7 @@ async fn the_clients_port_says_whether_the_node_is_ready() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_agrees_with_serve_about_files_from_windows() {
-    let mut cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let mut cluster = Cluster::of(1).prepare();
     let config = cluster.config_path(0);
     let [ca, key] = ["ca.pem", "node-0.key"].map(|name| cluster.folder().join(name));
     for file in [&config, &ca, &key] {
@@ -114,7 +108,7 @@ fn check_names_a_template_that_will_fail() {
     let template = r#"request_templates: { $default: '#if(true)$input.json("$.a[0:1]")#end' }"#;
     let apis = backend_api("http://backend.test/")
         .replace("HTTP_EVENT,", &format!("HTTP, integration_method: POST, {template}, integration_responses: {{ $default: {{}} }},"));
-    let cluster = one_node(apis, "");
+    let cluster = Cluster::of(1).apis(apis).prepare();
     let output = Command::new(binary()).arg("check").arg(cluster.config_path(0)).output().unwrap();
     let warning = String::from_utf8(output.stderr).unwrap();
     assert!(warning.contains("request_templates.$default: will fail at line 1"), "{warning}");
@@ -140,9 +134,8 @@ async fn a_function_is_called_in_its_region_and_may_reply_as_at_aws() {
         .replace("$connect: {", "$connect: { authorization_type: CUSTOM, authorizer_id: door,")
         + "    authorizers: { door: { authorizer_type: REQUEST, authorizer_uri: door } }\n";
     let aws = format!("aws: {{ lambda_endpoint: '{}', access_key_id: a }}", lambda.url());
-    let mut cluster = one_node(apis, &aws);
-    cluster.equip(0, vec![("AWS_SECRET_ACCESS_KEY".to_owned(), "s".to_owned())]);
-    cluster.bring_up([0]).await;
+    let builder = Cluster::of(1).apis(apis).settings(aws);
+    let cluster = builder.variable("AWS_SECRET_ACCESS_KEY", "s").start().await;
     let mut client = cluster.client(0).await;
     client.send("hello").await;
     assert_eq!(client.text().await, "fine");
@@ -164,7 +157,7 @@ async fn a_large_token_gives_its_lists_to_the_backend_and_names_groups() {
              jwt_configuration: {{ issuer: i, audience: [chat], jwks_uri: '{}' }} }} }}\n",
             issuer.url()
         );
-    let cluster = Cluster::start_steady(Options { apis, ..Options::default() }).await;
+    let cluster = Cluster::of(3).apis(apis).steady().start().await;
     let (teams, realm) = (json!(vec!["t".repeat(36); 200]), json!({ "roles": ["a,b", "c"] }));
     let claims = json!({ "iss": "i", "aud": "chat", "exp": now_ms() / 1000 + 600, "teams": teams, "realm": realm });
     let token = key.token(&claims);
@@ -190,10 +183,8 @@ async fn a_backend_with_a_private_authority_is_called_through_a_proxy() {
         ("OTHER", certificate.to_owned(), false),
         ("SSL_CERT_FILE", String::new(), false),
     ] {
-        let mut cluster = one_node(
-            backend_api("https://backend.test/"),
-            &format!("integrations: {{ {settings} }}"),
-        );
+        let builder = Cluster::of(1).apis(backend_api("https://backend.test/"));
+        let mut cluster = builder.settings(format!("integrations: {{ {settings} }}")).prepare();
         let proxy = proxy_with_tls(cluster.folder(), backend.address()).await;
         let authority = cluster.folder().join("private.pem").display().to_string();
         let environment =

@@ -2,7 +2,7 @@
 //! response of a backend, however invalid, harms a client.
 
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::lambda::Lambda;
 use posthorn_chaos::server::{Reply, Request, Server};
 use serde_json::{Value, json};
@@ -31,7 +31,7 @@ async fn stand() -> Stand {
     .await;
     let apis = include_str!("integrations.yaml").replace("{server}", &server.url());
     let settings = format!("aws: {{ lambda_endpoint: \"{}\" }}\n", lambda.endpoint());
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, settings });
+    let mut cluster = Cluster::of(1).apis(apis).settings(settings).prepare();
     let schema = json!({ "type": "object", "required": ["name"] });
     std::fs::write(cluster.folder().join("leave.json"), schema.to_string()).unwrap();
     cluster.bring_up([0]).await;
@@ -400,8 +400,7 @@ async fn integrations_cannot_call_denied_addresses() {
          apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
          routes:\n{routes}    integrations:\n{integrations}    stages: {{ dev: {{}} }}\n"
     );
-    let options = Options { nodes: 1, settings, apis: String::new() };
-    let cluster = Cluster::start(options).await;
+    let cluster = Cluster::of(1).apis(String::new()).settings(settings).start().await;
     let mut client = cluster.client(0).await;
     for (index, host) in hosts.iter().enumerate() {
         client.send(&format!(r#"{{"action":"r{index}"}}"#)).await;

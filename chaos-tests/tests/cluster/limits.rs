@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use posthorn_chaos::backend::{Backend, backend_api};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::raw::{self, closed, frame, next_frame};
 use posthorn_chaos::{eventually, within};
@@ -95,7 +95,7 @@ async fn one_address_cannot_use_up_all_handshakes() {
     let settings = format!(
         "edge: {{ listen: \"{{ip}}:0\", handshakes_max: 16, trusted_proxies: [\"{PROXY}\"] }}"
     );
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let edge = cluster.node(0).at("edge");
     let begin = async |from: &str, count: usize| {
         let mut begun = Vec::new();
@@ -133,7 +133,7 @@ async fn one_address_cannot_use_up_all_handshakes() {
 async fn a_long_user_agent_is_truncated_in_the_directory() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let apis = backend_api(&backend.url());
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let sent = format!("Agent/1 {}", "x".repeat(10_000));
     let header = format!("User-Agent: {sent}\r\n");
     let edge = cluster.node(0).at("edge");
@@ -153,7 +153,7 @@ async fn a_long_user_agent_is_truncated_in_the_directory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_above_the_size_limits_are_rejected() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let edge = cluster.node(0).at("edge");
     let url = |bytes: usize| format!("/dev?{}", "x".repeat(bytes - 5));
     let parameters = |count: usize| format!("/dev?{}", "a=1&".repeat(count));
@@ -191,7 +191,7 @@ async fn requests_above_the_size_limits_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frame_may_be_as_large_as_a_message_by_default() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let mut client = cluster.client(0).await;
     client.send(&"x".repeat(128 * 1024)).await;
     assert_eq!(client.text().await.len(), 128 * 1024);
@@ -199,8 +199,8 @@ async fn a_frame_may_be_as_large_as_a_message_by_default() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_above_the_size_limits_are_rejected() {
-    let settings = "edge: { listen: \"{ip}:0\", frame_bytes_max: 32768 }".to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let settings = "edge: { listen: \"{ip}:0\", frame_bytes_max: 32768 }";
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let edge = cluster.node(0).at("edge");
     let fragment = |first: u8, bytes: usize| frame(first, &vec![b'x'; bytes]);
     let begun = [fragment(0x01, 32 * 1024), fragment(0, 32 * 1024).repeat(2)].concat();
@@ -231,7 +231,7 @@ async fn with_limits(backend: &Backend) -> Cluster {
          stages: {{ dev: {{}}, small: {{ connections_max: 1 }} }}\n",
         backend.url()
     );
-    Cluster::start(Options { nodes: 1, settings, apis }).await
+    Cluster::of(1).apis(apis).settings(settings).start().await
 }
 
 /// The seconds in `Retry-After`.

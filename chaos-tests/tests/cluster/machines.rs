@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::power::{Loss, Power};
@@ -22,7 +22,7 @@ const TERM: &str = "posthorn_raft_term";
 async fn a_power_cut_of_all_nodes_loses_no_vote_and_no_disconnect_call() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let apis = backend_api(&backend.url());
-    let mut cluster = Cluster::prepare(Options { apis, ..Options::default() });
+    let mut cluster = Cluster::of(3).apis(apis).prepare();
     let mut power = Power::build(cluster.folder(), 1);
     let all = [0, 1, 2];
     for node in all {
@@ -92,9 +92,7 @@ fn is_connect(event: &Value) -> bool {
 async fn a_node_short_of_memory_rejects_new_clients() {
     let settings = "edge: { listen: \"{ip}:0\", outbox_bytes_max: 1048576, outboxes_bytes_max: 67108864, \
          ping_interval_s: none }";
-    let settings = settings.to_owned();
-    let mut cluster = Cluster::prepare(Options { settings, ..Options::default() });
-    cluster.bring_up(0..3).await;
+    let mut cluster = Cluster::of(3).settings(settings).start().await;
     let enough = cluster.node(2).resident_kib() * 1024 + 32 * MIB;
     cluster.take(2).kill().await;
     let limit = ("POSTHORN_EDGE__MEMORY_BYTES_MAX".to_owned(), enough.to_string());

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Founding, Options, fabric_address, http_get};
+use posthorn_chaos::cluster::{Cluster, fabric_address, http_get};
 use posthorn_chaos::process::{Process, binary};
 use posthorn_chaos::{eventually, post, within};
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
@@ -110,7 +110,7 @@ async fn a_node_joins_through_peers_if_all_initial_voters_have_moved() {
     let leader = leader(&cluster, 0).await as usize;
     let peer = cluster.node((leader + 1) % 3).at("fabric");
     let names = format!("cluster:\n  peers: [\"nowhere..invalid:7946\", \"{peer}\"]\n");
-    std::fs::write(cluster.config_path(3), config.replacen("cluster:\n", &names, 1)).unwrap();
+    cluster.write_config(3, &config.replacen("cluster:\n", &names, 1));
     cluster.bring_up([3]).await;
     assert_members(&cluster, 3, &[0, 1, 2], &[3]).await;
     let mut client = cluster.client(3).await;
@@ -172,7 +172,7 @@ async fn a_twin_waits(cluster: &Cluster, node: usize) {
 async fn a_node_moves(cluster: &mut Cluster, node: usize) {
     let config = elsewhere(cluster, node);
     cluster.take(node).kill().await;
-    std::fs::write(cluster.config_path(node), config).unwrap();
+    cluster.write_config(node, &config);
     cluster.bring_up([node]).await;
     let address = cluster.node(node).at("fabric").to_string();
     eventually("the cluster to know the new address", || async {
@@ -311,9 +311,8 @@ impl Traffic {
     }
 }
 
-fn prepare(nodes: u32, voters: usize, keys: &str) -> Cluster {
-    let options = Options { nodes, ..Options::default() };
-    Cluster::prepare_founded(options, Founding { voters, keys: format!("{QUICK}{keys}") })
+fn prepare(nodes: usize, voters: usize, keys: &str) -> Cluster {
+    Cluster::of(nodes).voters(voters).cluster_keys(&format!("{QUICK}{keys}")).prepare()
 }
 
 /// Waits until a node reports these voters and learners.

@@ -2,7 +2,7 @@
 
 use posthorn_chaos::certificates::Authority;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::processors;
 use rustls::version::TLS13;
@@ -12,7 +12,7 @@ const CONNECTIONS: u64 = 3000;
 #[tokio::test]
 async fn an_idle_connection_takes_little_memory() {
     processors::reserve();
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let bytes = idle_bytes(&cluster, || cluster.client(0), 3500).await;
     println!("a connection: {bytes} bytes");
 }
@@ -21,8 +21,7 @@ async fn an_idle_connection_takes_little_memory() {
 async fn an_idle_connection_over_tls_takes_little_memory() {
     processors::reserve();
     let settings = "edge: { listen: \"{ip}:0\", tls: { cert_file: one.pem, key_file: one.key } }\n";
-    let options = Options { nodes: 1, settings: settings.to_owned(), ..Options::default() };
-    let mut cluster = Cluster::prepare(options);
+    let mut cluster = Cluster::of(1).settings(settings).prepare();
     let authority = Authority::new();
     authority.issue(&["one.test"]).write(cluster.folder(), "one");
     cluster.bring_up([0]).await;

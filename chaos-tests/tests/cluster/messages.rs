@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::routing::post;
 use futures_util::StreamExt as _;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::raw::{self, next_frame};
 use posthorn_chaos::within;
 use serde_json::Value;
@@ -61,7 +61,7 @@ impl Backend {
             self.url
         );
         let settings = format!("edge: {{ listen: \"{{ip}}:0\"{edge} }}");
-        Cluster::start(Options { nodes: 1, settings, apis }).await
+        Cluster::of(1).apis(apis).settings(settings).start().await
     }
 }
 
@@ -143,8 +143,8 @@ async fn a_client_with_a_slow_backend_is_not_closed_as_unresponsive() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_sends_no_pong_is_closed_although_pings_continue() {
-    let settings = "edge: { listen: \"{ip}:0\", ping_interval_s: 1, pong_timeout_s: 3 }".to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let settings = "edge: { listen: \"{ip}:0\", ping_interval_s: 1, pong_timeout_s: 3 }";
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let mut silent = raw::open(cluster.node(0).at("edge")).await;
     let mut pings = 0;
     while let Some((first, _)) = next_frame(&mut silent).await {

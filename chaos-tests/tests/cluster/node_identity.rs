@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use posthorn::fabric::{CallError, Destination, Fabric, FabricSettings, Peer, TlsFiles};
 use posthorn::telemetry::{FabricMetrics, Registry};
-use posthorn_chaos::cluster::{Cluster, Founding, Options, own_ip};
+use posthorn_chaos::cluster::{Cluster, own_ip};
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{eventually, within};
 use posthorn_core::ids::{ClusterName, DiskId, NodeId};
@@ -32,9 +32,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_not_joined_can_only_ask_to_join() {
-    let options = Options { nodes: 4, ..Options::default() };
-    let founding = Founding { voters: 3, keys: String::new() };
-    let mut cluster = Cluster::prepare_founded(options, founding);
+    let mut cluster = Cluster::of(4).voters(3).prepare();
     cluster.bring_up(0..3).await;
     let mut client = cluster.client(0).await;
     let connection_id: Bytes = URL_SAFE_NO_PAD.decode(client.id().await).unwrap().into();
@@ -77,7 +75,7 @@ async fn a_node_that_has_not_joined_can_only_ask_to_join() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_can_act_only_for_itself_and_only_until_its_removal() {
-    let mut cluster = Cluster::start(Options::default()).await;
+    let mut cluster = Cluster::of(3).start().await;
     let leader = cluster.leader().await;
     let (other, stolen) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.take(stolen).kill().await;
@@ -108,7 +106,7 @@ async fn a_member_can_act_only_for_itself_and_only_until_its_removal() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_certificate_is_rejected_and_its_connections_are_closed() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     let folder = cluster.folder().join("certificates");
     let identity = folder.join("nodes");
     certs(&folder, &[]).await;

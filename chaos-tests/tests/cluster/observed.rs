@@ -6,7 +6,7 @@ use futures_util::{SinkExt as _, StreamExt as _};
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::{Backend, id_in};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{eventually, within};
@@ -41,7 +41,7 @@ async fn observed(backend: &Backend, stage: &str) -> Cluster {
 "#,
         backend.url()
     );
-    Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await
+    Cluster::of(1).apis(apis).start().await
 }
 
 const SAY: &str = r#"{"action":"say \"hi\" \\ ü"}"#;

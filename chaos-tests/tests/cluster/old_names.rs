@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::process::binary;
 use posthorn_proto::v1::GetClusterRequest;
@@ -66,7 +66,7 @@ async fn orphans_are_also_reported_as_debts() {
     let answer = status.clone();
     let backend = Backend::start(move |_| (answer.load(Ordering::SeqCst), String::new())).await;
     let apis = backend_api(&backend.url());
-    let mut cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let mut cluster = Cluster::of(1).apis(apis).start().await;
     let _client = cluster.client(0).await;
     status.store(503, Ordering::SeqCst);
     cluster.take(0).kill().await;
@@ -91,7 +91,7 @@ async fn orphans_are_also_reported_as_debts() {
 async fn only_legacy_events_have_their_origin_and_no_port() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let apis = backend_api(&backend.url()) + "      old: { legacy_events: true }\n";
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     for (stage, domain_name) in [("old", "localhost"), ("dev", "localhost:8080")] {
         let url = format!("ws://localhost:8080/{stage}");
         let mut client = Client::connect_at(cluster.node(0).at("edge"), &url).await.unwrap();
@@ -108,10 +108,7 @@ async fn only_legacy_events_have_their_origin_and_no_port() {
 
 /// Writes the configuration of one node. `keys` belong to the section `cluster`.
 fn prepare(keys: &str, settings: &str) -> Cluster {
-    let options = Options { nodes: 1, settings: settings.to_owned(), ..Options::default() };
-    let cluster = Cluster::prepare_founded(options, Founding { voters: 1, keys: keys.to_owned() });
-    std::fs::write(cluster.config_path(0), cluster.config(0)).unwrap();
-    cluster
+    Cluster::of(1).cluster_keys(keys).settings(settings).prepare()
 }
 
 fn run(cluster: &Cluster, words: &str, variables: &[(&str, &str)]) -> Value {

@@ -3,7 +3,7 @@
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::{Backend, backend_api};
-use posthorn_chaos::cluster::{Cluster, ECHO_API, Options};
+use posthorn_chaos::cluster::{Cluster, ECHO_API};
 use posthorn_chaos::management::{Management, now_ms};
 use posthorn_chaos::raw::{self, HANDSHAKE, next_frame};
 use posthorn_chaos::{eventually, within};
@@ -15,17 +15,14 @@ const TOKEN: &str = "a backend's";
 const KEY: &str = "AKIDEXAMPLE";
 const PROXY: &str = "127.0.0.9";
 
-async fn start(nodes: u32, apis: String, edge: &str) -> Cluster {
+async fn start(nodes: usize, apis: String, edge: &str) -> Cluster {
     let hash = Sha256::of(TOKEN.as_bytes());
     let settings = format!(
         "edge: {{ listen: \"{{ip}}:0\"{edge} }}\ndrain: {{ grace_s: 60 }}\nprincipals:\n  backend:\n    \
          permissions: ['dev/dev/*']\n    token_sha256: [{hash}]\n    \
          access_keys: [{{ access_key_id: {KEY}, secret_access_key_file: secret }}]\n"
     );
-    let mut cluster = Cluster::prepare(Options { nodes, apis, settings });
-    std::fs::write(cluster.folder().join("secret"), "a secret").unwrap();
-    cluster.bring_up(0..cluster.len()).await;
-    cluster
+    Cluster::of(nodes).apis(apis).settings(settings).file("secret", "a secret").start().await
 }
 
 fn post(id: &str, headers: &str, body: &str) -> Vec<u8> {
@@ -110,7 +107,7 @@ async fn a_call_without_valid_credentials_closes_its_connection() {
 async fn the_setting_connections_api_selects_the_callers_at_the_edge() {
     for (setting, status) in [("principals", 403), ("anyone", 200), ("nobody", 405)] {
         let settings = format!("edge: {{ listen: \"{{ip}}:0\", connections_api: {setting} }}\n");
-        let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+        let cluster = Cluster::of(1).settings(settings).start().await;
         let mut client = cluster.client(0).await;
         let path = format!("/dev/@connections/{}", client.id().await);
         let call = async |listener: &str| {

@@ -7,10 +7,10 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
-use posthorn_chaos::cluster::{Cluster, Founding};
-use posthorn_chaos::crowd::{echo, options};
+use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::crowd::{crowd_cluster, echo};
 use posthorn_chaos::hub_client::HubClient;
-use posthorn_chaos::hub_key::{hub_key_variable, hub_send};
+use posthorn_chaos::hub_key::hub_send;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::within;
 use serde_json::{Value, json};
@@ -118,9 +118,6 @@ fn send_to_room(number: u64) -> String {
 
 async fn start(nodes: usize, keys: &str) -> (Backend, Cluster) {
     let backend = Backend::start(echo).await;
-    let founding = Founding { voters: 3, keys: keys.to_owned() };
-    let mut cluster = Cluster::prepare_founded(options(nodes as u32, &backend), founding);
-    (0..nodes).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
-    cluster.bring_up(0..nodes).await;
+    let cluster = crowd_cluster(nodes, &backend).voters(3).cluster_keys(keys).start().await;
     (backend, cluster)
 }

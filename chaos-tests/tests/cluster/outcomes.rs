@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::{Management, Reply};
 use posthorn_chaos::{authorized, eventually};
 use posthorn_core::auth::hash::Sha256;
@@ -36,7 +36,7 @@ async fn repeat(api: &Management, id: &str, invocation: &str, body: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_header_idempotency_key_wins_over_the_invocation_id() {
-    let cluster = Cluster::start_steady(Options::default()).await;
+    let cluster = Cluster::of(3).steady().start().await;
     let mut client = cluster.client(0).await;
     let path = format!("/dev/@connections/{}", client.id().await);
     let long = "k".repeat(129);
@@ -57,8 +57,8 @@ async fn the_header_idempotency_key_wins_over_the_invocation_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_outbound_queue_rejects_posts_with_a_retry_delay() {
-    let settings = "edge: { listen: \"{ip}:0\", outbox_bytes_max: 262144 }".to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let settings = "edge: { listen: \"{ip}:0\", outbox_bytes_max: 262144 }";
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let api = Management::new(cluster.node(0).at("api"));
@@ -108,8 +108,8 @@ async fn a_full_outbound_queue_rejects_posts_with_a_retry_delay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_owner_is_reported_as_busy_by_every_node() {
-    let settings = "edge: { listen: \"{ip}:0\", outboxes_bytes_max: 10000 }".to_owned();
-    let cluster = Cluster::start_steady(Options { settings, ..Options::default() }).await;
+    let settings = "edge: { listen: \"{ip}:0\", outboxes_bytes_max: 10000 }";
+    let cluster = Cluster::of(3).settings(settings).steady().start().await;
     let mut client = cluster.client(0).await;
     let request = PostToConnectionRequest {
         connection_id: client.id().await,
@@ -129,9 +129,8 @@ async fn a_post_can_be_retried_and_nothing_is_gone_without_a_quorum() {
         non_utf8_payload: binary }\nprincipals:\n  all:\n    permissions: ['*/*/*']\n    \
         token_sha256: [5ef5ef0364b6939c4ca61f34b393f7b368d1be8619647aaf83d5b395919ab629]\n  stranger:\n    \
         permissions: [elsewhere/dev/post]\n    \
-        token_sha256: [8aca4f36774f82a67c507cb9c96679482e2cc767f2d38502269557a566b092fb]\n"
-        .to_owned();
-    let mut cluster = Cluster::start(Options { settings, ..Options::default() }).await;
+        token_sha256: [8aca4f36774f82a67c507cb9c96679482e2cc767f2d38502269557a566b092fb]\n";
+    let mut cluster = Cluster::of(3).settings(settings).start().await;
     let mut client = cluster.client(2).await;
     let id = client.id().await;
     let at = |index: usize| Management::new(cluster.node(index).at("api"));
@@ -190,7 +189,7 @@ async fn idempotency_keys_of_different_callers_are_independent() {
         format!("  {name}:\n    permissions: ['*/*/post']\n    token_sha256: [{hash}]\n")
     };
     let settings = format!("principals:\n{}{}", principal("ada"), principal("bob"));
-    let cluster = Cluster::start_steady(Options { settings, ..Options::default() }).await;
+    let cluster = Cluster::of(3).settings(settings).steady().start().await;
     let mut client = cluster.client(2).await;
     let id = client.id().await;
     let by_grpc = async |node: usize, caller: &str| {
@@ -218,7 +217,7 @@ async fn idempotency_keys_of_different_callers_are_independent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn posts_to_an_evicted_node_fail_before_their_deadline() {
-    let mut cluster = Cluster::start(Options::default()).await;
+    let mut cluster = Cluster::of(3).start().await;
     let mut client = cluster.client(2).await;
     let id = client.id().await;
     let [one, other] = [cluster.grpc(0).await, cluster.grpc(1).await];
@@ -243,7 +242,7 @@ async fn posts_to_an_evicted_node_fail_before_their_deadline() {
 /// election, it would report connections as gone that were opened just before.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_leader_leads_again_only_after_an_election() {
-    let mut cluster = Cluster::start(Options::default()).await;
+    let mut cluster = Cluster::of(3).start().await;
     let term = leaders_term(&cluster, 0.0).await;
     // Kill all at once, so that no other node is elected in between.
     let processes: Vec<_> = (0..cluster.len()).map(|node| cluster.take(node)).collect();

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::{Backend, echo_api_with};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::process::Launch;
 use posthorn_chaos::processors;
@@ -32,7 +32,7 @@ async fn clients_that_never_read_do_not_affect_others() {
         "edge: {{ listen: \"{{ip}}:0\", outbox_bytes_max: 65536, \
          outboxes_bytes_max: {OUTBOXES_BYTES_MAX} }}"
     );
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let node = cluster.node(0);
     let mut other = cluster.client(0).await;
     let other_id = other.id().await;
@@ -100,8 +100,7 @@ async fn slow_clients_are_closed_if_so_configured() {
     let settings = "edge: { listen: \"{ip}:0\", outbox_bytes_max: 65536, slow_clients: close, \
                     close_timeout_ms: 8000 }";
     let apis = echo_api_with("$disconnect", &backend.url());
-    let options = Options { nodes: 1, settings: settings.to_owned(), apis };
-    let cluster = Cluster::start(options).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let api = Management::new(cluster.node(0).at("api"));
     let overfill = async |id: &str| {
         for accepted in 0..1000_usize {
@@ -163,8 +162,8 @@ async fn a_backend_that_hangs_affects_only_its_own_callers() {
          $default: { target: integrations/fast, route_response_selection_expression: $default }\n",
         backend.url()
     );
-    let settings = "edge: { listen: \"{ip}:0\", handshakes_max: 3 }".to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, settings, apis }).await;
+    let settings = "edge: { listen: \"{ip}:0\", handshakes_max: 3 }";
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let (mut fast, mut few) = (cluster.client(0).await, cluster.client(0).await);
 
     // Two calls are in progress, two time out in the queue, and two are rejected.
@@ -245,7 +244,7 @@ async fn handshakes_above_the_rate_limit_get_503_with_retry_after() {
     let settings = format!(
         "edge: {{ listen: \"{{ip}}:0\", connects_per_s_max: {RATE}, connects_burst_max: {BURST} }}"
     );
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let edge = cluster.node(0).at("edge");
     let files = cluster.node(0).files();
     let began = std::time::Instant::now();
@@ -297,7 +296,7 @@ async fn handshakes_above_the_rate_limit_get_503_with_retry_after() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_free_files_for_clients_still_serves_other_callers() {
-    let mut cluster = Cluster::prepare_steady(Options::default());
+    let mut cluster = Cluster::of(3).steady().prepare();
     cluster.equip(0, Launch { files_max: Some(256), ..Launch::default() });
     cluster.bring_up(0..3).await;
     let edge = cluster.node(0).at("edge");
@@ -344,7 +343,7 @@ async fn a_node_without_free_files_for_clients_still_serves_other_callers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_node_costs_the_others_neither_memory_nor_traffic() {
     processors::reserve();
-    let cluster = Cluster::start(Options::default()).await;
+    let cluster = Cluster::of(3).start().await;
     let leader = cluster.leader().await;
     let (still, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let mut stopped = cluster.client(still).await;

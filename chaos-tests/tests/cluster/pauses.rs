@@ -5,7 +5,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use posthorn_chaos::PATIENCE;
 use posthorn_chaos::audiences::audience;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{PublishRequest, Reached};
 use tonic::Request;
@@ -39,18 +39,10 @@ async fn a_message_to_all_waits_for_a_paused_leader() {
 }
 
 async fn start() -> Cluster {
-    let founding = Founding { voters: 1, keys: "  voters_max: 1\n".to_owned() };
-    let mut cluster =
-        Cluster::prepare_founded(Options { nodes: 2, ..Options::default() }, founding);
-    let settings = [
-        ("CLUSTER__LEASE_MS", "60000"),
-        ("CLUSTER__NODE_TIMEOUT_MS", "90000"),
-        ("FABRIC__IDLE_TIMEOUT_MS", "60000"),
-    ];
-    let environment = settings.map(|(key, value)| (format!("POSTHORN_{key}"), value.to_owned()));
-    for node in [LEADER, OWNER] {
-        cluster.equip(node, environment.to_vec());
-    }
-    cluster.bring_up([LEADER, OWNER]).await;
-    cluster
+    Cluster::of(2)
+        .one_voter()
+        .cluster_keys("  lease_ms: 60000\n  node_timeout_ms: 90000\n")
+        .variable("POSTHORN_FABRIC__IDLE_TIMEOUT_MS", "60000")
+        .start()
+        .await
 }

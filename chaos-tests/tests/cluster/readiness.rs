@@ -1,7 +1,7 @@
 //! A node of a new cluster is ready only at the protocol version that all members support, and waits for none of them.
 
 use posthorn::fabric::PROTOCOL_VERSIONS;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
 use posthorn_chaos::process::Launch;
@@ -55,9 +55,8 @@ async fn an_older_voter_holds_the_version_down_even_while_it_is_absent() {
     }
 }
 
-fn three_voters_of(nodes: u32) -> Cluster {
-    let founding = Founding { voters: 3, keys: String::new() };
-    Cluster::prepare_founded(Options { nodes, ..Options::default() }, founding)
+fn three_voters_of(nodes: usize) -> Cluster {
+    Cluster::of(nodes).voters(3).prepare()
 }
 
 /// The node is ready, and has not changed its version since. Only its log shows the order reliably.

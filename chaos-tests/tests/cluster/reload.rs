@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::process::Process;
 
@@ -15,8 +15,8 @@ const REFUSED: &str = "posthorn_config_reloads_total{outcome=\"refused\"}";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reload_applies_all_definitions_or_none_and_keeps_connections() {
-    let apis = "api_files: [current/chat.yaml]\n".to_owned();
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let apis = "api_files: [current/chat.yaml]\n";
+    let mut cluster = Cluster::of(1).apis(apis).prepare();
     let folder = cluster.folder().to_owned();
     publish(&folder, "v1", &chat("one", "dev: {}"));
     cluster.bring_up([0]).await;
@@ -56,7 +56,7 @@ async fn a_reload_applies_all_definitions_or_none_and_keeps_connections() {
     let config = config.replace("api: {", "api: { post_timeout_ms: 1234,");
     let more = "log: { filter: debug }\naws: { region: eu-west-1 }\naccount: {}\n";
     let config = config.replace("name: test", "name: test\n  node_timeout_ms: 60000") + more;
-    std::fs::write(cluster.config_path(0), config).unwrap();
+    cluster.write_config(0, &config);
     cluster.await_metric(0, APPLIED, 3.0).await;
     let log = cluster.node(0).log();
     assert!(
@@ -71,8 +71,8 @@ async fn a_reload_applies_all_definitions_or_none_and_keeps_connections() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_starts_with_the_previous_definitions_if_new_ones_are_invalid() {
-    let apis = "api_files: [chat.yaml]\n".to_owned();
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let apis = "api_files: [chat.yaml]\n";
+    let mut cluster = Cluster::of(1).apis(apis).prepare();
     let file = cluster.folder().join("chat.yaml");
     std::fs::write(&file, chat("one", "dev: {}")).unwrap();
     cluster.bring_up([0]).await;
@@ -96,7 +96,7 @@ async fn a_node_starts_with_the_previous_definitions_if_new_ones_are_invalid() {
     // There is no fallback for settings that need a restart: an error ends the start.
     end(&mut cluster).await;
     let config = cluster.config(0).replace("edge: {", "edge: { connections_maximum: 7,");
-    std::fs::write(cluster.config_path(0), config).unwrap();
+    cluster.write_config(0, &config);
     let (code, error) = cluster.start_in_vain(0).await;
     assert_eq!(code, Some(2), "{error}");
     assert!(error.contains("edge.connections_maximum"), "{error}");
@@ -104,8 +104,8 @@ async fn a_node_starts_with_the_previous_definitions_if_new_ones_are_invalid() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_previous_definitions_are_found_by_any_path_of_the_configuration() {
-    let apis = "api_files: [chat.yaml]\n".to_owned();
-    let mut cluster = Cluster::prepare(Options { nodes: 1, apis, ..Options::default() });
+    let apis = "api_files: [chat.yaml]\n";
+    let mut cluster = Cluster::of(1).apis(apis).prepare();
     let file = cluster.folder().join("chat.yaml");
     std::fs::write(&file, chat("one", "dev: {}")).unwrap();
     cluster.bring_up([0]).await;

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use posthorn_chaos::backend::{Backend, backend_api};
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::{Cluster, ClusterBuilder};
 use posthorn_chaos::crowd;
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::HubClient;
-use posthorn_chaos::hub_key::hub_key_variable;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::reliable::await_copies;
 use posthorn_chaos::server::{Reply, Server};
@@ -19,15 +18,14 @@ const LEADER: usize = 0;
 
 #[tokio::test]
 async fn clients_connect_although_each_commit_takes_seconds() {
-    let cluster = slow_cluster(Options { nodes: 2, ..Options::default() }).await;
+    let cluster = slow_cluster(Cluster::of(2)).await;
     join_all([LEADER, 1].map(async |node| cluster.client(node).await.id().await)).await;
 }
 
 #[tokio::test]
 async fn nodes_that_fail_together_share_the_commits_of_their_evictions() {
     const FAILED: usize = 4;
-    let mut cluster =
-        slow_cluster(Options { nodes: 1 + FAILED as u32, ..Options::default() }).await;
+    let mut cluster = slow_cluster(Cluster::of(1 + FAILED)).await;
     join_all((1..=FAILED).map(|node| cluster.take(node).kill())).await;
     let counts = RefCell::new(BTreeSet::new());
     eventually("all evictions", || async {
@@ -47,7 +45,7 @@ async fn a_client_has_its_user_and_its_groups_after_one_commit() {
     let grant = "Posthorn-User-Id: ada\r\nPosthorn-Groups: room\r\n";
     let backend = Server::start(move |_| Reply::new(200, grant, "")).await;
     let apis = backend_api(&backend.url());
-    let mut cluster = slow_cluster(Options { apis, ..Options::default() }).await;
+    let mut cluster = slow_cluster(Cluster::of(3).apis(apis)).await;
     let before = cluster.metric(1, PROPOSED).await.unwrap_or(0.0);
     let second = async {
         eventually("a proposal", || async {
@@ -79,8 +77,7 @@ async fn a_copy_that_was_never_named_ends_with_its_owner() {
         "principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
     let apis = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
                 stages: { dev: { connection_copies: 2 } }\n";
-    let options = Options { nodes: 2, apis: apis.to_owned(), settings: settings.to_owned() };
-    let mut cluster = slow_cluster(options).await;
+    let mut cluster = slow_cluster(Cluster::of(2).apis(apis).settings(settings)).await;
     let _member = HubClient::connect(&cluster, 1).await;
     cluster.await_metric(LEADER, COPIES, 1.0).await;
     cluster.await_metric(LEADER, ENTRIES, 1.0).await;
@@ -90,9 +87,8 @@ async fn a_copy_that_was_never_named_ends_with_its_owner() {
 }
 
 /// The only voter has a slow disk.
-async fn slow_cluster(options: Options) -> Cluster {
-    let founding = Founding { voters: 1, keys: "  voters_max: 1\n".to_owned() };
-    let mut cluster = Cluster::prepare_founded(options, founding);
+async fn slow_cluster(builder: ClusterBuilder) -> Cluster {
+    let mut cluster = builder.one_voter().prepare();
     let faults = DiskFaults::build(cluster.folder());
     cluster.equip(LEADER, faults.environment(LEADER));
     cluster.bring_up(0..cluster.len()).await;
@@ -107,14 +103,10 @@ async fn slow_cluster(options: Options) -> Cluster {
 #[tokio::test]
 async fn a_drain_hands_no_connection_to_a_node_whose_disk_has_just_begun_to_hang() {
     let backend = Backend::start(crowd::echo).await;
-    let founding = Founding { voters: 1, keys: "  voters_max: 1\n".to_owned() };
-    let mut options = crowd::options(3, &backend);
-    options.settings += "drain: { grace_s: 0 }\n";
-    let mut cluster = Cluster::prepare_founded(options, founding);
+    let builder = crowd::crowd_cluster(3, &backend).settings("drain: { grace_s: 0 }\n");
+    let mut cluster = builder.one_voter().prepare();
     let faults = DiskFaults::build(cluster.folder());
-    for node in 0..3 {
-        cluster.equip(node, [faults.environment(node), vec![hub_key_variable()]].concat());
-    }
+    (0..3).for_each(|node| cluster.equip(node, faults.environment(node)));
     cluster.bring_up(0..3).await;
     cluster.await_latest_version(1).await;
     drop(join_all((0..12).map(|_| HubClient::connect(&cluster, 1))).await);
@@ -127,7 +119,7 @@ async fn a_drain_hands_no_connection_to_a_node_whose_disk_has_just_begun_to_hang
 /// The followers commit without it, so its replica goes on.
 #[tokio::test]
 async fn the_leader_of_a_quiet_cluster_steps_aside_when_its_disk_hangs() {
-    let mut cluster = Cluster::prepare(Options { nodes: 3, ..Options::default() });
+    let mut cluster = Cluster::of(3).prepare();
     let faults = DiskFaults::build(cluster.folder());
     (0..3).for_each(|node| cluster.equip(node, faults.environment(node)));
     cluster.bring_up(0..3).await;

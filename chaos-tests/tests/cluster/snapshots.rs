@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
@@ -16,9 +16,7 @@ const SNAPSHOT_ENTRIES: u64 = 40;
 
 #[tokio::test]
 async fn each_snapshot_truncates_the_log() {
-    let mut cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
-    cluster.equip(0, vec![frequent_snapshots()]);
-    cluster.bring_up([0]).await;
+    let cluster = Cluster::of(1).launch(vec![frequent_snapshots()].into()).start().await;
     let mut clients = Vec::new();
     for _ in 0..3 * SNAPSHOT_ENTRIES {
         clients.push(cluster.client(0).await);
@@ -32,7 +30,7 @@ async fn each_snapshot_truncates_the_log() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_needs_deleted_log_entries_receives_a_snapshot() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     let faults = DiskFaults::build(cluster.folder());
     for node in 0..3 {
         let mut environment = faults.environment(node);

@@ -1,8 +1,8 @@
 //! A cluster with the stage `dev`. Its backend answers `$connect` with the user and the groups of the client's query.
 
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
-use posthorn_chaos::hub_key::{HUB_PRINCIPAL, hub_key_variable};
+use posthorn_chaos::cluster::{Cluster, ClusterBuilder};
+use posthorn_chaos::hub_key::HUB_PRINCIPAL;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::readers::{self, Events};
 use posthorn_chaos::server::Server;
@@ -16,29 +16,23 @@ pub struct Stage {
 }
 
 impl Stage {
-    pub async fn start(nodes: u32) -> Stage {
+    pub async fn start(nodes: usize) -> Stage {
         Stage::start_with(nodes, "", "").await
     }
 
     /// For a test in which no node fails.
-    pub async fn start_steady(nodes: u32) -> Stage {
-        Stage::bring_up(|backend| Cluster::prepare_steady(options(backend, nodes, "", ""))).await
+    pub async fn start_steady(nodes: usize) -> Stage {
+        Stage::start_as(builder(nodes, "").steady(), |backend| readers::apis(backend, "")).await
     }
 
-    pub async fn start_with(nodes: u32, stage: &str, settings: &str) -> Stage {
-        Stage::start_as(|backend| options(backend, nodes, stage, settings)).await
+    pub async fn start_with(nodes: usize, stage: &str, settings: &str) -> Stage {
+        Stage::start_as(builder(nodes, settings), |backend| readers::apis(backend, stage)).await
     }
 
-    /// `options` gets the backend's URL.
-    pub async fn start_as(options: impl FnOnce(&str) -> Options) -> Stage {
-        Stage::bring_up(|backend| Cluster::prepare(options(backend))).await
-    }
-
-    async fn bring_up(prepare: impl FnOnce(&str) -> Cluster) -> Stage {
+    /// `apis` gets the backend's URL.
+    pub async fn start_as(builder: ClusterBuilder, apis: impl FnOnce(&str) -> String) -> Stage {
         let backend = Server::start(readers::answer).await;
-        let mut cluster = prepare(&backend.url());
-        (0..cluster.len()).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
-        cluster.bring_up(0..cluster.len()).await;
+        let cluster = builder.apis(apis(&backend.url())).start().await;
         for node in cluster.running() {
             cluster.await_latest_version(node).await;
         }
@@ -85,9 +79,9 @@ impl Stage {
     }
 }
 
-fn options(backend: &str, nodes: u32, stage: &str, settings: &str) -> Options {
+fn builder(nodes: usize, settings: &str) -> ClusterBuilder {
     let open = format!("api: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n{HUB_PRINCIPAL}");
     let callers = if settings.contains("principals") { "" } else { &open };
     let settings = format!("{callers}drain: {{ grace_s: 0, window_s: 0 }}\n{settings}\n");
-    Options { nodes, settings, ..readers::options(backend, stage) }
+    Cluster::of(nodes).settings(settings)
 }

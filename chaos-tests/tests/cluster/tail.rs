@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{eventually, within};
 use posthorn_core::auth::hash::Sha256;
@@ -25,7 +25,7 @@ const WINDOW_BYTES: u32 = 65_535;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_can_show_all_events_of_a_connection() {
-    let cluster = Cluster::start_steady(Options::default()).await;
+    let cluster = Cluster::of(3).steady().start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut tail = Tail::start(&cluster, 1, &id, &["--json"]).await;
@@ -67,9 +67,8 @@ async fn payloads_are_shown_only_on_request() {
       echo: { integration_type: MOCK, mock_response: { echo: true } }
       whoami: { integration_type: MOCK, mock_response: { body: '$context.connectionId' } }
     stages: { dev: {} }
-"
-    .to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+";
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut blind = Tail::start(&cluster, 0, &id, &[]).await;
@@ -113,8 +112,8 @@ async fn payloads_are_shown_only_on_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_tail_loses_events_and_does_not_slow_the_client() {
-    let settings = "edge: { listen: '{ip}:0', ping_interval_s: none }\n".to_owned();
-    let cluster = Cluster::start_steady(Options { settings, ..Options::default() }).await;
+    let settings = "edge: { listen: '{ip}:0', ping_interval_s: none }\n";
+    let cluster = Cluster::of(3).settings(settings).steady().start().await;
     for asked in [0, 1] {
         let mut client = cluster.client(0).await;
         let id = client.id().await;
@@ -154,7 +153,7 @@ async fn tail_needs_an_administrator_and_an_open_connection() {
         hash("root"),
         hash("all")
     );
-    let cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let cluster = Cluster::of(1).settings(settings).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let gone = "AAAAAAAAAAAAAAAAAAAAAA";
@@ -177,7 +176,7 @@ async fn tail_needs_an_administrator_and_an_open_connection() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_number_of_tails_per_node_is_limited() {
-    let cluster = Cluster::start_steady(Options::default()).await;
+    let cluster = Cluster::of(3).steady().start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     for asked in [0, 1] {
@@ -201,7 +200,7 @@ async fn the_number_of_tails_per_node_is_limited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tail_ends_when_its_node_or_the_owner_stops() {
-    let mut cluster = Cluster::start(Options::default()).await;
+    let mut cluster = Cluster::of(3).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let mut of_leaving = open(&cluster, 1, &id).await.unwrap();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::lambda::allowed;
 use posthorn_chaos::process::{Launch, Process};
@@ -44,7 +44,7 @@ async fn enter(cluster: &Cluster, path: &str) -> Client {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_route_has_its_own_throttle_or_that_of_its_stage() {
     let apis = LIMITS.to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let mut client = enter(&cluster, "/limited/dev").await;
     let mut other = enter(&cluster, "/limited/dev").await;
     let refused = cluster.handshake("/limited/dev", &[]).await.err().unwrap();
@@ -105,9 +105,8 @@ async fn a_route_has_its_own_throttle_or_that_of_its_stage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_account_throttle_covers_all_apis() {
-    let settings =
-        "account: { throttling_rate_limit: 0.001, throttling_burst_limit: 5 }".to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, apis: LIMITS.to_owned(), settings }).await;
+    let settings = "account: { throttling_rate_limit: 0.001, throttling_burst_limit: 5 }";
+    let cluster = Cluster::of(1).apis(LIMITS).settings(settings).start().await;
     let mut client = enter(&cluster, "/limited/free").await;
     for message in ["one", "two"] {
         client.send(message).await;
@@ -129,7 +128,7 @@ async fn the_account_throttle_covers_all_apis() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reload_of_throttles_does_not_refill_token_buckets() {
     let apis = LIMITS.to_owned();
-    let cluster = Cluster::start(Options { nodes: 1, apis, ..Options::default() }).await;
+    let cluster = Cluster::of(1).apis(apis).start().await;
     let mut client = enter(&cluster, "/limited/dev").await;
     for answered in ["one", "two", "Too Many Requests"] {
         client.send(if answered == "Too Many Requests" { "three" } else { answered }).await;
@@ -137,7 +136,7 @@ async fn a_reload_of_throttles_does_not_refill_token_buckets() {
     }
     let config =
         cluster.config(0).replace("throttling_burst_limit: 2", "throttling_burst_limit: 3");
-    std::fs::write(cluster.config_path(0), config).unwrap();
+    cluster.write_config(0, &config);
     cluster.node(0).signal(Signal::SIGHUP);
     let applied = r#"posthorn_config_reloads_total{outcome="applied"}"#;
     eventually("the new limits to be applied", || async {
@@ -207,11 +206,9 @@ fn authorize(event: &Value) -> (u16, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn api_keys_work_for_the_stages_and_limits_of_their_usage_plan() {
     let backend = Backend::start(authorize).await;
-    let settings = "log: { filter: \"info,openraft=error,posthorn=trace\" }".to_owned();
-    let options = Options { nodes: 1, apis: keyed(&backend, HASHED), settings };
-    let mut cluster = Cluster::prepare(options);
-    std::fs::write(cluster.folder().join("key"), format!("{FILED}\n")).unwrap();
-    cluster.bring_up([0]).await;
+    let settings = "log: { filter: \"info,openraft=error,posthorn=trace\" }";
+    let builder = Cluster::of(1).apis(keyed(&backend, HASHED)).settings(settings);
+    let cluster = builder.file("key", format!("{FILED}\n")).start().await;
     let with = async |path: &str, key: &str| cluster.handshake(path, &[("x-api-key", key)]).await;
     let refused = async |path: &str, key: &str| {
         let refused = with(path, key).await.err().unwrap();
@@ -264,10 +261,7 @@ async fn api_keys_work_for_the_stages_and_limits_of_their_usage_plan() {
 #[tokio::test(flavor = "multi_thread")]
 async fn api_keys_are_not_written_to_disk() {
     let backend = Backend::start(authorize).await;
-    let mut cluster =
-        Cluster::prepare(Options { apis: keyed(&backend, HASHED), ..Options::default() });
-    std::fs::write(cluster.folder().join("key"), FILED).unwrap();
-    cluster.bring_up(0..3).await;
+    let mut cluster = Cluster::of(3).apis(keyed(&backend, HASHED)).file("key", FILED).start().await;
     let _client = cluster.handshake("/by-header/dev", &[("x-api-key", HASHED)]).await.unwrap();
     for index in 0..3 {
         cluster.await_metric(index, "posthorn_directory_entries", 1.0).await;
@@ -299,11 +293,10 @@ fn files_below(folder: &Path) -> Vec<Vec<u8>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_rejects_invalid_throttles_and_api_keys() {
     let backend = Backend::start(|_| (200, String::new())).await;
-    let cluster = Cluster::prepare(Options {
-        nodes: 1,
-        apis: keyed(&backend, HASHED),
-        settings: "account: { throttling_rate_limit: 5, throttling_burst_limit: 5 }".to_owned(),
-    });
+    let builder = Cluster::of(1).apis(keyed(&backend, HASHED));
+    let cluster = builder
+        .settings("account: { throttling_rate_limit: 5, throttling_burst_limit: 5 }")
+        .prepare();
     let path = cluster.folder().join("bad.yaml");
     std::fs::write(cluster.folder().join("key"), FILED).unwrap();
     let good = cluster.config(0);

@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::certificates::{Authority, dial};
 use posthorn_chaos::clock::Clock;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{eventually, post, within};
 use rustls::pki_types::CertificateDer;
@@ -39,8 +39,8 @@ async fn certificates_are_selected_by_server_name_and_can_be_renewed() {
     let settings = "edge:\n  listen: \"{ip}:0\"\n  handshake_timeout_ms: 2000\n  tls:\n    \
         cert_file: one.pem\n    key_file: one.key\n    \
         more_certificates: [{ cert_file: two.pem, key_file: two.key }]\n";
-    let (settings, apis) = (settings.to_owned(), backend_api(&backend.url()));
-    let mut cluster = Cluster::prepare(Options { nodes: 1, settings, apis });
+    let apis = backend_api(&backend.url());
+    let mut cluster = Cluster::of(1).apis(apis).settings(settings).prepare();
     let authority = Authority::new();
     let (one, two) = (authority.issue(&["one.test"]), authority.issue(&["*.two.test"]));
     one.write(cluster.folder(), "one");
@@ -99,7 +99,7 @@ async fn expires(cluster: &Cluster, section: &str) -> f64 {
 
 #[test]
 fn check_loads_the_certificates_of_each_listener() {
-    let cluster = Cluster::prepare(Options { nodes: 1, ..Options::default() });
+    let cluster = Cluster::of(1).prepare();
     let (good, path) = (cluster.config(0), cluster.config_path(0));
     for (listener, key_file, is_good) in [
         ("edge", "node-0.key", true),
@@ -139,11 +139,9 @@ async fn commands_use_tls_and_report_a_side_without_it() {
         "edge: {{ listen: \"{{ip}}:0\", {tls} }}\napi: {{ listen: \"{{ip}}:0\", {tls} }}\n\
          principals: {{ operator: {{ permissions: ['*/*/admin'], token_sha256: [{TOKEN_SHA256}] }} }}\n"
     );
-    let mut cluster = Cluster::prepare(Options { nodes: 1, settings, ..Options::default() });
-    let config = cluster.config(0);
-    let (_, listen) = config.split_once("edge: { listen: \"").unwrap();
+    let mut cluster = Cluster::of(1).settings(settings).prepare();
     let authority = Authority::new();
-    authority.issue(&[listen.split(':').next().unwrap()]).write(cluster.folder(), "one");
+    authority.issue(&[&cluster.ip(0).to_string()]).write(cluster.folder(), "one");
     let ca_file = cluster.folder().join("authority.pem");
     std::fs::write(&ca_file, authority.pem()).unwrap();
     let ca_file = ca_file.to_str().unwrap();
@@ -212,7 +210,7 @@ async fn run_command(arguments: &[&str], input: &str) -> (Option<i32>, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_stay_connected_when_certificates_are_replaced_or_expire() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     let clock = Clock::build(cluster.folder());
     let [before, after] = [(); 2].map(|()| Authority::new());
     let ca_file = cluster.folder().join("ca.pem");

@@ -3,7 +3,7 @@
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::process::Launch;
 use tonic::Code;
@@ -18,7 +18,7 @@ const LATER: &str = "2..2";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_can_be_downgraded_until_all_nodes_are_upgraded() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     for node in 0..3 {
         cluster.equip(node, speaking(if node == 2 { NEXT } else { THIS }));
     }

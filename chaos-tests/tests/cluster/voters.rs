@@ -1,7 +1,7 @@
 //! Which nodes vote and lead, and the way out when most voters have lost their disks.
 
 use nix::sys::signal::Signal;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_proto::v1::GetClusterRequest;
 
@@ -27,7 +27,7 @@ async fn a_cluster_can_shrink_although_its_highest_nodes_vote_for_their_zones() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_are_shutting_down_are_not_elected() {
-    let mut cluster = Cluster::prepare(Options { nodes: 5, ..Options::default() });
+    let mut cluster = Cluster::of(5).prepare();
     (2..5).for_each(|node| cluster.equip(node, variable("DRAIN__GRACE_S", "600")));
     cluster.bring_up(0..5).await;
     while let leader @ 2.. = cluster.leader().await {
@@ -51,7 +51,7 @@ async fn nodes_that_are_shutting_down_are_not_elected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_generation_begins_in_any_order_after_most_disks_are_lost() {
-    let mut cluster = Cluster::start(Options::default()).await;
+    let mut cluster = Cluster::of(3).start().await;
     let rounds = [([1, 2], [0, 1, 2]), ([1, 2], [2, 1, 0]), ([0, 1], [1, 2, 0])];
     for (generation, (lost, order)) in (1..).zip(rounds) {
         for node in lost {
@@ -87,13 +87,7 @@ async fn a_new_generation_begins_in_any_order_after_most_disks_are_lost() {
 
 /// Starts a node in each of these zones, and waits until these nodes vote.
 async fn start_in(zones: &[&str], voters: [u32; 3]) -> Cluster {
-    let options = Options {
-        nodes: zones.len() as u32,
-        settings: "drain: {}".to_owned(),
-        ..Options::default()
-    };
-    let mut cluster =
-        Cluster::prepare_founded(options, Founding { voters: 3, keys: String::new() });
+    let mut cluster = Cluster::of(zones.len()).voters(3).settings("drain: {}").prepare();
     for (node, zone) in zones.iter().enumerate() {
         cluster.equip(node, variable("NODE__ZONE", zone));
     }

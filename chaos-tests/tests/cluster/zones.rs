@@ -1,6 +1,6 @@
 //! Second copies are in another zone, and a gauge shows connections without one.
 
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::management::Management;
 use posthorn_chaos::reliable::{await_copies, publish};
@@ -54,8 +54,7 @@ async fn start(zones: &[&str]) -> Cluster {
          principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
     let apis = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
                 stages: { dev: { connection_copies: 2, history: [{ groups: 'kept-*' }] } }\n";
-    let (nodes, apis, settings) = (zones.len() as u32, apis.to_owned(), settings.to_owned());
-    let mut cluster = Cluster::prepare(Options { nodes, apis, settings });
+    let mut cluster = Cluster::of(zones.len()).apis(apis).settings(settings).prepare();
     for (node, zone) in zones.iter().enumerate() {
         cluster.equip(node, vec![("POSTHORN_NODE__ZONE".to_owned(), (*zone).to_owned())]);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::{tools, within};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -42,7 +42,7 @@ fn each_alert_has_an_entry_in_the_runbook() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_and_dashboards_use_only_exported_metrics() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let (_, metrics) = cluster.get(0, "/metrics").await.unwrap();
     let recorded: BTreeSet<_> =
         rules().iter().filter_map(|rule| Some(rule.get("record")?.as_str()?.to_owned())).collect();

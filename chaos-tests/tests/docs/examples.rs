@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{eventually, tools, within};
 use serde_json::{Value, json};
@@ -130,9 +130,8 @@ async fn the_browser_client_reconnects() {
 /// The client reconnects after a rejection, a restart of its node, a request to retry, and an expired token. It ends
 /// when the server rejects it permanently.
 async fn comes_back(mut command: Command) {
-    let settings =
-        "edge: { listen: \"{ip}:8080\", connections_max: 1, retry_after_max_s: 1 }\n".to_owned();
-    let mut cluster = Cluster::start(Options { nodes: 1, settings, ..Options::default() }).await;
+    let settings = "edge: { listen: \"{ip}:8080\", connections_max: 1, retry_after_max_s: 1 }\n";
+    let mut cluster = Cluster::of(1).settings(settings).start().await;
     let mut occupant = cluster.client(0).await;
     command.arg(cluster.url(0));
     let mut client = Program::start(command);
@@ -217,8 +216,6 @@ async fn start(integration: &str) -> (Cluster, String) {
          token_sha256: [{TOKEN_SHA256}]\n    \
          access_keys: [{{ access_key_id: AKIDCHAT, secret_access_key_file: secret }}]\n"
     );
-    let mut cluster = Cluster::prepare(Options { apis, settings, ..Options::default() });
-    std::fs::write(cluster.folder().join("secret"), SECRET).expect("a file can be written");
-    cluster.bring_up(0..cluster.len()).await;
+    let cluster = Cluster::of(3).apis(apis).settings(settings).file("secret", SECRET).start().await;
     (cluster, listen)
 }

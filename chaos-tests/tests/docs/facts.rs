@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::rows::Row;
 use serde_json::Value;
@@ -61,7 +61,7 @@ fn documented_settings_exist() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_metrics_exist() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let (_, metrics) = cluster.get(0, "/metrics").await.expect("metrics");
     let pages = pages::all();
     let mut count = 0;
@@ -86,7 +86,7 @@ async fn documented_metrics_exist() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn json_fields_are_documented() {
-    let cluster = Cluster::start(Options { nodes: 1, ..Options::default() }).await;
+    let cluster = Cluster::of(1).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let api = cluster.node(0).at("api").to_string();

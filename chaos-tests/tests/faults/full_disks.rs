@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::process::Launch;
 use posthorn_chaos::tools::assert_root;
@@ -16,7 +16,7 @@ const EXIT_STORE: Option<i32> = Some(6);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_ends_its_node_and_loses_no_committed_entry() {
-    let mut cluster = Cluster::prepare(Options::default());
+    let mut cluster = Cluster::of(3).prepare();
     let disks = Disks::mount(&cluster);
     for node in 0..cluster.len() {
         cluster.equip(node, keeping(0));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use nix::sys::signal::Signal;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
 use posthorn_chaos::readers::{self, Rooms};
@@ -16,9 +16,8 @@ fn no_message_of_a_history_is_lost_doubled_or_out_of_order() {
     hosts.run_outside(async || {
         let backend = Server::start_at((hosts.address(Host::Outside), 0).into(), readers::answer).await;
         let settings = "edge: { listen: '{ip}:0', insecure: true }\napi: { listen: '{ip}:0', insecure: true, allow_anonymous: true }\n";
-        let options = Options { settings: settings.to_owned(), ..readers::options(&backend.url(), "") };
-        let founding = Founding { voters: 3, keys: String::new() };
-        let mut cluster = Cluster::start_on(hosts.clone(), options, founding).await;
+        let apis = readers::apis(&backend.url(), "");
+        let mut cluster = Cluster::of(3).on(&hosts).apis(apis).settings(settings).start().await;
         let mut rooms = Rooms::open(&cluster);
         rooms.go_on().await;
         rooms.go_on().await;

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
 use posthorn_chaos::hub_client::HubClient;
@@ -88,10 +88,7 @@ async fn start(hosts: &Arc<Hosts>) -> Cluster {
          principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
     let apis = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
                 stages: { dev: { connection_copies: 2 } }\n";
-    let options =
-        Options { apis: apis.to_owned(), settings: settings.to_owned(), ..Options::default() };
-    let founding = Founding { voters: 3, keys: String::new() };
-    Cluster::start_on(hosts.clone(), options, founding).await
+    Cluster::of(3).on(hosts).apis(apis).settings(settings).start().await
 }
 
 async fn connect(cluster: &Cluster, node: usize) -> Vec<HubClient> {

@@ -5,10 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
-use posthorn_chaos::cluster::{Cluster, Founding};
-use posthorn_chaos::crowd::{Crowd, echo, options};
+use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::crowd::{Crowd, crowd_cluster, echo};
 use posthorn_chaos::disk::DiskFaults;
-use posthorn_chaos::hub_key::hub_key_variable;
 use tokio::time::sleep;
 
 /// Longer than the lease, and shorter than the leader's timeout.
@@ -89,11 +88,10 @@ async fn disks_that_hang_stop_only_what_needs_a_commit() {
 
 async fn start(nodes: usize) -> (Backend, Cluster, DiskFaults) {
     let backend = Backend::start(echo).await;
-    let founding = Founding { voters: nodes.min(3), keys: String::new() };
-    let mut cluster = Cluster::prepare_founded(options(nodes as u32, &backend), founding);
+    let mut cluster = crowd_cluster(nodes, &backend).voters(3).prepare();
     let disks = DiskFaults::build(cluster.folder());
     for node in 0..nodes {
-        cluster.equip(node, [disks.environment(node), vec![hub_key_variable()]].concat());
+        cluster.equip(node, disks.environment(node));
     }
     cluster.bring_up(0..nodes).await;
     (backend, cluster, disks)

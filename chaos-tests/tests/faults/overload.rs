@@ -10,8 +10,8 @@ use futures_util::{StreamExt as _, stream};
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::cgroup::ControlGroup;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::crowd::{Crowd, echo, options};
-use posthorn_chaos::hub_key::{hub_key_variable, hub_send, hub_token};
+use posthorn_chaos::crowd::{Crowd, crowd_cluster, echo};
+use posthorn_chaos::hub_key::{hub_send, hub_token};
 use posthorn_chaos::management::Management;
 use posthorn_chaos::raw::{self, HANDSHAKE};
 use posthorn_chaos::within;
@@ -88,10 +88,7 @@ async fn clients_whose_small_messages_take_long_to_handle_do_not_stop_the_others
 
 async fn start() -> (Backend, Cluster) {
     let backend = Backend::start(echo).await;
-    let mut cluster = Cluster::prepare(options(3, &backend));
-    let threads = ("TOKIO_WORKER_THREADS".to_owned(), "2".to_owned());
-    (0..3).for_each(|node| cluster.equip(node, vec![hub_key_variable(), threads.clone()]));
-    cluster.bring_up(0..3).await;
+    let cluster = crowd_cluster(3, &backend).variable("TOKIO_WORKER_THREADS", "2").start().await;
     (backend, cluster)
 }
 

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use posthorn_chaos::backend::Backend;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::crowd::{self, Crowd};
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
 use posthorn_chaos::hub_client::HubClient;
-use posthorn_chaos::hub_key::hub_key_variable;
 use posthorn_chaos::reliable::{await_copies, publish};
 use std::time::Duration;
 
@@ -17,14 +16,11 @@ fn a_connection_leaves_a_node_that_is_cut_off() {
     hosts.run_outside(async || {
         let settings = "edge: { listen: \"{ip}:0\", insecure: true }\n\
              api: { listen: \"{ip}:0\", insecure: true }\n\
-             principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n"
-            .to_owned();
+             principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
         // No route calls a backend.
         let apis = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
                     stages: { dev: { connection_copies: 2 } }\n";
-        let options = Options { apis: apis.to_owned(), settings, ..Options::default() };
-        let founding = Founding { voters: 3, keys: String::new() };
-        let cluster = Cluster::start_on(hosts.clone(), options, founding).await;
+        let cluster = Cluster::of(3).on(&hosts).apis(apis).settings(settings).start().await;
         let mut member = HubClient::connect(&cluster, 0).await;
         await_copies(&cluster, 1).await;
         publish(&cluster, 1, 1..3).await;
@@ -54,10 +50,7 @@ fn no_connection_ends_when_all_links_between_nodes_are_cut_for_20_seconds() {
     hosts.run_outside(async || {
         let backend =
             Backend::start_at((hosts.address(Host::Outside), 0).into(), crowd::echo).await;
-        let founding = Founding { voters: 3, keys: String::new() };
-        let mut cluster = Cluster::prepare_on(hosts.clone(), crowd::options(3, &backend), founding);
-        (0..3).for_each(|node| cluster.equip(node, vec![hub_key_variable()]));
-        cluster.bring_up(0..3).await;
+        let cluster = crowd::crowd_cluster(3, &backend).on(&hosts).start().await;
         let crowd = Crowd::gather(&cluster, &backend, &[0, 1, 2]).await;
         crowd.goes_on().await;
         let link = |node| Cut::between(Host::Node(node), Host::Node((node + 1) % 3), Traffic::All);

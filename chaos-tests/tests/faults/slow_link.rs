@@ -3,17 +3,15 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hosts::{Host, Hosts};
 
 #[test]
 fn a_node_behind_a_slow_link_catches_up_with_many_connects() {
     let hosts = Arc::new(Hosts::build(2));
     hosts.run_outside(async || {
-        let settings = "edge: { listen: \"{ip}:0\", insecure: true }\n".to_owned();
-        let options = Options { nodes: 2, settings, ..Options::default() };
-        let founding = Founding { voters: 1, keys: String::new() };
-        let mut cluster = Cluster::start_on(hosts.clone(), options, founding).await;
+        let settings = "edge: { listen: \"{ip}:0\", insecure: true }\n";
+        let mut cluster = Cluster::of(2).on(&hosts).voters(1).settings(settings).start().await;
         cluster.take(1).kill().await;
 
         // Clients that connect together share an entry of the log. These add up to a megabyte.

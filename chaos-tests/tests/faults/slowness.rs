@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use posthorn_chaos::bustle::{self, Bustle, RESIDENTS_PER_NODE};
 use posthorn_chaos::cgroup::ControlGroup;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, ECHO_API, Founding, Options};
+use posthorn_chaos::cluster::{Cluster, ECHO_API};
 use posthorn_chaos::detour::Trick;
 use posthorn_chaos::disk::DiskFaults;
 use posthorn_chaos::eventually;
@@ -153,13 +153,9 @@ fn play(nodes: usize, edge: &str, scenario: impl AsyncFnOnce(&mut Scene) + Send)
              drain: {{ grace_s: 0 }}\n{}",
             bustle::PRINCIPAL
         );
-        let options =
-            Options { nodes: nodes as u32, apis: [ECHO_API, bustle::API].concat(), settings };
-        let mut cluster = Cluster::prepare_on(
-            hosts.clone(),
-            options,
-            Founding { voters: 3, keys: String::new() },
-        );
+        let builder = Cluster::of(nodes).on(&hosts).voters(3);
+        let mut cluster =
+            builder.apis([ECHO_API, bustle::API].concat()).settings(settings).prepare();
         let disks = DiskFaults::build(cluster.folder());
         (0..nodes).for_each(|node| cluster.equip(node, disks.environment(node)));
         cluster.bring_up(0..nodes).await;

@@ -19,7 +19,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::{Launch, Process};
 use posthorn_chaos::raw::{self, HANDSHAKE, frame};
 use posthorn_chaos::{authorized, post, within};
@@ -137,16 +137,11 @@ apis:
     let settings = format!(
         "principals: {{ backend: {{ permissions: [dev/dev/*], token_sha256: [{hash}] }} }}"
     );
-    let options = Options { apis, settings, ..Options::default() };
     // Long timeouts, because other tests may keep the machine busy.
     let keys = "  heartbeat_ms: 500\n  election_timeout_ms: 5000\n  lease_ms: 20000\n  node_timeout_ms: 30000\n";
-    let mut cluster =
-        Cluster::prepare_founded(options, Founding { voters: 3, keys: keys.to_owned() });
     let launch = Launch { files_max: Some(FILES_MAX), ..Launch::default() };
-    for index in 0..cluster.len() {
-        cluster.equip(index, launch.clone());
-    }
-    cluster.bring_up(0..3).await;
+    let builder = Cluster::of(3).apis(apis).settings(settings);
+    let cluster = builder.cluster_keys(keys).launch(launch).start().await;
     cluster
 }
 

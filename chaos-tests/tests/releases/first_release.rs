@@ -1,6 +1,6 @@
 //! Release 0.1 cannot share a cluster with later ones. The steps of docs/upgrading.md work instead.
 
-use posthorn_chaos::cluster::{Cluster, Founding, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::Launch;
 use posthorn_chaos::releases::V0_1;
 
@@ -9,11 +9,9 @@ const EXIT_INCOMPATIBLE: Option<i32> = Some(8);
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_new_node_exits_and_names_steps_that_work() {
     let settings = "api: { listen: \"{ip}:0\", insecure: true }\nadmin: { listen: \"{ip}:0\", insecure: true }\n";
-    let options = Options { settings: settings.to_owned(), ..Options::default() };
-    let keys = "  patience_ms: 20000\n  lease_ms: 12000\n  beat_ms: 400\n".to_owned();
-    let mut cluster = Cluster::prepare_founded(options, Founding { voters: 3, keys });
-    (0..3).for_each(|node| cluster.equip(node, V0_1.launch()));
-    cluster.bring_up(0..3).await;
+    let keys = "  patience_ms: 20000\n  lease_ms: 12000\n  beat_ms: 400\n";
+    let builder = Cluster::of(3).cluster_keys(keys).settings(settings);
+    let mut cluster = builder.launch(V0_1.launch()).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
 

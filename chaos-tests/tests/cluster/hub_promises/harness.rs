@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use posthorn_chaos::audiences::audience_in;
 use posthorn_chaos::client::{Client, Refused};
-use posthorn_chaos::cluster::{Cluster, Founding, Options, STEADY};
+use posthorn_chaos::cluster::{Cluster, STEADY};
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::{HubClient, RELIABLE, connect_path};
 use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
@@ -66,7 +66,7 @@ impl Setup {
 }
 
 impl Hubs {
-    pub async fn start(nodes: u32, setup: Setup) -> Hubs {
+    pub async fn start(nodes: usize, setup: Setup) -> Hubs {
         let Setup { routes, stage, edge, cluster, authorizer } = setup;
         let (events, bodies, connect_answer, failures, presence) = Default::default();
         let webhook = Arc::new(Webhook {
@@ -104,14 +104,10 @@ impl Hubs {
              principals:\n  chat: {{ permissions: ['chat/*/*'], hub_keys: [{{ key_file: chat.key }}] }}\n  \
              other: {{ permissions: ['other-hub/*/*'], hub_keys: [{{ key_file: other.key }}] }}\n"
         );
-        let founding = Founding { voters: nodes.min(3) as usize, keys: cluster.to_owned() };
-        let mut cluster = Cluster::prepare_founded(Options { nodes, apis, settings }, founding);
-        for (file, key) in
-            [("chat.key", HUB_KEY), ("other.key", OTHER_KEY), ("new.key", &"n".repeat(32))]
-        {
-            std::fs::write(cluster.folder().join(file), key).unwrap();
-        }
-        cluster.bring_up(0..nodes as usize).await;
+        let builder =
+            Cluster::of(nodes).voters(3).cluster_keys(cluster).apis(apis).settings(settings);
+        let builder = builder.file("chat.key", HUB_KEY).file("other.key", OTHER_KEY);
+        let cluster = builder.file("new.key", "n".repeat(32)).start().await;
         Hubs { cluster, webhook, _serving: serving }
     }
 
@@ -120,10 +116,7 @@ impl Hubs {
         const APPLIED: &str = "posthorn_config_reloads_total{outcome=\"applied\"}";
         for node in self.cluster.running() {
             let before = self.cluster.metric(node, APPLIED).await;
-            let path = self.cluster.config_path(node);
-            std::fs::write(path.with_extension("new"), self.cluster.config(node).replace(old, new))
-                .unwrap();
-            std::fs::rename(path.with_extension("new"), path).unwrap();
+            self.cluster.write_config(node, &self.cluster.config(node).replace(old, new));
             self.cluster.node(node).signal(Signal::SIGHUP);
             let is_applied =
                 || async { (self.cluster.metric(node, APPLIED).await > before).then_some(()) };

@@ -6,7 +6,7 @@ use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use parking_lot::Mutex;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::grpc::{GrpcBackend, message_event};
 use posthorn_chaos::hub_client::open;
 use posthorn_chaos::lambda::Lambda;
@@ -51,7 +51,7 @@ async fn events_carry_the_user_and_tags_and_a_functions_status_decides_a_join() 
         grpc.url()
     );
     let settings = format!("aws: {{ lambda_endpoint: '{}' }}\n", lambda.endpoint());
-    let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let mut client = open(&cluster, 0, "").await.unwrap();
     let mut ask = async |mut frame: Value, id: u32| {
         frame["ackId"] = id.into();

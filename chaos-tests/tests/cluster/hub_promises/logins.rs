@@ -152,7 +152,7 @@ async fn only_a_like_token_extends_a_connection_and_its_expiry_moves_with_it() {
 }
 
 impl Company {
-    async fn start(nodes: u32, stage: &'static str) -> Company {
+    async fn start(nodes: usize, stage: &'static str) -> Company {
         let key = SigningKey::new("key");
         let issuer = Issuer::start(&[&key]).await;
         let authorizer = Some(format!(

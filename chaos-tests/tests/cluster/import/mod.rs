@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use posthorn_chaos::backend::id_in;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::lambda::Lambda;
 use posthorn_chaos::process::binary;
 use serde_json::{Value, json};
@@ -164,7 +164,7 @@ async fn an_imported_sam_application_calls_its_functions() {
     let lambda = Lambda::start(|_, _| Ok(json!({ "statusCode": 200 }))).await;
     let settings = format!("aws: {{ lambda_endpoint: \"{}\" }}", lambda.endpoint());
     let apis = text(&output.stdout);
-    let cluster = Cluster::start(Options { nodes: 1, apis, settings }).await;
+    let cluster = Cluster::of(1).apis(apis).settings(settings).start().await;
     let url = format!("ws://{}/prod", cluster.node(0).at("edge"));
     let mut client = Client::connect(&url).await.unwrap();
     client.send(r#"{"action":"send","text":"hello"}"#).await;

@@ -2,7 +2,7 @@
 
 use super::*;
 
-impl Stage {
+impl Site {
     pub(super) async fn lists_what_fits_and_may_be_seen(&self, clients: &mut [Client]) {
         let mut ids = Vec::new();
         for client in &mut *clients {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::{authorized, eventually, post, within};
 use posthorn_core::auth::hash::Sha256;
@@ -22,7 +22,7 @@ use tungstenite::Message;
 use tungstenite::protocol::CloseFrame;
 
 /// Three nodes, two APIs, and principals with their names as tokens.
-struct Stage {
+struct Site {
     cluster: Cluster,
     /// While true, the backend accepts `$disconnect` calls.
     is_backend_up: Arc<AtomicBool>,
@@ -39,20 +39,20 @@ struct Ended {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_sees_the_cluster_from_any_node() {
-    let mut stage = Stage::start().await;
+    let mut site = Site::start().await;
     let mut clients = Vec::new();
     for (node, path) in [(0, "chat/dev"), (1, "chat/prod"), (2, "game/live"), (2, "chat/dev")] {
-        clients.push(stage.client(node, path).await);
+        clients.push(site.client(node, path).await);
     }
-    stage.shows_a_healthy_cluster().await;
-    stage.lets_only_administrators_see().await;
-    stage.shows_and_closes_one_connection().await;
-    stage.lists_what_fits_and_may_be_seen(&mut clients).await;
-    stage.refuses_pages_that_make_no_sense().await;
-    stage.lists_those_who_stay_exactly_once().await;
-    stage.counts_what_happens_between_nodes(&mut clients[1]).await;
-    stage.shows_a_dead_node_and_its_debts().await;
-    stage.says_that_nobody_leads().await;
+    site.shows_a_healthy_cluster().await;
+    site.lets_only_administrators_see().await;
+    site.shows_and_closes_one_connection().await;
+    site.lists_what_fits_and_may_be_seen(&mut clients).await;
+    site.refuses_pages_that_make_no_sense().await;
+    site.lists_those_who_stay_exactly_once().await;
+    site.counts_what_happens_between_nodes(&mut clients[1]).await;
+    site.shows_a_dead_node_and_its_debts().await;
+    site.says_that_nobody_leads().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,8 +62,7 @@ async fn without_authentication_only_local_callers_can_administer() {
     {
         let settings =
             format!("api: {{ listen: \"{listen}\", insecure: true, allow_anonymous: true }}\n");
-        let options = Options { nodes: 1, settings, ..Options::default() };
-        let cluster = Cluster::start(options).await;
+        let cluster = Cluster::of(1).settings(settings).start().await;
         let (ip, port) = (cluster.node(0).at("edge").ip(), cluster.node(0).at("api").port());
         let api = format!("{ip}:{port}");
         for command in
@@ -81,9 +80,9 @@ async fn without_authentication_only_local_callers_can_administer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_publish_messages_and_change_groups() {
-    let stage = Stage::start().await;
-    let mut ann = stage.client(0, "chat/dev").await;
-    let (mut ben, id) = (stage.client(1, "chat/dev").await, ann.id().await);
+    let site = Site::start().await;
+    let mut ann = site.client(0, "chat/dev").await;
+    let (mut ben, id) = (site.client(1, "chat/dev").await, ann.id().await);
     let (none, member) = ("AAAAAAAAAAAAAAAAAAAAAA", format!("{id}\n"));
     for (token, command, code, stdout, stderr) in [
         (
@@ -126,7 +125,7 @@ async fn commands_publish_messages_and_change_groups() {
         ("dev", &["groups", "add", "red"], 1, "", "posthorn: PERMISSION_DENIED: "),
     ] {
         let command = [command, &["--api-id", "chat", "--stage", "dev"]].concat();
-        let ended = stage.run(2, token, &command).await;
+        let ended = site.run(2, token, &command).await;
         assert_eq!((ended.code, &*ended.stdout), (code, stdout), "{command:?}: {ended:?}");
         assert!(ended.stderr.starts_with(stderr), "{command:?}: {ended:?}");
     }
@@ -136,7 +135,7 @@ async fn commands_publish_messages_and_change_groups() {
     }
 }
 
-impl Stage {
+impl Site {
     async fn shows_a_healthy_cluster(&self) {
         for asked in 0..3 {
             let status = eventually("the replicas to catch up", || async {
@@ -383,7 +382,7 @@ impl Stage {
         .await;
     }
 
-    async fn start() -> Stage {
+    async fn start() -> Site {
         let is_backend_up = Arc::new(AtomicBool::new(true));
         let is_up = is_backend_up.clone();
         let backend = Backend::start(move |_| {
@@ -416,8 +415,8 @@ impl Stage {
             principal("all", "'*/*/*'"),
             principal("dev", "chat/dev/list, chat/dev/get"),
         );
-        let cluster = Cluster::start(Options { nodes: 3, apis, settings }).await;
-        Stage { cluster, is_backend_up, _backend: backend }
+        let cluster = Cluster::of(3).apis(apis).settings(settings).start().await;
+        Site { cluster, is_backend_up, _backend: backend }
     }
 
     async fn client(&self, node: usize, path: &str) -> Client {

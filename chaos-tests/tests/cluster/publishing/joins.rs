@@ -30,19 +30,15 @@ async fn start_with_authorizer() -> (Stage, Server) {
         Reply::new(200, "", body.to_string())
     })
     .await;
-    let backend = Server::start(readers::answer).await;
-    let mut options = readers::options(&backend.url(), "");
     let authorized = format!(
         "authorizers: {{ own: {{ authorizer_type: REQUEST, authorizer_uri: '{}' }} }}\n    \
          routes: {{ $connect: {{ authorization_type: CUSTOM, authorizer_id: own,",
         authorizer.url()
     );
-    options.apis = options.apis.replace("routes: { $connect: {", &authorized);
-    options.settings = "api: { listen: '{ip}:0', allow_anonymous: true }\n".to_owned();
-    options.nodes = 1;
-    let mut cluster = Cluster::prepare(options);
-    cluster.bring_up([0]).await;
-    (Stage { cluster, backend }, authorizer)
+    let apis =
+        |backend: &str| readers::apis(backend, "").replace("routes: { $connect: {", &authorized);
+    let builder = Cluster::of(1).settings("api: { listen: '{ip}:0', allow_anonymous: true }\n");
+    (Stage::start_as(builder, apis).await, authorizer)
 }
 
 /// Publishes numbers to the user `kept-ann`, and returns their positions.

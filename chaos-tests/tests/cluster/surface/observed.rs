@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use posthorn_chaos::backend::{Backend, id_in};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::{Cluster, Options, own_ip};
+use posthorn_chaos::cluster::{Cluster, own_ip};
 use posthorn_chaos::hub_client::RELIABLE;
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::management::{Management, now_ms};
@@ -135,11 +135,10 @@ impl Observer {
         .await;
         let hash = digest(&SHA256, SECRET.as_bytes());
         let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        let (apis, settings) =
-            (APIS.replace("{url}", &backend.url()), SETTINGS.replace("{hash}", &hash));
-        let mut cluster = Cluster::prepare(Options { nodes: 1, apis, settings });
-        std::fs::write(cluster.folder().join("secret"), SECRET).unwrap();
-        cluster.bring_up([0]).await;
+        let apis = APIS.replace("{url}", &backend.url());
+        let settings = SETTINGS.replace("{hash}", &hash);
+        let builder = Cluster::of(1).apis(apis).settings(settings);
+        let cluster = builder.file("secret", SECRET).start().await;
         Observer { cluster, backend, id: String::new(), lines: Lines::new() }
     }
 

@@ -4,7 +4,7 @@
 //! it in the same way, for each kind of change and audience.
 
 use posthorn_chaos::audiences::{audience, group, user};
-use posthorn_chaos::cluster::{Cluster, Options};
+use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::hub_key::hub_token;
 use posthorn_chaos::management::Management;
@@ -108,9 +108,7 @@ async fn late_changes_of_a_connection_have_no_effect_at_the_other_release() {
 
 impl Mixed {
     async fn start() -> Mixed {
-        let options =
-            Options { apis: APIS.into(), settings: SETTINGS.into(), ..Options::default() };
-        let mut cluster = Cluster::prepare_steady(options);
+        let mut cluster = Cluster::of(3).steady().apis(APIS).settings(SETTINGS).prepare();
         cluster.equip(OLD, LAST.launch());
         cluster.bring_up(0..3).await;
         for node in 0..3 {
