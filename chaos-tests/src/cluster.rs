@@ -205,6 +205,18 @@ impl Cluster {
         .await;
     }
 
+    /// Waits until a series of a node has a value that `fits`, and returns it.
+    pub async fn await_value(&self, index: usize, series: &str, fits: impl Fn(f64) -> bool) -> f64 {
+        let value = || async { self.metric(index, series).await.filter(|value| fits(*value)) };
+        eventually(&format!("a fitting value of {series} at node {index}"), value).await
+    }
+
+    /// Waits until a node's log contains a text, and returns the log.
+    pub async fn await_log(&self, index: usize, text: &str) -> String {
+        let log = || async { Some(self.node(index).log()).filter(|log| log.contains(text)) };
+        eventually(&format!("`{text}` in the log of node {index}"), log).await
+    }
+
     /// Waits until a node knows that the cluster uses a protocol version after the first. Nodes of one release go to their
     /// latest version in one step.
     pub async fn await_latest_version(&self, index: usize) {
@@ -272,6 +284,12 @@ impl Cluster {
         let listed = self.admin(index).await.list_failures(ListFailuresRequest::default()).await;
         let failures = listed.expect("an answer").into_inner().failures.into_iter();
         failures.map(|one| (one.reason(), one.route.unwrap_or_default())).collect()
+    }
+
+    /// Waits until a node lists at least this many kinds of failure, and returns all.
+    pub async fn await_failures(&self, index: usize, count: usize) -> Vec<(FailureReason, String)> {
+        let listed = || async { Some(self.failures(index).await).filter(|all| all.len() >= count) };
+        eventually(&format!("{count} kinds of failure at node {index}"), listed).await
     }
 
     /// Posts a text to a connection, through a node.

@@ -50,7 +50,7 @@ async fn an_answer_is_whole_after_a_reload_in_a_second_tab_and_when_its_node_is_
         match order.split_once(' ').map(|(verb, node)| (verb, node.parse().unwrap())) {
             Some(("kill", node)) => cluster.take(node).kill().await,
             Some(("freeze", node)) => {
-                assert_eq!(cluster.metric(node, "posthorn_connections").await, Some(3.0));
+                cluster.await_metric(node, "posthorn_connections", 3.0).await;
                 cluster.node(node).pause().await;
             }
             Some(_) => recover(&mut cluster).await,

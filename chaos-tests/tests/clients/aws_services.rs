@@ -123,8 +123,8 @@ async fn routes_call_aws_services_and_return_their_responses() {
     client.send(r#"{"action":"lose"}"#).await;
     let frame = client.json().await;
     assert_eq!(frame["message"], "Internal server error");
-    let log = cluster.node(0).log();
-    assert!(log.contains("sqs: 400: ") && log.contains("NonExistentQueue"), "{log}");
+    let log = cluster.await_log(0, "sqs: 400: ").await;
+    assert!(log.contains("NonExistentQueue"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

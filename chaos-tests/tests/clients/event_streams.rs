@@ -112,7 +112,7 @@ async fn libraries_get_each_event_at_once_and_resume_after_a_killed_node() {
     publish("price", "2").await;
     reports.expect(&CLIENTS, "price 2").await;
 
-    assert!(cluster.metric(0, "posthorn_connections").await >= Some(6.0));
+    cluster.await_value(0, "posthorn_connections", |count| count >= 6.0).await;
     cluster.take(0).kill().await;
     publish("price", "3").await;
     publish("", "4").await;

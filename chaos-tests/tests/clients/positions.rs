@@ -26,7 +26,7 @@ async fn the_example_for_hubs_misses_and_repeats_nothing_when_its_node_is_killed
     for (node, failure) in FAILURES {
         assert_eq!(next().await.as_deref(), Some("ready"), "see its errors above");
         recover(&mut cluster).await;
-        assert_eq!(cluster.metric(node, "posthorn_connections").await, Some(1.0));
+        cluster.await_metric(node, "posthorn_connections", 1.0).await;
         failure.hit(&mut cluster, node).await;
     }
     assert_eq!(next().await.as_deref(), Some("ok"), "see its errors above");

@@ -301,5 +301,5 @@ async fn spans_are_dropped_and_counted_if_the_collector_is_away() {
     let callers = Management::new(cluster.node(0).at("api"));
     assert_eq!(callers.post(&format!("/dev/@connections/{id}"), b"again").await.status, 200);
     assert_eq!(client.text().await, "again");
-    assert!(cluster.node(0).log().contains("cannot send spans to the collector"));
+    cluster.await_log(0, "cannot send spans to the collector").await;
 }

@@ -56,7 +56,7 @@ async fn unauthenticated_connections_do_not_block_authenticated_callers() {
     assert_eq!((reply.status, reply.header("retry-after")), (503, Some("1")), "{reply:?}");
     for (cause, count) in [("displaced", STRANGERS as f64 / 2.0), ("full", 2.0)] {
         let series = format!("posthorn_api_connections_refused_total{{cause=\"{cause}\"}}");
-        assert!(cluster.metric(0, &series).await.unwrap() >= count, "{cause}");
+        cluster.await_value(0, &series, |value| value >= count).await;
     }
     // Connected callers are served. Places of closed connections become free.
     post(&mut channels[0], &id).await.unwrap();
@@ -79,8 +79,7 @@ async fn hundreds_of_backends_keep_connections_open() {
         assert_eq!(client.text().await, "x");
         channels.push(channel);
     }
-    let open = cluster.metric(0, "posthorn_api_connections").await.unwrap();
-    assert_eq!(open, CHANNELS as f64);
+    cluster.await_metric(0, "posthorn_api_connections", CHANNELS as f64).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

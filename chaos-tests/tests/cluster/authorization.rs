@@ -160,9 +160,8 @@ async fn a_valid_token_is_accepted_and_its_claims_reach_the_backend() {
     let refused = cluster.handshake("/dev", &[]).await.err().unwrap();
     assert_eq!(refused.body["message"], "Unauthorized");
     assert!(refused.headers.contains_key("content-length"));
-    let log = cluster.node(0).log();
+    let log = cluster.await_log(0, "fetched the keys of an issuer").await;
     assert!(!log.contains(payload), "tokens are not logged");
-    assert!(log.contains("fetched the keys of an issuer"), "{log}");
     let says_why = |line: &str| line.contains(" INFO ") && line.contains("the token has expired");
     assert!(log.lines().any(says_why), "{log}");
 }
@@ -248,7 +247,7 @@ async fn issuer_keys_are_fetched_on_demand_and_kept_during_an_outage() {
     let handshake_by =
         async |token: &str| status_of(&cluster, "/dev", &[("authorization", token)]).await;
     assert_eq!(handshake_by(&by_old).await, 500, "without keys, clients are rejected");
-    let failures = cluster.failures(0).await;
+    let failures = cluster.await_failures(0, 1).await;
     assert_eq!(failures, [(FailureReason::Authorizer, "$connect".to_owned())]);
     issuer.publish(&[&old]);
     assert_eq!(handshake_by(&by_old).await, 101);

@@ -151,7 +151,7 @@ async fn a_crowded_node_lets_a_reliable_client_return_only_when_its_time_runs_sh
     while let Ok(client) = cluster.try_client(0).await {
         clients.push(client);
     }
-    assert_eq!(cluster.metric(0, REJECTED).await, Some(1.0));
+    cluster.await_metric(0, REJECTED, 1.0).await;
     // Its socket ends without a Close frame.
     member.client = clients.pop().unwrap();
     cluster.await_metric(1, "posthorn_connections_suspended", 1.0).await;
@@ -165,7 +165,7 @@ async fn a_crowded_node_lets_a_reliable_client_return_only_when_its_time_runs_sh
     })
     .await;
     member.expect(1..5).await;
-    assert_eq!(cluster.metric(0, RECOVERED).await, Some(1.0));
+    cluster.await_metric(0, RECOVERED, 1.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -116,11 +116,8 @@ async fn a_reload_cannot_allow_anonymous_callers() {
     let anonymous = without_principals.replace("insecure: true", "allow_anonymous: true");
     for (reloads, config) in [(1.0, without_principals), (2.0, anonymous)] {
         cluster.write_config(0, &config);
-        eventually("a reload", || async {
-            let applied = "posthorn_config_reloads_total{outcome=\"applied\"}";
-            (cluster.metric(0, applied).await? == reloads).then_some(())
-        })
-        .await;
+        let applied = "posthorn_config_reloads_total{outcome=\"applied\"}";
+        cluster.await_metric(0, applied, reloads).await;
         assert_eq!(statuses().await, [403, 403], "{config}");
     }
 }
@@ -157,7 +154,6 @@ impl TlsNode {
     }
 
     async fn logs_why_it_refused(&self) {
-        let log = self.cluster.node(0).log();
         for reason in [
             "no principal has this token",
             "no principal accepts tokens of its issuer",
@@ -166,6 +162,7 @@ impl TlsNode {
             "the token's signature is invalid",
             "the issuer's keys are unavailable",
         ] {
+            let log = self.cluster.await_log(0, reason).await;
             let says_why = |line: &str| line.contains(" INFO ") && line.contains(reason);
             assert!(log.lines().any(says_why), "{reason}: {log}");
         }
@@ -179,10 +176,9 @@ impl TlsNode {
 
     /// A new token replaces the old one without a restart.
     async fn renews_its_principals(&self) {
-        let path = self.cluster.config_path(0);
         let [old, new] =
             ["static token", "new token"].map(|token| Sha256::of(token.as_bytes()).to_string());
-        std::fs::write(&path, self.cluster.config(0).replace(&old, &new)).unwrap();
+        self.cluster.write_config(0, &self.cluster.config(0).replace(&old, &new));
         self.cluster.node(0).signal(Signal::SIGHUP);
         eventually("the new token to take effect", || async {
             let refused = self.post(&[], Some("static token")).await;

@@ -152,13 +152,11 @@ async fn the_log_names_variables_that_the_node_cannot_use() {
     ];
     cluster.equip(0, variables.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec());
     cluster.bring_up([0]).await;
-    let log = cluster.node(0).log();
     for name in variables[..4].iter().map(|(name, _)| *name).chain(["aws.region"]) {
-        assert!(
-            log.lines().any(|line| line.contains("WARN") && line.contains(name)),
-            "{name}: {log}"
-        );
+        let log = cluster.await_log(0, name).await;
+        assert!(log.lines().any(|line| line.contains("WARN") && line.contains(name)), "{name}");
     }
+    let log = cluster.node(0).log();
     assert!(!log.contains("hunter2"), "{log}");
 
     let mut check = Command::new(binary());

@@ -46,7 +46,7 @@ async fn an_unanswered_disconnect_is_given_up_and_counted() {
     assert!(reported >= 3, "$disconnect was not retried: {reported} calls in total");
     let failures = [FailureReason::GivenUp, FailureReason::ErrorStatus];
     let expected = failures.map(|reason| (reason, "$disconnect".to_owned()));
-    assert_eq!(cluster.failures(0).await, expected);
+    assert_eq!(cluster.await_failures(0, 2).await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]

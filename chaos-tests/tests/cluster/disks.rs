@@ -52,10 +52,8 @@ async fn a_slow_disk_affects_only_its_node_and_a_failed_sync_ends_the_node() {
         })
         .await;
         assert_eq!(client.closed().await, (1012, "Service restart".to_owned()));
-        let node = cluster.take(failing);
-        let log = node.log();
-        assert_eq!(node.wait().await.code(), EXIT_STORE);
-        assert!(log.contains("syncing: Input/output error (os error 5)"), "{log}");
+        cluster.await_log(failing, "syncing: Input/output error (os error 5)").await;
+        assert_eq!(cluster.take(failing).wait().await.code(), EXIT_STORE);
         assert_eq!(
             faults.synced_after_failure(failing),
             Some(0),
@@ -130,16 +128,12 @@ async fn a_damaged_or_foreign_data_directory_is_rejected() {
     // the root of a volume may have such permissions.
     fs::set_permissions(&data, fs::Permissions::from_mode(0o777)).unwrap();
     cluster.bring_up([2]).await;
-    let log = cluster.node(2).log();
-    assert!(log.contains("the data directory is writable by all users"), "{log}");
+    let log = cluster.await_log(2, "the data directory is writable by all users").await;
     assert!(log.contains("mode=0777"), "{log}");
 }
 
 async fn term_of(cluster: &Cluster, node: usize) -> f64 {
-    eventually("a term", || async {
-        cluster.metric(node, "posthorn_raft_term").await.filter(|term| *term > 0.0)
-    })
-    .await
+    cluster.await_value(node, "posthorn_raft_term", |term| term > 0.0).await
 }
 
 fn flip_each_page(file: &Path) {

@@ -40,10 +40,7 @@ async fn a_drain_closes_clients_one_by_one_and_loses_no_message() {
     let (clients, ids): (Vec<_>, Vec<_>) = join_all(connecting).await.into_iter().unzip();
     let mut elsewhere = cluster.client(others[0]).await;
     let id_elsewhere = elsewhere.id().await;
-    let term = eventually("a term", || async {
-        cluster.metric(leader, "posthorn_raft_term").await.filter(|term| *term > 0.0)
-    })
-    .await;
+    let term = cluster.await_value(leader, "posthorn_raft_term", |term| term > 0.0).await;
 
     let asked_at = Instant::now();
     cluster.node(leader).signal(Signal::SIGTERM);

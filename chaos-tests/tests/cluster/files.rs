@@ -63,10 +63,7 @@ async fn a_snapshot_waits_for_a_free_file_and_the_node_keeps_running() {
     })
     .await;
     allow_files(node, "20000:");
-    eventually("a snapshot", || async {
-        node.log().contains("can write a snapshot again").then_some(())
-    })
-    .await;
+    cluster.await_log(0, "can write a snapshot again").await;
     let mut client = cluster.client(0).await;
     assert_eq!(client.id().await.len(), 22);
 }

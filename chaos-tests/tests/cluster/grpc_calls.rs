@@ -84,5 +84,6 @@ async fn tonic_keeps_its_connection_beyond_the_maximum_age() {
         grpc.post_to_connection(post(&id, "x")).await.unwrap();
         assert_eq!(client.text().await, "x");
     }
+    // A second connection would have been counted before its first call was answered.
     assert_eq!(cluster.metric(0, "posthorn_api_connections").await, Some(1.0));
 }

@@ -137,7 +137,7 @@ async fn clients_are_rejected_if_the_authorizer_fails() {
         assert_eq!(shake(&cluster, path, "").await.0, status, "{path}");
     }
     let unauthorized = r#"posthorn_handshakes_refused_total{cause="unauthorized"}"#;
-    assert_eq!(cluster.metric(0, unauthorized).await, Some(8.0));
+    cluster.await_metric(0, unauthorized, 8.0).await;
     assert_eq!(cluster.metric(0, "posthorn_directory_entries").await, Some(0.0));
     drop(silent);
 }

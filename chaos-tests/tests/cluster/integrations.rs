@@ -406,9 +406,10 @@ async fn integrations_cannot_call_denied_addresses() {
         client.send(&format!(r#"{{"action":"r{index}"}}"#)).await;
         assert_eq!(error(&mut client).await, INTERNAL, "{host}");
     }
-    let log = cluster.node(0).log();
-    let denied = log.matches("is denied by integrations.denied_addresses").count();
-    assert_eq!(denied, hosts.len(), "{log}");
+    let line = "is denied by integrations.denied_addresses";
+    let is_logged =
+        async || (cluster.node(0).log().matches(line).count() == hosts.len()).then_some(());
+    posthorn_chaos::eventually("a line for each host", is_logged).await;
     assert!(!canary.was_called().await, "a denied address was called");
 }
 

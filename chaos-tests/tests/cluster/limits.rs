@@ -81,7 +81,7 @@ async fn connections_are_limited_by_address_stage_and_node() {
     assert!(retry_after_s(&answer) <= 10, "{answer}");
     for (cause, count) in [("too_many", 1.0), ("too_many_of_address", 2.0)] {
         let series = format!("posthorn_handshakes_refused_total{{cause=\"{cause}\"}}");
-        assert_eq!(cluster.metric(0, &series).await, Some(count), "{cause}");
+        cluster.await_metric(0, &series, count).await;
     }
     drop(held);
     eventually("a free place at the node", || async {
@@ -116,7 +116,7 @@ async fn one_address_cannot_use_up_all_handshakes() {
     assert!(retry_after_s(&answer) <= 10, "{answer}");
     in_progress(14.0).await;
     let series = "posthorn_handshakes_refused_total{cause=\"too_many_of_address\"}";
-    assert_eq!(cluster.metric(0, series).await, Some(1.0));
+    cluster.await_metric(0, series, 1.0).await;
     assert_eq!(open(edge, "127.0.0.2", "/dev", "").await.0, 101);
     drop(begun);
     in_progress(0.0).await;

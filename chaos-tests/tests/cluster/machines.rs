@@ -38,7 +38,7 @@ async fn a_power_cut_of_all_nodes_loses_no_vote_and_no_disconnect_call() {
         while let_in.len() < 60 {
             let_in.insert(id_in(&backend.event_of("CONNECT").await));
         }
-        let term = cluster.metric(first, TERM).await.unwrap();
+        let term = cluster.await_value(first, TERM, |term| term > 0.0).await;
         let processes = all.map(|node| cluster.take(node));
         for process in &processes {
             process.signal(Signal::SIGKILL);
@@ -56,10 +56,7 @@ async fn a_power_cut_of_all_nodes_loses_no_vote_and_no_disconnect_call() {
 
         // A single node knows only what is on its own disk.
         cluster.spawn(first).await;
-        eventually("the node to know its last term", || async {
-            (cluster.metric(first, TERM).await? >= term).then_some(())
-        })
-        .await;
+        cluster.await_value(first, TERM, |value| value >= term).await;
         cluster.bring_up(all.into_iter().filter(|node| *node != first)).await;
         cluster.wait_ready(first).await;
         // `$disconnect` is called without any further event.
@@ -119,7 +116,7 @@ async fn a_node_short_of_memory_rejects_new_clients() {
         assert!(held.len() < 10_000, "the node has not rejected any client");
     }
     let series = "posthorn_handshakes_refused_total{cause=\"memory\"}";
-    assert!(cluster.metric(2, series).await.unwrap() >= 200.0);
+    cluster.await_value(2, series, |value| value >= 200.0).await;
     let most = cluster.node(2).resident_most_kib() * 1024;
     assert!(
         most < enough + 96 * MIB,

@@ -154,7 +154,7 @@ async fn a_client_that_sends_no_pong_is_closed_although_pings_continue() {
     }
     assert!(pings > 1, "{pings}");
     let series = "posthorn_connections_closed_total{cause=\"unresponsive\"}";
-    assert_eq!(cluster.metric(0, series).await, Some(1.0));
+    cluster.await_metric(0, series, 1.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -67,10 +67,9 @@ async fn a_node_that_has_not_joined_can_only_ask_to_join() {
     client.send("still here").await;
     assert_eq!(client.text().await, "still here");
     assert_eq!(cluster.get(0, "/readyz").await.unwrap().0, 200);
-    let log = cluster.node(0).log();
-    assert!(log.contains("refused a request from another node node=3 request=\"TAIL\""), "{log}");
+    cluster.await_log(0, "refused a request from another node node=3 request=\"TAIL\"").await;
     let refused = "posthorn_peers_refused_total{cause=\"not_authorized\"}";
-    assert_eq!(cluster.metric(0, refused).await, Some(10.0));
+    cluster.await_metric(0, refused, 10.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -136,10 +135,7 @@ async fn a_revoked_certificate_is_rejected_and_its_connections_are_closed() {
     })
     .await;
     let refused = "posthorn_peers_refused_total{cause=\"revoked_certificate\"}";
-    eventually("the rejection to be counted", || async {
-        cluster.metric(0, refused).await.filter(|count| *count > 0.0)
-    })
-    .await;
+    cluster.await_value(0, refused, |count| count > 0.0).await;
     // The node itself continues with a new certificate.
     let renewed = Impostor::new(&identity, 2);
     renewed.call(&node, Method::Status, Vec::new()).await.unwrap();

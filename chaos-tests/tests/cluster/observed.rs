@@ -91,8 +91,7 @@ async fn metrics_of_an_api_are_counted_by_stage_and_route() {
         (format!(r#"integration_latency_seconds_count{{api="chat",stage="dev",{say}}}"#), 2.0),
     ] {
         let series = format!("posthorn_api_{series}");
-        let is_there = || async { (cluster.metric(0, &series).await? == expected).then_some(()) };
-        eventually(&format!("{series} {expected}"), is_there).await;
+        cluster.await_metric(0, &series, expected).await;
     }
     // A mock has no latency.
     let (_, text) = cluster.get(0, "/metrics").await.unwrap();
@@ -361,8 +360,7 @@ async fn the_log_has_the_ids_from_the_clients_error_frame() {
         let reported = client.json().await;
         let [connection, request] = ["connectionId", "requestId"].map(|key| reported[key].as_str());
         let ids = format!("connection={} request={}", connection.unwrap(), request.unwrap());
-        let log = cluster.node(0).log();
-        assert!(log.contains(&ids), "{message}: {ids}\n{log}");
+        cluster.await_log(0, &ids).await;
     }
 }
 

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use posthorn_chaos::backend::{Backend, backend_api};
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::eventually;
 use posthorn_chaos::process::binary;
 use posthorn_proto::v1::GetClusterRequest;
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
@@ -30,7 +29,7 @@ async fn old_settings_take_effect_with_one_warning_each() {
     ] {
         assert_eq!(config[section][new], value);
         let warning = format!("{section}.{old}: is an old name: use {section}.{new}");
-        assert_eq!(cluster.node(0).log().matches(&warning).count(), 1, "{warning}");
+        assert_eq!(cluster.await_log(0, &warning).await.matches(&warning).count(), 1, "{warning}");
     }
 }
 
@@ -73,10 +72,7 @@ async fn orphans_are_also_reported_as_debts() {
     cluster.bring_up([0]).await;
 
     cluster.await_metric(0, "posthorn_directory_debts", 1.0).await;
-    eventually("the age of the pending call", || async {
-        cluster.metric(0, "posthorn_directory_debts_oldest_seconds").await.filter(|age| *age > 0.0)
-    })
-    .await;
+    cluster.await_value(0, "posthorn_directory_debts_oldest_seconds", |age| age > 0.0).await;
     let api = cluster.node(0).at("api");
     let printed = run(&cluster, &format!("cluster status --api {api}"), &[]);
     assert_eq!([&printed["debts"], &printed["orphans"]], [1, 1]);

@@ -55,7 +55,7 @@ async fn a_connection_can_carry_api_calls_and_then_a_websocket() {
         assert_eq!(client.text().await, text);
     }
     // Between calls, the connection counts only as a socket.
-    assert_eq!(cluster.metric(1, "posthorn_handshakes").await, Some(0.0));
+    cluster.await_metric(1, "posthorn_handshakes", 0.0).await;
     let handshake = HANDSHAKE.replacen("\r\n", "\r\nX-Forwarded-For: 192.0.2.2\r\n", 1);
     let (status, answer) = raw::ask(&mut stream, handshake.as_bytes()).await;
     assert_eq!(status, 101, "{answer}");

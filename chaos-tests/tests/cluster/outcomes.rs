@@ -257,9 +257,5 @@ async fn a_restarted_leader_leads_again_only_after_an_election() {
 /// Waits until the leader's term is above `than`.
 async fn leaders_term(cluster: &Cluster, than: f64) -> f64 {
     let leader = cluster.leader().await;
-    eventually("a leader in a later term", || async {
-        let term = cluster.metric(leader, "posthorn_raft_term").await?;
-        (term > than).then_some(term)
-    })
-    .await
+    cluster.await_value(leader, "posthorn_raft_term", |term| term > than).await
 }

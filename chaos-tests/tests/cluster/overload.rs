@@ -69,9 +69,9 @@ async fn clients_that_never_read_do_not_affect_others() {
         }
     }
     assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
-    let waiting = cluster.metric(0, "posthorn_outbox_bytes").await.unwrap();
+    let half = f64::from(OUTBOXES_BYTES_MAX / 2);
+    let waiting = cluster.await_value(0, "posthorn_outbox_bytes", |bytes| bytes > half).await;
     assert!(waiting <= f64::from(OUTBOXES_BYTES_MAX), "{waiting}");
-    assert!(waiting > f64::from(OUTBOXES_BYTES_MAX / 2), "{waiting}");
     let grown = node.resident_kib().saturating_sub(before);
     assert!(grown < GROWTH_KIB_MAX, "{grown} KiB");
     // Clients that read still get replies and posts.
@@ -85,7 +85,7 @@ async fn clients_that_never_read_do_not_affect_others() {
     for series in
         ["posthorn_posts_total{outcome=\"too_slow\"}", "posthorn_posts_total{outcome=\"busy\"}"]
     {
-        assert!(cluster.metric(0, series).await.unwrap() > 0.0, "{series}");
+        cluster.await_value(0, series, |value| value > 0.0).await;
     }
     // When the slow clients have gone, their memory is free again.
     drop(slow);
@@ -176,7 +176,7 @@ async fn a_backend_that_hangs_affects_only_its_own_callers() {
     }
     for (outcome, count) in [("overloaded", 2.0), ("queued_too_long", 2.0)] {
         let series = format!("posthorn_integration_calls_total{{outcome=\"{outcome}\"}}");
-        assert_eq!(cluster.metric(0, &series).await, Some(count), "{outcome}");
+        cluster.await_metric(0, &series, count).await;
     }
     cluster.await_metric(0, "posthorn_integration_calls_in_flight", 2.0).await;
     cluster.await_metric(0, "posthorn_integration_calls_waiting", 0.0).await;
@@ -231,7 +231,7 @@ async fn handshakes_that_hang_take_so_many_places(cluster: &Cluster) {
     let (status, _, retry_after_s) = handshake(edge).await;
     assert!(status == 503 && (1..=10).contains(&retry_after_s.unwrap()), "{status}");
     let series = "posthorn_handshakes_refused_total{cause=\"too_many_handshakes\"}";
-    assert_eq!(cluster.metric(0, series).await, Some(1.0));
+    cluster.await_metric(0, series, 1.0).await;
     // A client that disconnects frees its place, even while the backend has not replied.
     drop(waiting);
     cluster.await_metric(0, "posthorn_handshakes", 0.0).await;
@@ -277,7 +277,7 @@ async fn handshakes_above_the_rate_limit_get_503_with_retry_after() {
     cluster.await_metric(0, "posthorn_connections", held.len() as f64).await;
     cluster.await_metric(0, "posthorn_directory_entries", held.len() as f64).await;
     let series = "posthorn_handshakes_refused_total{cause=\"too_fast\"}";
-    assert_eq!(cluster.metric(0, series).await, Some(refused as f64));
+    cluster.await_metric(0, series, refused as f64).await;
     // No connections, handshakes, directory entries or files leak.
     drop(held);
     for series in ["posthorn_connections", "posthorn_handshakes", "posthorn_directory_entries"] {
@@ -317,7 +317,7 @@ async fn a_node_without_free_files_for_clients_still_serves_other_callers() {
     assert_eq!(held.len(), 113);
     assert!(cluster.node(0).files() < 256);
     let series = "posthorn_handshakes_refused_total{cause=\"too_many\"}";
-    assert_eq!(cluster.metric(0, series).await, Some(300.0));
+    cluster.await_metric(0, series, 300.0).await;
     assert_eq!(cluster.get(0, "/readyz").await.unwrap().0, 200);
     // Posts in both directions between this node and its peers, through its own API and theirs.
     let id = id_of(&mut held[0]).await;

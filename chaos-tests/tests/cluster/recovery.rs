@@ -52,7 +52,7 @@ async fn a_client_returns_to_its_connection_at_any_node_and_misses_nothing() {
     let events = backend.drain().await;
     let kinds: Vec<_> = events.iter().map(|event| &event["requestContext"]["eventType"]).collect();
     assert_eq!(kinds, ["CONNECT"]);
-    assert_eq!(cluster.metric(0, "posthorn_connections").await, Some(1.0));
+    cluster.await_metric(0, "posthorn_connections", 1.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

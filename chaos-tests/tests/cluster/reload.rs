@@ -36,9 +36,7 @@ async fn a_reload_applies_all_definitions_or_none_and_keeps_connections() {
     let broken = chat("three", "gamma: {}").replace("target: integrations/say", "target: sya");
     publish(&folder, "v3", &broken);
     cluster.await_metric(0, REFUSED, 1.0).await;
-    let log = cluster.node(0).log();
-    let place = "current/chat.yaml:5:27: apis.chat.routes.$default.target: ";
-    assert!(log.contains(place), "{log}");
+    cluster.await_log(0, "current/chat.yaml:5:27: apis.chat.routes.$default.target: ").await;
     assert_eq!(ask(&mut client).await, "two");
     assert_eq!(ask(&mut Client::connect(&beta).await.unwrap()).await, "two");
 
@@ -58,11 +56,8 @@ async fn a_reload_applies_all_definitions_or_none_and_keeps_connections() {
     let config = config.replace("name: test", "name: test\n  node_timeout_ms: 60000") + more;
     cluster.write_config(0, &config);
     cluster.await_metric(0, APPLIED, 3.0).await;
-    let log = cluster.node(0).log();
-    assert!(
-        log.contains(r#"take effect after a restart sections=["cluster", "edge", "api", "log"]"#),
-        "{log}"
-    );
+    let line = r#"take effect after a restart sections=["cluster", "edge", "api", "log"]"#;
+    cluster.await_log(0, line).await;
 
     cluster.node(0).signal(Signal::SIGHUP);
     cluster.await_metric(0, APPLIED, 4.0).await;
@@ -83,15 +78,15 @@ async fn a_node_starts_with_the_previous_definitions_if_new_ones_are_invalid() {
     std::fs::write(&file, chat("three", "dev: {}").replace("integrations/say", "sya")).unwrap();
     cluster.bring_up([0]).await;
     assert_eq!(ask(&mut cluster.client(0).await).await, "two");
-    assert_eq!(cluster.metric(0, INVALID).await, Some(1.0));
-    let log = cluster.node(0).log();
+    cluster.await_metric(0, INVALID, 1.0).await;
     let error = "chat.yaml:5:27: apis.chat.routes.$default.target: ";
+    let log = cluster.await_log(0, error).await;
     assert!(log.lines().any(|line| line.contains("ERROR") && line.contains(error)), "{log}");
 
     std::fs::write(&file, chat("four", "dev: {}")).unwrap();
     cluster.await_metric(0, APPLIED, 1.0).await;
     assert_eq!(ask(&mut cluster.client(0).await).await, "four");
-    assert_eq!(cluster.metric(0, INVALID).await, Some(0.0));
+    cluster.await_metric(0, INVALID, 0.0).await;
 
     // There is no fallback for settings that need a restart: an error ends the start.
     end(&mut cluster).await;

@@ -48,10 +48,7 @@ async fn a_client_has_its_user_and_its_groups_after_one_commit() {
     let mut cluster = slow_cluster(Cluster::of(3).apis(apis)).await;
     let before = cluster.metric(1, PROPOSED).await.unwrap_or(0.0);
     let second = async {
-        eventually("a proposal", || async {
-            cluster.metric(1, PROPOSED).await.filter(|now| *now > before)
-        })
-        .await;
+        cluster.await_value(1, PROPOSED, |now| now > before).await;
         cluster.client(1).await
     };
     let mut first = tokio::select! {
@@ -73,8 +70,9 @@ async fn a_client_has_its_user_and_its_groups_after_one_commit() {
 async fn a_copy_that_was_never_named_ends_with_its_owner() {
     const COPIES: &str = "posthorn_connection_copies";
     const ENTRIES: &str = "posthorn_directory_entries";
-    let settings =
-        "principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
+    // The copy must not end merely because its client stays away.
+    let settings = "edge: { listen: '{ip}:0', recovery_timeout_s: 600 }\n\
+        principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
     let apis = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
                 stages: { dev: { connection_copies: 2 } }\n";
     let mut cluster = slow_cluster(Cluster::of(2).apis(apis).settings(settings)).await;
@@ -83,7 +81,7 @@ async fn a_copy_that_was_never_named_ends_with_its_owner() {
     cluster.await_metric(LEADER, ENTRIES, 1.0).await;
     cluster.take(1).kill().await;
     cluster.await_metric(LEADER, ENTRIES, 0.0).await;
-    assert_eq!(cluster.metric(LEADER, COPIES).await, Some(0.0));
+    cluster.await_metric(LEADER, COPIES, 0.0).await;
 }
 
 /// The only voter has a slow disk.

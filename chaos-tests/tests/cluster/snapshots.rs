@@ -80,10 +80,7 @@ async fn a_node_that_needs_deleted_log_entries_receives_a_snapshot() {
     for node in 0..3 {
         cluster.wait_ready(node).await;
     }
-    let received = eventually("the node to receive a snapshot", || {
-        cluster.metric(away, "posthorn_snapshots_received_total")
-    });
-    assert!(received.await >= 1.0);
+    cluster.await_value(away, "posthorn_snapshots_received_total", |count| count >= 1.0).await;
     for node in 0..3 {
         let mut client = cluster.client(node).await;
         assert_eq!(client.id().await.len(), 22);

@@ -6,7 +6,6 @@ use nix::sys::signal::Signal;
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::eventually;
 use posthorn_chaos::lambda::allowed;
 use posthorn_chaos::process::{Launch, Process};
 use posthorn_core::auth::hash::Sha256;
@@ -98,7 +97,7 @@ async fn a_route_has_its_own_throttle_or_that_of_its_stage() {
     assert!(flood.text().await.contains("Too Many Requests"));
     assert_eq!(flood.closed().await, (1008, "Too Many Requests".to_owned()));
     let refused = r#"posthorn_handshakes_refused_total{cause="throttled"}"#;
-    assert_eq!(cluster.metric(0, refused).await, Some(2.0));
+    cluster.await_metric(0, refused, 2.0).await;
     let closed = r#"posthorn_connections_closed_total{cause="throttled"}"#;
     cluster.await_metric(0, closed, 1.0).await;
 }
@@ -139,10 +138,7 @@ async fn a_reload_of_throttles_does_not_refill_token_buckets() {
     cluster.write_config(0, &config);
     cluster.node(0).signal(Signal::SIGHUP);
     let applied = r#"posthorn_config_reloads_total{outcome="applied"}"#;
-    eventually("the new limits to be applied", || async {
-        (cluster.metric(0, applied).await? >= 1.0).then_some(())
-    })
-    .await;
+    cluster.await_value(0, applied, |value| value >= 1.0).await;
     for answered in ["four", "Too Many Requests"] {
         client.send("four").await;
         assert!(client.text().await.contains(answered), "one additional token, not three");

@@ -74,27 +74,18 @@ async fn certificates_are_selected_by_server_name_and_can_be_renewed() {
         (shown_by(&stream) == renewed.certificate).then_some(())
     })
     .await;
-    assert_eq!(cluster.metric(0, APPLIED).await, Some(1.0));
-    assert_eq!(expires(&cluster, "edge.tls").await, until.as_secs_f64());
+    cluster.await_metric(0, APPLIED, 1.0).await;
+    let expiry = "posthorn_certificate_expiry_timestamp_seconds{section=\"edge.tls\"}";
+    cluster.await_metric(0, expiry, until.as_secs_f64()).await;
     std::fs::write(cluster.folder().join("one.pem"), "nonsense").unwrap();
     cluster.await_metric(0, REFUSED, 1.0).await;
-    let log = cluster.node(0).log();
-    assert!(log.contains("one.pem: contains no PEM certificate"), "{log}");
+    cluster.await_log(0, "one.pem: contains no PEM certificate").await;
     let (_, shown) = open(edge, "one.test", authority.client(BOTH)).await;
     assert_eq!(shown, renewed.certificate);
     renewed.write(cluster.folder(), "one");
     cluster.node(0).signal(Signal::SIGHUP);
-    eventually("all certificates to be reloaded, including those of the fabric", || async {
-        (cluster.metric(0, APPLIED).await? >= 3.0).then_some(())
-    })
-    .await;
+    cluster.await_value(0, APPLIED, |value| value >= 3.0).await;
     assert_eq!(echo(&mut veteran, "still here").await, "still here");
-}
-
-async fn expires(cluster: &Cluster, section: &str) -> f64 {
-    let series = format!("posthorn_certificate_expiry_timestamp_seconds{{section=\"{section}\"}}");
-    let value = cluster.metric(0, &series).await;
-    value.unwrap_or_else(|| panic!("no {series}"))
 }
 
 #[test]
@@ -251,10 +242,7 @@ async fn nodes_stay_connected_when_certificates_are_replaced_or_expire() {
     let id = client.id().await;
     cluster.take(other).kill().await;
     cluster.bring_up([other]).await;
-    eventually("the expired certificate to be rejected", async || {
-        (cluster.metric(other, EXPIRED).await? > 0.0).then_some(())
-    })
-    .await;
+    cluster.await_value(other, EXPIRED, |value| value > 0.0).await;
     let refused = cluster.grpc(other).await.post_to_connection(post(&id, "")).await.unwrap_err();
     assert!(matches!(refused.code(), Code::Unavailable | Code::DeadlineExceeded), "{refused}");
     cluster.grpc(leader).await.post_to_connection(post(&id, "still here")).await.unwrap();
@@ -310,10 +298,7 @@ fn write_identity(cluster: &Cluster, authority: &Authority, node: usize, reload_
 /// Waits until every node has reloaded its certificates this many times.
 async fn reload(cluster: &Cluster, times: f64) {
     for node in 0..3 {
-        eventually("the certificates to be reloaded", async || {
-            (cluster.metric(node, APPLIED).await? >= times).then_some(())
-        })
-        .await;
+        cluster.await_value(node, APPLIED, |value| value >= times).await;
     }
 }
 

@@ -42,8 +42,9 @@ async fn a_cluster_can_be_downgraded_until_all_nodes_are_upgraded() {
         (counts.0 + counts.1 > 0.0).then_some(())
     })
     .await;
-    let logs = [cluster.node(0).log(), cluster.node(1).log()].concat();
-    assert!(logs.contains(refused), "{logs}");
+    let is_logged = |node| cluster.node(node).log().contains(refused);
+    eventually("a line in a log", || async { [0, 1].into_iter().any(is_logged).then_some(()) })
+        .await;
 
     // Upgrade, downgrade and upgrade one node, while the others stay at this release.
     for versions in [THIS, NEXT] {

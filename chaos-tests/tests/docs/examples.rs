@@ -5,7 +5,7 @@ use std::process::Stdio;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::process::binary;
-use posthorn_chaos::{eventually, tools, within};
+use posthorn_chaos::{tools, within};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::net::TcpListener;
@@ -135,11 +135,8 @@ async fn comes_back(mut command: Command) {
     let mut occupant = cluster.client(0).await;
     command.arg(cluster.url(0));
     let mut client = Program::start(command);
-    eventually("a rejected handshake", || async {
-        let refused = "posthorn_handshakes_refused_total{cause=\"too_many\"}";
-        cluster.metric(0, refused).await.filter(|refused| *refused > 0.0)
-    })
-    .await;
+    let refused = "posthorn_handshakes_refused_total{cause=\"too_many\"}";
+    cluster.await_value(0, refused, |count| count > 0.0).await;
     occupant.close().await;
     drop(occupant);
     assert_eq!(client.line_that_tells().await, "connected");

@@ -58,10 +58,8 @@ async fn with_a_reserve(cluster: &mut Cluster, disks: &Disks) {
     let mut client = cluster.client(2).await;
     disks.fill_but(2, 11 << 20);
     assert_eq!(client.closed().await.0, 1012);
-    let node = cluster.take(2);
-    let log = node.log();
-    assert_eq!(node.wait().await.code(), EXIT_STORE);
-    assert!(log.contains("node.disk_free_bytes_min is 12582912: shutting down this node"), "{log}");
+    cluster.await_log(2, "node.disk_free_bytes_min is 12582912: shutting down this node").await;
+    assert_eq!(cluster.take(2).wait().await.code(), EXIT_STORE);
     let (code, error) = cluster.start_in_vain(2).await;
     assert_eq!(code, EXIT_STORE);
     let last = error.lines().last().unwrap();
@@ -71,13 +69,9 @@ async fn with_a_reserve(cluster: &mut Cluster, disks: &Disks) {
     // It keeps running if the cluster would lose its quorum without it.
     cluster.take(1).kill().await;
     disks.fill_but(2, 11 << 20);
-    eventually("the node to keep running", || async {
-        let log = cluster.node(2).log();
-        log.contains("this node keeps running, because the others have no quorum without it")
-            .then_some(())
-    })
-    .await;
-    assert_eq!(cluster.metric(2, "posthorn_disk_is_low").await, Some(1.0));
+    let stays = "this node keeps running, because the others have no quorum without it";
+    cluster.await_log(2, stays).await;
+    cluster.await_metric(2, "posthorn_disk_is_low", 1.0).await;
     cluster.client(2).await;
     disks.free(2);
     cluster.bring_up([1]).await;
@@ -109,14 +103,9 @@ async fn on_all_nodes(cluster: &mut Cluster, disks: &Disks, known: &mut Client) 
     }
     let mut client = cluster.client(1).await;
     assert_eq!(client.id().await.len(), 22);
-    eventually("replicas with one entry each", || async {
-        let mut entries = Vec::new();
-        for node in 0..3 {
-            entries.push(cluster.metric(node, "posthorn_directory_entries").await?);
-        }
-        entries.iter().all(|count| *count == 1.0).then_some(())
-    })
-    .await;
+    for node in 0..3 {
+        cluster.await_metric(node, "posthorn_directory_entries", 1.0).await;
+    }
 }
 
 /// A small disk for each node. Unmounted when dropped.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use nix::sys::signal::Signal;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::eventually;
 use posthorn_chaos::hosts::{Cut, Host, Hosts, Traffic};
 use posthorn_chaos::readers::{self, Rooms};
 use posthorn_chaos::server::Server;
@@ -48,12 +47,6 @@ async fn recover(cluster: &Cluster, rooms: &mut Rooms) {
     rooms.go_on().await;
     for node in 0..3 {
         cluster.wait_ready(node).await;
-        let is_protected = || async {
-            cluster
-                .metric(node, "posthorn_histories_unprotected")
-                .await
-                .filter(|count| *count == 0.0)
-        };
-        eventually("two copies of all histories", is_protected).await;
+        cluster.await_metric(node, "posthorn_histories_unprotected", 0.0).await;
     }
 }

@@ -76,8 +76,8 @@ fn large_posts_pass_a_link_that_is_broken_in_one_direction_also_at_the_leader() 
         for _ in 0..20 {
             exchange().await;
         }
-        let carried = cluster.metric((leader + 2) % 3, "posthorn_fabric_datagrams_carried_total");
-        assert!(carried.await > Some(1000.0));
+        let carried = "posthorn_fabric_datagrams_carried_total";
+        cluster.await_value((leader + 2) % 3, carried, |count| count > 1000.0).await;
         eventually("a new client", || async { cluster.try_client(deaf).await.ok() }).await;
     });
 }

@@ -27,7 +27,7 @@ async fn processes_that_pause_for_longer_than_the_lease_keep_their_clients() {
             join_all(nodes.iter().map(|node| cluster.wait_ready(*node))).await;
         }
         assert_eq!(crowd.finish().await.sent_away, 0);
-        assert!(cluster.metric(0, "posthorn_pauses_total").await >= Some(1.0));
+        cluster.await_value(0, "posthorn_pauses_total", |count| count >= 1.0).await;
     };
     tokio::join!(run(&[0]), run(&[0, 1, 2]));
 }

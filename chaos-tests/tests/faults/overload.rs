@@ -47,7 +47,7 @@ async fn broadcasts_are_slowed_even_at_nodes_with_a_quarter_of_a_core() {
 
     assert_eq!(crowd.finish().await.sent_away, 0);
     for node in 0..3 {
-        assert!(cluster.metric(node, "posthorn_publishes_refused_total").await > Some(0.0));
+        cluster.await_value(node, "posthorn_publishes_refused_total", |count| count > 0.0).await;
         cluster.await_metric(node, "posthorn_overloaded", 0.0).await;
         cluster.await_metric(node, "posthorn_publishes_waiting", 0.0).await;
     }

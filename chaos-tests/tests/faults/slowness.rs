@@ -99,8 +99,7 @@ fn a_leader_whose_disk_keeps_hanging_ends_its_run_and_returns() {
     play(3, "", async |scene| {
         let hung = scene.cluster.leader().await;
         scene.hang(hung).await;
-        let lag = || scene.cluster.metric(hung, "posthorn_directory_lag_entries");
-        eventually("the lag to show", || async { lag().await.filter(|lag| *lag > 0.0) }).await;
+        scene.cluster.await_value(hung, "posthorn_directory_lag_entries", |lag| lag > 0.0).await;
         scene.outlast(hung).await;
     });
 }

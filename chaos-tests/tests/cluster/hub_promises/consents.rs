@@ -98,7 +98,9 @@ async fn a_join_names_its_position() {
     }
     ann.send(&join("room-2", "after", &json!("undefined"))).await;
     assert_eq!(ann.client.closed().await, (1007, "`after` is not a position of a history".into()));
-    assert_eq!(hubs.cluster.failures(0).await[0].0, FailureReason::InvalidParameter);
+    let latest = async || Some(hubs.cluster.failures(0).await.first()?.0);
+    let is_listed = async || latest().await.filter(|one| *one == FailureReason::InvalidParameter);
+    posthorn_chaos::eventually("the failure", is_listed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

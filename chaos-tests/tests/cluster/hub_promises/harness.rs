@@ -115,12 +115,10 @@ impl Hubs {
     pub async fn reconfigure(&self, old: &str, new: &str) {
         const APPLIED: &str = "posthorn_config_reloads_total{outcome=\"applied\"}";
         for node in self.cluster.running() {
-            let before = self.cluster.metric(node, APPLIED).await;
+            let before = self.cluster.metric(node, APPLIED).await.unwrap_or(0.0);
             self.cluster.write_config(node, &self.cluster.config(node).replace(old, new));
             self.cluster.node(node).signal(Signal::SIGHUP);
-            let is_applied =
-                || async { (self.cluster.metric(node, APPLIED).await > before).then_some(()) };
-            eventually("the reload", is_applied).await;
+            self.cluster.await_value(node, APPLIED, |count| count > before).await;
         }
     }
 
@@ -164,6 +162,19 @@ impl Hubs {
 
     pub async fn groups(&self, node: usize) -> GroupServiceClient<Channel> {
         self.cluster.groups(node).await
+    }
+
+    /// The node that has the copy of the only connection.
+    pub async fn standby(&self) -> usize {
+        eventually("a copy", || async {
+            for node in self.cluster.running() {
+                if self.metric(node, "posthorn_connection_copies").await > 0.0 {
+                    return Some(node);
+                }
+            }
+            None
+        })
+        .await
     }
 
     pub async fn metric(&self, node: usize, series: &str) -> f64 {

@@ -51,13 +51,11 @@ async fn a_lost_copy_is_logged() {
         Hubs::start(3, Setup { stage: "connection_copies: 2", ..Setup::default() }).await;
     let mut ann = hubs.connect(0, "ann", &[]).await;
     await_copies(&hubs.cluster, 1).await;
-    let standby = if hubs.metric(1, "posthorn_connection_copies").await > 0.0 { 1 } else { 2 };
+    let standby = hubs.standby().await;
     hubs.cluster.take(standby).kill().await;
     hubs.rest(0, "POST", &format!("connections/{}/:send", ann.id), "text").await;
     assert_eq!(ann.data().await, "text");
-    let is_logged =
-        || async { hubs.cluster.node(0).log().contains("lost their standby").then_some(()) };
-    posthorn_chaos::eventually("a line in the log", is_logged).await;
+    hubs.cluster.await_log(0, "lost their standby").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -59,7 +59,7 @@ async fn a_hub_accepts_the_tokens_of_its_stages_authorizer_wherever_they_are() {
         let refused = hubs.open(0, &format!("{PATH}?{query}"), &[]).await.err().unwrap();
         assert_eq!(refused.status, status, "{query}");
     }
-    let mut failures = hubs.cluster.failures(0).await;
+    let mut failures = hubs.cluster.await_failures(0, 2).await;
     failures.sort();
     let failures: Vec<_> = failures.into_iter().map(|(reason, _)| reason).collect();
     assert_eq!(failures, [FailureReason::Credentials, FailureReason::InvalidParameter]);

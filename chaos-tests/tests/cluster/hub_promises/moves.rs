@@ -223,8 +223,7 @@ async fn a_long_call_reaches_the_members_that_move_while_it_runs() {
     drop(peers);
     let node = hubs.cluster.take(2);
     node.signal(Signal::SIGTERM);
-    let has_begun = || async { (hubs.metric(0, "posthorn_connections").await > 0.0).then_some(()) };
-    eventually("the first connection to move", has_begun).await;
+    hubs.cluster.await_value(0, "posthorn_connections", |count| count > 0.0).await;
     let names: Vec<_> = (0..100).map(|number| format!("g{number}")).collect();
     let change = json!({ "groups": names }).to_string();
     let added = || async {
@@ -260,7 +259,7 @@ async fn the_silent_socket_of_a_moved_connection_does_not_hold_up_calls() {
     let hubs = Hubs::start(3, Setup { stage, edge, ..Setup::default() }).await;
     let mut ann = hubs.connect(2, "ann", &[]).await;
     await_copies(&hubs.cluster, 1).await;
-    let standby = usize::from(hubs.metric(1, "posthorn_connection_copies").await == 1.0);
+    let standby = hubs.standby().await;
     let other = hubs.connect(standby, "ben", &[]).await.client;
     let _silent = std::mem::replace(&mut ann.client, other);
     hubs.cluster.node(2).pause().await;

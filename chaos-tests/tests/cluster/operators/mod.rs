@@ -296,10 +296,7 @@ impl Site {
             ("posthorn_directory_commit_seconds_count", |n| n > 0.0),
             ("posthorn_directory_update_changes_count", |n| n > 0.0),
         ] {
-            eventually(series, || async {
-                self.cluster.metric(0, series).await.filter(|n| is_right(*n))
-            })
-            .await;
+            self.cluster.await_value(0, series, is_right).await;
         }
     }
 
@@ -325,13 +322,7 @@ impl Site {
         assert!(text.contains("node 2 is not ready: "), "{text}");
         let listed = self.list("all", &[]).await;
         assert!(listed.len() == 2 && listed.iter().all(|one| one["node"] != 2), "{listed:?}");
-        eventually("the age of the pending $disconnect calls", || async {
-            self.cluster
-                .metric(0, "posthorn_directory_orphans_oldest_seconds")
-                .await
-                .filter(|s| *s > 0.0)
-        })
-        .await;
+        self.cluster.await_value(0, "posthorn_directory_orphans_oldest_seconds", |s| s > 0.0).await;
 
         self.is_backend_up.store(true, Ordering::SeqCst);
         let status = eventually("all pending $disconnect calls to be made", || async {
@@ -340,13 +331,9 @@ impl Site {
         })
         .await;
         assert_eq!(status["runs"].as_array().unwrap().len(), 2, "{status}");
-        eventually("no age without pending $disconnect calls", || async {
-            self.cluster
-                .metric(0, "posthorn_directory_orphans_oldest_seconds")
-                .await
-                .filter(|s| *s == 0.0)
-        })
-        .await;
+        self.cluster
+            .await_value(0, "posthorn_directory_orphans_oldest_seconds", |s| s == 0.0)
+            .await;
         for (series, at_least) in [
             ("posthorn_orphans_settled_total", 2.0),
             ("posthorn_evictions_total", 1.0),

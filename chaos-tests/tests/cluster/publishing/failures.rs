@@ -102,15 +102,11 @@ async fn a_publish_to_a_stage_that_does_not_exist_is_an_error_that_operators_see
     );
     stage.publish(0, "nobody", "").await;
     for (outcome, count) in [("unknown_stage", 2.0), ("no_members", 1.0)] {
-        stage
-            .cluster
-            .await_metric(0, &format!("posthorn_publishes_total{{outcome=\"{outcome}\"}}"), count)
-            .await;
+        let series = format!("posthorn_publishes_total{{outcome=\"{outcome}\"}}");
+        stage.cluster.await_metric(0, &series, count).await;
     }
-    assert_eq!(
-        stage.cluster.failures(0).await,
-        vec![(FailureReason::UnknownStage, String::new()); 2]
-    );
+    let failures = stage.cluster.await_failures(0, 2).await;
+    assert_eq!(failures, vec![(FailureReason::UnknownStage, String::new()); 2]);
 }
 
 #[tokio::test]

@@ -334,9 +334,7 @@ async fn the_largest_history_is_shortened_when_the_budget_is_used_up() {
         .parse()
         .unwrap();
     assert!((200..290).contains(&first), "{first}");
-    let bytes = eventually("a measurement", || async {
-        stage.cluster.metric(0, "posthorn_history_bytes").await.filter(|bytes| *bytes > 100_000.0)
-    });
+    let bytes = stage.cluster.await_value(0, "posthorn_history_bytes", |bytes| bytes > 100_000.0);
     assert!(bytes.await <= 1_000_000.0);
 }
 

@@ -37,7 +37,7 @@ async fn watches_at_all_nodes_continue_after_an_eviction() {
     })
     .await;
     stage.cluster.node(evicted).signal(Signal::SIGCONT);
-    await_log(&stage, evicted, "fenced").await;
+    stage.cluster.await_log(evicted, "fenced").await;
     stage.cluster.wait_ready(evicted).await;
 
     let _ben = stage.client(other, "user=ben&groups=online-1").await;
@@ -65,7 +65,7 @@ async fn a_member_is_told_while_its_node_has_no_watch_for_its_group() {
     let mut ann = stage.client(0, "user=ann&groups=online-late&envelope=json").await;
     let notice = json!({ "type": "notice", "notice": "online_unknown", "group": "online-late" });
     assert_eq!(ann.json().await, notice);
-    await_log(&stage, 0, "too many groups").await;
+    stage.cluster.await_log(0, "too many groups").await;
     others.pop().unwrap().close().await;
     assert_eq!(ann.json().await["users"], json!(["ann"]));
 }
@@ -83,11 +83,6 @@ async fn a_node_with_more_clients_watches_more_groups() {
         client
     };
     stream::iter(0..1050).map(join).buffer_unordered(32).collect::<Vec<_>>().await;
-}
-
-async fn await_log(stage: &Stage, node: usize, text: &str) {
-    eventually(text, || async { stage.cluster.node(node).log().contains(text).then_some(()) })
-        .await;
 }
 
 /// A backend's watch of one group.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use posthorn_chaos::audiences::group;
 use posthorn_chaos::backend::id_in;
 use posthorn_chaos::client::Client;
-use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::process::binary;
 use posthorn_proto::v1::publish_request::Payload;
@@ -133,10 +132,7 @@ async fn little_waits_for_readers_that_have_stopped() {
     });
     flood(&stage).await;
     reading.await.unwrap();
-    eventually("the node to drop what is stale", || async {
-        stage.cluster.metric(0, "posthorn_outbox_bytes").await.filter(|bytes| *bytes < 900_000.0)
-    })
-    .await;
+    stage.cluster.await_value(0, "posthorn_outbox_bytes", |bytes| bytes < 900_000.0).await;
     for id in [&id, &hub.id] {
         let request = GetConnectionRequest { connection_id: id.clone() };
         let found = stage.cluster.grpc(0).await.get_connection(request).await.unwrap().into_inner();
@@ -162,14 +158,8 @@ async fn a_removal_follows_the_waiting_messages_or_says_that_some_are_missing() 
     for name in [["room-1"; 3], ["room-2"; 3], ["room-2"; 3], ["room-2"; 3]].concat() {
         stage.publish(0, name, &"x".repeat(100_000)).await;
     }
-    eventually("the node to drop what is stale", || async {
-        stage
-            .cluster
-            .metric(0, "posthorn_outbox_bytes")
-            .await
-            .filter(|bytes| (600_000.0..700_000.0).contains(bytes))
-    })
-    .await;
+    let is_trimmed = |bytes| (600_000.0..700_000.0).contains(&bytes);
+    stage.cluster.await_value(0, "posthorn_outbox_bytes", is_trimmed).await;
     for name in ["room-1", "room-2"] {
         let path = format!("/dev/@groups/{name}/connections/{}", hub.id);
         assert_eq!(stage.api(0).call("DELETE", &path, &[], b"").await.status, 200);
