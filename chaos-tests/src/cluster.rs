@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
-use posthorn_proto::v1::{FailureReason, ListFailuresRequest};
+use posthorn_proto::v1::{self, FailureReason, GetClusterRequest, ListFailuresRequest, NodeState};
 use tonic::Status;
 use tonic::transport::Channel;
 use tungstenite::http::HeaderMap;
@@ -215,6 +215,42 @@ impl Cluster {
     pub async fn await_log(&self, index: usize, text: &str) -> String {
         let log = || async { Some(self.node(index).log()).filter(|log| log.contains(text)) };
         eventually(&format!("`{text}` in the log of node {index}"), log).await
+    }
+
+    /// Waits until a node reports a status of the cluster that `fits`.
+    pub async fn await_status(
+        &self,
+        index: usize,
+        what: &str,
+        fits: impl Fn(&v1::Cluster) -> bool,
+    ) {
+        eventually(what, || async {
+            let answer = self.admin(index).await.get_cluster(GetClusterRequest {}).await.ok()?;
+            answer.into_inner().cluster.filter(&fits)
+        })
+        .await;
+    }
+
+    /// Waits until the replica of each running node knows that a node has left.
+    pub async fn await_departure(&self, departed: usize) {
+        let is_left =
+            |run: &v1::Run| run.node_id as usize != departed || run.state() == NodeState::Gone;
+        for index in self.running() {
+            self.await_status(index, "a node to leave", |all| all.runs.iter().all(is_left)).await;
+        }
+    }
+
+    /// Waits until each follower of an idle cluster has begun to renew its lease this many times. Unlike a sleep, this shows
+    /// that the nodes' timers have run. An idle follower makes no other calls.
+    pub async fn await_renewals(&self, count: u32) {
+        const CALLS: &str = "posthorn_fabric_calls_total{direction=\"sent\"}";
+        let leader = self.leader().await;
+        let followers = self.running().into_iter().filter(|index| *index != leader);
+        join_all(followers.map(async |index| {
+            let before = self.await_value(index, CALLS, |calls| calls > 0.0).await;
+            self.await_value(index, CALLS, |calls| calls >= before + f64::from(count)).await;
+        }))
+        .await;
     }
 
     /// Waits until a node knows that the cluster uses a protocol version after the first. Nodes of one release go to their

@@ -28,8 +28,7 @@ async fn a_new_node_gets_old_clients_until_the_load_is_even() {
     // While the others take as many, no node is crowded, however fast the clients arrive.
     let mut clients = Vec::new();
     cluster.stop(2).await;
-    // Until both know it.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.await_departure(2).await;
     for _ in 0..30 {
         clients
             .extend(join_all([0, 1].repeat(15).into_iter().map(|node| cluster.client(node))).await);
@@ -58,9 +57,10 @@ async fn a_new_node_gets_old_clients_until_the_load_is_even() {
             (is_whole && is_even && all(CROWDED).await == [0.0; 3]).then_some(())
         })
         .await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        // Nodes decide twice a second, and renew their leases a little more often.
+        cluster.await_renewals(4).await;
         let shed = all(SHED).await;
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        cluster.await_renewals(8).await;
         assert_eq!(all(SHED).await, shed);
         assert!(shed[2] == 0.0 && all(REJECTED).await.iter().sum::<f64>() > 0.0, "{shed:?}");
     };

@@ -22,11 +22,14 @@ use tungstenite::Message;
 
 type Grpc = ConnectionServiceClient<Channel>;
 
+const PHASE: &str = "posthorn_drain_phase";
 const WINDOW: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_closes_clients_one_by_one_and_loses_no_message() {
-    let settings = "drain: { grace_s: 3, window_s: 3, close_code: 4001, close_reason: moving }\n";
+    // The node waits for each client to answer its Close frame, so the test decides when that phase ends.
+    let settings = "drain: { grace_s: 3, window_s: 3, close_code: 4001, close_reason: moving }\n\
+                    edge: { listen: '{ip}:0', close_timeout_ms: 600000 }\n";
     let mut cluster = Cluster::of(3).settings(settings).start().await;
     let leader = cluster.leader().await;
     let others: Vec<_> = (0..cluster.len()).filter(|node| *node != leader).collect();
@@ -42,25 +45,25 @@ async fn a_drain_closes_clients_one_by_one_and_loses_no_message() {
     let id_elsewhere = elsewhere.id().await;
     let term = cluster.await_value(leader, "posthorn_raft_term", |term| term > 0.0).await;
 
-    let asked_at = Instant::now();
-    cluster.node(leader).signal(Signal::SIGTERM);
-    // First the node reports that it is not ready, so that load balancers notice. Clients are still served.
-    eventually("the node to report that it is draining", || async {
-        let ready = cluster.get(leader, "/readyz").await?;
-        (ready == (503, "not ready: it is being drained\n".to_owned())).then_some(())
-    })
-    .await;
-    let mut late = cluster.client(leader).await;
-    late.id().await;
-    assert_eq!(cluster.metric(leader, "posthorn_drain_phase").await, Some(1.0));
-    // Then it rejects new clients, and hands leadership over.
-    cluster.await_metric(leader, "posthorn_drain_phase", 2.0).await;
-    let refused = Client::handshake(&cluster.url(leader), &[]).await.err().unwrap();
-    assert_eq!((refused.status, refused.headers["retry-after"].as_bytes()), (503, &b"1"[..]));
+    let mut silent = cluster.client(leader).await;
+
+    let draining = async {
+        let posts = "posthorn_fabric_frames_total{direction=\"sent\"}";
+        cluster.await_value(others[1], posts, |count| count > 0.0).await;
+        let asked_at = Instant::now();
+        announce_drain(&cluster, leader).await;
+        // On a slow machine, this client comes after the grace period.
+        let late = cluster.try_client(leader).await.ok();
+        // Then the node rejects new clients, and hands leadership over.
+        cluster.await_metric(leader, PHASE, 2.0).await;
+        let refused = Client::handshake(&cluster.url(leader), &[]).await.err().unwrap();
+        assert_eq!((refused.status, refused.headers["retry-after"].as_bytes()), (503, &b"1"[..]));
+        (asked_at, late)
+    };
     // It closes clients one by one, after each has received all accepted messages.
     let posting = post_until_gone(&cluster, others[1], &ids);
     let reading = join_all(clients.into_iter().map(read_until_closed));
-    let (posted, read) = tokio::join!(posting, reading);
+    let ((asked_at, late), posted, read) = tokio::join!(draining, posting, reading);
     assert!(
         asked_at.elapsed() >= Duration::from_secs(3) + WINDOW * 9 / 10,
         "clients were closed too early"
@@ -69,7 +72,11 @@ async fn a_drain_closes_clients_one_by_one_and_loses_no_message() {
     for (posted, (read, closed)) in posted.into_iter().zip(read) {
         assert_eq!((read, closed), (posted, (4001, "moving".to_owned())));
     }
-    assert_eq!(late.closed().await.0, 4001);
+    assert_eq!(silent.closed().await.0, 4001);
+    drop(silent);
+    if let Some(mut late) = late {
+        assert_eq!(late.closed().await.0, 4001);
+    }
     let (_, metrics) = cluster.get(others[0], "/metrics").await.unwrap();
     assert!(!metrics.contains("posthorn_drain_phase 2"), "other nodes must not drain");
     // The new leader was elected by a handover, not by an election timeout.
@@ -80,6 +87,7 @@ async fn a_drain_closes_clients_one_by_one_and_loses_no_message() {
     cluster.await_metric(next, "posthorn_raft_term", term + 1.0).await;
     assert_eq!(cluster.take(leader).wait().await.code(), Some(0));
     // The node left the cluster, so no other node evicts it.
+    cluster.await_departure(leader).await;
     for node in &others {
         assert_eq!(cluster.metric(*node, "posthorn_evictions_total").await.unwrap_or(0.0), 0.0);
         let status = post(cluster.grpc(*node).await, &ids[0], "?").await.unwrap_err();
@@ -88,6 +96,15 @@ async fn a_drain_closes_clients_one_by_one_and_loses_no_message() {
         assert_eq!(elsewhere.text().await, "still here");
     }
     cluster.bring_up([leader]).await;
+    cluster.client(leader).await.id().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_serves_new_clients_until_load_balancers_have_noticed_its_drain() {
+    let cluster = Cluster::of(3).settings("drain: { grace_s: 600 }").steady().start().await;
+    let leader = cluster.leader().await;
+    announce_drain(&cluster, leader).await;
+    cluster.await_metric(leader, PHASE, 1.0).await;
     cluster.client(leader).await.id().await;
 }
 
@@ -118,7 +135,7 @@ async fn other_nodes_finish_the_disconnects_of_an_interrupted_drain() {
             assert_eq!(client.closed().await.0, 1012);
         }
         drop(clients);
-        cluster.await_metric(victim, "posthorn_drain_phase", 3.0).await;
+        cluster.await_metric(victim, PHASE, 3.0).await;
         let node = cluster.take(victim);
         node.signal(second);
         assert_eq!(node.wait().await.code(), code);
@@ -189,6 +206,16 @@ async fn any_node_can_be_drained_through_any_node() {
     assert_eq!(node.wait().await.code(), Some(0));
     let log = std::fs::read_to_string(cluster.config_path(leader).with_extension("log")).unwrap();
     assert!(log.contains("handed leadership over"), "{log}");
+}
+
+/// Asks a node to shut down, and waits until it tells load balancers.
+async fn announce_drain(cluster: &Cluster, node: usize) {
+    cluster.node(node).signal(Signal::SIGTERM);
+    eventually("the node to report that it is draining", || async {
+        let ready = cluster.get(node, "/readyz").await?;
+        (ready == (503, "not ready: it is being drained\n".to_owned())).then_some(())
+    })
+    .await;
 }
 
 /// Posts to each connection in turn until all are closed. Returns the number of accepted posts of each.

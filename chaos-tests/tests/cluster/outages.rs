@@ -17,9 +17,6 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 use tungstenite::Message;
 
-/// Longer than the lease, and shorter than the leader's timeout.
-const PAUSE: Duration = Duration::from_millis(3500);
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_that_lasts_too_long_closes_the_clients() {
     let (backend, mut cluster) = start(3, "  pause_max_s: 1\n").await;
@@ -93,6 +90,7 @@ async fn a_client_publishes_without_an_error_while_the_node_of_a_member_restarts
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_cannot_fill_a_paused_node_with_ends_of_streams() {
+    const WAITING: &str = "posthorn_publishes_waiting";
     let (_backend, mut cluster) = start(3, "").await;
     let mut sender = sender(&cluster).await;
     join_all([1, 2].map(|node| cluster.take(node).kill())).await;
@@ -102,8 +100,10 @@ async fn a_client_cannot_fill_a_paused_node_with_ends_of_streams() {
     for request in [&open, &end].repeat(2200) {
         sender.client.send(&request.to_string()).await;
     }
-    sleep(PAUSE).await;
-    let waiting = cluster.metric(0, "posthorn_publishes_waiting").await.unwrap();
+    cluster.await_value(0, WAITING, |count| count > 0.0).await;
+    // The node stops reading from this client, which no event shows. More time can only reveal that it reads on.
+    sleep(Duration::from_millis(3500)).await;
+    let waiting = cluster.metric(0, WAITING).await.unwrap();
     assert!((1.0..=2048.0).contains(&waiting), "{waiting}");
 }
 

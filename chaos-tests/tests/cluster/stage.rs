@@ -79,7 +79,8 @@ impl Stage {
     }
 }
 
-fn builder(nodes: usize, settings: &str) -> ClusterBuilder {
+/// A cluster that is open to all callers, unless `settings` names principals.
+pub fn builder(nodes: usize, settings: &str) -> ClusterBuilder {
     let open = format!("api: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n{HUB_PRINCIPAL}");
     let callers = if settings.contains("principals") { "" } else { &open };
     let settings = format!("{callers}drain: {{ grace_s: 0, window_s: 0 }}\n{settings}\n");

@@ -3,7 +3,7 @@
 use nix::sys::signal::Signal;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
-use posthorn_proto::v1::GetClusterRequest;
+use posthorn_proto::v1::{self, RaftMember};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn voters_are_spread_so_that_the_cluster_survives_a_zone() {
@@ -39,8 +39,9 @@ async fn nodes_that_are_shutting_down_are_not_elected() {
         cluster.await_metric(node, "posthorn_drain_phase", 1.0).await;
     }
     for signal in [Signal::SIGKILL, Signal::SIGTERM, Signal::SIGKILL] {
-        // Nothing shows that every node has the whole log, and that the leader has had a heartbeat from each.
-        tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+        // Only a node with the whole log can win. The leader learns from renewals which nodes are shutting down.
+        cluster.await_status(0, "equal logs", has_equal_logs).await;
+        cluster.await_renewals(3).await;
         let leader = cluster.leader().await;
         cluster.node(leader).signal(signal);
         cluster.take(leader).wait().await;
@@ -92,19 +93,15 @@ async fn start_in(zones: &[&str], voters: [u32; 3]) -> Cluster {
         cluster.equip(node, variable("NODE__ZONE", zone));
     }
     cluster.bring_up(0..zones.len()).await;
-    let admin = cluster.admin(2).await;
-    eventually("a voter in each zone", || async {
-        let status =
-            admin.clone().get_cluster(GetClusterRequest {}).await.ok()?.into_inner().cluster?;
-        status
-            .members
-            .iter()
-            .all(|member| member.is_voter == voters.contains(&member.node_id))
-            .then_some(())
-    })
-    .await;
+    let is_right = |member: &RaftMember| member.is_voter == voters.contains(&member.node_id);
+    cluster.await_status(2, "a voter in each zone", |all| all.members.iter().all(is_right)).await;
     cluster.client(3).await;
     cluster
+}
+
+fn has_equal_logs(status: &v1::Cluster) -> bool {
+    let last = status.nodes[0].last_log_index;
+    status.nodes.iter().all(|node| node.last_log_index == last)
 }
 
 fn variable(name: &str, value: &str) -> Vec<(String, String)> {
