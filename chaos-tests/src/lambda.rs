@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc};
 
-use crate::server::{Serving, serve_router};
+use crate::server::Serving;
 use crate::within;
 
 /// The result of a function: a return value, or an error with this message.
@@ -59,7 +59,7 @@ impl Lambda {
         let (sender, invocations) = mpsc::unbounded_channel();
         let desk = Desk { invocations: sender, functions: Arc::new(functions) };
         let router = Router::new().fallback(invoke).with_state(desk);
-        let serving = Serving::start(|listener| serve_router(listener, router)).await;
+        let serving = Serving::router(router).await;
         Lambda { invocations: Mutex::new(invocations), serving }
     }
 

@@ -14,7 +14,7 @@ use crate::within;
 type Answers = Arc<dyn Fn(&Request) -> Reply + Send + Sync>;
 
 /// A server's task. Dropping it ends the server.
-pub(crate) struct Serving {
+pub struct Serving {
     pub(crate) address: SocketAddr,
     task: JoinHandle<()>,
 }
@@ -58,7 +58,12 @@ impl Serving {
         Serving { address, task: tokio::spawn(serve(listener)) }
     }
 
-    pub(crate) fn url(&self) -> String {
+    /// Serves HTTP requests at a free port of loopback.
+    pub async fn router(router: Router) -> Serving {
+        Serving::start(|listener| serve_router(listener, router)).await
+    }
+
+    pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 }

@@ -20,6 +20,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 use tungstenite::Message;
 
+use crate::commands::{Ended, run};
+
 type Grpc = ConnectionServiceClient<Channel>;
 
 const PHASE: &str = "posthorn_drain_phase";
@@ -178,25 +180,19 @@ async fn any_node_can_be_drained_through_any_node() {
         for _ in 0..30 {
             clients.push(cluster.client(drained).await);
         }
-        let mut command = Command::new(binary());
         let api = cluster.node(asked).at("api").to_string();
-        command.args(["node", "drain", &drained.to_string(), "--wait", "--api", &api]);
-        let output = within("the node to leave", command.output()).await.unwrap();
-        let (reported, error) =
-            (String::from_utf8(output.stdout), String::from_utf8(output.stderr));
-        let reported = reported.unwrap();
-        assert_eq!((output.status.code(), &*error.unwrap()), (Some(0), ""), "{reported}");
+        let Ended { code, stdout: reported, stderr } =
+            run(&api, "", &["node", "drain", &drained.to_string(), "--wait"]).await;
+        assert_eq!((code, &*stderr), (0, ""), "{reported}");
         assert!(reported.contains(&format!("node {drained}: closing, ")), "{reported}");
         assert!(reported.ends_with(&format!("node {drained} has left\n")), "{reported}");
         for client in &mut clients {
             assert_eq!(client.closed().await.0, 1012);
         }
         assert_eq!(cluster.take(drained).wait().await.code(), Some(0));
-        let mut command = Command::new(binary());
         let other = cluster.node(0).at("api").to_string();
-        command.args(["node", "drain", &drained.to_string(), "--api", &other]);
-        let output = within("an answer", command.output()).await.unwrap();
-        assert_eq!(output.status.code(), Some(3), "a node that is down cannot be drained");
+        let ended = run(&other, "", &["node", "drain", &drained.to_string()]).await;
+        assert_eq!(ended.code, 3, "a node that is down cannot be drained");
         cluster.bring_up([drained]).await;
     }
     // A leader without clients hands leadership over as well.

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 
 use posthorn_chaos::backend::{Backend, backend_api, id_in};
@@ -11,7 +10,6 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, http_get};
 use posthorn_chaos::issuer::{Issuer, SigningKey};
 use posthorn_chaos::management::now_ms;
-use posthorn_chaos::process::binary;
 use posthorn_chaos::raw;
 use posthorn_chaos::server::{Reply, Server};
 use posthorn_proto::v1::GetConnectionRequest;
@@ -23,6 +21,8 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
+
+use crate::commands::check;
 
 const V1: &[u8] = b"PROXY TCP6 2001:db8::7 2001:db8::1 4711 443\r\n";
 const V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xcb\0\x71\x07\x0a\0\0\x01\x12\x67\x01\xbb";
@@ -91,8 +91,8 @@ async fn check_agrees_with_serve_about_files_from_windows() {
         std::fs::write(file, if *file == ca { text.into_bytes() } else { wide }).unwrap();
     }
     let check = || {
-        let output = Command::new(binary()).arg("check").arg(&config).output().unwrap();
-        (output.status.success(), String::from_utf8(output.stderr).unwrap())
+        let ended = check(&config);
+        (ended.code == 0, ended.stderr)
     };
     assert_eq!(check(), (true, String::new()));
     cluster.bring_up([0]).await;
@@ -109,8 +109,7 @@ fn check_names_a_template_that_will_fail() {
     let apis = backend_api("http://backend.test/")
         .replace("HTTP_EVENT,", &format!("HTTP, integration_method: POST, {template}, integration_responses: {{ $default: {{}} }},"));
     let cluster = Cluster::of(1).apis(apis).prepare();
-    let output = Command::new(binary()).arg("check").arg(cluster.config_path(0)).output().unwrap();
-    let warning = String::from_utf8(output.stderr).unwrap();
+    let warning = check(&cluster.config_path(0)).stderr;
     assert!(warning.contains("request_templates.$default: will fail at line 1"), "{warning}");
 }
 

@@ -10,6 +10,7 @@ mod bad_input;
 mod balance;
 mod callers;
 mod clocks;
+mod commands;
 mod connections_api;
 mod definitions;
 mod dev;

@@ -7,14 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use nix::sys::signal::Signal;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, fabric_address, http_get};
-use posthorn_chaos::process::{Process, binary};
-use posthorn_chaos::{eventually, post, within};
+use posthorn_chaos::process::Process;
+use posthorn_chaos::{eventually, post};
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use posthorn_proto::v1::{self as wire, GetClusterRequest};
-use tokio::process::Command;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
+
+use crate::commands::run;
 
 /// Members are replaced a little later than runs are evicted.
 const QUICK: &str = "  node_timeout_ms: 4500\n  voter_replace_after_s: 6\n";
@@ -239,11 +240,8 @@ async fn remove(cluster: &Cluster, through: usize, node: u32) -> (i32, String) {
 }
 
 async fn remove_through(api: String, node: u32) -> (i32, String) {
-    let mut command = Command::new(binary());
-    command.args(["node", "remove", "--api", &api, &node.to_string()]);
-    let output = within("the command to exit", command.output()).await.unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.code().unwrap(), String::from_utf8_lossy(&said).into_owned())
+    let ended = run(&api, "", &["node", "remove", &node.to_string()]).await;
+    (ended.code, ended.stdout + &ended.stderr)
 }
 
 /// Kills a node, deletes its disk, restarts it, and waits until it votes again.

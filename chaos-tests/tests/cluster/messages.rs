@@ -8,9 +8,9 @@ use futures_util::StreamExt as _;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::raw::{self, next_frame};
+use posthorn_chaos::server::Serving;
 use posthorn_chaos::within;
 use serde_json::Value;
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tungstenite::Message;
 
@@ -18,7 +18,7 @@ const PING: u8 = 0x89;
 
 /// A backend whose replies are controlled by the test.
 struct Backend {
-    url: String,
+    serving: Serving,
     calls: mpsc::UnboundedReceiver<Call>,
 }
 
@@ -38,10 +38,7 @@ impl Backend {
         }
         let (sender, calls) = mpsc::unbounded_channel();
         let router = Router::new().route("/", post(take)).with_state(sender);
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}/", listener.local_addr().unwrap());
-        tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
-        Backend { url, calls }
+        Backend { serving: Serving::router(router).await, calls }
     }
 
     async fn call(&mut self) -> Call {
@@ -58,7 +55,7 @@ impl Backend {
              backend: {{ integration_type: HTTP_EVENT, integration_uri: \"{}\" }}\n      \
              pong: {{ integration_type: MOCK, mock_response: {{ body: pong }} }}\n    \
              stages: {{ dev: {{}} }}\n",
-            self.url
+            self.serving.url()
         );
         let settings = format!("edge: {{ listen: \"{{ip}}:0\"{edge} }}");
         Cluster::of(1).apis(apis).settings(settings).start().await

@@ -7,12 +7,13 @@ use nix::sys::signal::Signal;
 use posthorn_chaos::backend::{Backend, id_in};
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::eventually;
 use posthorn_chaos::management::Management;
-use posthorn_chaos::process::binary;
-use posthorn_chaos::{eventually, within};
 use serde_json::{Value, json};
 use tungstenite::Message;
 use tungstenite::client::IntoClientRequest as _;
+
+use crate::commands::run;
 
 /// A node with an API that sends messages to the backend, on a route whose name needs escaping.
 async fn observed(backend: &Backend, stage: &str) -> Cluster {
@@ -146,11 +147,9 @@ async fn failures_are_listed_with_the_request_ids_of_clients() {
 /// What `posthorn failures` prints, ordered by reason, with the IDs of the latest request.
 async fn failures(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
     let api = cluster.node(0).at("api").to_string();
-    let mut command = tokio::process::Command::new(binary());
-    command.args(["failures", "--json", "--api", &api]).args(arguments);
-    let output = within("the command to end", command.output()).await.expect("the command starts");
-    assert!(output.status.success(), "{output:?}");
-    let lines = String::from_utf8_lossy(&output.stdout);
+    let ended = run(&api, "", &[&["failures", "--json"], arguments].concat()).await;
+    assert_eq!(ended.code, 0, "{ended:?}");
+    let lines = ended.stdout;
     let failure = |line: &str| {
         let mut failure: Value = serde_json::from_str(line).expect("JSON");
         let fields = failure.as_object_mut().expect("an object");

@@ -2,7 +2,7 @@
 //! TLS. Also the certificates of nodes.
 
 use std::net::SocketAddr;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
@@ -24,6 +24,8 @@ use tokio_tungstenite::WebSocketStream;
 use tonic::Code;
 use tungstenite::Message;
 use tungstenite::handshake::server::{Request, Response};
+
+use crate::commands::{Ended, check};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const DIALED: &str = "posthorn_fabric_connections_dialed_total{";
@@ -104,13 +106,12 @@ fn check_loads_the_certificates_of_each_listener() {
         assert!(good.contains(&from));
         let text = good.replace(&from, &format!("{from} {tls}{key_file} }},"));
         std::fs::write(&path, text).unwrap();
-        let checked = Command::new(binary()).arg("check").arg(&path).output().unwrap();
-        let error = String::from_utf8(checked.stderr).unwrap();
+        let Ended { code, stderr: error, .. } = check(&path);
         let file = cluster.folder().join(key_file).display().to_string();
         if is_good {
-            assert!(checked.status.success() && error.is_empty(), "{error}");
+            assert!(code == 0 && error.is_empty(), "{error}");
         } else {
-            assert_eq!((checked.status.code(), error.lines().count()), (Some(2), 1), "{error}");
+            assert_eq!((code, error.lines().count()), (2, 1), "{error}");
             assert!(
                 error.contains(&format!(": {listener}.tls: ")) && error.contains(&file),
                 "{error}"

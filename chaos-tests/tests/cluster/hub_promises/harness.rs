@@ -15,13 +15,12 @@ use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::{HubClient, RELIABLE, connect_path};
 use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
 use posthorn_chaos::management::{Management, Reply};
+use posthorn_chaos::server::Serving;
 use posthorn_proto::v1::Audience;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Channel;
 
 pub const OTHER_KEY: &str = "the key of the other hub, which is as long";
@@ -42,10 +41,11 @@ pub struct Setup {
 pub struct Hubs {
     pub cluster: Cluster,
     pub webhook: Arc<Webhook>,
-    _serving: AbortOnDropHandle<std::io::Result<()>>,
+    _serving: Serving,
 }
 
 /// Answers an event with its own body, as JSON.
+#[derive(Default)]
 pub struct Webhook {
     pub events: Mutex<Vec<HeaderMap>>,
     pub bodies: Mutex<Vec<String>>,
@@ -68,20 +68,10 @@ impl Setup {
 impl Hubs {
     pub async fn start(nodes: usize, setup: Setup) -> Hubs {
         let Setup { routes, stage, edge, cluster, authorizer } = setup;
-        let (events, bodies, connect_answer, failures, presence) = Default::default();
-        let webhook = Arc::new(Webhook {
-            events,
-            bodies,
-            connect_answer,
-            failures,
-            presence,
-            answers: watch::Sender::new(true),
-        });
+        let webhook = Arc::new(Webhook { answers: watch::Sender::new(true), ..Webhook::default() });
         let router = Router::new().route("/", post(answer)).with_state(webhook.clone());
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let serving =
-            AbortOnDropHandle::new(tokio::spawn(axum::serve(listener, router).into_future()));
+        let serving = Serving::router(router).await;
+        let url = serving.url();
         let route = |key: &&str| {
             let is_guarded = *key == "$connect" && authorizer.is_some();
             let guard =

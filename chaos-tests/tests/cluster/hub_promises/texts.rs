@@ -1,10 +1,10 @@
 //! Texts of users and backends stay texts in frames, headers and terminals.
 
 use posthorn_chaos::eventually;
-use posthorn_chaos::process::binary;
 use serde_json::json;
 
 use super::harness::{Hubs, Setup, client_path, event};
+use crate::commands::output_of;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_texts_cannot_forge_fields_or_lines() {
@@ -18,15 +18,8 @@ async fn foreign_texts_cannot_forge_fields_or_lines() {
     }
 
     let api = hubs.cluster.node(0).at("api").to_string();
-    let mut list = tokio::process::Command::new(binary());
-    let listed = list
-        .args(["groups", "list", "--api", &api, "--api-id", "chat", "--stage", "hub"])
-        .output()
-        .await;
-    assert_eq!(
-        String::from_utf8(listed.unwrap().stdout).unwrap(),
-        format!("{}  eve\u{fffd}[2J\u{fffd}admin\n", eve.id)
-    );
+    let listed = output_of(&api, "groups list --api-id chat --stage hub").await;
+    assert_eq!(listed, format!("{}  eve\u{fffd}[2J\u{fffd}admin\n", eve.id));
 
     for (user, header) in
         [("a\nb", "a%0Ab"), (" admin ", "%20admin%20"), ("Zoë 1%", "Zo%C3%AB 1%25")]

@@ -9,17 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use posthorn_chaos::backend::Backend;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::process::binary;
-use posthorn_chaos::{authorized, eventually, post, within};
+use posthorn_chaos::{authorized, eventually, post};
 use posthorn_core::auth::hash::Sha256;
 use posthorn_core::timestamps::IsoTime;
 use posthorn_proto::v1::{ListConnectionsRequest, ListConnectionsResponse};
 use serde_json::{Value, json};
-use tokio::process::Command;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 use tungstenite::Message;
 use tungstenite::protocol::CloseFrame;
+
+use crate::commands::{Ended, run};
 
 /// Three nodes, two APIs, and principals with their names as tokens.
 struct Site {
@@ -27,14 +27,6 @@ struct Site {
     /// While true, the backend accepts `$disconnect` calls.
     is_backend_up: Arc<AtomicBool>,
     _backend: Backend,
-}
-
-/// The result of a command.
-#[derive(Debug, PartialEq, Eq)]
-struct Ended {
-    code: i32,
-    stdout: String,
-    stderr: String,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -444,20 +436,5 @@ impl Site {
 
     async fn run(&self, node: usize, token: &str, arguments: &[&str]) -> Ended {
         run(&self.cluster.node(node).at("api").to_string(), token, arguments).await
-    }
-}
-
-/// Runs a command against a node's API, with a token unless it is empty.
-async fn run(api: &str, token: &str, arguments: &[&str]) -> Ended {
-    let mut command = Command::new(binary());
-    command.args(arguments).args(["--api", api]).env_remove("POSTHORN_TOKEN");
-    if !token.is_empty() {
-        command.env("POSTHORN_TOKEN", token);
-    }
-    let output = within("the command to exit", command.output()).await.unwrap();
-    Ended {
-        code: output.status.code().unwrap(),
-        stdout: String::from_utf8(output.stdout).unwrap(),
-        stderr: String::from_utf8(output.stderr).unwrap(),
     }
 }

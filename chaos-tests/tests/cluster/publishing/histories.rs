@@ -6,7 +6,6 @@ use posthorn_chaos::client::Client;
 use posthorn_chaos::eventually;
 use posthorn_chaos::hub_client::{HubClient, open};
 use posthorn_chaos::hub_key::hub_token;
-use posthorn_chaos::process::binary;
 use posthorn_chaos::readers::Rooms;
 use posthorn_chaos::reliable::await_copies;
 use posthorn_core::auth::hash::Sha256;
@@ -20,6 +19,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::{Stage, expect, json, refusal};
+use crate::commands::output_of;
 
 #[tokio::test]
 async fn every_kind_of_client_joins_with_earlier_messages() {
@@ -103,14 +103,8 @@ async fn backends_and_operators_read_end_and_delete_a_history() {
 
     let address = stage.cluster.node(0).at("api").to_string();
     let posthorn = async |command| {
-        let arguments = [
-            "history", command, "--api", &address, "--api-id", "dev", "--stage", "dev", "--group",
-            "room-1",
-        ];
-        String::from_utf8(
-            tokio::process::Command::new(binary()).args(arguments).output().await.unwrap().stdout,
-        )
-        .unwrap()
+        let words = format!("history {command} --api-id dev --stage dev --group room-1");
+        output_of(&address, &words).await
     };
     assert_eq!(posthorn("read").await.lines().next(), Some(&*format!("{}  0", positions[0])));
     assert_eq!(posthorn("delete").await, "deleted\n");

@@ -6,12 +6,12 @@ use posthorn_chaos::audiences::group;
 use posthorn_chaos::backend::id_in;
 use posthorn_chaos::client::Client;
 use posthorn_chaos::hub_client::HubClient;
-use posthorn_chaos::process::binary;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{GetConnectionRequest, PublishManyRequest, PublishRequest};
 use serde_json::{Value, json};
 
 use super::{Stage, json, refusal};
+use crate::commands::output_of;
 
 const RULES: &str = "  - { groups: fleet, keep: latest }
           - { groups: few, keep: latest, keys_max: 2, bytes_max: 100 }
@@ -58,11 +58,8 @@ async fn backends_read_values_get_clear_errors_and_notice_a_loss() {
     let mut stage = Stage::start_with(1, RULES, "").await;
     let (api, address) = (stage.api(0), stage.cluster.node(0).at("api"));
     let posthorn = async |words: &str| {
-        let line = format!("{words} --api {address} --api-id dev --stage dev --group few");
-        let output =
-            tokio::process::Command::new(binary()).args(line.split(' ')).output().await.unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
+        let line = format!("{words} --api-id dev --stage dev --group few");
+        output_of(&address.to_string(), &line).await
     };
     for words in ["--key z 0", "--key ü/? 1", "--key z --removes", "--key a 2"] {
         posthorn(&format!("publish {words}")).await;

@@ -1,0 +1,47 @@
+//! Runs commands of the binary to their end.
+
+use std::path::Path;
+use std::process::{Command, Output};
+
+use posthorn_chaos::process::binary;
+use posthorn_chaos::within;
+
+/// The result of a command.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Ended {
+    pub code: i32,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+/// Runs a command that calls a node's API. An empty token stands for none.
+pub async fn run(api: &str, token: &str, arguments: &[&str]) -> Ended {
+    let mut command = tokio::process::Command::new(binary());
+    command.args(arguments).args(["--api", api]).env_remove("POSTHORN_TOKEN");
+    if !token.is_empty() {
+        command.env("POSTHORN_TOKEN", token);
+    }
+    within("the command to exit", command.output()).await.unwrap().into()
+}
+
+/// Runs a command that must succeed without a token, and returns its output. Spaces separate the words.
+pub async fn output_of(api: &str, words: &str) -> String {
+    let ended = run(api, "", &words.split_whitespace().collect::<Vec<_>>()).await;
+    assert_eq!(ended.code, 0, "{words}: {ended:?}");
+    ended.stdout
+}
+
+/// Runs `posthorn check`.
+pub fn check(config: &Path) -> Ended {
+    Command::new(binary()).arg("check").arg(config).output().unwrap().into()
+}
+
+impl From<Output> for Ended {
+    fn from(output: Output) -> Ended {
+        Ended {
+            code: output.status.code().unwrap(),
+            stdout: String::from_utf8(output.stdout).unwrap(),
+            stderr: String::from_utf8(output.stderr).unwrap(),
+        }
+    }
+}
