@@ -53,7 +53,6 @@ mod pauses;
 mod publishing;
 mod readiness;
 mod recovery;
-mod references;
 mod reload;
 mod slow_commits;
 mod snapshots;

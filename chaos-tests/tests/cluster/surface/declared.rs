@@ -8,8 +8,7 @@ use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use serde_json::Value;
 
-use super::Lines;
-use crate::references;
+use super::{Lines, inventory};
 
 const CHART_SCHEMA: &str = include_str!("../../../../deploy/helm/posthorn/values.schema.json");
 const ALERTS: &str = include_str!("../../../../deploy/prometheus/alerts.yaml");
@@ -22,7 +21,7 @@ pub(super) fn lines() -> Lines {
     for add in [settings, deployment, proto, flags, metrics, log_variables] {
         add(&mut lines);
     }
-    lines.extend(references::api::error_reasons().iter().map(|reason| format!("error {reason}")));
+    lines.extend(inventory::error_reasons().iter().map(|reason| format!("error {reason}")));
     lines
 }
 
@@ -120,7 +119,7 @@ fn proto_types(
 }
 
 fn flags(lines: &mut Lines) {
-    references::cli::each(&posthorn::cli::command(), &mut |path, command| {
+    inventory::each_command(&posthorn::cli::command(), &mut |path, command| {
         lines.insert(format!("command {path}"));
         for argument in command.get_arguments().filter(|argument| !argument.is_hide_set()) {
             let long = argument.get_all_aliases().into_iter().flatten().chain(argument.get_long());
@@ -142,11 +141,11 @@ fn flags(lines: &mut Lines) {
 }
 
 fn metrics(lines: &mut Lines) {
-    for (name, (kind, labels)) in references::metrics::known() {
+    for (name, (kind, labels)) in inventory::known_metrics() {
         lines.insert(format!("metric {name}: {kind}"));
         lines.extend(labels.iter().map(|label| format!("metric {name}{{{label}}}")));
     }
-    for series in &references::metrics::registry().series {
+    for series in &inventory::registry().series {
         let renamed = old_names::METRICS.iter().filter(|(_, new)| *new == series.name);
         for name in renamed.map(|(old, _)| *old).chain([series.name]) {
             for (label, values) in &series.labels {

@@ -4,6 +4,8 @@
 //! see `broker/base/src/old_names.rs`.
 
 mod declared;
+#[path = "../../shared/inventory.rs"]
+mod inventory;
 mod observed;
 
 use std::collections::BTreeSet;

@@ -11,6 +11,7 @@ use prost_types::{
     FileDescriptorSet, MethodDescriptorProto,
 };
 
+use super::inventory::error_reasons;
 use super::{MADE, cell, check_page};
 
 const PACKAGE: &str = "posthorn.v1";
@@ -30,28 +31,6 @@ fn the_api_page_is_current() {
         assert!(page.contains(&format!("`{reason}`")), "{reason} is not in docs/api.md");
     }
     check_page("api.md", &page);
-}
-
-/// The names of all errors that callers can get.
-pub(crate) fn error_reasons() -> Vec<String> {
-    let mut all = Vec::new();
-    for (file, is_reason) in [
-        ("broker/api/src/grpc_status.rs", is_reason as fn(&str) -> bool),
-        ("broker/api/src/management/answer.rs", |text| text.ends_with("Exception")),
-        ("broker/core/auth/src/sigv4/error.rs", |text| text.ends_with("Exception")),
-    ] {
-        let path = format!("{}/../{file}", env!("CARGO_MANIFEST_DIR"));
-        let text = std::fs::read_to_string(path).unwrap();
-        let reasons: Vec<_> =
-            text.split('"').skip(1).step_by(2).filter(|text| is_reason(text)).collect();
-        assert!(reasons.len() > 3, "{file}: {reasons:?}");
-        all.extend(reasons.into_iter().map(str::to_owned));
-    }
-    all
-}
-
-fn is_reason(text: &str) -> bool {
-    text.len() > 3 && text.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
 }
 
 fn page() -> String {

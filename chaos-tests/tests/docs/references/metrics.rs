@@ -1,17 +1,14 @@
 //! Generates `docs/metrics.md`, and compares it with the metrics of a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::sync::OnceLock;
 
 use posthorn::old_names;
-use posthorn::telemetry::{ARITHMETIC, Exporter, Metrics, Registry, Series, Values};
+use posthorn::telemetry::{ARITHMETIC, Series, Values};
 use posthorn_chaos::eventually;
 
+use super::inventory::{known_metrics, of_the_process, registry};
 use super::{MADE, cell, check_page};
-
-/// The prefix of metrics about the process, which a library exports.
-const PROCESS: &str = "process_";
 
 #[test]
 fn the_metrics_page_is_current() {
@@ -22,7 +19,7 @@ fn the_metrics_page_is_current() {
 async fn all_metrics_of_a_node_are_on_the_page_and_add_up() {
     let (cluster, _clients) = posthorn_chaos::all_metrics::start().await;
 
-    let known = known();
+    let known = known_metrics();
     for node in [0, 1, 2] {
         let (_, metrics) = cluster.get(node, "/metrics").await.unwrap();
         for (family, kind, labels) in families(&metrics) {
@@ -108,54 +105,6 @@ fn label((name, values): &(&str, Values)) -> String {
         }
         Values::Configured(what) => format!("`{name}`: {what}"),
     }
-}
-
-/// All metrics of this release. The recorder is global, so it is created once.
-pub(crate) fn registry() -> &'static Registry {
-    static REGISTRY: OnceLock<Registry> = OnceLock::new();
-    REGISTRY.get_or_init(|| {
-        exporter();
-        let mut registry = Registry::default();
-        Metrics::new(&mut registry);
-        registry
-    })
-}
-
-fn exporter() -> &'static Exporter {
-    static EXPORTER: OnceLock<Exporter> = OnceLock::new();
-    EXPORTER.get_or_init(|| Exporter::install().unwrap())
-}
-
-/// Name, type and help of the library's metrics.
-fn of_the_process() -> Vec<(String, String, String)> {
-    let text = exporter().render();
-    let helps = text.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' '));
-    let mut helps: BTreeMap<_, _> = helps.collect();
-    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-    let own = types.filter(|(name, _)| name.starts_with(PROCESS));
-    let mut found: Vec<_> = own
-        .map(|(name, kind)| {
-            let help = helps.remove(name).unwrap_or_default();
-            (name.to_owned(), kind.to_owned(), help.to_owned())
-        })
-        .collect();
-    found.sort();
-    found
-}
-
-/// The type and labels of each metric on the page.
-pub(crate) fn known() -> BTreeMap<String, (String, BTreeSet<String>)> {
-    let own = registry().series.iter().map(|series| {
-        let labels = series.labels.iter().map(|(name, _)| (*name).to_owned());
-        (series.name.to_owned(), (series.kind.to_owned(), labels.collect()))
-    });
-    let process =
-        of_the_process().into_iter().map(|(name, kind, _)| (name, (kind, BTreeSet::new())));
-    let mut known: BTreeMap<_, _> = own.chain(process).collect();
-    for (old, new) in old_names::METRICS {
-        known.insert((*old).to_owned(), known[*new].clone());
-    }
-    known
 }
 
 /// Name, type and labels of each metric that a node exports.

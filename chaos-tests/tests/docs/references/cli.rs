@@ -8,6 +8,7 @@ use posthorn_chaos::process::binary;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::inventory::each_command;
 use super::{MADE, cell, check_page};
 
 /// The arguments of all commands that call a node's API.
@@ -21,7 +22,7 @@ fn the_command_line_page_is_current() {
 #[test]
 fn commands_can_print_json() {
     let mut without = Vec::new();
-    each(&posthorn::cli::command(), &mut |path, command| {
+    each_command(&posthorn::cli::command(), &mut |path, command| {
         let has_json = command.get_arguments().any(|argument| argument.get_id() == "json");
         if !command.has_subcommands() && !has_json {
             without.push(path.to_owned());
@@ -93,23 +94,12 @@ fn page() -> String {
     );
     let post = root.find_subcommand("post").unwrap();
     page += &options(post.get_arguments().filter(|argument| is_access(argument)));
-    each(&root, &mut |path, command| {
+    each_command(&root, &mut |path, command| {
         if !command.has_subcommands() {
             page += &section(path, command);
         }
     });
     page
-}
-
-/// Visits all commands that are not hidden.
-pub(crate) fn each(command: &Command, visit: &mut impl FnMut(&str, &Command)) {
-    fn go(path: &str, command: &Command, visit: &mut impl FnMut(&str, &Command)) {
-        visit(path, command);
-        for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
-            go(&format!("{path} {}", inner.get_name()), inner, visit);
-        }
-    }
-    go("posthorn", command, visit);
 }
 
 fn section(path: &str, command: &Command) -> String {

@@ -1,16 +1,19 @@
 //! Pages of `docs` that are generated from the code. The tests check that they are current, and
 //! update them if `UPDATE=1` is set.
 
-pub(crate) mod api;
-pub(crate) mod cli;
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod api;
+mod cli;
 mod configuration;
-pub(crate) mod metrics;
+#[path = "../../shared/inventory.rs"]
+mod inventory;
+mod metrics;
 
 use std::path::Path;
 
 /// The first line of every generated page.
-const MADE: &str =
-    "<!-- Generated from the code: UPDATE=1 cargo test-broker cluster references -->\n\n";
+const MADE: &str = "<!-- Generated from the code: UPDATE=1 .ci/test docs references -->\n\n";
 
 /// Compares a page with the expected text, or writes it.
 ///
@@ -27,7 +30,7 @@ fn check_page(name: &str, text: &str) {
     let first = pairs.into_iter().find(|(_, (is, should_be))| is != should_be);
     assert!(
         written == text,
-        "docs/{name} is outdated: run `UPDATE=1 cargo test-broker cluster references`. \
+        "docs/{name} is outdated: run `UPDATE=1 .ci/test docs references`. \
          The first line that differs: {first:#?}"
     );
 }
