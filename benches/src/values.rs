@@ -34,7 +34,6 @@ pub async fn run() -> Result<Vec<Figure>, LoadError> {
                     principals: { app: { permissions: ['dev/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
     let apis = readers::apis(&backend.url(), "  - { groups: fleet, keep: latest }");
     let cluster = Cluster::of(3).apis(apis).settings(settings).start().await;
-    cluster.await_latest_version(0).await;
     let mut figures = vec![update(&cluster, 0).await?];
     let mut times = Times::default();
     for number in 0..NEW_CLIENTS.get() {

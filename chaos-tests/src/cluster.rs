@@ -253,15 +253,6 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until a node knows that the cluster uses a protocol version after the first. Nodes of one release go to their
-    /// latest version in one step.
-    pub async fn await_latest_version(&self, index: usize) {
-        eventually(&format!("the latest protocol version at node {index}"), || async {
-            (self.metric(index, "posthorn_protocol_version").await? > 1.0).then_some(())
-        })
-        .await;
-    }
-
     /// The running node that reports itself as the leader.
     pub async fn leader(&self) -> usize {
         eventually("a leader", || async {

@@ -268,10 +268,5 @@ async fn start_cluster(options: LargeNode) -> io::Result<Cluster> {
         environment: workers.into_iter().collect(),
         ..Launch::default()
     };
-    let cluster =
-        Cluster::of(NODES.len()).apis(apis).settings(settings).launch(launch).start().await;
-    for node in NODES {
-        cluster.await_latest_version(node).await;
-    }
-    Ok(cluster)
+    Ok(Cluster::of(NODES.len()).apis(apis).settings(settings).launch(launch).start().await)
 }

@@ -76,7 +76,6 @@ async fn the_connection_of_a_reliable_client_follows_its_socket() {
         let backend = Backend::start(|_| (200, String::new())).await;
         let stage = format!("connection_copies: {copies}");
         let cluster = start_with(&backend, ", balance: {}", &stage).await;
-        cluster.await_latest_version(0).await;
         let (mut member, mut number) = (HubClient::connect(&cluster, 0).await, 1);
         for node in [1, 2, 0, 2, 1, 0] {
             await_copies(&cluster, copies - 1).await;
@@ -98,7 +97,6 @@ async fn the_connection_of_a_reliable_client_follows_its_socket() {
 async fn a_client_keeps_its_open_stream_when_it_returns_at_another_node() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let cluster = start_with(&backend, ", balance: {}", "").await;
-    cluster.await_latest_version(0).await;
     let mut sender =
         HubClient::with_claims(&cluster, 0, &json!({ "role": ["webpubsub.sendToGroup"] })).await;
     let mut member = HubClient::connect(&cluster, 2).await;
@@ -118,7 +116,6 @@ async fn a_client_keeps_its_open_stream_when_it_returns_at_another_node() {
 async fn posts_wait_for_a_connection_that_follows_its_client() {
     let backend = Backend::start(|_| (200, String::new())).await;
     let cluster = start_with(&backend, ", balance: {}", "").await;
-    cluster.await_latest_version(0).await;
     let mut member = HubClient::connect(&cluster, 0).await;
     let (mut api, request) = (cluster.grpc(2).await, post(&member.id, "hello"));
     let posts = async {

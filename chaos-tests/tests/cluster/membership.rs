@@ -127,7 +127,6 @@ async fn a_dismissed_node_joins_again_but_a_removed_one_exits() {
     assert_members(&cluster, 4, &[0, 1, 2], &[3, 4]).await;
     let leader = leader(&cluster, 4).await;
     let others: Vec<_> = (0..4).filter(|node| *node != leader).collect();
-    cluster.await_latest_version(leader as usize).await;
 
     // Node 4 is removed while it is away, and the leader that knows of this is then dismissed.
     cluster.node(4).pause().await;

@@ -90,9 +90,6 @@ async fn slow_cluster(builder: ClusterBuilder) -> Cluster {
     let faults = DiskFaults::build(cluster.folder());
     cluster.equip(LEADER, faults.environment(LEADER));
     cluster.bring_up(0..cluster.len()).await;
-    for node in 0..cluster.len() {
-        cluster.await_latest_version(node).await;
-    }
     faults.begin(LEADER, "slow-sync", "2500");
     cluster
 }
@@ -106,7 +103,6 @@ async fn a_drain_hands_no_connection_to_a_node_whose_disk_has_just_begun_to_hang
     let faults = DiskFaults::build(cluster.folder());
     (0..3).for_each(|node| cluster.equip(node, faults.environment(node)));
     cluster.bring_up(0..3).await;
-    cluster.await_latest_version(1).await;
     drop(join_all((0..12).map(|_| HubClient::connect(&cluster, 1))).await);
     await_copies(&cluster, 12).await;
     faults.begin(2, "hold-sync", "");

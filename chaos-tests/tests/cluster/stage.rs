@@ -33,9 +33,6 @@ impl Stage {
     pub async fn start_as(builder: ClusterBuilder, apis: impl FnOnce(&str) -> String) -> Stage {
         let backend = Server::start(readers::answer).await;
         let cluster = builder.apis(apis(&backend.url())).start().await;
-        for node in cluster.running() {
-            cluster.await_latest_version(node).await;
-        }
         Stage { cluster, backend }
     }
 

@@ -158,7 +158,6 @@ fn play(nodes: usize, edge: &str, scenario: impl AsyncFnOnce(&mut Scene) + Send)
         let disks = DiskFaults::build(cluster.folder());
         (0..nodes).for_each(|node| cluster.equip(node, disks.environment(node)));
         cluster.bring_up(0..nodes).await;
-        join_all((0..nodes).map(|node| cluster.await_latest_version(node))).await;
         let plain = join_all((0..nodes).map(async |node| Some(cluster.client(node).await))).await;
         let mut scene =
             Scene { hosts: hosts.clone(), bustle: Bustle::start(&cluster), cluster, disks, plain };

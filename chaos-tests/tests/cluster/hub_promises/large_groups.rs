@@ -25,7 +25,6 @@ async fn a_broadcast_reaches_more_clients_than_the_node_could_hold_copies_of_it(
 async fn copies_leave_a_drained_node_with_their_messages_before_it_stops() {
     let (edge, stage) = (", outboxes_bytes_max: 1000000", "connection_copies: 2");
     let mut hubs = Hubs::start(3, Setup { edge, stage, ..Setup::default() }).await;
-    hubs.cluster.await_latest_version(1).await;
     let (mut members, large) = (connect(&hubs, RELIABLE).await, "x".repeat(20_000));
     await_copies(&hubs.cluster, MEMBERS).await;
     for text in [&large, "second"] {

@@ -129,7 +129,6 @@ async fn an_evicted_node_sends_nothing_after_a_retry_or_the_queue() {
 async fn disconnected_has_the_user_of_connect_after_a_crash() {
     let setup = Setup { routes: &["$connect", "$disconnect"], ..Setup::default() };
     let mut hubs = Hubs::start(3, setup).await;
-    hubs.cluster.await_latest_version(2).await;
     let mut peers = Vec::new();
     for answer in [r#"{"userId":"ada"}"#, r#"{"userId":"ann"}"#, r#"{"userId":""}"#] {
         *hubs.webhook.connect_answer.lock() = answer;
