@@ -11,6 +11,7 @@ mod examples;
 mod facts;
 mod links;
 mod pages;
+mod references;
 mod transcripts;
 
 use std::path::{Path, PathBuf};
