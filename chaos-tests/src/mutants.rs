@@ -1,6 +1,6 @@
 //! Mutation tests: plausible bugs, each with the test that must detect it.
 //!
-//! `cargo run -p posthorn-chaos --bin mutants` plants each bug in a copy of the source tree. The named
+//! `cargo bugs` plants each bug in a copy of the source tree. The named
 //! test must then fail.
 
 use std::fs;
@@ -516,6 +516,57 @@ pub const ALL: &[Mutant] = &[
         old: "        self.set(0);\n",
         new: "",
         caught_by: Test::Simulation,
+    },
+    Mutant {
+        name: "count-a-closing-connection-as-accepted",
+        file: "broker/core/types/src/message/outcome.rs",
+        old: "Err(DeliverError::Gone) => (),",
+        new: "Err(DeliverError::Gone) => self.accepted += 1,",
+        caught_by: Test::Row("rolling-restart"),
+    },
+    Mutant {
+        name: "skip-plain-members-during-a-drain",
+        file: "broker/core/src/delivery/local/fan_out.rs",
+        old: "if session.profile.has_left(&handle.info, &request.topic.audience) {",
+        new: "let is_plain = !session.is_reliable() && !session.is_copy();\n\
+              let is_draining = handle.host().attach_copy(&handle.info).is_none();\n\
+              if session.profile.has_left(&handle.info, &request.topic.audience) || is_plain && is_draining {",
+        caught_by: Test::Row("rolling-restart"),
+    },
+    Mutant {
+        name: "drop-the-queue-before-the-close-frame",
+        file: "broker/core/session/src/closing.rs",
+        old: "self.is_shut = true;",
+        new: "self.is_shut = true;\nself.outbox.close().for_each(drop);",
+        caught_by: Test::File("cluster", "drain_under_load::a_drain_writes_a_full_queue"),
+    },
+    Mutant {
+        name: "rename-a-variant-in-a-fence-key",
+        file: "broker/api/src/fence_key.rs",
+        old: "PermissionAction::Grant => \"Grant\",",
+        new: "PermissionAction::Grant => \"Allow\",",
+        caught_by: Test::Unit("fence_key"),
+    },
+    Mutant {
+        name: "join-before-the-first-raise",
+        file: "broker/consensus/src/lease/leader.rs",
+        old: "self.first_raise.raise_if_new(index).await?;",
+        new: "drop(self.first_raise.raise_if_new(index));",
+        caught_by: Test::File("cluster", "readiness::a_new_cluster_is_ready"),
+    },
+    Mutant {
+        name: "let-two-attempts-overlap",
+        file: "broker/core/src/delivery/publish/receiver.rs",
+        old: "let turn = outgoing.publication.and_then(|id| id.key).map(",
+        new: "let turn = None::<u64>.map(",
+        caught_by: Test::Unit("a_second_attempt_is_not_answered"),
+    },
+    Mutant {
+        name: "never-hold-a-publishers-lease",
+        file: "broker/core/src/delivery/interest/publisher_leases.rs",
+        old: "held.ends_at = Some(asked_at + HELD);",
+        new: "held.ends_at = Some(asked_at);",
+        caught_by: Test::File("simulation", "busy_publisher"),
     },
 ];
 

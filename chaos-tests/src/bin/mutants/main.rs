@@ -1,8 +1,9 @@
 //! Plants bugs, one at a time, and checks that the tests detect them.
 //!
 //! ```console
-//! $ cargo run -p posthorn-chaos --bin mutants             # all bugs
-//! $ cargo run -p posthorn-chaos --bin mutants -- reuse-id # by name
+//! $ cargo bugs           # all bugs
+//! $ cargo bugs reuse-id  # by name
+//! $ cargo bugs --core    # those that a test of the core finds. `--nodes` plants the others
 //! ```
 //!
 //! Two workers each have a copy of the source tree in `target/mutants`. For each bug, a worker builds only the program
@@ -16,7 +17,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use posthorn_chaos::mutants::{ALL, Mutant};
+use posthorn_chaos::mutants::{ALL, Mutant, Test};
 
 use programs::{Check, Originals, Outcome};
 use tree::Tree;
@@ -31,11 +32,17 @@ enum Verdict {
 
 fn main() -> ExitCode {
     let names: Vec<_> = std::env::args().skip(1).collect();
-    let is_asked_for = |name: &str| names.is_empty() || names.iter().any(|asked| asked == name);
-    let asked: Vec<_> = ALL.iter().filter(|mutant| is_asked_for(mutant.name)).collect();
-    if asked.is_empty() || asked.len() < names.len() {
+    let selects = |name: &str, mutant: &Mutant| match name {
+        "--core" => is_for_the_core(mutant),
+        "--nodes" => !is_for_the_core(mutant),
+        name => name == mutant.name,
+    };
+    let is_asked_for =
+        |mutant: &&Mutant| names.is_empty() || names.iter().any(|name| selects(name, mutant));
+    let asked: Vec<_> = ALL.iter().filter(is_asked_for).collect();
+    if !names.iter().all(|name| ALL.iter().any(|mutant| selects(name, mutant))) {
         let names: Vec<_> = ALL.iter().map(|mutant| mutant.name).collect();
-        eprintln!("mutants: unknown name; expected any of {}", names.join(", "));
+        eprintln!("mutants: unknown name; expected --core, --nodes or any of {}", names.join(", "));
         return ExitCode::from(2);
     }
     match try_all(&asked) {
@@ -47,6 +54,15 @@ fn main() -> ExitCode {
             eprintln!("mutants: {error}");
             ExitCode::from(2)
         }
+    }
+}
+
+/// Whether the result depends only on the crates of the core.
+fn is_for_the_core(mutant: &Mutant) -> bool {
+    match mutant.caught_by {
+        Test::Simulation => true,
+        Test::Unit(_) => mutant.file.starts_with(programs::CORE),
+        Test::File(..) | Test::Row(_) => false,
     }
 }
 

@@ -13,7 +13,7 @@ use crate::tree::Tree;
 const TIME_MAX_S: &str = "900";
 /// The exit code of `timeout` after that time.
 const TIMED_OUT: i32 = 124;
-const CORE: &str = "broker/core";
+pub const CORE: &str = "broker/core";
 
 /// A test, and the program that must be built with the bug.
 #[derive(Clone, Copy)]
@@ -73,12 +73,11 @@ impl Program {
             Program::UnitTests(name) => {
                 &format!("test --no-run -p posthorn-{name} -p posthorn-benches --lib")
             }
-            Program::CoreTest(name) => &format!("test --no-run --workspace --test {name}"),
+            Program::CoreTest(name) => &format!("test --no-run --test {name}"),
             Program::Broker => "build -p posthorn",
         };
         let mut command = tree.cargo();
         command.args(selection.split(' ')).env("CARGO_INCREMENTAL", "1");
-        command.args(["--config", "profile.dev.debug=false"]);
         for name in ["cluster", "core", "session"] {
             command
                 .arg("--config")
@@ -106,10 +105,12 @@ impl Originals {
             Test::Simulation => vec!["--test=simulation".to_owned()],
             Test::Unit(_) => vec!["--lib".to_owned()],
             Test::File(name, _) => vec![format!("--test={name}"), "--test=tidy".to_owned()],
-            Test::Row(_) => vec!["--test=cluster".to_owned(), "--test=tidy".to_owned()],
+            Test::Row(_) => ["--test=cluster", "--test=tidy", "--features=posthorn-chaos/programs"]
+                .map(str::to_owned)
+                .to_vec(),
         });
         let mut command = root.cargo();
-        command.args(["test", "--no-run", "--workspace"]).args(targets.collect::<BTreeSet<_>>());
+        command.args(["test", "--no-run"]).args(targets.collect::<BTreeSet<_>>());
         Ok(Originals { root: root.source.clone(), executables: Executables::build(command)? })
     }
 
@@ -118,7 +119,10 @@ impl Originals {
     }
 
     pub fn check_of(&self, mutant: &Mutant) -> Result<Check, String> {
-        let is_of_core = |name| self.root.join(format!("{CORE}/tests/{name}.rs")).exists();
+        let is_of_core = |name: &str| {
+            let path = self.root.join(CORE).join("tests").join(name);
+            path.is_dir() || path.with_extension("rs").exists()
+        };
         let program = match mutant.caught_by {
             Test::Simulation => Program::CoreTest("simulation"),
             Test::Unit(_) => {
