@@ -1,4 +1,4 @@
-# Runs everything that must pass before a change is merged. Each stage of .ci/run is a job.
+# Runs the gate: what must pass before a change is merged. Each of its stages is a job.
 name: CI
 on:
   push:

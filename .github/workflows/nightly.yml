@@ -1,4 +1,4 @@
-# Repeats the tests with outside clients, to find their races. Every round must pass.
+# Runs all that a release needs. It also repeats the tests with outside clients to find races: every round must pass.
 name: Nightly
 on:
   schedule:
@@ -9,12 +9,18 @@ permissions:
   contents: read
 
 jobs:
+  all:
+    uses: ./.github/workflows/stage.yml
+    with:
+      stage: all
+
   clients:
     strategy:
       fail-fast: false
       matrix:
-        round: [1, 2, 3, 4, 5]
+        stage: [clients, libraries, recipes]
+        round: [1, 2, 3, 4]
     uses: ./.github/workflows/stage.yml
     with:
-      stage: clients
+      stage: ${{ matrix.stage }}
       round: ${{ matrix.round }}

@@ -1,4 +1,4 @@
-# Runs one stage of .ci/run, for the other workflows.
+# Runs one stage of .ci/run, or `all`, for the other workflows.
 name: Stage
 on:
   workflow_call:
@@ -17,7 +17,7 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: ${{ inputs.stage == 'all' && 300 || 60 }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:

@@ -28,7 +28,8 @@ pub fn broker() {
 pub fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     // Cargo sets these variables for the program that it runs. Remove them: otherwise build scripts
-    // that depend on them run again, and everything after them is rebuilt.
+    // that depend on them run again, and everything after them is rebuilt. The same holds for that of `.ci/run-test`.
+    command.env_remove("RUSTC_BOOTSTRAP");
     for (name, _) in std::env::vars_os() {
         let is_of_package =
             |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");

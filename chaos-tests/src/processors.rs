@@ -4,7 +4,10 @@
 //! takes a whole processor. A test keeps its permit until its thread ends.
 
 use std::cell::OnceCell;
+use std::fs::File;
+use std::io::Write as _;
 use std::sync::LazyLock;
+use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::MutexGuard;
@@ -48,19 +51,32 @@ fn acquire(shares: usize) {
     }
 }
 
+/// Lets `.ci/run-test` subtract the wait from the time of the test, whose name the thread has.
+fn record_wait(began: Instant) {
+    let Some(path) = std::env::var_os("TEST_WAITS") else { return };
+    let thread = std::thread::current();
+    let line = format!("{} {:.3}\n", thread.name().unwrap_or("-"), began.elapsed().as_secs_f64());
+    let file = File::options().append(true).open(path);
+    file.and_then(|mut file| file.write_all(line.as_bytes())).expect("the file can be written");
+}
+
 impl Exclusive {
     pub const fn new() -> Exclusive {
         Exclusive(tokio::sync::Mutex::const_new(()))
     }
 
     pub async fn lock(&self) -> MutexGuard<'_, ()> {
+        let began = Instant::now();
         let guard = self.0.lock().await;
+        record_wait(began);
         reserve();
         guard
     }
 
     pub fn blocking_lock(&self) -> MutexGuard<'_, ()> {
+        let began = Instant::now();
         let guard = self.0.blocking_lock();
+        record_wait(began);
         reserve();
         guard
     }
@@ -68,10 +84,12 @@ impl Exclusive {
 
 impl Permit {
     fn wait(shares: usize) -> Permit {
+        let began = Instant::now();
         let _next = NEXT.lock();
         let mut free = FREE_SHARES.lock();
         RELEASED.wait_while(&mut free, |free| *free < shares);
         *free -= shares;
+        record_wait(began);
         Permit { shares }
     }
 }

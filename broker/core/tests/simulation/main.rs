@@ -41,7 +41,7 @@ use world::World;
 
 /// The number of scenarios by default.
 const SEEDS: u64 = 40;
-/// This many scenarios must contain each kind of event. `.ci/run` runs them.
+/// This many scenarios must contain each kind of event. `.ci/run simulation` runs them.
 const EVENTFUL_SEEDS: usize = 300;
 
 #[test]
