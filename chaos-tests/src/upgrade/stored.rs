@@ -2,7 +2,7 @@
 //!
 //! Most connections are in a snapshot, and the last ones only in the log or its journal. An archive contains the directories,
 //! an earlier state of the first node's log, and what the backend knew of each connection. A release with latest values runs
-//! on three nodes: see [`stored_cluster`]. Older ones run on one.
+//! on three nodes: see `stored_cluster`. Older ones run on one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -126,7 +126,7 @@ pub async fn assert_opens_whole(release: Release, archive: &Path) {
     cluster.await_metric(0, "posthorn_directory_entries", 0.0).await;
     for node in cluster.running() {
         // The vote was kept.
-        assert!(cluster.metric(node, "posthorn_raft_term").await.unwrap() > term);
+        cluster.await_value(node, "posthorn_raft_term", |current| current > term).await;
         assert!(!cluster.node(node).log().contains("sync marker"), "{archive:?}");
     }
     if let Some(remembered) = remembered {

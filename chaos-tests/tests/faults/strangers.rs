@@ -141,8 +141,7 @@ apis:
     let keys = "  heartbeat_ms: 500\n  election_timeout_ms: 5000\n  lease_ms: 20000\n  node_timeout_ms: 30000\n";
     let launch = Launch { files_max: Some(FILES_MAX), ..Launch::default() };
     let builder = Cluster::of(3).apis(apis).settings(settings);
-    let cluster = builder.cluster_keys(keys).launch(launch).start().await;
-    cluster
+    builder.cluster_keys(keys).launch(launch).start().await
 }
 
 /// A client and a backend that connected before the attack. Others connect during it.
