@@ -1,5 +1,5 @@
 //! Upgrades from the real binaries of all earlier releases. Needs git and the history of the repository. Building them
-//! takes long, so `.ci/run` leaves this suite out.
+//! takes long, so only `.ci/run all` has this suite.
 
 mod first_release;
 
