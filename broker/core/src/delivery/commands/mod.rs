@@ -255,9 +255,15 @@ impl<H: Host> Commands<H> {
         // The standby needs the new groups even if some joins have failed.
         let copied = Box::new(|answer: Answered| copied.add(|all| *all = answer.and(*all)));
         handle.with(|session, out| session.confirm_change(copied, out));
-        let (readers, member) = (self.readers.clone(), handle.clone());
+        let readers = self.readers.clone();
+        let member = handle.clone();
+        let needs_position = readers.lacks_position(handle, &is_read);
         self.interest.when_joined(handle, joins, move |outcome| {
             let then = move |read: Outcome| joined.add(|all| *all = all.and(outcome).and(read));
+            // It has forgotten its histories here. If it has moved, its new owner may have no position yet.
+            if needs_position && member.is_over() {
+                return then(Err(DeliverError::Gone));
+            }
             readers.begin_reading(&member, is_read, then);
         });
     }

@@ -21,3 +21,14 @@ fn a_connection_that_has_ended_joins_nothing() {
     node.commands.change(&handle, &Change::join(vec!["hall".into()]), then);
     assert_eq!((node.members.topics(), results.take()), (0, vec![Some(DeliverError::Gone)]));
 }
+
+#[test]
+fn a_join_of_a_history_fails_if_its_connection_leaves_this_node_without_a_position() {
+    let node = node(&[HERE]);
+    let results = Results::new();
+    let handle = open(&node, 1, "room");
+    node.commands.change(&handle, &Change::join(vec![KEPT.into()]), results.map(Answered::err));
+    node.local.end(&handle);
+    node.host.pass_ms(0);
+    assert_eq!(results.take(), [Some(DeliverError::Gone)]);
+}

@@ -82,6 +82,15 @@ impl<H: Host> Readers<H> {
         })
     }
 
+    /// Whether [`Readers::begin_reading`] would have something to do now.
+    pub(crate) fn lacks_position(
+        &self,
+        handle: &Handle<H>,
+        is_wanted: impl Fn(&Audience) -> bool,
+    ) -> bool {
+        !followed(handle, |_, audience, has_begun| !has_begun && is_wanted(audience)).is_empty()
+    }
+
     /// Finds a connection's first position in the histories that it has joined. Publishers must know of these joins. Continues
     /// when the positions hold at any node that may continue the connection.
     pub(crate) fn begin_reading(
