@@ -18,6 +18,7 @@
 //! | `interest` | knows which runs have members of a topic |
 //! | `finished` | tells all nodes of calls that have succeeded, and of final closes |
 //! | `local` | holds this node's connections, and fans messages out to them |
+//! | `receipts` | tells publishers that a client has acknowledged their message |
 //! | `rules` | decides which topics have a history, also while the settings of nodes differ |
 //! | `peers` | calls other runs, and notices silent ones |
 //!
@@ -36,6 +37,7 @@ mod partitions;
 mod peers;
 mod posts;
 mod publish;
+mod receipts;
 mod rules;
 mod settings;
 mod standby;
@@ -76,8 +78,11 @@ use crate::delivery::peers::{PeerEvent, Peers};
 pub use crate::delivery::posts::{Location, Posts};
 pub use crate::delivery::publish::Publisher;
 use crate::delivery::publish::receiver::Receiver;
+pub use crate::delivery::receipts::Receipts;
 pub use crate::delivery::rules::HistoryRules;
-pub use crate::delivery::settings::{FindProtocol, REVIEW_INTERVAL, SLICE, Settings, Sizes};
+pub use crate::delivery::settings::{
+    FindProtocol, HISTORY_UNUSED_MAX, REVIEW_INTERVAL, SLICE, Settings, Sizes,
+};
 pub use crate::delivery::standby::Standbys;
 pub use crate::delivery::standby::copies::Copies;
 use crate::delivery::standby::fail_over::FailOver;
@@ -94,6 +99,7 @@ pub struct Delivery<H: Host> {
     pub members: Arc<Members<H>>,
     pub local: Arc<Local<H>>,
     pub rules: Arc<HistoryRules<H>>,
+    pub receipts: Arc<Receipts<H>>,
     pub finished: Arc<FinishedCalls<H>>,
     pub closes: Arc<FinalCloses<H>>,
     pub interest: Arc<Interest<H>>,
@@ -121,7 +127,7 @@ pub struct Delivery<H: Host> {
 
 impl<H: Host> Delivery<H> {
     pub fn new(host: Arc<H>, budget: Arc<Budget>, settings: Settings) -> Arc<Delivery<H>> {
-        let Settings { node, disk, history_bytes_max, find_protocol, .. } = settings;
+        let Settings { node, disk, find_protocol, .. } = settings;
         Arc::new_cyclic(|router: &Weak<Self>| {
             let router = router.clone();
             let listener = move |event| {
@@ -148,7 +154,7 @@ impl<H: Host> Delivery<H> {
             let publisher =
                 Publisher::new(&host, &peers, &interest, &history, &fail_over, &receiver);
             let partitions =
-                Partitions::new(&host, &peers, &interest, &history, &publisher, history_bytes_max);
+                Partitions::new(&host, &peers, &interest, &history, &publisher, settings);
             let watches = Watches::new(&host, &peers, &members, &interest);
             Delivery {
                 absences: Absences::new(&host, &peers, &local, settings.recovery_timeout),
@@ -157,6 +163,7 @@ impl<H: Host> Delivery<H> {
                 repairs: Repairs::new(&host, &peers, &local, &standbys),
                 monitor: peers.monitor.clone(),
                 rules: local.rules.clone(),
+                receipts: local.receipts.clone(),
                 host,
                 budget,
                 registry,
@@ -220,6 +227,7 @@ impl<H: Host> Delivery<H> {
     /// Call this when a run joins or is evicted, when a pause ends, and every [`REVIEW_INTERVAL`].
     pub fn review(&self) {
         self.rules.review();
+        self.receipts.review();
         self.closes.review();
         self.repairs.review();
         self.copies.review();
@@ -277,7 +285,8 @@ impl<H: Host> Delivery<H> {
                 self.partitions.waiting()
                     + self.history.len()
                     + self.readers.len()
-                    + self.newest.len(),
+                    + self.newest.len()
+                    + self.receipts.len(),
             ),
         ]
     }
@@ -296,6 +305,10 @@ impl<H: Host> Delivery<H> {
             Rpc::Finished(call) => self.finished.on_finished(&call),
             Rpc::Closed(closes) => self.closes.on_closed(closes.all),
             Rpc::Rejected(connections) => self.absences.on_reported(&connections),
+            Rpc::Receipts(receipts) => self.receipts.on_receipts(receipts),
+            Rpc::WantsReceipt(position) => {
+                return then(self.receipts.on_asked(from, position.into()).into());
+            }
             Rpc::Rules(rules) => return then(self.rules.on_rules(from, rules)),
             _ if self.host.lease_status().run != Some(to) => return then(Verdict::Refused.into()),
             Rpc::ClosesFrom(first) => return then(self.closes.page_from(first)),
