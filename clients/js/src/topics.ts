@@ -2,6 +2,7 @@
 
 import type { JoinOptions, Membership } from './api.js';
 import type { Frame, Notice } from './frames.js';
+import type { Stored } from './positions.js';
 import { type Context, Topic } from './topic.js';
 
 /** A connection is in at most 1,000 groups. */
@@ -35,7 +36,7 @@ export class Topics {
 
   onMessage(frame: Frame): void {
     const { group, reason } = (frame.notice ? frame.data : frame) as Notice;
-    (group === undefined ? this.#user : this.#use(group)).onMessage(frame);
+    this.#of(group).onMessage(frame);
     // The node no longer knows which groups' messages are missing.
     if (reason === 'closed') for (const topic of this.all()) if (topic.isInUse) topic.onMessage(frame);
   }
@@ -43,7 +44,20 @@ export class Topics {
   /** A URL has room for only some. Groups with joins come last, because a join names its position too. */
   positions(): string[] {
     const groups = [...this.#groups.values()].reverse().sort((one, other) => +one.isInUse - +other.isInUse);
-    return [this.#user, ...groups].flatMap(({ position }) => position ?? []);
+    return [this.#user, ...groups].flatMap(({ position, stored }) => position ?? stored ?? []);
+  }
+
+  toStore(): Stored['positions'] {
+    const topics = [[null, this.#user] as const, ...this.#groups];
+    return topics.flatMap(([group, { positionToStore: position }]) => (position ? { group, position } : []));
+  }
+
+  restore(positions: Stored['positions']): void {
+    for (const { group, position } of positions) this.#of(group).stored = position;
+  }
+
+  #of(group?: string | null): Topic {
+    return group == null ? this.#user : this.#use(group);
   }
 
   #use(group: string): Topic {
@@ -58,7 +72,7 @@ export class Topics {
   /** Prefers a group without a position, such as one that was left. */
   #forgetOne(): void {
     const unused = [...this.#groups].filter(([, topic]) => !topic.isInUse);
-    const oldest = unused.find(([, topic]) => !topic.position) ?? unused[0];
+    const oldest = unused.find(([, topic]) => !topic.start) ?? unused[0];
     if (oldest) this.#groups.delete(oldest[0]);
   }
 }
