@@ -37,7 +37,9 @@ async fn the_workflows_pass_actionlint() {
 fn every_file_states_the_same_version() {
     let version = env!("CARGO_PKG_VERSION");
     for (file, before) in [
+        ("clients/dart/pubspec.yaml", "\nversion: "),
         ("clients/js/package.json", "\"version\": \""),
+        ("clients/kotlin/pom.xml", "\n  <version>"),
         ("clients/node/package.json", "\"version\": \""),
         ("clients/python/pyproject.toml", "\nversion = \""),
         ("deploy/helm/posthorn/Chart.yaml", "\nversion: "),
