@@ -56,7 +56,8 @@ const CALL: Parameters = Parameters {
     ],
     ..Parameters::NONE
 };
-const POST: Parameters = Parameters { unsupported: &[FILTERS, DELIVERY], ..Parameters::NONE };
+const POST: Parameters =
+    Parameters { unsupported: &[FILTERS, DELIVERY, &["arrival_wait_ms"]], ..Parameters::NONE };
 const CLOSE: Parameters = Parameters {
     unsupported: &[FILTERS, &["close_code", "close_reason", "reason"]],
     ..Parameters::NONE

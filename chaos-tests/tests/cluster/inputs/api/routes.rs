@@ -102,6 +102,9 @@ impl Route {
                 add(name, "ignored", format!("{name}=false"));
             }
         }
+        if self.name == "post" {
+            add("arrival_wait_ms", "ignored", "arrival_wait_ms=100".to_owned());
+        }
         if self.name == "publish" {
             // A parameter that is used takes only one value.
             for message in ["posthorn.v1.PublishRequest", "posthorn.v1.Audience"] {
