@@ -2,7 +2,7 @@
 import { randomUUID } from 'node:crypto';
 import { check } from './checks.js';
 import { AddressError, PosthornError } from './errors.js';
-import { affinityOf, arrivalWaitMsOf, blamesNode, isTransient, kindOf, splitHeaders, withKey } from './policy.js';
+import { affinityOf, arrivalWaitMsOf, blamesNode, isTransient, kindOf, rejectsArrivalWait, splitHeaders, withKey, withoutArrivalWait } from './policy.js';
 import { Pool } from './pool.js';
 import { canceled, Deadline, Turns } from './waiting.js';
 /** Each call in progress needs a socket. Further calls wait before their first attempt, so that a burst does not look like a silent node. */
@@ -49,6 +49,7 @@ export class Caller {
         const tries = new Map();
         let patience = attemptTimeoutMs;
         let isOutcomeUnknown = false;
+        let mayAwaitArrival = true;
         for (let attempts = 1; !signal?.aborted; attempts++) {
             let node;
             let sent = {};
@@ -63,7 +64,7 @@ export class Caller {
                 return await attempt((request) => {
                     const size = Math.ceil((request.publishes?.length || 1) / PUBLISHES_PER_TIMEOUT);
                     const limits = { timeoutMs: Math.min(size * wanted + arrivalWaitMsOf(request), deadline.leftMs), connectTimeoutMs: patience, signal };
-                    sent = this.versions.forAttempt(request);
+                    sent = this.versions.forAttempt(mayAwaitArrival ? request : withoutArrivalWait(request));
                     return chosen.call(method, JSON.stringify(sent), headers, limits);
                 });
             }
@@ -77,6 +78,10 @@ export class Caller {
                 // A pause would let later changes overtake this one.
                 if (this.versions.onError(error, sent) && !deadline.hasPassed)
                     continue;
+                if (mayAwaitArrival && rejectsArrivalWait(error) && !deadline.hasPassed) {
+                    mayAwaitArrival = false;
+                    continue;
+                }
                 const isMisdirected = error instanceof AddressError;
                 if (isMisdirected || blamesNode(error))
                     node?.onFailed();

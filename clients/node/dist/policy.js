@@ -30,6 +30,13 @@ export function arrivalWaitMsOf(request) {
     const publishes = Array.isArray(request.publishes) ? request.publishes : [request];
     return publishes.reduce((longest, publish) => Math.max(longest, Number(publish?.arrivalWaitMs ?? publish?.arrival_wait_ms) || 0), 0);
 }
+/** Whether a node of 0.5.0 has rejected the wait for an arrival. It can still publish the message. */
+export function rejectsArrivalWait({ code, message }) {
+    return code === 'invalid_argument' && message.includes("unrecognized field name 'arrivalWaitMs'");
+}
+export function withoutArrivalWait(request) {
+    return request.publishes ? { publishes: request.publishes.map(withoutArrivalWait) } : { ...request, arrivalWaitMs: undefined };
+}
 /** Equal for calls to one audience. A single node then gets them, and gives them one order. */
 export function affinityOf(request) {
     const { audience, connectionId } = request.publishes?.[0] ?? request;

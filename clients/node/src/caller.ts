@@ -7,7 +7,7 @@ import type { Settings } from './config.js';
 import { AddressError, PosthornError } from './errors.js';
 import type { CallOptions, Counted } from './messages.js';
 import type { Node } from './node.js';
-import { affinityOf, arrivalWaitMsOf, blamesNode, type Fields, isTransient, kindOf, splitHeaders, withKey } from './policy.js';
+import { affinityOf, arrivalWaitMsOf, blamesNode, type Fields, isTransient, kindOf, rejectsArrivalWait, splitHeaders, withKey, withoutArrivalWait } from './policy.js';
 import { Pool } from './pool.js';
 import type { Versions } from './versions.js';
 import { canceled, Deadline, Turns } from './waiting.js';
@@ -58,6 +58,7 @@ export class Caller {
     const tries = new Map<Node, number>();
     let patience = attemptTimeoutMs;
     let isOutcomeUnknown = false;
+    let mayAwaitArrival = true;
     for (let attempts = 1; !signal?.aborted; attempts++) {
       let node: Node | undefined;
       let sent: Fields = {};
@@ -72,7 +73,7 @@ export class Caller {
         return await attempt((request) => {
           const size = Math.ceil((request.publishes?.length || 1) / PUBLISHES_PER_TIMEOUT);
           const limits = { timeoutMs: Math.min(size * wanted + arrivalWaitMsOf(request), deadline.leftMs), connectTimeoutMs: patience, signal };
-          sent = this.versions.forAttempt(request);
+          sent = this.versions.forAttempt(mayAwaitArrival ? request : withoutArrivalWait(request));
           return chosen.call(method, JSON.stringify(sent), headers, limits);
         });
       } catch (error) {
@@ -82,6 +83,10 @@ export class Caller {
         if (signal?.aborted) break;
         // A pause would let later changes overtake this one.
         if (this.versions.onError(error, sent) && !deadline.hasPassed) continue;
+        if (mayAwaitArrival && rejectsArrivalWait(error) && !deadline.hasPassed) {
+          mayAwaitArrival = false;
+          continue;
+        }
         const isMisdirected = error instanceof AddressError;
         if (isMisdirected || blamesNode(error)) node?.onFailed();
         if (error.code === 'deadline_exceeded') patience = Math.min(2 * patience, 8 * attemptTimeoutMs);

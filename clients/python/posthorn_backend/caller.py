@@ -17,7 +17,19 @@ import httpx
 
 from .checks import check_positive, check_type, flag_of
 from .messages import Json, result_of
-from .policy import CHANGES, MESSAGES, READ_PREFIXES, Batch, Failure, arrival_wait_s, failure_of, outcome_of, with_key
+from .policy import (
+    CHANGES,
+    MESSAGES,
+    READ_PREFIXES,
+    Batch,
+    Failure,
+    arrival_wait_s,
+    failure_of,
+    outcome_of,
+    rejects_arrival_wait,
+    with_key,
+    without_arrival_wait,
+)
 from .pool import AVOID_S, Node, Pool
 from .versions import Versions
 
@@ -89,6 +101,7 @@ class Caller:
         deadline, patience_s, pause_s = monotonic() + self._timeout_s, self._attempt_s, 0.02
         affinity, tries, is_unknown = _affinity_of(batch.pending[0] if batch else request), Counter[Node](), False
         arrival_s = arrival_wait_s({"publishes": list(batch.pending.values())} if batch else request)
+        may_await_arrival = True
         yield Turn(deadline, awaits_arrival=arrival_s > 0)
         while True:
             node = self._pool.pick(affinity, tries)
@@ -97,6 +110,7 @@ class Caller:
             size = ceil(len(batch.pending) / PUBLISHES_PER_TIMEOUT) if batch else 1
             wait_s = max(0.001, min(max(size * patience_s, wait_min_s) + arrival_s, deadline - monotonic()))
             sent = [self._versions.for_attempt(each) for each in (batch.pending.values() if batch else [request])]
+            sent = sent if may_await_arrival else [without_arrival_wait(each) for each in sent]
             body = {"publishes": sent} if batch else sent[0]
             outcome = outcome_of(method, (yield self._request(node, method, body, headers, patience_s, wait_s)))
             if batch:
@@ -111,6 +125,9 @@ class Caller:
             error.node, error.attempts = node.url.netloc.decode(), tries.total()
             error.is_outcome_unknown = is_unknown = (is_unknown or error.is_outcome_unknown) and not is_read
             is_transient = self._versions.on_error(error, sent) or outcome.is_transient
+            if may_await_arrival and rejects_arrival_wait(error):
+                may_await_arrival = False
+                is_transient = True
             is_hopeless = outcome.is_misdirected and len(tries) >= len(self._pool.nodes())
             delay_s = error.retry_after_s + random.uniform(pause_s / 2, pause_s)
             if not is_transient or (is_once and is_unknown) or is_hopeless or monotonic() + delay_s > deadline:

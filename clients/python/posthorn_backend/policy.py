@@ -68,6 +68,15 @@ def arrival_wait_s(request: Json) -> float:
         return 0
 
 
+def rejects_arrival_wait(error: PosthornError) -> bool:
+    """Whether a node of 0.5.0 has rejected the wait for an arrival. It can still publish the message."""
+    return error.code == "invalid_argument" and "unrecognized field name 'arrivalWaitMs'" in error.message
+
+
+def without_arrival_wait(publish: Json) -> Json:
+    return {name: value for name, value in publish.items() if name != "arrivalWaitMs"}
+
+
 def with_key(request: Json) -> Json:
     rest = dict(request)
     given = rest.pop("idempotency_key", "") or rest.get("idempotencyKey")
