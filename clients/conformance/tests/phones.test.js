@@ -66,6 +66,20 @@ describe('a pause', { concurrency: true }, () => {
     }
   });
 
+  it('gives a reset if the client had no socket, because a post may have waited for one', async (t) => {
+    const user = await startUser(t, cluster, { ...WITHOUT_PINGS, patienceMs: 600_000 });
+    await user.settle();
+    const { connectionId } = user.client;
+    user.proxy.stall(['up', 'down']);
+    user.proxy.mode = 'stall';
+    user.client.networkChanged();
+    await cluster.publish(`@connections/${connectionId}`, 'waiting');
+    await pause(user);
+    user.proxy.mode = 'pass';
+    user.client.resume();
+    await until(() => [user.resets, user.messages], [['reconnected'], []]);
+  });
+
   it('acknowledges the last message first', async (t) => {
     const user = await startUser(t, cluster, { onMessage: () => user.client.pause() });
     await user.hasSent({ type: 'sequenceAck', sequenceId: 1 });
@@ -223,6 +237,19 @@ describe('stored positions', { concurrency: true }, () => {
     await until(fleet.values, { all: values, isComplete: true });
     await until(() => [last.messages, forgotten.messages], [['seen'], ['live']]);
     assert.deepEqual([last.resets, fleet.resets, forgotten.resets], [[], [], []]);
+  });
+
+  it('continue the groups of the token, however many joins they name', async (t) => {
+    const claims = { posthornGroups: 'kept-crowded-token' };
+    const old = await startUser(t, cluster, { claims });
+    await until(() => old.stored.includes('kept-crowded-token'));
+    const groups = range(110).map((number) => `kept-crowd-${number}-join`);
+    for (const group of groups) old.join(group);
+    await until(() => groups.every((group) => old.stored.includes(group)));
+    const positions = await quit(old);
+    await publish('kept-crowded-token', 'missed');
+    const user = await startUser(t, cluster, { name: old.name, claims, positions });
+    await until(() => [user.messages, user.resets], [['missed'], []]);
   });
 
   it('give a reset if the history has dropped messages', async (t) => {

@@ -27,7 +27,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
   let user: string | null | undefined;
   let lastCause: PosthornError | undefined;
   let stored: Stored | undefined;
-  /** The application has ended the last connection itself. */
+  /** The application has ended the last connection itself, while no message waited for a new socket. */
   let wasPaused = false;
 
   const onError = (error: unknown): void => callSafely(() => (options.onError ?? console.error)(error), console.error);
@@ -67,7 +67,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
       saver?.onChange();
     },
     onEnded(cause) {
-      wasPaused = cause.reason === 'Paused';
+      wasPaused = cause.reason === 'Paused' && connection.state === 'open';
       saver?.save();
       refresh.plan();
       for (const topic of topics.all()) topic.onEnded();
@@ -101,7 +101,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
   });
   // A closed client has forgotten the positions of its joins.
   const toStore = () => (user === undefined || connection.state === 'closed' ? undefined : { userId: user, positions: topics.toStore() });
-  const saver = options.onPositions && new Saver(toStore, (text) => guard(() => options.onPositions?.(text)));
+  const saver = typeof options.onPositions === 'function' ? new Saver(toStore, (text) => guard(() => options.onPositions?.(text))) : undefined;
   const onWake = () => {
     connection.check();
     refresh.check();

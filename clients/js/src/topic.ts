@@ -61,6 +61,10 @@ export class Topic {
     this.#context = context;
   }
 
+  get isGiven(): boolean {
+    return this.#isGiven;
+  }
+
   get isInUse(): boolean {
     return this.#joins.size > 0 || this.#phase === 'leaving';
   }

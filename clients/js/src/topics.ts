@@ -47,8 +47,10 @@ export class Topics {
     return [this.#user, ...groups].flatMap(({ position, stored }) => position ?? stored ?? []);
   }
 
+  /** Groups that a connection begins with come last. The next process then prefers them for its URL. */
   toStore(): Stored['positions'] {
-    const topics = [[null, this.#user] as const, ...this.#groups];
+    const groups = [...this.#groups].sort(([, one], [, other]) => +one.isGiven - +other.isGiven);
+    const topics = [[null, this.#user] as const, ...groups];
     return topics.flatMap(([group, { positionToStore: position }]) => (position ? { group, position } : []));
   }
 

@@ -65,6 +65,12 @@ describe('a misspelled option', () => {
     ]) assert.deepEqual(await errorsOfConnect(options), errors);
   });
 
+  it('that is false in place of onPositions leaves the client working', async (t) => {
+    const user = await startUser(t, cluster, { onPositions: false });
+    await user.settle();
+    assert.deepEqual(user.errors.map(({ message }) => message), ['onPositions must be a function']);
+  });
+
   it('of join is reported, and the join goes on', async (t) => {
     const user = await startUser(t, cluster);
     const cases = optionsOf('Handlers', 'JoinOptions').flatMap((name) => misspellingsOf(name).map((written) => [{ [written]: 1 }, `unknown option ${written}: write ${name}`]));
