@@ -109,7 +109,7 @@ public class Client internal constructor(private val engine: Engine) : Closeable
     private fun flowOf(group: String, beginning: Beginning): Flow<Event> {
         checkGroup(group)
         return flow {
-            val join = Join(beginning, Inbox(engine::onHandled), currentCoroutineContext()[Job])
+            val join = Join(beginning, Inbox(engine), currentCoroutineContext()[Job])
             loop.post { engine.topics.join(group, join) }
             try {
                 join.inbox.emitTo(this)

@@ -32,6 +32,8 @@ internal val PosthornException.isForBadFrame get() = reason in setOf("1002", "10
 /** 4410 is a node's own code, for a close that could not wait for all messages. */
 private fun isByBackend(code: Int) = code == 1000 || (code >= 3000 && code != 4410)
 
+private fun notHandled() = disconnected("the application does not handle its messages")
+
 internal class Connection(private val loop: Loop, private val settings: Settings, private val sources: Sources, private val owner: Owner) :
     Socket.Owner {
     interface Owner {
@@ -94,6 +96,11 @@ internal class Connection(private val loop: Loop, private val settings: Settings
 
     fun onHandled(message: Message) {
         if (awaited.remove(message) != null) socket?.acknowledge()
+    }
+
+    /** Any later acknowledgement would cover this message too, so the connection must end. */
+    fun onDropped(message: Message) {
+        if (message in awaited) renew(notHandled())
     }
 
     /** Something suggests that the socket is dead, or that the network is back. */
@@ -161,7 +168,7 @@ internal class Connection(private val loop: Loop, private val settings: Settings
         }
         if (frame.sequenceId > 0) {
             if (frame.sequenceId <= sequenceId) return
-            if (awaited.size == AWAITED_MAX) return renew(disconnected("the application does not handle its messages"))
+            if (awaited.size == AWAITED_MAX) return renew(notHandled())
             sequenceId = frame.sequenceId
             (frame.body as? Delivery)?.message?.takeIf { it.wantsAck }?.let { awaited[it] = sequenceId }
         }

@@ -1,4 +1,6 @@
-// Puts a client together from its parts, and passes events between them. Its methods run on the loop, but any thread may call `onError` and `onHandled`.
+// Puts a client together from its parts, and passes events between them.
+//
+// Its methods run on the loop, but any thread may call `onError`, `onHandled` and `onDropped`.
 
 package posthorn.client
 
@@ -7,10 +9,12 @@ import kotlinx.coroutines.flow.MutableStateFlow
 import kotlinx.coroutines.launch
 import kotlinx.coroutines.withContext
 
-internal class Engine(private val settings: Settings, clockMs: () -> Long = ::deviceClockMs) : Connection.Owner {
+internal class Engine(private val settings: Settings, clockMs: () -> Long = ::deviceClockMs) :
+    Connection.Owner,
+    Inbox.Owner {
     val loop = Loop(clockMs, ::onError)
     private val saver = Saver()
-    val inbox = Inbox(::onHandled)
+    val inbox = Inbox(this)
     val status = MutableStateFlow(Status(State.CONNECTING, null, null, null))
     private val sources: Sources = Sources(loop, settings) { connection.close() }
     val connection: Connection = Connection(loop, settings, sources, this)
@@ -42,9 +46,13 @@ internal class Engine(private val settings: Settings, clockMs: () -> Long = ::de
         refresh.check()
     }
 
-    fun onHandled(event: Event) {
+    override fun onHandled(event: Event) {
         saver.onChange()
         if (event is Message && event.wantsAck) loop.post { connection.onHandled(event) }
+    }
+
+    override fun onDropped(message: Message) {
+        if (message.wantsAck) loop.post { connection.onDropped(message) }
     }
 
     override fun positions() = topics.positions()

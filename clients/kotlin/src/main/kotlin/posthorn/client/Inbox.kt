@@ -27,7 +27,14 @@ internal class Mark(val serial: Long, val before: String?)
 
 internal class Entry(val event: Event, val chars: Int = 0, val mark: Mark? = null)
 
-internal class Inbox(private val onHandled: (Event) -> Unit) {
+internal class Inbox(private val owner: Owner) {
+    interface Owner {
+        fun onHandled(event: Event)
+
+        /** A reset has replaced the message. This runs under the lock. */
+        fun onDropped(message: Message)
+    }
+
     private val lock = Any()
     private val entries = ArrayDeque<Entry>()
     private var chars = 0L
@@ -104,7 +111,7 @@ internal class Inbox(private val onHandled: (Event) -> Unit) {
 
     private fun release(entry: Entry) {
         synchronized(lock) { current = null }
-        if (entry.mark != null) onHandled(entry.event)
+        if (entry.mark != null) owner.onHandled(entry.event)
     }
 
     /** Each group that loses messages gets one reset. Of the other events, the newest of each kind and group stays. */
@@ -112,6 +119,7 @@ internal class Inbox(private val onHandled: (Event) -> Unit) {
         val lost = entries.filter { it.event is Message || it.event is Reset }.distinctBy { it.event.group }
         val others = entries.filter { it.event !is Message && it.event !is Reset }.asReversed()
         val kept = others.distinctBy { listOf(it.event.javaClass, it.event.group) }.take(KEPT_MAX).asReversed()
+        entries.mapNotNull { it.event as? Message }.forEach(owner::onDropped)
         entries.clear()
         chars = 0
         lost.takeLast(KEPT_MAX).mapTo(entries) { Entry(Reset(it.event.group, Reset.Reason.MOVED), mark = it.mark) }

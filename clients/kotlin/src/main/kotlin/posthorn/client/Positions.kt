@@ -64,9 +64,10 @@ internal fun parseStored(text: String): Stored {
     val members = parseJson(text).toMembers("the text")
     require("userId" in members) { "userId must be a string" }
     val entries = requireNotNull(members.list("positions")) { "positions must be a list" }.map { it.toMembers("a position") }
-    val positions = entries.associateBy({
-        it.text("group")?.also(::checkGroup)
-    }, { it["position"].toText("position").also(::checkPosition) })
+    val positions = entries.associateBy(
+        keySelector = { it.text("group")?.also(::checkGroup) },
+        valueTransform = { it["position"].toText("position").also(::checkPosition) },
+    )
     return Stored(members.text("userId"), positions)
 }
 

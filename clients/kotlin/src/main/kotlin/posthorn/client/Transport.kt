@@ -137,11 +137,8 @@ internal class Transport(private val loop: Loop, private val settings: Settings,
 
     private inner class CountedSource(source: Source) : ForwardingSource(source) {
         override fun read(sink: Buffer, byteCount: Long): Long {
-            if (bytesSinceMessage - SLACK_BYTES <=
-                settings.frameBytesMax
-            ) {
-                return super.read(sink, byteCount).also { bytesSinceMessage += it }
-            }
+            val isWithinLimit = bytesSinceMessage - SLACK_BYTES <= settings.frameBytesMax
+            if (isWithinLimit) return super.read(sink, byteCount).also { bytesSinceMessage += it }
             reject(tooLarge())
             // The client's Close frame needs the socket. So the rest is discarded until the socket ends.
             val rest = Buffer()

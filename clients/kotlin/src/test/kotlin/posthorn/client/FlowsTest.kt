@@ -13,8 +13,12 @@ import kotlinx.coroutines.flow.first
 import kotlinx.coroutines.flow.toList
 import kotlinx.coroutines.withContext
 import org.junit.Assert.assertEquals
+import org.junit.Assert.assertFalse
 import org.junit.Assert.assertTrue
 import org.junit.Test
+import java.util.concurrent.TimeUnit
+
+private const val WANTS_ACK = ""","wantsAck":true"""
 
 class FlowsTest : ClientCase() {
     @Test
@@ -77,13 +81,39 @@ class FlowsTest : ClientCase() {
     fun `a message that a backend waits for is acknowledged only after it was handled, and so are later ones`() = test {
         settle()
         val before = node.publish(null, 1)
-        node.publish(null, 2, ""","wantsAck":true""")
+        node.publish(null, 2, WANTS_ACK)
         // So many are otherwise acknowledged at once.
         val last = (1..200).maxOf { node.publish("given", it) }
         repeat(2) { settle() }
         assertEquals(listOf(before.toLong()), node.rest().mapNotNull { it.number("sequenceId") })
         assertEquals(listOf("1", "2"), List(2) { client.events.nextMessage() })
         assertEquals(last.toLong(), node.next("sequenceAck").number("sequenceId"))
+    }
+
+    @Test
+    fun `a message that a backend waits for is not acknowledged while its collector runs, not even by a pause`() = test {
+        val isHandling = CompletableDeferred<Unit>()
+        begin {
+            client.events.filterIsInstance<Message>().collect {
+                isHandling.complete(Unit)
+                awaitCancellation()
+            }
+        }
+        settle()
+        node.publish(null, 1, WANTS_ACK)
+        isHandling.await()
+        client.pause()
+        client.resume()
+        assertNewConnectionWithoutAcknowledgement()
+    }
+
+    @Test
+    fun `the connection ends if a full flow drops a message that a backend waits for`() = test {
+        client.events.first { it is Status && it.state == State.OPEN }
+        node.publish(null, 1, WANTS_ACK)
+        for (number in 1..EVENTS_MAX) node.publish("given", number)
+        assertNewConnectionWithoutAcknowledgement()
+        assertEquals(Reset(null, Reset.Reason.MOVED), client.events.first())
     }
 
     @Test
@@ -112,5 +142,13 @@ class FlowsTest : ClientCase() {
         join.cancelAndJoin()
         node.publish("given", 3)
         assertEquals(listOf("1", "2", "3"), List(3) { client.events.nextMessage() })
+    }
+
+    /** The node serves one socket at a time, so it has read all frames of the first before the second handshake. */
+    private fun assertNewConnectionWithoutAcknowledgement() {
+        node.handshakes.take()
+        val second = checkNotNull(node.handshakes.poll(30, TimeUnit.SECONDS)) { "the client has opened no second socket" }
+        assertFalse(second, "awps_connection_id" in second)
+        assertEquals(emptyList<Long>(), node.rest().mapNotNull { it.number("sequenceId") })
     }
 }
