@@ -32,7 +32,7 @@ final class Tokens {
             // A logout counts however late it is, unless a later call has had a token.
             if call > lastWithToken { onLogout() }
         case .success(""):
-            onResult(.failure(InvalidArgument(description: #"token must return a token or nil, not """#)), of: call)
+            onResult(.failure(InvalidArgument(description: #"token must return a token or null (nil in Swift), not """#)), of: call)
         case .success:
             lastWithToken = max(lastWithToken, call)
             answer(result)
