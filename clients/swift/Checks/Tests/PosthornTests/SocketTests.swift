@@ -24,12 +24,14 @@ final class SocketTests: XCTestCase {
             $0.frameBytesMax = 1 << 20
             $0.onError = { errors.add($0) }
         }
-        let group = Node.newGroup()
+        // A history takes no message of this size.
+        let group = "large"
         let events = await client.follow(group)
         let other = limited.join(group)
         _ = await other.joined
-        // The node accepts the client's frame, and its own is longer.
-        let large = Payload.text(String(repeating: "x", count: (1 << 20) - 140))
+        // The client's frame is the largest that the node accepts, and the node's own is longer.
+        let empty = #"{"type":"sendToGroup","ackId":2,"group":"large","noEcho":false,"dataType":"text","data":""}"#
+        let large = Payload.text(String(repeating: "x", count: (1 << 20) - empty.count))
         try await client.sendToGroup(group, large).value
         try await until { events.all.map(\.data) == [large] && errors.all.count == 1 }
         XCTAssertEqual(limited.status.state, .closed)
