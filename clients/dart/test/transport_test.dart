@@ -101,6 +101,23 @@ Future<void> testHandshake() async {
     expect((await firstCause(connect('$base/cut?access_token=secret'))).contains('secret'), false);
   });
 
+  await test('a close from another zone at any step of an attempt throws nothing', () async {
+    final server = await ServerSocket.bind(InternetAddress.loopbackIPv4, 0);
+    afterTest(server.close);
+    server.listen((socket) => socket.destroy());
+    final url = 'ws://127.0.0.1:${server.port}';
+    final thrown = <String>[];
+    for (var steps = 0; steps < 30; steps++) {
+      final client = runZonedGuarded(() => connect(url), (error, _) => thrown.add('$error'))!;
+      for (var step = 0; step < steps; step++) {
+        await Future<void>.value();
+      }
+      client.close();
+    }
+    await firstCause(connect(url));
+    expect(thrown, <String>[]);
+  });
+
   await test('TLS needs a trusted certificate, and the server of dart:io reads frames of each length', () async {
     final folder = await createCertificate();
     final identity = SecurityContext()
