@@ -45,7 +45,7 @@ pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 const POST_TO_CONNECTION: &str = "posthorn.v1.ConnectionService/PostToConnection";
 const POST_TO_CONNECTIONS: &str = "posthorn.v1.ConnectionService/PostToConnections";
 /// Upper bound for deadlines set by callers.
-const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Connections {
     gateway: Arc<Gateway>,
@@ -181,13 +181,14 @@ impl Connections {
         request: Request<DeleteConnectionRequest>,
     ) -> Result<Response<DeleteConnectionResponse>, Status> {
         let deadline = self.deadline(&request);
-        let scope = authorize(&request, Verb::Delete)?;
         let audit = Audit::of_grpc(&request, "DeleteConnection")?;
+        let audit = audit.about(format_args!("connection {}", request.get_ref().connection_id));
+        let scope = authorize(&request, Verb::Delete)?;
         let DeleteConnectionRequest { connection_id, close_code, close_reason } =
             request.into_inner();
         let id = id_of(&connection_id).map_err(ApiError::from)?;
         let frame = close_frame_of(close_code, &close_reason).map_err(ApiError::from)?;
-        let audit = audit.about(format_args!("connection {id}"));
+        let audit = audit.begin();
         let closed = self.gateway.calls.close(id, scope, frame, deadline).await;
         audit.end_counted(closed, |()| 1).map_err(ApiError::from)?;
         Ok(Response::new(DeleteConnectionResponse {}))
