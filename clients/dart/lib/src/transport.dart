@@ -45,6 +45,7 @@ final class Transport {
   final HttpClient _http;
   final PacketReader _reader;
   final _linger = Alarm();
+  final _zone = Zone.current;
   TransportListener? _listener;
   Socket? _socket;
   bool _isDone = false;
@@ -69,7 +70,8 @@ final class Transport {
   /// Does not wait for the node, because that can take minutes on a dead socket.
   void close(Ending ending) {
     _listener = null;
-    _http.close(force: true);
+    // From another zone, `HttpClient` cannot catch the error of the attempt that it cancels.
+    _zone.run(() => _http.close(force: true));
     _write(Opcode.close, Uint8List(2)..buffer.asByteData().setUint16(0, ending.closeCode));
     final socket = _socket;
     if (socket == null || _isDone) return;
