@@ -14,11 +14,11 @@ final class Hub {
   late WebSocket socket;
   int sockets = 0;
 
-  Future<PosthornClient> start() async {
+  Future<PosthornClient> start([PosthornOptions options = const PosthornOptions()]) async {
     final server = await HttpServer.bind(InternetAddress.loopbackIPv4, 0);
     afterTest(() => server.close(force: true));
     server.listen(_serve);
-    final client = connect('ws://127.0.0.1:${server.port}');
+    final client = connect('ws://127.0.0.1:${server.port}', options);
     await settle(client);
     return client;
   }
@@ -67,6 +67,19 @@ Future<void> main() async {
     expect(hub.acknowledged.toSet().toList(), [1]);
     await events.moveNext();
     await until(() => hub.acknowledged.last, 2);
+  });
+
+  await test('a message that nobody handles ends the connection with an error, and stays in its stream', () async {
+    final hub = Hub();
+    final errors = <String>[];
+    final options = PosthornOptions(patience: const Duration(seconds: 1), onError: (error) => errors.add('$error'));
+    final client = await hub.start(options);
+    hub.send(1, wantsAck: true);
+    await until(() => hub.sockets, 2);
+    expect(errors.single.contains('does not handle its messages'), true);
+    final own = Recorder(client.events);
+    await until(() => own.seen, [1, 'reconnected']);
+    expect(hub.acknowledged, <Object?>[]);
   });
 
   await test('a pause does not acknowledge a message that still waits', () async {

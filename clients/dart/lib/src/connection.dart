@@ -66,8 +66,10 @@ final class Connection implements LinkListener {
   final Owner _owner;
   final _alarm = Alarm();
   late final _receipts = Receipts(
+    _options.patience,
     onHandled: () => _link?.acknowledge(),
     onDropped: () => renew('a full stream has dropped a message that a backend waits for'),
+    onStuck: () => onUnusable(_disconnected('the application does not handle its messages')),
   );
   ClientState _state = ClientState.connecting;
 

@@ -145,7 +145,7 @@ final class Session implements Owner {
 
   @override
   void onEnded(PosthornException cause) {
-    _wasPaused = cause.reason == 'Paused';
+    _wasPaused = cause.reason == 'Paused' && connection.state == ClientState.open;
     _saver?.hurry();
     _refresh.plan();
     for (final topic in _topics.all) {

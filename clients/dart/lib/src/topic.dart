@@ -85,6 +85,8 @@ final class Topic {
   /// Whether the client's own stream got messages on the last connection that no history keeps.
   bool get hasOwnGap => _wasHeard && _isGiven && _position == null && _joins.isEmpty;
 
+  bool get isGiven => _isGiven;
+
   String? get positionToStore {
     // A new process has no values, so it needs all of them again.
     if (_latest != null) return null;

@@ -51,9 +51,12 @@ final class Topics {
     return [for (final topic in topics) ?topic.position];
   }
 
+  /// Groups that a connection begins with come last. The next process then prefers them for its URL.
   Map<String?, String> toStore() => {
     null: ?_user.positionToStore,
-    for (final MapEntry(key: group, value: topic) in _groups.entries) group: ?topic.positionToStore,
+    for (final isGiven in [false, true])
+      for (final MapEntry(key: group, value: topic) in _groups.entries)
+        if (topic.isGiven == isGiven) group: ?topic.positionToStore,
   };
 
   /// Prefers a group without a position, such as one that was left.

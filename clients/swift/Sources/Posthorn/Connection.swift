@@ -31,6 +31,8 @@ final class Connection: SocketOwner {
     private static let stableSeconds = 1.0
     private static let positionsMax = 100
     private static let shortOutageFailures = 7
+    /// By default, a backend waits at most this many times the patience.
+    private static let handlingPatiences = 3.0
 
     weak var owner: (any ConnectionOwner)?
     private(set) var state = Client.State.connecting
@@ -41,6 +43,7 @@ final class Connection: SocketOwner {
     private let tokens: Tokens
     private let executor: Executor
     private let timer: Timer
+    private let handlingTimer: Timer
     private var socket: Socket?
     /// Changes when an attempt is given up, so that its late results are ignored.
     private var attempt = 0
@@ -57,6 +60,7 @@ final class Connection: SocketOwner {
         self.tokens = tokens
         self.executor = executor
         timer = Timer(executor)
+        handlingTimer = Timer(executor)
     }
 
     var canSend: Bool { state == .open && socket != nil }
@@ -177,12 +181,23 @@ final class Connection: SocketOwner {
     /// Returns a function that releases it.
     private func holdAcknowledgement(of id: Int) -> @Sendable () -> Void {
         unhandled.append(id)
+        watchUnhandled()
         let release = executor.callback { [weak self] (connectionId: String?) in
             guard let self, connectionId == connected?.connectionId else { return }
             unhandled.removeAll { $0 == id }
+            handlingTimer.clear()
+            watchUnhandled()
             socket?.acknowledge()
         }
         return { [connectionId = connected?.connectionId] in release(connectionId) }
+    }
+
+    /// A node stops sending histories to a client that acknowledges nothing.
+    private func watchUnhandled() {
+        guard connected != nil, !unhandled.isEmpty, !handlingTimer.isSet else { return }
+        handlingTimer.set(after: Self.handlingPatiences * options.patience) {
+            self.onUnusable(PosthornError(.disconnected, "the application does not handle its messages"))
+        }
     }
 
     /// Returns the receiver of a result that the current attempt waits for.
@@ -236,6 +251,7 @@ final class Connection: SocketOwner {
         socket = nil
         guard code == .normal, connected != nil else { return }
         connected = nil
+        handlingTimer.clear()
         owner?.onEnded(cause)
     }
 

@@ -103,7 +103,7 @@ final class Engine: ConnectionOwner {
     }
 
     func onEnded(_ cause: PosthornError) {
-        wasPaused = cause.reason == .name("Paused")
+        wasPaused = cause.reason == .name("Paused") && connection.state == .open
         saver?.save()
         refresh.plan(expiresIn: nil)
         for topic in topics.all { topic.onEnded() }

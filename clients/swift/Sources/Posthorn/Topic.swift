@@ -58,7 +58,7 @@ final class Topic {
     private var isHeard = false
     private var wasHeard = false
     /// The client is a member without a join, for example by its token. So the position outlasts the joins.
-    private var isGiven = false
+    private(set) var isGiven = false
     /// The joins are owed a reset, once the client is a member again.
     private var hasGap = false
 

@@ -27,7 +27,9 @@ final class Topics {
     }
 
     func progress(of userId: Name?) -> Progress {
-        let topics = all
+        // Groups that a connection begins with come last. The next process then prefers them for its URL.
+        let groups = all.dropFirst()
+        let topics = [user] + groups.filter { !$0.isGiven } + groups.filter(\.isGiven)
         let places = topics.compactMap { topic in topic.positionToStore.map { Stored.Place(group: topic.group, position: $0) } }
         let mailboxes = [context.events] + topics.flatMap(\.mailboxes)
         return Progress(received: Stored(userId: userId, places: places), mailboxes: mailboxes, outdatedMarks: outdatedMarks)

@@ -50,6 +50,18 @@ final class ReaderTests: XCTestCase {
         XCTAssertEqual(socket.acknowledged, [1, 3])
     }
 
+    func testAMessageThatABackendWaitsForEndsTheConnectionIfNobodyHandlesIt() async throws {
+        let socket = ScriptedSocket()
+        let client = try await socket.connect { $0.patience = 1 }
+        socket.receive(#"{"type":"message","sequenceId":1,"wantsAck":true,"dataType":"text","data":"offer"}"#)
+        try await until { socket.errors.all.contains { "\($0)".contains("does not handle its messages") } }
+        client.close()
+        var all: [Payload] = []
+        for await event in client.events { if let data = event.data { all.append(data) } }
+        XCTAssertEqual(all, ["offer"])
+        XCTAssertEqual(socket.acknowledged, [])
+    }
+
     func testAFullSequenceKeepsAMessageThatABackendWaitsFor() async throws {
         let socket = ScriptedSocket()
         let client = try await socket.connect()

@@ -116,8 +116,9 @@ final class ScriptedSocket: WebSocket {
     private let receivers = Log<@Sendable (SocketEvent) -> Void>()
 
     /// Returns an open client.
-    func connect() async throws -> Client {
+    func connect(_ change: (inout Options) -> Void = { _ in }) async throws -> Client {
         var options = Options()
+        change(&options)
         options.onError = { self.errors.add($0) }
         options.openSocket = { _, onEvent in
             self.receivers.add(onEvent)

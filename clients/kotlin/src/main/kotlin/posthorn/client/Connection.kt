@@ -26,6 +26,9 @@ private const val CONNECTION_ENDED = 1008
 /** By default, a node ends the connection long before. */
 private const val AWAITED_MAX = 10_000
 
+/** By default, a backend waits at most this many times the patience. */
+private const val HANDLING_PATIENCES = 3
+
 /** Whether the node has closed the connection for a frame that is invalid or too large. */
 internal val PosthornException.isForBadFrame get() = reason in setOf("1002", "1003", "1007", "1009")
 
@@ -62,6 +65,7 @@ internal class Connection(private val loop: Loop, private val settings: Settings
         private set
     val canSend get() = state == State.OPEN && socket != null
     private val timer = loop.Timer()
+    private val handlingTimer = loop.Timer()
     private var socket: Socket? = null
     private var attempt: Job? = null
     private var failures = 0
@@ -95,7 +99,10 @@ internal class Connection(private val loop: Loop, private val settings: Settings
     }
 
     fun onHandled(message: Message) {
-        if (awaited.remove(message) != null) socket?.acknowledge()
+        if (awaited.remove(message) == null) return
+        handlingTimer.clear()
+        watchAwaited()
+        socket?.acknowledge()
     }
 
     /** Any later acknowledgement would cover this message too, so the connection must end. */
@@ -171,6 +178,7 @@ internal class Connection(private val loop: Loop, private val settings: Settings
             if (awaited.size == AWAITED_MAX) return renew(notHandled())
             sequenceId = frame.sequenceId
             (frame.body as? Delivery)?.message?.takeIf { it.wantsAck }?.let { awaited[it] = sequenceId }
+            watchAwaited()
         }
         frame.body?.let(owner::onBody)
     }
@@ -194,6 +202,12 @@ internal class Connection(private val loop: Loop, private val settings: Settings
     override fun onUnusable(cause: PosthornException) {
         owner.onError(cause)
         if (cause.reason == FRAME_TOO_LARGE) close(cause) else renew(cause)
+    }
+
+    /** A node stops sending histories to a client that acknowledges nothing. */
+    private fun watchAwaited() {
+        if (awaited.isEmpty() || handlingTimer.isSet) return
+        handlingTimer.set(minOf(settings.patienceMs, Long.MAX_VALUE / HANDLING_PATIENCES) * HANDLING_PATIENCES) { onUnusable(notHandled()) }
     }
 
     private fun withParameters(url: HttpUrl): HttpUrl {
@@ -229,6 +243,7 @@ internal class Connection(private val loop: Loop, private val settings: Settings
         if (connected == null) return
         connected = null
         awaited.clear()
+        handlingTimer.clear()
         owner.onEnded(cause)
     }
 

@@ -95,7 +95,7 @@ internal class Engine(private val settings: Settings, clockMs: () -> Long = ::de
     }
 
     override fun onEnded(cause: PosthornException) {
-        wasPaused = cause.reason == PAUSED
+        wasPaused = cause.reason == PAUSED && connection.state == State.OPEN
         saver.onEnded()
         refresh.plan(null)
         for (topic in topics.all) topic.onEnded()

@@ -66,7 +66,8 @@ internal class Topic(private val group: String?, private val context: Context) {
     private var wasHeard = false
 
     /** The client is a member without a join, for example by its token. So the position outlasts the joins. */
-    private var isGiven = false
+    var isGiven = false
+        private set
 
     /** The joins are owed a reset, once the client is a member again. */
     private var hasGap = false

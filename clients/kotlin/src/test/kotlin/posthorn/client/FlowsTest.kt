@@ -108,6 +108,21 @@ class FlowsTest : ClientCase() {
     }
 
     @Test
+    fun `a message that nobody handles ends the connection with an error, and stays in its flow`() = test {
+        val impatient = connect(node.url) { patienceMs = 1000 }
+        try {
+            impatient.send("settle")
+            node.publish(null, 1, WANTS_ACK)
+            repeat(2) { checkNotNull(node.handshakes.poll(30, TimeUnit.SECONDS)) }
+            assertEquals("1", impatient.events.nextMessage())
+            val failure = impatient.events.filterIsInstance<Failure>().first()
+            assertTrue("does not handle its messages" in "${failure.error}")
+        } finally {
+            impatient.close()
+        }
+    }
+
+    @Test
     fun `the connection ends if a full flow drops a message that a backend waits for`() = test {
         client.events.first { it is Status && it.state == State.OPEN }
         node.publish(null, 1, WANTS_ACK)
