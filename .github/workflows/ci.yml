@@ -48,6 +48,9 @@ jobs:
         with:
           cache-on-failure: true
       - run: cargo build --locked -p posthorn
+      # Apple's WebSocket exists only here. This tests the library for Swift with it, and checks the types for iOS.
+      - run: clients/swift/check build test install
+        timeout-minutes: 15
       - run: |
           target/debug/posthorn dev &
           curl --fail --retry 30 --retry-delay 1 --retry-all-errors http://127.0.0.1:8080/readyz
