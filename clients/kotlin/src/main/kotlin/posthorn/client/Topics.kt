@@ -70,8 +70,8 @@ internal class Topics(private val context: Context) {
 
     /** Groups that a connection begins with come last. The next process then prefers them for its URL. */
     private fun progress(): Progress {
-        val givenLast = groups.toList().sortedBy { it.second.isGiven }
-        val received = mapOf<String?, Topic>(null to user).plus(givenLast).mapValues { it.value.positionToStore }.filterValues { it != null }
+        val topics = mapOf<String?, Topic>(null to user) + groups.toList().sortedBy { it.second.isGiven }
+        val received = topics.mapValues { it.value.positionToStore }.filterValues { it != null }
         return Progress(received, all.flatMap { it.inboxes } + context.inbox)
     }
 
