@@ -62,7 +62,7 @@ impl RecentRoutes {
     async fn read(&self) -> Reading {
         let exporter = self.exporter.clone();
         // The task fails only if the runtime is stopping.
-        spawn_blocking(move || parse(&exporter.render())).await.unwrap_or_default()
+        spawn_blocking(move || parse(&exporter.render_recorded())).await.unwrap_or_default()
     }
 }
 
