@@ -1,7 +1,8 @@
 //! Converts the JSON of a request to protocol buffers.
 //!
 //! The text is read twice. The first pass builds nothing, and rejects a request that would be costly to decode, or that
-//! Protobuf's rules would give a wider meaning than its caller intended.
+//! Protobuf's rules would give a wider meaning than its caller intended. Most requests are too short and simple for either,
+//! and are read once.
 
 mod nulls;
 mod walk;
@@ -22,15 +23,17 @@ pub(super) fn convert(
     json: &[u8],
     bytes_max: usize,
 ) -> Result<Bytes, BadRequest> {
+    if walk::is_needless(json, bytes_max)
+        && let Ok(body) = decode(method, json)
+    {
+        return Ok(body);
+    }
     let malformed = |error| BadRequest::Malformed(describe(&error));
     let json = walk::check(method.input(), json, bytes_max).map_err(|fault| match fault {
         walk::Fault::Request(fault) => fault,
         walk::Fault::Json(error) => malformed(error),
     })?;
-    let mut json = serde_json::Deserializer::from_slice(&json);
-    let message = DynamicMessage::deserialize(method.input(), &mut json).map_err(malformed)?;
-    json.end().map_err(malformed)?;
-    Ok(prefixed(&message.encode_to_vec()))
+    decode(method, &json).map_err(malformed)
 }
 
 /// The beginning of an error's text, and its place.
@@ -38,4 +41,11 @@ pub(super) fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let (what, place) = text.rfind(" at line ").map_or((&*text, ""), |at| text.split_at(at));
     format!("{what:.ERROR_CHARACTERS_MAX$}{place}")
+}
+
+fn decode(method: &MethodDescriptor, json: &[u8]) -> serde_json::Result<Bytes> {
+    let mut json = serde_json::Deserializer::from_slice(json);
+    let message = DynamicMessage::deserialize(method.input(), &mut json)?;
+    json.end()?;
+    Ok(prefixed(&message.encode_to_vec()))
 }

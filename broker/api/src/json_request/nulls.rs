@@ -18,6 +18,9 @@ const VERSION: &str = "posthorn.v1.PublishRequest.version";
 const UNFILTERED: [&str; 4] =
     ["WatchMembersRequest", "ReadHistoryRequest", "ReadValuesRequest", "DeleteHistoryRequest"];
 
+/// Each fault has one of these in its text. An escape can hide the name of a field.
+const SIGNS: [&str; 4] = ["null", "filter", "except", "\\u"];
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
     Null,
@@ -34,6 +37,11 @@ pub(super) struct Nulls {
     /// The numbers of the audience's fields that leave out connections.
     filters: Vec<u32>,
     fault: Option<String>,
+}
+
+/// Whether this JSON certainly has no such nulls or repetitions.
+pub(super) fn are_absent(json: &str) -> bool {
+    !SIGNS.iter().any(|sign| json.contains(sign))
 }
 
 impl Nulls {
@@ -75,5 +83,26 @@ impl Nulls {
             format!("audience.{name} is null. To select all connections, leave it out")
         });
         selector.or(self.fault).map_or(Ok(()), |fault| Err(BadRequest::Malformed(fault)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::descriptors;
+
+    #[test]
+    fn each_field_that_leaves_out_connections_is_a_sign() {
+        let publish = descriptors::method_at("/posthorn.v1.GroupService/Publish").unwrap();
+        let audience = publish.parent_pool().get_message_by_name(AUDIENCE).unwrap();
+        let is_selector = |field: &FieldDescriptor| {
+            field.containing_oneof().is_some_and(|oneof| !oneof.is_synthetic())
+        };
+        for field in audience.fields() {
+            let is_filter = !REQUIRED.contains(&field.name()) && !is_selector(&field);
+            assert_eq!(!are_absent(field.name()), is_filter, "{}", field.name());
+            assert_eq!(!are_absent(field.json_name()), is_filter, "{}", field.name());
+        }
+        assert!(!are_absent(r#"{"\u0066ilter":""}"#));
     }
 }

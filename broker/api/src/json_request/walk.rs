@@ -10,7 +10,7 @@ use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 use crate::grpc_status::BadRequest;
-use crate::json_request::nulls::{Nulls, Presence};
+use crate::json_request::nulls::{self, Nulls, Presence};
 use crate::request_cost::Budget;
 
 /// The decoder's errors quote a wrong name or text in full, so longer ones are rejected here.
@@ -56,6 +56,12 @@ enum Named {
     /// Such as `api_id`.
     InProto(FieldDescriptor),
     Unknown,
+}
+
+/// Whether [`check`] would accept this text, provided that the decoder does. So short a text exceeds no budget.
+pub(super) fn is_needless(json: &[u8], bytes_max: usize) -> bool {
+    json.len() <= QUOTED_BYTES_MAX.min(bytes_max)
+        && str::from_utf8(json).is_ok_and(nulls::are_absent)
 }
 
 /// Returns the text for the decoder.
