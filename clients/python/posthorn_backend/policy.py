@@ -70,11 +70,11 @@ def arrival_wait_s(request: Json) -> float:
 
 def rejects_arrival_wait(error: PosthornError) -> bool:
     """Whether a node of 0.5.0 has rejected the wait for an arrival. It can still publish the message."""
-    return error.code == "invalid_argument" and "unrecognized field name 'arrivalWaitMs'" in error.message
+    return error.code == "invalid_argument" and "unrecognized field name 'arrival_wait_ms'" in error.message
 
 
 def without_arrival_wait(publish: Json) -> Json:
-    return {name: value for name, value in publish.items() if name != "arrivalWaitMs"}
+    return {name: value for name, value in publish.items() if name != "arrival_wait_ms"}
 
 
 def with_key(request: Json) -> Json:

@@ -175,12 +175,12 @@ def test_a_batch_goes_without_versions_while_the_cluster_is_upgraded(dial, clean
 
 
 def test_a_node_of_0_5_0_gets_a_publish_without_the_wait_for_its_arrival(dial, cleanup):
-    rejection = {"code": "invalid_argument", "message": "request: unrecognized field name 'arrivalWaitMs'"}
+    rejection = {"code": "invalid_argument", "message": "request: unrecognized field name 'arrival_wait_ms'"}
     requests = []
     broker = dial(f"127.0.0.1:{start_node(cleanup, iter([rejection, {}, rejection]), requests)}", attempt_timeout_s=20)
     assert not broker.publish(user("ann"), 1, arrival_wait_ms=100).arrived
     assert not broker.publish_batch([Publish(user("ann"), 2, arrival_wait_ms=100)])[0].arrived
-    assert ["arrivalWaitMs" in json.dumps(request.body) for request in requests] == [True, False, True, False]
+    assert ["arrival_wait_ms" in json.dumps(request.body) for request in requests] == [True, False, True, False]
 
 
 def test_an_incomplete_list_of_members_is_an_error(dial, cleanup):
