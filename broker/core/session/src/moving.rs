@@ -188,7 +188,11 @@ impl<R> Session<R> {
         out.records.extend(number.map(|number| ToStandby { standby, number, record: Record::End }));
     }
 
-    pub fn on_standby(&mut self, event: StandbyEvent, out: &mut Effects<R>) {
+    pub fn on_standby(&mut self, mut event: StandbyEvent, out: &mut Effects<R>) {
+        // A connection that is over has rejected the last messages. So its new copy would continue it with a gap.
+        if let StandbyEvent::Flushed { is_flushed, .. } = &mut event {
+            *is_flushed &= !self.is_over();
+        }
         let Role::Owner(owner) = &mut self.role else { return };
         let Some(replication) = &mut owner.replication else { return };
         let released = replication.on(event, &mut self.profile, out);

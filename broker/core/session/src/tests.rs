@@ -277,6 +277,19 @@ fn answers(out: &mut Effects<Caller>) -> Vec<(Caller, Outcome)> {
 }
 
 #[test]
+fn a_connection_that_ends_while_it_is_copied_gets_no_standby() {
+    let mut session = reliable();
+    let mut out = Effects::default();
+    session.copy_to(Instant::now(), (STANDBY, &info()), "copy", &mut out);
+    session.close(Instant::now(), CloseCause::Unacknowledged, &mut out);
+    let flushed = StandbyEvent::Flushed { first: 1, is_flushed: true };
+    for event in [confirmed(1), flushed, StandbyEvent::Named(STANDBY)] {
+        session.on_standby(event, &mut out);
+    }
+    assert_eq!(session.standby(), None);
+}
+
+#[test]
 fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
     let (now, keys, api) = (Instant::now(), KeyBudget::new(1 << 30), Arc::from("api"));
     let (mut session, mut out) = (reliable(), Effects::default());
