@@ -3,7 +3,7 @@
 //! The node that gets an attempt derives the fence from the idempotency key and the whole request. So both releases must derive
 //! it in the same way, for each kind of change and audience.
 
-use posthorn_chaos::audiences::{audience, group, user};
+use posthorn_chaos::audiences;
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::hub_key::hub_token;
@@ -23,7 +23,7 @@ use tonic::Request;
 /// user and its first group, and a part of all other texts.
 const ODD: &str = "Zoë's \"cafe\u{301}\" \\ 日本\u{200b}🎉";
 const APIS: &str = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
-    stages: { dev: { history: [{ groups: '**' }, { users: '**' }] }, other: {} }\n";
+    stages: { hub: { history: [{ groups: '**' }, { users: '**' }] }, other: {} }\n";
 const SETTINGS: &str = "api: { listen: '{ip}:0', allow_anonymous: true }\n\
     principals: { app: { permissions: ['*/*/*'], hub_keys: [{ key_file: hub.key }] } }\n";
 const OLD: usize = 0;
@@ -273,6 +273,19 @@ async fn publish(cluster: &Cluster, to: &Audience) -> String {
     let payload = Some(Payload::Text("kept".to_owned()));
     let request = PublishRequest { audience: Some(to.clone()), payload, ..Default::default() };
     cluster.groups(OLD).await.publish(request).await.unwrap().into_inner().position
+}
+
+/// In an API with several stages, hub clients connect to the stage `hub`.
+fn audience(members: Option<Members>) -> Audience {
+    Audience { stage: "hub".to_owned(), ..audiences::audience(members) }
+}
+
+fn group(name: &str) -> Audience {
+    audience(Some(Members::Group(name.to_owned())))
+}
+
+fn user(name: &str) -> Audience {
+    audience(Some(Members::UserId(name.to_owned())))
 }
 
 /// The group that the client joins and leaves.
