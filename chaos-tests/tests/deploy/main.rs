@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod alerts;
+mod cells;
 mod chart;
 mod drills;
 mod manifests;

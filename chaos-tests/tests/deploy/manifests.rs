@@ -242,7 +242,7 @@ async fn rendered_charts_are_valid_and_meet_the_restricted_standard() {
         httpRoute.enabled=true,httpRoute.parentRefs[0].name=public";
     let sparse = "networkPolicy.enabled=false,replicas=5,cluster.initialVoters=5,certificates.secretName=p,\
         certificates.mode=certManager,certificates.issuerRef.name=x,certificates.issuerRef.kind=ClusterIssuer,\
-        config.edge.connections_max=500000";
+        config.edge.connections_max=500000,config.cell.id=1,cell.secretName=,cell.service.type=LoadBalancer";
     for (settings, grace) in [("replicas=3", 360), (everything, 645), (sparse, 1130)] {
         let mut lint = kubernetes.command("helm");
         lint.arg("lint").arg("--strict");

@@ -21,8 +21,8 @@ cluster:
 
 # Merged into each node's posthorn.yaml. docs/configuration.md explains the keys. Changes of the sections in
 # files/reloaded-sections.yaml, such as `apis` and `principals`, take effect when they arrive in the pods, after about a
-# minute. So do `log.filter`, and the limits of `edge` that a reload applies. Other changes restart the nodes one by one,
-# also those of `edge.connections_max` and `edge.memory_bytes_max`, which set the size of a node.
+# minute. So do `log.filter`, `cell.others`, and the limits of `edge` that a reload applies. Other changes restart the nodes
+# one by one, also those of `edge.connections_max` and `edge.memory_bytes_max`, which set the size of a node.
 config:
   edge:
     listen: "0.0.0.0:8080"
@@ -71,6 +71,24 @@ validateConfig: true
 validateJob:
   podLabels: {}
   podAnnotations: {}
+
+# For a cluster with `config.cell`, which reaches the clients of other clusters. docs/cells.md has an example.
+cell:
+  # An existing Secret whose key `token` the nodes send to other cells. All its keys appear in /etc/posthorn-cell, so it can
+  # also have the file for `config.cell.ca_file`. Empty: no Secret is mounted.
+  secretName: posthorn-cell
+  # The Service {name}-cell, which other cells call at port 8081. It always leads to this release's nodes. For cells in other
+  # namespaces or regions, also extend `networkPolicy.backends`. Outside the Kubernetes cluster, use `config.api.tls`.
+  service:
+    type: ClusterIP
+    annotations: {}
+    loadBalancerSourceRanges: []
+    loadBalancerClass: ""
+  # To replace this cluster: the name of another release in this namespace. The clients' Service, and so the Ingress and
+  # the HTTPRoute, then lead to its nodes. No node restarts.
+  sendClientsTo: ""
+  # The same for the Services of backends. If both name another release, `replicas` can be 0.
+  sendBackendsTo: ""
 
 # A certificate from this authority for a name of this cluster makes its holder a node.
 certificates:
@@ -162,8 +180,8 @@ networkPolicy:
   #   - ports: [{ port: 15008 }]
   #   # The address from which probes then arrive.
   #   - from: [{ ipBlock: { cidr: 169.254.7.127/32 } }]
-  # Allowed destinations besides other nodes and DNS: integrations, authorizers and issuers of tokens.
-  # Default: everywhere.
+  # Allowed destinations besides other nodes and DNS: integrations, authorizers, issuers of tokens, and cells
+  # outside the namespace. Default: everywhere.
   egress:
     - {}
 

@@ -10,6 +10,22 @@ app.kubernetes.io/name: posthorn
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{/* The pods that clients reach. While this cluster is being replaced, they belong to another release. */}}
+{{- define "posthorn.selectorForClients" -}}
+app.kubernetes.io/name: posthorn
+app.kubernetes.io/instance: {{ (.Values.cell).sendClientsTo | default .Release.Name }}
+{{- end }}
+
+{{- define "posthorn.selectorForBackends" -}}
+app.kubernetes.io/name: posthorn
+app.kubernetes.io/instance: {{ (.Values.cell).sendBackendsTo | default .Release.Name }}
+{{- end }}
+
+{{/* The Secret for links to other cells, if there is one. After `--reuse-values`, the value `cell` can be absent. */}}
+{{- define "posthorn.cellSecret" -}}
+{{- if .Values.config.cell }}{{ dig "secretName" "posthorn-cell" (.Values.cell | default dict) }}{{ end }}
+{{- end }}
+
 {{- define "posthorn.metadata" -}}
 namespace: {{ .Release.Namespace }}
 labels:
@@ -114,6 +130,9 @@ The configuration of every node: the chart's settings, with `config` merged into
 {{- range .Values.apiConfigMaps }}
 {{- $_ := set $config "api_files" (append ($config.api_files | default list) (printf "/etc/posthorn-apis/%s" .)) }}
 {{- end }}
+{{- if and (include "posthorn.cellSecret" .) (not (pick $config.cell "token_file" "token_env")) }}
+{{- $_ := set $config.cell "token_file" "/etc/posthorn-cell/token" }}
+{{- end }}
 {{- $limit := dig "edge" "connections_max" 0 $config | int }}
 {{- if and $limit (not (hasKey $config.drain "window_s")) }}
 {{- $_ := set $config.drain "window_s" (div $limit 5000 | max 30 | min 200) }}
@@ -130,8 +149,17 @@ The configuration of every node: the chart's settings, with `config` merged into
 {{- toYaml $config }}
 {{- end }}
 
-{{/* The volumes of `apiConfigMaps`. Each has its own folder, so that teams can use the same file names. */}}
-{{- define "posthorn.apiVolumes" -}}
+{{/*
+The further files that the configuration names. Each of `apiConfigMaps` has its own folder, so that teams can use the same
+file names.
+*/}}
+{{- define "posthorn.fileVolumes" -}}
+{{- with include "posthorn.cellSecret" . }}
+- name: posthorn-cell
+  secret:
+    secretName: {{ . | quote }}
+    defaultMode: 288
+{{- end }}
 {{- range $index, $name := .Values.apiConfigMaps }}
 - name: posthorn-apis-{{ $index }}
   configMap:
@@ -139,7 +167,12 @@ The configuration of every node: the chart's settings, with `config` merged into
 {{- end }}
 {{- end }}
 
-{{- define "posthorn.apiVolumeMounts" -}}
+{{- define "posthorn.fileVolumeMounts" -}}
+{{- if include "posthorn.cellSecret" . }}
+- name: posthorn-cell
+  mountPath: /etc/posthorn-cell
+  readOnly: true
+{{- end }}
 {{- range $index, $name := .Values.apiConfigMaps }}
 - name: posthorn-apis-{{ $index }}
   mountPath: /etc/posthorn-apis/{{ $name }}
@@ -151,7 +184,20 @@ The configuration of every node: the chart's settings, with `config` merged into
 {{- define "posthorn.check" -}}
 {{- $least := .Values.replicas }}
 {{- if .Values.autoscaling.enabled }}{{ $least = .Values.autoscaling.minReplicas }}{{ end }}
-{{- if lt (int $least) (int .Values.cluster.initialVoters) }}
+{{- $own := include "posthorn.selector" . }}
+{{- $hasMovedClients := ne $own (include "posthorn.selectorForClients" .) }}
+{{- $hasMovedBackends := ne $own (include "posthorn.selectorForBackends" .) }}
+{{- if and (or $hasMovedClients $hasMovedBackends) (not (.Values.config.cell).others) }}
+{{- fail "config.cell.others: list the other release before you send clients or backends to it. Otherwise its clients count as gone" }}
+{{- end }}
+{{- if or $hasMovedClients $hasMovedBackends }}
+{{- include "posthorn.checkOtherReleases" . }}
+{{- end }}
+{{- $isStopped := and $hasMovedClients $hasMovedBackends (eq (int .Values.replicas) 0) }}
+{{- if and $isStopped .Values.autoscaling.enabled }}
+{{- fail "autoscaling.enabled: turn it off to stop all nodes" }}
+{{- end }}
+{{- if and (not $isStopped) (lt (int $least) (int .Values.cluster.initialVoters)) }}
 {{- fail (printf "cluster.initialVoters: %d nodes are too few for %d voters" (int $least) (int .Values.cluster.initialVoters)) }}
 {{- end }}
 {{- $most := .Values.replicas }}
@@ -161,5 +207,21 @@ The configuration of every node: the chart's settings, with `config` merged into
 {{- end }}
 {{- if not .Values.config.principals }}
 {{- fail "config.principals: no one can call the API: add a principal, as shown in values.yaml" }}
+{{- end }}
+{{- end }}
+
+{{/* A misspelled release would leave a Service without pods. Without access to the cluster, nothing is checked. */}}
+{{- define "posthorn.checkOtherReleases" -}}
+{{- $releases := list }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- if eq (get $labels "app.kubernetes.io/name") "posthorn" }}
+{{- $releases = append $releases (get $labels "app.kubernetes.io/instance") }}
+{{- end }}
+{{- end }}
+{{- range $key, $release := pick .Values.cell "sendClientsTo" "sendBackendsTo" }}
+{{- if and $release (has $.Release.Name $releases) (not (has $release $releases)) }}
+{{- fail (printf "cell.%s: this namespace has no release %s, only %s" $key $release (join ", " $releases)) }}
+{{- end }}
 {{- end }}
 {{- end }}

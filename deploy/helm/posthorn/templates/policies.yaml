@@ -53,6 +53,15 @@ spec:
       ports:
         - port: 7946
           protocol: UDP
+    {{- if .Values.config.cell }}
+    # Other cells in this namespace.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: posthorn
+      ports:
+        - port: 8081
+    {{- end }}
     {{- with .Values.networkPolicy.prometheus }}
     # Prometheus. Probes come from the host and need no rule.
     - from:
@@ -84,6 +93,15 @@ spec:
         - port: 5353
           protocol: TCP
         {{- end }}
+    {{- if .Values.config.cell }}
+    # Other cells in this namespace.
+    - to:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: posthorn
+      ports:
+        - port: 8081
+    {{- end }}
     {{- with .Values.networkPolicy.egress }}
     # Integrations, authorizers, and issuers of tokens.
     {{- toYaml . | nindent 4 }}

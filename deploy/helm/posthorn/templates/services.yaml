@@ -68,7 +68,7 @@ spec:
     {{- toYaml . | nindent 4 }}
   {{- end }}
   selector:
-    {{- include "posthorn.selector" . | nindent 4 }}
+    {{- include "posthorn.selectorForClients" . | nindent 4 }}
   ports:
     - name: ws
       port: {{ .Values.edgeService.port }}
@@ -89,7 +89,7 @@ spec:
   publishNotReadyAddresses: true
   {{- end }}
   selector:
-    {{- include "posthorn.selector" . | nindent 4 }}
+    {{- include "posthorn.selectorForBackends" . | nindent 4 }}
   ports:
     - name: api
       port: 8081
@@ -108,11 +108,44 @@ spec:
   {{- end }}
   clusterIP: None
   selector:
+    {{- include "posthorn.selectorForBackends" . | nindent 4 }}
+  ports:
+    - name: api
+      port: 8081
+      targetPort: api
+{{- if .Values.config.cell }}
+{{- $service := (.Values.cell).service | default dict }}
+---
+# For other cells. Unlike the Services above, it never leads to another release.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-cell
+  {{- include "posthorn.metadata" . | nindent 2 }}
+  {{- with $service.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ $service.type | default "ClusterIP" }}
+  {{- if ne ($service.type | default "ClusterIP") "ClusterIP" }}
+  # Preserves the callers' addresses for the NetworkPolicy.
+  externalTrafficPolicy: Local
+  {{- end }}
+  {{- with $service.loadBalancerClass }}
+  loadBalancerClass: {{ . | quote }}
+  {{- end }}
+  {{- with $service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+  selector:
     {{- include "posthorn.selector" . | nindent 4 }}
   ports:
     - name: api
       port: 8081
       targetPort: api
+{{- end }}
 ---
 # For Prometheus: all nodes, ready or not.
 apiVersion: v1

@@ -4,6 +4,9 @@
 {{- $restarting = omit $restarting . }}
 {{- end }}
 {{- $_ := unset ($restarting.log | default dict) "filter" }}
+{{- with $restarting.cell }}
+{{- $_ := set $restarting "cell" (pick . "id") }}
+{{- end }}
 {{- range list "connections_per_address_max" "connects_burst_max" "connects_per_s_max" "handshake_timeout_ms" "handshakes_max" "header_bytes_max" "retry_after_max_s" "url_bytes_max" }}
 {{- $_ := unset ($restarting.edge | default dict) . }}
 {{- end }}
@@ -163,7 +166,7 @@ spec:
             - name: fabric
               mountPath: /etc/posthorn-fabric
               readOnly: true
-            {{- with include "posthorn.apiVolumeMounts" . | trim }}
+            {{- with include "posthorn.fileVolumeMounts" . | trim }}
             {{- . | nindent 12 }}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
@@ -197,7 +200,7 @@ spec:
               - secret:
                   name: {{ include "posthorn.certificatesSecret" . }}
               {{- end }}
-        {{- with include "posthorn.apiVolumes" . | trim }}
+        {{- with include "posthorn.fileVolumes" . | trim }}
         {{- . | nindent 8 }}
         {{- end }}
         {{- with .Values.extraVolumes }}

@@ -83,7 +83,7 @@ spec:
             - name: config
               mountPath: /etc/posthorn
               readOnly: true
-            {{- with include "posthorn.apiVolumeMounts" . | trim }}
+            {{- with include "posthorn.fileVolumeMounts" . | trim }}
             {{- . | nindent 12 }}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
@@ -93,7 +93,7 @@ spec:
         - name: config
           configMap:
             name: {{ $name }}
-        {{- with include "posthorn.apiVolumes" . | trim }}
+        {{- with include "posthorn.fileVolumes" . | trim }}
         {{- . | nindent 8 }}
         {{- end }}
         {{- with .Values.extraVolumes }}
