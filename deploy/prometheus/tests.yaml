@@ -799,3 +799,17 @@ tests:
         eval_time: 16m
         exp_samples:
           - { labels: '{alertname="PosthornPeersRefused",severity="ticket",cause="failed_handshake"}', value: 1 }
+
+  - name: PosthornCellUnreachable for a lasting outage, but not for a short one or a retired cell
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_cell_unreachable{job="posthorn",instance="0",cell="1"}', values: '0x4 1x36' }
+      - { series: 'posthorn_cell_unreachable{job="posthorn",instance="1",cell="1"}', values: '0x40' }
+      - { series: 'posthorn_cell_unreachable{job="posthorn",instance="0",cell="2"}', values: '0x16 1x4 0x20' }
+      - { series: 'posthorn_cell_unreachable{job="posthorn",instance="0",cell="3"}', values: '1x15 0x25' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, cell) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="PosthornCellUnreachable",severity="page",cell="1"}', value: 1 }

@@ -42,7 +42,9 @@ fn each_alert_has_an_entry_in_the_runbook() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_and_dashboards_use_only_exported_metrics() {
-    let cluster = Cluster::of(1).start().await;
+    // The metrics of links exist only for listed cells.
+    let cell = "cell: { id: 0, others: { 1: { url: 'http://{ip}:1' } } }\n";
+    let cluster = Cluster::of(1).settings(cell).start().await;
     let (_, metrics) = cluster.get(0, "/metrics").await.unwrap();
     let recorded: BTreeSet<_> =
         rules().iter().filter_map(|rule| Some(rule.get("record")?.as_str()?.to_owned())).collect();

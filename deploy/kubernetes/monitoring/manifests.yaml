@@ -155,6 +155,16 @@ spec:
         for: 5m
         labels:
           severity: page
+      - alert: PosthornCellUnreachable
+        annotations:
+          description: At these nodes, calls for the clients of that cell fail with CELL_UNREACHABLE.
+          runbook: docs/runbook.md#posthorncellunreachable
+          summary: '{{ $value }} of the nodes of {{ or $labels.installation $labels.job
+            }} cannot reach cell {{ $labels.cell }}'
+        expr: sum by (job, installation, cell) (posthorn_cell_unreachable) > 0
+        for: 2m
+        labels:
+          severity: page
       - alert: PosthornHandshakesFail
         annotations:
           description: Nodes reject clients that sent a valid request.

@@ -60,6 +60,15 @@ groups:
           summary: '{{ $value | humanizePercentage }} of publishes in {{ or $labels.installation $labels.job }} fail, or their outcome is unknown'
           description: 'Backends get UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED.'
           runbook: docs/runbook.md#posthornpublishesfail
+      - alert: PosthornCellUnreachable
+        expr: >-
+          sum by (job, installation, cell) (posthorn_cell_unreachable) > 0
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: '{{ $value }} of the nodes of {{ or $labels.installation $labels.job }} cannot reach cell {{ $labels.cell }}'
+          description: 'At these nodes, calls for the clients of that cell fail with CELL_UNREACHABLE.'
+          runbook: docs/runbook.md#posthorncellunreachable
       - alert: PosthornHandshakesFail
         expr: >-
           sum by (job, installation) (installation_cause:posthorn_handshakes_refused:rate5m{cause=~"not_ready|too_many|too_many_handshakes|too_fast|memory|overloaded|backend_failed|timed_out"}) / installation:posthorn_handshakes:rate5m > 0.05
