@@ -28,6 +28,10 @@ pub(super) fn of_reason(reason: &str) -> Option<&'static str> {
         "OWNER_UNREACHABLE" | "NO_QUORUM" | "FENCED" | "BUSY" | "HISTORY_UNREACHABLE" => {
             "the request had no effect: retry, at any node. `posthorn cluster status` shows the cause"
         }
+        "CELL_UNREACHABLE" => {
+            "the request had no effect, and the connection may be open. `posthorn cluster status` shows the links to other cells"
+        }
+        "OTHER_CELL" => "set --api to a node of that cell",
         "UNKNOWN_STAGE" => "check --api-id and --stage. `posthorn check` lists the stages",
         "POSITION_EXPIRED" | "HISTORY_LOST" => "without --after, you get all that is still kept",
         "DRAINING" => "use another node: --api ADDR",

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use crate::cli::access::{Access, ApiArguments};
 use crate::cli::print::Table;
-use crate::cli::{Exit, print};
+use crate::cli::{Exit, cells, print};
 
 #[derive(clap::Subcommand)]
 pub(super) enum BansCommand {
@@ -53,7 +53,7 @@ pub(super) struct RevokeArguments {
     /// A text for the list of bans.
     #[arg(long)]
     note: Option<String>,
-    /// Print JSON: `closed`.
+    /// Print JSON: `closed`. With other cells, also `unreached_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -75,7 +75,7 @@ pub(super) struct BlockArguments {
     /// A text for the list of bans.
     #[arg(long)]
     note: Option<String>,
-    /// Print JSON: `closed`.
+    /// Print JSON: `closed`. With other cells, also `unreached_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -109,7 +109,7 @@ pub(super) struct LiftArguments {
     /// End the block of this address or network.
     #[arg(long)]
     address: Option<String>,
-    /// Print JSON: `existed`.
+    /// Print JSON: `existed`. With other cells, also `unreached_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -137,9 +137,14 @@ async fn revoke_tokens(arguments: RevokeArguments) -> Result<(), Exit> {
         ..RevokeTokensRequest::default()
     });
     let response = BanServiceClient::new(access.channel).revoke_tokens(request).await;
-    let closed = response.map_err(|status| api.tell(&status))?.into_inner().closed;
+    let response = response.map_err(|status| api.tell(&status))?.into_inner();
+    let closed = response.closed;
+    cells::warn_of_unreached(response.unreached_cells);
     match arguments.json {
-        true => print::json(&json!({ "closed": closed })),
+        true => print::json(&cells::with_unreached(
+            json!({ "closed": closed }),
+            response.unreached_cells,
+        )),
         false => print::line(&format!("revoked; connections closed: {closed}")),
     }
 }
@@ -157,9 +162,14 @@ async fn block_clients(arguments: BlockArguments) -> Result<(), Exit> {
         ..BlockClientsRequest::default()
     });
     let response = BanServiceClient::new(access.channel).block_clients(request).await;
-    let closed = response.map_err(|status| api.tell(&status))?.into_inner().closed;
+    let response = response.map_err(|status| api.tell(&status))?.into_inner();
+    let closed = response.closed;
+    cells::warn_of_unreached(response.unreached_cells);
     match arguments.json {
-        true => print::json(&json!({ "closed": closed })),
+        true => print::json(&cells::with_unreached(
+            json!({ "closed": closed }),
+            response.unreached_cells,
+        )),
         false => print::line(&format!("blocked; connections closed: {closed}")),
     }
 }
@@ -207,9 +217,14 @@ async fn lift_ban(arguments: LiftArguments) -> Result<(), Exit> {
         .or(arguments.address.map(lift::Subject::BlockedAddress));
     let request = access.request(LiftBanRequest { api_id, stage, subject });
     let response = BanServiceClient::new(access.channel).lift_ban(request).await;
-    let existed = response.map_err(|status| api.tell(&status))?.into_inner().existed;
+    let response = response.map_err(|status| api.tell(&status))?.into_inner();
+    let existed = response.existed;
+    cells::warn_of_unreached(response.unreached_cells);
     match arguments.json {
-        true => print::json(&json!({ "existed": existed }))?,
+        true => print::json(&cells::with_unreached(
+            json!({ "existed": existed }),
+            response.unreached_cells,
+        ))?,
         false if existed => print::line("lifted")?,
         false => (),
     }

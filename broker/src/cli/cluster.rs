@@ -3,6 +3,7 @@
 mod bundle;
 mod deployment;
 mod diff;
+mod links;
 mod wait;
 
 use std::fmt::Write as _;
@@ -24,8 +25,8 @@ const RESPONSE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 #[derive(clap::Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show nodes, leader, connections, pending $disconnect calls, and the nodes whose definitions differ. Exit code 7: the
-    /// cluster has no leader with a quorum.
+    /// Show nodes, leader, connections, pending $disconnect calls, links to other cells, and the nodes whose definitions
+    /// differ. Exit code 7: the cluster has no leader with a quorum.
     Status(StatusArguments),
     /// Show the settings in which the definitions of nodes differ. Exit code 1: some differ.
     ///
@@ -88,6 +89,7 @@ fn json_of(cluster: &Cluster) -> Value {
     json!({
         "cluster_id": cluster_id,
         "name": name,
+        "cell": cluster.cell_id,
         "asked_node": asked_node_id,
         "leader_node": leader_node_id,
         "term": term,
@@ -144,6 +146,8 @@ fn node_json(node: &NodeStatus) -> Value {
             "protocol_version_min": node.protocol_version_min,
             "protocol_version_max": node.protocol_version_max,
             "uptime_ms": node.uptime_ms,
+            "cell": node.cell_id,
+            "cell_links": node.cell_links.iter().map(links::json_of).collect::<Value>(),
             "drain": node.drain.as_ref().map(drain_json),
         });
         status.extend(known.as_object().cloned().unwrap_or_default());
@@ -182,8 +186,9 @@ fn text_of(cluster: &Cluster, is_coloured: bool) -> String {
         Some(node) => format!("node {node} leads in term {}", cluster.term),
         None => format!("no node leads in term {}", cluster.term),
     };
+    let cell = cluster.cell_id.map(|cell| format!(", cell {cell}")).unwrap_or_default();
     let mut text = format!(
-        "cluster {} ({id}): {leader}\n{}, {}\n\n",
+        "cluster {} ({id}){cell}: {leader}\n{}, {}\n\n",
         plain(&cluster.name),
         plural(cluster.connections, "connection"),
         plural(cluster.orphans, "pending $disconnect call"),
@@ -205,6 +210,7 @@ fn text_of(cluster: &Cluster, is_coloured: bool) -> String {
         text.push('\n');
         text += &table.render(is_coloured);
     }
+    text += &links::text_of(&cluster.nodes, is_coloured);
     let unwell = cluster.nodes.iter().filter(|node| !node.not_ready_because.is_empty());
     for (number, node) in unwell.enumerate() {
         let separator = if number == 0 { "\n" } else { "" };

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::cli::access::ApiArguments;
 use crate::cli::print::plain;
-use crate::cli::{Exit, print};
+use crate::cli::{Exit, cells, print};
 
 /// The last millisecond of the year 9999.
 const LAST_MS: i64 = 253_402_300_799_999;
@@ -116,13 +116,14 @@ async fn list(arguments: ListArguments) -> Result<Exit, Exit> {
     let mut is_first = true;
     loop {
         let answer = client.list_connections(access.request(asked.clone())).await;
-        let ListConnectionsResponse { connections, next_page_token } =
+        let ListConnectionsResponse { connections, next_page_token, unreached_cells } =
             answer.map_err(|status| arguments.access.tell(&status))?.into_inner();
         match arguments.json {
             true => print::text(&connections.iter().map(json_line).collect::<String>())?,
             false => print::text(&table_of(&connections, is_first))?,
         }
         if next_page_token.is_empty() {
+            cells::warn_of_unreached(unreached_cells);
             return Ok(Exit::Success);
         }
         (asked.page_token, is_first) = (next_page_token, false);

@@ -1,4 +1,7 @@
-//! `posthorn dev`: a whole cluster on this machine, with one process per node.
+//! `posthorn dev`: a whole cluster on this machine, with one process per node. With `--cells`, several clusters.
+
+mod cells;
+mod links;
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -19,6 +22,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::cli::banner::{self, Entrance};
+use crate::cli::dev::cells::{PlannedCell, PlannedNode};
 use crate::cli::{DevArguments, Exit, front, init, print};
 
 const CLUSTER: &str = "dev";
@@ -26,9 +30,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Longer than a node needs to shut down.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
-const PORTS_A_NODE: u16 = 10;
-/// From a port of node 0 to the one that leads to any node.
-const FRONT_OFFSET: u16 = 4;
 /// The file with the access key of connection strings.
 const HUB_KEY: &str = "hub.key";
 /// How long the printed URL of a client is valid.
@@ -41,21 +42,15 @@ const SHARED_WARNINGS: &str = ",posthorn::cli::serve=error,posthorn::reload=erro
 
 struct Plan {
     folder: PathBuf,
-    nodes: Vec<PlannedNode>,
-}
-
-struct PlannedNode {
-    id: u32,
-    edge: SocketAddr,
-    api: SocketAddr,
-    admin: SocketAddr,
-    fabric: SocketAddr,
+    cells: Vec<PlannedCell>,
 }
 
 #[derive(Debug, thiserror::Error)]
 enum DevError {
     #[error("--base-port is too high for {0} nodes: each needs 10 ports")]
     Ports(u32),
+    #[error("--base-port is too high for {0} cells: each needs 100 ports")]
+    PortsOfCells(u16),
     #[error("{}: {error}", path.display())]
     File { path: PathBuf, error: std::io::Error },
     #[error(transparent)]
@@ -70,8 +65,8 @@ enum DevError {
     InUse { address: SocketAddr, error: std::io::Error },
     #[error("cannot start a node: {0}")]
     Spawn(std::io::Error),
-    #[error("node {id} stopped before it was ready: {status}")]
-    Ended { id: u32, status: ExitStatus },
+    #[error("{node} stopped before it was ready: {status}")]
+    Ended { node: String, status: ExitStatus },
     #[error("the cluster was not ready within {} s", READY_TIMEOUT.as_secs())]
     NotReady,
     #[error("interrupted: the nodes were killed before they had shut down")]
@@ -97,6 +92,7 @@ impl DevError {
                 Some("the machine may be too busy: try again, or use fewer --nodes")
             }
             DevError::Ports(_)
+            | DevError::PortsOfCells(_)
             | DevError::File { .. }
             | DevError::Authority(_)
             | DevError::Name(_)
@@ -125,16 +121,16 @@ pub(super) async fn dev(mut arguments: DevArguments) -> Exit {
         );
     }
     let arguments = &arguments;
-    let nodes = match planned_nodes(arguments) {
-        Ok(nodes) => nodes,
+    let cells = match planned_cells(arguments) {
+        Ok(cells) => cells,
         Err(error) => {
             print::failure(&error.to_string(), None);
             return Exit::Usage;
         }
     };
     let result = match &arguments.data_dir {
-        Some(folder) => Plan { folder: folder.clone(), nodes }.run(arguments).await,
-        None => run_in_temporary_folder(nodes, arguments).await,
+        Some(folder) => Plan { folder: folder.clone(), cells }.run(arguments).await,
+        None => run_in_temporary_folder(cells, arguments).await,
     };
     match result {
         Ok(()) => Exit::Success,
@@ -145,28 +141,24 @@ pub(super) async fn dev(mut arguments: DevArguments) -> Exit {
     }
 }
 
-fn planned_nodes(arguments: &DevArguments) -> Result<Vec<PlannedNode>, DevError> {
-    let DevArguments { nodes, base_port, ip, .. } = arguments;
-    let last = base_port.checked_add(*nodes as u16 * PORTS_A_NODE);
-    last.ok_or(DevError::Ports(*nodes))?;
-    let node = |id: u32| {
-        let base = base_port + id as u16 * PORTS_A_NODE;
-        let at = |offset: u16| SocketAddr::from((*ip, base + offset));
-        PlannedNode { id, edge: at(0), api: at(1), admin: at(2), fabric: at(3) }
-    };
-    Ok((0..*nodes).map(node).collect())
+fn planned_cells(arguments: &DevArguments) -> Result<Vec<PlannedCell>, DevError> {
+    let plan = |id: Option<u16>| PlannedCell::new(id, arguments);
+    match arguments.cells {
+        1 => Ok(vec![plan(None).ok_or(DevError::Ports(arguments.nodes))?]),
+        cells => (0..cells).map(|id| plan(Some(id)).ok_or(DevError::PortsOfCells(cells))).collect(),
+    }
 }
 
 /// Creates a folder that only this user can access. Other users can write to the parent folder, and
 /// must not be able to prepare files in this one.
 async fn run_in_temporary_folder(
-    nodes: Vec<PlannedNode>,
+    cells: Vec<PlannedCell>,
     arguments: &DevArguments,
 ) -> Result<(), DevError> {
     let path = std::env::temp_dir().join("posthorn-dev-XXXXXX");
     let folder = nix::unistd::mkdtemp(&path)
         .map_err(|error| DevError::File { path: path.clone(), error: error.into() })?;
-    let plan = Plan { folder, nodes };
+    let mut plan = Plan { folder, cells };
     let result = plan.run(arguments).await;
     // Best effort: the system cleans its folder for temporary files.
     let _ = std::fs::remove_dir_all(&plan.folder);
@@ -174,33 +166,36 @@ async fn run_in_temporary_folder(
 }
 
 impl Plan {
-    async fn run(&self, arguments: &DevArguments) -> Result<(), DevError> {
+    async fn run(&mut self, arguments: &DevArguments) -> Result<(), DevError> {
         let mut interrupts = Interrupts::listen().map_err(DevError::Spawn)?;
         self.write_files(arguments)?;
-        let config = Config::load(&self.config_path(0))?;
+        let config = Config::load(&self.config_path(&self.cells[0].nodes[0]))?;
         let (stages, hub) =
             (banner::paths(&config.apis), config.apis.first().map(|api| api.id.clone()));
         if stages.is_empty() {
             return Err(DevError::NoStage(arguments.api_file.clone().unwrap_or_default()));
         }
-        let (front, _relays) = self.open_front().await;
+        let mut relays = JoinSet::new();
+        for cell in &mut self.cells {
+            cell.open_front(&mut relays).await;
+        }
         let mut children = Vec::new();
-        for node in &self.nodes {
+        for node in self.nodes() {
             // Otherwise, the node of another cluster could answer that it is ready.
             let address = node.admin;
             TcpListener::bind(address).map_err(|error| DevError::InUse { address, error })?;
-            children.push((node.id, self.spawn(node)?));
+            children.push((node, self.spawn(node)?));
         }
         let ready = tokio::select! {
-            ready = self.wait_ready(&mut children) => Some(ready),
+            ready = self.wait_ready(&mut children, arguments) => Some(ready),
             () = interrupts.next() => None,
         };
         let result = match ready {
             Some(Ok(())) => {
                 // The cluster remains useful even if standard output is closed.
                 let _ = match arguments.json {
-                    true => print::json(&self.as_json(front, &stages, hub.as_deref())),
-                    false => print::text(&self.describe(arguments, front, &config.apis)),
+                    true => print::json(&self.as_json(&stages, hub.as_deref())),
+                    false => print::text(&self.describe(arguments, &config.apis)),
                 };
                 self.watch(&mut children, &mut interrupts).await;
                 Ok(())
@@ -218,24 +213,8 @@ impl Plan {
         }
     }
 
-    /// Returns the addresses for clients and for gRPC that lead to any node. Those of node 0 stand in for ports that are in use.
-    async fn open_front(&self) -> ([SocketAddr; 2], JoinSet<()>) {
-        let (mut addresses, mut relays) = ([self.nodes[0].edge, self.nodes[0].api], JoinSet::new());
-        for (kind, address) in addresses.iter_mut().enumerate() {
-            let own = SocketAddr::new(address.ip(), address.port() + FRONT_OFFSET);
-            match tokio::net::TcpListener::bind(own).await {
-                Ok(listener) => {
-                    let nodes =
-                        self.nodes.iter().map(|node| (node.admin, [node.edge, node.api][kind]));
-                    relays.spawn(front::serve(listener, nodes.collect()));
-                    *address = own;
-                }
-                Err(error) => print::warning(&format!(
-                    "cannot listen on {own}, the address for any node: {error}"
-                )),
-            }
-        }
-        (addresses, relays)
+    fn nodes(&self) -> impl Iterator<Item = &PlannedNode> {
+        self.cells.iter().flat_map(|cell| &cell.nodes)
     }
 
     fn write_files(&self, arguments: &DevArguments) -> Result<(), DevError> {
@@ -249,11 +228,29 @@ impl Plan {
         let names = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).into_iter();
         let names = names.chain([arguments.ip.to_string()]);
         authority.write_listener(&self.folder, names.collect())?;
-        for node in &self.nodes {
+        // The nodes of all cells share these certificates.
+        for node in &self.cells[0].nodes {
             authority.write(&self.folder, NodeId(node.id))?;
-            let path = self.config_path(node.id);
-            let text = self.config(node, arguments);
-            std::fs::write(&path, text).map_err(|error| DevError::File { path, error })?;
+        }
+        self.write_configs(arguments, &[])
+    }
+
+    /// Each node gets links to the other cells of `listed`.
+    fn write_configs(
+        &self,
+        arguments: &DevArguments,
+        listed: &[PlannedCell],
+    ) -> Result<(), DevError> {
+        for cell in &self.cells {
+            for node in &cell.nodes {
+                let path = self.config_path(node);
+                let text = Plan::config(cell, node, arguments) + &links::section(cell, listed);
+                // A running node must not read half a file.
+                let draft = path.with_extension("new");
+                let written =
+                    std::fs::write(&draft, text).and_then(|()| std::fs::rename(&draft, &path));
+                written.map_err(|error| DevError::File { path, error })?;
+            }
         }
         Ok(())
     }
@@ -287,21 +284,22 @@ impl Plan {
         ])
     }
 
-    fn config_path(&self, id: u32) -> PathBuf {
-        self.folder.join(format!("node-{id}.yaml"))
+    fn config_path(&self, node: &PlannedNode) -> PathBuf {
+        self.folder.join(format!("{}.yaml", node.file_name()))
     }
 
-    fn config(&self, node: &PlannedNode, arguments: &DevArguments) -> String {
-        let PlannedNode { id, edge, api, admin, fabric } = node;
-        let muted = if *id == 0 { "" } else { SHARED_WARNINGS };
+    fn config(cell: &PlannedCell, node: &PlannedNode, arguments: &DevArguments) -> String {
+        let PlannedNode { id, edge, api, admin, fabric, .. } = node;
+        let muted = if *id == 0 && node.is_of_first_cell() { "" } else { SHARED_WARNINGS };
+        let data_dir = node.file_name();
         // Paths are relative to this file.
         let mut text = format!(
-            "node: {{ id: {id}, data_dir: node-{id} }}\n\
+            "node: {{ id: {id}, data_dir: {data_dir} }}\n\
              cluster:\n  name: {CLUSTER}\n  initial_voters:\n"
         );
         // The other nodes join through the initial voters.
-        let voters = if self.nodes.len() < VOTERS { 1 } else { VOTERS };
-        for PlannedNode { id, fabric, .. } in &self.nodes[..voters] {
+        let voters = if cell.nodes.len() < VOTERS { 1 } else { VOTERS };
+        for PlannedNode { id, fabric, .. } in &cell.nodes[..voters] {
             let _ = writeln!(text, "    - {{ id: {id}, address: \"{fabric}\" }}");
         }
         let _ = write!(
@@ -334,7 +332,7 @@ impl Plan {
     fn spawn(&self, node: &PlannedNode) -> Result<Child, DevError> {
         let binary = std::env::current_exe().map_err(DevError::Spawn)?;
         let mut command = Command::new(binary);
-        command.arg("serve").arg("--config").arg(self.config_path(node.id)).arg("--end-with-stdin");
+        command.arg("serve").arg("--config").arg(self.config_path(node)).arg("--end-with-stdin");
         // A developer's machine has no role in a cloud.
         command.env("AWS_EC2_METADATA_DISABLED", "true");
         // A separate process group, so that Ctrl-C reaches only this process, which then stops the
@@ -343,64 +341,68 @@ impl Plan {
         command.spawn().map_err(DevError::Spawn)
     }
 
-    async fn wait_ready(&self, children: &mut [(u32, Child)]) -> Result<(), DevError> {
+    async fn wait_ready(
+        &self,
+        children: &mut [(&PlannedNode, Child)],
+        arguments: &DevArguments,
+    ) -> Result<(), DevError> {
+        let processes: Vec<_> = children.iter().filter_map(|(_, child)| child.id()).collect();
         let all_ready = async {
-            for node in &self.nodes {
+            for node in self.nodes() {
                 while !front::is_ready(node.admin).await {
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 }
             }
+            // With links from their start, nodes would report each cell that starts later as a failure.
+            if self.cells.len() > 1 {
+                self.write_configs(arguments, &self.cells)?;
+                links::ask_to_reload(&processes);
+                while !links::are_up(&self.cells).await {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+            }
+            Ok(())
         };
         tokio::select! {
             ready = tokio::time::timeout(READY_TIMEOUT, all_ready) => {
-                ready.map_err(|_| DevError::NotReady)
+                ready.map_err(|_| DevError::NotReady)?
             }
-            (id, status) = first_end(children) => Err(DevError::Ended { id, status }),
+            (node, status) = first_end(children) => Err(DevError::Ended { node: node.to_string(), status }),
         }
     }
 
     /// The command's help documents the keys, and programs rely on them.
-    fn as_json(&self, [edge, api]: [SocketAddr; 2], stages: &[String], hub: Option<&str>) -> Value {
-        let nodes = self.nodes.iter().map(|node| {
-            let PlannedNode { id, edge, api, admin, fabric: _ } = node;
-            json!({
-                "node": id, "url": format!("ws://{edge}{}", stages[0]), "api": api.to_string(),
-                "admin": admin.to_string(),
-            })
-        });
-        let [connection_string, client_url] =
-            hub.and_then(|hub| self.hub_access(edge, hub)).unwrap_or_default();
-        json!({
-            "nodes": nodes.collect::<Vec<_>>(), "folder": self.folder,
-            "url": format!("ws://{edge}{}", stages[0]), "api": api.to_string(),
-            "connection_string": connection_string, "client_url": client_url,
-        })
+    fn as_json(&self, stages: &[String], hub: Option<&str>) -> Value {
+        let of_cell = |cell: &PlannedCell| {
+            let access = hub.and_then(|hub| self.hub_access(cell.any_edge, hub));
+            let [connection_string, client_url] = access.unwrap_or_default();
+            let mut fields = cell.as_json(&stages[0]);
+            fields["folder"] = json!(self.folder);
+            fields["connection_string"] = connection_string.into();
+            fields["client_url"] = client_url.into();
+            fields
+        };
+        let mut fields = of_cell(&self.cells[0]);
+        if self.cells.len() > 1 {
+            fields["cells"] = self.cells.iter().map(of_cell).collect();
+        }
+        fields
     }
 
-    fn describe(
-        &self,
-        arguments: &DevArguments,
-        [any_edge, any_api]: [SocketAddr; 2],
-        apis: &[Arc<Api>],
-    ) -> String {
-        let mut text = String::from("posthorn: the cluster is ready\n\n");
+    fn describe(&self, arguments: &DevArguments, apis: &[Arc<Api>]) -> String {
+        let mut text = match self.cells.len() {
+            1 => "posthorn: the cluster is ready\n".to_owned(),
+            cells => format!("posthorn: {cells} cells are ready and linked\n"),
+        };
         let entrances = Entrance::all(apis);
-        let url = |edge| entrances.first().map(|first| first.url(edge)).unwrap_or_default();
-        for PlannedNode { id, edge, api, admin, .. } in &self.nodes {
-            let _ =
-                writeln!(text, "  node {id}   {}   api {api}   http://{admin}/metrics", url(*edge));
-        }
-        let _ = writeln!(
-            text,
-            "  any      {}   api {any_api}   (stays when a node is killed)",
-            url(any_edge)
-        );
-        let _ = writeln!(text, "\n  Console: http://{}/console/", self.nodes[0].admin);
+        text.extend(self.cells.iter().map(|cell| cell.describe(entrances.first())));
         let others: Vec<_> = entrances.iter().skip(1).map(|other| &*other.path).collect();
         if !others.is_empty() {
             let _ = writeln!(text, "\n  Further stages: {}", others.join(" "));
         }
-        let (edge, api) = (self.nodes[0].edge, self.nodes[self.nodes.len() - 1].api);
+        let PlannedCell { nodes, any_edge, .. } = &self.cells[0];
+        let edge = nodes[0].edge;
+        let api = self.nodes().last().unwrap_or(&nodes[0]).api;
         let answered = match (&arguments.api_file, &arguments.backend) {
             (Some(file), _) => {
                 format!("Serving {}, which is reloaded when it changes.", file.display())
@@ -418,7 +420,7 @@ impl Plan {
             None => "No stage accepts plain WebSockets without credentials.".to_owned(),
         };
         let folder = self.folder.display();
-        let hub = banner::hub(apis).and_then(|hub| Some((hub, self.hub_access(any_edge, hub)?)));
+        let hub = banner::hub(apis).and_then(|hub| Some((hub, self.hub_access(*any_edge, hub)?)));
         let hub = hub.map_or(String::new(), |(hub, [connection_string, client_url])| {
             format!(
                 "\n  Hub {hub}, for SDKs with groups and users:\n  {connection_string}\n  {client_url}\n"
@@ -436,18 +438,18 @@ impl Plan {
     }
 
     /// Reports each node that exits, until interrupted.
-    async fn watch(&self, children: &mut Vec<(u32, Child)>, interrupts: &mut Interrupts) {
+    async fn watch(&self, children: &mut Vec<(&PlannedNode, Child)>, interrupts: &mut Interrupts) {
         while !children.is_empty() {
-            let (id, status) = tokio::select! {
+            let (node, status) = tokio::select! {
                 ended = first_end(children) => ended,
                 () = interrupts.next() => return,
             };
-            children.retain(|(child, _)| *child != id);
+            children.retain(|(child, _)| *child != node);
             let next = format!(
                 "to restart it: posthorn serve --config {}",
-                self.config_path(id).display()
+                self.config_path(node).display()
             );
-            print::failure(&format!("node {id} stopped: {status}"), Some(&next));
+            print::failure(&format!("{node} stopped: {status}"), Some(&next));
         }
     }
 }
@@ -508,11 +510,11 @@ fn allowed_origins(DevArguments { ip, allow_origin, .. }: &DevArguments) -> Valu
     own.chain(allow_origin.iter().cloned()).collect()
 }
 
-async fn first_end(children: &mut [(u32, Child)]) -> (u32, ExitStatus) {
+async fn first_end<'a>(children: &mut [(&'a PlannedNode, Child)]) -> (&'a PlannedNode, ExitStatus) {
     loop {
-        for (id, child) in children.iter_mut() {
+        for (node, child) in children.iter_mut() {
             if let Ok(Some(status)) = child.try_wait() {
-                return (*id, status);
+                return (*node, status);
             }
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -520,7 +522,7 @@ async fn first_end(children: &mut [(u32, Child)]) -> (u32, ExitStatus) {
 }
 
 /// Shuts down all nodes, and kills those that take too long.
-async fn end(children: &mut [(u32, Child)]) {
+async fn end(children: &mut [(&PlannedNode, Child)]) {
     for (_, child) in children.iter_mut() {
         // Closing its standard input asks the node to shut down.
         drop(child.stdin.take());

@@ -13,7 +13,7 @@ use posthorn_proto::v1::{
 use serde_json::json;
 
 use crate::cli::access::ApiArguments;
-use crate::cli::{Exit, WaitFor, advice, print};
+use crate::cli::{Exit, WaitFor, advice, cells, print};
 
 /// The maximum.
 const PAGE_SIZE: i32 = 200;
@@ -81,7 +81,7 @@ pub(super) struct PublishArguments {
     #[arg(long, value_name = "SECONDS", default_value_t = 0, hide_default_value = true)]
     ttl_s: u32,
     /// Print JSON: `accepted`, `rejected`, `unknown_nodes`; with a history, also `position`. If --value-version is
-    /// too low, also `outdated`.
+    /// too low, also `outdated`. With other cells, also `unreached_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -95,7 +95,7 @@ pub(super) struct MembersArguments {
     /// The names of the groups, at most 100.
     #[arg(required = true, value_name = "GROUP")]
     groups: Vec<String>,
-    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`.
+    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`. With other cells, also `unreached_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -128,7 +128,7 @@ pub(super) struct CloseArguments {
     /// The reason in the Close frame.
     #[arg(long)]
     reason: Option<String>,
-    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`.
+    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`. With other cells, also `unreached_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -139,7 +139,7 @@ pub(super) struct CountArguments {
     api: ApiArguments,
     #[command(flatten)]
     audience: AudienceArguments,
-    /// Print JSON: `connections`, `unknown_nodes`.
+    /// Print JSON: `connections`, `unknown_nodes`. With other cells, also `unreached_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -208,7 +208,7 @@ pub(super) async fn publish(arguments: PublishArguments) -> Exit {
         let answer = GroupServiceClient::new(access.channel).publish(request).await;
         let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
         if answer.outdated {
-            return report_outdated(json);
+            return report_outdated(&answer.reached.unwrap_or_default().unreached_cells, json);
         }
         audience.report("reached", answer.reached, &answer.position, json)
     };
@@ -216,14 +216,14 @@ pub(super) async fn publish(arguments: PublishArguments) -> Exit {
 }
 
 /// It is no failure: the key has this version or a later one.
-fn report_outdated(json: bool) -> Result<Exit, Exit> {
+fn report_outdated(unreached_cells: Option<u32>, json: bool) -> Result<Exit, Exit> {
+    cells::warn_of_unreached(unreached_cells);
     print::warning(
         "the change was ignored, because --value-version is not above the key's version",
     );
+    let fields = json!({ "accepted": 0, "rejected": 0, "unknown_nodes": 0, "outdated": true });
     match json {
-        true => print::json(
-            &json!({ "accepted": 0, "rejected": 0, "unknown_nodes": 0, "outdated": true }),
-        )?,
+        true => print::json(&cells::with_unreached(fields, unreached_cells))?,
         false => print::line("outdated")?,
     }
     Ok(Exit::Success)
@@ -286,10 +286,10 @@ async fn count(arguments: &CountArguments) -> Result<Exit, Exit> {
     let answer = GroupServiceClient::new(access.channel).count_connections(request).await;
     let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
     let (connections, unknown_nodes) = (answer.connections, answer.unknown_nodes);
+    cells::warn_of_unreached(answer.unreached_cells);
+    let fields = json!({ "connections": connections, "unknown_nodes": unknown_nodes });
     match json {
-        true => {
-            print::json(&json!({ "connections": connections, "unknown_nodes": unknown_nodes }))?;
-        }
+        true => print::json(&cells::with_unreached(fields, answer.unreached_cells))?,
         false => print::line(&number_of("connection", connections))?,
     }
     Ok(exit_of(unknown_nodes, "counted"))
@@ -313,6 +313,7 @@ async fn list(arguments: &MemberListArguments) -> Result<Exit, Exit> {
             }
         }
         if answer.next_page_token.is_empty() || answer.unknown_nodes > 0 {
+            cells::warn_of_unreached(answer.unreached_cells);
             return Ok(exit_of(answer.unknown_nodes, "listed"));
         }
         asked.page_token = answer.next_page_token;
@@ -336,9 +337,13 @@ async fn watch(arguments: &MemberListArguments) -> Result<Exit, Exit> {
             }
         }
     };
+    let mut is_first_list = true;
     while let Some(response) = news.message().await.map_err(|status| api.tell(&status))? {
         match response.news {
-            Some(News::Members(MemberList { members, .. })) => {
+            Some(News::Members(MemberList { members, unreached_cells, .. })) => {
+                if std::mem::take(&mut is_first_list) {
+                    cells::warn_of_unreached(unreached_cells);
+                }
                 members.iter().try_for_each(|member| show("present", member))?;
             }
             Some(News::Joined(member)) => show("joined", &member)?,
@@ -388,7 +393,8 @@ impl AudienceArguments {
         position: &str,
         json: bool,
     ) -> Result<Exit, Exit> {
-        let Reached { accepted, rejected, unknown_nodes, .. } = reached.unwrap_or_default();
+        let Reached { accepted, rejected, unknown_nodes, unreached_cells, .. } =
+            reached.unwrap_or_default();
         if self.connection.is_some() && (accepted, rejected, unknown_nodes) == (0, 0, 0) {
             let reason = "CONNECTION_GONE";
             let what = format!("{reason}: the connection has ended");
@@ -402,8 +408,9 @@ impl AudienceArguments {
             (fields["position"], line) =
                 (position.into(), format!("{line}, at position {position}"));
         }
+        cells::warn_of_unreached(unreached_cells);
         match json {
-            true => print::json(&fields)?,
+            true => print::json(&cells::with_unreached(fields, unreached_cells))?,
             false => print::line(&line)?,
         }
         // Members at such nodes get the message from the history.

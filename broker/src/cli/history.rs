@@ -13,7 +13,7 @@ use posthorn_proto::v1::{
 use serde_json::json;
 
 use crate::cli::access::ApiArguments;
-use crate::cli::{Exit, print};
+use crate::cli::{Exit, cells, print};
 
 /// The maximum.
 const PAGE_SIZE: u32 = 1000;
@@ -56,7 +56,7 @@ pub(super) struct ValuesArguments {
 pub(super) struct DeleteArguments {
     #[command(flatten)]
     history: HistoryArguments,
-    /// Print JSON: `deleted`.
+    /// Print JSON: `deleted`. With other cells, also `unreached_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -155,8 +155,13 @@ async fn delete(DeleteArguments { history, json }: &DeleteArguments) -> Result<E
     let access = history.api.connect().await?;
     let request = access.request(DeleteHistoryRequest { audience: Some(history.audience()) });
     let deleted = GroupServiceClient::new(access.channel).delete_history(request).await;
-    deleted.map_err(|status| history.api.tell(&status))?;
-    print::line(if *json { r#"{"deleted":true}"# } else { "deleted" })?;
+    let unreached =
+        deleted.map_err(|status| history.api.tell(&status))?.into_inner().unreached_cells;
+    cells::warn_of_unreached(unreached);
+    match json {
+        true => print::json(&cells::with_unreached(json!({ "deleted": true }), unreached))?,
+        false => print::line("deleted")?,
+    }
     Ok(Exit::Success)
 }
 

@@ -2,6 +2,8 @@
 //!
 //! It never replaces a file. So a run for several nodes in the folder of a single one keeps its keys, tokens and APIs.
 
+mod cell;
+
 use std::fmt::Write as _;
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -13,9 +15,10 @@ use posthorn_api_gateway::address::is_host;
 use posthorn_config::{Config, ConfigErrors};
 use posthorn_fabric::{Authority, DevAuthorityError};
 use posthorn_types::hash::Sha256;
-use posthorn_types::ids::{ClusterName, NodeId, NotAClusterName};
+use posthorn_types::ids::{CellId, ClusterName, NodeId, NotAClusterName};
 use serde_json::json;
 
+use crate::cli::init::cell::CellArguments;
 use crate::cli::{Exit, cluster_name, print, secret};
 
 pub(super) const CONFIG: &str = "posthorn.yaml";
@@ -46,7 +49,13 @@ pub(super) struct InitArguments {
     /// The name or IP address at which the others reach a machine. Repeat it for each.
     #[arg(long = "host", value_name = "HOST", value_parser = host)]
     hosts: Vec<String>,
+    #[command(flatten)]
+    cell: CellArguments,
+    /// Take the name, tokens, keys and APIs from this folder, in which the command has written another cluster.
+    #[arg(long, value_name = "DIR", conflicts_with = "name")]
+    like: Option<PathBuf>,
     /// Print JSON: `configs`, and the files `backend_token`, `operator_token`, `metrics_token`, `hub_key` and `events_key`.
+    /// With --cell, also `cell_token`.
     #[arg(long)]
     json: bool,
 }
@@ -57,6 +66,12 @@ enum InitError {
     Hosts(usize, usize),
     #[error("--host names {0} twice")]
     SameHost(String),
+    #[error("--other-cell names cell {0} twice")]
+    SameCell(CellId),
+    #[error("--like: {} has no cluster that `posthorn init` has written", .0.display())]
+    NoCluster(PathBuf),
+    #[error("--like: {} exists already, and differs: remove it, or choose another folder", .0.display())]
+    Differs(PathBuf),
     #[error(transparent)]
     Name(#[from] NotAClusterName),
     #[error("{} exists already: edit or move it, or choose another folder", .0.display())]
@@ -72,49 +87,49 @@ pub(super) fn init(arguments: &InitArguments) -> Exit {
         Ok(summary) => print::text(&summary).err().unwrap_or(Exit::Success),
         Err(error) => {
             print::failure(&error.to_string(), None);
-            if matches!(error, InitError::Hosts(..) | InitError::SameHost(_) | InitError::Exists(_))
-            {
-                Exit::Usage
-            } else {
-                Exit::Failed
+            match error {
+                InitError::File { .. } | InitError::Name(_) | InitError::Authority(_) => {
+                    Exit::Failed
+                }
+                _ => Exit::Usage,
             }
         }
     }
 }
 
 /// Returns what to tell the user.
-fn write(
-    InitArguments { folder, name, nodes, hosts, json }: &InitArguments,
-) -> Result<String, InitError> {
-    let count = nodes.map_or(hosts.len().max(1), usize::from);
-    if let Some(twice) =
-        hosts.iter().enumerate().find(|(place, host)| hosts[..*place].contains(host))
-    {
-        return Err(InitError::SameHost(twice.1.clone()));
+fn write(arguments: &InitArguments) -> Result<String, InitError> {
+    let InitArguments { folder, name, cell, like, json, .. } = arguments;
+    let hosts = hosts_of(arguments)?;
+    let count = hosts.len();
+    if let Some(twice) = cell.named_twice() {
+        return Err(InitError::SameCell(twice));
     }
-    let hosts: Vec<_> = match hosts.len() {
-        // Only Linux has more than one loopback address.
-        0 if cfg!(not(target_os = "linux")) => vec![Ipv4Addr::LOCALHOST.to_string(); count],
-        0 => (1..=count as u8).map(|last| Ipv4Addr::new(127, 0, 0, last).to_string()).collect(),
-        named if named == count => hosts.clone(),
-        named => return Err(InitError::Hosts(count, named)),
-    };
     let folder_of =
         |node| if count == 1 { folder.clone() } else { folder.join(format!("node-{node}")) };
     if let Some(taken) = in_the_way(folder, (0..count).map(folder_of)) {
         return Err(InitError::Exists(taken));
     }
-    let single = Config::load(&folder.join(CONFIG)).ok().map(|config| config.cluster.name);
+    let single = Config::load(&folder.join(CONFIG)).ok();
+    if cell.id.is_none() && single.as_ref().is_some_and(|config| config.cell.is_some()) {
+        print::warning(
+            "the node in this folder is a cell, but the new ones are not: they need --cell",
+        );
+    }
+    let single = single.map(|config| config.cluster.name);
     if single.is_some() {
         print::warning(&format!("the new nodes do not get your changes of {CONFIG}: repeat them"));
     }
     if count == 2 {
         print::warning("two nodes stop if node 0 does: use three");
     }
-    let name = &name.clone().or(single).map_or_else(|| cluster_name(DEFAULT_NAME), Ok)?;
+    let taken = like.as_deref().map(|other| take_over(other, folder)).transpose()?;
+    let name = &name.clone().or(taken).or(single).map_or_else(|| cluster_name(DEFAULT_NAME), Ok)?;
     let secret = |file: &str| keep(&folder.join(file), 0o600, random);
     let tokens = [secret(BACKEND_TOKEN)?, secret(OPERATOR_TOKEN)?, secret(METRICS_TOKEN)?];
     let hub_key = secret(HUB_KEY)?;
+    let cell_token = cell.id.map(|_| secret(cell::TOKEN)).transpose()?;
+    let of_cell = cell_token.as_deref().map(|token| cell.settings(token)).unwrap_or_default();
     let events_key = keep(&folder.join(EVENTS_KEY), 0o600, secret::new)?;
     let apis = keep(&folder.join(APIS), 0o644, || Ok(apis(name)))?;
     let apis_mode = mode_of(&folder.join(APIS));
@@ -124,24 +139,75 @@ fn write(
         let own = folder_of(node);
         keep(&own.join(HUB_KEY), 0o600, || Ok(hub_key.clone()))?;
         keep(&own.join(EVENTS_KEY), 0o600, || Ok(events_key.clone()))?;
+        if let Some(token) = &cell_token {
+            keep(&own.join(cell::TOKEN), 0o600, || Ok(token.clone()))?;
+        }
         keep(&own.join(APIS), apis_mode, || Ok(apis.clone()))?;
         authority.write(&own.join("secrets"), NodeId(node as u32), CERTIFICATE_DAYS)?;
-        keep(&own.join(CONFIG), 0o644, || Ok(config(name, node, &hosts, &tokens)))?;
-        faults = faults.or(copy_named_files(folder, &own)?);
+        keep(&own.join(CONFIG), 0o644, || Ok(config(name, node, &hosts, &tokens, &of_cell)))?;
+        faults = faults.or(copy_named_files(like.as_ref().unwrap_or(folder), &own)?);
     }
     if let Some(faults) = faults {
         print::warning(&format!("correct this before you start the nodes:\n{faults}"));
     }
-    Ok(if *json { summary_json(folder, (0..count).map(folder_of)) } else { summary(folder, count) })
+    Ok(match json {
+        true => summary_json(folder, cell, (0..count).map(folder_of)),
+        false => summary(folder, count) + &cell.advice(folder),
+    })
 }
 
-fn summary_json(folder: &Path, nodes: impl Iterator<Item = PathBuf>) -> String {
+fn hosts_of(InitArguments { nodes, hosts, .. }: &InitArguments) -> Result<Vec<String>, InitError> {
+    let count = nodes.map_or(hosts.len().max(1), usize::from);
+    if let Some(twice) =
+        hosts.iter().enumerate().find(|(place, host)| hosts[..*place].contains(host))
+    {
+        return Err(InitError::SameHost(twice.1.clone()));
+    }
+    Ok(match hosts.len() {
+        // Only Linux has more than one loopback address.
+        0 if cfg!(not(target_os = "linux")) => vec![Ipv4Addr::LOCALHOST.to_string(); count],
+        0 => (1..=count as u8).map(|last| Ipv4Addr::new(127, 0, 0, last).to_string()).collect(),
+        named if named == count => hosts.clone(),
+        named => return Err(InitError::Hosts(count, named)),
+    })
+}
+
+/// Copies the files that all cells share. Returns the name of the cluster in `other`.
+fn take_over(other: &Path, folder: &Path) -> Result<ClusterName, InitError> {
+    let configs = [other.join(CONFIG), other.join("node-0").join(CONFIG)];
+    let config = configs.iter().find_map(|file| Config::load(file).ok());
+    let config = config.ok_or_else(|| InitError::NoCluster(other.to_owned()))?;
+    let shared =
+        [BACKEND_TOKEN, OPERATOR_TOKEN, METRICS_TOKEN, cell::TOKEN, HUB_KEY, EVENTS_KEY, APIS];
+    for file in shared {
+        let source = other.join(file);
+        // A cluster that is no cell yet has no such token.
+        if file == cell::TOKEN && !source.exists() {
+            continue;
+        }
+        let text = posthorn_base::text_file::read(&source, u32::MAX.into());
+        let text = text.map_err(|error| InitError::File { path: source.clone(), error })?;
+        if keep(&folder.join(file), mode_of(&source), || Ok(text.clone()))? != text {
+            return Err(InitError::Differs(folder.join(file)));
+        }
+    }
+    Ok(config.cluster.name)
+}
+
+fn summary_json(
+    folder: &Path,
+    cell: &CellArguments,
+    nodes: impl Iterator<Item = PathBuf>,
+) -> String {
     let at = |file: &str| folder.join(file).display().to_string();
     let configs: Vec<_> = nodes.map(|own| own.join(CONFIG).display().to_string()).collect();
-    let files = json!({
+    let mut files = json!({
         "configs": configs, "backend_token": at(BACKEND_TOKEN), "operator_token": at(OPERATOR_TOKEN),
         "metrics_token": at(METRICS_TOKEN), "hub_key": at(HUB_KEY), "events_key": at(EVENTS_KEY),
     });
+    if cell.id.is_some() {
+        files["cell_token"] = at(cell::TOKEN).into();
+    }
     format!("{files}\n")
 }
 
@@ -231,7 +297,14 @@ apis:
     )
 }
 
-fn config(name: &ClusterName, node: usize, hosts: &[String], tokens: &[String; 3]) -> String {
+/// `of_cell` continues the section `principals`.
+fn config(
+    name: &ClusterName,
+    node: usize,
+    hosts: &[String],
+    tokens: &[String; 3],
+    of_cell: &str,
+) -> String {
     // Nodes at one address need different ports.
     let port_of = |node: usize, first: u16| {
         first + 10 * hosts[..node].iter().filter(|host| **host == hosts[node]).count() as u16
@@ -279,7 +352,7 @@ principals:
   prometheus:
     permissions: [\"*/*/metrics\"]
     token_sha256: [{metrics}]
-
+{of_cell}
 api_files: [{APIS}]
 "
     )
@@ -342,7 +415,7 @@ mod tests {
     #[test]
     fn nodes_at_one_address_get_different_ports() {
         let hosts = vec!["127.0.0.1".to_owned(); 3];
-        let text = config(&cluster_name("a").unwrap(), 1, &hosts, &Default::default());
+        let text = config(&cluster_name("a").unwrap(), 1, &hosts, &Default::default(), "");
         let ports: Vec<_> = text.split("127.0.0.1:").skip(1).map(|rest| &rest[..4]).collect();
         assert_eq!(ports, ["7946", "7956", "7966", "7956", "7956", "8090", "8091", "9100"]);
     }

@@ -4,6 +4,7 @@ mod access;
 mod advice;
 mod banner;
 mod bans;
+mod cells;
 mod certs;
 mod cluster;
 mod completions;
@@ -82,13 +83,13 @@ enum Command {
         #[arg(long, hide = true, value_name = "MIN..MAX")]
         protocol_versions: Option<ProtocolVersions>,
     },
-    /// Validate a configuration, and print all errors and warnings, and the digest of a node's definitions.
+    /// Validate a configuration, and print all errors and warnings, the digest of a node's definitions, and its cells.
     Check {
         /// A node's configuration file or an API definition file, in YAML.
         #[arg(value_name = "FILE")]
         config: PathBuf,
         /// Print JSON: `file`, `good`, `definitions_digest`, and `errors` and `warnings`, each with `file`, `line`, `column`, `key`,
-        /// `rule`.
+        /// `rule`. For a cell, also `cell`, and `other_cells` with `cell`, `url`, `is_retired`.
         #[arg(long)]
         json: bool,
     },
@@ -217,6 +218,10 @@ struct DevArguments {
     /// Number of nodes, 1 to 9. The first three are voters, the others learners.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9))]
     nodes: u32,
+    /// Number of linked clusters, 1 to 4, each with --nodes nodes. The ports of each cell are 100 higher than those of
+    /// the one before.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=4))]
+    cells: u16,
     /// Node k listens for WebSockets at this port plus 10 k. The next three ports are for gRPC,
     /// metrics and the other nodes.
     #[arg(long, default_value_t = 8080, value_name = "PORT")]
@@ -244,7 +249,8 @@ struct DevArguments {
     #[arg(long, value_name = "ORIGIN", value_parser = origin)]
     allow_origin: Vec<String>,
     /// Once the cluster is ready, print JSON: `nodes` (`node`, `url`, `api`, `admin`), `url` and `api`
-    /// for any node, `folder`, and for SDKs of hubs `connection_string` and `client_url`.
+    /// for any node, `folder`, and for SDKs of hubs `connection_string` and `client_url`. With several cells, these are of
+    /// cell 0, and `cells` has them for each, with its number in `cell`.
     #[arg(long)]
     json: bool,
 }

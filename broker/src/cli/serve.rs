@@ -1,9 +1,12 @@
 //! `posthorn serve` and `posthorn check`.
 
+use std::fmt::Write as _;
 use std::path::Path;
+use std::sync::Arc;
 
 use posthorn_base::draining::Draining;
 use posthorn_base::old_names;
+use posthorn_config::cell::{CellSettings, OtherCell};
 use posthorn_config::{self as config, Config, ConfigError, ConfigErrors};
 use posthorn_fabric::ProtocolVersions;
 use posthorn_runtime::telemetry::{check_log, start_log};
@@ -22,14 +25,15 @@ struct Checked {
     warnings: Vec<ConfigError>,
     /// None for a file that has only APIs, because the digest covers all files of a node.
     digest: Option<String>,
+    cell: Option<Arc<CellSettings>>,
 }
 
 pub(super) fn check(path: &Path, is_json: bool) -> Exit {
     let checked = match config::check_api_file(path) {
-        Some(checked) => checked.map(|warnings| Checked { warnings, digest: None }),
+        Some(checked) => checked.map(|warnings| Checked { warnings, ..Checked::default() }),
         None => check_node(path),
     };
-    let (Checked { warnings, digest }, errors) = match checked {
+    let (Checked { warnings, digest, cell }, errors) = match checked {
         Ok(checked) => (checked, ConfigErrors(Vec::new())),
         Err(errors) => (Checked::default(), errors),
     };
@@ -39,19 +43,24 @@ pub(super) fn check(path: &Path, is_json: bool) -> Exit {
     }
     let printed = match (is_good, is_json) {
         (_, true) => {
-            let checked = json!({
+            let mut checked = json!({
                 "file": path,
                 "good": is_good,
                 "errors": as_json(&errors.0),
                 "warnings": as_json(&warnings),
                 "definitions_digest": digest,
             });
+            if let Some(cell) = &cell {
+                checked["cell"] = cell.id.number().into();
+                checked["other_cells"] = other_cells_json(cell);
+            }
             let first_error = errors.0.first().map(ToString::to_string);
             print::json(&old_names::with_check_keys(checked, first_error))
         }
         (true, false) => {
             let digest = digest.map(|digest| format!("definitions: {digest}\n"));
-            print::line(&format!("{}{}: valid", digest.unwrap_or_default(), path.display()))
+            let cells = cell.as_deref().map(cells_text).unwrap_or_default();
+            print::line(&format!("{cells}{}{}: valid", digest.unwrap_or_default(), path.display()))
         }
         (false, false) => Ok(()),
     };
@@ -76,8 +85,33 @@ fn check_node(path: &Path) -> Result<Checked, ConfigErrors> {
     let of_certificates = checked.into_iter().map(|warning| finding(warning.section, warning.rule));
     Ok(Checked {
         digest: Some(config.definitions.digest.clone()),
+        cell: config.cell,
         warnings: config.warnings.into_iter().chain(of_certificates).collect(),
     })
+}
+
+fn cells_text(cell: &CellSettings) -> String {
+    let mut text = format!("cell {}: this cluster\n", cell.id);
+    for (id, other) in &cell.others {
+        // A string has room.
+        let _ = match other {
+            OtherCell::At(url) => writeln!(text, "cell {id}: at {url}"),
+            OtherCell::Retired => {
+                writeln!(text, "cell {id}: retired, so its connections count as gone")
+            }
+        };
+    }
+    text
+}
+
+fn other_cells_json(cell: &CellSettings) -> Value {
+    let others = cell.others.iter().map(|(id, other)| match other {
+        OtherCell::At(url) => {
+            json!({ "cell": id.number(), "url": url.to_string(), "is_retired": false })
+        }
+        OtherCell::Retired => json!({ "cell": id.number(), "url": null, "is_retired": true }),
+    });
+    others.collect()
 }
 
 fn as_json(findings: &[ConfigError]) -> Value {

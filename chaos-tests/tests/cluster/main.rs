@@ -12,6 +12,7 @@ mod balance;
 mod bans;
 mod busiest;
 mod callers;
+mod cell_commands;
 mod clocks;
 mod commands;
 mod connections_api;

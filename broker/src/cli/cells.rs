@@ -1,0 +1,25 @@
+//! The warning of commands that act only in the cell that they call.
+
+use serde_json::Value;
+
+use crate::cli::print;
+
+/// It is no failure, so that a script can run the command at each cell in turn.
+pub(super) fn warn_of_unreached(unreached: Option<u32>) {
+    let others = match unreached {
+        None => return,
+        Some(1) => "the other cell".to_owned(),
+        Some(cells) => format!("each of the {cells} other cells"),
+    };
+    print::warning(&format!(
+        "this has reached one cell only: repeat it with the --api of {others}"
+    ));
+}
+
+/// Adds `unreached_cells` to a command's JSON, unless there are none.
+pub(super) fn with_unreached(mut fields: Value, unreached: Option<u32>) -> Value {
+    if let Some(cells) = unreached {
+        fields["unreached_cells"] = cells.into();
+    }
+    fields
+}

@@ -1,0 +1,130 @@
+//! The clusters of `posthorn dev`: the names and addresses of their nodes. Without `--cells`, there is one.
+
+use std::fmt::{self, Write as _};
+use std::net::SocketAddr;
+
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+use crate::cli::banner::Entrance;
+use crate::cli::{DevArguments, front, print};
+
+const PORTS_A_NODE: u16 = 10;
+/// Enough for the largest number of nodes.
+const PORTS_A_CELL: u16 = 100;
+/// From a port of node 0 to the one that leads to any node.
+const FRONT_OFFSET: u16 = 4;
+
+pub(super) struct PlannedCell {
+    /// None for a cluster that is alone.
+    pub(super) id: Option<u16>,
+    pub(super) nodes: Vec<PlannedNode>,
+    /// These two lead to any node. Those of node 0 stand in for ports that are not open.
+    pub(super) any_edge: SocketAddr,
+    pub(super) any_api: SocketAddr,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) struct PlannedNode {
+    cell: Option<u16>,
+    pub(super) id: u32,
+    pub(super) edge: SocketAddr,
+    pub(super) api: SocketAddr,
+    pub(super) admin: SocketAddr,
+    pub(super) fabric: SocketAddr,
+}
+
+impl PlannedCell {
+    /// None if its ports would be too high.
+    pub(super) fn new(cell: Option<u16>, arguments: &DevArguments) -> Option<PlannedCell> {
+        let DevArguments { nodes, base_port, ip, .. } = arguments;
+        let first_port = base_port.checked_add(cell.unwrap_or(0) * PORTS_A_CELL)?;
+        first_port.checked_add(*nodes as u16 * PORTS_A_NODE)?;
+        let node = |id: u32| {
+            let base = first_port + id as u16 * PORTS_A_NODE;
+            let at = |offset: u16| SocketAddr::from((*ip, base + offset));
+            PlannedNode { cell, id, edge: at(0), api: at(1), admin: at(2), fabric: at(3) }
+        };
+        let nodes: Vec<_> = (0..*nodes).map(node).collect();
+        Some(PlannedCell { id: cell, any_edge: nodes[0].edge, any_api: nodes[0].api, nodes })
+    }
+
+    /// Opens the addresses that lead to any node. They close with `relays`.
+    pub(super) async fn open_front(&mut self, relays: &mut JoinSet<()>) {
+        for (kind, address) in [&mut self.any_edge, &mut self.any_api].into_iter().enumerate() {
+            let own = SocketAddr::new(address.ip(), address.port() + FRONT_OFFSET);
+            match TcpListener::bind(own).await {
+                Ok(listener) => {
+                    let nodes =
+                        self.nodes.iter().map(|node| (node.admin, [node.edge, node.api][kind]));
+                    relays.spawn(front::serve(listener, nodes.collect()));
+                    *address = own;
+                }
+                Err(error) => print::warning(&format!(
+                    "cannot listen on {own}, the address for any node: {error}"
+                )),
+            }
+        }
+    }
+
+    /// `path` is that of a stage.
+    pub(super) fn as_json(&self, path: &str) -> Value {
+        let nodes = self.nodes.iter().map(|PlannedNode { id, edge, api, admin, .. }| {
+            json!({
+                "node": id, "url": format!("ws://{edge}{path}"), "api": api.to_string(),
+                "admin": admin.to_string(),
+            })
+        });
+        let mut fields = json!({
+            "nodes": nodes.collect::<Value>(),
+            "url": format!("ws://{}{path}", self.any_edge),
+            "api": self.any_api.to_string(),
+        });
+        if let Some(id) = self.id {
+            fields["cell"] = id.into();
+        }
+        fields
+    }
+
+    pub(super) fn describe(&self, entrance: Option<&Entrance>) -> String {
+        let url = |edge| entrance.map(|entrance| entrance.url(edge)).unwrap_or_default();
+        let mut text = self.id.map_or("\n".to_owned(), |id| format!("\n  Cell {id}\n"));
+        // A string has room.
+        for PlannedNode { id, edge, api, admin, .. } in &self.nodes {
+            let _ =
+                writeln!(text, "  node {id}   {}   api {api}   http://{admin}/metrics", url(*edge));
+        }
+        let _ = writeln!(
+            text,
+            "  any      {}   api {}   (stays when a node is killed)",
+            url(self.any_edge),
+            self.any_api
+        );
+        let _ = writeln!(text, "\n  Console: http://{}/console/", self.nodes[0].admin);
+        text
+    }
+}
+
+impl PlannedNode {
+    pub(super) fn is_of_first_cell(&self) -> bool {
+        matches!(self.cell, None | Some(0))
+    }
+
+    /// For its configuration and its data. Cell 0 has the names of a cluster that is alone, so it continues that cluster.
+    pub(super) fn file_name(&self) -> String {
+        match self.cell {
+            None | Some(0) => format!("node-{}", self.id),
+            Some(cell) => format!("cell-{cell}-node-{}", self.id),
+        }
+    }
+}
+
+impl fmt::Display for PlannedNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.cell {
+            None => write!(f, "node {}", self.id),
+            Some(cell) => write!(f, "node {} of cell {cell}", self.id),
+        }
+    }
+}

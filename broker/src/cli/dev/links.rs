@@ -1,0 +1,52 @@
+//! Links the cells of `posthorn dev`. They need no token, because their APIs allow anonymous calls.
+
+use std::net::SocketAddr;
+
+use http_body_util::{BodyExt as _, Empty};
+use hyper::body::Bytes;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Map, json};
+
+use crate::cli::dev::cells::PlannedCell;
+
+/// The section `cell` of a node. `listed` may contain its own cell, which nodes ignore.
+pub(super) fn section(cell: &PlannedCell, listed: &[PlannedCell]) -> String {
+    let Some(id) = cell.id else { return String::new() };
+    let entry = |other: &PlannedCell| {
+        let url = format!("http://{}", other.any_api);
+        Some((other.id?.to_string(), json!({ "url": url, "insecure": true })))
+    };
+    let others: Map<_, _> = listed.iter().filter_map(entry).collect();
+    format!("cell: {}\n", json!({ "id": id, "others": others }))
+}
+
+pub(super) fn ask_to_reload(processes: &[u32]) {
+    for process in processes {
+        // The caller notices a node that has ended.
+        let _ = kill(Pid::from_raw(process.cast_signed()), Signal::SIGHUP);
+    }
+}
+
+/// Asks the metrics, because the cluster's status needs credentials unless the nodes listen on loopback.
+pub(super) async fn are_up(cells: &[PlannedCell]) -> bool {
+    let is_up = |line: &&str| {
+        line.starts_with("posthorn_cell_round_trip_seconds{") && !line.ends_with(" 0")
+    };
+    for node in cells.iter().flat_map(|cell| &cell.nodes) {
+        let metrics = metrics_at(node.admin).await.unwrap_or_default();
+        if metrics.lines().filter(is_up).count() < cells.len() - 1 {
+            return false;
+        }
+    }
+    true
+}
+
+async fn metrics_at(admin: SocketAddr) -> Option<String> {
+    let client: Client<_, Empty<Bytes>> = Client::builder(TokioExecutor::new()).build_http();
+    let response = client.get(format!("http://{admin}/metrics").parse().ok()?).await.ok()?;
+    let body = response.into_body().collect().await.ok()?;
+    String::from_utf8(body.to_bytes().into()).ok()
+}
