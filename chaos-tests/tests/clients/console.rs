@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use posthorn_chaos::backend::{Backend, backend_api};
+use posthorn_chaos::client::Client;
 use posthorn_chaos::cluster::{Cluster, own_ip};
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::issuer::{Issuer, SigningKey};
@@ -151,6 +152,22 @@ async fn operators_use_the_console_in_a_browser() {
     }
     let other = management.clone().as_host("evil.example").get("/console/").await;
     assert_eq!(other.status, 403);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_sees_the_links_to_other_cells() {
+    let mut command = Command::new(binary());
+    command.args(["dev", "--cells", "2", "--nodes", "1", "--json", "--ip", &own_ip().to_string()]);
+    let (_dev, ready) = spawn_dev(command).await;
+    let ready: Value = serde_json::from_str(&ready).unwrap();
+    let mut client = Client::connect(ready["cells"][1]["url"].as_str().unwrap()).await.unwrap();
+    let whoami: Value = client.id().await.parse().unwrap();
+
+    let url = format!("http://{}", ready["nodes"][0]["admin"].as_str().unwrap());
+    let config = format!("{}/node-0.yaml", ready["folder"].as_str().unwrap());
+    tools::browse("console/cells.mjs", &url, &[whoami["connectionId"].as_str().unwrap(), &config])
+        .await;
+    assert_eq!(client.text().await, "across");
 }
 
 #[tokio::test]

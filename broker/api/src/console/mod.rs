@@ -35,6 +35,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const SCRIPTS: &[(&str, &str)] = &[
     ("api", include_str!("page/api.js")),
     ("apis", include_str!("page/apis.js")),
+    ("cells", include_str!("page/cells.js")),
     ("client", include_str!("page/client.js")),
     ("cluster", include_str!("page/cluster.js")),
     ("connection", include_str!("page/connection.js")),

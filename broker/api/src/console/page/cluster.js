@@ -1,6 +1,7 @@
-// The nodes, which of them leads, and the routes that fail.
+// The nodes, which of them leads, the links to other cells, and the routes that fail.
 
 import { call, repeat, shown } from './api.js';
+import { otherCells } from './cells.js';
 import { count, h, plural, redraw } from './dom.js';
 import { nodeCard } from './nodes.js';
 import { drawRates, ratesOf } from './rates.js';
@@ -26,6 +27,7 @@ export function showCluster(view) {
       drawRates(ratesOf(cluster.nodes)),
       cluster.orphans > 0 && h('p', { class: 'faint' }, `${plural(cluster.orphans, 'connection')} of lost nodes: $disconnect is still to be called.`),
       h('div', { class: 'cards' }, cluster.nodes.map((node) => nodeCard(node, cluster))),
+      otherCells(cluster),
       worstRoutes(routes), missingCounts(counts?.missingNodeIds ?? []));
   };
   repeat(async () => {
@@ -34,7 +36,7 @@ export function showCluster(view) {
   }, shown, COUNTS_REFRESH_MS);
   return repeat(async () => {
     ({ cluster } = await call('AdminService/GetCluster'));
-    document.getElementById('name').textContent = cluster.name;
+    document.getElementById('name').textContent = cluster.cellId === undefined ? cluster.name : `${cluster.name}, cell ${cluster.cellId}`;
     draw();
   });
 }

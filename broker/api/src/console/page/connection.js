@@ -97,7 +97,8 @@ export function connectionPanel(connectionId, open, hide) {
         return watch();
       }
       if (!open.signal.aborted) add(Date.now(), 'stopped', { text: message }, 'failed');
-      if (code === 'PermissionDenied') return;
+      // The second means that the connection belongs to another cell.
+      if (code === 'PermissionDenied' || code === 'FailedPrecondition') return;
     }
     isWatching = false;
   };

@@ -25,6 +25,7 @@ const REASONS = {
   CALLER_PERMISSION: 'A backend lacked a permission',
   BANNED: 'A ban has kept a client out',
   TOO_MANY_BANS: 'A ban was not made: the API has too many',
+  CELL_UNREACHABLE: 'Another cell could not be reached',
 };
 
 const reasonOf = ({ reason, status }) => (status ? `The backend answered with status ${status}` : REASONS[reason.replace('FAILURE_REASON_', '')] ?? reason);

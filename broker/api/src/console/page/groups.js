@@ -53,6 +53,7 @@ async function audiencePanel(audience) {
     const { reached } = await call('GroupService/Publish', { audience, text, key });
     form.reset();
     outcome.textContent = `Accepted for ${plural(reached.accepted, 'connection')}${reached.rejected ? `, rejected for ${count(reached.rejected)}` : ''}.`;
+    if (reached.unreachedCells) outcome.append(' The message has reached this cell only.');
   });
   const rows = members.map(({ connectionId: id, userId: user }) => cells(user ?? '–', h('a', { class: 'code', href: addressOf('connections', { id }) }, id)));
   return h('section', { class: 'panel', 'aria-label': 'Members' },

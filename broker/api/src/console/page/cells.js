@@ -1,0 +1,70 @@
+// @ts-check
+// The links to other cells. Each node has its own link to each cell.
+
+import { cells, count, h, table } from './dom.js';
+
+/** @typedef {Record<string, any>} Answer A message of the API, as JSON. */
+
+/** @param {Answer} [link] */
+const isUp = (link) => link?.state === 'CELL_LINK_STATE_UP';
+/** @param {Answer} [link] */
+const isRetired = (link) => link?.state === 'CELL_LINK_STATE_RETIRED';
+/** @param {string[]} texts */
+const distinct = (texts) => [...new Set(texts.filter(Boolean))].join(', ') || '–';
+/**
+ * @param {Answer} node
+ * @param {number} cellId
+ * @returns {Answer | undefined}
+ */
+const linkOf = (node, cellId) => node.cellLinks.find((/** @type {Answer} */ link) => link.cellId === cellId);
+
+/**
+ * A line for each cause of a missing link, with the nodes that have it.
+ * @param {number} cellId
+ * @param {Answer[]} nodes
+ */
+function causesOf(cellId, nodes) {
+  /** @type {Map<string, number[]>} */
+  const causes = new Map();
+  for (const node of nodes) {
+    const link = linkOf(node, cellId);
+    if (isUp(link)) continue;
+    const cause = isRetired(link) ? 'marked as retired' : link ? link.error || 'connecting' : 'not listed in cell.others';
+    causes.set(cause, [...causes.get(cause) ?? [], node.nodeId]);
+  }
+  return [...causes].map(([cause, ids]) => h('div', { class: 'bad text' }, `${ids.length === 1 ? 'Node' : 'Nodes'} ${ids.join(', ')}: ${cause}`));
+}
+
+/**
+ * @param {number} cellId
+ * @param {Answer[]} nodes
+ */
+function rowOf(cellId, nodes) {
+  const links = nodes.flatMap((node) => linkOf(node, cellId) ?? []);
+  if (links.every(isRetired)) return cells(`Cell ${cellId}`, 'retired', '–', '–', '–', '–');
+  const up = links.filter(isUp).length;
+  const state = up === nodes.length ? 'up' : up ? `up at ${up} of ${nodes.length} nodes` : 'down';
+  const roundTripsUs = links.flatMap((link) => link.roundTripUs ?? []);
+  return cells(`Cell ${cellId}`,
+    h('div', {}, h('div', { class: `dot ${up < nodes.length ? 'bad' : ''}` }, state), causesOf(cellId, nodes)),
+    roundTripsUs.length ? `${(Math.max(...roundTripsUs) / 1000).toFixed(1)} ms` : '–',
+    count(links.reduce((sum, link) => sum + link.waitingCalls, 0)),
+    distinct(links.map((link) => link.software.replace('posthorn ', ''))),
+    h('span', { class: 'code text' }, distinct(links.map((link) => link.url))));
+}
+
+/**
+ * False without other cells.
+ * @param {Answer} cluster
+ */
+export function otherCells(cluster) {
+  /** @type {Answer[]} */
+  const nodes = cluster.nodes.filter((/** @type {Answer} */ node) => node.state !== 'NODE_STATE_UNREACHABLE');
+  /** @type {number[]} */
+  const listed = nodes.flatMap((node) => node.cellLinks).map((link) => link.cellId);
+  const rows = [...new Set(listed)].sort((a, b) => a - b).map((cellId) => rowOf(cellId, nodes));
+  return rows.length > 0 && h('section', { 'aria-label': 'Other cells' },
+    h('h2', {}, 'Other cells'),
+    h('p', { class: 'faint' }, `This console shows only the nodes, connections and groups of cell ${cluster.cellId ?? 0}.`),
+    table(['Cell', 'Link', 'Round trip', 'Waiting calls', 'Version', 'URL'], rows, ''));
+}
