@@ -76,12 +76,15 @@ type Result struct {
 	Outdated bool
 	// With [ArrivalWait]: a device of the user has acknowledged the message. If false, that is not known.
 	Arrived bool
+	// The number of other cells. A call for a group, a user or everyone does not reach them: repeat it at each.
+	UnreachedCells int
 }
 
 func resultOf(reached *pb.Reached) Result {
 	return Result{
-		Accepted:     int(reached.GetAccepted()),
-		Rejected:     int(reached.GetRejected()),
-		UnknownNodes: int(reached.GetUnknownNodes()),
+		Accepted:       int(reached.GetAccepted()),
+		Rejected:       int(reached.GetRejected()),
+		UnknownNodes:   int(reached.GetUnknownNodes()),
+		UnreachedCells: int(reached.GetUnreachedCells()),
 	}
 }

@@ -5,6 +5,7 @@ package posthorn
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"strconv"
 	"strings"
@@ -30,6 +31,8 @@ type caller struct {
 	nodes    *pool
 	config   Config
 	versions *versions
+	// The methods for which the log has said that they reach one cell only.
+	warned sync.Map
 }
 
 // An attempt returns nil if it has succeeded.
@@ -60,9 +63,22 @@ func (c *caller) Invoke(ctx context.Context, method string, request, reply any, 
 		f := send(ctx, l, timeout, attempts, method, sent, reply, options...)
 		if f != nil {
 			c.versions.onFailure(f.Code, f.Message)
+			return f
 		}
-		return f
+		c.warnOfCells(method, reply)
+		return nil
 	})
+}
+
+// warnOfCells is for calls without a [Result], such as bans. It warns once for each method.
+func (c *caller) warnOfCells(method string, reply any) {
+	partial, ok := reply.(interface{ GetUnreachedCells() uint32 })
+	if !ok || partial.GetUnreachedCells() == 0 {
+		return
+	}
+	if _, hasWarned := c.warned.LoadOrStore(method, true); !hasWarned {
+		slog.Warn("posthorn: the call reaches one cell only: repeat it at the others", "method", method, "unreached_cells", partial.GetUnreachedCells())
+	}
 }
 
 // send makes the attempt with this number. From the second on, the node makes sure that earlier ones have no later effect.
@@ -137,7 +153,8 @@ func (c *caller) repeat(ctx context.Context, kind kind, affinity string, try att
 		isUnsafe := f.isUnknown && kind == once
 		f.Attempts, f.isUnknown = last.Attempts+1, f.isUnknown || last.isUnknown
 		last = f.Error
-		if !f.isTransient || isUnsafe || f.isMisdirected && len(tries) >= c.nodes.size() {
+		hasCellFailed := f.Reason == "CELL_UNREACHABLE" && f.Attempts >= cellAttemptsMax
+		if !f.isTransient || isUnsafe || hasCellFailed || f.isMisdirected && len(tries) >= c.nodes.size() {
 			if f.isTimeout {
 				last.cause = c.ended(ctx)
 			}

@@ -6,8 +6,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -188,4 +190,21 @@ func TestAFailedConnectionHasNoEffect(t *testing.T) {
 	config := down.config()
 	config.Timeout = 100 * time.Millisecond
 	fails(t, publish(t.Context(), dial(t, config)), posthorn.ErrUnavailable, context.DeadlineExceeded)
+}
+
+func TestTheLogSaysOnceThatBansReachOneCell(t *testing.T) {
+	var written strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&written)
+	blocked := func(cells uint32) step {
+		return func(stream grpc.ServerStream) error {
+			return stream.SendMsg(&pb.BlockClientsResponse{Closed: 1, UnreachedCells: &cells})
+		}
+	}
+	node := script(t, blocked(0), blocked(2), blocked(2))
+	broker := dial(t, posthorn.Config{Nodes: []string{node.address}})
+	for _, warnings := range []int{0, 1, 1} {
+		equal(t, value(broker.BlockUser(t.Context(), "ann", time.Hour))(t), 1)
+		equal(t, strings.Count(written.String(), "BlockClients unreached_cells=2"), warnings)
+	}
 }

@@ -48,6 +48,7 @@ type failureCase struct {
 		Recovers               bool
 		SameKey                bool  `json:"same_key"`
 		PauseMs                int64 `json:"pause_ms"`
+		UnreachedCells         int   `json:"unreached_cells"`
 		Sent                   [][]int
 		Results                []outcome
 	}
@@ -55,8 +56,9 @@ type failureCase struct {
 
 type caseStep struct {
 	Fault, Code, Reason, Pushback string
-	UnknownNodes                  uint32 `json:"unknown_nodes"`
-	LaterRelease                  bool   `json:"later_release"`
+	UnknownNodes                  uint32  `json:"unknown_nodes"`
+	UnreachedCells                *uint32 `json:"unreached_cells"`
+	LaterRelease                  bool    `json:"later_release"`
 	Results                       []*pb.PublishManyResponse
 }
 
@@ -159,10 +161,14 @@ func (r *caseRun) message() any {
 
 func (r *caseRun) call(ctx context.Context, t *testing.T, broker *posthorn.Client) {
 	if r.Call != "batch" {
+		counted := func(result posthorn.Result, err error) error {
+			equal(t, result.UnreachedCells, r.Expect.UnreachedCells)
+			return err
+		}
 		calls := map[string]func() error{
-			"message": func() error { return errorOf(broker.Publish(ctx, posthorn.Group("room"), r.message())) },
+			"message": func() error { return counted(broker.Publish(ctx, posthorn.Group("room"), r.message())) },
 			"post":    func() error { return broker.Post(ctx, "id", 1) },
-			"change":  func() error { return errorOf(broker.RemoveFromGroups(ctx, posthorn.User("ann"), "room")) },
+			"change":  func() error { return counted(broker.RemoveFromGroups(ctx, posthorn.User("ann"), "room")) },
 			"read":    func() error { return errorOf(broker.Values(ctx, posthorn.Group("room"))) },
 			"once":    func() error { return errorOf(broker.Admin.DrainNode(ctx, &pb.DrainNodeRequest{})) },
 		}
@@ -227,8 +233,9 @@ func (r *caseRun) answer(_ any, stream grpc.ServerStream) error {
 			return err
 		}
 		return refusal(code, step.Reason, 0, strings.Fields(step.Pushback)...)(stream)
-	case step.UnknownNodes > 0:
-		return stream.SendMsg(&pb.PublishResponse{Reached: &pb.Reached{UnknownNodes: step.UnknownNodes}})
+	case step.UnknownNodes > 0 || step.UnreachedCells != nil:
+		reached := &pb.Reached{UnknownNodes: step.UnknownNodes, UnreachedCells: step.UnreachedCells}
+		return stream.SendMsg(&pb.PublishResponse{Reached: reached})
 	default:
 		// Without results, this is an empty reply of any type.
 		return stream.SendMsg(&pb.PublishBatchResponse{Results: step.Results})

@@ -103,6 +103,9 @@ func affinityOf(request any) string {
 	return rand.Text()
 }
 
+// A failed cell must not hold up the calls for other cells. A few attempts get past a node that alone has no link.
+const cellAttemptsMax = 3
+
 // A failure is the result of one attempt.
 type failure struct {
 	*Error

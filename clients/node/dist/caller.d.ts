@@ -11,11 +11,15 @@ export declare class Caller {
     private readonly turns;
     /** Publishes that wait for their arrival last seconds, and must hold up no other call. */
     private readonly waitingTurns;
+    /** The methods for which a warning has said that they reach one cell only. */
+    private readonly warned;
     constructor(settings: Settings, versions: Versions);
     call<Reply>(method: string, request: Fields, options?: CallOptions): Promise<Reply>;
     /** Makes attempts until one succeeds, fails for good, or the time is over. */
     repeat<Reply>(method: string, request: Fields, options: CallOptions, attempt: Attempt<Reply>): Promise<Reply>;
     private repeatUntil;
+    /** For calls without a `Result`, such as bans. It warns once for each method. */
+    private warnOfCells;
     private authorize;
 }
 export {};

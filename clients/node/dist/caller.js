@@ -16,6 +16,8 @@ export class Caller {
     turns = new Turns(CALLS_MAX);
     /** Publishes that wait for their arrival last seconds, and must hold up no other call. */
     waitingTurns = new Turns(CALLS_MAX);
+    /** The methods for which a warning has said that they reach one cell only. */
+    warned = new Set();
     constructor(settings, versions) {
         this.settings = settings;
         this.versions = versions;
@@ -27,6 +29,7 @@ export class Caller {
             request = withKey(request, splitHeaders(options.headers).key);
         return this.repeat(method, request, options, async (send) => {
             const reply = await send(request);
+            this.warnOfCells(method, reply.unreachedCells);
             if (kind !== 'change' || !reply.reached?.unknownNodes)
                 return reply;
             const message = `${reply.reached.unknownNodes} of the nodes did not answer`;
@@ -98,6 +101,13 @@ export class Caller {
             }
         }
         throw Object.assign(canceled(signal), { isOutcomeUnknown });
+    }
+    /** For calls without a `Result`, such as bans. It warns once for each method. */
+    warnOfCells(method, cells) {
+        if (!cells || this.warned.has(method))
+            return;
+        this.warned.add(method);
+        process.emitWarning(`posthorn: ${method} reaches one cell only: repeat it at the others (${cells})`);
     }
     async authorize() {
         const token = this.settings.token ?? '';

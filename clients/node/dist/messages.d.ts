@@ -55,6 +55,8 @@ export interface Result {
     outdated?: boolean;
     /** Only with `arrivalWaitMs`: a device of the user has acknowledged the message. If false, that is not known. */
     arrived?: boolean;
+    /** Only with other cells: their number. A call for a group, a user or everyone does not reach them, so repeat it at each. */
+    unreachedCells?: number;
 }
 export type Member = {
     connectionId: string;
@@ -81,12 +83,14 @@ export type Payload = {
     text?: string;
     binary?: string;
 };
+type Reached = {
+    accepted?: string;
+    rejected?: string;
+    unknownNodes?: number;
+    unreachedCells?: number;
+};
 export type Counted = {
-    reached?: {
-        accepted?: string;
-        rejected?: string;
-        unknownNodes?: number;
-    };
+    reached?: Reached;
     position?: string;
     outdated?: boolean;
     arrived?: boolean;
@@ -94,3 +98,4 @@ export type Counted = {
 export declare function payloadOf(message: unknown, what?: string): Payload;
 export declare function dataOf({ json, text, binary }: Payload): unknown;
 export declare function resultOf({ reached, position, outdated, arrived }: Counted, request: Fields): Result;
+export {};

@@ -45,6 +45,8 @@ export function dataOf({ json, text, binary }) {
 }
 export function resultOf({ reached, position = '', outdated = false, arrived = false }, request) {
     const result = { accepted: Number(reached?.accepted ?? 0), rejected: Number(reached?.rejected ?? 0), unknownNodes: reached?.unknownNodes ?? 0, position };
+    if (reached?.unreachedCells)
+        result.unreachedCells = reached.unreachedCells;
     if (request.arrivalWaitMs)
         return { ...result, arrived };
     return request.key ? { ...result, outdated } : result;

@@ -3,6 +3,8 @@ import { randomUUID } from 'node:crypto';
 import { PosthornError } from './errors.js';
 /** A service can give these reasons after a part of the call has had its effect. */
 const LATE_REASONS = new Map([['GroupService', ['NO_QUORUM']], ['BanService', ['NO_QUORUM', 'BUSY']]]);
+/** A failed cell must not hold up the calls for other cells. A few attempts get past a node that alone has no link. */
+const CELL_ATTEMPTS_MAX = 3;
 export function kindOf(method) {
     if (/\/(Publish|PublishBatch|PostToConnection)$/.test(method))
         return 'message';
@@ -50,7 +52,9 @@ export function answeredError(method, code, reason, message, retryAfterMs = 0) {
     return new PosthornError(code, message, { reason, isOutcomeUnknown, retryAfterMs });
 }
 /** `too_slow` is missing, because one slow client must not hold up the backend. */
-export function isTransient({ kind, code }) {
+export function isTransient({ kind, code, reason, attempts }) {
+    if (reason === 'CELL_UNREACHABLE')
+        return attempts < CELL_ATTEMPTS_MAX;
     return kind === 'unavailable' || kind === 'throttled' || code === 'canceled';
 }
 export function blamesNode({ kind, reason }) {

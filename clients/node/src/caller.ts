@@ -25,6 +25,8 @@ export class Caller {
   private readonly turns = new Turns(CALLS_MAX);
   /** Publishes that wait for their arrival last seconds, and must hold up no other call. */
   private readonly waitingTurns = new Turns(CALLS_MAX);
+  /** The methods for which a warning has said that they reach one cell only. */
+  private readonly warned = new Set<string>();
 
   constructor(private readonly settings: Settings, private readonly versions: Versions) {
     this.pool = new Pool(settings);
@@ -34,7 +36,8 @@ export class Caller {
     const kind = kindOf(method);
     if (kind === 'message') request = withKey(request, splitHeaders(options.headers).key);
     return this.repeat(method, request, options, async (send) => {
-      const reply = await send<Reply & Counted>(request);
+      const reply = await send<Reply & Counted & { unreachedCells?: number }>(request);
+      this.warnOfCells(method, reply.unreachedCells);
       if (kind !== 'change' || !reply.reached?.unknownNodes) return reply;
       const message = `${reply.reached.unknownNodes} of the nodes did not answer`;
       throw new PosthornError('deadline_exceeded', message, { reason: 'OUTCOME_UNKNOWN', isOutcomeUnknown: true });
@@ -99,6 +102,13 @@ export class Caller {
       }
     }
     throw Object.assign(canceled(signal), { isOutcomeUnknown });
+  }
+
+  /** For calls without a `Result`, such as bans. It warns once for each method. */
+  private warnOfCells(method: string, cells?: number): void {
+    if (!cells || this.warned.has(method)) return;
+    this.warned.add(method);
+    process.emitWarning(`posthorn: ${method} reaches one cell only: repeat it at the others (${cells})`);
   }
 
   private async authorize(): Promise<Record<string, string>> {

@@ -57,6 +57,8 @@ export interface Result {
   outdated?: boolean;
   /** Only with `arrivalWaitMs`: a device of the user has acknowledged the message. If false, that is not known. */
   arrived?: boolean;
+  /** Only with other cells: their number. A call for a group, a user or everyone does not reach them, so repeat it at each. */
+  unreachedCells?: number;
 }
 
 export type Member = { connectionId: string; userId?: string };
@@ -90,7 +92,8 @@ export const PUBLISH: Rules<PublishOptions> = {
 export const VALUE: Rules<ValueOptions> = { ...PUBLISH, version: VERSION };
 
 export type Payload = { json?: string; text?: string; binary?: string };
-export type Counted = { reached?: { accepted?: string; rejected?: string; unknownNodes?: number }; position?: string; outdated?: boolean; arrived?: boolean };
+type Reached = { accepted?: string; rejected?: string; unknownNodes?: number; unreachedCells?: number };
+export type Counted = { reached?: Reached; position?: string; outdated?: boolean; arrived?: boolean };
 
 export function payloadOf(message: unknown, what = 'a message'): Payload {
   if (message instanceof PlainText) {
@@ -108,7 +111,8 @@ export function dataOf({ json, text, binary }: Payload): unknown {
 }
 
 export function resultOf({ reached, position = '', outdated = false, arrived = false }: Counted, request: Fields): Result {
-  const result = { accepted: Number(reached?.accepted ?? 0), rejected: Number(reached?.rejected ?? 0), unknownNodes: reached?.unknownNodes ?? 0, position };
+  const result: Result = { accepted: Number(reached?.accepted ?? 0), rejected: Number(reached?.rejected ?? 0), unknownNodes: reached?.unknownNodes ?? 0, position };
+  if (reached?.unreachedCells) result.unreachedCells = reached.unreachedCells;
   if (request.arrivalWaitMs) return { ...result, arrived };
   return request.key ? { ...result, outdated } : result;
 }

@@ -18,6 +18,9 @@ export interface Fields {
 /** A service can give these reasons after a part of the call has had its effect. */
 const LATE_REASONS = new Map([['GroupService', ['NO_QUORUM']], ['BanService', ['NO_QUORUM', 'BUSY']]]);
 
+/** A failed cell must not hold up the calls for other cells. A few attempts get past a node that alone has no link. */
+const CELL_ATTEMPTS_MAX = 3;
+
 export function kindOf(method: string): CallKind {
   if (/\/(Publish|PublishBatch|PostToConnection)$/.test(method)) return 'message';
   if (/\/(AddToGroups|RemoveFromGroups|SetTags|CloseConnections|DeleteConnection|DeleteHistory)$/.test(method)) return 'change';
@@ -69,7 +72,8 @@ export function answeredError(method: string, code: string, reason: string, mess
 }
 
 /** `too_slow` is missing, because one slow client must not hold up the backend. */
-export function isTransient({ kind, code }: PosthornError): boolean {
+export function isTransient({ kind, code, reason, attempts }: PosthornError): boolean {
+  if (reason === 'CELL_UNREACHABLE') return attempts < CELL_ATTEMPTS_MAX;
   return kind === 'unavailable' || kind === 'throttled' || code === 'canceled';
 }
 

@@ -53,9 +53,9 @@ function scripted(script, seen, stop) {
       return response.end('{"code":"invalid_argument","message":"scripted"}', () => request.socket.destroy());
     }
     const body = await json(request);
-    const { fault, code, reason = '', pushback = '0', unknown_nodes, results, later_release } = script[seen.length] ?? {};
+    const { fault, code, reason = '', pushback = '0', unknown_nodes, unreached_cells, results, later_release } = script[seen.length] ?? {};
     seen.push({ ...body, headers: request.headers });
-    const fields = { reached: { unknownNodes: unknown_nodes }, values: [], results: results ?? body.publishes?.map(() => ({ code: 0 })) };
+    const fields = { reached: { unknownNodes: unknown_nodes, unreachedCells: unreached_cells }, values: [], results: results ?? body.publishes?.map(() => ({ code: 0 })) };
     const success = /PostToConnection|DrainNode/.test(request.url) ? {} : fields;
     if (fault === 'silence') return;
     if (fault === 'cancel') return stop.abort();
@@ -112,6 +112,7 @@ for (const { name, call, nodes = 1, closed_ports = 0, wrong_ports = [], settings
       assert.equal(distinct(keys.map((key, index) => key + messages[index].json)), distinct(keys));
     }
     if (expect.carries) assert(seen[0].json.includes(expect.carries), seen[0].json);
+    assert.equal(outcome?.unreachedCells, expect.unreached_cells);
     if (expect.recovers) await broker.publish(room, 1);
     if (call !== 'batch') return assertOutcome(outcome, expect);
     assert.deepEqual(seen.map((request) => request.publishes.map((publish) => +publish.json)), expect.sent);
@@ -120,6 +121,15 @@ for (const { name, call, nodes = 1, closed_ports = 0, wrong_ports = [], settings
     expect.results.forEach((wanted, index) => assertOutcome((outcome.results ?? outcome)[index], wanted));
   });
 }
+
+it('a warning says once that bans reach one cell', async (t) => {
+  const { mock } = t.mock.method(process, 'emitWarning', () => {});
+  await dial([await listen(t, answering(200, '{"closed":"1"}'))]).blockUser('ann');
+  const broker = dial([await listen(t, answering(200, '{"closed":"1","unreachedCells":2}'))]);
+  assert.equal(await broker.blockUser('ann'), 1);
+  assert.equal(await broker.blockUser('bob'), 1);
+  assert.deepEqual(mock.calls.map((call) => call.arguments[0]), ['posthorn: BanService/BlockClients reaches one cell only: repeat it at the others (2)']);
+});
 
 it('a burst of calls needs few sockets', async (t) => {
   const seen = [];

@@ -3,6 +3,7 @@
 A call is a generator that yields requests and pauses, so that the plain and the async client share all decisions.
 """
 
+import logging
 import random
 import ssl
 from collections import Counter
@@ -56,6 +57,10 @@ Steps = Generator[Turn | Rest | httpx.Request | float, Any, T]
 GRACE_S = 0.25
 # A large batch gets more time, because a needless repetition adds much load to a busy node.
 PUBLISHES_PER_TIMEOUT = 200
+# A failed cell must not hold up the calls for other cells. A few attempts get past a node that alone has no link.
+CELL_ATTEMPTS_MAX = 3
+
+_log = logging.getLogger("posthorn_backend")
 
 
 class Caller:
@@ -88,6 +93,8 @@ class Caller:
         # httpx also takes True, and the path of a file with authorities.
         self._tls = check_type("tls", httpx.create_ssl_context(tls), ssl.SSLContext)
         self._versions = Versions()
+        # The methods for which the log has said that they reach one cell only.
+        self._warned: set[str] = set()
         self._timeout_s, self._attempt_s, self._change_s = timeout_s, attempt_timeout_s, change_timeout_s
 
     def _call(self, method: str, request: Json, headers: Json | None = None, batch: Batch | None = None) -> Steps[Json]:
@@ -119,6 +126,7 @@ class Caller:
                 outcome = failure_of(method, "deadline_exceeded", "OUTCOME_UNKNOWN", "some nodes did not answer")
             node.avoided_until = monotonic() + AVOID_S if isinstance(outcome, Failure) and outcome.blames_node else 0
             if not isinstance(outcome, Failure):
+                self._warn_of_cells(method, outcome)
                 return outcome
 
             error = outcome.error
@@ -129,6 +137,7 @@ class Caller:
                 may_await_arrival = False
                 is_transient = True
             is_hopeless = outcome.is_misdirected and len(tries) >= len(self._pool.nodes())
+            is_hopeless |= error.reason == "CELL_UNREACHABLE" and error.attempts >= CELL_ATTEMPTS_MAX
             delay_s = error.retry_after_s + random.uniform(pause_s / 2, pause_s)
             if not is_transient or (is_once and is_unknown) or is_hopeless or monotonic() + delay_s > deadline:
                 raise error
@@ -138,6 +147,12 @@ class Caller:
             pause_s = min(2 * pause_s, 1)
             if error.code == "deadline_exceeded":
                 patience_s = min(2 * patience_s, 8 * self._attempt_s)
+
+    def _warn_of_cells(self, method: str, reply: Json) -> None:
+        """For calls without a `Result`, such as bans. It warns once for each method."""
+        if (cells := reply.get("unreachedCells")) and method not in self._warned:
+            self._warned.add(method)
+            _log.warning("%s reaches one cell only: repeat it at the others (%s)", method, cells)
 
     def _request(
         self, node: Node, method: str, body: Json, headers: Json, connect_s: float, wait_s: float

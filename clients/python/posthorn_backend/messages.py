@@ -99,6 +99,8 @@ class Result:
     outdated: bool = False
     # With `arrival_wait_ms`: a device of the user has acknowledged the message. If false, that is not known.
     arrived: bool = False
+    # The number of other cells. A call for a group, a user or everyone does not reach them: repeat it at each.
+    unreached_cells: int = 0
 
 
 @dataclass(frozen=True)
@@ -118,8 +120,15 @@ class Member:
 def result_of(reply: Json) -> Result:
     reached = reply.get("reached") or {}
     accepted, rejected, unknown = (int(reached.get(name, 0)) for name in ("accepted", "rejected", "unknownNodes"))
-    position = reply.get("position", "")
-    return Result(accepted, rejected, unknown, position, reply.get("outdated", False), reply.get("arrived", False))
+    return Result(
+        accepted=accepted,
+        rejected=rejected,
+        unknown_nodes=unknown,
+        position=reply.get("position", ""),
+        outdated=reply.get("outdated", False),
+        arrived=reply.get("arrived", False),
+        unreached_cells=reached.get("unreachedCells", 0),
+    )
 
 
 def data_of(kept: Json) -> Any:

@@ -70,7 +70,8 @@ class ScriptedNode(BaseHTTPRequestHandler):
         if self.path.endswith(("/PostToConnection", "/DrainNode")):
             return "{}"
         results = step.get("results", [{"code": 0}] * len(body.get("publishes", [])))
-        reply = {"reached": {"unknownNodes": step.get("unknown_nodes", 0)}, "values": [], "nextPageToken": ""}
+        reached = {"unknownNodes": step.get("unknown_nodes", 0), "unreachedCells": step.get("unreached_cells", 0)}
+        reply = {"reached": reached, "values": [], "nextPageToken": ""}
         return json.dumps(reply | {"results": [{"reason": "", "message": ""} | result for result in results]})
 
     def trickle(self, text):

@@ -74,6 +74,7 @@ def test_shared_case(case, dial, cleanup, certificate):
     attempts = [int(request.headers["posthorn-attempt"]) for request in requests]
     assert len(attempts) == expect["attempts"] and attempts == sorted(set(attempts))
     assert expect.get("says", "") in str(result)
+    assert getattr(result, "unreached_cells", 0) == expect.get("unreached_cells", 0)
     if "tries" in expect:
         assert result.attempts == expect["tries"]
     if "carries" in expect:
@@ -187,6 +188,13 @@ def test_an_incomplete_list_of_members_is_an_error(dial, cleanup):
     port = start_node(cleanup, iter([{"reply": {"members": [], "unknownNodes": 1, "nextPageToken": ""}}]), [])
     with pytest.raises(PosthornError, match="did not list their members"):
         dial(f"127.0.0.1:{port}", attempt_timeout_s=20).members(group("a"))
+
+
+def test_the_log_says_once_that_bans_reach_one_cell(dial, cleanup, caplog):
+    script = iter({"reply": {"closed": "1", "unreachedCells": cells}} for cells in (0, 2, 2))
+    broker = dial(f"127.0.0.1:{start_node(cleanup, script, [])}", attempt_timeout_s=20)
+    assert [broker.block_user("ann") for _ in range(3)] == [1, 1, 1]
+    assert caplog.messages == ["BanService/BlockClients reaches one cell only: repeat it at the others (2)"]
 
 
 def test_a_large_batch_gets_more_time(dial, cleanup):

@@ -19,6 +19,8 @@ import posthorn.v1.GroupServiceOuterClass.Reached;
 /** Makes the attempts of one call. All retries of the package are here. */
 final class Call {
   private static final long PAUSE_MS_MAX = 1000;
+  /** A failed cell must not hold up the backend. Another node may still have a link to it. */
+  private static final int CELL_ATTEMPTS_MAX = 3;
 
   private final Policy policy;
   /** The time for which the request asks a node to wait. It extends both time limits. */
@@ -100,7 +102,9 @@ final class Call {
 
   private boolean mayRepeat(Failure failure) {
     boolean isSafe = policy != Policy.ONCE || !failure.isUnknown();
-    return failure.isTransient() && isSafe && !nodes.isEmpty();
+    boolean hasCellFailed =
+        failure.reason().equals("CELL_UNREACHABLE") && attempts >= CELL_ATTEMPTS_MAX;
+    return failure.isTransient() && isSafe && !hasCellFailed && !nodes.isEmpty();
   }
 
   /** Returns whether another attempt can follow. */

@@ -37,6 +37,7 @@ final class FailureCase {
     String reason = "";
     String pushback;
     int unknownNodes;
+    int unreachedCells;
     boolean laterRelease;
     List<Result> results;
   }
@@ -50,6 +51,7 @@ final class FailureCase {
     long pauseMs;
     boolean sameKey;
     boolean recovers;
+    int unreachedCells;
     String says = "";
     String carries = "";
     List<List<Integer>> sent = List.of();

@@ -33,8 +33,10 @@ import posthorn.v1.ConnectionServiceOuterClass.PostToConnectionRequest;
 import posthorn.v1.GroupServiceGrpc;
 import posthorn.v1.GroupServiceOuterClass.Audience;
 import posthorn.v1.GroupServiceOuterClass.PublishRequest;
+import posthorn.v1.GroupServiceOuterClass.PublishResponse;
 import posthorn.v1.GroupServiceOuterClass.ReadValuesRequest;
 import posthorn.v1.GroupServiceOuterClass.RemoveFromGroupsRequest;
+import posthorn.v1.GroupServiceOuterClass.RemoveFromGroupsResponse;
 
 /** Runs the failure cases that all backend libraries share. */
 class FailureCasesTest {
@@ -114,7 +116,7 @@ class FailureCasesTest {
       return;
     }
     if (expect.error == null) {
-      call(scenario, broker);
+      assertEquals(expect.unreachedCells, unreachedCellsOf(call(scenario, broker)));
       return;
     }
     BrokerException error = assertThrows(BrokerException.class, () -> call(scenario, broker));
@@ -139,6 +141,13 @@ class FailureCasesTest {
       case "once" -> broker.call(AdminServiceGrpc.getDrainNodeMethod(), drain);
       default -> throw new IllegalArgumentException("unknown call " + scenario.call);
     };
+  }
+
+  private static int unreachedCellsOf(Object reply) {
+    if (reply instanceof RemoveFromGroupsResponse removal) {
+      return removal.getReached().getUnreachedCells();
+    }
+    return reply instanceof PublishResponse sent ? sent.getReached().getUnreachedCells() : 0;
   }
 
   private static Object valueOf(FailureCase.Payload payload) {

@@ -155,6 +155,9 @@ final class ScriptedNodes implements AutoCloseable {
     if (step.unknownNodes > 0) {
       reply.setReached(Reached.newBuilder().setUnknownNodes(step.unknownNodes));
     }
+    if (step.unreachedCells > 0) {
+      reply.getReachedBuilder().setUnreachedCells(step.unreachedCells);
+    }
     return reply.setPosition(step.laterRelease ? "unknown to a post" : "").build();
   }
 
