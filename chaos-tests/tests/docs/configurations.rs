@@ -150,7 +150,7 @@ fn fill(config: &mut Value, identity: &Path, variables: &mut Vec<(String, String
                     "ca_file" => nodes.join("ca.pem"),
                     "cert_file" => nodes.join("node-0.pem"),
                     "key_file" => nodes.join("node-0.key"),
-                    "secret_access_key_file" | "value_file" | "secret_file" => {
+                    "secret_access_key_file" | "value_file" | "secret_file" | "token_file" => {
                         identity.join("../secret")
                     }
                     "signing_secret_files" => {

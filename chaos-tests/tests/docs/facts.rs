@@ -16,6 +16,7 @@ use crate::{commands, root};
 const SECTIONS: &[&str] = &[
     "node",
     "cluster",
+    "cell",
     "fabric",
     "edge",
     "api",
@@ -61,7 +62,9 @@ fn documented_settings_exist() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_metrics_exist() {
-    let cluster = Cluster::of(1).start().await;
+    // The metrics of links exist only for listed cells.
+    let cell = "cell: { id: 0, others: { 1: { url: 'http://{ip}:1' } } }\n";
+    let cluster = Cluster::of(1).settings(cell).start().await;
     let (_, metrics) = cluster.get(0, "/metrics").await.expect("metrics");
     let pages = pages::all();
     let mut count = 0;
@@ -86,7 +89,8 @@ async fn documented_metrics_exist() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn json_fields_are_documented() {
-    let cluster = Cluster::of(1).start().await;
+    let cell = "cell: { id: 0, others: { 1: { retired: true } } }\n";
+    let cluster = Cluster::of(1).settings(cell).start().await;
     let mut client = cluster.client(0).await;
     let id = client.id().await;
     let api = cluster.node(0).at("api").to_string();

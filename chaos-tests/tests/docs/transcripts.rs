@@ -70,6 +70,11 @@ async fn histories_work_as_documented() {
     play("docs/history.md", 9).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn cells_work_as_documented() {
+    play("docs/cells.md", 10).await;
+}
+
 async fn play(path: &str, place: u32) {
     let mut stage = Stage::new(place);
     stage.perform(path).await;
