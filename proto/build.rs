@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "posthorn/v1/connection_service.proto",
         "posthorn/v1/group_service.proto",
         "posthorn/v1/integration_service.proto",
+        "posthorn/cluster/v1/cell.proto",
         "posthorn/cluster/v1/cluster.proto",
         // Only for its descriptor: `posthorn-core` has the types.
         "posthorn/cluster/v1/delivery.proto",

@@ -38,7 +38,7 @@ use tracing::{info, warn};
 
 use crate::node::control_plane::ControlPlane;
 pub use crate::node::files::CertificateWarning;
-use crate::node::files::{backend_tls, collector_roots, fabric_files, listener_tls};
+use crate::node::files::{backend_tls, collector_roots, fabric_files, listener_tls, load_cell};
 use crate::reload::{Definitions, Fingerprint, Parts, Reports, Watched, keep_definitions};
 
 /// Maximum time for API calls and for background tasks to finish during shutdown.
@@ -162,6 +162,7 @@ impl Node {
         let consensus = started.consensus.clone();
         let services = Services::new(consensus, fabric.clone(), stages, load, metrics);
         let gateway = Gateway::new(services, &config.edge, limits);
+        gateway.cells.configure(load_cell(&config)?.as_ref());
         keep_definitions(&config);
         Ok(Node {
             config,
@@ -271,6 +272,7 @@ impl Node {
         }
         serving.cancel();
         finish(&calls, "API calls").await;
+        gateway.cells.close();
         if !gateway.draining().ends_cluster() {
             leave(&consensus, &fabric, failed.as_ref()).await;
         }
@@ -506,6 +508,7 @@ fn fabric_settings(config: &Config, versions: ProtocolVersions) -> FabricSetting
     FabricSettings {
         versions,
         generation: config.cluster.generation,
+        cell: config.cell_id(),
         keep_alive: written.keep_alive_ms.0,
         idle_timeout: written.idle_timeout_ms.0,
         ..settings

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tracing::{error, info};
 
 pub(crate) use crate::reload::certificates::{ListenerTls, expiry_warning};
-pub(crate) use crate::reload::definitions::{Definitions, Parts, keep_definitions};
+pub(crate) use crate::reload::definitions::{Definitions, Parts, cell_setup, keep_definitions};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -29,6 +29,7 @@ fn the_modules_of_the_engine_use_only_those_before_them() {
         "services",
         "sessions",
         "delivery",
+        "cells",
         "bans",
         "backends",
         "web_pubsub",

@@ -186,6 +186,9 @@ impl Administration {
         let deadline = deadline_of(&request, FIND_TIMEOUT);
         let TailRequest { connection_id, .. } = request.into_inner();
         let id = id_of(&connection_id).map_err(ApiError::from)?;
+        if let Some(remote) = self.gateway.cells.remote(id).filter(|remote| !remote.is_retired()) {
+            return Err(ApiError::other_cell(remote.cell()).into());
+        }
         if !caller.may_administer() {
             self.gateway.calls.get(id, scope, deadline).await.map_err(ApiError::from)?;
         }

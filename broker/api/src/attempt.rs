@@ -2,17 +2,20 @@
 //!
 //! An attempt sends its command with a key. If it succeeds, it *fences* the other attempts before it answers: it tells all nodes
 //! that the key is finished. They then ignore an attempt that arrives late, which could otherwise undo the caller's next call.
+//! For a connection of another cell, these are the nodes of that cell.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::HeaderMap;
 use posthorn_config::api::LegacyBehaviour;
+use posthorn_engine::cells::RemoteConnection;
 use posthorn_engine::gateway::Gateway;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::message::command::{Change, Command};
 use posthorn_types::message::outcome::{DeliverError, Outcome, Reached};
 use posthorn_types::message::post::Post;
-use posthorn_types::message::topic::Topic;
+use posthorn_types::message::topic::{Audience, Topic};
 use posthorn_types::text;
 
 use crate::call_headers::IDEMPOTENCY_KEY;
@@ -89,11 +92,19 @@ impl Attempt {
             return target.call(gateway, Command::Change(change), self.deadline).await;
         };
         let key = fence_key::of_change(key, &target, &change);
+        let remote = target.remote(gateway).map(|remote| (remote, stage.map(Arc::from)));
         let reached = target.call(gateway, Command::Keyed(key, change), self.deadline).await?;
         count_if_repeated(gateway, &reached);
         // Otherwise the next attempt must still reach the other connections.
         if reached.nodes_unknown == 0 && reached.rejected == 0 {
-            self.fence_change(gateway, &api, key).await?;
+            match remote {
+                None => self.fence_change(gateway, &api, key).await?,
+                Some((remote, stage)) => {
+                    let stage = stage.unwrap_or_default();
+                    let stage = Topic { api, stage, audience: Audience::Everyone };
+                    self.fence_remote_change(remote, &stage, key).await?;
+                }
+            }
         }
         Ok(reached)
     }
@@ -120,6 +131,18 @@ impl Attempt {
         gateway.topics.finish_change(api, key, self.deadline).await
     }
 
+    async fn fence_remote_change(
+        self,
+        remote: RemoteConnection<'_>,
+        stage: &Topic,
+        key: u64,
+    ) -> Outcome {
+        if self.number == Some(1) {
+            return Ok(());
+        }
+        remote.finish_change(stage, key, self.deadline).await
+    }
+
     async fn post(
         self,
         gateway: &Gateway,
@@ -127,12 +150,16 @@ impl Attempt {
         post: Post,
     ) -> Result<Reached, DeliverError> {
         let fence = self.fence_for(gateway, &target, &post);
+        let remote = target.remote(gateway);
         let reached = target.call(gateway, Command::Post(post), self.deadline).await?;
         // Otherwise the next attempt must still reach the other nodes.
         if reached.nodes_unknown == 0
             && let Some(PublishFence { topic, key }) = fence
         {
-            gateway.topics.finish_publish(&topic, key, self.deadline).await?;
+            match remote {
+                None => gateway.topics.finish_publish(&topic, key, self.deadline).await?,
+                Some(remote) => remote.finish_publish(&topic, key, self.deadline).await?,
+            }
         }
         Ok(reached)
     }

@@ -108,7 +108,10 @@ impl Bans {
             let left_ms = (issued_before_s * 1000).saturating_sub(epoch_ms());
             tokio::time::sleep(Duration::from_millis(left_ms.min(1000))).await;
         }
-        Ok(Response::new(RevokeTokensResponse { closed }))
+        Ok(Response::new(RevokeTokensResponse {
+            closed,
+            unreached_cells: self.gateway.cells.unreached(),
+        }))
     }
 
     async fn block_clients(
@@ -138,7 +141,10 @@ impl Bans {
         let default = CloseFrame { code: BLOCKED_CODE, reason: "Blocked".into() };
         let frame = frame_of(asked.close_code, &asked.close_reason, default)?;
         let closed = self.impose(&call, key, ban, frame, audit).await?;
-        Ok(Response::new(BlockClientsResponse { closed }))
+        Ok(Response::new(BlockClientsResponse {
+            closed,
+            unreached_cells: self.gateway.cells.unreached(),
+        }))
     }
 
     async fn list_bans(
@@ -193,7 +199,11 @@ impl Bans {
         });
         let audit = audit.begin();
         let lifted = until(call.attempt.deadline, self.gateway.bans.lift(key)).await;
-        Ok(Response::new(LiftBanResponse { existed: audit.end(lifted).map_err(ApiError::from)? }))
+        let existed = audit.end(lifted).map_err(ApiError::from)?;
+        Ok(Response::new(LiftBanResponse {
+            existed,
+            unreached_cells: self.gateway.cells.unreached(),
+        }))
     }
 
     /// A list of several stages needs the permission for one of them. A misspelled name must not look as if there were no bans.
@@ -274,7 +284,7 @@ impl Bans {
                 return Ok(closed);
             };
             let topic = Topic { api: key.api, stage: key.stage, audience: Audience::User(user) };
-            let target = Target::Audience { topic, except: [].into(), filter: None };
+            let target = Target::Audience { topic, except: [].into(), filter: None, only: None };
             let close = Command::Change(Change::Close(frame));
             let reached = attempt.call(&gateway, target, close).await;
             Ok(reached.and_then(Reached::whole)?.accepted)

@@ -102,8 +102,12 @@ impl Connect {
             return (StatusCode::UNSUPPORTED_MEDIA_TYPE, refusal(&Status::invalid_argument(rule)))
                 .into_response();
         };
+        // The libraries know this response without fields. By the header, they still recognize it as a node's.
+        let mark = (method.name() == "DeleteHistory").then_some([("posthorn-reply", "1")]);
         match self.call(head, body, (content_type == JSON).then_some(method)).await {
-            Ok(response) => ([(header::CONTENT_TYPE, content_type)], response).into_response(),
+            Ok(response) => {
+                ([(header::CONTENT_TYPE, content_type)], mark, response).into_response()
+            }
             Err(status) => refusal(&status),
         }
     }

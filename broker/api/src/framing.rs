@@ -37,6 +37,7 @@ const ENCODING: &str = "grpc-encoding";
 const NUMBERED: [&str; 2] =
     ["/posthorn.v1.ConnectionService/PostToConnections", "/posthorn.v1.GroupService/PublishMany"];
 const REFLECTION: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+const FORWARD: &str = "/posthorn.cluster.v1.CellService/Forward";
 /// Field 1 as a varint. Encoders write the fields of a message in the order of their numbers.
 const SEQUENCE_KEY: u8 = 0x08;
 
@@ -69,7 +70,7 @@ impl LastRequest {
 
 /// Whether a call of the method at this path may have several requests.
 pub(super) fn takes_stream(path: &str) -> bool {
-    NUMBERED.contains(&path) || path == REFLECTION
+    NUMBERED.contains(&path) || path == REFLECTION || path == FORWARD
 }
 
 /// Passes on a call whose messages have at most `bytes_max` bytes.

@@ -267,9 +267,14 @@ impl Groups {
         request: Request<CountConnectionsRequest>,
     ) -> Result<Response<CountConnectionsResponse>, Status> {
         let count = |CountConnectionsRequest { audience }| Ok((audience, Command::Get));
-        let Reached { accepted, nodes_unknown, .. } = self.call(request, Verb::List, count).await?;
+        let Reached { accepted, nodes_unknown, cells_unreached, .. } =
+            self.call(request, Verb::List, count).await?;
         let (connections, unknown_nodes) = (accepted, nodes_unknown);
-        Ok(Response::new(CountConnectionsResponse { connections, unknown_nodes }))
+        Ok(Response::new(CountConnectionsResponse {
+            connections,
+            unknown_nodes,
+            unreached_cells: cells_unreached,
+        }))
     }
 
     async fn list_members(
@@ -306,6 +311,7 @@ impl Groups {
             members: members.collect(),
             next_page_token: next.map(|next| next.to_string()).unwrap_or_default(),
             unknown_nodes: reached.nodes_unknown,
+            unreached_cells: reached.cells_unreached,
         }))
     }
 

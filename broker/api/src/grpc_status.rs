@@ -11,6 +11,7 @@ use posthorn_engine::bans::BanError;
 use posthorn_engine::operator::{OperatorError, TailError};
 use posthorn_routing::auth::callers::{Denied, Unauthenticated};
 use posthorn_routing::auth::hubs::GrantError;
+use posthorn_types::ids::CellId;
 use posthorn_types::message::content::ContentError;
 use posthorn_types::message::filter::FilterError;
 use posthorn_types::message::history::{Gap, HistoryError};
@@ -93,6 +94,13 @@ impl ApiError {
     pub(super) fn denied_for_stage(denied: Denied, api: &str, stage: &str) -> ApiError {
         let stage = format!("{api:.NAME_CHARACTERS_MAX$}/{stage:.NAME_CHARACTERS_MAX$}");
         ApiError { message: format!("{denied} for `{}`", stage.escape_debug()), ..denied.into() }
+    }
+
+    /// For a call that only the connection's own cell can answer.
+    pub(super) fn other_cell(cell: CellId) -> ApiError {
+        let message = format!("the connection belongs to cell {cell}: ask a node of that cell");
+        let code = Code::FailedPrecondition;
+        ApiError { code, reason: "OTHER_CELL", message, retry_after: None }
     }
 
     /// The caller did not read its replies in time.
@@ -279,6 +287,7 @@ fn reason_of(why: Unavailable) -> &'static str {
         Unavailable::Fenced => "FENCED",
         Unavailable::NoPrimary => "HISTORY_UNREACHABLE",
         Unavailable::Busy => "BUSY",
+        Unavailable::Cell(..) => "CELL_UNREACHABLE",
     }
 }
 

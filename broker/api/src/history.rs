@@ -68,7 +68,7 @@ pub(super) async fn delete(
     let topic = known_topic(gateway, caller, Verb::Delete, audience)?;
     let audit = audit.begin();
     let repeated = audit.end(attempt.delete_history(gateway, topic).await)?.is_repeated;
-    Ok(DeleteHistoryResponse { repeated })
+    Ok(DeleteHistoryResponse { repeated, unreached_cells: gateway.cells.unreached() })
 }
 
 pub(super) fn known_topic(

@@ -3,6 +3,7 @@
 use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
+use axum::response::Response;
 use posthorn_api_gateway::media_type::DATA_TYPE_HEADER;
 use posthorn_types::message::content::{Content, DataType};
 use posthorn_types::message::post::{Body, Post};
@@ -25,4 +26,12 @@ pub(crate) fn named_type(headers: &HeaderMap) -> Result<Option<DataType>, BadReq
 
 pub(crate) fn typed_post(data_type: DataType, payload: Bytes) -> Result<Post, BadRequest> {
     Ok(Body::Typed(Content::parse(data_type, payload).map_err(BadRequest::DataType)?).into())
+}
+
+/// Tells the caller that its call for a user, a group or a stage has not gone to this many other cells.
+pub(super) fn with_unreached_cells(mut response: Response, count: Option<u32>) -> Response {
+    if let Some(count) = count {
+        response.headers_mut().insert("posthorn-unreached-cells", count.into());
+    }
+    response
 }

@@ -10,6 +10,7 @@ mod bans;
 mod busiest;
 mod call_headers;
 mod call_span;
+mod cells;
 mod checked;
 mod connect;
 mod connections;
@@ -58,9 +59,11 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::any;
 use posthorn_config::Config;
 use posthorn_config::node::{ApiCallers, ApiSettings};
+use posthorn_engine::cells::wire::{LINK_PROTOCOL, MESSAGE_BYTES_MAX};
 use posthorn_engine::gateway::Gateway;
 use posthorn_engine::operator::Operator;
 use posthorn_proto::FILE_DESCRIPTOR_SET;
+use posthorn_proto::cluster::v1::cell_service_server::CellServiceServer;
 use posthorn_proto::v1::admin_service_server::AdminServiceServer;
 use posthorn_proto::v1::ban_service_server::BanServiceServer;
 use posthorn_proto::v1::connection_service_server::ConnectionServiceServer;
@@ -75,6 +78,7 @@ pub use crate::admin::Admin;
 use crate::administration::Administration;
 use crate::authentication::Authenticator;
 use crate::bans::Bans;
+use crate::cells::CellLinks;
 use crate::checked::Checks;
 use crate::connect::Connect;
 use crate::connections::Connections;
@@ -93,7 +97,7 @@ use crate::request_sizes::{OTHER_REQUEST_BYTES_MAX, RequestSizes};
 use crate::shortcut::Shortcut;
 
 /// Protocols offered over TLS (ALPN).
-pub const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
+pub const PROTOCOLS: &[&str] = &[LINK_PROTOCOL, "h2", "http/1.1"];
 
 /// Whether the clients' listener passes a request with this path to the API.
 pub fn is_for_api(path: &str) -> bool {
@@ -192,6 +196,8 @@ fn services(
         ConnectionServiceServer::new(connections).max_decoding_message_size(sizes.post);
     let bans = BanServiceServer::new(Bans::new(gateway.clone(), settings))
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
+    let cells = CellServiceServer::new(CellLinks::new(gateway.clone(), settings))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let administration = AdminServiceServer::new(Administration::new(operator, gateway))
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let reflection = tonic_reflection::server::Builder::configure()
@@ -226,6 +232,7 @@ fn services(
         .merge(checks.router_of(groups))
         .merge(checks.router_of(administration))
         .merge(checks.router_of(bans))
+        .merge(checks.router_of(cells))
         .merge(reflection)
         .merge(alpha)
 }

@@ -28,6 +28,7 @@ use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
 use posthorn_base::batch::{self, OnCurrent};
 use posthorn_base::descriptors::Backoff;
+use posthorn_engine::cells::wire::{LINK_PROTOCOL, WINDOW_BYTES};
 use posthorn_routing::auth::callers::Certified;
 use posthorn_runtime::telemetry::{ConnectionRefused, GaugeGuard, ListenerMetrics};
 use posthorn_runtime::tls::{ServerTls, client_names};
@@ -85,6 +86,8 @@ pub(super) struct HttpListener {
     /// Name for the log.
     name: &'static str,
     builder: Builder<OnCurrent>,
+    /// For the links of other cells. They send batches over long distances, so one stream may use the connection's whole window.
+    link_builder: Builder<OnCurrent>,
     router: Router,
     shortcut: Option<Arc<Shortcut>>,
     tls: Option<Arc<ServerTls>>,
@@ -102,6 +105,13 @@ pub(super) struct HttpListener {
 pub(super) struct Routes {
     pub(super) router: Router,
     pub(super) shortcut: Option<Arc<Shortcut>>,
+}
+
+/// A connection after its TLS handshake, if it has one.
+struct Accepted {
+    stream: Box<dyn Socket>,
+    certified: Option<Certified>,
+    is_link: bool,
 }
 
 /// Why the listener closes a connection.
@@ -146,7 +156,8 @@ impl HttpListener {
         let slots_max = sockets_max.saturating_sub(refusals_max + 1);
         Arc::new(HttpListener {
             name,
-            builder: builder(),
+            builder: builder(STREAM_WINDOW_BYTES),
+            link_builder: builder(WINDOW_BYTES),
             router,
             shortcut,
             tls,
@@ -222,7 +233,9 @@ impl HttpListener {
 
     /// Serves one connection until either side closes it.
     async fn converse(&self, stream: TcpStream, remote: Remote, slot: Arc<Slot>) {
-        let Some((stream, certified)) = self.secure(stream).await else { return };
+        let Some(Accepted { stream, certified, is_link }) = self.secure(stream).await else {
+            return;
+        };
         let (router, shortcut, of_requests) =
             (self.router.clone(), self.shortcut.clone(), slot.clone());
         let service = service_fn(move |request: Request<Incoming>| {
@@ -244,7 +257,8 @@ impl HttpListener {
         };
         let turns = Turns::default();
         let io = TokioIo::new(turns.limit(InspectReader::new(stream, count)));
-        let mut connection = std::pin::pin!(self.builder.serve_connection(io, service));
+        let builder = if is_link { &self.link_builder } else { &self.builder };
+        let mut connection = std::pin::pin!(builder.serve_connection(io, service));
         // The set polls the timers only when one of them wakes it, instead of with each request.
         let mut end = FuturesUnordered::from_iter([self.end(&slot, &received)]);
         let ended = tokio::select! {
@@ -296,7 +310,7 @@ impl HttpListener {
     }
 
     async fn answer_busy(&self, stream: TcpStream) {
-        let Some((stream, _)) = self.secure(stream).await else { return };
+        let Some(Accepted { stream, .. }) = self.secure(stream).await else { return };
         let answered = Arc::new(Notify::new());
         let answering = answered.clone();
         let service = service_fn(move |request: Request<Incoming>| {
@@ -322,8 +336,10 @@ impl HttpListener {
     }
 
     /// Performs the TLS handshake if the listener uses TLS. None if it fails.
-    async fn secure(&self, stream: TcpStream) -> Option<(Box<dyn Socket>, Option<Certified>)> {
-        let Some(tls) = &self.tls else { return Some((Box::new(stream), None)) };
+    async fn secure(&self, stream: TcpStream) -> Option<Accepted> {
+        let Some(tls) = &self.tls else {
+            return Some(Accepted { stream: Box::new(stream), certified: None, is_link: false });
+        };
         let shaken = tokio::time::timeout(TLS_TIMEOUT, tls.accept(stream));
         let shaken = tokio::select! {
             shaken = shaken => shaken,
@@ -333,7 +349,8 @@ impl HttpListener {
             Ok(Ok(stream)) => {
                 let names = client_names(stream.session());
                 let certified = (!names.is_empty()).then(|| Certified(names.into()));
-                Some((Box::new(stream), certified))
+                let is_link = stream.session().alpn_protocol() == Some(LINK_PROTOCOL.as_bytes());
+                Some(Accepted { stream: Box::new(stream), certified, is_link })
             }
             Ok(Err((error, _))) => {
                 debug!(%error, "a TLS handshake with {} failed", self.name);
@@ -355,7 +372,7 @@ async fn preface_missing(received: &AtomicUsize) {
     }
 }
 
-fn builder() -> Builder<OnCurrent> {
+fn builder(stream_window_bytes: u32) -> Builder<OnCurrent> {
     let mut builder = Builder::new(OnCurrent);
     builder
         .http1()
@@ -368,7 +385,7 @@ fn builder() -> Builder<OnCurrent> {
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(RESETS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(stream_window_bytes)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .keep_alive_interval(KEEPALIVE_INTERVAL);
     builder

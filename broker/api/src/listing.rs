@@ -108,11 +108,16 @@ async fn has_connections(
 }
 
 impl NextPage {
-    pub(super) fn answer(&self, page: &Page) -> ListConnectionsResponse {
+    pub(super) fn answer(
+        &self,
+        page: &Page,
+        unreached_cells: Option<u32>,
+    ) -> ListConnectionsResponse {
         let seal = |next| self.key.seal(self.query, next, clock::epoch_ms());
         ListConnectionsResponse {
             connections: page.connections.iter().map(connection_of).collect(),
             next_page_token: page.next.map_or_else(String::new, seal),
+            unreached_cells,
         }
     }
 }

@@ -213,11 +213,15 @@ pub(super) fn accept(
     let audience = request.audience.take();
     let arrival_wait = Duration::from_millis(request.arrival_wait_ms.into());
     let post = Post { trace: trace.map(Box::new), ..post_of(caller, request, payload_bytes_max)? };
-    match Target::for_publish(gateway, caller, audience)? {
-        Target::Connection { .. } if post.is_last => {
+    let target = Target::for_publish(gateway, caller, audience)?;
+    // In this cell, the stage rejects these for a connection with a filter.
+    let is_connection =
+        matches!(target, Target::Connection { .. }) || target.remote(gateway).is_some();
+    match target {
+        _ if is_connection && post.is_last => {
             Err(BadRequest::Invalid("ends: a connection has no history").into())
         }
-        Target::Connection { .. } if post.body.key().is_some() => {
+        _ if is_connection && post.body.key().is_some() => {
             Err(BadRequest::Invalid("key: a connection keeps no values").into())
         }
         Target::Audience { except, .. } if post.body.key().is_some() && !except.is_empty() => {
@@ -334,12 +338,13 @@ pub(super) fn response_of(reached: &Reached) -> PublishResponse {
 }
 
 pub(super) fn reached_of(
-    Reached { accepted, rejected, nodes_unknown, is_repeated, .. }: &Reached,
+    Reached { accepted, rejected, nodes_unknown, is_repeated, cells_unreached, .. }: &Reached,
 ) -> WireReached {
     WireReached {
         accepted: *accepted,
         rejected: *rejected,
         unknown_nodes: *nodes_unknown,
         repeated: *is_repeated,
+        unreached_cells: *cells_unreached,
     }
 }

@@ -1,8 +1,11 @@
 //! The maximum size of each method's request, as protocol buffers.
 
 use posthorn_config::node::ApiSettings;
+use posthorn_engine::cells::wire::MESSAGE_BYTES_MAX;
 
-use crate::descriptors::{CONNECTION_SERVICE, GROUP_SERVICE, HEALTH_SERVICE, service_of};
+use crate::descriptors::{
+    CELL_SERVICE, CONNECTION_SERVICE, GROUP_SERVICE, HEALTH_SERVICE, service_of,
+};
 
 /// Maximum size of requests by operators and for reflection, which contain only names and numbers.
 pub(super) const OTHER_REQUEST_BYTES_MAX: usize = 16 * 1024;
@@ -35,6 +38,7 @@ impl RequestSizes {
             GROUP_SERVICE if path == BATCH => self.batch,
             GROUP_SERVICE => self.publish,
             CONNECTION_SERVICE => self.post,
+            CELL_SERVICE => MESSAGE_BYTES_MAX,
             HEALTH_SERVICE => HEALTH_REQUEST_BYTES_MAX,
             _ => OTHER_REQUEST_BYTES_MAX,
         }

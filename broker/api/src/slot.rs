@@ -50,12 +50,10 @@ impl Slot {
         }
     }
 
-    /// Returns when the caller should replace the connection. That is up to a fifth before `age_max`, so that callers that
-    /// connected together do not return together.
+    /// Returns when the caller should replace the connection.
     pub(super) async fn aged(&self, age_max: Option<Duration>) {
         let Some(age_max) = age_max else { return std::future::pending().await };
-        let share = f64::from(u16::from_le_bytes(ids::random())) / f64::from(u16::MAX);
-        tokio::time::sleep(age_max.mul_f64(1.0 - share / 5.0)).await;
+        tokio::time::sleep(random_age(age_max)).await;
         self.replaceable.notified().await;
     }
 }
@@ -103,6 +101,12 @@ pub(super) fn on_grpc_call(extensions: &Extensions, headers: &HeaderMap) {
     {
         slot.replaceable.notify_one();
     }
+}
+
+/// Up to a fifth less than `age_max`, so that callers that connected together do not return together.
+pub(super) fn random_age(age_max: Duration) -> Duration {
+    let share = f64::from(u16::from_le_bytes(ids::random())) / f64::from(u16::MAX);
+    age_max.mul_f64(1.0 - share / 5.0)
 }
 
 fn is_of_grpc_project(agent: &str) -> bool {

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
+use posthorn_engine::cells::RemoteConnection;
 use posthorn_engine::delivery::publishers::Source;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::Audience;
@@ -25,8 +26,18 @@ const GROUP_BYTES_MAX: usize = 1024;
 const EXCEPT_MAX: usize = 1000;
 
 pub(super) enum Target {
-    Audience { topic: Topic, except: BTreeSet<ConnectionId>, filter: Option<Filter> },
-    Connection { api: Arc<str>, id: ConnectionId, scope: Scope },
+    Audience {
+        topic: Topic,
+        except: BTreeSet<ConnectionId>,
+        filter: Option<Filter>,
+        /// Set if the call names one connection. The filter then has that condition, too.
+        only: Option<ConnectionId>,
+    },
+    Connection {
+        api: Arc<str>,
+        id: ConnectionId,
+        scope: Scope,
+    },
 }
 
 impl Target {
@@ -70,7 +81,7 @@ impl Target {
             }
         };
         let topic = Topic { api: api_id.into(), stage: stage.into(), audience };
-        Ok(Target::Audience { topic, except, filter })
+        Ok(Target::Audience { topic, except, filter, only: None })
     }
 
     /// One connection of a stage, unless `except` or `filter` leaves it out.
@@ -88,7 +99,7 @@ impl Target {
         // Only requests for a topic carry a filter to other nodes.
         let condition = filter.map(|filter| format!(" and ({filter})")).unwrap_or_default();
         let filter = format!("connectionId eq '{id}'{condition}").parse()?;
-        Ok(Target::Audience { topic: stage, except, filter: Some(filter) })
+        Ok(Target::Audience { topic: stage, except, filter: Some(filter), only: Some(id) })
     }
 
     /// Like [`Target::new`], but it is an error if the stage does not exist.
@@ -128,6 +139,15 @@ impl Target {
         Err(ApiError::unknown_stage(&format!("{api}/{stage}")))
     }
 
+    /// Set if the call is for a connection of another cell.
+    pub(super) fn remote<'g>(&self, gateway: &'g Gateway) -> Option<RemoteConnection<'g>> {
+        let id = match self {
+            Target::Audience { only, except, .. } => only.filter(|id| !except.contains(id))?,
+            Target::Connection { id, .. } => *id,
+        };
+        gateway.cells.remote(id)
+    }
+
     /// Sends a command, and waits for its outcome.
     pub(super) async fn call(
         self,
@@ -151,18 +171,24 @@ impl Target {
         source: Source,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
+        let remote = self.remote(gateway);
         match self {
-            Target::Audience { topic, except, filter } => {
+            Target::Audience { topic, except, filter, only } => {
+                let cells_unreached = gateway.cells.unreached().filter(|_| only.is_none());
                 // A caller with a key expects to be told when it must repeat its call.
                 let repeats = command
                     .post()
                     .is_some_and(|post| post.idempotency_key.is_some() && post.wait_max.is_none());
                 let respond = move |reached: Result<Reached, _>| {
+                    let reached = reached.map(|reached| Reached { cells_unreached, ..reached });
                     respond(if repeats { reached.and_then(Reached::whole) } else { reached });
                 };
                 let request =
                     AudienceRequest { except, filter, ..AudienceRequest::new(topic, command) };
-                gateway.publishers.send(request, source, Box::new(respond));
+                match remote {
+                    None => gateway.publishers.send(request, source, Box::new(respond)),
+                    Some(remote) => remote.send_filtered(request, source.deadline(), respond),
+                }
             }
             Target::Connection { id, scope, .. } => {
                 gateway.calls.send_to_connection(id, scope, command, source.deadline(), respond);
@@ -194,7 +220,7 @@ pub(super) fn describe(audience: Option<&Audience>) -> String {
 /// The topic of an audience. Exceptions and filters are not supported.
 pub(super) fn topic_of(target: Target) -> Result<Topic, BadRequest> {
     match target {
-        Target::Audience { topic, except, filter: None } if except.is_empty() => Ok(topic),
+        Target::Audience { topic, except, filter: None, .. } if except.is_empty() => Ok(topic),
         Target::Audience { .. } => {
             Err(BadRequest::Invalid("audience: exceptions and filters are not supported here"))
         }

@@ -28,7 +28,7 @@ type Responses = mpsc::Sender<Result<WatchMembersResponse, Status>>;
 /// Ends when the caller disconnects or this node shuts down.
 pub(super) async fn show(gateway: Arc<Gateway>, mut watch: MemberWatch, responses: Responses) {
     let error = tokio::select! {
-        error = pass_on(&mut watch, &responses) => error,
+        error = pass_on(&mut watch, &responses, gateway.cells.unreached()) => error,
         () = responses.closed() => return,
         () = gateway.draining().leaving() => ApiError::draining(),
     };
@@ -38,10 +38,14 @@ pub(super) async fn show(gateway: Arc<Gateway>, mut watch: MemberWatch, response
 }
 
 /// Returns the error that ends the stream.
-async fn pass_on(watch: &mut MemberWatch, responses: &Responses) -> ApiError {
+async fn pass_on(
+    watch: &mut MemberWatch,
+    responses: &Responses,
+    unreached_cells: Option<u32>,
+) -> ApiError {
     loop {
         let news: Box<dyn Iterator<Item = News> + Send> = match watch.next().await {
-            Ok(MemberNews::All(members)) => Box::new(lists_of(members)),
+            Ok(MemberNews::All(members)) => Box::new(lists_of(members, unreached_cells)),
             Ok(MemberNews::Changes(events)) => {
                 Box::new(events.into_iter().filter_map(|event| news_of(&event)))
             }
@@ -58,13 +62,13 @@ async fn pass_on(watch: &mut MemberWatch, responses: &Responses) -> ApiError {
 }
 
 /// At least one list, which may be empty.
-fn lists_of(members: Vec<Member>) -> impl Iterator<Item = News> {
+fn lists_of(members: Vec<Member>, unreached_cells: Option<u32>) -> impl Iterator<Item = News> {
     let (mut rest, mut has_more) = (members.into_iter(), true);
     std::iter::from_fn(move || {
         let count = has_more.then(|| batch_size(rest.as_slice().iter().take(MEMBERS_MAX)))?;
         let members = rest.by_ref().take(count).map(|member| wire(&member)).collect();
         has_more = rest.len() > 0;
-        Some(News::Members(MemberList { members, has_more }))
+        Some(News::Members(MemberList { members, has_more, unreached_cells }))
     })
 }
 

@@ -22,6 +22,7 @@ const GUARDS: &[(&str, &str)] = &[
     (".algorithms", "every algorithm would be accepted"),
     (".principals.*.policy", "the principal's permissions would apply instead"),
     (".tls.clients", "no one would need a certificate"),
+    (".cell", "the clients of other cells would be reported as gone"),
     (".crl_file", "nodes with revoked certificates would be accepted"),
 ];
 

@@ -12,6 +12,7 @@ pub mod api;
 pub mod aws;
 pub mod balance;
 mod blanks;
+pub mod cell;
 pub mod definitions;
 mod domain;
 pub mod drain;
@@ -48,6 +49,7 @@ use posthorn_api_gateway::address::Addresses;
 use posthorn_auth::principal::Permission;
 use posthorn_auth::throttle::Throttle;
 use posthorn_auth::usage_plan::UsagePlans;
+use posthorn_types::ids::CellId;
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -56,6 +58,7 @@ use serde_json::Value;
 use crate::api::{Api, ParseContext, RawApi};
 use crate::aws::{AwsSettings, RawAws};
 use crate::blanks::Blanks;
+use crate::cell::{CellSettings, RawCell};
 use crate::definitions::Definitions;
 use crate::domain::RawDomainName;
 use crate::drain::DrainSettings;
@@ -90,6 +93,8 @@ pub struct Config {
     pub node: NodeSettings,
     pub cluster: ClusterSettings,
     pub fabric: FabricSettings,
+    /// None if the cluster knows of no other cells.
+    pub cell: Option<Arc<CellSettings>>,
     pub edge: EdgeSettings,
     pub api: ApiSettings,
     pub admin: AdminSettings,
@@ -126,6 +131,8 @@ struct RawConfig {
     cluster: ClusterSettings,
     /// Between nodes.
     fabric: FabricSettings,
+    /// Other clusters, whose clients the backends reach through this one.
+    cell: Option<RawCell>,
     /// The listener for clients.
     #[serde(default)]
     edge: EdgeSettings,
@@ -311,6 +318,11 @@ impl Config {
         Ok(Config { warnings, ..config })
     }
 
+    /// 0 without the section `cell`.
+    pub fn cell_id(&self) -> CellId {
+        self.cell.as_ref().map(|cell| cell.id).unwrap_or_default()
+    }
+
     /// Whether any client could connect to a hub.
     fn has_hubs(&self) -> bool {
         let mut stages = self.apis.iter().flat_map(|api| api.stages.values());
@@ -336,6 +348,7 @@ impl Config {
         let principals = principals::validate(&written.principals, &secrets, &of_principals);
         let tracing = whole.accept(written.tracing.validate(written.node.id, &secrets));
         written.tracing.warn(environment, &findings.at(Path::new("environment"), ""));
+        let cell = written.cell.as_ref().and_then(|cell| cell.validate(&secrets, &whole));
         let account_throttle = whole.accept(written.account.validate("account"));
         let RawConfig { mut node, cluster, fabric, mut edge, mut api, aws, .. } = written;
         let (cluster, fabric) = (cluster.filled(), fabric.filled(node.id).found_from(folder));
@@ -368,6 +381,7 @@ impl Config {
             node,
             cluster,
             fabric,
+            cell: cell.map(Arc::new),
             edge,
             api,
             admin: written.admin,

@@ -13,6 +13,9 @@ impl Config {
         running.edge = self.edge.with_reloaded(&new.edge);
         running.api.allow_anonymous &= new.api.allow_anonymous;
         running.log.filter.clone_from(&new.log.filter);
+        if self.cell_id() == new.cell_id() {
+            running.cell.clone_from(&new.cell);
+        }
         Config {
             files: new.files.clone(),
             warnings: new.warnings.clone(),
@@ -35,6 +38,7 @@ impl Config {
             node,
             cluster,
             fabric,
+            cell,
             edge,
             api,
             admin,
@@ -62,6 +66,7 @@ impl Config {
             ("node", node == other.node),
             ("cluster", cluster == other.cluster),
             ("fabric", fabric == other.fabric),
+            ("cell", cell == other.cell),
             ("edge", edge == other.edge),
             ("api", api == other.api),
             ("admin", admin == other.admin),
@@ -104,6 +109,7 @@ impl Config {
             ("node", value_of(&self.node)),
             ("cluster", value_of(&self.cluster)),
             ("fabric", value_of(&self.fabric)),
+            ("cell", value_of(&self.cell)),
             ("edge", value_of(&self.edge)),
             ("api", value_of(&self.api)),
             ("admin", value_of(&self.admin)),

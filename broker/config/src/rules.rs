@@ -103,6 +103,7 @@ impl Config {
         ];
         report(whole, &rules);
         self.check_addresses(whole);
+        self.cell.iter().for_each(|cell| cell.warn(&self.principals, &self.api, whole));
         self.check_exposure(whole);
         let mut apis = BTreeSet::new();
         for twice in self.apis.iter().filter(|api| !apis.insert(&api.id)) {

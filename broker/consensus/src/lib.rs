@@ -49,7 +49,7 @@ use posthorn_fabric::{ControlService, Fabric, Peer, PostService};
 use posthorn_proto::cluster::v1::Method;
 use posthorn_runtime::load::Load;
 use posthorn_runtime::telemetry::Metrics;
-use posthorn_types::ids::{DiskId, NodeId, NodeRun};
+use posthorn_types::ids::{CellId, DiskId, NodeId, NodeRun};
 use proposals::Proposals;
 pub use raft::barrier::NoQuorum;
 use raft::barrier::{Barrier, Knows};
@@ -167,7 +167,8 @@ impl Consensus {
         metrics: Arc<Metrics>,
     ) -> Result<Started, StartError> {
         let (node, data_dir) = (own.id, own.data_dir.clone());
-        let (store, machine) = open(own, settings, fabric.identity().versions.max).await?;
+        let (store, machine) =
+            open(own, settings, fabric.cell(), fabric.identity().versions.max).await?;
         let (replica, snapshots) = (machine.replica(), machine.snapshots().counted(&metrics));
         let raft_id = store.identity().raft_id;
         fabric.set_disk(DiskId(raft_id));
@@ -464,6 +465,7 @@ async fn raft_failure(raft: &Raft) -> String {
 async fn open(
     own: &NodeSettings,
     settings: &ClusterSettings,
+    cell: CellId,
     spoken: u32,
 ) -> Result<(LogStore, Machine), StartError> {
     let path = match settings.generation {
@@ -475,6 +477,10 @@ async fn open(
         let data_dir = DataDir::admit(&path, node, &cluster, free_bytes_min)?;
         let store = open_log(&path, spoken)?;
         data_dir.sign()?;
+        match store.identity().cluster_id {
+            Some(_) => data_dir.check_cell(cell)?,
+            None => data_dir.set_cell(cell)?,
+        }
         Ok((store, Machine::open(&path)?))
     };
     tokio::task::spawn_blocking(opening).await?

@@ -23,7 +23,7 @@ use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::compression::Agreement;
 use posthorn_types::connection::{Action, CloseCause, Connection};
 use posthorn_types::connection_info::ConnectionInfo;
-use posthorn_types::ids::ConnectionId;
+use posthorn_types::ids::{CellId, ConnectionId};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::connect_options::connect_options_of;
@@ -295,7 +295,7 @@ async fn admit(
         admitted.stage.metrics.handshakes.at(HandshakeOutcome::StageFull).increment(1);
         return Err((Refused::TooManyOfStage, edge.admission.too_many(Refused::TooManyOfStage)));
     }
-    let info = describe(head, &admitted.stage, client);
+    let info = describe(edge.gateway.cells.own(), head, &admitted.stage, client);
     let info =
         info.ok_or_else(|| (Refused::NotReady, Reply::message(503, "Service Unavailable")))?;
     let options =
@@ -310,7 +310,7 @@ async fn admit(
 
 /// Describes the new connection. None if the system has no random bits, because the connection's ID
 /// could then be guessed.
-fn describe(head: &Head, stage: &Stage, client: &Client) -> Option<ConnectionInfo> {
+fn describe(cell: CellId, head: &Head, stage: &Stage, client: &Client) -> Option<ConnectionInfo> {
     let mut bits = [0; ConnectionId::BYTES];
     getrandom::fill(&mut bits).ok()?;
     let is_user_agent = |(name, _): &&(String, String)| name.eq_ignore_ascii_case("user-agent");
@@ -320,7 +320,7 @@ fn describe(head: &Head, stage: &Stage, client: &Client) -> Option<ConnectionInf
         false => without_default_port(&head.host, client.is_secure),
     };
     Some(ConnectionInfo {
-        connection: ConnectionId::from_random(bits),
+        connection: ConnectionId::in_cell(cell, bits),
         endpoint: stage.endpoint(&head.host, domain_name),
         source_ip: client.ip,
         user_agent: user_agent.map(Into::into),

@@ -82,6 +82,11 @@ impl Returning {
         let (id, token) = hubs::recovery_of(&parts.query).ok_or(Rejected::ForGood)?;
         let connection = id.parse().map_err(|_| Rejected::ForGood)?;
         gateway.bans.check().of_address(stage, address).map_err(Rejected::ByPolicy)?;
+        // Its token may be signed with another cluster's ID, so it would look forged.
+        if let Some(remote) = gateway.cells.remote(connection) {
+            info!(%connection, cell = %remote.cell(), "rejected a returning client of another cell");
+            return Err(Rejected::ForGood);
+        }
         let (policy, stage) = (&stage.clients, &stage.identity);
         let accepted =
             stages.hub_keys.accept_recovery(stage, hub, connection, &token, gateway.cluster_id());
@@ -102,6 +107,9 @@ impl Returning {
         let Some(stage) = stages.for_hub_client(hub) else { return };
         let Some((id, token)) = hubs::recovery_of(&parts.query) else { return };
         let Ok(connection) = id.parse() else { return };
+        if gateway.cells.remote(connection).is_some() {
+            return;
+        }
         let keys = &stages.hub_keys;
         let accepted =
             keys.accept_recovery(&stage.identity, hub, connection, &token, gateway.cluster_id());

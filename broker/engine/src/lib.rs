@@ -2,6 +2,7 @@
 
 pub mod backends;
 pub mod bans;
+pub mod cells;
 pub mod delivery;
 pub mod gateway;
 pub mod operator;

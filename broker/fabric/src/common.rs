@@ -120,6 +120,7 @@ impl Common {
             identity: PeerIdentity { versions, ..self.identity() },
             cluster: *self.cluster.borrow(),
             generation: self.settings.generation,
+            cell: self.settings.cell,
             software: self.settings.software.clone(),
         }
     }

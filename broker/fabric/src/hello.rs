@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use posthorn_proto::cluster::v1::Hello;
 use posthorn_runtime::telemetry::RefusalCause;
-use posthorn_types::ids::{DiskId, NodeId};
+use posthorn_types::ids::{CellId, DiskId, NodeId};
 
 /// The ID of a cluster: random, fixed when the cluster was created.
 pub type ClusterId = [u8; 16];
@@ -48,6 +48,7 @@ pub(super) struct Introduction {
     pub(super) identity: PeerIdentity,
     pub(super) cluster: Option<ClusterId>,
     pub(super) generation: u32,
+    pub(super) cell: CellId,
     pub(super) software: String,
 }
 
@@ -111,6 +112,7 @@ impl Introduction {
             software: self.software.chars().take(SOFTWARE_CHARS_MAX).collect(),
             disk: self.identity.disk.0,
             generation: self.generation,
+            cell: self.cell.number(),
         }
     }
 
@@ -126,6 +128,7 @@ impl Introduction {
             software,
             disk,
             generation,
+            cell,
         } = hello;
         let ours = self.identity.versions;
         let theirs = ProtocolVersions { min: version_min, max: version_max };
@@ -149,6 +152,13 @@ impl Introduction {
                 self.generation, self.identity.node
             );
             return Err(Rejection { cause: RefusalCause::AnotherGeneration, reason });
+        }
+        if cell != self.cell.number() {
+            let reason = format!(
+                "`cell.id` is {} at node {}, but {cell} at node {certified}",
+                self.cell, self.identity.node
+            );
+            return Err(Rejection { cause: RefusalCause::AnotherCell, reason });
         }
         let Some(cluster) = parse_cluster(&cluster_id) else {
             let reason = format!("invalid cluster ID: expected 16 bytes, got {}", cluster_id.len());
@@ -246,6 +256,16 @@ mod tests {
         );
     }
 
+    #[test]
+    fn nodes_of_different_cells_reject_each_other_and_earlier_releases_are_of_cell_0() {
+        let of = |cell| Introduction { cell: CellId::new(cell).unwrap(), ..introduction(1, 1) };
+        assert_eq!(cause(of(0).negotiate(hello(), NODE)), None);
+        assert_eq!(cause(of(3).negotiate(Hello { cell: 3, ..hello() }, NODE)), None);
+        let rejection = of(3).negotiate(hello(), NODE).unwrap_err();
+        assert_eq!(rejection.cause, RefusalCause::AnotherCell);
+        assert_eq!(rejection.reason, "`cell.id` is 3 at node 1, but 0 at node 2");
+    }
+
     const NODE: NodeId = NodeId(2);
 
     fn introduction(min: u32, max: u32) -> Introduction {
@@ -258,6 +278,7 @@ mod tests {
             },
             cluster: None,
             generation: 0,
+            cell: CellId::default(),
             software: "posthorn".into(),
         }
     }

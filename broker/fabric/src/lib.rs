@@ -78,7 +78,7 @@ use link::Link;
 use parking_lot::{Mutex, RwLock};
 use planes::Plane;
 use posthorn_runtime::telemetry::{FabricMetrics, Purpose};
-use posthorn_types::ids::{DiskId, NodeId};
+use posthorn_types::ids::{CellId, DiskId, NodeId};
 use posts::{Lanes, Sessions};
 pub use posts::{PeerStream, PostService, Reply};
 pub use settings::{FabricLimits, FabricLimitsError, FabricSettings};
@@ -219,6 +219,11 @@ impl Fabric {
     /// The release of this process, as sent to peers.
     pub fn software(&self) -> &str {
         &self.common.settings.software
+    }
+
+    /// All peers belong to this cell.
+    pub fn cell(&self) -> CellId {
+        self.common.settings.cell
     }
 
     /// Records that the cluster uses this protocol version. Peers that do not support it are rejected from

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use posthorn_types::ids::{ClusterName, NodeId};
+use posthorn_types::ids::{CellId, ClusterName, NodeId};
 use tokio::runtime::Handle;
 
 use super::hello::{PROTOCOL_VERSIONS, ProtocolVersions};
@@ -35,6 +35,8 @@ pub struct FabricSettings {
     pub limits: FabricLimits,
     /// Peers with another number are rejected.
     pub generation: u32,
+    /// The same.
+    pub cell: CellId,
     /// The runtime for control calls and their connections. Posts stay in the runtime that binds the fabric. None: that one.
     pub control_plane: Option<Handle>,
 }
@@ -111,6 +113,7 @@ impl FabricSettings {
             lane_forgotten_after: Duration::from_secs(60),
             limits: FabricLimits::default(),
             generation: 0,
+            cell: CellId::default(),
             control_plane: None,
         }
     }

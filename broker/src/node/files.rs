@@ -7,6 +7,7 @@ use posthorn_api as api;
 use posthorn_config::Config;
 use posthorn_config::tls::TlsSettings;
 use posthorn_edge as edge;
+use posthorn_engine::cells::CellSetup;
 use posthorn_fabric::{self as fabric, FabricError, TlsFiles};
 use posthorn_runtime::tls::{
     BackendTls, FileError, ServerTls, check_period, first_expiry, public_roots, read_chain,
@@ -15,7 +16,7 @@ use posthorn_runtime::tls::{
 use rustls::RootCertStore;
 
 use crate::node::{Node, NodeError};
-use crate::reload::{ListenerTls, Watched, expiry_warning};
+use crate::reload::{ListenerTls, Watched, cell_setup, expiry_warning};
 
 /// A certificate that a node can use, but not for long or not yet. Or one that is not on this machine.
 pub struct CertificateWarning {
@@ -44,6 +45,10 @@ impl Node {
         backend_tls(config, &mut Vec::new())?;
         if let Some(file) = &config.integrations.cert_file {
             warnings.extend(check_certificate("integrations", file)?);
+        }
+        load_cell(config)?;
+        if let Some(file) = config.cell.as_ref().and_then(|cell| cell.cert_file.as_ref()) {
+            warnings.extend(check_certificate("cell", file)?);
         }
         let files = fabric_files(config);
         match files.check(&config.cluster.name, config.node.id) {
@@ -105,6 +110,10 @@ pub(super) fn backend_tls(
         watched.push(Watched::new(tls.clone()));
     }
     Ok(tls)
+}
+
+pub(super) fn load_cell(config: &Config) -> Result<Option<CellSetup>, NodeError> {
+    cell_setup(config).map_err(|error| NodeError::Tls { key: "cell", error: error.into() })
 }
 
 /// The authorities that may sign the collector's certificate. None if there is no collector.

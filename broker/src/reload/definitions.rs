@@ -7,12 +7,15 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use posthorn_config::Config;
 use posthorn_config::definitions::Changes;
+use posthorn_config::egress::IntegrationsSettings;
 use posthorn_edge::Edge;
+use posthorn_engine::cells::CellSetup;
 use posthorn_engine::gateway::Gateway;
 use posthorn_engine::operator::Deployment;
 use posthorn_routing::auth::callers::Callers;
 use posthorn_routing::stages::{ReloadState, Stages};
 use posthorn_runtime::telemetry::reload_log;
+use posthorn_runtime::tls::{BackendTls, FileError};
 use tracing::{info, warn};
 
 use super::{Outcome, Refusal, Reload, Reports, label_of};
@@ -38,13 +41,14 @@ impl Definitions {
         Definitions { parts, files }
     }
 
-    fn apply(&self, before: &Config, config: &Config) {
+    fn apply(&self, before: &Config, config: &Config, cell: Option<&CellSetup>) {
         let Parts { gateway, callers, edge, reload_state, deployment } = &self.parts;
         for warning in &config.warnings {
             warn!("{warning}");
         }
         callers.replace(&config.principals, &config.api);
         gateway.set_stages(Stages::new(config, reload_state, gateway.metrics()));
+        gateway.cells.configure(cell);
         edge.set_limits(&config.edge);
         gateway.load().set_memory_percent_max(config.edge.memory_percent_max.0);
         keep_definitions(config);
@@ -80,6 +84,11 @@ impl Reload for Definitions {
             summary: errors.summary(),
             valid_from_s: None,
         })?;
+        let cell = cell_setup(&before.with_reloaded(&config)).map_err(|error| Refusal {
+            error: format!("cell: {error}"),
+            summary: format!("cell: {error}"),
+            valid_from_s: None,
+        })?;
         if config.log.filter != before.log.filter {
             reload_log(&config.log).map_err(|error| Refusal {
                 error: error.to_string(),
@@ -87,7 +96,7 @@ impl Reload for Definitions {
                 valid_from_s: None,
             })?;
         }
-        self.apply(&before, &config);
+        self.apply(&before, &config, cell.as_ref());
         Ok(())
     }
 
@@ -105,6 +114,18 @@ impl Reload for Definitions {
         };
         metrics.definitions_invalid.set(f64::from(u8::from(is_invalid)));
     }
+}
+
+/// Loads what the node trusts and shows when it calls other cells. None without the section `cell`.
+pub(crate) fn cell_setup(config: &Config) -> Result<Option<CellSetup>, FileError> {
+    let Some(settings) = config.cell.clone() else { return Ok(None) };
+    let tls = BackendTls::load(&IntegrationsSettings {
+        ca_file: settings.ca_file.clone(),
+        cert_file: settings.cert_file.clone(),
+        key_file: settings.key_file.clone(),
+        ..IntegrationsSettings::default()
+    })?;
+    Ok(Some(CellSetup { settings, tls, definitions_digest: config.definitions.digest.clone() }))
 }
 
 /// Saves the current API definitions, so that the node can start if the files are invalid by then.

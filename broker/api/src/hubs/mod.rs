@@ -52,7 +52,7 @@ use crate::attempt::Attempt;
 use crate::audit::Audit;
 use crate::call_headers;
 use crate::call_span::{begin_http, end_http};
-use crate::http_request::{HttpRequest, named_type};
+use crate::http_request::{HttpRequest, named_type, with_unreached_cells};
 use crate::hubs::inputs::{GroupChange, group_of};
 use crate::hubs::operation::{Operation, Who};
 use crate::hubs::reply::Refusal;
@@ -154,10 +154,11 @@ impl Hubs {
         }
         let span = begin_http(&head, ROUTE);
         let request = HttpRequest { head: &head, body, trace: span.context() };
+        let unreached = self.gateway.cells.unreached().filter(|_| operation.is_for_many());
         let done = self.perform(principal, stage, operation, query, request).await;
         let response = done.inspect_err(on_refused).unwrap_or_else(Refusal::into_response);
         end_http(span, response.status());
-        Ok(response)
+        Ok(with_unreached_cells(response, unreached))
     }
 
     async fn read(&self, body: Body) -> Result<Bytes, Refusal> {
@@ -385,7 +386,12 @@ impl Call<'_> {
                     .map_err(invalid);
             }
         };
-        Ok(Some(Target::Audience { topic: Topic { api, stage, audience }, except, filter }))
+        Ok(Some(Target::Audience {
+            topic: Topic { api, stage, audience },
+            except,
+            filter,
+            only: None,
+        }))
     }
 
     fn ttl_s(&self) -> Result<u32, Refusal> {

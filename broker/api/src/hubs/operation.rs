@@ -35,6 +35,21 @@ pub(super) enum Who {
     Connection(String),
 }
 
+impl Operation {
+    /// Whether it concerns a user, a group or the whole hub.
+    pub(super) fn is_for_many(&self) -> bool {
+        match self {
+            Operation::Send(who)
+            | Operation::Close(who)
+            | Operation::Exists(who)
+            | Operation::Join(who, _)
+            | Operation::Leave(who, _) => !matches!(who, Who::Connection(_)),
+            Operation::JoinMany | Operation::LeaveMany | Operation::List(_) => true,
+            Operation::GenerateToken | Operation::Permission(..) => false,
+        }
+    }
+}
+
 impl Who {
     /// The same in a request of the gRPC services.
     pub(super) fn members(&self) -> Option<Members> {

@@ -17,6 +17,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::grpc_status::ApiError;
+use crate::http_request::with_unreached_cells;
 
 pub(super) const ERROR_TYPE: &str = "x-amzn-errortype";
 /// How much of a malformed connection ID the response repeats.
@@ -28,6 +29,8 @@ pub(super) enum Done {
     Deleted,
     Found(Box<Found>),
     Json(String),
+    /// A call for a group or a user, and the number of other cells.
+    InOneCell(Box<Done>, u32),
 }
 
 /// Why a request was rejected or failed.
@@ -81,6 +84,9 @@ impl Done {
             Done::Deleted => (StatusCode::NO_CONTENT, String::new()),
             Done::Found(found) => (StatusCode::OK, body_of(&found)),
             Done::Json(json) => (StatusCode::OK, json),
+            Done::InOneCell(done, others) => {
+                return with_unreached_cells(done.into_response(request), Some(others));
+            }
         };
         response(status, body, request)
     }

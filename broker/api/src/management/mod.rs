@@ -251,7 +251,8 @@ impl Management {
             | Verb::Admin
             | Verb::Metrics
             | Verb::Inspect
-            | Verb::Operate => {
+            | Verb::Operate
+            | Verb::Cell => {
                 return Err(Refusal::Method);
             }
         };

@@ -45,6 +45,21 @@ impl Management {
         target: Target,
         stage: Option<&Stage>,
         caller: &Caller,
+        request: HttpRequest<'_>,
+    ) -> Result<Done, Refusal> {
+        let is_for_connection = matches!(target.member, Some(Members::ConnectionId(_)));
+        let done = self.perform(target, stage, caller, request).await?;
+        Ok(match self.gateway.cells.unreached().filter(|_| !is_for_connection) {
+            Some(others) => Done::InOneCell(Box::new(done), others),
+            None => done,
+        })
+    }
+
+    async fn perform(
+        &self,
+        target: Target,
+        stage: Option<&Stage>,
+        caller: &Caller,
         HttpRequest { head, body, trace }: HttpRequest<'_>,
     ) -> Result<Done, Refusal> {
         let gateway = &self.gateway;

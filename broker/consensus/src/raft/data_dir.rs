@@ -4,6 +4,7 @@
 //!
 //! * A directory belongs to one node of one cluster from its first use on. Its file `owner` names
 //!   both in plain text, so that operators can identify a volume.
+//! * Its file `cell` has the number of the cell, unless that is 0. The number cannot change once the node has a cluster.
 //! * If the disk lacks space, nothing in the directory is opened, because opening writes.
 
 use std::fs::{self, DirBuilder, File};
@@ -12,7 +13,7 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
-use posthorn_types::ids::{ClusterName, NodeId};
+use posthorn_types::ids::{CellId, ClusterName, NodeId};
 use tracing::warn;
 
 /// The least free space required, whatever the configuration says: opening a store writes about
@@ -25,6 +26,12 @@ const OTHERS_MAY_WRITE: u32 = 0o002;
 pub enum DataDirError {
     #[error("{} belongs to {found}, but this is {expected}: check `node.data_dir`", dir.display())]
     OfAnother { dir: PathBuf, found: String, expected: String },
+    #[error(
+        "{} belongs to cell {found}, but this node is configured as cell {expected}: correct `cell.id`. \
+         A cluster cannot change its number",
+        dir.display()
+    )]
+    OfAnotherCell { dir: PathBuf, found: String, expected: CellId },
     #[error(
         "the disk of {} is nearly full: {free} bytes are free, but \
          node.disk_free_bytes_min is {needed}",
@@ -54,7 +61,7 @@ impl DataDir {
         let failed = |error| DataDirError::Io { dir: path.to_owned(), error };
         create(path).map_err(failed)?;
         let owner = format!("node {node} of cluster {cluster}");
-        let found = signature(path).map_err(failed)?;
+        let found = read_line(&path.join("owner")).map_err(failed)?;
         if let Some(found) = found.as_deref().filter(|found| *found != owner) {
             let (found, expected) = (found.to_owned(), owner);
             return Err(DataDirError::OfAnother { dir: path.to_owned(), found, expected });
@@ -77,12 +84,33 @@ impl DataDir {
         if !self.is_unsigned {
             return Ok(());
         }
+        self.write_line("owner", &self.owner)
+    }
+
+    /// For a node that belongs to a cluster. Blocks.
+    pub(crate) fn check_cell(&self, expected: CellId) -> Result<(), DataDirError> {
+        let dir = self.path.clone();
+        let found = read_line(&self.path.join("cell"));
+        let found = found.map_err(|error| DataDirError::Io { dir: dir.clone(), error })?;
+        let found = found.unwrap_or_else(|| CellId::default().to_string());
+        match found.parse() == Ok(expected) {
+            true => Ok(()),
+            false => Err(DataDirError::OfAnotherCell { dir, found, expected }),
+        }
+    }
+
+    /// For a node without a cluster, whose number may have been a mistake. The caller must hold the directory's lock. Blocks.
+    pub(crate) fn set_cell(&self, cell: CellId) -> Result<(), DataDirError> {
+        self.check_cell(cell).or_else(|_| self.write_line("cell", &cell.to_string()))
+    }
+
+    fn write_line(&self, name: &str, line: &str) -> Result<(), DataDirError> {
         let write = || {
-            let partial = self.path.join("owner.partial");
+            let partial = self.path.join(format!("{name}.partial"));
             let mut file = File::create(&partial)?;
-            writeln!(file, "{}", self.owner)?;
+            writeln!(file, "{line}")?;
             file.sync_all()?;
-            fs::rename(partial, self.path.join("owner"))?;
+            fs::rename(partial, self.path.join(name))?;
             File::open(&self.path)?.sync_all()
         };
         write().map_err(|error| DataDirError::Io { dir: self.path.clone(), error })
@@ -107,8 +135,8 @@ fn create(dir: &Path) -> io::Result<()> {
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-fn signature(dir: &Path) -> io::Result<Option<String>> {
-    match fs::read(dir.join("owner")) {
+fn read_line(file: &Path) -> io::Result<Option<String>> {
+    match fs::read(file) {
         Ok(text) => Ok(Some(String::from_utf8_lossy(&text).trim_end().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -118,6 +146,25 @@ fn signature(dir: &Path) -> io::Result<Option<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_data_directory_keeps_its_cell_and_is_of_cell_0_without_a_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster = ClusterName::try_from("chat").unwrap();
+        let dir = DataDir::admit(folder.path(), NodeId(1), &cluster, 0).unwrap();
+        let [zero, one] = [0, 1].map(|number| CellId::new(number).unwrap());
+        let accepted = || [zero, one].map(|cell| dir.check_cell(cell).is_ok());
+        dir.set_cell(zero).unwrap();
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(accepted(), [true, false]);
+        dir.set_cell(one).unwrap();
+        assert_eq!(accepted(), [false, true]);
+        let error = dir.check_cell(zero).unwrap_err().to_string();
+        assert!(
+            error.contains("belongs to cell 1, but this node is configured as cell 0"),
+            "{error}"
+        );
+    }
 
     #[test]
     fn a_data_directory_is_rejected_for_another_node_or_cluster() {

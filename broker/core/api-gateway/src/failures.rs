@@ -89,6 +89,8 @@ pub enum FailureReason {
     Banned,
     /// A ban was not made, because its API has reached the limit.
     TooManyBans,
+    /// There is no link to another cell, or a call to it was not sent or not answered.
+    CellUnreachable,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -116,12 +116,19 @@ impl Pattern {
 
 impl fmt::Debug for Pattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.to_string(), f)
+    }
+}
+
+/// The reverse of [`Pattern::new`].
+impl fmt::Display for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = self.parts.iter().map(|part| match part {
             Part::Any => '*',
             Part::One => '?',
             Part::Exactly(character) => *character,
         });
-        fmt::Debug::fmt(&text.collect::<String>(), f)
+        f.write_str(&text.collect::<String>())
     }
 }
 

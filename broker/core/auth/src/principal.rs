@@ -46,6 +46,8 @@ pub enum Verb {
     Inspect,
     /// All calls of an operator for a stage. `Admin` includes it.
     Operate,
+    /// Another cell forwards the calls of its backends.
+    Cell,
 }
 
 impl Verb {
@@ -68,6 +70,7 @@ impl fmt::Display for Verb {
             Verb::Metrics => "metrics",
             Verb::Inspect => "inspect",
             Verb::Operate => "operate",
+            Verb::Cell => "cell",
         })
     }
 }
@@ -75,7 +78,7 @@ impl fmt::Display for Verb {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verbs {
     One(Verb),
-    /// `*`. It does not include the verbs of operators and `metrics`, which must be granted explicitly.
+    /// `*`. It does not include the verbs of operators, `metrics` and `cell`, which must be granted explicitly.
     AllOfStage,
 }
 
@@ -107,7 +110,7 @@ pub struct Principals {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not a permission; use {{api}}/{{stage}}/{{verb}}, where `*` and `?` are wildcards and \
-     the verb is post, get, delete, list, group, connect, metrics, inspect, operate, admin or `*` (the first six)"
+     the verb is post, get, delete, list, group, connect, cell, metrics, inspect, operate, admin or `*` (the first six)"
 )]
 pub struct NotAPermission(pub Box<str>);
 
@@ -140,6 +143,12 @@ impl Principal {
     /// Whether it may do so for at least one API and stage.
     pub fn may_somewhere(&self, verb: Verb) -> bool {
         self.permissions.iter().any(|permission| permission.is_for(verb))
+    }
+
+    /// The stages for which it has a permission with this verb, as patterns: `chat/*`.
+    pub(crate) fn stages_for(&self, verb: Verb) -> Vec<String> {
+        let own = self.permissions.iter().filter(|permission| permission.is_for(verb));
+        own.map(|Permission { api, stage, .. }| format!("{api}/{stage}")).collect()
     }
 
     /// Whether it may do so wherever `other` may.
@@ -186,7 +195,9 @@ impl Permission {
             Verbs::One(Verb::Admin) => verb.is_of_operators(),
             Verbs::One(Verb::Operate) => matches!(verb, Verb::Operate | Verb::Inspect),
             Verbs::One(own) => own == verb,
-            Verbs::AllOfStage => !verb.is_of_operators() && verb != Verb::Metrics,
+            Verbs::AllOfStage => {
+                !verb.is_of_operators() && !matches!(verb, Verb::Metrics | Verb::Cell)
+            }
         }
     }
 
@@ -298,6 +309,7 @@ impl FromStr for Permission {
             "metrics" => Verbs::One(Verb::Metrics),
             "inspect" => Verbs::One(Verb::Inspect),
             "operate" => Verbs::One(Verb::Operate),
+            "cell" => Verbs::One(Verb::Cell),
             "*" => Verbs::AllOfStage,
             _ => return Err(error()),
         };

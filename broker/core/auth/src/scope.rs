@@ -7,7 +7,7 @@ use posthorn_types::connection_info::ConnectionInfo;
 use crate::principal::{Principal, Verb};
 
 /// Covers the connections that meet all conditions.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scope {
     /// The connection belongs to this API. `None` allows every API.
     api: Option<Arc<str>>,
@@ -17,6 +17,18 @@ pub struct Scope {
     stage: Option<Arc<str>>,
     /// The principal has this permission for the connection's stage. `None` allows every stage.
     permission: Option<(Arc<Principal>, Verb)>,
+    /// This scope covers the connection, too.
+    also: Option<Arc<Scope>>,
+}
+
+/// A scope without its principal, for another cell.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScopeParts {
+    pub api: Option<String>,
+    pub stage: Option<String>,
+    pub apis: Option<Vec<String>>,
+    /// Patterns of the form `{api}/{stage}`.
+    pub permitted: Option<Vec<String>>,
 }
 
 impl Scope {
@@ -48,6 +60,48 @@ impl Scope {
         Scope { stage: Some(stage), ..self.within_api(api) }
     }
 
+    /// Limits the scope to the connections that another one covers, too.
+    #[must_use]
+    pub fn and(self, other: &Scope) -> Scope {
+        if !other.is_limited() {
+            return self;
+        }
+        let also = self.also.as_ref().map_or_else(|| other.clone(), |own| other.clone().and(own));
+        Scope { also: Some(Arc::new(also)), ..self }
+    }
+
+    /// A scope that was combined with [`Scope::and`] has no such form. Its parts cover nothing.
+    pub fn parts(&self) -> ScopeParts {
+        let Scope { api, apis, stage, permission, also } = self;
+        let permitted = permission.as_ref().map(|(principal, verb)| principal.stages_for(*verb));
+        ScopeParts {
+            api: api.as_deref().map(str::to_owned),
+            stage: stage.as_deref().map(str::to_owned),
+            apis: apis.as_ref().map(|apis| apis.iter().map(ToString::to_string).collect()),
+            permitted: also.as_ref().map_or(permitted, |_| Some(Vec::new())),
+        }
+    }
+
+    /// None if a pattern is malformed, or if a stage has no API.
+    pub fn from_parts(ScopeParts { api, stage, apis, permitted }: ScopeParts) -> Option<Scope> {
+        let mut scope = Scope::everyone();
+        if let Some(patterns) = permitted {
+            let permissions = patterns.iter().map(|stages| format!("{stages}/cell").parse().ok());
+            let permissions = permissions.collect::<Option<_>>()?;
+            let principal = Principal { name: Arc::default(), permissions };
+            scope = Scope::permitted(Arc::new(principal), Verb::Cell);
+        }
+        scope.apis = apis.map(|apis| apis.into_iter().map(Arc::from).collect());
+        scope.api = api.map(Arc::from);
+        scope.stage = stage.map(Arc::from);
+        (scope.api.is_some() || scope.stage.is_none()).then_some(scope)
+    }
+
+    /// `None` unless the scope is limited to one API.
+    pub fn api(&self) -> Option<&str> {
+        self.api.as_deref()
+    }
+
     /// `None` unless the scope is limited to one stage.
     pub fn stage(&self) -> Option<&str> {
         self.stage.as_deref()
@@ -60,18 +114,25 @@ impl Scope {
     /// Like [`Scope::covers`], for the encoded connection info in the directory. If it cannot be decoded, only an
     /// unlimited scope covers it.
     pub fn covers_encoded(&self, context: &[u8]) -> bool {
-        let is_limited = self.api.is_some() || self.apis.is_some() || self.permission.is_some();
-        !is_limited
+        !self.is_limited()
             || ConnectionInfo::peek_stage(context)
                 .is_some_and(|(api, stage)| self.covers_stage(api, stage))
     }
 
     pub fn covers_stage(&self, api: &str, stage: &str) -> bool {
-        let Scope { api: own_api, apis, stage: own_stage, permission } = self;
+        let Scope { api: own_api, apis, stage: own_stage, permission, also } = self;
         own_api.as_ref().is_none_or(|own| **own == *api)
             && apis.as_ref().is_none_or(|apis| apis.iter().any(|own| **own == *api))
             && own_stage.as_ref().is_none_or(|own| **own == *stage)
             && permission.as_ref().is_none_or(|(principal, verb)| principal.may(*verb, api, stage))
+            && also.as_ref().is_none_or(|also| also.covers_stage(api, stage))
+    }
+
+    fn is_limited(&self) -> bool {
+        self.api.is_some()
+            || self.apis.is_some()
+            || self.permission.is_some()
+            || self.also.is_some()
     }
 }
 
@@ -104,12 +165,31 @@ mod tests {
                     (post.clone(), may_post),
                     (post.clone().within_api("chat".into()), may_post),
                     (post.within_api("game".into()), false),
+                    (Scope::everyone().within_apis(["chat".into()].into()), is_chat),
+                    (Scope::permitted(principal.clone(), Verb::Delete), false),
                 ] {
                     assert_eq!(scope.covers(&info), covers, "{scope:?} {api}/{stage}");
                     assert_eq!(scope.covers_encoded(&encoded), covers, "{scope:?} {api}/{stage}");
+                    let remote = Scope::from_parts(scope.parts()).unwrap();
+                    assert_eq!(remote.covers(&info), covers, "{remote:?} {api}/{stage}");
+                    let chat = Scope::everyone().within_api("chat".into());
+                    for both in [chat.clone().and(&scope), Scope::everyone().and(&scope).and(&chat)]
+                    {
+                        assert_eq!(both.covers_encoded(&encoded), covers && is_chat, "{both:?}");
+                    }
                 }
             }
         }
+    }
+
+    #[test]
+    fn the_verb_cell_must_be_granted_and_allows_nothing_else() {
+        let with =
+            |text: &str| Principal { name: "p".into(), permissions: vec![text.parse().unwrap()] };
+        assert!(!with("*/*/*").may_somewhere(Verb::Cell));
+        assert!(!with("*/*/admin").may(Verb::Cell, "chat", "prod"));
+        assert!(with("chat/*/cell").may(Verb::Cell, "chat", "prod"));
+        assert!(!with("*/*/cell").may_somewhere(Verb::Post));
     }
 
     #[test]

@@ -5,6 +5,7 @@ pub mod backlog;
 pub mod balance;
 pub mod bans;
 pub mod candidates;
+pub mod cell_link;
 pub mod directory;
 pub mod drain;
 pub mod election_timer;

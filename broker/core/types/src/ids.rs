@@ -36,10 +36,20 @@ pub struct ClusterName(String);
 #[error("a cluster name is a DNS name of lower case letters, digits, hyphens and dots")]
 pub struct NotAClusterName;
 
-/// Identifies a WebSocket connection: 127 random bits, never reused.
+/// One of several independent clusters that reach each other's clients. A cluster that knows of no others is cell 0.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+pub struct CellId(u8);
+
+/// The text is not the number of a cell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a cell has a number from 0 to 20")]
+pub struct NotACellId;
+
+/// Identifies a WebSocket connection: at least 122 random bits, never reused.
 ///
 /// Its text is 22 characters of unpadded base64url (RFC 4648 section 5), opaque outside the broker.
-/// It begins with a letter, so that no command line mistakes it for an option.
+/// It begins with a letter, so that no command line mistakes it for an option. The letter names its cell: `A` to `f`
+/// is cell 0, and `g` to `z` are the cells 1 to 20.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId([u8; ConnectionId::BYTES]);
 
@@ -51,6 +61,8 @@ pub struct NotAConnectionId;
 impl ConnectionId {
     pub const BYTES: usize = 16;
     pub const CHARS: usize = 22;
+    /// The value of `f` in base64url.
+    const LAST_LETTER_OF_CELL_0: u8 = 31;
 
     /// The bits must come from the operating system's random number generator: anyone who can guess
     /// an ID can address its client. The first bit is cleared, because an ID could otherwise begin
@@ -58,6 +70,20 @@ impl ConnectionId {
     pub const fn from_random(mut bits: [u8; Self::BYTES]) -> ConnectionId {
         bits[0] &= 0x7f;
         ConnectionId(bits)
+    }
+
+    /// Like [`ConnectionId::from_random`], which makes the IDs of cell 0.
+    pub const fn in_cell(CellId(cell): CellId, mut bits: [u8; Self::BYTES]) -> ConnectionId {
+        if cell == 0 {
+            return ConnectionId::from_random(bits);
+        }
+        bits[0] = (Self::LAST_LETTER_OF_CELL_0 + cell) << 2 | bits[0] & 0b11;
+        ConnectionId(bits)
+    }
+
+    /// None if its text does not begin with a letter. No node makes such an ID.
+    pub fn cell(&self) -> Option<CellId> {
+        CellId::new((self.0[0] >> 2).saturating_sub(Self::LAST_LETTER_OF_CELL_0).into())
     }
 
     pub const fn as_bytes(&self) -> &[u8; Self::BYTES] {
@@ -70,7 +96,7 @@ impl ConnectionId {
         matches!(text.len(), 16 | 20) && text.ends_with('=') && URL_SAFE.decode(text).is_ok()
     }
 
-    /// A number whose lower 63 bits are uniformly distributed over IDs.
+    /// A number whose lower 58 bits are uniformly distributed over IDs.
     pub const fn hash64(&self) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = self.0;
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
@@ -111,6 +137,34 @@ impl fmt::Display for ConnectionId {
 impl fmt::Debug for ConnectionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
+    }
+}
+
+impl CellId {
+    pub const MAX: u8 = 20;
+
+    pub fn new(number: u32) -> Option<CellId> {
+        u8::try_from(number).ok().filter(|number| *number <= CellId::MAX).map(CellId)
+    }
+
+    pub fn number(self) -> u32 {
+        self.0.into()
+    }
+}
+
+impl FromStr for CellId {
+    type Err = NotACellId;
+
+    /// Each cell has exactly one text: no leading zeros, no sign.
+    fn from_str(text: &str) -> Result<CellId, NotACellId> {
+        let cell = text.parse().ok().and_then(CellId::new);
+        cell.filter(|cell| cell.to_string() == text).ok_or(NotACellId)
+    }
+}
+
+impl fmt::Display for CellId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
     }
 }
 
@@ -192,11 +246,30 @@ mod tests {
         }
 
         #[test]
+        fn an_id_names_its_cell_and_keeps_its_other_bits(number in 0..=20u32, bits: [u8; 16]) {
+            let cell = CellId::new(number).unwrap();
+            let id = ConnectionId::in_cell(cell, bits);
+            prop_assert_eq!(id.cell(), Some(cell));
+            prop_assert_eq!(u128::from_be_bytes(id.0) << 6, u128::from_be_bytes(bits) << 6);
+            prop_assert_eq!(number == 0, id == ConnectionId::from_random(bits));
+        }
+
+        #[test]
         fn every_accepted_text_is_displayed_unchanged(text in "[A-Za-z0-9_=/+-]{20,24}") {
             if let Ok(id) = text.parse::<ConnectionId>() {
                 prop_assert_eq!(id.to_string(), text);
             }
         }
+    }
+
+    #[test]
+    fn the_first_letter_of_an_id_names_its_cell() {
+        let cell =
+            |first| format!("{first}{}", "A".repeat(21)).parse::<ConnectionId>().unwrap().cell();
+        let numbers =
+            ['A', 'Z', 'a', 'f', 'g', 'h', 'z'].map(|first| cell(first).unwrap().number());
+        assert_eq!(numbers, [0, 0, 0, 0, 1, 2, 20]);
+        assert_eq!(['0', '9', '-', '_'].map(cell), [None; 4]);
     }
 
     #[test]

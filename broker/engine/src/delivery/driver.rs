@@ -123,7 +123,7 @@ impl Driver {
         let mut span = trace::begin_forwarding(post, to.node);
         // Only messages are counted.
         let counted = post.map(|_| (self.metrics.clone(), Instant::now()));
-        let frame = wire::encode_request(to, request, &span);
+        let frame = wire::encode_request(Some(to), request, &span);
         self.send_frame(to, lane, frame, timeout, move |answer| {
             let answered = answer.map_err(|lost| handler.explain(lost));
             let answered = answered.and_then(|answer| answers::decode_answer(connection, answer));

@@ -56,7 +56,7 @@ pub(super) fn begin_publishing(request: &AudienceRequest) -> Option<BoxThen<Reac
     Some(Box::new(move |reached| end_publishing(&mut span, &reached)))
 }
 
-pub(super) fn end<T>(span: &mut TraceSpan, outcome: &Result<T, DeliverError>) {
+pub(crate) fn end<T>(span: &mut TraceSpan, outcome: &Result<T, DeliverError>) {
     if let (Some(span), Err(error)) = (span.recording(), outcome) {
         span.fail(error.to_string());
     }

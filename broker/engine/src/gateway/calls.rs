@@ -1,4 +1,4 @@
-//! The calls of backends and operators for single connections, which may be at any node.
+//! The calls of backends and operators for single connections, which may be at any node of any cell.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,6 +9,7 @@ use posthorn_cluster::listing::Page;
 use posthorn_cluster::placement::{self, Located};
 use posthorn_config::node::EdgeSettings;
 use posthorn_consensus::Consensus;
+use posthorn_core::delivery::Location;
 use posthorn_core::delivery::host::Responder;
 use posthorn_routing::auth::callers::Caller;
 use posthorn_routing::auth::throttles::sender_id;
@@ -24,9 +25,10 @@ use posthorn_types::message::outcome::{
 use posthorn_types::message::post::Post;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::delivery::Delivery;
+use crate::cells::{Cells, RemoteConnection};
 use crate::delivery::driver::label;
 use crate::delivery::listing::{Listings, Wanted};
+use crate::delivery::{Delivery, later};
 use crate::services::{CurrentStages, Services};
 use crate::sessions::tail::{NoTail, TAILS_MAX, Tail};
 
@@ -47,6 +49,7 @@ pub struct Calls {
     stages: CurrentStages,
     metrics: Arc<Metrics>,
     delivery: Arc<Delivery>,
+    cells: Arc<Cells>,
     /// With `edge.balance`, moves are routine, so backends should not notice them.
     awaits_moves: bool,
     listings: Listings,
@@ -55,12 +58,18 @@ pub struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(services: &Services, delivery: &Arc<Delivery>, edge: &EdgeSettings) -> Calls {
+    pub(super) fn new(
+        services: &Services,
+        delivery: &Arc<Delivery>,
+        cells: &Arc<Cells>,
+        edge: &EdgeSettings,
+    ) -> Calls {
         Calls {
             consensus: services.consensus.clone(),
             stages: services.stages.clone(),
             metrics: services.metrics.clone(),
             delivery: delivery.clone(),
+            cells: cells.clone(),
             awaits_moves: edge.balance.is_some(),
             listings: Listings::new(services.consensus.clone()),
             tail_permits: Arc::new(Semaphore::new(TAILS_MAX)),
@@ -98,19 +107,29 @@ impl Calls {
         deadline: Instant,
         respond: impl FnOnce(Outcome) + Send + 'static,
     ) {
-        let may_wait = post.progress != Progress::Accepted;
         let request = ConnectionRequest { connection: id, command: Command::Post(post) };
         let metrics = self.metrics.clone();
         let responder: Responder = Box::new(move |answered| {
             metrics.posts.outcomes.at(label(&answered)).increment(1);
             respond(answered.map(|_| ()));
         });
-        if may_wait {
+        self.send_then(request, scope, deadline, responder);
+    }
+
+    /// The same for any command. It is not counted as a post.
+    pub fn send_then(
+        &self,
+        request: ConnectionRequest,
+        scope: Scope,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        if request.command.post().is_some_and(|post| post.progress != Progress::Accepted) {
             // The owner answers after the client has, which may never happen.
             let asked = self.ask_once(request, scope, deadline);
             tokio::spawn(async move { responder(asked.await) });
         } else {
-            self.delivery.posts.send(request, scope, deadline, responder);
+            self.send(request, scope, deadline, responder);
         }
     }
 
@@ -120,6 +139,9 @@ impl Calls {
         scope: Scope,
         deadline: Instant,
     ) -> Result<Found, DeliverError> {
+        if let Some(remote) = self.cells.remote(id) {
+            return get_remote(remote, scope, deadline).await;
+        }
         let answered = self
             .ask(ConnectionRequest { connection: id, command: Command::Get }, scope, deadline)
             .await?;
@@ -137,6 +159,11 @@ impl Calls {
                 Err(DeliverError::Unknown)
             }
         }
+    }
+
+    /// Whether this node knows the connection, and the scope does not cover it.
+    pub fn is_outside(&self, id: ConnectionId, scope: &Scope) -> bool {
+        matches!(self.delivery.posts.find(id, scope), Location::Foreign)
     }
 
     /// The API of a connection, if this node's replica has it already.
@@ -196,13 +223,29 @@ impl Calls {
                 }
             });
         });
-        self.delivery.posts.send(request, scope, deadline, responder);
+        self.send(request, scope, deadline, responder);
+    }
+
+    fn send(
+        &self,
+        request: ConnectionRequest,
+        scope: Scope,
+        deadline: Instant,
+        responder: Responder,
+    ) {
+        match self.cells.remote(request.connection) {
+            None => self.delivery.posts.send(request, scope, deadline, responder),
+            Some(remote) => {
+                remote.send(request.command, scope, deadline, |answered, _| responder(answered));
+            }
+        }
     }
 
     /// Repeats a request that was not delivered because its connection moves. Only for callers that wait for the outcome,
     /// because a later request could overtake it.
     async fn ask(&self, request: ConnectionRequest, scope: Scope, deadline: Instant) -> Answered {
-        if !self.awaits_moves {
+        // Another cell may have `edge.balance`.
+        if !self.awaits_moves && self.cells.remote(request.connection).is_none() {
             return self.ask_once(request, scope, deadline).await;
         }
         let (until, mut pause) = (deadline.min(Instant::now() + MOVE_MAX), FIRST_PAUSE);
@@ -228,7 +271,7 @@ impl Calls {
     ) -> impl Future<Output = Answered> + Send + use<> {
         let (connection, delivery) = (request.connection, self.delivery.clone());
         let (sender, mut answered) = oneshot::channel();
-        delivery.posts.send(request, scope, deadline, Box::new(|answer| drop(sender.send(answer))));
+        self.send(request, scope, deadline, Box::new(|answer| drop(sender.send(answer))));
         async move {
             if let Ok(answer) = tokio::time::timeout_at(deadline.into(), &mut answered).await {
                 return answer.unwrap_or(Err(DeliverError::Unknown));
@@ -251,4 +294,22 @@ impl Calls {
         let handle = self.delivery.registry.get(id).ok_or(NoTail::Gone)?;
         handle.attachment.tails.attach(with_payloads, permit)
     }
+}
+
+async fn get_remote(
+    remote: RemoteConnection<'_>,
+    scope: Scope,
+    deadline: Instant,
+) -> Result<Found, DeliverError> {
+    let found = later(|then| {
+        remote.send(Command::Get, scope, deadline, |answered, owner| {
+            then(answered.and_then(|result| match (result, owner) {
+                (CommandResult::Found { info, details }, Some(owner)) => {
+                    Ok(Found { info, details, owner })
+                }
+                _ => Err(DeliverError::Unknown),
+            }));
+        });
+    });
+    found.await.unwrap_or(Err(DeliverError::Unknown))
 }

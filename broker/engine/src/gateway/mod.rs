@@ -32,6 +32,7 @@ use tokio::sync::mpsc;
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::inbound::Inbound;
 use crate::bans::Bans;
+use crate::cells::Cells;
 use crate::delivery::driver::Driver;
 use crate::delivery::online::Online;
 use crate::delivery::presence::Presence;
@@ -57,6 +58,7 @@ pub struct Gateway {
     pub publishers: Arc<Publishers>,
     pub arrivals: Arc<Arrivals>,
     pub calls: Calls,
+    pub cells: Arc<Cells>,
     pub topics: Topics,
     pub bans: Bans,
     pub handshakes: Handshakes,
@@ -122,10 +124,12 @@ impl Gateway {
         let online = Online::new(&services, &delivery, &presence);
         let hubs = WebPubSub::new(&services, &delivery, &publishers, &presence, &online, &inbound);
         let (hubs, disconnects) = (Arc::new(hubs), Arc::new(disconnects));
+        let cells = Arc::new(Cells::new(&services));
         let gateway = Arc::new(Gateway {
             publishers,
             arrivals: Arrivals::new(&services, &delivery),
-            calls: Calls::new(&services, &delivery, edge),
+            calls: Calls::new(&services, &delivery, &cells, edge),
+            cells,
             topics: Topics::new(&services, &delivery, presence),
             bans: Bans::new(&services, &delivery),
             handshakes: Handshakes::new(&services, &delivery, &inbound),

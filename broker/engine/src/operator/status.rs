@@ -8,6 +8,7 @@ use posthorn_cluster::drain::Phase;
 use posthorn_consensus::NotReady;
 use posthorn_proto::v1::{Drain, DrainPhase, MessageCounts, NodeState, NodeStatus};
 use posthorn_runtime::load::grid;
+use posthorn_types::ids::CellId;
 
 use crate::operator::Operator;
 
@@ -68,6 +69,8 @@ impl Operator {
             is_overloaded: self.gateway.load().is_overloaded(),
             messages_sent: metrics.messages_sent.total(),
             recent_messages: self.recent_messages.lock().iter().copied().collect(),
+            cell_id: self.gateway.cells.configured().map(CellId::number),
+            cell_links: self.gateway.cells.status(),
             ..self.deployment.status()
         }
     }

@@ -12,7 +12,7 @@ use posthorn_consensus::RaftStatus;
 use posthorn_fabric::{CallError, Peer};
 use posthorn_proto::cluster::v1::Method;
 use posthorn_proto::v1::{Cluster, NodeState, NodeStatus, RaftMember, Run};
-use posthorn_types::ids::{DiskId, NodeId, NodeRun};
+use posthorn_types::ids::{CellId, DiskId, NodeId, NodeRun};
 use prost::Message as _;
 
 use crate::operator::{Operator, OperatorError};
@@ -55,6 +55,7 @@ impl Operator {
             connections: sum(&current),
             orphans: sum(&over),
             debts: sum(&over),
+            cell_id: self.gateway.cells.configured().map(CellId::number),
             members: raft.members.iter().map(member_of).collect(),
             runs: runs.iter().map(|known| run_of(known, &nodes)).collect(),
             nodes,

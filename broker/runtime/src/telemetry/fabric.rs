@@ -62,6 +62,7 @@ label! {
         Version => "version",
         AnotherCluster => "another_cluster",
         AnotherGeneration => "another_generation",
+        AnotherCell => "another_cell",
         /// The introduction was invalid or did not arrive in time.
         MalformedHello => "malformed_hello",
         /// TLS or QUIC failed before another cause was known.

@@ -262,6 +262,7 @@ impl Metrics {
     pub fn new(registry: &mut Registry) -> Metrics {
         apis::describe(registry.begin("APIs"));
         crate::telemetry::api_limits::describe(registry);
+        crate::telemetry::cells::describe(registry.begin("Cells"));
         log_limit::describe(registry.begin("Log"));
         Metrics {
             edge: EdgeMetrics::new(registry.begin("Clients")),

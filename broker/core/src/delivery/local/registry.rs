@@ -15,7 +15,6 @@ use crate::delivery::local::handle::Handle;
 
 const SHARDS: usize = 256;
 
-/// IDs are random, so they are their own hashes.
 pub struct Registry<H: Host> {
     shards: [RwLock<HashTable<Arc<Handle<H>>>>; SHARDS],
     len: AtomicUsize,
@@ -30,10 +29,10 @@ impl<H: Host> Default for Registry<H> {
 impl<H: Host> Registry<H> {
     pub(crate) fn insert(&self, handle: Arc<Handle<H>>) {
         let id = handle.info.connection;
-        let hash = |other: &Arc<Handle<H>>| other.info.connection.hash64();
+        let rehash = |other: &Arc<Handle<H>>| hash(other.info.connection);
         let mut shard = self.shard(id).write();
         let before = shard.len();
-        shard.entry(id.hash64(), |other| other.info.connection == id, hash).insert(handle);
+        shard.entry(hash(id), |other| other.info.connection == id, rehash).insert(handle);
         self.len.fetch_add(shard.len() - before, Ordering::SeqCst);
     }
 
@@ -41,7 +40,7 @@ impl<H: Host> Registry<H> {
         let id = handle.info.connection;
         // This node may have lost the connection and taken it over again.
         if let Ok(entry) =
-            self.shard(id).write().find_entry(id.hash64(), |entry| Arc::ptr_eq(entry, handle))
+            self.shard(id).write().find_entry(hash(id), |entry| Arc::ptr_eq(entry, handle))
         {
             entry.remove();
             self.len.fetch_sub(1, Ordering::SeqCst);
@@ -49,7 +48,7 @@ impl<H: Host> Registry<H> {
     }
 
     pub fn get(&self, id: ConnectionId) -> Option<Arc<Handle<H>>> {
-        self.shard(id).read().find(id.hash64(), |handle| handle.info.connection == id).cloned()
+        self.shard(id).read().find(hash(id), |handle| handle.info.connection == id).cloned()
     }
 
     pub fn len(&self) -> usize {
@@ -74,5 +73,26 @@ impl<H: Host> Registry<H> {
     fn shard(&self, id: ConnectionId) -> &RwLock<HashTable<Arc<Handle<H>>>> {
         // The table uses the lowest and the highest bits.
         &self.shards[(id.hash64() >> 32) as usize % SHARDS]
+    }
+}
+
+/// IDs are random, except for the highest bits, which name their cell.
+fn hash(id: ConnectionId) -> u64 {
+    id.hash64() ^ id.hash64() << 8
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use posthorn_types::ids::CellId;
+
+    use super::*;
+
+    #[test]
+    fn the_highest_bits_of_the_hash_vary_within_a_cell() {
+        let id = |byte| ConnectionId::in_cell(CellId::new(1).unwrap(), [byte; 16]);
+        let tags: BTreeSet<_> = (0..=u8::MAX).map(|byte| hash(id(byte)) >> 57).collect();
+        assert_eq!(tags.len(), 128);
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use crate::connection_info::ConnectionInfo;
-use crate::ids::{NodeId, NodeRun};
+use crate::ids::{CellId, NodeId, NodeRun};
 use crate::message::history::{HistoryError, Position};
 use crate::message::member_page::MemberPage;
 use crate::message::movable::Movable;
@@ -80,6 +80,27 @@ pub enum Unavailable {
     /// A queue or concurrency limit is reached.
     #[error("too many requests are waiting to be delivered")]
     Busy,
+    #[error("cell {0} cannot be reached: {1}")]
+    Cell(CellId, CellFault),
+}
+
+/// Why a call has not reached the cell of its connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CellFault {
+    #[error("it is not listed in `cell.others`")]
+    NotListed,
+    #[error("there is no link to it")]
+    NoLink,
+    #[error("it has rejected this cell's credentials")]
+    Credentials,
+    #[error("this cell lacks the permission `cell` for the connection's stage there")]
+    NotPermitted,
+    #[error("its address leads to another cell, or to a cluster that is not a cell")]
+    WrongAddress,
+    #[error("its release does not understand this cell")]
+    Incompatible,
+    #[error("the message has more than 7 MiB")]
+    TooLarge,
 }
 
 /// The properties of a connection that only its owner knows.
@@ -139,6 +160,8 @@ pub struct Reached {
     pub is_outdated: bool,
     /// For awaited messages only: a client has acknowledged it.
     pub has_arrived: bool,
+    /// Set by the API only: the other cells, to which the request has not gone.
+    pub cells_unreached: Option<u32>,
 }
 
 impl DeliverError {
@@ -149,6 +172,10 @@ impl DeliverError {
     pub const FENCED: DeliverError = DeliverError::Unavailable(Unavailable::Fenced);
     pub const NO_PRIMARY: DeliverError = DeliverError::Unavailable(Unavailable::NoPrimary);
     pub const NO_QUORUM: DeliverError = DeliverError::Unavailable(Unavailable::NoQuorum);
+
+    pub fn of_cell(cell: CellId, fault: CellFault) -> DeliverError {
+        DeliverError::Unavailable(Unavailable::Cell(cell, fault))
+    }
 }
 
 impl Reached {

@@ -35,6 +35,7 @@ pub fn encode_reached(reached: &Reached) -> Bytes {
         is_repeated,
         is_outdated: _,
         has_arrived: _,
+        cells_unreached: _,
         position: _,
         answered: _,
     } = reached;
@@ -146,7 +147,8 @@ pub fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> Bytes {
             Unavailable::Fenced
             | Unavailable::Moved
             | Unavailable::OwnerUnreachable
-            | Unavailable::NoQuorum,
+            | Unavailable::NoQuorum
+            | Unavailable::Cell(..),
         )) => (Outcome::Fenced, None),
         Err(DeliverError::Unknown) => (Outcome::Unknown, None),
     };

@@ -59,8 +59,9 @@ pub type PeerRequest = posthorn_core::delivery::request::PeerRequest<'static>;
 #[error("malformed request from a peer")]
 pub struct Malformed;
 
-pub(super) fn encode_request(
-    owner: NodeRun,
+/// Another cell finds the owner itself.
+pub(crate) fn encode_request(
+    owner: Option<NodeRun>,
     request: &ConnectionRequest,
     span: &TraceSpan,
 ) -> Bytes {
@@ -75,7 +76,7 @@ pub(super) fn encode_request(
             Change::Permission(command) => WireCommand::Permission(encode_permission(command)),
         },
     };
-    let owner = Some(encode_run(owner));
+    let owner = owner.map(encode_run);
     let connection_id = Bytes::copy_from_slice(request.connection.as_bytes());
     let (command, trace) = (Some(command), trace::encode(span));
     let request = wire::OwnerRequest {
@@ -222,11 +223,11 @@ fn decode_members(update: wire::MemberUpdate) -> Result<WatchRequest, Malformed>
     Ok(WatchRequest::Update { watch, run: decode_run(run)?, update })
 }
 
-fn encode_run(run: NodeRun) -> wire::NodeRun {
+pub(crate) fn encode_run(run: NodeRun) -> wire::NodeRun {
     wire::NodeRun { node: run.node.0, incarnation: run.incarnation }
 }
 
-fn decode_run(run: Option<wire::NodeRun>) -> Result<NodeRun, Malformed> {
+pub(crate) fn decode_run(run: Option<wire::NodeRun>) -> Result<NodeRun, Malformed> {
     let wire::NodeRun { node, incarnation } = run.ok_or(Malformed)?;
     Ok(NodeRun { node: NodeId(node), incarnation })
 }
@@ -257,7 +258,20 @@ pub(super) fn encode_broadcast(owner: NodeRun, broadcast: &Broadcast, span: &Tra
 }
 
 pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed> {
+    decode_for_owner(wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?)
+}
+
+/// A request of another cell, which names no owner.
+pub fn decode_connection_request(frame: Bytes) -> Result<ConnectionRequest, Malformed> {
     let request = wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?;
+    let request = wire::OwnerRequest { owner: Some(wire::NodeRun::default()), ..request };
+    match decode_for_owner(request)? {
+        (_, PeerRequest::Connection(request)) => Ok(request.into_owned()),
+        _ => Err(Malformed),
+    }
+}
+
+fn decode_for_owner(request: wire::OwnerRequest) -> Result<(NodeRun, PeerRequest), Malformed> {
     let owner = decode_run(request.owner)?;
     let trace = trace::decode(request.trace);
     let key = request.change_key;
@@ -529,7 +543,7 @@ fn decode_permission(command: wire::PermissionCommand) -> Result<PermissionComma
 }
 
 /// None is encoded as nothing.
-pub(super) fn encode_id(id: Option<ConnectionId>) -> Bytes {
+pub(crate) fn encode_id(id: Option<ConnectionId>) -> Bytes {
     id.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default()
 }
 
@@ -549,7 +563,7 @@ mod tests {
         let command = Command::Post(Body::Typed(content.clone()).into());
         let request = ConnectionRequest { connection: ConnectionId::from_random([1; 16]), command };
         let owner = NodeRun { node: NodeId(1), incarnation: 1 };
-        let decoded = decode_request(encode_request(owner, &request, &TraceSpan::default()));
+        let decoded = decode_request(encode_request(Some(owner), &request, &TraceSpan::default()));
         let Ok((_, PeerRequest::Connection(request))) = decoded else { panic!("not a request") };
         assert_eq!(*request.command.post().unwrap().body.content(), content);
     }

@@ -1,0 +1,360 @@
+//! One link in virtual time. Its streams are slow, break, freeze and drain, and its settings change.
+//!
+//! `CELL_SEEDS=100000` runs more scenarios, and `CELL_SEED=17` only one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use posthorn_types::message::outcome::CellFault;
+
+use crate::cell_link::{
+    Action, Batch, Call, DEADLINE_RESOLUTION, Link, Lost, State, StreamId, may_read,
+};
+
+const FAULTS_END: Duration = Duration::from_secs(40);
+/// From here on, each call must be answered.
+const HEALED: Duration = Duration::from_secs(60);
+const CALLS_END: Duration = Duration::from_secs(63);
+const END: Duration = Duration::from_secs(80);
+
+struct World {
+    link: Link<usize, usize>,
+    random: u64,
+    began_at: Instant,
+    now: Instant,
+    /// In the order of their times, and then of their creation.
+    events: BTreeMap<(Instant, u64), Event>,
+    last_event: u64,
+    pipes: BTreeMap<StreamId, Pipe>,
+    /// By the number that is their request and their responder.
+    calls: Vec<Record>,
+    /// Attempts fail until then.
+    outage_until: Instant,
+    seen: BTreeSet<&'static str>,
+}
+
+enum Event {
+    Submit,
+    Fault,
+    Dialed(StreamId),
+    HasRoom(StreamId),
+    AtReceiver(StreamId, Batch<usize>),
+    Performed { stream: StreamId, sequence: u64, call: usize },
+    AtSender { stream: StreamId, clock: Duration, reply: Reply },
+}
+
+enum Reply {
+    Answer { sequence: u64, call: usize },
+    Pong,
+    Leaving,
+    Stopped { first_unread: u64 },
+    Broken,
+}
+
+/// A stream, and the node at its other end. Each direction keeps its order.
+struct Pipe {
+    delay_ms: u64,
+    /// The start of its clock.
+    accepted_at: Instant,
+    /// The node is frozen until then.
+    reads_at: Instant,
+    /// When the last reply arrives.
+    replies_at: Instant,
+    first_unread: u64,
+    is_stopped: bool,
+    is_closed: bool,
+}
+
+struct Record {
+    order_key: u64,
+    submitted_at: Instant,
+    deadline: Instant,
+    /// Its place among the calls that the other cell has read.
+    read_as: Option<u64>,
+    /// The other cell has found it too old.
+    is_rejected: bool,
+    outcome: Option<Result<(), Lost>>,
+}
+
+#[test]
+fn each_call_ends_once_in_time_in_order_and_with_a_true_outcome() {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    if let Some(seed) = number("CELL_SEED") {
+        return drop(World::new(seed).run());
+    }
+    let mut seen = BTreeSet::new();
+    for seed in 0..number("CELL_SEEDS").unwrap_or(100) {
+        let run = std::panic::catch_unwind(|| World::new(seed).run());
+        seen.extend(run.unwrap_or_else(|_| panic!("repeat it with CELL_SEED={seed}")));
+    }
+    let all = ["answered", "busy", "read late", "sent again", "too old", "unknown", "unreachable"];
+    assert_eq!(seen, BTreeSet::from(all));
+}
+
+impl World {
+    fn new(seed: u64) -> World {
+        let now = Instant::now();
+        World {
+            link: Link::new(now),
+            random: seed,
+            began_at: now,
+            now,
+            events: BTreeMap::new(),
+            last_event: 0,
+            pipes: BTreeMap::new(),
+            calls: Vec::new(),
+            outage_until: now,
+            seen: BTreeSet::new(),
+        }
+    }
+
+    fn run(mut self) -> BTreeSet<&'static str> {
+        self.after(0, Event::Submit);
+        self.after(0, Event::Fault);
+        while self.now < self.began_at + END {
+            let timeout = self.link.poll_timeout();
+            let next = self.events.first_entry();
+            match next.filter(|next| timeout.is_none_or(|timeout| next.key().0 < timeout)) {
+                Some(next) => {
+                    self.now = next.key().0;
+                    let event = next.remove();
+                    self.handle(event);
+                }
+                None => {
+                    self.now = self.now.max(timeout.expect("the link has no timer"));
+                    self.link.handle_timeout(self.now);
+                    assert!(self.link.poll_timeout().is_none_or(|next| next > self.now));
+                }
+            }
+            while let Some(action) = self.link.poll_action() {
+                self.perform(&action);
+            }
+        }
+        self.check();
+        self.seen
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Submit => self.submit(),
+            Event::Fault => self.fault(),
+            Event::Dialed(id) if self.now < self.outage_until => {
+                self.link.on_ended(self.now, id, CellFault::NoLink);
+            }
+            Event::Dialed(id) => self.link.on_opened(self.now, id),
+            Event::HasRoom(id) => self.write(id),
+            Event::AtReceiver(id, batch) => self.receive(id, batch),
+            Event::Performed { stream, sequence, call } => {
+                self.reply(stream, Reply::Answer { sequence, call });
+            }
+            Event::AtSender { stream, clock, reply } => {
+                self.link.on_heard(self.now, stream, clock);
+                self.on_reply(stream, &reply);
+            }
+        }
+    }
+
+    fn on_reply(&mut self, id: StreamId, reply: &Reply) {
+        match *reply {
+            Reply::Answer { sequence, call } => {
+                if let Some(responder) = self.link.on_answer(id, sequence) {
+                    assert_eq!(responder, call, "a call got the answer of another");
+                    let is_rejected = self.calls[call].is_rejected;
+                    self.end(call, if is_rejected { Err(Lost::Busy) } else { Ok(()) });
+                }
+            }
+            Reply::Pong => self.link.on_pong(self.now, id),
+            Reply::Leaving => self.link.on_leaving(id),
+            Reply::Stopped { first_unread } => {
+                self.link.on_stopped(self.now, id, first_unread);
+            }
+            Reply::Broken => {
+                self.link.on_ended(self.now, id, CellFault::NoLink);
+            }
+        }
+    }
+
+    fn perform(&mut self, action: &Action<usize>) {
+        match *action {
+            Action::Dial(id) => {
+                let delay_ms = 1 + self.below(200);
+                let pipe = Pipe {
+                    delay_ms,
+                    accepted_at: self.now + Duration::from_millis(5 * delay_ms),
+                    reads_at: self.now,
+                    replies_at: self.now,
+                    first_unread: 0,
+                    is_stopped: false,
+                    is_closed: false,
+                };
+                self.pipes.insert(id, pipe);
+                self.after(6 * delay_ms, Event::Dialed(id));
+            }
+            Action::Write(id) => self.after(0, Event::HasRoom(id)),
+            Action::Close(id) => {
+                assert!(!std::mem::replace(&mut self.pipe(id).is_closed, true), "closed twice");
+            }
+            Action::Fail(call, lost) => self.end(call, Err(lost)),
+        }
+    }
+
+    fn submit(&mut self) {
+        let timeout_ms = if self.is_healed() { 10_000 } else { [30, 700, 10_000][self.index(3)] };
+        let deadline = self.now + Duration::from_millis(timeout_ms);
+        let order_key = self.below(5);
+        let number = self.calls.len();
+        let submitted_at = self.now;
+        self.calls.push(Record {
+            order_key,
+            submitted_at,
+            deadline,
+            read_as: None,
+            is_rejected: false,
+            outcome: None,
+        });
+        let bytes = self.index(40_000);
+        self.link.submit(Call { order_key, bytes, deadline, request: number, responder: number });
+        if self.now < self.began_at + CALLS_END {
+            let pause_ms = self.below(100);
+            self.after(pause_ms, Event::Submit);
+        }
+    }
+
+    /// Strikes one of the streams that the link has not closed.
+    fn fault(&mut self) {
+        let open = self.pipes.iter().filter(|(_, pipe)| !pipe.is_closed);
+        let open: Vec<_> = open.map(|(id, _)| *id).collect();
+        let id = open.get(self.index(open.len().max(1))).copied();
+        let until = self.now + Duration::from_millis(self.below(8000));
+        match (self.below(8), id) {
+            (0, Some(id)) => self.reply(id, Reply::Broken),
+            (1, Some(id)) => self.pipe(id).reads_at = until.max(self.pipe(id).reads_at),
+            (2 | 3, Some(id)) => self.reply(id, Reply::Leaving),
+            (4 | 5, Some(id)) if self.link.streams.contains_key(&id) => {
+                self.pipe(id).is_stopped = true;
+                let first_unread = self.pipe(id).first_unread;
+                self.reply(id, Reply::Stopped { first_unread });
+            }
+            (6, _) => self.link.on_reconfigured(self.now),
+            _ => self.outage_until = until,
+        }
+        if self.now < self.began_at + FAULTS_END {
+            let pause_ms = self.below(3000);
+            self.after(pause_ms, Event::Fault);
+        }
+    }
+
+    fn write(&mut self, id: StreamId) {
+        let Some(batch) = self.link.take_batch(self.now, id) else { return };
+        let now = self.now;
+        let pipe = self.pipe(id);
+        assert!(!pipe.is_closed, "wrote to a closed stream");
+        let at = pipe.reads_at.max(now + Duration::from_millis(pipe.delay_ms));
+        pipe.reads_at = at;
+        for sent in &batch.calls {
+            assert_eq!(now + sent.time_left, self.calls[sent.request].deadline);
+            assert_eq!(self.calls[sent.request].outcome, None, "sent after its end");
+        }
+        self.at(at, Event::AtReceiver(id, batch));
+        let pause_ms = self.below(80);
+        self.after(pause_ms, Event::HasRoom(id));
+    }
+
+    /// A node also reads what was on its way when the link closed the stream.
+    fn receive(&mut self, id: StreamId, batch: Batch<usize>) {
+        if self.pipe(id).is_stopped {
+            return;
+        }
+        let sent_at = self.pipe(id).accepted_at + batch.sent_at;
+        for sent in batch.calls {
+            self.pipe(id).first_unread = sent.sequence + 1;
+            self.last_event += 1;
+            let record = &mut self.calls[sent.request];
+            assert!(record.read_as.is_none() && !record.is_rejected, "read twice");
+            if may_read(self.now - sent_at, sent.time_left) {
+                record.read_as = Some(self.last_event);
+                self.seen.extend(record.outcome.map(|_| "read late"));
+            } else {
+                record.is_rejected = true;
+                self.seen.insert("too old");
+            }
+            // Some wait for their client.
+            let time_ms = if self.below(50) == 0 { self.below(6000) } else { self.below(5) };
+            let call = sent.request;
+            self.after(time_ms, Event::Performed { stream: id, sequence: sent.sequence, call });
+        }
+        if batch.has_ping {
+            self.reply(id, Reply::Pong);
+        }
+    }
+
+    fn reply(&mut self, id: StreamId, reply: Reply) {
+        if let Reply::Stopped { first_unread } = reply
+            && self.link.streams[&id].unanswered.keys().any(|sequence| *sequence >= first_unread)
+        {
+            self.seen.insert("sent again");
+        }
+        let now = self.now;
+        let pipe = self.pipe(id);
+        pipe.replies_at = pipe.replies_at.max(now + Duration::from_millis(pipe.delay_ms));
+        let at = pipe.replies_at;
+        let clock = now.saturating_duration_since(pipe.accepted_at);
+        self.at(at, Event::AtSender { stream: id, clock, reply });
+    }
+
+    fn end(&mut self, call: usize, outcome: Result<(), Lost>) {
+        let record = &mut self.calls[call];
+        assert_eq!(record.outcome.replace(outcome), None, "ended twice");
+        assert!(self.now <= record.deadline + DEADLINE_RESOLUTION, "ended late");
+    }
+
+    fn check(&mut self) {
+        let mut last_read = BTreeMap::new();
+        for record in &self.calls {
+            let outcome = record.outcome.expect("a call has not ended");
+            self.seen.insert(match outcome {
+                Ok(()) => "answered",
+                Err(Lost::Unknown) => "unknown",
+                Err(Lost::Busy) => "busy",
+                Err(Lost::Unreachable(_)) => "unreachable",
+            });
+            if outcome != Err(Lost::Unknown) {
+                assert_eq!(record.read_as.is_some(), outcome.is_ok(), "{outcome:?} is not true");
+            }
+            if let Some(read_as) = record.read_as {
+                assert!(last_read.insert(record.order_key, read_as) < Some(read_as), "overtaken");
+            }
+            assert!(outcome.is_ok() || record.submitted_at < self.began_at + HEALED);
+        }
+        assert!(matches!(self.link.state(), State::Up { .. }));
+        assert_eq!([self.link.waiting(), self.link.bytes], [0, 0]);
+        assert_eq!(self.pipes.values().filter(|pipe| !pipe.is_closed).count(), 1);
+    }
+
+    fn is_healed(&self) -> bool {
+        self.now >= self.began_at + HEALED
+    }
+
+    fn pipe(&mut self, id: StreamId) -> &mut Pipe {
+        self.pipes.get_mut(&id).unwrap()
+    }
+
+    fn after(&mut self, time_ms: u64, event: Event) {
+        self.at(self.now + Duration::from_millis(time_ms), event);
+    }
+
+    fn at(&mut self, at: Instant, event: Event) {
+        self.last_event += 1;
+        self.events.insert((at, self.last_event), event);
+    }
+
+    fn index(&mut self, count: usize) -> usize {
+        self.below(count as u64) as usize
+    }
+
+    /// A linear congruential generator, whose upper bits are random enough.
+    fn below(&mut self, limit: u64) -> u64 {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.random >> 33) % limit
+    }
+}

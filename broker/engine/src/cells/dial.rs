@@ -1,0 +1,189 @@
+//! Opens a stream to another cell, on a connection of its own, and checks that it has reached that cell.
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::{Stream, StreamExt as _, stream};
+use hyper::Uri;
+use hyper::header::{AUTHORIZATION, HeaderValue};
+use hyper_util::rt::TokioIo;
+use posthorn_base::batch::OnCurrent;
+use posthorn_base::ids;
+use posthorn_config::cell::CellUrl;
+use posthorn_consensus::Consensus;
+use posthorn_proto::cluster::v1::cell_service_client::CellServiceClient;
+use posthorn_proto::cluster::v1::{CellAnswers, CellCalls, CellHello};
+use posthorn_runtime::tls::BackendTls;
+use posthorn_types::ids::CellId;
+use posthorn_types::message::outcome::CellFault;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+use tonic::codegen::Service;
+use tonic::transport::Endpoint;
+use tonic::{Code, Request, Status, Streaming};
+
+use crate::cells::wire::{self, LINK_PROTOCOL, MESSAGE_BYTES_MAX, WINDOW_BYTES};
+
+/// From the lookup of the name to the other side's first message. That takes three round trips.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Ends a connection that the link has given up, but that cannot write its last bytes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Clone)]
+pub(super) struct Dialer {
+    pub(super) cell: CellId,
+    pub(super) url: CellUrl,
+    pub(super) authorization: Option<HeaderValue>,
+    pub(super) tls: Arc<BackendTls>,
+    pub(super) introduction: Arc<Introduction>,
+}
+
+/// The source of this node's hello.
+pub(super) struct Introduction {
+    pub(super) consensus: Consensus,
+    pub(super) cell: CellId,
+    pub(super) software: String,
+    pub(super) definitions_digest: String,
+}
+
+pub(super) struct Opened {
+    pub(super) hello: CellHello,
+    pub(super) answers: Streaming<CellAnswers>,
+}
+
+/// Why a stream has ended, or was not opened.
+pub(super) struct Broken {
+    pub(super) fault: CellFault,
+    /// For operators.
+    pub(super) error: String,
+}
+
+type Socket = TokioIo<Either<TcpStream, TlsStream<TcpStream>>>;
+
+impl Introduction {
+    pub(super) fn hello(&self) -> CellHello {
+        CellHello {
+            cell: self.cell.number(),
+            version_min: wire::VERSION_MIN,
+            version_max: wire::VERSION_MAX,
+            cluster_id: self.consensus.cluster_id().map(Vec::from).unwrap_or_default().into(),
+            node: self.consensus.node().0,
+            software: self.software.clone(),
+            definitions_digest: self.definitions_digest.clone(),
+        }
+    }
+}
+
+impl Dialer {
+    /// `calls` must yield nothing before this has succeeded.
+    pub(super) async fn open(
+        &self,
+        calls: impl Stream<Item = CellCalls> + Send + 'static,
+    ) -> Result<Opened, Broken> {
+        let opened = tokio::time::timeout(DIAL_TIMEOUT, self.introduce(calls)).await;
+        let opened = opened.map_err(|_| Broken::no_link("no answer within 3 s"))??;
+        let CellHello { cell, version_min, version_max, .. } = opened.hello;
+        if cell != self.cell.number() {
+            let error = format!("the address leads to cell {cell}, not to cell {}", self.cell);
+            return Err(Broken { fault: CellFault::WrongAddress, error });
+        }
+        if !wire::has_common_version(&opened.hello) {
+            let error = format!(
+                "it supports the versions {version_min} to {version_max} for cells, and this node {} to {}",
+                wire::VERSION_MIN,
+                wire::VERSION_MAX
+            );
+            return Err(Broken { fault: CellFault::Incompatible, error });
+        }
+        Ok(opened)
+    }
+
+    async fn introduce(
+        &self,
+        calls: impl Stream<Item = CellCalls> + Send + 'static,
+    ) -> Result<Opened, Broken> {
+        // The connector does the TLS, so the channel must take it for plain text.
+        let endpoint = Endpoint::from_static("http://cell")
+            .origin(self.url.uri().clone())
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_while_idle(true)
+            .executor(OnCurrent);
+        let channel = endpoint.connect_with_connector(self.clone()).await;
+        let channel = channel.map_err(|error| Broken::no_link(&root_cause(&error)))?;
+        let hello = CellCalls { hello: Some(self.introduction.hello()), ..CellCalls::default() };
+        let mut request = Request::new(stream::iter([hello]).chain(calls));
+        let headers = request.metadata_mut().as_mut();
+        headers.extend(self.authorization.clone().map(|token| (AUTHORIZATION, token)));
+        let mut client =
+            CellServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut answers = client.forward(request).await?.into_inner();
+        let hello = answers.message().await?.and_then(|first| first.hello);
+        let hello = hello.ok_or_else(|| Broken::no_link("the stream began without a hello"))?;
+        Ok(Opened { hello, answers })
+    }
+
+    /// Begins with a random address, so that the links spread over the nodes, and avoid one that is silent.
+    async fn connect(self) -> io::Result<Socket> {
+        let mut addresses =
+            Vec::from_iter(tokio::net::lookup_host((self.url.host(), self.url.port())).await?);
+        let first = usize::from(u16::from_le_bytes(ids::random())) % addresses.len().max(1);
+        addresses.rotate_left(first);
+        let socket = TcpStream::connect(&*addresses).await?;
+        socket.set_nodelay(true)?;
+        if !self.url.is_secure() {
+            return Ok(TokioIo::new(Either::Left(socket)));
+        }
+        let mut tls = self.tls.client_config();
+        tls.alpn_protocols = vec![LINK_PROTOCOL.into(), "h2".into()];
+        let name = self.url.host().to_owned().try_into().map_err(io::Error::other)?;
+        let socket = TlsConnector::from(Arc::new(tls)).connect(name, socket).await?;
+        Ok(TokioIo::new(Either::Right(socket)))
+    }
+}
+
+impl Service<Uri> for Dialer {
+    type Response = Socket;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Socket>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        Box::pin(self.clone().connect())
+    }
+}
+
+impl Broken {
+    pub(super) fn no_link(error: &str) -> Broken {
+        Broken { fault: CellFault::NoLink, error: error.to_owned() }
+    }
+}
+
+impl From<Status> for Broken {
+    fn from(status: Status) -> Broken {
+        let fault = match status.code() {
+            Code::Unauthenticated | Code::PermissionDenied => CellFault::Credentials,
+            Code::Unimplemented | Code::FailedPrecondition => CellFault::WrongAddress,
+            _ => CellFault::NoLink,
+        };
+        let error = match status.source() {
+            Some(source) => format!("the connection failed: {}", root_cause(source)),
+            None => format!("{fault}: {:.200} ({:?})", status.message(), status.code()),
+        };
+        Broken { fault, error }
+    }
+}
+
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
+}

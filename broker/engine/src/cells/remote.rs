@@ -1,0 +1,134 @@
+//! The calls for one connection of another cell. Each is queued at once, so calls keep their order, and ends by its deadline.
+
+use std::time::Instant;
+
+use posthorn_auth::scope::Scope;
+use posthorn_core::delivery::host::Then;
+use posthorn_proto::cluster::v1::cell_call::Action;
+use posthorn_proto::cluster::v1::{CellAnswer, FilteredCommand, FinishedAttempt};
+use posthorn_runtime::telemetry::{SpanKind, TraceSpan};
+use posthorn_types::ids::{CellId, ConnectionId, NodeRun};
+use posthorn_types::message::command::{AudienceRequest, Command, ConnectionRequest};
+use posthorn_types::message::outcome::{Answered, DeliverError, Outcome, Reached};
+use posthorn_types::message::topic::Topic;
+
+use crate::cells::Cells;
+use crate::cells::link::Outgoing;
+use crate::cells::report::Waiter;
+use crate::cells::wire::{self, Request};
+use crate::delivery::wire::{answers, decode_run, encode_id, encode_request};
+use crate::delivery::{later, trace};
+
+#[derive(Clone, Copy)]
+pub struct RemoteConnection<'c> {
+    pub(super) cells: &'c Cells,
+    pub(super) cell: CellId,
+    pub(super) connection: ConnectionId,
+}
+
+impl RemoteConnection<'_> {
+    pub fn cell(self) -> CellId {
+        self.cell
+    }
+
+    pub fn is_retired(self) -> bool {
+        self.cells.is_retired(self.cell)
+    }
+
+    /// After a get, `respond` also learns the owner, which is a run of that cell.
+    pub fn send(
+        self,
+        command: Command,
+        scope: Scope,
+        deadline: Instant,
+        respond: impl FnOnce(Answered, Option<NodeRun>) + Send + 'static,
+    ) {
+        let connection = self.connection;
+        let mut span = self.begin_span(&command);
+        let command = encode_request(None, &ConnectionRequest { connection, command }, &span);
+        self.submit(Action::Command(command), scope, deadline, move |answer| {
+            let owner = answer.as_ref().ok().and_then(|answer| decode_run(answer.owner).ok());
+            let answered = answer.and_then(|own| answers::decode_answer(connection, own.reply));
+            trace::end(&mut span, &answered);
+            drop(span);
+            respond(answered, owner);
+        });
+    }
+
+    /// Sends a request for the connection's stage, whose filter selects this connection or none.
+    pub fn send_filtered(
+        self,
+        request: AudienceRequest,
+        deadline: Instant,
+        respond: impl Then<Result<Reached, DeliverError>>,
+    ) {
+        let AudienceRequest { topic, filter, command, .. } = request;
+        let connection = self.connection;
+        let mut span = self.begin_span(&command);
+        let wait_max = command.post().and_then(|post| post.wait_max);
+        let filtered = FilteredCommand {
+            command: encode_request(None, &ConnectionRequest { connection, command }, &span),
+            filter: filter.map(|filter| filter.to_string()).unwrap_or_default(),
+            wait_max_ms: wait_max.map_or(0, |time| time.as_millis() as u32),
+        };
+        self.submit(Action::Filtered(filtered), scope_of(&topic), deadline, move |answer| {
+            let reached = match answer {
+                Err(DeliverError::Gone) => Ok(Reached::default()),
+                answer => answer.and_then(|answer| wire::decode_reached(connection, answer)),
+            };
+            trace::end(&mut span, &reached);
+            drop(span);
+            respond(reached);
+        });
+    }
+
+    /// Makes sure that no other attempt of a change has an effect in the connection's cell.
+    pub async fn finish_change(self, stage: &Topic, key: u64, deadline: Instant) -> Outcome {
+        let finished = FinishedAttempt { key, is_publish: false, ..FinishedAttempt::default() };
+        self.finish(finished, scope_of(stage), deadline).await
+    }
+
+    /// The same for a message that was sent with [`RemoteConnection::send_filtered`].
+    pub async fn finish_publish(self, stage: &Topic, key: u64, deadline: Instant) -> Outcome {
+        let finished = FinishedAttempt { key, is_publish: true, ..FinishedAttempt::default() };
+        self.finish(finished, scope_of(stage), deadline).await
+    }
+
+    async fn finish(self, finished: FinishedAttempt, stage: Scope, deadline: Instant) -> Outcome {
+        let connection_id = encode_id(Some(self.connection));
+        let action = Action::Finished(FinishedAttempt { connection_id, ..finished });
+        match later(|then| self.submit(action, stage, deadline, then)).await {
+            Some(Ok(answer)) => answers::decode_outcome(&answer.reply),
+            Some(Err(DeliverError::Gone)) => Ok(()),
+            // The call itself has had its effect, so no error may say that nothing was done.
+            Some(Err(_)) | None => Err(DeliverError::Unknown),
+        }
+    }
+
+    fn begin_span(self, command: &Command) -> TraceSpan {
+        let parent = command.post().and_then(|post| post.trace.as_deref().copied());
+        let mut span = TraceSpan::child(SpanKind::Client, "forward", parent);
+        if let Some(span) = span.recording() {
+            span.set("posthorn.peer", format!("cell-{}", self.cell));
+        }
+        span
+    }
+
+    /// `respond` gets [`DeliverError::Gone`] only if the cell is retired.
+    fn submit(
+        self,
+        action: Action,
+        scope: Scope,
+        deadline: Instant,
+        respond: impl Then<Result<CellAnswer, DeliverError>>,
+    ) {
+        let waiter = Waiter { connection: self.connection, respond: Box::new(respond) };
+        let request = Request { action, scope };
+        self.cells.submit(self.cell, Outgoing { request, deadline, waiter });
+    }
+}
+
+/// The stage of a topic.
+fn scope_of(topic: &Topic) -> Scope {
+    Scope::everyone().within_stage(topic.api.clone(), topic.stage.clone())
+}

@@ -1,0 +1,68 @@
+//! Shows operators how the calls to one cell end, and why there is no link: in metrics, among the failures and in the log.
+
+use std::sync::Arc;
+
+use posthorn_api_gateway::failures::{FailedRequest, FailureKind, FailureReason, excerpt};
+use posthorn_base::clock::epoch_ms;
+use posthorn_core::delivery::host::BoxThen;
+use posthorn_proto::cluster::v1::CellAnswer;
+use posthorn_runtime::telemetry::{CellMetrics, CellOutcome};
+use posthorn_types::ids::{CellId, ConnectionId};
+use posthorn_types::message::outcome::{DeliverError, Unavailable};
+
+use crate::cells::wire;
+use crate::services::CurrentStages;
+
+#[derive(Clone)]
+pub(super) struct Reporter {
+    cell: CellId,
+    /// In the place of an integration's ID.
+    name: Arc<str>,
+    pub(super) metrics: CellMetrics,
+    stages: CurrentStages,
+}
+
+/// The sender of a call.
+pub(super) struct Waiter {
+    pub(super) connection: ConnectionId,
+    pub(super) respond: BoxThen<Result<CellAnswer, DeliverError>>,
+}
+
+impl Reporter {
+    pub(super) fn new(cell: CellId, stages: &CurrentStages) -> Reporter {
+        let name = format!("cell {cell}").into();
+        Reporter { cell, name, metrics: CellMetrics::new(cell), stages: stages.clone() }
+    }
+
+    /// Ends a call. An answer that is a failure becomes an error.
+    pub(super) fn finish(&self, waiter: Waiter, answer: Result<CellAnswer, DeliverError>) {
+        let is_answered = answer.is_ok();
+        let answer = answer.and_then(|answer| wire::without_failure(self.cell, answer));
+        let outcome = match answer {
+            Err(DeliverError::Unavailable(Unavailable::Cell(..))) => CellOutcome::Unreachable,
+            _ if is_answered => CellOutcome::Answered,
+            Err(DeliverError::BUSY) => CellOutcome::Busy,
+            _ => CellOutcome::Unknown,
+        };
+        self.metrics.calls.at(outcome).increment(1);
+        if let Err(error) = &answer
+            && outcome != CellOutcome::Answered
+        {
+            self.record(Some(waiter.connection), &error.to_string());
+        }
+        (waiter.respond)(answer);
+    }
+
+    pub(super) fn record(&self, connection: Option<ConnectionId>, error: &str) {
+        let kind = FailureKind {
+            api: Arc::default(),
+            stage: Arc::default(),
+            route: None,
+            integration: Some(self.name.clone()),
+            reason: FailureReason::CellUnreachable,
+        };
+        let error = excerpt(error);
+        let request = FailedRequest { at_ms: epoch_ms(), connection, error, ..Default::default() };
+        self.stages.load().failures.lock().record(kind, request);
+    }
+}

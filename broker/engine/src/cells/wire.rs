@@ -1,0 +1,187 @@
+//! How cells encode their calls and answers. Commands and their outcomes are encoded as between nodes.
+
+use std::sync::Arc;
+
+use posthorn_auth::scope::{Scope, ScopeParts};
+use posthorn_cluster::cell_link::Batch;
+use posthorn_proto::cluster::v1::cell_answer::{Counts, Failure};
+use posthorn_proto::cluster::v1::cell_call::Action;
+use posthorn_proto::cluster::v1::cell_scope::Names;
+use posthorn_proto::cluster::v1::{CellAnswer, CellCall, CellCalls, CellHello, CellScope};
+use posthorn_types::ids::{CellId, ConnectionId, NodeRun};
+use posthorn_types::message::outcome::{Answered, CellFault, DeliverError, Reached};
+
+use crate::delivery::wire::{answers, encode_run};
+
+/// The versions of `cell.proto` that this release supports.
+pub const VERSION_MIN: u32 = 1;
+pub const VERSION_MAX: u32 = 1;
+/// By this name of HTTP/2 in the TLS handshake, the API listener recognizes a link, and gives it a larger window.
+pub const LINK_PROTOCOL: &str = "h2-posthorn-cell";
+/// The unread bytes of a link in each direction, and so the most that it carries in one round trip.
+pub const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// As between nodes.
+pub(super) const CALL_BYTES_MAX: usize = 7 * 1024 * 1024;
+/// The largest call, and the rest of its batch with their scopes.
+pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// The content of a call.
+pub(super) struct Request {
+    pub(super) action: Action,
+    pub(super) scope: Scope,
+}
+
+/// Encodes the messages of one stream.
+#[derive(Default)]
+pub(super) struct Encoder {
+    last_scope: Option<Scope>,
+}
+
+impl Encoder {
+    pub(super) fn encode(&mut self, batch: Batch<Arc<Request>>) -> CellCalls {
+        let calls = batch.calls.into_iter().map(|sent| {
+            let Request { action, scope } = &*sent.request;
+            let is_new = self.last_scope.as_ref() != Some(scope);
+            if is_new {
+                self.last_scope = Some(scope.clone());
+            }
+            CellCall {
+                sequence: sent.sequence,
+                timeout_ms: sent.time_left.as_millis() as u32,
+                scope: is_new.then(|| encode_scope(scope)),
+                action: Some(action.clone()),
+            }
+        });
+        CellCalls {
+            hello: None,
+            calls: calls.collect(),
+            ping: batch.has_ping,
+            sent_at_us: Some(batch.sent_at.as_micros() as u64),
+        }
+    }
+}
+
+pub fn has_common_version(hello: &CellHello) -> bool {
+    hello.version_min.max(VERSION_MIN) <= hello.version_max.min(VERSION_MAX)
+}
+
+fn encode_scope(scope: &Scope) -> CellScope {
+    let ScopeParts { api, stage, apis, permitted } = scope.parts();
+    let names = |all| Names { all };
+    CellScope { api, stage, apis: apis.map(names), permitted: permitted.map(names) }
+}
+
+/// None if it is malformed.
+pub fn decode_scope(CellScope { api, stage, apis, permitted }: CellScope) -> Option<Scope> {
+    let all = |names: Names| names.all;
+    Scope::from_parts(ScopeParts { api, stage, apis: apis.map(all), permitted: permitted.map(all) })
+}
+
+pub fn encode_failure(failure: Failure) -> CellAnswer {
+    CellAnswer { failure: failure.into(), ..CellAnswer::default() }
+}
+
+/// `owner` is for the answer to a get.
+pub fn encode_answer(answered: &Answered, owner: Option<NodeRun>) -> CellAnswer {
+    match answered {
+        Err(DeliverError::NO_QUORUM) => encode_failure(Failure::NoQuorum),
+        Err(DeliverError::OWNER_UNREACHABLE) => encode_failure(Failure::OwnerUnreachable),
+        Err(DeliverError::NO_PRIMARY) => encode_failure(Failure::NoPrimary),
+        Err(DeliverError::Overloaded) => encode_failure(Failure::Overloaded),
+        _ => CellAnswer {
+            reply: answers::encode_answer(answered),
+            owner: owner.map(encode_run),
+            ..CellAnswer::default()
+        },
+    }
+}
+
+/// The reverse of [`encode_failure`].
+pub(super) fn without_failure(
+    cell: CellId,
+    answer: CellAnswer,
+) -> Result<CellAnswer, DeliverError> {
+    Err(match Failure::try_from(answer.failure) {
+        Ok(Failure::None) => return Ok(answer),
+        Ok(Failure::NoQuorum) => DeliverError::NO_QUORUM,
+        Ok(Failure::OwnerUnreachable) => DeliverError::OWNER_UNREACHABLE,
+        Ok(Failure::NoPrimary) => DeliverError::NO_PRIMARY,
+        Ok(Failure::Overloaded) => DeliverError::Overloaded,
+        Ok(Failure::NotPermitted) => DeliverError::of_cell(cell, CellFault::NotPermitted),
+        Ok(Failure::AnotherCell) => DeliverError::of_cell(cell, CellFault::WrongAddress),
+        Ok(Failure::Unsupported) => DeliverError::of_cell(cell, CellFault::Incompatible),
+        Err(_) => DeliverError::Unknown,
+    })
+}
+
+pub fn encode_reached(reached: &Result<Reached, DeliverError>) -> CellAnswer {
+    match *reached {
+        Ok(Reached { accepted, rejected, closed, nodes_unknown, is_repeated, .. }) => {
+            let unknown_nodes = nodes_unknown;
+            let counts = Counts { accepted, rejected, closed, unknown_nodes, is_repeated };
+            CellAnswer { counts: Some(counts), ..CellAnswer::default() }
+        }
+        Err(error) => encode_answer(&Err(error), None),
+    }
+}
+
+pub(super) fn decode_reached(
+    connection: ConnectionId,
+    answer: CellAnswer,
+) -> Result<Reached, DeliverError> {
+    answers::decode_answer(connection, answer.reply)?;
+    let Counts { accepted, rejected, closed, unknown_nodes: nodes_unknown, is_repeated } =
+        answer.counts.ok_or(DeliverError::Unknown)?;
+    Ok(Reached { accepted, rejected, closed, nodes_unknown, is_repeated, ..Reached::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use posthorn_cluster::cell_link::Sent;
+    use posthorn_types::message::history::HistoryError;
+
+    use super::*;
+
+    #[test]
+    fn an_error_of_the_owning_cell_arrives_unchanged() {
+        let connection = ConnectionId::from_random([1; 16]);
+        for error in [
+            DeliverError::Gone,
+            DeliverError::TooSlow,
+            DeliverError::KeyReused,
+            DeliverError::TooManyGroups,
+            DeliverError::Overloaded,
+            DeliverError::History(HistoryError::NeedsEnvelope),
+            DeliverError::MOVED,
+            DeliverError::OWNER_UNREACHABLE,
+            DeliverError::BUSY,
+            DeliverError::FENCED,
+            DeliverError::NO_PRIMARY,
+            DeliverError::NO_QUORUM,
+            DeliverError::Unknown,
+        ] {
+            let answer = without_failure(CellId::default(), encode_reached(&Err(error)));
+            assert_eq!(answer.and_then(|answer| decode_reached(connection, answer)), Err(error));
+        }
+        let later = CellAnswer { failure: 1000, ..CellAnswer::default() };
+        assert_eq!(without_failure(CellId::default(), later), Err(DeliverError::Unknown));
+    }
+
+    #[test]
+    fn a_stream_repeats_a_scope_only_after_another() {
+        let chat = Scope::everyone().within_api("chat".into());
+        let scopes = [Scope::everyone(), Scope::everyone(), chat.clone(), chat, Scope::everyone()];
+        let mut encoder = Encoder::default();
+        let encoded = scopes.map(|scope| {
+            let request = Arc::new(Request { action: Action::Command("".into()), scope });
+            let sent = Sent { sequence: 0, time_left: Duration::from_secs(1), request };
+            let batch = Batch { calls: vec![sent], has_ping: false, sent_at: Duration::ZERO };
+            let call = encoder.encode(batch).calls.remove(0);
+            call.scope.map(|scope| scope.api.unwrap_or_default())
+        });
+        let expected = [Some(""), None, Some("chat"), None, Some("")];
+        assert_eq!(encoded.each_ref().map(Option::as_deref), expected);
+    }
+}

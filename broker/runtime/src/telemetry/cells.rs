@@ -1,0 +1,61 @@
+//! Metrics of the links to other cells.
+
+use metrics::{Counter, Gauge};
+use posthorn_types::ids::CellId;
+
+use crate::telemetry::metric_registry::{ByLabel, Registry, Values, label};
+
+const UNREACHABLE: &str = "posthorn_cell_unreachable";
+const CALLS: &str = "posthorn_cell_calls_total";
+const WAITING: &str = "posthorn_cell_calls_waiting";
+const ROUND_TRIP: &str = "posthorn_cell_round_trip_seconds";
+const RECEIVED: &str = "posthorn_cell_calls_received_total";
+
+label! {
+    /// How a call to another cell has ended.
+    CellOutcome {
+        Answered => "answered",
+        Unreachable => "unreachable",
+        Busy => "busy",
+        Unknown => "unknown",
+    }
+}
+
+/// The series of one other cell.
+#[derive(Clone)]
+pub struct CellMetrics {
+    pub unreachable: Gauge,
+    pub calls: ByLabel<CellOutcome, Counter>,
+    pub waiting: Gauge,
+    pub round_trip_seconds: Gauge,
+    pub received: Counter,
+}
+
+/// Describes the series. Call this once, before any handle is created.
+pub(super) fn describe(registry: &mut Registry) {
+    let cell = || ("cell", Values::Configured("numbers of other cells"));
+    let help = "1 while this node has no link to a listed cell, so that calls for its clients fail at once.";
+    registry.describe_gauges(UNREACHABLE, vec![cell()], help);
+    let help = "Calls for the clients of another cell, by outcome. `answered` includes that cell's own errors.";
+    registry.describe_counters(CALLS, vec![cell(), ("outcome", Values::of::<CellOutcome>())], help);
+    let help = "Calls to another cell that are queued or unanswered.";
+    registry.describe_gauges(WAITING, vec![cell()], help);
+    let help = "The time that another cell took to answer the last ping.";
+    registry.describe_gauges(ROUND_TRIP, vec![cell()], help);
+    let help = "Calls that another cell has sent to this node.";
+    registry.describe_counters(RECEIVED, vec![cell()], help);
+}
+
+impl CellMetrics {
+    pub fn new(cell: CellId) -> CellMetrics {
+        let calls =
+            |outcome| metrics::counter!(CALLS, "cell" => cell.to_string(), "outcome" => outcome);
+        CellMetrics {
+            unreachable: metrics::gauge!(UNREACHABLE, "cell" => cell.to_string()),
+            calls: ByLabel::new(calls),
+            waiting: metrics::gauge!(WAITING, "cell" => cell.to_string()),
+            round_trip_seconds: metrics::gauge!(ROUND_TRIP, "cell" => cell.to_string()),
+            received: metrics::counter!(RECEIVED, "cell" => cell.to_string()),
+        }
+    }
+}
