@@ -116,7 +116,7 @@ async fn list(arguments: ListArguments) -> Result<Exit, Exit> {
     let mut is_first = true;
     loop {
         let answer = client.list_connections(access.request(asked.clone())).await;
-        let ListConnectionsResponse { connections, next_page_token } =
+        let ListConnectionsResponse { connections, next_page_token, .. } =
             answer.map_err(|status| arguments.access.tell(&status))?.into_inner();
         match arguments.json {
             true => print::text(&connections.iter().map(json_line).collect::<String>())?,

@@ -246,7 +246,7 @@ async fn a_watcher_sees_all_members_and_then_every_change() {
     let request = WatchMembersRequest { audience: Some(group("room")) };
     let mut news = stage.grpc(2).await.watch_members(request).await.unwrap().into_inner();
     let mut next = async || news.next().await.unwrap().unwrap().news.unwrap();
-    let News::Members(MemberList { members, has_more: false }) = next().await else { panic!() };
+    let News::Members(MemberList { members, has_more: false, .. }) = next().await else { panic!() };
     let users: BTreeSet<_> = members.into_iter().filter_map(|member| member.user_id).collect();
     assert_eq!(users.into_iter().collect::<Vec<_>>(), ["early-0", "early-1", "early-2"]);
 

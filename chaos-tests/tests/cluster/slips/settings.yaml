@@ -32,6 +32,8 @@ samples:
         clients: { ca_file: nodes/ca.pem }
   - api: { listen: "127.0.0.1:0", tls: *tls }
     principals: { p: { permissions: ["*/*/admin"], certificate_names: [p.test] } }
+  - cell: { id: 0, token_file: secret, others: { "1": { url: "https://a.test" } } }
+    principals: { p: { permissions: ["*/*/cell"], token_sha256: [SHA256_OF_P_TOKEN] } }
   - integrations: { denied_addresses: [own_listeners] }
     tracing: { endpoint: "http://127.0.0.1:1", headers: { key: { value_file: secret } }, attributes: { a: b } }
     domain_names: { a.test: { tags: { a: b }, api_mappings: [{ api_id: a, stage: s }] } }
@@ -112,6 +114,7 @@ errors:
   - null .stages.*.clients
   - null .tls.clients
   - null .crl_file
+  - null .cell
   - null .policy
   - null .user_claim
   - null,empty .algorithms
