@@ -208,7 +208,7 @@ pub(super) async fn publish(arguments: PublishArguments) -> Exit {
         let answer = GroupServiceClient::new(access.channel).publish(request).await;
         let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
         if answer.outdated {
-            return report_outdated(&answer.reached.unwrap_or_default().unreached_cells, json);
+            return report_outdated(answer.reached.unwrap_or_default().unreached_cells, json);
         }
         audience.report("reached", answer.reached, &answer.position, json)
     };

@@ -149,7 +149,8 @@ impl Observer {
         std::fs::write(self.cluster.folder().join("ignored.yaml"), ignored).unwrap();
         self.run("check", "ignored.yaml").await;
         self.run("certs", "--cluster test --nodes 1 --dir certificates").await;
-        let mut dev = self.spawn("dev", &format!("--nodes 1 --data-dir dev --ip {}", own_ip()));
+        let mut dev =
+            self.spawn("dev", &format!("--cells 2 --nodes 1 --data-dir dev --ip {}", own_ip()));
         self.read(&mut dev).await;
     }
 
