@@ -272,7 +272,6 @@ impl Node {
         }
         serving.cancel();
         finish(&calls, "API calls").await;
-        gateway.cells.close();
         if !gateway.draining().ends_cluster() {
             leave(&consensus, &fabric, failed.as_ref()).await;
         }

@@ -82,11 +82,6 @@ impl Cells {
         self.is_configured.store(setup.is_some(), Ordering::Release);
     }
 
-    /// Closes all links, because the node stops.
-    pub fn close(&self) {
-        self.replace(BTreeMap::new());
-    }
-
     /// 0 without the section `cell`.
     pub fn own(&self) -> CellId {
         self.own
