@@ -93,6 +93,64 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{0}
 }
 
+type CellLinkState int32
+
+const (
+	CellLinkState_CELL_LINK_STATE_UNSPECIFIED CellLinkState = 0
+	// Calls wait for a stream, for at most two seconds.
+	CellLinkState_CELL_LINK_STATE_CONNECTING CellLinkState = 1
+	CellLinkState_CELL_LINK_STATE_UP         CellLinkState = 2
+	// Calls fail at once with `CELL_UNREACHABLE`. The node keeps trying.
+	CellLinkState_CELL_LINK_STATE_DOWN CellLinkState = 3
+	// Its connections are reported as gone.
+	CellLinkState_CELL_LINK_STATE_RETIRED CellLinkState = 4
+)
+
+// Enum value maps for CellLinkState.
+var (
+	CellLinkState_name = map[int32]string{
+		0: "CELL_LINK_STATE_UNSPECIFIED",
+		1: "CELL_LINK_STATE_CONNECTING",
+		2: "CELL_LINK_STATE_UP",
+		3: "CELL_LINK_STATE_DOWN",
+		4: "CELL_LINK_STATE_RETIRED",
+	}
+	CellLinkState_value = map[string]int32{
+		"CELL_LINK_STATE_UNSPECIFIED": 0,
+		"CELL_LINK_STATE_CONNECTING":  1,
+		"CELL_LINK_STATE_UP":          2,
+		"CELL_LINK_STATE_DOWN":        3,
+		"CELL_LINK_STATE_RETIRED":     4,
+	}
+)
+
+func (x CellLinkState) Enum() *CellLinkState {
+	p := new(CellLinkState)
+	*p = x
+	return p
+}
+
+func (x CellLinkState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CellLinkState) Descriptor() protoreflect.EnumDescriptor {
+	return file_posthorn_v1_admin_service_proto_enumTypes[1].Descriptor()
+}
+
+func (CellLinkState) Type() protoreflect.EnumType {
+	return &file_posthorn_v1_admin_service_proto_enumTypes[1]
+}
+
+func (x CellLinkState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CellLinkState.Descriptor instead.
+func (CellLinkState) EnumDescriptor() ([]byte, []int) {
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{1}
+}
+
 type DrainPhase int32
 
 const (
@@ -136,11 +194,11 @@ func (x DrainPhase) String() string {
 }
 
 func (DrainPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_posthorn_v1_admin_service_proto_enumTypes[1].Descriptor()
+	return file_posthorn_v1_admin_service_proto_enumTypes[2].Descriptor()
 }
 
 func (DrainPhase) Type() protoreflect.EnumType {
-	return &file_posthorn_v1_admin_service_proto_enumTypes[1]
+	return &file_posthorn_v1_admin_service_proto_enumTypes[2]
 }
 
 func (x DrainPhase) Number() protoreflect.EnumNumber {
@@ -149,7 +207,7 @@ func (x DrainPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DrainPhase.Descriptor instead.
 func (DrainPhase) EnumDescriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{1}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{2}
 }
 
 type FailureReason int32
@@ -205,6 +263,9 @@ const (
 	FailureReason_FAILURE_REASON_BANNED FailureReason = 22
 	// A ban was not made, because its API has reached the limit. The error has the principal and the ban.
 	FailureReason_FAILURE_REASON_TOO_MANY_BANS FailureReason = 23
+	// There is no link to another cell, or a call for one of its clients was not sent or not answered. API and stage are empty,
+	// and `integration_id` names the cell.
+	FailureReason_FAILURE_REASON_CELL_UNREACHABLE FailureReason = 24
 )
 
 // Enum value maps for FailureReason.
@@ -234,6 +295,7 @@ var (
 		21: "FAILURE_REASON_CALLER_PERMISSION",
 		22: "FAILURE_REASON_BANNED",
 		23: "FAILURE_REASON_TOO_MANY_BANS",
+		24: "FAILURE_REASON_CELL_UNREACHABLE",
 	}
 	FailureReason_value = map[string]int32{
 		"FAILURE_REASON_UNSPECIFIED":        0,
@@ -260,6 +322,7 @@ var (
 		"FAILURE_REASON_CALLER_PERMISSION":  21,
 		"FAILURE_REASON_BANNED":             22,
 		"FAILURE_REASON_TOO_MANY_BANS":      23,
+		"FAILURE_REASON_CELL_UNREACHABLE":   24,
 	}
 )
 
@@ -274,11 +337,11 @@ func (x FailureReason) String() string {
 }
 
 func (FailureReason) Descriptor() protoreflect.EnumDescriptor {
-	return file_posthorn_v1_admin_service_proto_enumTypes[2].Descriptor()
+	return file_posthorn_v1_admin_service_proto_enumTypes[3].Descriptor()
 }
 
 func (FailureReason) Type() protoreflect.EnumType {
-	return &file_posthorn_v1_admin_service_proto_enumTypes[2]
+	return &file_posthorn_v1_admin_service_proto_enumTypes[3]
 }
 
 func (x FailureReason) Number() protoreflect.EnumNumber {
@@ -287,7 +350,7 @@ func (x FailureReason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FailureReason.Descriptor instead.
 func (FailureReason) EnumDescriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{2}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{3}
 }
 
 type BusiestKind int32
@@ -329,11 +392,11 @@ func (x BusiestKind) String() string {
 }
 
 func (BusiestKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_posthorn_v1_admin_service_proto_enumTypes[3].Descriptor()
+	return file_posthorn_v1_admin_service_proto_enumTypes[4].Descriptor()
 }
 
 func (BusiestKind) Type() protoreflect.EnumType {
-	return &file_posthorn_v1_admin_service_proto_enumTypes[3]
+	return &file_posthorn_v1_admin_service_proto_enumTypes[4]
 }
 
 func (x BusiestKind) Number() protoreflect.EnumNumber {
@@ -342,7 +405,7 @@ func (x BusiestKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BusiestKind.Descriptor instead.
 func (BusiestKind) EnumDescriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{3}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{4}
 }
 
 type BusiestOrder int32
@@ -381,11 +444,11 @@ func (x BusiestOrder) String() string {
 }
 
 func (BusiestOrder) Descriptor() protoreflect.EnumDescriptor {
-	return file_posthorn_v1_admin_service_proto_enumTypes[4].Descriptor()
+	return file_posthorn_v1_admin_service_proto_enumTypes[5].Descriptor()
 }
 
 func (BusiestOrder) Type() protoreflect.EnumType {
-	return &file_posthorn_v1_admin_service_proto_enumTypes[4]
+	return &file_posthorn_v1_admin_service_proto_enumTypes[5]
 }
 
 func (x BusiestOrder) Number() protoreflect.EnumNumber {
@@ -394,7 +457,7 @@ func (x BusiestOrder) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BusiestOrder.Descriptor instead.
 func (BusiestOrder) EnumDescriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{4}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{5}
 }
 
 type TailEvent int32
@@ -476,11 +539,11 @@ func (x TailEvent) String() string {
 }
 
 func (TailEvent) Descriptor() protoreflect.EnumDescriptor {
-	return file_posthorn_v1_admin_service_proto_enumTypes[5].Descriptor()
+	return file_posthorn_v1_admin_service_proto_enumTypes[6].Descriptor()
 }
 
 func (TailEvent) Type() protoreflect.EnumType {
-	return &file_posthorn_v1_admin_service_proto_enumTypes[5]
+	return &file_posthorn_v1_admin_service_proto_enumTypes[6]
 }
 
 func (x TailEvent) Number() protoreflect.EnumNumber {
@@ -489,7 +552,7 @@ func (x TailEvent) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use TailEvent.Descriptor instead.
 func (TailEvent) EnumDescriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{5}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{6}
 }
 
 type GetClusterRequest struct {
@@ -593,7 +656,9 @@ type Cluster struct {
 	// Every node that is a member or has a run, ordered by node ID.
 	Nodes []*NodeStatus `protobuf:"bytes,10,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	// The old name of `orphans`, with the same value.
-	Debts         uint64 `protobuf:"varint,11,opt,name=debts,proto3" json:"debts,omitempty"`
+	Debts uint64 `protobuf:"varint,11,opt,name=debts,proto3" json:"debts,omitempty"`
+	// The asked node's `cell.id`. Absent without the section `cell`.
+	CellId        *uint32 `protobuf:"varint,12,opt,name=cell_id,json=cellId,proto3,oneof" json:"cell_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -701,6 +766,13 @@ func (x *Cluster) GetNodes() []*NodeStatus {
 func (x *Cluster) GetDebts() uint64 {
 	if x != nil {
 		return x.Debts
+	}
+	return 0
+}
+
+func (x *Cluster) GetCellId() uint32 {
+	if x != nil && x.CellId != nil {
+		return *x.CellId
 	}
 	return 0
 }
@@ -912,8 +984,12 @@ type NodeStatus struct {
 	// Why it has rejected its current files, without quoted values. Its log has the whole error. Empty if it serves them.
 	DefinitionsError string `protobuf:"bytes,30,opt,name=definitions_error,json=definitionsError,proto3" json:"definitions_error,omitempty"`
 	// The digest of each API's definition, by its ID.
-	ApiDigests    map[string]string    `protobuf:"bytes,31,rep,name=api_digests,json=apiDigests,proto3" json:"api_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	Certificates  []*CertificateStatus `protobuf:"bytes,32,rep,name=certificates,proto3" json:"certificates,omitempty"`
+	ApiDigests   map[string]string    `protobuf:"bytes,31,rep,name=api_digests,json=apiDigests,proto3" json:"api_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Certificates []*CertificateStatus `protobuf:"bytes,32,rep,name=certificates,proto3" json:"certificates,omitempty"`
+	// Its `cell.id`. Absent without the section `cell`.
+	CellId *uint32 `protobuf:"varint,33,opt,name=cell_id,json=cellId,proto3,oneof" json:"cell_id,omitempty"`
+	// One for each of `cell.others`, ordered by number.
+	CellLinks     []*CellLink `protobuf:"bytes,34,rep,name=cell_links,json=cellLinks,proto3" json:"cell_links,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1172,6 +1248,152 @@ func (x *NodeStatus) GetCertificates() []*CertificateStatus {
 	return nil
 }
 
+func (x *NodeStatus) GetCellId() uint32 {
+	if x != nil && x.CellId != nil {
+		return *x.CellId
+	}
+	return 0
+}
+
+func (x *NodeStatus) GetCellLinks() []*CellLink {
+	if x != nil {
+		return x.CellLinks
+	}
+	return nil
+}
+
+// The link from one node to another cell.
+type CellLink struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	CellId uint32                 `protobuf:"varint,1,opt,name=cell_id,json=cellId,proto3" json:"cell_id,omitempty"`
+	// Empty if the cell is retired.
+	Url   string        `protobuf:"bytes,2,opt,name=url,proto3" json:"url,omitempty"`
+	State CellLinkState `protobuf:"varint,3,opt,name=state,proto3,enum=posthorn.v1.CellLinkState" json:"state,omitempty"`
+	// Why it is not up, for people.
+	Error string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
+	// When it last came up or was lost, in milliseconds since 1970-01-01 UTC.
+	SinceMs int64 `protobuf:"varint,5,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
+	// Of the last ping. Absent unless it is up.
+	RoundTripUs *uint64 `protobuf:"varint,6,opt,name=round_trip_us,json=roundTripUs,proto3,oneof" json:"round_trip_us,omitempty"`
+	// Calls that are queued or unanswered.
+	WaitingCalls uint64 `protobuf:"varint,7,opt,name=waiting_calls,json=waitingCalls,proto3" json:"waiting_calls,omitempty"`
+	// While it is up, this and the following fields describe the node at its other end, as it was when the stream began.
+	ClusterId string `protobuf:"bytes,8,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	NodeId    uint32 `protobuf:"varint,9,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Software  string `protobuf:"bytes,10,opt,name=software,proto3" json:"software,omitempty"`
+	// Cells may have different definitions.
+	DefinitionsDigest string `protobuf:"bytes,11,opt,name=definitions_digest,json=definitionsDigest,proto3" json:"definitions_digest,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *CellLink) Reset() {
+	*x = CellLink{}
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CellLink) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CellLink) ProtoMessage() {}
+
+func (x *CellLink) ProtoReflect() protoreflect.Message {
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CellLink.ProtoReflect.Descriptor instead.
+func (*CellLink) Descriptor() ([]byte, []int) {
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *CellLink) GetCellId() uint32 {
+	if x != nil {
+		return x.CellId
+	}
+	return 0
+}
+
+func (x *CellLink) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *CellLink) GetState() CellLinkState {
+	if x != nil {
+		return x.State
+	}
+	return CellLinkState_CELL_LINK_STATE_UNSPECIFIED
+}
+
+func (x *CellLink) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *CellLink) GetSinceMs() int64 {
+	if x != nil {
+		return x.SinceMs
+	}
+	return 0
+}
+
+func (x *CellLink) GetRoundTripUs() uint64 {
+	if x != nil && x.RoundTripUs != nil {
+		return *x.RoundTripUs
+	}
+	return 0
+}
+
+func (x *CellLink) GetWaitingCalls() uint64 {
+	if x != nil {
+		return x.WaitingCalls
+	}
+	return 0
+}
+
+func (x *CellLink) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *CellLink) GetNodeId() uint32 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *CellLink) GetSoftware() string {
+	if x != nil {
+		return x.Software
+	}
+	return ""
+}
+
+func (x *CellLink) GetDefinitionsDigest() string {
+	if x != nil {
+		return x.DefinitionsDigest
+	}
+	return ""
+}
+
 // The certificates of one section of a node's configuration.
 type CertificateStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1187,7 +1409,7 @@ type CertificateStatus struct {
 
 func (x *CertificateStatus) Reset() {
 	*x = CertificateStatus{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[6]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1199,7 +1421,7 @@ func (x *CertificateStatus) String() string {
 func (*CertificateStatus) ProtoMessage() {}
 
 func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[6]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1212,7 +1434,7 @@ func (x *CertificateStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateStatus.ProtoReflect.Descriptor instead.
 func (*CertificateStatus) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{6}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CertificateStatus) GetSection() string {
@@ -1247,7 +1469,7 @@ type MessageCounts struct {
 
 func (x *MessageCounts) Reset() {
 	*x = MessageCounts{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[7]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1259,7 +1481,7 @@ func (x *MessageCounts) String() string {
 func (*MessageCounts) ProtoMessage() {}
 
 func (x *MessageCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[7]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1272,7 +1494,7 @@ func (x *MessageCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MessageCounts.ProtoReflect.Descriptor instead.
 func (*MessageCounts) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{7}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *MessageCounts) GetReceived() uint64 {
@@ -1305,7 +1527,7 @@ type Drain struct {
 
 func (x *Drain) Reset() {
 	*x = Drain{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[8]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1317,7 +1539,7 @@ func (x *Drain) String() string {
 func (*Drain) ProtoMessage() {}
 
 func (x *Drain) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[8]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1330,7 +1552,7 @@ func (x *Drain) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Drain.ProtoReflect.Descriptor instead.
 func (*Drain) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{8}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Drain) GetPhase() DrainPhase {
@@ -1372,7 +1594,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[9]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1384,7 +1606,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[9]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1397,7 +1619,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{9}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint32 {
@@ -1422,7 +1644,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[10]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1434,7 +1656,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[10]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1447,7 +1669,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{10}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{11}
 }
 
 type RemoveNodeRequest struct {
@@ -1459,7 +1681,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[11]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1471,7 +1693,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[11]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1484,7 +1706,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{11}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint32 {
@@ -1502,7 +1724,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[12]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1514,7 +1736,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[12]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1527,7 +1749,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{12}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{13}
 }
 
 // Filters are combined with AND. Empty filters are ignored.
@@ -1544,7 +1766,7 @@ type ListFailuresRequest struct {
 
 func (x *ListFailuresRequest) Reset() {
 	*x = ListFailuresRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[13]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1556,7 +1778,7 @@ func (x *ListFailuresRequest) String() string {
 func (*ListFailuresRequest) ProtoMessage() {}
 
 func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[13]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1569,7 +1791,7 @@ func (x *ListFailuresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresRequest.ProtoReflect.Descriptor instead.
 func (*ListFailuresRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{13}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListFailuresRequest) GetApiId() string {
@@ -1612,7 +1834,7 @@ type ListFailuresResponse struct {
 
 func (x *ListFailuresResponse) Reset() {
 	*x = ListFailuresResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[14]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1846,7 @@ func (x *ListFailuresResponse) String() string {
 func (*ListFailuresResponse) ProtoMessage() {}
 
 func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[14]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1859,7 @@ func (x *ListFailuresResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFailuresResponse.ProtoReflect.Descriptor instead.
 func (*ListFailuresResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{14}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListFailuresResponse) GetFailures() []*Failure {
@@ -1680,7 +1902,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[15]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1914,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[15]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1927,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{15}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Failure) GetApiId() string {
@@ -1798,7 +2020,7 @@ type FailedRequest struct {
 
 func (x *FailedRequest) Reset() {
 	*x = FailedRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[16]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1810,7 +2032,7 @@ func (x *FailedRequest) String() string {
 func (*FailedRequest) ProtoMessage() {}
 
 func (x *FailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[16]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1823,7 +2045,7 @@ func (x *FailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailedRequest.ProtoReflect.Descriptor instead.
 func (*FailedRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{16}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FailedRequest) GetAtMs() int64 {
@@ -1882,7 +2104,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[17]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1894,7 +2116,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[17]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1907,7 +2129,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{17}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListGroupsRequest) GetApiId() string {
@@ -1952,7 +2174,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[18]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1964,7 +2186,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[18]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1977,7 +2199,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{18}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*Group {
@@ -2013,7 +2235,7 @@ type Group struct {
 
 func (x *Group) Reset() {
 	*x = Group{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[19]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2025,7 +2247,7 @@ func (x *Group) String() string {
 func (*Group) ProtoMessage() {}
 
 func (x *Group) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[19]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2038,7 +2260,7 @@ func (x *Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Group.ProtoReflect.Descriptor instead.
 func (*Group) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{19}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Group) GetName() string {
@@ -2073,7 +2295,7 @@ type HistorySize struct {
 
 func (x *HistorySize) Reset() {
 	*x = HistorySize{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[20]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2085,7 +2307,7 @@ func (x *HistorySize) String() string {
 func (*HistorySize) ProtoMessage() {}
 
 func (x *HistorySize) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[20]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2098,7 +2320,7 @@ func (x *HistorySize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistorySize.ProtoReflect.Descriptor instead.
 func (*HistorySize) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{20}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *HistorySize) GetMessages() uint64 {
@@ -2139,7 +2361,7 @@ type CreateClientTokenRequest struct {
 
 func (x *CreateClientTokenRequest) Reset() {
 	*x = CreateClientTokenRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[21]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2151,7 +2373,7 @@ func (x *CreateClientTokenRequest) String() string {
 func (*CreateClientTokenRequest) ProtoMessage() {}
 
 func (x *CreateClientTokenRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[21]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2164,7 +2386,7 @@ func (x *CreateClientTokenRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateClientTokenRequest.ProtoReflect.Descriptor instead.
 func (*CreateClientTokenRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{21}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CreateClientTokenRequest) GetApiId() string {
@@ -2211,7 +2433,7 @@ type CreateClientTokenResponse struct {
 
 func (x *CreateClientTokenResponse) Reset() {
 	*x = CreateClientTokenResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[22]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2223,7 +2445,7 @@ func (x *CreateClientTokenResponse) String() string {
 func (*CreateClientTokenResponse) ProtoMessage() {}
 
 func (x *CreateClientTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[22]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2236,7 +2458,7 @@ func (x *CreateClientTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateClientTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateClientTokenResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{22}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CreateClientTokenResponse) GetToken() string {
@@ -2263,7 +2485,7 @@ type ListBusiestRequest struct {
 
 func (x *ListBusiestRequest) Reset() {
 	*x = ListBusiestRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[23]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2275,7 +2497,7 @@ func (x *ListBusiestRequest) String() string {
 func (*ListBusiestRequest) ProtoMessage() {}
 
 func (x *ListBusiestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[23]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2288,7 +2510,7 @@ func (x *ListBusiestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBusiestRequest.ProtoReflect.Descriptor instead.
 func (*ListBusiestRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{23}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListBusiestRequest) GetKind() BusiestKind {
@@ -2338,7 +2560,7 @@ type ListBusiestResponse struct {
 
 func (x *ListBusiestResponse) Reset() {
 	*x = ListBusiestResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[24]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2350,7 +2572,7 @@ func (x *ListBusiestResponse) String() string {
 func (*ListBusiestResponse) ProtoMessage() {}
 
 func (x *ListBusiestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[24]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2363,7 +2585,7 @@ func (x *ListBusiestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBusiestResponse.ProtoReflect.Descriptor instead.
 func (*ListBusiestResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{24}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListBusiestResponse) GetRows() []*Busy {
@@ -2409,7 +2631,7 @@ type Busy struct {
 
 func (x *Busy) Reset() {
 	*x = Busy{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[25]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2421,7 +2643,7 @@ func (x *Busy) String() string {
 func (*Busy) ProtoMessage() {}
 
 func (x *Busy) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[25]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2434,7 +2656,7 @@ func (x *Busy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Busy.ProtoReflect.Descriptor instead.
 func (*Busy) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{25}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Busy) GetApiId() string {
@@ -2529,7 +2751,7 @@ type ListApisRequest struct {
 
 func (x *ListApisRequest) Reset() {
 	*x = ListApisRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[26]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2541,7 +2763,7 @@ func (x *ListApisRequest) String() string {
 func (*ListApisRequest) ProtoMessage() {}
 
 func (x *ListApisRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[26]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2554,7 +2776,7 @@ func (x *ListApisRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApisRequest.ProtoReflect.Descriptor instead.
 func (*ListApisRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{26}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{27}
 }
 
 type ListApisResponse struct {
@@ -2568,7 +2790,7 @@ type ListApisResponse struct {
 
 func (x *ListApisResponse) Reset() {
 	*x = ListApisResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[27]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2580,7 +2802,7 @@ func (x *ListApisResponse) String() string {
 func (*ListApisResponse) ProtoMessage() {}
 
 func (x *ListApisResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[27]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2593,7 +2815,7 @@ func (x *ListApisResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApisResponse.ProtoReflect.Descriptor instead.
 func (*ListApisResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{27}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListApisResponse) GetApis() []*ApiSummary {
@@ -2622,7 +2844,7 @@ type ApiSummary struct {
 
 func (x *ApiSummary) Reset() {
 	*x = ApiSummary{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[28]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2634,7 +2856,7 @@ func (x *ApiSummary) String() string {
 func (*ApiSummary) ProtoMessage() {}
 
 func (x *ApiSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[28]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2647,7 +2869,7 @@ func (x *ApiSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApiSummary.ProtoReflect.Descriptor instead.
 func (*ApiSummary) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{28}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ApiSummary) GetApiId() string {
@@ -2695,7 +2917,7 @@ type StageSummary struct {
 
 func (x *StageSummary) Reset() {
 	*x = StageSummary{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[29]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2707,7 +2929,7 @@ func (x *StageSummary) String() string {
 func (*StageSummary) ProtoMessage() {}
 
 func (x *StageSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[29]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2720,7 +2942,7 @@ func (x *StageSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageSummary.ProtoReflect.Descriptor instead.
 func (*StageSummary) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{29}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *StageSummary) GetName() string {
@@ -2778,7 +3000,7 @@ type RouteSummary struct {
 
 func (x *RouteSummary) Reset() {
 	*x = RouteSummary{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[30]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2790,7 +3012,7 @@ func (x *RouteSummary) String() string {
 func (*RouteSummary) ProtoMessage() {}
 
 func (x *RouteSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[30]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2803,7 +3025,7 @@ func (x *RouteSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteSummary.ProtoReflect.Descriptor instead.
 func (*RouteSummary) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{30}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RouteSummary) GetKey() string {
@@ -2871,7 +3093,7 @@ type GetDiagnosticsRequest struct {
 
 func (x *GetDiagnosticsRequest) Reset() {
 	*x = GetDiagnosticsRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[31]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2883,7 +3105,7 @@ func (x *GetDiagnosticsRequest) String() string {
 func (*GetDiagnosticsRequest) ProtoMessage() {}
 
 func (x *GetDiagnosticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[31]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2896,7 +3118,7 @@ func (x *GetDiagnosticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDiagnosticsRequest.ProtoReflect.Descriptor instead.
 func (*GetDiagnosticsRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{31}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetDiagnosticsRequest) GetNodeId() uint32 {
@@ -2918,7 +3140,7 @@ type GetDiagnosticsResponse struct {
 
 func (x *GetDiagnosticsResponse) Reset() {
 	*x = GetDiagnosticsResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2930,7 +3152,7 @@ func (x *GetDiagnosticsResponse) String() string {
 func (*GetDiagnosticsResponse) ProtoMessage() {}
 
 func (x *GetDiagnosticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[32]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2943,7 +3165,7 @@ func (x *GetDiagnosticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetDiagnosticsResponse.ProtoReflect.Descriptor instead.
 func (*GetDiagnosticsResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{32}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *GetDiagnosticsResponse) GetFiles() map[string]string {
@@ -2971,7 +3193,7 @@ type TailRequest struct {
 
 func (x *TailRequest) Reset() {
 	*x = TailRequest{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2983,7 +3205,7 @@ func (x *TailRequest) String() string {
 func (*TailRequest) ProtoMessage() {}
 
 func (x *TailRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[33]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2996,7 +3218,7 @@ func (x *TailRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TailRequest.ProtoReflect.Descriptor instead.
 func (*TailRequest) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{33}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TailRequest) GetConnectionId() string {
@@ -3048,7 +3270,7 @@ type TailResponse struct {
 
 func (x *TailResponse) Reset() {
 	*x = TailResponse{}
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3060,7 +3282,7 @@ func (x *TailResponse) String() string {
 func (*TailResponse) ProtoMessage() {}
 
 func (x *TailResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_posthorn_v1_admin_service_proto_msgTypes[34]
+	mi := &file_posthorn_v1_admin_service_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3073,7 +3295,7 @@ func (x *TailResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TailResponse.ProtoReflect.Descriptor instead.
 func (*TailResponse) Descriptor() ([]byte, []int) {
-	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{34}
+	return file_posthorn_v1_admin_service_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TailResponse) GetAtMs() int64 {
@@ -3174,7 +3396,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x1fposthorn/v1/admin_service.proto\x12\vposthorn.v1\"\x13\n" +
 	"\x11GetClusterRequest\"D\n" +
 	"\x12GetClusterResponse\x12.\n" +
-	"\acluster\x18\x01 \x01(\v2\x14.posthorn.v1.ClusterR\acluster\"\x8c\x03\n" +
+	"\acluster\x18\x01 \x01(\v2\x14.posthorn.v1.ClusterR\acluster\"\xb6\x03\n" +
 	"\aCluster\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x12\n" +
@@ -3188,8 +3410,11 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x04runs\x18\t \x03(\v2\x10.posthorn.v1.RunR\x04runs\x12-\n" +
 	"\x05nodes\x18\n" +
 	" \x03(\v2\x17.posthorn.v1.NodeStatusR\x05nodes\x12\x14\n" +
-	"\x05debts\x18\v \x01(\x04R\x05debtsB\x11\n" +
-	"\x0f_leader_node_id\"s\n" +
+	"\x05debts\x18\v \x01(\x04R\x05debts\x12\x1c\n" +
+	"\acell_id\x18\f \x01(\rH\x01R\x06cellId\x88\x01\x01B\x11\n" +
+	"\x0f_leader_node_idB\n" +
+	"\n" +
+	"\b_cell_id\"s\n" +
 	"\n" +
 	"RaftMember\x12\x17\n" +
 	"\araft_id\x18\x01 \x01(\x06R\x06raftId\x12\x17\n" +
@@ -3201,7 +3426,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\rR\vincarnation\x12,\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x16.posthorn.v1.NodeStateR\x05state\x12 \n" +
 	"\vconnections\x18\x04 \x01(\x04R\vconnections\x12\x18\n" +
-	"\aaddress\x18\x05 \x01(\tR\aaddress\"\xfd\v\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress\"\xdd\f\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x18\n" +
@@ -3238,7 +3463,10 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x11definitions_error\x18\x1e \x01(\tR\x10definitionsError\x12H\n" +
 	"\vapi_digests\x18\x1f \x03(\v2'.posthorn.v1.NodeStatus.ApiDigestsEntryR\n" +
 	"apiDigests\x12B\n" +
-	"\fcertificates\x18  \x03(\v2\x1e.posthorn.v1.CertificateStatusR\fcertificates\x1a=\n" +
+	"\fcertificates\x18  \x03(\v2\x1e.posthorn.v1.CertificateStatusR\fcertificates\x12\x1c\n" +
+	"\acell_id\x18! \x01(\rH\bR\x06cellId\x88\x01\x01\x124\n" +
+	"\n" +
+	"cell_links\x18\" \x03(\v2\x15.posthorn.v1.CellLinkR\tcellLinks\x1a=\n" +
 	"\x0fApiDigestsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
@@ -3249,7 +3477,24 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x0f_last_log_indexB\x0f\n" +
 	"\r_purged_indexB\x11\n" +
 	"\x0f_snapshot_indexB\b\n" +
-	"\x06_drain\"e\n" +
+	"\x06_drainB\n" +
+	"\n" +
+	"\b_cell_id\"\xfb\x02\n" +
+	"\bCellLink\x12\x17\n" +
+	"\acell_id\x18\x01 \x01(\rR\x06cellId\x12\x10\n" +
+	"\x03url\x18\x02 \x01(\tR\x03url\x120\n" +
+	"\x05state\x18\x03 \x01(\x0e2\x1a.posthorn.v1.CellLinkStateR\x05state\x12\x14\n" +
+	"\x05error\x18\x04 \x01(\tR\x05error\x12\x19\n" +
+	"\bsince_ms\x18\x05 \x01(\x03R\asinceMs\x12'\n" +
+	"\rround_trip_us\x18\x06 \x01(\x04H\x00R\vroundTripUs\x88\x01\x01\x12#\n" +
+	"\rwaiting_calls\x18\a \x01(\x04R\fwaitingCalls\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\b \x01(\tR\tclusterId\x12\x17\n" +
+	"\anode_id\x18\t \x01(\rR\x06nodeId\x12\x1a\n" +
+	"\bsoftware\x18\n" +
+	" \x01(\tR\bsoftware\x12-\n" +
+	"\x12definitions_digest\x18\v \x01(\tR\x11definitionsDigestB\x10\n" +
+	"\x0e_round_trip_us\"e\n" +
 	"\x11CertificateStatus\x12\x18\n" +
 	"\asection\x18\x01 \x01(\tR\asection\x12 \n" +
 	"\fexpires_at_s\x18\x02 \x01(\x03R\n" +
@@ -3416,14 +3661,20 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x13NODE_STATE_DRAINING\x10\x04\x12\x13\n" +
 	"\x0fNODE_STATE_GONE\x10\x05\x12\x1a\n" +
 	"\x16NODE_STATE_UNREACHABLE\x10\x06\x12\x15\n" +
-	"\x11NODE_STATE_PAUSED\x10\a*\x90\x01\n" +
+	"\x11NODE_STATE_PAUSED\x10\a*\x9f\x01\n" +
+	"\rCellLinkState\x12\x1f\n" +
+	"\x1bCELL_LINK_STATE_UNSPECIFIED\x10\x00\x12\x1e\n" +
+	"\x1aCELL_LINK_STATE_CONNECTING\x10\x01\x12\x16\n" +
+	"\x12CELL_LINK_STATE_UP\x10\x02\x12\x18\n" +
+	"\x14CELL_LINK_STATE_DOWN\x10\x03\x12\x1b\n" +
+	"\x17CELL_LINK_STATE_RETIRED\x10\x04*\x90\x01\n" +
 	"\n" +
 	"DrainPhase\x12\x1b\n" +
 	"\x17DRAIN_PHASE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DRAIN_PHASE_ANNOUNCED\x10\x01\x12\x17\n" +
 	"\x13DRAIN_PHASE_CLOSING\x10\x02\x12\x18\n" +
 	"\x14DRAIN_PHASE_SETTLING\x10\x03\x12\x17\n" +
-	"\x13DRAIN_PHASE_LEAVING\x10\x04*\x93\x06\n" +
+	"\x13DRAIN_PHASE_LEAVING\x10\x04*\xb8\x06\n" +
 	"\rFailureReason\x12\x1e\n" +
 	"\x1aFAILURE_REASON_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bFAILURE_REASON_ERROR_STATUS\x10\x01\x12\x1c\n" +
@@ -3449,7 +3700,8 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"!FAILURE_REASON_CALLER_CREDENTIALS\x10\x14\x12$\n" +
 	" FAILURE_REASON_CALLER_PERMISSION\x10\x15\x12\x19\n" +
 	"\x15FAILURE_REASON_BANNED\x10\x16\x12 \n" +
-	"\x1cFAILURE_REASON_TOO_MANY_BANS\x10\x17*\x96\x01\n" +
+	"\x1cFAILURE_REASON_TOO_MANY_BANS\x10\x17\x12#\n" +
+	"\x1fFAILURE_REASON_CELL_UNREACHABLE\x10\x18*\x96\x01\n" +
 	"\vBusiestKind\x12\x1c\n" +
 	"\x18BUSIEST_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18BUSIEST_KIND_CONNECTIONS\x10\x01\x12\x16\n" +
@@ -3505,103 +3757,107 @@ func file_posthorn_v1_admin_service_proto_rawDescGZIP() []byte {
 	return file_posthorn_v1_admin_service_proto_rawDescData
 }
 
-var file_posthorn_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_posthorn_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
+var file_posthorn_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_posthorn_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_posthorn_v1_admin_service_proto_goTypes = []any{
 	(NodeState)(0),                    // 0: posthorn.v1.NodeState
-	(DrainPhase)(0),                   // 1: posthorn.v1.DrainPhase
-	(FailureReason)(0),                // 2: posthorn.v1.FailureReason
-	(BusiestKind)(0),                  // 3: posthorn.v1.BusiestKind
-	(BusiestOrder)(0),                 // 4: posthorn.v1.BusiestOrder
-	(TailEvent)(0),                    // 5: posthorn.v1.TailEvent
-	(*GetClusterRequest)(nil),         // 6: posthorn.v1.GetClusterRequest
-	(*GetClusterResponse)(nil),        // 7: posthorn.v1.GetClusterResponse
-	(*Cluster)(nil),                   // 8: posthorn.v1.Cluster
-	(*RaftMember)(nil),                // 9: posthorn.v1.RaftMember
-	(*Run)(nil),                       // 10: posthorn.v1.Run
-	(*NodeStatus)(nil),                // 11: posthorn.v1.NodeStatus
-	(*CertificateStatus)(nil),         // 12: posthorn.v1.CertificateStatus
-	(*MessageCounts)(nil),             // 13: posthorn.v1.MessageCounts
-	(*Drain)(nil),                     // 14: posthorn.v1.Drain
-	(*DrainNodeRequest)(nil),          // 15: posthorn.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),         // 16: posthorn.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),         // 17: posthorn.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 18: posthorn.v1.RemoveNodeResponse
-	(*ListFailuresRequest)(nil),       // 19: posthorn.v1.ListFailuresRequest
-	(*ListFailuresResponse)(nil),      // 20: posthorn.v1.ListFailuresResponse
-	(*Failure)(nil),                   // 21: posthorn.v1.Failure
-	(*FailedRequest)(nil),             // 22: posthorn.v1.FailedRequest
-	(*ListGroupsRequest)(nil),         // 23: posthorn.v1.ListGroupsRequest
-	(*ListGroupsResponse)(nil),        // 24: posthorn.v1.ListGroupsResponse
-	(*Group)(nil),                     // 25: posthorn.v1.Group
-	(*HistorySize)(nil),               // 26: posthorn.v1.HistorySize
-	(*CreateClientTokenRequest)(nil),  // 27: posthorn.v1.CreateClientTokenRequest
-	(*CreateClientTokenResponse)(nil), // 28: posthorn.v1.CreateClientTokenResponse
-	(*ListBusiestRequest)(nil),        // 29: posthorn.v1.ListBusiestRequest
-	(*ListBusiestResponse)(nil),       // 30: posthorn.v1.ListBusiestResponse
-	(*Busy)(nil),                      // 31: posthorn.v1.Busy
-	(*ListApisRequest)(nil),           // 32: posthorn.v1.ListApisRequest
-	(*ListApisResponse)(nil),          // 33: posthorn.v1.ListApisResponse
-	(*ApiSummary)(nil),                // 34: posthorn.v1.ApiSummary
-	(*StageSummary)(nil),              // 35: posthorn.v1.StageSummary
-	(*RouteSummary)(nil),              // 36: posthorn.v1.RouteSummary
-	(*GetDiagnosticsRequest)(nil),     // 37: posthorn.v1.GetDiagnosticsRequest
-	(*GetDiagnosticsResponse)(nil),    // 38: posthorn.v1.GetDiagnosticsResponse
-	(*TailRequest)(nil),               // 39: posthorn.v1.TailRequest
-	(*TailResponse)(nil),              // 40: posthorn.v1.TailResponse
-	nil,                               // 41: posthorn.v1.NodeStatus.ApiDigestsEntry
-	nil,                               // 42: posthorn.v1.GetDiagnosticsResponse.FilesEntry
+	(CellLinkState)(0),                // 1: posthorn.v1.CellLinkState
+	(DrainPhase)(0),                   // 2: posthorn.v1.DrainPhase
+	(FailureReason)(0),                // 3: posthorn.v1.FailureReason
+	(BusiestKind)(0),                  // 4: posthorn.v1.BusiestKind
+	(BusiestOrder)(0),                 // 5: posthorn.v1.BusiestOrder
+	(TailEvent)(0),                    // 6: posthorn.v1.TailEvent
+	(*GetClusterRequest)(nil),         // 7: posthorn.v1.GetClusterRequest
+	(*GetClusterResponse)(nil),        // 8: posthorn.v1.GetClusterResponse
+	(*Cluster)(nil),                   // 9: posthorn.v1.Cluster
+	(*RaftMember)(nil),                // 10: posthorn.v1.RaftMember
+	(*Run)(nil),                       // 11: posthorn.v1.Run
+	(*NodeStatus)(nil),                // 12: posthorn.v1.NodeStatus
+	(*CellLink)(nil),                  // 13: posthorn.v1.CellLink
+	(*CertificateStatus)(nil),         // 14: posthorn.v1.CertificateStatus
+	(*MessageCounts)(nil),             // 15: posthorn.v1.MessageCounts
+	(*Drain)(nil),                     // 16: posthorn.v1.Drain
+	(*DrainNodeRequest)(nil),          // 17: posthorn.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),         // 18: posthorn.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),         // 19: posthorn.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 20: posthorn.v1.RemoveNodeResponse
+	(*ListFailuresRequest)(nil),       // 21: posthorn.v1.ListFailuresRequest
+	(*ListFailuresResponse)(nil),      // 22: posthorn.v1.ListFailuresResponse
+	(*Failure)(nil),                   // 23: posthorn.v1.Failure
+	(*FailedRequest)(nil),             // 24: posthorn.v1.FailedRequest
+	(*ListGroupsRequest)(nil),         // 25: posthorn.v1.ListGroupsRequest
+	(*ListGroupsResponse)(nil),        // 26: posthorn.v1.ListGroupsResponse
+	(*Group)(nil),                     // 27: posthorn.v1.Group
+	(*HistorySize)(nil),               // 28: posthorn.v1.HistorySize
+	(*CreateClientTokenRequest)(nil),  // 29: posthorn.v1.CreateClientTokenRequest
+	(*CreateClientTokenResponse)(nil), // 30: posthorn.v1.CreateClientTokenResponse
+	(*ListBusiestRequest)(nil),        // 31: posthorn.v1.ListBusiestRequest
+	(*ListBusiestResponse)(nil),       // 32: posthorn.v1.ListBusiestResponse
+	(*Busy)(nil),                      // 33: posthorn.v1.Busy
+	(*ListApisRequest)(nil),           // 34: posthorn.v1.ListApisRequest
+	(*ListApisResponse)(nil),          // 35: posthorn.v1.ListApisResponse
+	(*ApiSummary)(nil),                // 36: posthorn.v1.ApiSummary
+	(*StageSummary)(nil),              // 37: posthorn.v1.StageSummary
+	(*RouteSummary)(nil),              // 38: posthorn.v1.RouteSummary
+	(*GetDiagnosticsRequest)(nil),     // 39: posthorn.v1.GetDiagnosticsRequest
+	(*GetDiagnosticsResponse)(nil),    // 40: posthorn.v1.GetDiagnosticsResponse
+	(*TailRequest)(nil),               // 41: posthorn.v1.TailRequest
+	(*TailResponse)(nil),              // 42: posthorn.v1.TailResponse
+	nil,                               // 43: posthorn.v1.NodeStatus.ApiDigestsEntry
+	nil,                               // 44: posthorn.v1.GetDiagnosticsResponse.FilesEntry
 }
 var file_posthorn_v1_admin_service_proto_depIdxs = []int32{
-	8,  // 0: posthorn.v1.GetClusterResponse.cluster:type_name -> posthorn.v1.Cluster
-	9,  // 1: posthorn.v1.Cluster.members:type_name -> posthorn.v1.RaftMember
-	10, // 2: posthorn.v1.Cluster.runs:type_name -> posthorn.v1.Run
-	11, // 3: posthorn.v1.Cluster.nodes:type_name -> posthorn.v1.NodeStatus
+	9,  // 0: posthorn.v1.GetClusterResponse.cluster:type_name -> posthorn.v1.Cluster
+	10, // 1: posthorn.v1.Cluster.members:type_name -> posthorn.v1.RaftMember
+	11, // 2: posthorn.v1.Cluster.runs:type_name -> posthorn.v1.Run
+	12, // 3: posthorn.v1.Cluster.nodes:type_name -> posthorn.v1.NodeStatus
 	0,  // 4: posthorn.v1.Run.state:type_name -> posthorn.v1.NodeState
 	0,  // 5: posthorn.v1.NodeStatus.state:type_name -> posthorn.v1.NodeState
-	14, // 6: posthorn.v1.NodeStatus.drain:type_name -> posthorn.v1.Drain
-	13, // 7: posthorn.v1.NodeStatus.recent_messages:type_name -> posthorn.v1.MessageCounts
-	41, // 8: posthorn.v1.NodeStatus.api_digests:type_name -> posthorn.v1.NodeStatus.ApiDigestsEntry
-	12, // 9: posthorn.v1.NodeStatus.certificates:type_name -> posthorn.v1.CertificateStatus
-	1,  // 10: posthorn.v1.Drain.phase:type_name -> posthorn.v1.DrainPhase
-	21, // 11: posthorn.v1.ListFailuresResponse.failures:type_name -> posthorn.v1.Failure
-	2,  // 12: posthorn.v1.Failure.reason:type_name -> posthorn.v1.FailureReason
-	22, // 13: posthorn.v1.Failure.requests:type_name -> posthorn.v1.FailedRequest
-	25, // 14: posthorn.v1.ListGroupsResponse.groups:type_name -> posthorn.v1.Group
-	26, // 15: posthorn.v1.Group.history:type_name -> posthorn.v1.HistorySize
-	3,  // 16: posthorn.v1.ListBusiestRequest.kind:type_name -> posthorn.v1.BusiestKind
-	4,  // 17: posthorn.v1.ListBusiestRequest.order:type_name -> posthorn.v1.BusiestOrder
-	31, // 18: posthorn.v1.ListBusiestResponse.rows:type_name -> posthorn.v1.Busy
-	34, // 19: posthorn.v1.ListApisResponse.apis:type_name -> posthorn.v1.ApiSummary
-	35, // 20: posthorn.v1.ApiSummary.stages:type_name -> posthorn.v1.StageSummary
-	36, // 21: posthorn.v1.StageSummary.routes:type_name -> posthorn.v1.RouteSummary
-	42, // 22: posthorn.v1.GetDiagnosticsResponse.files:type_name -> posthorn.v1.GetDiagnosticsResponse.FilesEntry
-	5,  // 23: posthorn.v1.TailResponse.event:type_name -> posthorn.v1.TailEvent
-	6,  // 24: posthorn.v1.AdminService.GetCluster:input_type -> posthorn.v1.GetClusterRequest
-	15, // 25: posthorn.v1.AdminService.DrainNode:input_type -> posthorn.v1.DrainNodeRequest
-	17, // 26: posthorn.v1.AdminService.RemoveNode:input_type -> posthorn.v1.RemoveNodeRequest
-	39, // 27: posthorn.v1.AdminService.Tail:input_type -> posthorn.v1.TailRequest
-	19, // 28: posthorn.v1.AdminService.ListFailures:input_type -> posthorn.v1.ListFailuresRequest
-	23, // 29: posthorn.v1.AdminService.ListGroups:input_type -> posthorn.v1.ListGroupsRequest
-	27, // 30: posthorn.v1.AdminService.CreateClientToken:input_type -> posthorn.v1.CreateClientTokenRequest
-	29, // 31: posthorn.v1.AdminService.ListBusiest:input_type -> posthorn.v1.ListBusiestRequest
-	32, // 32: posthorn.v1.AdminService.ListApis:input_type -> posthorn.v1.ListApisRequest
-	37, // 33: posthorn.v1.AdminService.GetDiagnostics:input_type -> posthorn.v1.GetDiagnosticsRequest
-	7,  // 34: posthorn.v1.AdminService.GetCluster:output_type -> posthorn.v1.GetClusterResponse
-	16, // 35: posthorn.v1.AdminService.DrainNode:output_type -> posthorn.v1.DrainNodeResponse
-	18, // 36: posthorn.v1.AdminService.RemoveNode:output_type -> posthorn.v1.RemoveNodeResponse
-	40, // 37: posthorn.v1.AdminService.Tail:output_type -> posthorn.v1.TailResponse
-	20, // 38: posthorn.v1.AdminService.ListFailures:output_type -> posthorn.v1.ListFailuresResponse
-	24, // 39: posthorn.v1.AdminService.ListGroups:output_type -> posthorn.v1.ListGroupsResponse
-	28, // 40: posthorn.v1.AdminService.CreateClientToken:output_type -> posthorn.v1.CreateClientTokenResponse
-	30, // 41: posthorn.v1.AdminService.ListBusiest:output_type -> posthorn.v1.ListBusiestResponse
-	33, // 42: posthorn.v1.AdminService.ListApis:output_type -> posthorn.v1.ListApisResponse
-	38, // 43: posthorn.v1.AdminService.GetDiagnostics:output_type -> posthorn.v1.GetDiagnosticsResponse
-	34, // [34:44] is the sub-list for method output_type
-	24, // [24:34] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	16, // 6: posthorn.v1.NodeStatus.drain:type_name -> posthorn.v1.Drain
+	15, // 7: posthorn.v1.NodeStatus.recent_messages:type_name -> posthorn.v1.MessageCounts
+	43, // 8: posthorn.v1.NodeStatus.api_digests:type_name -> posthorn.v1.NodeStatus.ApiDigestsEntry
+	14, // 9: posthorn.v1.NodeStatus.certificates:type_name -> posthorn.v1.CertificateStatus
+	13, // 10: posthorn.v1.NodeStatus.cell_links:type_name -> posthorn.v1.CellLink
+	1,  // 11: posthorn.v1.CellLink.state:type_name -> posthorn.v1.CellLinkState
+	2,  // 12: posthorn.v1.Drain.phase:type_name -> posthorn.v1.DrainPhase
+	23, // 13: posthorn.v1.ListFailuresResponse.failures:type_name -> posthorn.v1.Failure
+	3,  // 14: posthorn.v1.Failure.reason:type_name -> posthorn.v1.FailureReason
+	24, // 15: posthorn.v1.Failure.requests:type_name -> posthorn.v1.FailedRequest
+	27, // 16: posthorn.v1.ListGroupsResponse.groups:type_name -> posthorn.v1.Group
+	28, // 17: posthorn.v1.Group.history:type_name -> posthorn.v1.HistorySize
+	4,  // 18: posthorn.v1.ListBusiestRequest.kind:type_name -> posthorn.v1.BusiestKind
+	5,  // 19: posthorn.v1.ListBusiestRequest.order:type_name -> posthorn.v1.BusiestOrder
+	33, // 20: posthorn.v1.ListBusiestResponse.rows:type_name -> posthorn.v1.Busy
+	36, // 21: posthorn.v1.ListApisResponse.apis:type_name -> posthorn.v1.ApiSummary
+	37, // 22: posthorn.v1.ApiSummary.stages:type_name -> posthorn.v1.StageSummary
+	38, // 23: posthorn.v1.StageSummary.routes:type_name -> posthorn.v1.RouteSummary
+	44, // 24: posthorn.v1.GetDiagnosticsResponse.files:type_name -> posthorn.v1.GetDiagnosticsResponse.FilesEntry
+	6,  // 25: posthorn.v1.TailResponse.event:type_name -> posthorn.v1.TailEvent
+	7,  // 26: posthorn.v1.AdminService.GetCluster:input_type -> posthorn.v1.GetClusterRequest
+	17, // 27: posthorn.v1.AdminService.DrainNode:input_type -> posthorn.v1.DrainNodeRequest
+	19, // 28: posthorn.v1.AdminService.RemoveNode:input_type -> posthorn.v1.RemoveNodeRequest
+	41, // 29: posthorn.v1.AdminService.Tail:input_type -> posthorn.v1.TailRequest
+	21, // 30: posthorn.v1.AdminService.ListFailures:input_type -> posthorn.v1.ListFailuresRequest
+	25, // 31: posthorn.v1.AdminService.ListGroups:input_type -> posthorn.v1.ListGroupsRequest
+	29, // 32: posthorn.v1.AdminService.CreateClientToken:input_type -> posthorn.v1.CreateClientTokenRequest
+	31, // 33: posthorn.v1.AdminService.ListBusiest:input_type -> posthorn.v1.ListBusiestRequest
+	34, // 34: posthorn.v1.AdminService.ListApis:input_type -> posthorn.v1.ListApisRequest
+	39, // 35: posthorn.v1.AdminService.GetDiagnostics:input_type -> posthorn.v1.GetDiagnosticsRequest
+	8,  // 36: posthorn.v1.AdminService.GetCluster:output_type -> posthorn.v1.GetClusterResponse
+	18, // 37: posthorn.v1.AdminService.DrainNode:output_type -> posthorn.v1.DrainNodeResponse
+	20, // 38: posthorn.v1.AdminService.RemoveNode:output_type -> posthorn.v1.RemoveNodeResponse
+	42, // 39: posthorn.v1.AdminService.Tail:output_type -> posthorn.v1.TailResponse
+	22, // 40: posthorn.v1.AdminService.ListFailures:output_type -> posthorn.v1.ListFailuresResponse
+	26, // 41: posthorn.v1.AdminService.ListGroups:output_type -> posthorn.v1.ListGroupsResponse
+	30, // 42: posthorn.v1.AdminService.CreateClientToken:output_type -> posthorn.v1.CreateClientTokenResponse
+	32, // 43: posthorn.v1.AdminService.ListBusiest:output_type -> posthorn.v1.ListBusiestResponse
+	35, // 44: posthorn.v1.AdminService.ListApis:output_type -> posthorn.v1.ListApisResponse
+	40, // 45: posthorn.v1.AdminService.GetDiagnostics:output_type -> posthorn.v1.GetDiagnosticsResponse
+	36, // [36:46] is the sub-list for method output_type
+	26, // [26:36] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_posthorn_v1_admin_service_proto_init() }
@@ -3611,17 +3867,18 @@ func file_posthorn_v1_admin_service_proto_init() {
 	}
 	file_posthorn_v1_admin_service_proto_msgTypes[2].OneofWrappers = []any{}
 	file_posthorn_v1_admin_service_proto_msgTypes[5].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[15].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[6].OneofWrappers = []any{}
 	file_posthorn_v1_admin_service_proto_msgTypes[16].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[30].OneofWrappers = []any{}
-	file_posthorn_v1_admin_service_proto_msgTypes[34].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[17].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[31].OneofWrappers = []any{}
+	file_posthorn_v1_admin_service_proto_msgTypes[35].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_posthorn_v1_admin_service_proto_rawDesc), len(file_posthorn_v1_admin_service_proto_rawDesc)),
-			NumEnums:      6,
-			NumMessages:   37,
+			NumEnums:      7,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

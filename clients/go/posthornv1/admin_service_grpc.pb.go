@@ -74,6 +74,7 @@ type AdminServiceClient interface {
 	// |---|---|---|
 	// | `NOT_FOUND` | `CONNECTION_GONE` | the connection has ended or never existed |
 	// | `INVALID_ARGUMENT` | `INVALID_CONNECTION_ID` | the connection ID is invalid |
+	// | `FAILED_PRECONDITION` | `OTHER_CELL` | the connection belongs to another cell |
 	// | `RESOURCE_EXHAUSTED` | `TOO_MANY_TAILS` | the node has reached its limit of these streams |
 	// | `RESOURCE_EXHAUSTED` | `UNREAD` | the caller has read nothing for a minute |
 	// | `UNAVAILABLE` | `NODE_UNREACHABLE`, `NO_QUORUM`, `OWNER_UNREACHABLE` | the connection's owner is unreachable, or became so |
@@ -262,6 +263,7 @@ type AdminServiceServer interface {
 	// |---|---|---|
 	// | `NOT_FOUND` | `CONNECTION_GONE` | the connection has ended or never existed |
 	// | `INVALID_ARGUMENT` | `INVALID_CONNECTION_ID` | the connection ID is invalid |
+	// | `FAILED_PRECONDITION` | `OTHER_CELL` | the connection belongs to another cell |
 	// | `RESOURCE_EXHAUSTED` | `TOO_MANY_TAILS` | the node has reached its limit of these streams |
 	// | `RESOURCE_EXHAUSTED` | `UNREAD` | the caller has read nothing for a minute |
 	// | `UNAVAILABLE` | `NODE_UNREACHABLE`, `NO_QUORUM`, `OWNER_UNREACHABLE` | the connection's owner is unreachable, or became so |

@@ -171,9 +171,11 @@ func (*RevokeTokensRequest_UntilS) isRevokeTokensRequest_End() {}
 type RevokeTokensResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of connections that the call has closed.
-	Closed        uint64 `protobuf:"varint,1,opt,name=closed,proto3" json:"closed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Closed uint64 `protobuf:"varint,1,opt,name=closed,proto3" json:"closed,omitempty"`
+	// The number of other cells, in which the call has had no effect. Repeat it there. Absent if there are none.
+	UnreachedCells *uint32 `protobuf:"varint,2,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RevokeTokensResponse) Reset() {
@@ -209,6 +211,13 @@ func (*RevokeTokensResponse) Descriptor() ([]byte, []int) {
 func (x *RevokeTokensResponse) GetClosed() uint64 {
 	if x != nil {
 		return x.Closed
+	}
+	return 0
+}
+
+func (x *RevokeTokensResponse) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
 	}
 	return 0
 }
@@ -392,9 +401,11 @@ func (*BlockClientsRequest_UntilS) isBlockClientsRequest_End() {}
 type BlockClientsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of connections that the call has closed.
-	Closed        uint64 `protobuf:"varint,1,opt,name=closed,proto3" json:"closed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Closed uint64 `protobuf:"varint,1,opt,name=closed,proto3" json:"closed,omitempty"`
+	// As in `RevokeTokensResponse`.
+	UnreachedCells *uint32 `protobuf:"varint,2,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BlockClientsResponse) Reset() {
@@ -430,6 +441,13 @@ func (*BlockClientsResponse) Descriptor() ([]byte, []int) {
 func (x *BlockClientsResponse) GetClosed() uint64 {
 	if x != nil {
 		return x.Closed
+	}
+	return 0
+}
+
+func (x *BlockClientsResponse) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
 	}
 	return 0
 }
@@ -829,9 +847,11 @@ func (*LiftBanRequest_BlockedAddress) isLiftBanRequest_Subject() {}
 type LiftBanResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// False if there was no such ban, also because an earlier attempt has lifted it.
-	Existed       bool `protobuf:"varint,1,opt,name=existed,proto3" json:"existed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Existed bool `protobuf:"varint,1,opt,name=existed,proto3" json:"existed,omitempty"`
+	// As in `RevokeTokensResponse`.
+	UnreachedCells *uint32 `protobuf:"varint,2,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *LiftBanResponse) Reset() {
@@ -871,6 +891,13 @@ func (x *LiftBanResponse) GetExisted() bool {
 	return false
 }
 
+func (x *LiftBanResponse) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
+	}
+	return 0
+}
+
 var File_posthorn_v1_ban_service_proto protoreflect.FileDescriptor
 
 const file_posthorn_v1_ban_service_proto_rawDesc = "" +
@@ -888,9 +915,11 @@ const file_posthorn_v1_ban_service_proto_rawDesc = "" +
 	"close_code\x18\a \x01(\rR\tcloseCode\x12!\n" +
 	"\fclose_reason\x18\b \x01(\tR\vcloseReason\x12\x12\n" +
 	"\x04note\x18\t \x01(\tR\x04noteB\x05\n" +
-	"\x03end\".\n" +
+	"\x03end\"p\n" +
 	"\x14RevokeTokensResponse\x12\x16\n" +
-	"\x06closed\x18\x01 \x01(\x04R\x06closed\"\x9d\x02\n" +
+	"\x06closed\x18\x01 \x01(\x04R\x06closed\x12,\n" +
+	"\x0funreached_cells\x18\x02 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells\"\x9d\x02\n" +
 	"\x13BlockClientsRequest\x12\x15\n" +
 	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\tR\x05stage\x12\x19\n" +
@@ -904,9 +933,11 @@ const file_posthorn_v1_ban_service_proto_rawDesc = "" +
 	"\fclose_reason\x18\b \x01(\tR\vcloseReason\x12\x12\n" +
 	"\x04note\x18\t \x01(\tR\x04noteB\t\n" +
 	"\aclientsB\x05\n" +
-	"\x03end\".\n" +
+	"\x03end\"p\n" +
 	"\x14BlockClientsResponse\x12\x16\n" +
-	"\x06closed\x18\x01 \x01(\x04R\x06closed\"]\n" +
+	"\x06closed\x18\x01 \x01(\x04R\x06closed\x12,\n" +
+	"\x0funreached_cells\x18\x02 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells\"]\n" +
 	"\x0fListBansRequest\x12\x15\n" +
 	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\tR\x05stage\x12\x1d\n" +
@@ -936,9 +967,11 @@ const file_posthorn_v1_ban_service_proto_rawDesc = "" +
 	"\x0frevoked_user_id\x18\x03 \x01(\tH\x00R\rrevokedUserId\x12(\n" +
 	"\x0fblocked_user_id\x18\x04 \x01(\tH\x00R\rblockedUserId\x12)\n" +
 	"\x0fblocked_address\x18\x05 \x01(\tH\x00R\x0eblockedAddressB\t\n" +
-	"\asubject\"+\n" +
+	"\asubject\"m\n" +
 	"\x0fLiftBanResponse\x12\x18\n" +
-	"\aexisted\x18\x01 \x01(\bR\aexisted2\xc5\x02\n" +
+	"\aexisted\x18\x01 \x01(\bR\aexisted\x12,\n" +
+	"\x0funreached_cells\x18\x02 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells2\xc5\x02\n" +
 	"\n" +
 	"BanService\x12S\n" +
 	"\fRevokeTokens\x12 .posthorn.v1.RevokeTokensRequest\x1a!.posthorn.v1.RevokeTokensResponse\x12S\n" +
@@ -997,12 +1030,14 @@ func file_posthorn_v1_ban_service_proto_init() {
 		(*RevokeTokensRequest_DurationS)(nil),
 		(*RevokeTokensRequest_UntilS)(nil),
 	}
+	file_posthorn_v1_ban_service_proto_msgTypes[1].OneofWrappers = []any{}
 	file_posthorn_v1_ban_service_proto_msgTypes[2].OneofWrappers = []any{
 		(*BlockClientsRequest_UserId)(nil),
 		(*BlockClientsRequest_Address)(nil),
 		(*BlockClientsRequest_DurationS)(nil),
 		(*BlockClientsRequest_UntilS)(nil),
 	}
+	file_posthorn_v1_ban_service_proto_msgTypes[3].OneofWrappers = []any{}
 	file_posthorn_v1_ban_service_proto_msgTypes[6].OneofWrappers = []any{
 		(*Ban_RevokedUserId)(nil),
 		(*Ban_BlockedUserId)(nil),
@@ -1013,6 +1048,7 @@ func file_posthorn_v1_ban_service_proto_init() {
 		(*LiftBanRequest_BlockedUserId)(nil),
 		(*LiftBanRequest_BlockedAddress)(nil),
 	}
+	file_posthorn_v1_ban_service_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

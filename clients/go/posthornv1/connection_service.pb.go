@@ -889,8 +889,10 @@ type ListConnectionsResponse struct {
 	Connections []*Connection          `protobuf:"bytes,1,rep,name=connections,proto3" json:"connections,omitempty"`
 	// Empty if this is the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The number of other cells, whose connections are not listed. Absent if there are none.
+	UnreachedCells *uint32 `protobuf:"varint,3,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ListConnectionsResponse) Reset() {
@@ -935,6 +937,13 @@ func (x *ListConnectionsResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *ListConnectionsResponse) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
+	}
+	return 0
 }
 
 var File_posthorn_v1_connection_service_proto protoreflect.FileDescriptor
@@ -1014,10 +1023,12 @@ const file_posthorn_v1_connection_service_proto_rawDesc = "" +
 	"\n" +
 	"\b_node_idB\x15\n" +
 	"\x13_connected_after_msB\x16\n" +
-	"\x14_connected_before_ms\"|\n" +
+	"\x14_connected_before_ms\"\xbe\x01\n" +
 	"\x17ListConnectionsResponse\x129\n" +
 	"\vconnections\x18\x01 \x03(\v2\x17.posthorn.v1.ConnectionR\vconnections\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*g\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12,\n" +
+	"\x0funreached_cells\x18\x03 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells*g\n" +
 	"\aWaitFor\x12\x18\n" +
 	"\x14WAIT_FOR_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11WAIT_FOR_ACCEPTED\x10\x01\x12\x14\n" +
@@ -1095,6 +1106,7 @@ func file_posthorn_v1_connection_service_proto_init() {
 	file_posthorn_v1_connection_service_proto_msgTypes[6].OneofWrappers = []any{}
 	file_posthorn_v1_connection_service_proto_msgTypes[7].OneofWrappers = []any{}
 	file_posthorn_v1_connection_service_proto_msgTypes[10].OneofWrappers = []any{}
+	file_posthorn_v1_connection_service_proto_msgTypes[11].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -47,6 +47,7 @@ const (
 // | `RESOURCE_EXHAUSTED` | `THROTTLED` | nothing was done: the caller exceeds its rate limit |
 // | `UNAVAILABLE` | `ISSUER_UNREACHABLE` | nothing was done: the keys of the token's issuer are not available |
 // | `UNAVAILABLE` | `DRAINING` | nothing was done: the node is shutting down; call another node |
+// | `UNAVAILABLE` | `CELL_UNREACHABLE` | nothing was done: the connection is of another cell, which cannot be reached; retry |
 type ConnectionServiceClient interface {
 	// Sends one message to one client.
 	//
@@ -165,6 +166,7 @@ func (c *connectionServiceClient) DeleteConnection(ctx context.Context, in *Dele
 // | `RESOURCE_EXHAUSTED` | `THROTTLED` | nothing was done: the caller exceeds its rate limit |
 // | `UNAVAILABLE` | `ISSUER_UNREACHABLE` | nothing was done: the keys of the token's issuer are not available |
 // | `UNAVAILABLE` | `DRAINING` | nothing was done: the node is shutting down; call another node |
+// | `UNAVAILABLE` | `CELL_UNREACHABLE` | nothing was done: the connection is of another cell, which cannot be reached; retry |
 type ConnectionServiceServer interface {
 	// Sends one message to one client.
 	//

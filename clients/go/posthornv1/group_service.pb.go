@@ -169,9 +169,12 @@ type Reached struct {
 	// Nodes that did not answer. The call may have reached their connections.
 	UnknownNodes uint32 `protobuf:"varint,3,opt,name=unknown_nodes,json=unknownNodes,proto3" json:"unknown_nodes,omitempty"`
 	// A change was skipped, because an earlier call with its idempotency key has succeeded. Use a new key for each change.
-	Repeated      bool `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Repeated bool `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	// The number of other cells, whose connections a call for a user, a group or a stage does not reach. Absent if there are none,
+	// and for one connection.
+	UnreachedCells *uint32 `protobuf:"varint,5,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Reached) Reset() {
@@ -230,6 +233,13 @@ func (x *Reached) GetRepeated() bool {
 		return x.Repeated
 	}
 	return false
+}
+
+func (x *Reached) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
+	}
+	return 0
 }
 
 type PublishRequest struct {
@@ -1244,9 +1254,11 @@ type CountConnectionsResponse struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Connections uint64                 `protobuf:"varint,1,opt,name=connections,proto3" json:"connections,omitempty"`
 	// Nodes that did not answer. Their connections are not counted.
-	UnknownNodes  uint32 `protobuf:"varint,2,opt,name=unknown_nodes,json=unknownNodes,proto3" json:"unknown_nodes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	UnknownNodes uint32 `protobuf:"varint,2,opt,name=unknown_nodes,json=unknownNodes,proto3" json:"unknown_nodes,omitempty"`
+	// As in `Reached`.
+	UnreachedCells *uint32 `protobuf:"varint,3,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *CountConnectionsResponse) Reset() {
@@ -1289,6 +1301,13 @@ func (x *CountConnectionsResponse) GetConnections() uint64 {
 func (x *CountConnectionsResponse) GetUnknownNodes() uint32 {
 	if x != nil {
 		return x.UnknownNodes
+	}
+	return 0
+}
+
+func (x *CountConnectionsResponse) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
 	}
 	return 0
 }
@@ -1362,9 +1381,11 @@ type ListMembersResponse struct {
 	// Empty after the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// Nodes that did not answer. Their connections are not listed.
-	UnknownNodes  uint32 `protobuf:"varint,3,opt,name=unknown_nodes,json=unknownNodes,proto3" json:"unknown_nodes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	UnknownNodes uint32 `protobuf:"varint,3,opt,name=unknown_nodes,json=unknownNodes,proto3" json:"unknown_nodes,omitempty"`
+	// As in `Reached`.
+	UnreachedCells *uint32 `protobuf:"varint,4,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ListMembersResponse) Reset() {
@@ -1414,6 +1435,13 @@ func (x *ListMembersResponse) GetNextPageToken() string {
 func (x *ListMembersResponse) GetUnknownNodes() uint32 {
 	if x != nil {
 		return x.UnknownNodes
+	}
+	return 0
+}
+
+func (x *ListMembersResponse) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
 	}
 	return 0
 }
@@ -1566,9 +1594,11 @@ type MemberList struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Members []*Member              `protobuf:"bytes,1,rep,name=members,proto3" json:"members,omitempty"`
 	// Whether the next response has further members.
-	HasMore       bool `protobuf:"varint,2,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HasMore bool `protobuf:"varint,2,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	// As in `Reached`.
+	UnreachedCells *uint32 `protobuf:"varint,3,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *MemberList) Reset() {
@@ -1613,6 +1643,13 @@ func (x *MemberList) GetHasMore() bool {
 		return x.HasMore
 	}
 	return false
+}
+
+func (x *MemberList) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
+	}
+	return 0
 }
 
 type Member struct {
@@ -2263,9 +2300,11 @@ func (x *DeleteHistoryRequest) GetAudience() *Audience {
 type DeleteHistoryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in `Reached`.
-	Repeated      bool `protobuf:"varint,1,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Repeated bool `protobuf:"varint,1,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	// As in `Reached`.
+	UnreachedCells *uint32 `protobuf:"varint,2,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DeleteHistoryResponse) Reset() {
@@ -2305,6 +2344,13 @@ func (x *DeleteHistoryResponse) GetRepeated() bool {
 	return false
 }
 
+func (x *DeleteHistoryResponse) GetUnreachedCells() uint32 {
+	if x != nil && x.UnreachedCells != nil {
+		return *x.UnreachedCells
+	}
+	return 0
+}
+
 var File_posthorn_v1_group_service_proto protoreflect.FileDescriptor
 
 const file_posthorn_v1_group_service_proto_rawDesc = "" +
@@ -2318,12 +2364,14 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\rconnection_id\x18\x05 \x01(\tH\x00R\fconnectionId\x122\n" +
 	"\x15except_connection_ids\x18\x06 \x03(\tR\x13exceptConnectionIds\x12\x16\n" +
 	"\x06filter\x18\a \x01(\tR\x06filterB\t\n" +
-	"\amembers\"\x82\x01\n" +
+	"\amembers\"\xc4\x01\n" +
 	"\aReached\x12\x1a\n" +
 	"\baccepted\x18\x01 \x01(\x04R\baccepted\x12\x1a\n" +
 	"\brejected\x18\x02 \x01(\x04R\brejected\x12#\n" +
 	"\runknown_nodes\x18\x03 \x01(\rR\funknownNodes\x12\x1a\n" +
-	"\brepeated\x18\x04 \x01(\bR\brepeated\"\xf1\x03\n" +
+	"\brepeated\x18\x04 \x01(\bR\brepeated\x12,\n" +
+	"\x0funreached_cells\x18\x05 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells\"\xf1\x03\n" +
 	"\x0ePublishRequest\x121\n" +
 	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\x12\x14\n" +
 	"\x04text\x18\x02 \x01(\tH\x00R\x04text\x12\x18\n" +
@@ -2393,30 +2441,36 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\x18CloseConnectionsResponse\x12.\n" +
 	"\areached\x18\x01 \x01(\v2\x14.posthorn.v1.ReachedR\areached\"L\n" +
 	"\x17CountConnectionsRequest\x121\n" +
-	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\"a\n" +
+	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\"\xa3\x01\n" +
 	"\x18CountConnectionsResponse\x12 \n" +
 	"\vconnections\x18\x01 \x01(\x04R\vconnections\x12#\n" +
-	"\runknown_nodes\x18\x02 \x01(\rR\funknownNodes\"\x83\x01\n" +
+	"\runknown_nodes\x18\x02 \x01(\rR\funknownNodes\x12,\n" +
+	"\x0funreached_cells\x18\x03 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells\"\x83\x01\n" +
 	"\x12ListMembersRequest\x121\n" +
 	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\x91\x01\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\xd3\x01\n" +
 	"\x13ListMembersResponse\x12-\n" +
 	"\amembers\x18\x01 \x03(\v2\x13.posthorn.v1.MemberR\amembers\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12#\n" +
-	"\runknown_nodes\x18\x03 \x01(\rR\funknownNodes\"H\n" +
+	"\runknown_nodes\x18\x03 \x01(\rR\funknownNodes\x12,\n" +
+	"\x0funreached_cells\x18\x04 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells\"H\n" +
 	"\x13WatchMembersRequest\x121\n" +
 	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\"\xad\x01\n" +
 	"\x14WatchMembersResponse\x123\n" +
 	"\amembers\x18\x01 \x01(\v2\x17.posthorn.v1.MemberListH\x00R\amembers\x12-\n" +
 	"\x06joined\x18\x02 \x01(\v2\x13.posthorn.v1.MemberH\x00R\x06joined\x12)\n" +
 	"\x04left\x18\x03 \x01(\v2\x13.posthorn.v1.MemberH\x00R\x04leftB\x06\n" +
-	"\x04news\"V\n" +
+	"\x04news\"\x98\x01\n" +
 	"\n" +
 	"MemberList\x12-\n" +
 	"\amembers\x18\x01 \x03(\v2\x13.posthorn.v1.MemberR\amembers\x12\x19\n" +
-	"\bhas_more\x18\x02 \x01(\bR\ahasMore\"W\n" +
+	"\bhas_more\x18\x02 \x01(\bR\ahasMore\x12,\n" +
+	"\x0funreached_cells\x18\x03 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells\"W\n" +
 	"\x06Member\x12#\n" +
 	"\rconnection_id\x18\x01 \x01(\tR\fconnectionId\x12\x1c\n" +
 	"\auser_id\x18\x02 \x01(\tH\x00R\x06userId\x88\x01\x01B\n" +
@@ -2462,9 +2516,11 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\aversion\x18\x06 \x01(\x04R\aversionB\t\n" +
 	"\apayload\"I\n" +
 	"\x14DeleteHistoryRequest\x121\n" +
-	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\"3\n" +
+	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\"u\n" +
 	"\x15DeleteHistoryResponse\x12\x1a\n" +
-	"\brepeated\x18\x01 \x01(\bR\brepeated2\xdc\b\n" +
+	"\brepeated\x18\x01 \x01(\bR\brepeated\x12,\n" +
+	"\x0funreached_cells\x18\x02 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cells2\xdc\b\n" +
 	"\fGroupService\x12D\n" +
 	"\aPublish\x12\x1b.posthorn.v1.PublishRequest\x1a\x1c.posthorn.v1.PublishResponse\x12T\n" +
 	"\vPublishMany\x12\x1f.posthorn.v1.PublishManyRequest\x1a .posthorn.v1.PublishManyResponse(\x010\x01\x12S\n" +
@@ -2605,17 +2661,21 @@ func file_posthorn_v1_group_service_proto_init() {
 		(*Audience_UserId)(nil),
 		(*Audience_ConnectionId)(nil),
 	}
+	file_posthorn_v1_group_service_proto_msgTypes[1].OneofWrappers = []any{}
 	file_posthorn_v1_group_service_proto_msgTypes[2].OneofWrappers = []any{
 		(*PublishRequest_Text)(nil),
 		(*PublishRequest_Binary)(nil),
 		(*PublishRequest_Json)(nil),
 	}
 	file_posthorn_v1_group_service_proto_msgTypes[8].OneofWrappers = []any{}
+	file_posthorn_v1_group_service_proto_msgTypes[17].OneofWrappers = []any{}
+	file_posthorn_v1_group_service_proto_msgTypes[19].OneofWrappers = []any{}
 	file_posthorn_v1_group_service_proto_msgTypes[21].OneofWrappers = []any{
 		(*WatchMembersResponse_Members)(nil),
 		(*WatchMembersResponse_Joined)(nil),
 		(*WatchMembersResponse_Left)(nil),
 	}
+	file_posthorn_v1_group_service_proto_msgTypes[22].OneofWrappers = []any{}
 	file_posthorn_v1_group_service_proto_msgTypes[23].OneofWrappers = []any{}
 	file_posthorn_v1_group_service_proto_msgTypes[24].OneofWrappers = []any{
 		(*ReadHistoryRequest_After)(nil),
@@ -2631,6 +2691,7 @@ func file_posthorn_v1_group_service_proto_init() {
 		(*KeyedValue_Binary)(nil),
 		(*KeyedValue_Json)(nil),
 	}
+	file_posthorn_v1_group_service_proto_msgTypes[31].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
