@@ -4,6 +4,7 @@
 //! Times are printed with what limited them, and never asserted: they depend on the machine.
 //! Every scenario has limits on counts and time, and its cluster ends with it.
 
+mod cells;
 mod client;
 mod comparison;
 mod connects;
@@ -113,6 +114,8 @@ enum Scenario {
     Values,
     /// The cost of a publish as a JSON call, and by gRPC.
     Json,
+    /// Posts to another cell, 150 ms away, against posts within a cell: round trips, rates and processor time.
+    Cells,
     /// More broadcasts than the nodes can deliver. Fails if a client is closed, or misses an accepted message.
     Overload,
     /// Posts, publishes, requests, connects, messages to one group and idle clients, beside uWebSockets, NATS, Centrifugo
@@ -204,6 +207,7 @@ async fn main() -> ExitCode {
                 Scenario::Moves,
                 Scenario::Values,
                 Scenario::Json,
+                Scenario::Cells,
             ]
         }
         one => vec![one],
@@ -265,6 +269,7 @@ async fn run(
         Scenario::Moves => moves::run().await?,
         Scenario::Values => values::run().await?,
         Scenario::Json => json::run().await?,
+        Scenario::Cells => cells::run().await?,
         Scenario::Peers => return comparison::run(comparison, figures).await,
         Scenario::History => return comparison::history::run(comparison, figures).await,
         Scenario::Instructions => {

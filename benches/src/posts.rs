@@ -1,22 +1,25 @@
 //! Measures posts per second from one node to clients of the two others, counted by the receivers.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::eventually;
+use posthorn_chaos::{eventually, load};
 use posthorn_proto::v1::PostToConnectionsRequest;
+use posthorn_proto::v1::connection_service_client::ConnectionServiceClient;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
 
 use crate::LoadError;
 use crate::client::{Client, edge};
 use crate::report::{Figure, count, rate};
 use crate::size::{self, Size};
-use crate::usage::Meter;
+use crate::usage::{Meter, Usage};
 
 const SENDER: usize = 0;
 const RECEIVERS: [usize; 2] = [1, 2];
@@ -25,11 +28,32 @@ const CLIENTS: Size<usize> = Size { full: 200, smoke: 16 };
 const STREAMS: usize = 4;
 /// Unanswered posts per stream.
 const IN_FLIGHT: Size<usize> = Size { full: 2048, smoke: 16 };
-const PAYLOAD_BYTES: usize = 64;
+pub const PAYLOAD_BYTES: usize = 64;
 const WARM_UP: Size<Duration> = size::seconds(2);
 const MEASURED: Size<Duration> = size::seconds(10);
 /// How long accepted posts may still take to arrive after the last response.
 const STRAGGLERS: Duration = Duration::from_secs(2);
+
+/// The senders and receivers of a measurement.
+pub struct Setup<'c> {
+    /// The clusters whose processor time counts.
+    pub clusters: &'c [Cluster],
+    /// Clients are spread over these listeners.
+    pub edges: Vec<SocketAddr>,
+    /// Each gets one stream.
+    pub streams: Vec<Channel>,
+    pub in_flight: usize,
+    pub token: Option<&'static str>,
+}
+
+pub struct Measured {
+    pub received: u64,
+    pub elapsed: Duration,
+    pub usage: Usage,
+    /// These two include the warm-up.
+    pub answers: Answers,
+    pub missing: u64,
+}
 
 /// Counters of senders and receivers.
 #[derive(Default)]
@@ -40,23 +64,51 @@ struct Counts {
 
 /// The responses to posts.
 #[derive(Default)]
-struct Answers {
+pub struct Answers {
     accepted: u64,
     refused: BTreeMap<String, u64>,
 }
 
 pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
+    let mut streams = Vec::new();
+    for _ in 0..STREAMS {
+        streams.push(cluster.channel(SENDER).await);
+    }
+    let setup = Setup {
+        clusters: std::slice::from_ref(cluster),
+        edges: RECEIVERS.map(|node| edge(cluster, node)).into(),
+        streams,
+        in_flight: IN_FLIGHT.get(),
+        token: None,
+    };
+    let Measured { received, elapsed, usage, answers, missing } = measure(setup).await?;
+    Ok(vec![
+        Figure {
+            what: format!("posts of {PAYLOAD_BYTES} bytes, across nodes"),
+            value: rate(received, elapsed),
+            limit: usage.to_string(),
+        },
+        Figure {
+            what: "  accepted, but not received".to_owned(),
+            value: count(missing),
+            limit: answers.to_string(),
+        },
+    ])
+}
+
+pub async fn measure(setup: Setup<'_>) -> Result<Measured, LoadError> {
+    let Setup { clusters, edges, streams, in_flight, token } = setup;
     let counts = Arc::new(Counts::default());
-    let (ids, _receivers) = receivers(cluster, &counts).await?;
+    let (ids, _receivers) = receivers(&edges, streams.len(), &counts).await?;
     let mut senders = JoinSet::new();
-    for stream in 0..STREAMS {
-        let grpc = cluster.grpc(SENDER).await;
-        // Each stream posts to its own clients, at both nodes.
-        let ids = ids.iter().skip(stream).step_by(STREAMS).cloned().collect();
-        senders.spawn(Sender { grpc, ids, counts: counts.clone() }.run());
+    for (stream, channel) in streams.iter().enumerate() {
+        let grpc = ConnectionServiceClient::new(channel.clone());
+        // Each stream posts to its own clients, at all nodes.
+        let ids = ids.iter().skip(stream).step_by(streams.len()).cloned().collect();
+        senders.spawn(Sender { grpc, ids, in_flight, token, counts: counts.clone() }.run());
     }
     tokio::time::sleep(WARM_UP.get()).await;
-    let (meter, started) = (Meter::start(cluster), Instant::now());
+    let (meter, started) = (Meter::start_all(clusters), Instant::now());
     let before = counts.received.load(Ordering::Relaxed);
     tokio::time::sleep(MEASURED.get()).await;
     // A busy machine may deliver nothing within a short measurement.
@@ -73,29 +125,18 @@ pub async fn run(cluster: &Cluster) -> Result<Vec<Figure>, LoadError> {
         answers.add(ended.map_err(std::io::Error::other)??);
     }
     let missing = missing(&counts, answers.accepted).await;
-    Ok(vec![
-        Figure {
-            what: format!("posts of {PAYLOAD_BYTES} bytes, across nodes"),
-            value: rate(received, elapsed),
-            limit: usage.to_string(),
-        },
-        Figure {
-            what: "  accepted, but not received".to_owned(),
-            value: count(missing),
-            limit: answers.to_string(),
-        },
-    ])
+    Ok(Measured { received, elapsed, usage, answers, missing })
 }
 
 /// Connects clients that count the messages they receive, and returns their IDs.
 async fn receivers(
-    cluster: &Cluster,
+    edges: &[SocketAddr],
+    streams: usize,
     counts: &Arc<Counts>,
 ) -> Result<(Vec<String>, JoinSet<()>), LoadError> {
     let (mut ids, mut receivers) = (Vec::new(), JoinSet::new());
     for number in 0..CLIENTS.get() {
-        let node = RECEIVERS[number / STREAMS % RECEIVERS.len()];
-        let mut client = Client::connect(edge(cluster, node)).await?;
+        let mut client = Client::connect(edges[number / streams % edges.len()]).await?;
         ids.push(client.id().await?);
         let counts = counts.clone();
         receivers.spawn(async move {
@@ -112,22 +153,20 @@ async fn receivers(
 }
 
 struct Sender {
-    grpc: Grpc,
+    grpc: ConnectionServiceClient<Channel>,
     ids: Vec<String>,
+    in_flight: usize,
+    token: Option<&'static str>,
     counts: Arc<Counts>,
 }
-
-type Grpc = posthorn_proto::v1::connection_service_client::ConnectionServiceClient<
-    tonic::transport::Channel,
->;
 
 impl Sender {
     /// Posts to its clients in turn until the time is over, then waits for the outstanding
     /// responses.
     async fn run(self) -> Result<Answers, LoadError> {
-        let Sender { mut grpc, ids, counts } = self;
-        let (requests, outgoing) = mpsc::channel(IN_FLIGHT.get());
-        let places = Arc::new(Semaphore::new(IN_FLIGHT.get()));
+        let Sender { mut grpc, ids, in_flight, token, counts } = self;
+        let (requests, outgoing) = mpsc::channel(in_flight);
+        let places = Arc::new(Semaphore::new(in_flight));
         let free = places.clone();
         let feed = tokio::spawn(async move {
             for (sequence, id) in (0..).zip(ids.iter().cycle()) {
@@ -139,8 +178,8 @@ impl Sender {
                 }
             }
         });
-        let mut incoming =
-            grpc.post_to_connections(ReceiverStream::new(outgoing)).await?.into_inner();
+        let outgoing = load::request(token, ReceiverStream::new(outgoing));
+        let mut incoming = grpc.post_to_connections(outgoing).await?.into_inner();
         let mut answers = Answers::default();
         while let Some(answer) = incoming.message().await? {
             places.add_permits(1);

@@ -59,6 +59,10 @@ impl Times {
         self.0.len()
     }
 
+    pub fn median(&self) -> Duration {
+        Duration::from_micros(self.0.value_at_quantile(0.5))
+    }
+
     pub fn longest(&self) -> Duration {
         Duration::from_micros(self.0.max())
     }

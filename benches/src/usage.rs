@@ -28,8 +28,14 @@ pub struct Usage {
 impl Meter {
     /// Starts measuring the nodes of a cluster and this process.
     pub fn start(cluster: &Cluster) -> Meter {
-        let node = |index| (format!("node {index}"), process(cluster, index));
-        let mut processes: Vec<_> = (0..cluster.len()).map(node).collect();
+        Meter::start_all(std::slice::from_ref(cluster))
+    }
+
+    /// The same for several clusters, whose nodes are numbered in one series.
+    pub fn start_all(clusters: &[Cluster]) -> Meter {
+        let nodes = clusters.iter().flat_map(|own| (0..own.len()).map(|node| process(own, node)));
+        let named = nodes.enumerate().map(|(number, id)| (format!("node {number}"), id));
+        let mut processes: Vec<_> = named.collect();
         processes.push(("generator".to_owned(), std::process::id()));
         let before = processes.iter().map(|(_, id)| cpu_time(*id)).collect();
         Meter { started: Instant::now(), processes, before, machine_before: machine_time() }

@@ -25,6 +25,7 @@ scenarios! {
     moves_times_returns: "moves" => ["deliveries to", "nodes restart", "nodes are killed"],
     values_counts_updates: "values" => ["updates of", "a new client"],
     json_compares_costs: "json" => ["JSON to gRPC"],
+    cells_compares_posts: "cells" => ["further round trips", "within a cell", "across to within"],
     overload_counts_deliveries: "overload" => ["callers"],
     peers_counts_calls: "peers" => ["a delivery", "at once"],
     history_counts_messages: "history" => ["streams"],

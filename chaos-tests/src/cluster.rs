@@ -306,7 +306,7 @@ impl Cluster {
         AdminServiceClient::new(self.channel(index).await)
     }
 
-    async fn channel(&self, index: usize) -> Channel {
+    pub async fn channel(&self, index: usize) -> Channel {
         let endpoint = Channel::from_shared(format!("http://{}", self.node(index).at("api")));
         endpoint.expect("a URL").connect().await.expect("the API accepts connections")
     }

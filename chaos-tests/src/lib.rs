@@ -9,6 +9,7 @@ pub mod backend;
 pub mod balancer;
 pub mod build;
 pub mod bustle;
+pub mod cells;
 pub mod certificates;
 pub mod cgroup;
 pub mod chance;

@@ -25,6 +25,7 @@ use tungstenite::Message;
 
 use crate::audiences::group;
 use crate::authorized;
+use crate::cells::observed::cell_of;
 use crate::cluster::Cluster;
 use crate::history::{EVERYONE, Event, History, Outcome, Reached};
 use crate::recorder::Recorder;
@@ -65,6 +66,15 @@ pub struct Plan {
     pub stay: Option<Duration>,
     /// The token that senders authenticate with.
     pub token: Option<&'static str>,
+}
+
+/// Posts to clients in turn.
+pub struct Sender {
+    /// The number by which the history names the node that it calls.
+    pub node: usize,
+    pub api: Channel,
+    /// The cell whose clients get its posts. None: all clients.
+    pub cell: Option<usize>,
 }
 
 /// Dropping it ends everything at once. [`Load::end`] ends it in order.
@@ -116,6 +126,26 @@ impl Load {
         recorder: Arc<Recorder>,
         plan: &Plan,
     ) -> Load {
+        let mut load = Load::without_senders(listeners, history, recorder, plan);
+        let shared = load.shared.clone();
+        for (node, listeners) in shared.listeners.iter().enumerate() {
+            load.add_sender(Sender { node, api: channel(listeners.api), cell: None }, plan);
+        }
+        for node in 0..shared.listeners.len() {
+            let interval = plan.post_interval * POSTS_PER_PUBLISH;
+            let stop = load.senders.stop.clone();
+            load.senders.tasks.spawn(shared.clone().publish(node, interval, plan.token, stop));
+        }
+        load
+    }
+
+    /// Starts only the clients.
+    pub fn without_senders(
+        listeners: Vec<Listeners>,
+        history: Arc<History>,
+        recorder: Arc<Recorder>,
+        plan: &Plan,
+    ) -> Load {
         let nodes = listeners.len();
         let seat = |place| Seat { home: place % nodes, ..Seat::default() };
         let seats = (0..nodes * plan.clients_per_node).map(seat).collect();
@@ -123,19 +153,21 @@ impl Load {
         let go_home_before = AtomicU64::new(0);
         let shared = Shared { listeners, history, recorder, next_client, seats, go_home_before };
         let shared = Arc::new(shared);
-        let (mut senders, mut clients) = (Crew::default(), Crew::default());
+        let mut clients = Crew::default();
         for place in 0..shared.seats.len() {
             let stop = clients.stop.clone();
             clients.tasks.spawn(shared.clone().occupy(place, plan.stay, stop));
         }
-        for node in 0..nodes {
-            let stop = senders.stop.clone();
-            let (interval, token) = (plan.post_interval, plan.token);
-            senders.tasks.spawn(shared.clone().send(node, interval, token, stop.clone()));
-            let interval = interval * POSTS_PER_PUBLISH;
-            senders.tasks.spawn(shared.clone().publish(node, interval, token, stop));
-        }
-        Load { shared, senders, clients }
+        Load { shared, senders: Crew::default(), clients }
+    }
+
+    /// Senders are numbered in the order in which they are added.
+    pub fn add_sender(&mut self, sender: Sender, plan: &Plan) {
+        let number = self.senders.tasks.len() as u64;
+        let stop = self.senders.stop.clone();
+        let sending =
+            self.shared.clone().send(number, sender, plan.post_interval, plan.token, stop);
+        self.senders.tasks.spawn(sending);
     }
 
     /// All clients that are connected now.
@@ -306,20 +338,21 @@ impl Shared {
     /// Posts to every client in turn, through one node.
     async fn send(
         self: Arc<Shared>,
-        node: usize,
+        sender: u64,
+        Sender { node, api, cell }: Sender,
         interval: Duration,
         token: Option<&'static str>,
         stop: CancellationToken,
     ) {
-        let sender = node as u64;
-        let mut grpc = ConnectionServiceClient::new(channel(self.listeners[node].api));
+        let mut grpc = ConnectionServiceClient::new(api);
         let mut turns = tokio::time::interval(interval);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for sequence in 0.. {
             if stop.run_until_cancelled(turns.tick()).await.is_none() {
                 return;
             }
-            let sitting = self.sitting();
+            let mut sitting = self.sitting();
+            sitting.retain(|one| cell.is_none_or(|cell| cell == cell_of(&one.connection)));
             let Some(target) = sitting.get(sequence as usize % sitting.len().max(1)) else {
                 continue;
             };
@@ -373,7 +406,7 @@ impl Shared {
 }
 
 /// Adds the token, if the senders have one.
-pub(crate) fn request<T>(token: Option<&str>, message: T) -> Request<T> {
+pub fn request<T>(token: Option<&str>, message: T) -> Request<T> {
     match token {
         Some(token) => authorized(token, message),
         None => Request::new(message),

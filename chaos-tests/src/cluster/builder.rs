@@ -184,9 +184,13 @@ impl Cluster {
 
     /// Makes a node keep its ports when it restarts. No other cluster uses its address.
     pub fn fix_ports(&self, index: usize) {
+        self.write_config(index, &self.config_with_fixed_ports(index));
+    }
+
+    pub(crate) fn config_with_fixed_ports(&self, index: usize) -> String {
         let with_port = |config: String, port| config.replacen(":0\"", &format!(":{port}\""), 1);
         let ports = (0..3).map(|place| 18_080 + index * 10 + place);
-        self.write_config(index, &ports.fold(self.config(index), with_port));
+        ports.fold(self.config(index), with_port)
     }
 
     fn write_files(&self) {

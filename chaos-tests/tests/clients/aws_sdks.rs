@@ -8,14 +8,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use posthorn_chaos::backend::{Backend, echo_api_with};
+use posthorn_chaos::cells::{ACCESS_KEY_ID as KEY, Cells, Distance};
 use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::hub_key::HUB_KEY;
 use posthorn_chaos::{tools, within};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
-const KEY: &str = "AKIDEXAMPLE";
 const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 const UNKNOWN: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
@@ -46,6 +47,37 @@ async fn the_javascript_sdk_can_call_the_connections_api() {
     let large =
         json!({ "status": 413, "error": "PayloadTooLargeException", "message": "UnknownError" });
     calls_are_answered(command, "/", &gone, &large).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn boto3_reaches_a_client_of_another_cell_until_it_is_really_gone() {
+    let python = tools::python("boto3").await;
+    let cells = Cells::start(2, Distance::Far, || Cluster::of(3).steady()).await;
+    let mut command = python.command("python");
+    command.arg(script("management.py")).env("AWS_MAX_ATTEMPTS", "2");
+    let mut sdk =
+        Sdk::start(command, &format!("http://{}/dev", cells[0].node(1).at("edge")), HUB_KEY);
+    let mut client = cells[1].client(2).await;
+    let id = client.id().await;
+    assert_eq!(sdk.call("post", &id, b"before").await["status"], 200);
+    assert_eq!(client.text().await, "before");
+    assert_eq!(sdk.call("get", &id, b"").await["sourceIp"], "127.0.0.1");
+
+    // The first attempt gets no answer, and the others are not sent.
+    cells.link(0, 1).cut();
+    for name in ["get", "post", "delete"] {
+        assert_eq!(sdk.call(name, &id, b"never").await["error"], "ServiceUnavailableException");
+    }
+    cells.link(0, 1).heal();
+    cells.await_links().await;
+    assert_eq!(sdk.call("post", &id, b"after").await["status"], 200);
+    assert_eq!(client.text().await, "after");
+
+    assert_eq!(sdk.call("delete", &id, b"").await["status"], 204);
+    assert_eq!(client.closed().await.0, 1000);
+    for name in ["get", "post", "delete"] {
+        assert_eq!(sdk.call(name, &id, b"").await["error"], "GoneException");
+    }
 }
 
 async fn calls_are_answered(

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use posthorn_chaos::audiences::group;
+use posthorn_chaos::cells::{Cells, Distance, Link};
 use posthorn_chaos::client::Client;
-use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::cluster::{Cluster, ClusterBuilder};
 use posthorn_chaos::process::Launch;
 use posthorn_chaos::{eventually, tools};
 use posthorn_proto::v1::WatchMembersRequest;
@@ -99,15 +100,53 @@ async fn a_connect_takes_no_more_instructions_when_the_node_has_many_connections
     assert!((10_000..=few * 3 / 2).contains(&many), "{few} instructions grew to {many}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connect_takes_as_many_instructions_with_eight_cells_as_with_one() {
+    let mut costs = Vec::new();
+    for count in [1, 8] {
+        let mut cells = Cells::prepare(count, Distance::Far, patient_node).await;
+        let last = count - 1;
+        let counter = Counter::attach(&mut cells[last]);
+        cells.bring_up(&(0..count).collect::<Vec<_>>()).await;
+        cells.await_links().await;
+        costs.push(connect_cost(&cells[last], &counter).await);
+
+        // The other cells learn nothing of a connect, and it does not wait for them.
+        for other in 0..last {
+            assert_eq!(cells[other].metric(0, "posthorn_directory_entries").await, Some(0.0));
+        }
+        cells.links_of(last).for_each(Link::cut);
+        cells[last].client(0).await;
+    }
+    println!("a connect: {} instructions with one cell, and {} with eight", costs[0], costs[1]);
+    assert!(costs[0] > 10_000 && costs[1] <= costs[0] * 11 / 10, "{costs:?}");
+}
+
+/// Connects one client after the other, so that each has its own commit.
+async fn connect_cost(cluster: &Cluster, counter: &Counter) -> u64 {
+    let mut clients = Vec::new();
+    let mut connect = async |count: u64| {
+        for _ in 0..count {
+            clients
+                .push(eventually("a client", || async { cluster.try_client(0).await.ok() }).await);
+        }
+    };
+    connect(WARM_UP).await;
+    control(cluster, "--instr=on").await;
+    connect(WARM_UP).await;
+    counter.measure_timers(cluster).await;
+    connect(CONNECTS).await;
+    counter.read(cluster).await / CONNECTS
+}
+
+fn patient_node() -> ClusterBuilder {
+    Cluster::of(1).cluster_keys(PATIENT).settings(QUIET_EDGE)
+}
+
 /// Starts a node under callgrind, which does not count yet.
 async fn counted_node() -> (Cluster, Counter) {
-    let mut cluster = Cluster::of(1).cluster_keys(PATIENT).settings(QUIET_EDGE).prepare();
-    let counter = Counter {
-        output: cluster.folder().join("instructions"),
-        read_at: Cell::new(Instant::now()),
-        idle_per_s: Cell::new(0.0),
-    };
-    cluster.equip(0, Launch { wrapper: counter.command(), ..Launch::default() });
+    let mut cluster = patient_node().prepare();
+    let counter = Counter::attach(&mut cluster);
     cluster.bring_up([0]).await;
     (cluster, counter)
 }
@@ -126,6 +165,17 @@ struct Counter {
 }
 
 impl Counter {
+    /// Makes node 0 start under callgrind.
+    fn attach(cluster: &mut Cluster) -> Counter {
+        let counter = Counter {
+            output: cluster.folder().join("instructions"),
+            read_at: Cell::new(Instant::now()),
+            idle_per_s: Cell::new(0.0),
+        };
+        cluster.equip(0, Launch { wrapper: counter.command(), ..Launch::default() });
+        counter
+    }
+
     fn command(&self) -> Vec<String> {
         let output = format!("--callgrind-out-file={}", self.output.display());
         ["valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no", &output]

@@ -12,6 +12,7 @@ mod balance;
 mod bans;
 mod busiest;
 mod callers;
+mod cells;
 mod clocks;
 mod commands;
 mod connections_api;

@@ -10,6 +10,7 @@
 
 mod backend;
 mod callers;
+mod cells;
 mod changes;
 mod crowd;
 
@@ -34,8 +35,11 @@ async fn main() {
         None | Some("changes") => changes::start().await,
         Some("crowd") => crowd::start().await,
         Some("callers") => callers::start().await,
+        Some("cells") => cells::start().await,
         Some("backend") => return backend::serve().await,
-        Some(other) => panic!("unknown mode {other}: use changes, crowd, callers or backend"),
+        Some(other) => {
+            panic!("unknown mode {other}: use changes, crowd, callers, cells or backend")
+        }
     };
     serve(reports).await;
 }

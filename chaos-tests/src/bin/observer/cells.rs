@@ -1,0 +1,106 @@
+//! Clients, senders and a backend that check every post, while cell 1 replaces cell 0.
+//!
+//! The API `dev` of both cells must send its events to `http://OBSERVER:8000/events`.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::get;
+use posthorn_chaos::cells::observed::Observed;
+use posthorn_chaos::history::{Event, History};
+use posthorn_chaos::load::{Load, Plan, Sender, channel};
+use posthorn_chaos::oracle::{self, End};
+use posthorn_chaos::recorder::Recorder;
+use tokio::sync::Mutex;
+
+use crate::{listeners, resolve, variable};
+
+const CELLS: usize = 2;
+const CLIENTS: usize = 100;
+const POST_INTERVAL: Duration = Duration::from_millis(20);
+
+struct Observer {
+    history: Arc<History>,
+    load: Mutex<Load>,
+    plan: Plan,
+}
+
+pub async fn start() -> Router {
+    let history = Arc::new(History::default());
+    let backend = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8000));
+    let recorder = Arc::new(Recorder::start(backend, history.clone()).await);
+    let plan = Plan {
+        clients_per_node: CLIENTS,
+        post_interval: POST_INTERVAL,
+        stay: None,
+        token: Some(variable("TOKEN").leak()),
+    };
+    let load = Load::without_senders(vec![listeners().await], history.clone(), recorder, &plan);
+    Router::new()
+        .route("/connected", get(connected))
+        .route("/send/{number}/{api}", get(send))
+        .route("/figures", get(figures))
+        .route("/end", get(end))
+        .route("/report", get(report))
+        .with_state(Arc::new(Observer { history, load: Mutex::new(load), plan }))
+}
+
+/// Returns 200 once every client is connected.
+async fn connected(State(observer): State<Arc<Observer>>) -> (StatusCode, String) {
+    let clients = observer.load.lock().await.sitting().len();
+    let status = if clients == CLIENTS { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (status, format!("{clients} of {CLIENTS} clients are connected\n"))
+}
+
+/// Begins to post to the clients of both cells through a Service. The figures name it by its number: 0 or 1.
+async fn send(State(observer): State<Arc<Observer>>, Path((node, api)): Path<(usize, String)>) {
+    let api = channel(resolve(&api).await);
+    let mut load = observer.load.lock().await;
+    for cell in 0..CELLS {
+        load.add_sender(Sender { node, api: api.clone(), cell: Some(cell) }, &observer.plan);
+    }
+}
+
+/// Lines `NAME NUMBER` for each cell: its connections so far, those without a `$disconnect`, and its posts through each Service.
+async fn figures(State(observer): State<Arc<Observer>>) -> String {
+    let observed = Observed::of(&observer.history.records());
+    let mut lines = Vec::new();
+    for cell in 0..CELLS {
+        let open = observed.connections_of(cell).filter(|one| !one.is_disconnected).count();
+        lines.push(format!("connections_{cell} {}\n", observed.connections_of(cell).count()));
+        lines.push(format!("open_{cell} {open}\n"));
+        for node in 0..CELLS {
+            lines.push(format!("accepted_{node}_{cell} {}\n", observed.accepted(node, cell, 0)));
+        }
+    }
+    lines.concat()
+}
+
+/// Ends the senders, and then the clients.
+async fn end(State(observer): State<Arc<Observer>>) {
+    observer.load.lock().await.end().await;
+}
+
+/// Reports on the whole time, once the backend has got the last `$disconnect`. Returns 500 if a guarantee was violated.
+async fn report(State(observer): State<Arc<Observer>>) -> (StatusCode, String) {
+    let records = observer.history.records();
+    let observed = Observed::of(&records);
+    let violations = oracle::check(&records, End::InPeace);
+    let lost = oracle::lost(&records, 0);
+    let early = observed.gone_too_early().len();
+    let is_refusal = |event: &Event| matches!(event, Event::OpenFailed { status: Some(_), .. });
+    let refused = records.iter().filter(|record| is_refusal(&record.event)).count();
+    let mut lines = vec![format!(
+        "posts: {:?}; {lost} accepted and lost; {early} gone too early; {refused} handshakes refused\n",
+        observed.outcomes()
+    )];
+    lines.extend(violations.iter().map(|violation| format!("{violation}\n")));
+    match violations.len() + lost + early + refused {
+        0 => (StatusCode::OK, lines.concat()),
+        _ => (StatusCode::INTERNAL_SERVER_ERROR, lines.concat()),
+    }
+}
