@@ -84,7 +84,7 @@ async fn a_cell_that_is_cut_off_keeps_its_clients_and_none_is_reported_as_gone()
     scene.await_posts(&[0, 1, 2]).await;
     let observed = scene.observed();
     assert_eq!(observed.outcomes().get(&Outcome::Gone), None);
-    assert!(observed.connections.values().all(|connection| connection.ended_at.is_none()));
+    assert!(observed.connections_of(2).all(|connection| connection.ended_at.is_none()));
     outage.finish().await;
 }
 

@@ -1,5 +1,7 @@
 //! Wrong settings of a cell give a clear error, and never report a client as gone.
 
+use std::time::Duration;
+
 use posthorn_chaos::cells::{CellSettings, Cells, Distance, Link, Other, TOKEN};
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::eventually;
@@ -16,16 +18,15 @@ const NOT_LISTED: &str = "it is not listed in `cell.others`";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_token_number_or_address_is_named_and_no_client_is_gone() {
-    let mut cells = Cells::prepare(4, Distance::Near, || Cluster::of(1)).await;
+    let mut cells = Cells::prepare(3, Distance::Near, || Cluster::of(1)).await;
     let good = cells.settings(0);
     let at = |url: String| CellSettings { others: [(1, Other::At(url))].into(), ..good.clone() };
     let with_token = |token: &str| CellSettings { token: token.to_owned(), ..good.clone() };
     cells.configure(0, &with_token("wrong"));
-    cells.configure_alone(3);
-    cells.bring_up(&[0, 1, 2, 3]).await;
+    let ((), stranger) = tokio::join!(cells.bring_up(&[0, 1, 2]), Cluster::of(1).start());
     let mut client = cells[1].client(0).await;
     let id = client.id().await;
-    let dead = Link::open(std::time::Duration::ZERO).await;
+    let dead = Link::open(Duration::ZERO).await;
     let through = |cell| cells.url(cells.link(0, cell));
 
     // Neighbours have different errors, so that each error shows that its settings apply.
@@ -35,7 +36,7 @@ async fn a_wrong_token_number_or_address_is_named_and_no_client_is_gone() {
         (with_token(TOKEN), CREDENTIALS),
         (at(through(0)), ANOTHER),
         (at(cells.url(&dead)), NO_LINK),
-        (CellSettings { token: TOKEN.to_owned(), ..at(through(3)) }, ANOTHER),
+        (at(format!("http://{}", stranger.node(0).at("api"))), ANOTHER),
         (at(through(1).replace("http:", "https:")), NO_LINK),
         (CellSettings { others: [].into(), ..good.clone() }, NOT_LISTED),
     ] {
