@@ -13,6 +13,7 @@ mod bans;
 mod busiest;
 mod callers;
 mod cell_commands;
+mod cells;
 mod clocks;
 mod commands;
 mod connections_api;
