@@ -237,9 +237,9 @@ mod tests {
     use crate::Config;
 
     const NODE: &str = "
-node: { id: 0, data_dir: data }
+node: { id: 0, data_dir: /data }
 cluster: { name: test, initial_voters: [{ id: 0, address: '127.0.0.1:1' }] }
-fabric: { advertise: '127.0.0.1:1', ca_file: ca, cert_file: cert, key_file: key }
+fabric: { advertise: '127.0.0.1:1', ca_file: /ca, cert_file: /cert, key_file: /key }
 edge: { listen: '127.0.0.1:0' }
 api: { listen: '127.0.0.1:0' }
 principals: { cells: { permissions: ['*/*/cell'] } }

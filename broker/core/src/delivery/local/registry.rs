@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn the_highest_bits_of_the_hash_vary_within_a_cell() {
-        let id = |byte| ConnectionId::in_cell(CellId::new(1).unwrap(), [byte; 16]);
+        let bits = |second: u8| (u128::from(second) << 112).to_be_bytes();
+        let id = |second| ConnectionId::in_cell(CellId::new(1).unwrap(), bits(second));
         let tags: BTreeSet<_> = (0..=u8::MAX).map(|byte| hash(id(byte)) >> 57).collect();
         assert_eq!(tags.len(), 128);
     }
