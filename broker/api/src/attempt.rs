@@ -2,14 +2,15 @@
 //!
 //! An attempt sends its command with a key. If it succeeds, it *fences* the other attempts before it answers: it tells all nodes
 //! that the key is finished. They then ignore an attempt that arrives late, which could otherwise undo the caller's next call.
-//! For a connection of another cell, these are the nodes of that cell.
+//! These are the nodes of each cell that the call has gone to.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use axum::http::HeaderMap;
+use futures_util::TryFutureExt as _;
 use posthorn_config::api::LegacyBehaviour;
-use posthorn_engine::cells::RemoteConnection;
+use posthorn_engine::cells::stage_wire::StageCall;
+use posthorn_engine::cells::{Need, RemoteConnection};
 use posthorn_engine::gateway::Gateway;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::message::command::{Change, Command};
@@ -20,7 +21,7 @@ use posthorn_types::text;
 
 use crate::call_headers::IDEMPOTENCY_KEY;
 use crate::fence_key;
-use crate::target::Target;
+use crate::target::{Extent, Target};
 
 /// Counts from 1. A first attempt has nothing to fence, which saves a request to each node.
 const NUMBER: &str = "posthorn-attempt";
@@ -28,14 +29,25 @@ const NUMBER: &str = "posthorn-attempt";
 #[derive(Clone, Copy)]
 pub(super) struct Attempt {
     pub(super) key: Option<IdempotencyKey>,
-    number: Option<u32>,
+    pub(super) number: Option<u32>,
     pub(super) deadline: Instant,
 }
 
-/// The publish that all nodes must ignore from now on.
-struct PublishFence {
+/// The call that all nodes must ignore from now on.
+struct Fence<'g> {
+    /// For a change, only its stage counts.
     topic: Topic,
     key: u64,
+    is_publish: bool,
+    place: Place<'g>,
+}
+
+/// The cells that a call has gone to.
+enum Place<'g> {
+    ThisCell,
+    Remote(RemoteConnection<'g>),
+    /// As the stage's setting `cells` says.
+    OfStage(Need),
 }
 
 impl Attempt {
@@ -67,13 +79,16 @@ impl Attempt {
         gateway: &Gateway,
         topic: Topic,
     ) -> Result<Reached, DeliverError> {
-        let api = topic.api.clone();
-        let key = self.key_for_change(gateway, &api, Some(&topic.stage));
+        let key = self.key_for_change(gateway, &topic.api, Some(&topic.stage));
         let key = key.map(|key| fence_key::of_deletion(key, &topic));
-        let reached = gateway.topics.delete_history(topic, key, self.deadline).await?;
+        let own = gateway.topics.delete_history(topic.clone(), key, self.deadline);
+        let deletion = StageCall::Deletion { audience: topic.audience.clone(), key };
+        let reached =
+            gateway.all_cells.join(&topic, deletion, Need::All, self.deadline, own).await?;
         count_if_repeated(gateway, &reached);
         if let Some(key) = key {
-            self.fence_change(gateway, &api, key).await?;
+            let place = Place::OfStage(Need::All);
+            self.finish(gateway, Fence { topic, key, is_publish: false, place }).await?;
         }
         Ok(reached)
     }
@@ -92,19 +107,22 @@ impl Attempt {
             return target.call(gateway, Command::Change(change), self.deadline).await;
         };
         let key = fence_key::of_change(key, &target, &change);
-        let remote = target.remote(gateway).map(|remote| (remote, stage.map(Arc::from)));
-        let reached = target.call(gateway, Command::Keyed(key, change), self.deadline).await?;
+        let command = Command::Keyed(key, change);
+        let fence = Fence {
+            topic: Topic {
+                api,
+                stage: stage.unwrap_or_default().into(),
+                audience: Audience::Everyone,
+            },
+            key,
+            is_publish: false,
+            place: Place::of(gateway, &target, Need::of(&command)),
+        };
+        let reached = target.call(gateway, command, self.deadline).await?;
         count_if_repeated(gateway, &reached);
         // Otherwise the next attempt must still reach the other connections.
         if reached.nodes_unknown == 0 && reached.rejected == 0 {
-            match remote {
-                None => self.fence_change(gateway, &api, key).await?,
-                Some((remote, stage)) => {
-                    let stage = stage.unwrap_or_default();
-                    let stage = Topic { api, stage, audience: Audience::Everyone };
-                    self.fence_remote_change(remote, &stage, key).await?;
-                }
-            }
+            self.finish(gateway, fence).await?;
         }
         Ok(reached)
     }
@@ -124,25 +142,6 @@ impl Attempt {
         self.key.filter(|_| self.number.is_some() || !applies_repetitions())
     }
 
-    async fn fence_change(self, gateway: &Gateway, api: &str, key: u64) -> Outcome {
-        if self.number == Some(1) {
-            return Ok(());
-        }
-        gateway.topics.finish_change(api, key, self.deadline).await
-    }
-
-    async fn fence_remote_change(
-        self,
-        remote: RemoteConnection<'_>,
-        stage: &Topic,
-        key: u64,
-    ) -> Outcome {
-        if self.number == Some(1) {
-            return Ok(());
-        }
-        remote.finish_change(stage, key, self.deadline).await
-    }
-
     async fn post(
         self,
         gateway: &Gateway,
@@ -150,27 +149,74 @@ impl Attempt {
         post: Post,
     ) -> Result<Reached, DeliverError> {
         let fence = self.fence_for(gateway, &target, &post);
-        let remote = target.remote(gateway);
         let reached = target.call(gateway, Command::Post(post), self.deadline).await?;
         // Otherwise the next attempt must still reach the other nodes.
         if reached.nodes_unknown == 0
-            && let Some(PublishFence { topic, key }) = fence
+            && let Some(fence) = fence
         {
-            match remote {
-                None => gateway.topics.finish_publish(&topic, key, self.deadline).await?,
-                Some(remote) => remote.finish_publish(&topic, key, self.deadline).await?,
-            }
+            self.finish(gateway, fence).await?;
         }
         Ok(reached)
     }
 
     /// A connection and a history need no fence: each has all its keys at one node.
-    fn fence_for(self, gateway: &Gateway, target: &Target, post: &Post) -> Option<PublishFence> {
+    fn fence_for<'g>(
+        self,
+        gateway: &'g Gateway,
+        target: &Target,
+        post: &Post,
+    ) -> Option<Fence<'g>> {
         let Target::Audience { topic, .. } = target else { return None };
         let key = post.idempotency_key.filter(|_| self.number > Some(1))?;
         let is_for_history = !post.body.is_transient() && gateway.topics.has_history(topic);
-        (!is_for_history)
-            .then(|| PublishFence { topic: topic.clone(), key: key.within(topic.id().0) })
+        (!is_for_history).then(|| Fence {
+            topic: topic.clone(),
+            key: key.within(topic.id().0),
+            is_publish: true,
+            place: Place::of(gateway, target, Need::Present),
+        })
+    }
+
+    async fn finish(self, gateway: &Gateway, fence: Fence<'_>) -> Outcome {
+        if self.number == Some(1) {
+            return Ok(());
+        }
+        // Boxed, so that the future of a first attempt stays small.
+        Box::pin(fence.set(gateway, self.deadline)).await
+    }
+}
+
+impl Fence<'_> {
+    async fn set(self, gateway: &Gateway, deadline: Instant) -> Outcome {
+        let Fence { topic, key, is_publish, place } = self;
+        let own = async {
+            match is_publish {
+                true => gateway.topics.finish_publish(&topic, key, deadline).await,
+                false => gateway.topics.finish_change(&topic.api, key, deadline).await,
+            }
+        };
+        match place {
+            Place::ThisCell => own.await,
+            Place::Remote(remote) if is_publish => {
+                remote.finish_publish(&topic, key, deadline).await
+            }
+            Place::Remote(remote) => remote.finish_change(&topic, key, deadline).await,
+            Place::OfStage(need) => {
+                let call =
+                    StageCall::Finished { audience: topic.audience.clone(), key, is_publish };
+                let own = own.map_ok(|()| Reached::default());
+                gateway.all_cells.join(&topic, call, need, deadline, own).await.map(drop)
+            }
+        }
+    }
+}
+
+impl<'g> Place<'g> {
+    fn of(gateway: &'g Gateway, target: &Target, need: Need) -> Place<'g> {
+        match target {
+            Target::Audience { extent: Extent::OfStage, .. } => Place::OfStage(need),
+            target => target.remote(gateway).map_or(Place::ThisCell, Place::Remote),
+        }
     }
 }
 

@@ -1,14 +1,13 @@
-//! The gRPC service for bans: checks its requests, and closes the connections of a banned user.
+//! The gRPC service for bans: checks its requests, and lists bans.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use posthorn_api_gateway::failures::FailureReason;
 use posthorn_auth::principal::Verb;
 use posthorn_base::clock::epoch_ms;
 use posthorn_cluster::bans::{Ban, BanKey, NEVER, Subject};
 use posthorn_config::node::ApiSettings;
-use posthorn_engine::bans::{BLOCKED_CODE, BanError};
+use posthorn_engine::bans::{BLOCKED_CODE, BanError, BanOrder};
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::ban_service_server::BanService;
 use posthorn_proto::v1::{
@@ -18,18 +17,18 @@ use posthorn_proto::v1::{
 };
 use posthorn_routing::auth::callers::{Caller, Denied};
 use posthorn_types::connection::CloseFrame;
-use posthorn_types::message::command::{Change, Command};
-use posthorn_types::message::outcome::{DeliverError, Reached};
-use posthorn_types::message::topic::{Audience, Topic};
+use posthorn_types::ids::CellId;
+use posthorn_types::message::outcome::DeliverError;
 use tonic::{Request, Response, Status};
 
 use crate::attempt::Attempt;
 use crate::audit::Audit;
 use crate::authentication::caller_of;
+use crate::ban_orders;
 use crate::connections::{close_frame_of, deadline_of};
 use crate::grpc_service::grpc_service;
 use crate::grpc_status::{ApiError, BadRequest};
-use crate::target::Target;
+use crate::target::cell_of;
 
 const REVOKED_CODE: u16 = 4401;
 /// The time for a ban whose caller does not wait as long.
@@ -56,6 +55,8 @@ struct Call {
     api: Arc<str>,
     stage: Arc<str>,
     now_s: u64,
+    /// The cell that the request names.
+    only: Option<CellId>,
 }
 
 /// When a ban ends.
@@ -88,6 +89,7 @@ impl Bans {
         let audit =
             audit.about(format_args!("{}/{} tokens {}", asked.api_id, asked.stage, asked.user_id));
         let call = self.begin(&request, &asked.api_id, &asked.stage, Verb::Delete).await?;
+        let call = Call { only: cell_of(asked.cell).map_err(ApiError::from)?, ..call };
         let key = call.key(Subject::Tokens(user_of(&asked.user_id)?));
         let end = match asked.end {
             Some(revoke::End::DurationS(seconds)) => End::After(seconds),
@@ -103,14 +105,14 @@ impl Bans {
         let ban = Ban { issued_before_s, ..call.ban(&end, &asked.note)? };
         let default = CloseFrame { code: REVOKED_CODE, reason: "Token revoked".into() };
         let frame = frame_of(asked.close_code, &asked.close_reason, default)?;
-        let closed = self.impose(&call, key, ban, frame, audit).await?;
+        let closed = self.impose(&call, call.order(key, Some((ban, frame))), audit).await?;
         if asked.issued_before_s == 0 {
             let left_ms = (issued_before_s * 1000).saturating_sub(epoch_ms());
             tokio::time::sleep(Duration::from_millis(left_ms.min(1000))).await;
         }
         Ok(Response::new(RevokeTokensResponse {
             closed,
-            unreached_cells: self.gateway.cells.unreached(),
+            unreached_cells: self.unreached_cells(&call),
         }))
     }
 
@@ -127,6 +129,7 @@ impl Bans {
         };
         let audit = audit.about(format_args!("{}/{} {subject}", asked.api_id, asked.stage));
         let call = self.begin(&request, &asked.api_id, &asked.stage, Verb::Delete).await?;
+        let call = Call { only: cell_of(asked.cell).map_err(ApiError::from)?, ..call };
         let key = call.key(match &asked.clients {
             Some(block::Clients::UserId(user)) => Subject::User(user_of(user)?),
             Some(block::Clients::Address(address)) => network_of(address)?,
@@ -140,10 +143,10 @@ impl Bans {
         let ban = call.ban(&end, &asked.note)?;
         let default = CloseFrame { code: BLOCKED_CODE, reason: "Blocked".into() };
         let frame = frame_of(asked.close_code, &asked.close_reason, default)?;
-        let closed = self.impose(&call, key, ban, frame, audit).await?;
+        let closed = self.impose(&call, call.order(key, Some((ban, frame))), audit).await?;
         Ok(Response::new(BlockClientsResponse {
             closed,
-            unreached_cells: self.gateway.cells.unreached(),
+            unreached_cells: self.unreached_cells(&call),
         }))
     }
 
@@ -198,12 +201,12 @@ impl Bans {
             }
         });
         let audit = audit.begin();
-        let lifted = until(call.attempt.deadline, self.gateway.bans.lift(key)).await;
-        let existed = audit.end(lifted).map_err(ApiError::from)?;
-        Ok(Response::new(LiftBanResponse {
-            existed,
-            unreached_cells: self.gateway.cells.unreached(),
-        }))
+        let order = call.order(key, None);
+        let deadline = call.attempt.deadline;
+        let lifted =
+            until(deadline, ban_orders::perform(&self.gateway, &order, None, deadline)).await;
+        let existed = audit.end(lifted).map_err(ApiError::from)?.existed;
+        Ok(Response::new(LiftBanResponse { existed, unreached_cells: self.unreached_cells(&call) }))
     }
 
     /// A list of several stages needs the permission for one of them. A misspelled name must not look as if there were no bans.
@@ -254,53 +257,38 @@ impl Bans {
             return Err(ApiError::unknown_stage(&format!("{api}/{stage}")).into());
         }
         let attempt = Attempt::of(caller.name(), request.metadata().as_ref(), deadline);
-        Ok(Call { caller, attempt, api: api.into(), stage: stage.into(), now_s: epoch_ms() / 1000 })
+        let now_s = epoch_ms() / 1000;
+        Ok(Call { caller, attempt, api: api.into(), stage: stage.into(), now_s, only: None })
     }
 
     /// Returns the number of closed connections.
-    async fn impose(
-        &self,
-        call: &Call,
-        key: BanKey,
-        ban: Ban,
-        frame: CloseFrame,
-        audit: Audit,
-    ) -> Result<u64, ApiError> {
+    async fn impose(&self, call: &Call, order: BanOrder, audit: Audit) -> Result<u64, ApiError> {
         let audit = audit.begin();
         let gateway = self.gateway.clone();
-        let mut attempt = call.attempt;
-        attempt.deadline = attempt.deadline.max(Instant::now() + COMPLETION_TIME);
-        let imposed = async move {
-            let principal = ban.made_by.clone();
-            let closed = gateway.bans.impose(key.clone(), ban, &frame).await;
-            if closed == Err(BanError::Full)
-                && let Some(stage) = gateway.stages().named(&key.api, &key.stage)
-            {
-                let error = format!("principal `{principal}` could not ban: {}", key.subject);
-                stage.on_failure(None, FailureReason::TooManyBans, &error);
-            }
-            let closed = closed?;
-            let (Subject::Tokens(user) | Subject::User(user)) = key.subject else {
-                return Ok(closed);
-            };
-            let topic = Topic { api: key.api, stage: key.stage, audience: Audience::User(user) };
-            let target = Target::Audience { topic, except: [].into(), filter: None, only: None };
-            let close = Command::Change(Change::Close(frame));
-            let reached = attempt.call(&gateway, target, close).await;
-            Ok(reached.and_then(Reached::whole)?.accepted)
-        };
+        let only = call.only;
+        let deadline = call.attempt.deadline.max(Instant::now() + COMPLETION_TIME);
         // It outlives its call. Otherwise a short deadline would leave a ban whose connections stay open.
         let task = tokio::spawn(async move {
-            audit.end_counted(until(attempt.deadline, imposed).await, |closed| *closed)
+            let effect =
+                until(deadline, ban_orders::perform(&gateway, &order, only, deadline)).await;
+            audit.end_counted(effect.map(|effect| effect.closed), |closed| *closed)
         });
         let closed = async { task.await.unwrap_or(Err(DeliverError::Unknown.into())) };
         Ok(until(call.attempt.deadline, closed).await?)
+    }
+
+    fn unreached_cells(&self, call: &Call) -> Option<u32> {
+        self.gateway.cells.unreached(&call.api, &call.stage).filter(|_| call.only.is_none())
     }
 }
 
 impl Call {
     fn key(&self, subject: Subject) -> BanKey {
         BanKey { api: self.api.clone(), stage: self.stage.clone(), subject }
+    }
+
+    fn order(&self, key: BanKey, ban: Option<(Ban, CloseFrame)>) -> BanOrder {
+        BanOrder { key, ban, idempotency_key: self.attempt.key, attempt: self.attempt.number }
     }
 
     fn ban(&self, end: &End, note: &str) -> Result<Ban, Status> {

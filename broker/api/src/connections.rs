@@ -173,7 +173,7 @@ impl Connections {
             listing::parse(request.into_inner(), &self.gateway, &caller, scope)?;
         listing::check_stage(&self.gateway, &wanted, deadline).await?;
         let page = self.gateway.calls.list(wanted, deadline).await.map_err(ApiError::from)?;
-        Ok(Response::new(next_page.answer(&page, self.gateway.cells.unreached())))
+        Ok(Response::new(next_page.answer(&page, self.gateway.cells.others())))
     }
 
     async fn delete_connection(

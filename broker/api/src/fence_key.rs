@@ -38,7 +38,7 @@ fn combine(key: IdempotencyKey, text: &str) -> u64 {
 
 fn target_text(target: &Target) -> String {
     match target {
-        Target::Audience { topic, except, filter, only: _ } => {
+        Target::Audience { topic, except, filter, extent: _ } => {
             let filter = optional(filter.as_ref().map(|filter| quoted(&filter.to_string())));
             format!("{}, {}, {filter}", topic_text(topic), connections_text(except))
         }
@@ -115,6 +115,7 @@ mod tests {
     use posthorn_auth::scope::Scope;
 
     use super::*;
+    use crate::target::Extent;
 
     const ODD: &str = "ä'\"\\\0\t\r\n\u{7f}\u{a0}e\u{301}🎺\u{10ffff}";
 
@@ -159,13 +160,13 @@ mod tests {
             topic: topic(Audience::Everyone),
             except: BTreeSet::new(),
             filter: None,
-            only: None,
+            extent: Extent::OfStage,
         };
         let narrowed = Target::Audience {
             topic: topic(Audience::Group("room".into())),
             except: [id(0xff), id(1)].into(),
             filter: Some("userId  ne 'a\"\u{301}'".parse().unwrap()),
-            only: Some(id(1)),
+            extent: Extent::OfConnection(id(1)),
         };
         let change = Change::RemoveFromGroups(Vec::new());
         assert_eq!(

@@ -267,13 +267,12 @@ impl Groups {
         request: Request<CountConnectionsRequest>,
     ) -> Result<Response<CountConnectionsResponse>, Status> {
         let count = |CountConnectionsRequest { audience }| Ok((audience, Command::Get));
-        let Reached { accepted, nodes_unknown, cells_unreached, .. } =
-            self.call(request, Verb::List, count).await?;
-        let (connections, unknown_nodes) = (accepted, nodes_unknown);
+        let reached = self.call(request, Verb::List, count).await?;
         Ok(Response::new(CountConnectionsResponse {
-            connections,
-            unknown_nodes,
-            unreached_cells: cells_unreached,
+            connections: reached.accepted,
+            unknown_nodes: reached.nodes_unknown,
+            unreached_cells: reached.unreached_cells(),
+            absent_cells: reached.absent_cells(),
         }))
     }
 
@@ -302,6 +301,8 @@ impl Groups {
             Ok((audience, Command::List { after, members_max }))
         };
         let reached = self.call(request, Verb::List, list).await?;
+        let unreached_cells = reached.unreached_cells();
+        let absent_cells = reached.absent_cells();
         let (members, next) = reached.members.finish(members_max);
         let members = members.into_iter().map(|(connection, user)| Member {
             connection_id: connection.to_string(),
@@ -311,7 +312,8 @@ impl Groups {
             members: members.collect(),
             next_page_token: next.map(|next| next.to_string()).unwrap_or_default(),
             unknown_nodes: reached.nodes_unknown,
-            unreached_cells: reached.cells_unreached,
+            unreached_cells,
+            absent_cells,
         }))
     }
 
@@ -325,6 +327,9 @@ impl Groups {
             Target::in_known_stage(&self.gateway, &caller, Verb::List, audience, attempt.deadline)
                 .await?;
         let topic = topic_of(target).map_err(ApiError::from)?;
+        if self.gateway.cells.is_spanned_by(&topic.api, &topic.stage) {
+            return Err(ApiError::all_cells().into());
+        }
         let watch = self.gateway.topics.watch_members(topic).await.map_err(ApiError::from)?;
         let (responses, responded) = mpsc::channel(watch::RESPONSES_MAX);
         tokio::spawn(watch::show(self.gateway.clone(), watch, responses));

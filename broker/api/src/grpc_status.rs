@@ -103,6 +103,14 @@ impl ApiError {
         ApiError { code, reason: "OTHER_CELL", message, retry_after: None }
     }
 
+    /// For a watch, which would show the members of only one cell.
+    pub(super) fn all_cells() -> ApiError {
+        let message =
+            "the stage has `cells: all`, but a watch does not cross cells: use ListMembers"
+                .to_owned();
+        ApiError { code: Code::FailedPrecondition, reason: "ALL_CELLS", message, retry_after: None }
+    }
+
     /// The caller did not read its replies in time.
     pub(super) fn unread() -> ApiError {
         let message = "the caller did not read the events in time".to_owned();
@@ -154,7 +162,7 @@ impl From<DeliverError> for ApiError {
 impl From<BanError> for ApiError {
     fn from(error: BanError) -> ApiError {
         let reason = match error {
-            BanError::Full => "TOO_MANY_BANS",
+            BanError::Full | BanError::FullInCell(_) => "TOO_MANY_BANS",
             BanError::NotUpgraded => "NOT_UPGRADED",
             BanError::Failed(error) => return error.into(),
         };

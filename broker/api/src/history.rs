@@ -21,7 +21,7 @@ use posthorn_types::message::topic::{Audience as Members, Topic};
 use crate::attempt::Attempt;
 use crate::audit::Audit;
 use crate::grpc_status::{ApiError, BadRequest};
-use crate::target::{Target, describe, topic_of};
+use crate::target::{Target, cell_of, describe, topic_of};
 
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;
@@ -32,7 +32,7 @@ pub(super) async fn read(
     request: ReadHistoryRequest,
     deadline: Instant,
 ) -> Result<Page, ApiError> {
-    let ReadHistoryRequest { audience, start, page_size } = request;
+    let ReadHistoryRequest { audience, start, page_size, cell } = request;
     let topic = known_topic(gateway, caller, Verb::Group, audience)?;
     let start = match start {
         Some(WireStart::After(text)) => {
@@ -45,8 +45,11 @@ pub(super) async fn read(
         Some(WireStart::Last(count)) => Start::Last(count),
         None => Start::Last(u32::MAX),
     };
-    let page =
-        gateway.topics.read_history(topic, start.into(), size_of_page(page_size), deadline).await?;
+    let size = size_of_page(page_size);
+    let page = match cell_of(cell)?.filter(|cell| *cell != gateway.cells.own()) {
+        Some(cell) => gateway.topics.read_history_in(cell, &topic, start, size, deadline).await?,
+        None => gateway.topics.read_history(topic, start.into(), size, deadline).await?,
+    };
     if page.values.is_some() {
         return Err(DeliverError::History(HistoryError::OnlyValues).into());
     }
@@ -66,9 +69,10 @@ pub(super) async fn delete(
 ) -> Result<DeleteHistoryResponse, ApiError> {
     let audit = audit.about(describe(audience.as_ref()));
     let topic = known_topic(gateway, caller, Verb::Delete, audience)?;
+    let unreached_cells = gateway.cells.unreached(&topic.api, &topic.stage);
     let audit = audit.begin();
     let repeated = audit.end(attempt.delete_history(gateway, topic).await)?.is_repeated;
-    Ok(DeleteHistoryResponse { repeated, unreached_cells: gateway.cells.unreached() })
+    Ok(DeleteHistoryResponse { repeated, unreached_cells })
 }
 
 pub(super) fn known_topic(

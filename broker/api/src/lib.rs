@@ -6,6 +6,7 @@ mod administration;
 mod attempt;
 mod audit;
 mod authentication;
+mod ban_orders;
 mod bans;
 mod busiest;
 mod call_headers;

@@ -240,11 +240,11 @@ fn reserve_wait(
     target: &Target,
     wait: Duration,
 ) -> Result<ArrivalWait, ApiError> {
-    let Target::Audience { topic: Topic { api, audience: Audience::User(_), .. }, .. } = target
+    let Target::Audience { topic: topic @ Topic { audience: Audience::User(_), .. }, .. } = target
     else {
         return Err(BadRequest::Invalid("arrival_wait_ms: the audience must be a user").into());
     };
-    Ok(gateway.arrivals.reserve(api, wait)?)
+    Ok(gateway.arrivals.reserve(topic, wait)?)
 }
 
 fn post_of(caller: &Caller, request: PublishRequest, bytes_max: usize) -> Result<Post, BadRequest> {
@@ -337,14 +337,13 @@ pub(super) fn response_of(reached: &Reached) -> PublishResponse {
     }
 }
 
-pub(super) fn reached_of(
-    Reached { accepted, rejected, nodes_unknown, is_repeated, cells_unreached, .. }: &Reached,
-) -> WireReached {
+pub(super) fn reached_of(reached: &Reached) -> WireReached {
     WireReached {
-        accepted: *accepted,
-        rejected: *rejected,
-        unknown_nodes: *nodes_unknown,
-        repeated: *is_repeated,
-        unreached_cells: *cells_unreached,
+        accepted: reached.accepted,
+        rejected: reached.rejected,
+        unknown_nodes: reached.nodes_unknown,
+        repeated: reached.is_repeated,
+        unreached_cells: reached.unreached_cells(),
+        absent_cells: reached.absent_cells(),
     }
 }

@@ -29,7 +29,7 @@ pub(crate) const PUBLISH: Parameters = Parameters {
     unsupported: &[FILTERS, SELECTORS, DELIVERY],
 };
 pub(crate) const READ_HISTORY: Parameters = Parameters {
-    single: &["after", "last", "page_size"],
+    single: &["after", "last", "page_size", "cell"],
     repeated: &[],
     unsupported: &[FILTERS, PARTS, &["page_token", "history_after", "history_last"]],
 };

@@ -12,7 +12,7 @@ use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::Audience;
 use posthorn_proto::v1::audience::Members as WireMembers;
 use posthorn_routing::auth::callers::{Caller, Denial, Denied};
-use posthorn_types::ids::ConnectionId;
+use posthorn_types::ids::{CellId, ConnectionId};
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::filter::{Filter, FilterError};
 use posthorn_types::message::outcome::{DeliverError, Reached};
@@ -30,14 +30,23 @@ pub(super) enum Target {
         topic: Topic,
         except: BTreeSet<ConnectionId>,
         filter: Option<Filter>,
-        /// Set if the call names one connection. The filter then has that condition, too.
-        only: Option<ConnectionId>,
+        extent: Extent,
     },
     Connection {
         api: Arc<str>,
         id: ConnectionId,
         scope: Scope,
     },
+}
+
+/// The cells that a call for an audience goes to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// As the stage's setting `cells` says.
+    OfStage,
+    ThisCell,
+    /// The call names one connection. The filter has that condition, too.
+    OfConnection(ConnectionId),
 }
 
 impl Target {
@@ -81,7 +90,7 @@ impl Target {
             }
         };
         let topic = Topic { api: api_id.into(), stage: stage.into(), audience };
-        Ok(Target::Audience { topic, except, filter, only: None })
+        Ok(Target::Audience { topic, except, filter, extent: Extent::OfStage })
     }
 
     /// One connection of a stage, unless `except` or `filter` leaves it out.
@@ -99,7 +108,12 @@ impl Target {
         // Only requests for a topic carry a filter to other nodes.
         let condition = filter.map(|filter| format!(" and ({filter})")).unwrap_or_default();
         let filter = format!("connectionId eq '{id}'{condition}").parse()?;
-        Ok(Target::Audience { topic: stage, except, filter: Some(filter), only: Some(id) })
+        Ok(Target::Audience {
+            topic: stage,
+            except,
+            filter: Some(filter),
+            extent: Extent::OfConnection(id),
+        })
     }
 
     /// Like [`Target::new`], but it is an error if the stage does not exist.
@@ -142,7 +156,12 @@ impl Target {
     /// Set if the call is for a connection of another cell.
     pub(super) fn remote<'g>(&self, gateway: &'g Gateway) -> Option<RemoteConnection<'g>> {
         let id = match self {
-            Target::Audience { only, except, .. } => only.filter(|id| !except.contains(id))?,
+            Target::Audience { extent: Extent::OfConnection(id), except, .. }
+                if !except.contains(id) =>
+            {
+                *id
+            }
+            Target::Audience { .. } => return None,
             Target::Connection { id, .. } => *id,
         };
         gateway.cells.remote(id)
@@ -173,20 +192,26 @@ impl Target {
     ) {
         let remote = self.remote(gateway);
         match self {
-            Target::Audience { topic, except, filter, only } => {
-                let cells_unreached = gateway.cells.unreached().filter(|_| only.is_none());
+            Target::Audience { topic, except, filter, extent } => {
+                let unreached = gateway.cells.unreached(&topic.api, &topic.stage);
+                let unreached = unreached.filter(|_| extent == Extent::OfStage);
                 // A caller with a key expects to be told when it must repeat its call.
                 let repeats = command
                     .post()
                     .is_some_and(|post| post.idempotency_key.is_some() && post.wait_max.is_none());
-                let respond = move |reached: Result<Reached, _>| {
-                    let reached = reached.map(|reached| Reached { cells_unreached, ..reached });
+                let respond = move |mut reached: Result<Reached, _>| {
+                    if let (Ok(reached), Some(unreached)) = (&mut reached, unreached) {
+                        reached.other_cells_mut().unreached = unreached;
+                    }
                     respond(if repeats { reached.and_then(Reached::whole) } else { reached });
                 };
                 let request =
                     AudienceRequest { except, filter, ..AudienceRequest::new(topic, command) };
                 match remote {
-                    None => gateway.publishers.send(request, source, Box::new(respond)),
+                    None if extent == Extent::OfStage => {
+                        gateway.publishers.send(request, source, Box::new(respond));
+                    }
+                    None => gateway.publishers.send_within_cell(request, source, Box::new(respond)),
                     Some(remote) => remote.send_filtered(request, source.deadline(), respond),
                 }
             }
@@ -229,6 +254,12 @@ pub(super) fn topic_of(target: Target) -> Result<Topic, BadRequest> {
             Err(BadRequest::Invalid(rule))
         }
     }
+}
+
+/// The cell that a request's field `cell` names.
+pub(super) fn cell_of(number: Option<u32>) -> Result<Option<CellId>, BadRequest> {
+    let cell = |number| CellId::new(number).ok_or(BadRequest::Invalid("cell: must be 0 to 20"));
+    number.map(cell).transpose()
 }
 
 pub(super) fn group_of(name: String) -> Result<Arc<str>, BadRequest> {

@@ -28,7 +28,7 @@ type Responses = mpsc::Sender<Result<WatchMembersResponse, Status>>;
 /// Ends when the caller disconnects or this node shuts down.
 pub(super) async fn show(gateway: Arc<Gateway>, mut watch: MemberWatch, responses: Responses) {
     let error = tokio::select! {
-        error = pass_on(&mut watch, &responses, gateway.cells.unreached()) => error,
+        error = pass_on(&mut watch, &responses, gateway.cells.others()) => error,
         () = responses.closed() => return,
         () = gateway.draining().leaving() => ApiError::draining(),
     };

@@ -285,6 +285,28 @@ principals: { cells: { permissions: ['*/*/cell'] } }
     }
 
     #[test]
+    fn a_stage_for_all_cells_has_no_presence_and_no_values() {
+        let stage = |keys| {
+            let api = format!(
+                "route_selection_expression: $request.body.a, stages: {{ s: {{ cells: all, {keys} }} }}"
+            );
+            load(&format!("apis: {{ a: {{ {api} }} }}"))
+        };
+        assert!(stage("history: [{ groups: a }]").is_ok());
+        for (keys, key) in [
+            ("presence: [a]", "s.presence"),
+            ("observed_presence: [a]", "s.observed_presence"),
+            ("history: [{ groups: a }, { groups: b, keep: latest }]", "s.history[1].keep"),
+        ] {
+            let error = stage(keys).unwrap_err().to_string();
+            assert!(
+                error.contains(&format!("{key}: cannot be combined with `cells: all`")),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
     fn a_reload_changes_everything_but_the_number() {
         let without = load("").unwrap();
         let zero = load("cell: { id: 0, others: { 1: { retired: true } } }").unwrap();

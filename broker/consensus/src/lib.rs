@@ -73,6 +73,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, error, info, warn};
+pub use wire::Wire;
 
 /// Entries per append message. A follower gets one message for each round trip and sync, however slow these are.
 const ENTRIES_A_MESSAGE: u64 = 2048;

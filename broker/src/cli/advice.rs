@@ -29,7 +29,7 @@ pub(super) fn of_reason(reason: &str) -> Option<&'static str> {
             "the request had no effect: retry, at any node. `posthorn cluster status` shows the cause"
         }
         "CELL_UNREACHABLE" => {
-            "the request had no effect, and the connection may be open. `posthorn cluster status` shows the links to other cells"
+            "that cell's clients may still be connected, so repeat the command. `posthorn cluster status` shows the links to other cells"
         }
         "OTHER_CELL" => "set --api to a node of that cell",
         "UNKNOWN_STAGE" => "check --api-id and --stage. `posthorn check` lists the stages",

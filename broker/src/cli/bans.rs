@@ -1,5 +1,6 @@
 //! `posthorn bans`: revokes tokens, and blocks users and addresses.
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use posthorn_base::clock::epoch_ms;
 use posthorn_proto::v1::ban_service_client::BanServiceClient;
 use posthorn_proto::v1::{
@@ -13,6 +14,8 @@ use crate::cli::access::{Access, ApiArguments};
 use crate::cli::print::Table;
 use crate::cli::{Exit, cells, print};
 
+const COPIES_AT_ONCE: usize = 64;
+
 #[derive(clap::Subcommand)]
 pub(super) enum BansCommand {
     /// Close a user's connections, and reject the tokens that the user has now. A new login works.
@@ -23,6 +26,8 @@ pub(super) enum BansCommand {
     List(ListArguments),
     /// End a revocation or a block.
     Lift(LiftArguments),
+    /// Make this cell's bans in another cell, too. Do this before a new cell gets clients.
+    Copy(CopyArguments),
 }
 
 #[derive(clap::Args)]
@@ -114,12 +119,22 @@ pub(super) struct LiftArguments {
     json: bool,
 }
 
+#[derive(clap::Args)]
+pub(super) struct CopyArguments {
+    #[command(flatten)]
+    api: ApiArguments,
+    /// The number of the other cell.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=20))]
+    to_cell: u32,
+}
+
 pub(super) async fn run(command: BansCommand) -> Exit {
     let done = match command {
         BansCommand::Revoke(arguments) => revoke_tokens(arguments).await,
         BansCommand::Block(arguments) => block_clients(arguments).await,
         BansCommand::List(arguments) => list(arguments).await,
         BansCommand::Lift(arguments) => lift_ban(arguments).await,
+        BansCommand::Copy(arguments) => copy_all(arguments).await,
     };
     done.map_or_else(|exit| exit, |()| Exit::Success)
 }
@@ -233,6 +248,52 @@ async fn lift_ban(arguments: LiftArguments) -> Result<(), Exit> {
         return Err(Exit::Gone);
     }
     Ok(())
+}
+
+async fn copy_all(CopyArguments { api, to_cell }: CopyArguments) -> Result<(), Exit> {
+    let access = api.connect().await?;
+    let bans = all_pages(&access, ListBansRequest::default()).await;
+    let bans = bans.map_err(|status| api.tell(&status))?;
+    let count = bans.len();
+    let copies = stream::iter(bans).map(|ban| copy(&access, ban, to_cell));
+    let copied = copies.buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await;
+    copied.map_err(|status| api.tell(&status))?;
+    print::line(&format!("bans copied to cell {to_cell}: {count}"))
+}
+
+async fn copy(access: &Access, ban: Ban, cell: u32) -> Result<(), Status> {
+    let Ban { api_id, stage, subject, until_s, issued_before_s, note, .. } = ban;
+    // A node rejects an end that has passed meanwhile.
+    let until_s = until_s.map(|until_s| until_s.max(epoch_ms() / 1000 + 60));
+    let mut client = BanServiceClient::new(access.channel.clone());
+    let clients = match subject {
+        Some(ban::Subject::RevokedUserId(user_id)) => {
+            let request = RevokeTokensRequest {
+                api_id,
+                stage,
+                user_id,
+                end: until_s.map(revoke::End::UntilS),
+                issued_before_s,
+                note,
+                cell: Some(cell),
+                ..RevokeTokensRequest::default()
+            };
+            return client.revoke_tokens(access.request(request)).await.map(drop);
+        }
+        Some(ban::Subject::BlockedUserId(user)) => Some(block::Clients::UserId(user)),
+        Some(ban::Subject::BlockedAddress(address)) => Some(block::Clients::Address(address)),
+        None => None,
+    };
+    let request = BlockClientsRequest {
+        api_id,
+        stage,
+        clients,
+        end: until_s.map(block::End::UntilS),
+        note,
+        cell: Some(cell),
+        ..BlockClientsRequest::default()
+    };
+    client.block_clients(access.request(request)).await.map(drop)
 }
 
 fn table_of(bans: &[Ban]) -> Table {

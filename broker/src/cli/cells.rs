@@ -1,4 +1,4 @@
-//! The warning of commands that act only in the cell that they call.
+//! The warnings of commands that have not reached all cells.
 
 use serde_json::Value;
 
@@ -20,6 +20,24 @@ pub(super) fn warn_of_unreached(unreached: Option<u32>) {
 pub(super) fn with_unreached(mut fields: Value, unreached: Option<u32>) -> Value {
     if let Some(cells) = unreached {
         fields["unreached_cells"] = cells.into();
+    }
+    fields
+}
+
+/// It is no failure, because the readers of histories there learn of what they have missed.
+pub(super) fn warn_of_absent(absent: Option<u32>) {
+    let skipped = match absent {
+        None => return,
+        Some(1) => "a cell that is".to_owned(),
+        Some(cells) => format!("{cells} cells that are"),
+    };
+    print::warning(&format!("this has skipped {skipped} absent: see `posthorn cluster status`"));
+}
+
+/// Adds `absent_cells` to a command's JSON, unless there are none.
+pub(super) fn with_absent(mut fields: Value, absent: Option<u32>) -> Value {
+    if let Some(cells) = absent {
+        fields["absent_cells"] = cells.into();
     }
     fields
 }

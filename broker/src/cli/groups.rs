@@ -81,7 +81,7 @@ pub(super) struct PublishArguments {
     #[arg(long, value_name = "SECONDS", default_value_t = 0, hide_default_value = true)]
     ttl_s: u32,
     /// Print JSON: `accepted`, `rejected`, `unknown_nodes`; with a history, also `position`. If --value-version is
-    /// too low, also `outdated`. With other cells, also `unreached_cells`.
+    /// too low, also `outdated`. With other cells, also `unreached_cells` or `absent_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -95,7 +95,7 @@ pub(super) struct MembersArguments {
     /// The names of the groups, at most 100.
     #[arg(required = true, value_name = "GROUP")]
     groups: Vec<String>,
-    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`. With other cells, also `unreached_cells`.
+    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`. With other cells, also `unreached_cells` or `absent_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -128,7 +128,7 @@ pub(super) struct CloseArguments {
     /// The reason in the Close frame.
     #[arg(long)]
     reason: Option<String>,
-    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`. With other cells, also `unreached_cells`.
+    /// Print JSON: `accepted`, `rejected`, `unknown_nodes`. With other cells, also `unreached_cells` or `absent_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -139,7 +139,7 @@ pub(super) struct CountArguments {
     api: ApiArguments,
     #[command(flatten)]
     audience: AudienceArguments,
-    /// Print JSON: `connections`, `unknown_nodes`. With other cells, also `unreached_cells`.
+    /// Print JSON: `connections`, `unknown_nodes`. With other cells, also `unreached_cells` or `absent_cells`.
     #[arg(long)]
     json: bool,
 }
@@ -287,7 +287,9 @@ async fn count(arguments: &CountArguments) -> Result<Exit, Exit> {
     let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
     let (connections, unknown_nodes) = (answer.connections, answer.unknown_nodes);
     cells::warn_of_unreached(answer.unreached_cells);
+    cells::warn_of_absent(answer.absent_cells);
     let fields = json!({ "connections": connections, "unknown_nodes": unknown_nodes });
+    let fields = cells::with_absent(fields, answer.absent_cells);
     match json {
         true => print::json(&cells::with_unreached(fields, answer.unreached_cells))?,
         false => print::line(&number_of("connection", connections))?,
@@ -301,6 +303,7 @@ async fn list(arguments: &MemberListArguments) -> Result<Exit, Exit> {
     let mut client = GroupServiceClient::new(access.channel.clone());
     let (page_size, page_token) = (PAGE_SIZE, String::new());
     let mut asked = ListMembersRequest { audience: Some(audience.wire()), page_size, page_token };
+    let mut absent_cells = None;
     loop {
         let answer = client.list_members(access.request(asked.clone())).await;
         let answer = answer.map_err(|status| api.tell(&status))?.into_inner();
@@ -312,7 +315,9 @@ async fn list(arguments: &MemberListArguments) -> Result<Exit, Exit> {
                 false => print::line(&text_of(&connection_id, user_id.as_deref()))?,
             }
         }
+        absent_cells = absent_cells.max(answer.absent_cells);
         if answer.next_page_token.is_empty() || answer.unknown_nodes > 0 {
+            cells::warn_of_absent(absent_cells);
             cells::warn_of_unreached(answer.unreached_cells);
             return Ok(exit_of(answer.unknown_nodes, "listed"));
         }
@@ -393,7 +398,7 @@ impl AudienceArguments {
         position: &str,
         json: bool,
     ) -> Result<Exit, Exit> {
-        let Reached { accepted, rejected, unknown_nodes, unreached_cells, .. } =
+        let Reached { accepted, rejected, unknown_nodes, unreached_cells, absent_cells, .. } =
             reached.unwrap_or_default();
         if self.connection.is_some() && (accepted, rejected, unknown_nodes) == (0, 0, 0) {
             let reason = "CONNECTION_GONE";
@@ -409,6 +414,8 @@ impl AudienceArguments {
                 (position.into(), format!("{line}, at position {position}"));
         }
         cells::warn_of_unreached(unreached_cells);
+        cells::warn_of_absent(absent_cells);
+        let fields = cells::with_absent(fields, absent_cells);
         match json {
             true => print::json(&cells::with_unreached(fields, unreached_cells))?,
             false => print::line(&line)?,

@@ -38,6 +38,9 @@ pub(super) struct ReadArguments {
     /// Only this many of the newest messages.
     #[arg(long, value_name = "NUMBER", conflicts_with = "after")]
     last: Option<u32>,
+    /// Read the history of this cell. Default: that of the called node.
+    #[arg(long, value_name = "NUMBER")]
+    cell: Option<u32>,
     /// Print one line of JSON per message: `position`, `data_type`, `data` (binary in base64), `from_user_id`.
     #[arg(long)]
     json: bool,
@@ -88,13 +91,18 @@ pub(super) async fn run(command: HistoryCommand) -> Exit {
     done.unwrap_or_else(|exit| exit)
 }
 
-async fn read(ReadArguments { history, after, last, json }: ReadArguments) -> Result<Exit, Exit> {
+async fn read(arguments: ReadArguments) -> Result<Exit, Exit> {
+    let ReadArguments { history, after, last, cell, json } = arguments;
     let access = history.api.connect().await?;
     let mut client = GroupServiceClient::new(access.channel.clone());
     let mut start = after.map(Start::After).or(last.map(Start::Last));
     loop {
-        let asked =
-            ReadHistoryRequest { audience: Some(history.audience()), start, page_size: PAGE_SIZE };
+        let asked = ReadHistoryRequest {
+            audience: Some(history.audience()),
+            start,
+            page_size: PAGE_SIZE,
+            cell,
+        };
         let page = client.read_history(access.request(asked)).await;
         let page = page.map_err(|status| history.api.tell(&status))?.into_inner();
         for HistoryMessage { position, payload, from_user_id, event } in page.messages {

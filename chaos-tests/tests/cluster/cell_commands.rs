@@ -54,7 +54,7 @@ async fn dev_runs_linked_cells_and_commands_say_which_they_have_reached() {
     assert!(status.contains("), cell 0: node 0 leads"), "{status}");
     assert!(status.contains("\nno link to cell 1 at node 0: "), "{status}");
     let lost = call(api, &format!("post {id} hello")).await;
-    assert!(lost.code == 3 && lost.stderr.contains("the connection may be open"), "{lost:?}");
+    assert!(lost.code == 3 && lost.stderr.contains("may still be connected"), "{lost:?}");
 
     kill(Pid::from_raw(dev.id().unwrap().cast_signed()), Signal::SIGINT).unwrap();
     let said = Ended::from(within("the end", dev.wait_with_output()).await.unwrap()).stderr;

@@ -4,6 +4,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod absent_cells;
 mod cells;
 mod detours;
 mod full_disks;

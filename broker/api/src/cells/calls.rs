@@ -2,37 +2,40 @@
 //!
 //! Invariants:
 //!
-//! * A call is performed only if its connection's ID is of this cell. So it is never forwarded again.
+//! * No call is forwarded again. One for a connection is performed only if its ID is of this cell.
 //! * It reaches a connection only if both its original caller and the link's principal may.
 //! * If only the link's principal lacks the permission, the answer says so. It never says that the connection is gone.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
+use posthorn_base::batch;
 use posthorn_cluster::cell_link::may_read;
 use posthorn_core::delivery::host::Then;
 use posthorn_engine::cells::wire;
-use posthorn_engine::delivery::later;
-use posthorn_engine::delivery::publishers::Source;
-use posthorn_engine::delivery::wire::decode_connection_request;
+use posthorn_engine::delivery::wire::for_cells::decode_for_connection;
 use posthorn_engine::gateway::{Found, Gateway};
 use posthorn_proto::cluster::v1::cell_answer::Failure;
 use posthorn_proto::cluster::v1::cell_call::Action;
-use posthorn_proto::cluster::v1::{CellAnswer, CellCall, FilteredCommand, FinishedAttempt};
+use posthorn_proto::cluster::v1::{CellAnswer, CellCall, FilteredCommand};
 use posthorn_routing::auth::callers::{Caller, Denial, Denied};
+use posthorn_runtime::telemetry::CellMetrics;
 use posthorn_types::ids::{ConnectionId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, Command, ConnectionRequest};
 use posthorn_types::message::outcome::{Answered, CommandResult, DeliverError};
 use posthorn_types::message::topic::{Audience, Topic};
 
+use crate::cells::stage_calls::Permitted;
 use crate::connections::TIMEOUT_MAX;
 
 /// Performs the calls of one stream.
 pub(super) struct Performer {
     link: Arc<Link>,
+    metrics: CellMetrics,
     /// Of the last call. None if it was malformed.
     scope: Option<Scope>,
 }
@@ -43,10 +46,10 @@ struct Link {
 }
 
 /// A call that is valid and authorized.
+#[expect(clippy::large_enum_variant, reason = "a box would cost each post an allocation")]
 enum Work {
     Command(ConnectionRequest, Access),
-    Filtered(AudienceRequest),
-    Finished(Topic, FinishedAttempt),
+    Begun(BoxFuture<'static, CellAnswer>),
 }
 
 /// The connections that a command may reach.
@@ -56,8 +59,8 @@ struct Access {
 }
 
 impl Performer {
-    pub(super) fn new(gateway: Arc<Gateway>, caller: Caller) -> Performer {
-        Performer { link: Arc::new(Link { gateway, caller }), scope: None }
+    pub(super) fn new(gateway: Arc<Gateway>, caller: Caller, metrics: CellMetrics) -> Performer {
+        Performer { link: Arc::new(Link { gateway, caller }), metrics, scope: None }
     }
 
     /// Begins at once, so calls keep their order. `permitted` has the stages of the link's principal.
@@ -71,71 +74,85 @@ impl Performer {
         if let Some(scope) = call.scope {
             self.scope = wire::decode_scope(scope);
         }
-        let Link { gateway, caller } = &*self.link;
+        let Some(action) = call.action else {
+            return respond(wire::encode_failure(Failure::Unsupported));
+        };
         let time_left = Duration::from_millis(call.timeout_ms.into()).min(TIMEOUT_MAX);
-        if !may_read(sent_at.elapsed(), time_left)
-            || caller.take().and_then(|()| gateway.calls.charge_call(caller)).is_err()
-        {
+        let is_probe = matches!(action, Action::Probe(_));
+        if !is_probe && !self.charge() || !may_read(sent_at.elapsed(), time_left) {
             return respond(wire::encode_answer(&Err(DeliverError::BUSY), None));
         }
         let deadline = sent_at + time_left;
-        match self.accept(call.action, permitted) {
+        match self.accept(action, permitted, deadline) {
             Err(failure) => respond(wire::encode_failure(failure)),
             Ok(Work::Command(request, access)) => {
                 self.link.clone().command(request, access, deadline, respond);
             }
-            Ok(Work::Filtered(request)) => {
-                let source = Source::Call { deadline };
-                let publishers = gateway.publishers.clone();
-                let reached = later(move |then| publishers.send(request, source, then));
-                tokio::spawn(async move {
-                    let reached = tokio::time::timeout_at(deadline.into(), reached).await;
-                    let reached = reached.ok().flatten().unwrap_or(Err(DeliverError::Unknown));
-                    respond(wire::encode_reached(&reached));
-                });
-            }
-            Ok(Work::Finished(stage, FinishedAttempt { key, is_publish, .. })) => {
-                let gateway = gateway.clone();
-                tokio::spawn(async move {
-                    let finished = match is_publish {
-                        true => gateway.topics.finish_publish(&stage, key, deadline).await,
-                        false => gateway.topics.finish_change(&stage.api, key, deadline).await,
-                    };
-                    respond(wire::encode_answer(&finished.map(|()| CommandResult::Done), None));
-                });
-            }
+            Ok(Work::Begun(answer)) => batch::spawn(async move {
+                let answer = tokio::time::timeout_at(deadline.into(), answer).await;
+                let late = |_| wire::encode_answer(&Err(DeliverError::Unknown), None);
+                respond(answer.unwrap_or_else(late));
+            }),
         }
     }
 
-    fn accept(&self, action: Option<Action>, permitted: &Scope) -> Result<Work, Failure> {
+    /// False if the link's principal or the account is throttled.
+    fn charge(&self) -> bool {
+        let Link { gateway, caller } = &*self.link;
+        self.metrics.received.increment(1);
+        caller.take().and_then(|()| gateway.calls.charge_call(caller)).is_ok()
+    }
+
+    fn accept(
+        &self,
+        action: Action,
+        permitted: &Scope,
+        deadline: Instant,
+    ) -> Result<Work, Failure> {
         let scope = self.scope.as_ref().ok_or(Failure::Unsupported)?;
-        match action.ok_or(Failure::Unsupported)? {
+        let gateway = &self.link.gateway;
+        let in_stage = || {
+            let stage = self.stage_of(scope, permitted);
+            stage.map(|stage| Permitted { gateway: gateway.clone(), stage, deadline })
+        };
+        let begun = match action {
             Action::Command(command) => {
                 let access = Access { of_caller: scope.clone(), of_link: permitted.clone() };
-                Ok(Work::Command(self.request_of(&command)?, access))
+                return Ok(Work::Command(self.request_of(&command)?, access));
             }
-            Action::Filtered(FilteredCommand { command, filter, wait_max_ms }) => {
-                let mut command = self.request_of(&command)?.command;
-                if let Command::Post(post) = &mut command {
-                    post.wait_max =
-                        (wait_max_ms > 0).then(|| Duration::from_millis(wait_max_ms.into()));
-                }
-                let filter = Some(filter.parse().map_err(|_| Failure::Unsupported)?);
-                let request = AudienceRequest::new(self.stage_of(scope, permitted)?, command);
-                Ok(Work::Filtered(AudienceRequest { filter, ..request }))
+            Action::Filtered(filtered) => {
+                let call = in_stage()?;
+                Some(call.command(self.filtered_request(call.stage.clone(), &filtered)?))
             }
-            Action::Finished(finished) => {
+            Action::Finished(finished) if finished.audience.is_none() => {
                 let connection = ConnectionId::try_from(&*finished.connection_id);
                 self.check_cell(connection.map_err(|_| Failure::Unsupported)?)?;
-                Ok(Work::Finished(self.stage_of(scope, permitted)?, finished))
+                in_stage()?.begin(Action::Finished(finished), &self.metrics)
             }
+            // Some calls could still succeed. They would keep the sender from skipping this cell, whose histories fail.
+            _ if gateway.lease().is_paused() => return Err(Failure::NoQuorum),
+            Action::Probe(_) => Some(probe(gateway.clone(), deadline).boxed()),
+            action => in_stage()?.begin(action, &self.metrics),
+        };
+        begun.map(Work::Begun).ok_or(Failure::Unsupported)
+    }
+
+    fn filtered_request(
+        &self,
+        stage: Topic,
+        filtered: &FilteredCommand,
+    ) -> Result<AudienceRequest, Failure> {
+        let mut command = self.request_of(&filtered.command)?.command;
+        if let Command::Post(post) = &mut command {
+            let wait_max = Duration::from_millis(filtered.wait_max_ms.into());
+            post.wait_max = Some(wait_max).filter(|time| !time.is_zero());
         }
+        let filter = Some(filtered.filter.parse().map_err(|_| Failure::Unsupported)?);
+        Ok(AudienceRequest { filter, ..AudienceRequest::new(stage, command) })
     }
 
     fn request_of(&self, command: &[u8]) -> Result<ConnectionRequest, Failure> {
-        // Without the copy, a message that waits for its client would keep its whole batch in memory.
-        let request = decode_connection_request(Bytes::copy_from_slice(command));
-        let request = request.map_err(|_| Failure::Unsupported)?;
+        let request = decode_for_connection(command).map_err(|_| Failure::Unsupported)?;
         self.check_cell(request.connection).map(|()| request)
     }
 
@@ -200,4 +217,9 @@ impl Link {
         self.caller.on_denied(Denial { api, stage, error: &Denied(Verb::Cell).to_string() });
         Failure::NotPermitted
     }
+}
+
+async fn probe(gateway: Arc<Gateway>, deadline: Instant) -> CellAnswer {
+    let synchronized = gateway.topics.synchronize(deadline).await;
+    wire::encode_answer(&synchronized.map(|()| CommandResult::Done), None)
 }

@@ -3,6 +3,7 @@
 //! Invariant: a stream that this node ends in order says which calls it has not read, and answers all others.
 
 mod calls;
+mod stage_calls;
 
 use std::sync::Arc;
 use std::task::{Poll, ready};
@@ -16,13 +17,13 @@ use posthorn_cluster::cell_link::{CALLS_MAX, SILENCE_MAX};
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::cells::wire;
 use posthorn_engine::gateway::Gateway;
+use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::cell_service_server::CellService;
 use posthorn_proto::cluster::v1::{CellAnswer, CellAnswers, CellCall, CellCalls};
 use posthorn_routing::auth::callers::Caller;
-use posthorn_runtime::telemetry::CellMetrics;
 use posthorn_types::ids::CellId;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{timeout, timeout_at};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::authentication::caller_of;
@@ -37,6 +38,8 @@ const UNANSWERED_MAX: usize = 2 * CALLS_MAX;
 const UNHEARD_MAX: Duration = SILENCE_MAX.saturating_mul(2);
 /// How long a stream stays open after this node has stopped reading it, unless it has unanswered calls.
 const LINGER_MAX: Duration = Duration::from_secs(2);
+/// How long later calls wait for a report of gaps, so that readers get their reset before the next message.
+const REPORT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A message takes no further answer once it has this many bytes.
 const BATCH_BYTES: usize = 64 * 1024;
 
@@ -50,7 +53,6 @@ struct Incoming {
     gateway: Arc<Gateway>,
     caller: Caller,
     performer: Performer,
-    metrics: CellMetrics,
     replies: mpsc::Sender<Reply>,
     /// The start of the clock in its replies.
     accepted_at: Instant,
@@ -103,11 +105,11 @@ impl CellLinks {
         let accepted_at = Instant::now();
         // Otherwise the stream ends after this node's hello, in which the sender finds the reason.
         if hello.as_ref().is_some_and(wire::has_common_version) {
+            let metrics = self.gateway.cells.metrics(cell).clone();
             let incoming = Incoming {
                 gateway: self.gateway.clone(),
-                performer: Performer::new(self.gateway.clone(), caller.clone()),
+                performer: Performer::new(self.gateway.clone(), caller.clone(), metrics),
                 caller,
-                metrics: self.gateway.cells.metrics(cell).clone(),
                 replies,
                 accepted_at,
                 ends_at: self.age_max.map(|age_max| accepted_at + random_age(age_max)),
@@ -159,14 +161,19 @@ impl Incoming {
         let clock = now - self.accepted_at;
         let sent_at =
             self.accepted_at + message.sent_at_us.map_or(clock, Duration::from_micros).min(clock);
-        self.metrics.received.increment(message.calls.len() as u64);
         for call in message.calls {
             let CellCall { sequence, .. } = call;
             let permit = self.replies.clone().reserve_owned().await.ok()?;
             self.first_unread = sequence.saturating_add(1);
+            let is_report = matches!(call.action, Some(Action::Missed(_)));
+            let (on_answered, answered) = is_report.then(oneshot::channel::<()>).unzip();
             self.performer.perform(sent_at, call, &permitted, move |answer| {
+                drop(on_answered);
                 drop(permit.send(Reply::Answer(CellAnswer { sequence, ..answer })));
             });
+            if let Some(answered) = answered {
+                let _ = timeout_at((now + REPORT_WAIT_MAX).into(), answered).await;
+            }
         }
         if message.ping {
             self.reply(Reply::Pong).await;

@@ -8,7 +8,7 @@ mod reply;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -58,7 +58,7 @@ use crate::hubs::operation::{Operation, Who};
 use crate::hubs::reply::Refusal;
 use crate::rejections::Rejections;
 use crate::slot::on_authenticated;
-use crate::target::{Target, describe};
+use crate::target::{Extent, Target, describe};
 
 const ROUTE: &str = "/api/hubs/{hub}/{*operation}";
 /// Maximum time for a body to arrive.
@@ -154,7 +154,8 @@ impl Hubs {
         }
         let span = begin_http(&head, ROUTE);
         let request = HttpRequest { head: &head, body, trace: span.context() };
-        let unreached = self.gateway.cells.unreached().filter(|_| operation.is_for_many());
+        let unreached = self.gateway.cells.unreached(&stage.identity.api_id, &stage.identity.name);
+        let unreached = unreached.filter(|_| operation.is_for_many());
         let done = self.perform(principal, stage, operation, query, request).await;
         let response = done.inspect_err(on_refused).unwrap_or_else(Refusal::into_response);
         end_http(span, response.status());
@@ -181,11 +182,15 @@ impl Hubs {
         check_version(&query)?;
         let deadline = Instant::now() + self.gateway.topics.timeout(self.timeout);
         let attempt = Attempt::of(&principal.name, &head.headers, deadline);
-        let call = Call { hubs: self, principal, stage, query, attempt };
+        let call =
+            Call { hubs: self, principal, stage, query, attempt, absent_cells: OnceLock::new() };
         let status = match operation {
             // It needs the caller's key, and is handled before.
             Operation::GenerateToken => return Err(Refusal::NoSuchOperation),
-            Operation::List(group) => return call.list(&group, head.uri.path()).await,
+            Operation::List(group) => {
+                let page = call.list(&group, head.uri.path()).await?;
+                return Ok(call.with_absent_cells(page));
+            }
             Operation::Permission(action, permission, id) => {
                 call.permission(action, permission, &id).await?
             }
@@ -213,18 +218,12 @@ impl Hubs {
             }
             Operation::Exists(who) => {
                 let missing = who.missing();
-                match call.send(Verb::Get, who, Command::Get).await?.accepted {
-                    0 => return Err(Refusal::NotFound(missing)),
-                    _ => StatusCode::OK,
-                }
+                found(&call.send(Verb::Get, who, Command::Get).await?, missing)?
             }
             Operation::Join(who, group) => {
                 let missing = who.missing();
                 let join = Command::Change(Change::join(vec![group_of(&group)?]));
-                match call.send(Verb::Group, who, join).await?.accepted {
-                    0 => return Err(Refusal::NotFound(missing)),
-                    _ => StatusCode::OK,
-                }
+                found(&call.send(Verb::Group, who, join).await?, missing)?
             }
             Operation::Leave(who, group) => {
                 let groups = group.as_deref().map(group_of).transpose()?.into_iter().collect();
@@ -242,7 +241,7 @@ impl Hubs {
                 StatusCode::OK
             }
         };
-        Ok(status.into_response())
+        Ok(call.with_absent_cells(status.into_response()))
     }
 }
 
@@ -253,9 +252,18 @@ struct Call<'c> {
     stage: &'c Stage,
     query: Fields<'c>,
     attempt: Attempt,
+    /// Set if the call has skipped some.
+    absent_cells: OnceLock<u32>,
 }
 
 impl Call<'_> {
+    fn with_absent_cells(&self, mut response: Response) -> Response {
+        if let Some(count) = self.absent_cells.get() {
+            response.headers_mut().insert("posthorn-absent-cells", (*count).into());
+        }
+        response
+    }
+
     async fn send(&self, verb: Verb, who: Who, command: Command) -> Result<Reached, Refusal> {
         self.send_filtered(verb, who, command, self.query.last("filter")).await
     }
@@ -289,7 +297,11 @@ impl Call<'_> {
         let target = self.target(verb, who, filter)?;
         // A connection with an invalid ID does not exist.
         let Some(target) = target else { return Ok(Reached::default()) };
-        outcome_of(self.attempt.call(&self.hubs.gateway, target, command).await)
+        let reached = outcome_of(self.attempt.call(&self.hubs.gateway, target, command).await)?;
+        if let Some(count) = reached.absent_cells() {
+            self.absent_cells.get_or_init(|| count);
+        }
+        Ok(reached)
     }
 
     /// Lists the members of a group in the order of their IDs. `path` is that of the request.
@@ -390,7 +402,7 @@ impl Call<'_> {
             topic: Topic { api, stage, audience },
             except,
             filter,
-            only: None,
+            extent: Extent::OfStage,
         }))
     }
 
@@ -412,6 +424,15 @@ fn outcome_of(reached: Result<Reached, DeliverError>) -> Result<Reached, Refusal
             Err(Refusal::Throttled(Throttled { retry_after: Some(Duration::from_secs(1)) }))
         }
         Err(error) => Err(Refusal::Unavailable(error)),
+    }
+}
+
+/// The connections may be in an absent cell, so then they do not count as missing.
+fn found(reached: &Reached, missing: &'static str) -> Result<StatusCode, Refusal> {
+    match reached.accepted {
+        0 if reached.absent_cells().is_some() => Err(Refusal::Unavailable(DeliverError::Unknown)),
+        0 => Err(Refusal::NotFound(missing)),
+        _ => Ok(StatusCode::OK),
     }
 }
 

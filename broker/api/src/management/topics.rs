@@ -48,8 +48,11 @@ impl Management {
         request: HttpRequest<'_>,
     ) -> Result<Done, Refusal> {
         let is_for_connection = matches!(target.member, Some(Members::ConnectionId(_)));
+        let identity = stage.filter(|_| !is_for_connection).map(|stage| &stage.identity);
+        let unreached =
+            identity.and_then(|own| self.gateway.cells.unreached(&own.api_id, &own.name));
         let done = self.perform(target, stage, caller, request).await?;
-        Ok(match self.gateway.cells.unreached().filter(|_| !is_for_connection) {
+        Ok(match unreached {
             Some(others) => Done::InOneCell(Box::new(done), others),
             None => done,
         })
@@ -78,11 +81,13 @@ impl Management {
             let change = change_of(&head.method, &query, &audience, target.id)?;
             let member = Recipients::new(caller, Verb::Group, Some(audience))?;
             let reached = attempt.call(gateway, member, Command::Change(change)).await;
-            let Reached { accepted, rejected, is_repeated, .. } =
-                reached.and_then(Reached::whole).map_err(ApiError::from)?;
-            let mut answer = json!({ "accepted": accepted, "rejected": rejected });
-            if is_repeated {
+            let reached = reached.and_then(Reached::whole).map_err(ApiError::from)?;
+            let mut answer = json!({ "accepted": reached.accepted, "rejected": reached.rejected });
+            if reached.is_repeated {
                 answer["repeated"] = true.into();
+            }
+            if let Some(absent) = reached.absent_cells() {
+                answer["absentCells"] = absent.into();
             }
             return Ok(Done::Json(answer.to_string()));
         }
@@ -96,16 +101,7 @@ impl Management {
                 let publish = publish::accept(gateway, (caller, usize::MAX), request, trace)?;
                 let reached = publish.call(gateway, attempt, None).await;
                 let reached = if is_bounded { reached } else { reached.and_then(Reached::whole) };
-                let reached = reached.map_err(ApiError::from)?;
-                let arrived = waits.then(|| format!(r#","arrived":{}"#, reached.has_arrived));
-                let arrived = arrived.unwrap_or_default();
-                let Reached { accepted, rejected, nodes_unknown, position, is_outdated, .. } =
-                    reached;
-                let position = json!(position);
-                let outdated = if is_outdated { r#","outdated":true"# } else { "" };
-                Ok(Done::Json(format!(
-                    r#"{{"accepted":{accepted},"rejected":{rejected},"unknownNodes":{nodes_unknown},"position":{position}{outdated}{arrived}}}"#
-                )))
+                Ok(Done::Json(json_of_publish(&reached.map_err(ApiError::from)?, waits)))
             }
             (&Method::GET, Some(Kept::History)) => {
                 let page =
@@ -173,7 +169,8 @@ fn change_of(
 fn read_of(audience: Option<Audience>, query: &Fields<'_>) -> Result<ReadHistoryRequest, ApiError> {
     let last = parameter(query, "last", "last: must be a number")?.map(Start::Last);
     let start = query.last("after").map(|after| Start::After(after.to_owned())).or(last);
-    Ok(ReadHistoryRequest { audience, start, page_size: page_size(query)? })
+    let cell = parameter(query, "cell", "cell: must be a number")?;
+    Ok(ReadHistoryRequest { audience, start, page_size: page_size(query)?, cell })
 }
 
 fn page_size(query: &Fields<'_>) -> Result<u32, ApiError> {
@@ -241,6 +238,19 @@ fn parameter<T: FromStr>(
     rule: &'static str,
 ) -> Result<Option<T>, ApiError> {
     query.last(name).map(str::parse).transpose().map_err(|_| BadRequest::Invalid(rule).into())
+}
+
+fn json_of_publish(reached: &Reached, waits_for_arrival: bool) -> String {
+    let Reached { accepted, rejected, nodes_unknown, has_arrived, .. } = reached;
+    let position = json!(reached.position);
+    let outdated = if reached.is_outdated { r#","outdated":true"# } else { "" };
+    let arrived = waits_for_arrival.then(|| format!(r#","arrived":{has_arrived}"#));
+    let arrived = arrived.unwrap_or_default();
+    let absent = reached.absent_cells().map(|count| format!(r#","absentCells":{count}"#));
+    let absent = absent.unwrap_or_default();
+    format!(
+        r#"{{"accepted":{accepted},"rejected":{rejected},"unknownNodes":{nodes_unknown},"position":{position}{outdated}{arrived}{absent}}}"#
+    )
 }
 
 /// Each message has the form that clients get with `envelope=json`.

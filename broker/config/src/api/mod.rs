@@ -50,8 +50,8 @@ pub use crate::api::legacy::{Legacy, LegacyBehaviour};
 pub use crate::api::limits::ApiKeySource;
 use crate::api::limits::RawRouteSettings;
 use crate::api::model::RawModel;
-use crate::api::topics::RawHistory;
 pub use crate::api::topics::TopicRules;
+use crate::api::topics::{Cells, RawHistory};
 use crate::error::{Fault, parse_all};
 use crate::findings::Scope;
 use crate::throttling::RawThrottle;
@@ -296,6 +296,9 @@ struct RawStage {
     /// them. Default: 1.
     #[schemars(range(min = 1, max = 2))]
     connection_copies: Option<u8>,
+    /// The [cells](cells.md#groups-and-users) that calls for a group, a user or the stage reach, and bans: only their `own`, or `all`.
+    #[serde(default)]
+    cells: Cells,
     /// The groups and users that have a history. The first entry that matches applies.
     #[serde(default)]
     history: Vec<RawHistory>,

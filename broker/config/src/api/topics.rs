@@ -1,4 +1,4 @@
-//! The groups and users of a stage that have a history, and the groups whose members see who is online.
+//! The groups and users of a stage: which have a history, whose members see who is online, and whether they span cells.
 
 use std::sync::Arc;
 
@@ -25,6 +25,8 @@ pub struct TopicRules {
     /// With the role of members for which no backend names one. The first that matches applies.
     presence: Vec<(Pattern, PresenceRole)>,
     pub presence_data: Option<Arc<Vec<String>>>,
+    /// The stage has `cells: all`.
+    pub spans_cells: bool,
 }
 
 /// Keeps the recent messages or the latest values of some groups or users. Each has a history of its own, with these limits.
@@ -57,6 +59,14 @@ enum Keep {
     #[default]
     Messages,
     Latest,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Cells {
+    #[default]
+    Own,
+    All,
 }
 
 impl TopicRules {
@@ -111,7 +121,9 @@ impl RawStage {
         }
         let presence_data =
             (!self.presence_data.is_empty()).then(|| Arc::new(self.presence_data.clone()));
-        let mut rules = TopicRules { presence, presence_data, ..TopicRules::default() };
+        let spans_cells = self.spans_cells(place)?;
+        let mut rules =
+            TopicRules { presence, presence_data, spans_cells, ..TopicRules::default() };
         for (index, written) in self.history.iter().enumerate() {
             let place = format!("{place}.history[{index}]");
             let (key, pattern, rules) = match (&written.groups, &written.users) {
@@ -125,6 +137,21 @@ impl RawStage {
             rules.push((pattern, written.rule(&place)?));
         }
         Ok(rules)
+    }
+
+    fn spans_cells(&self, place: &str) -> Result<bool, Fault> {
+        if self.cells == Cells::Own {
+            return Ok(false);
+        }
+        let values = self.history.iter().position(|history| history.keep == Keep::Latest);
+        let key = match values {
+            Some(index) => format!("history[{index}].keep"),
+            None if !self.presence.is_empty() => "presence".to_owned(),
+            None if !self.observed_presence.is_empty() => "observed_presence".to_owned(),
+            None => return Ok(true),
+        };
+        let rule = "cannot be combined with `cells: all`, because presence and latest values do not cross cells: use a second stage";
+        Err(Fault::new(format!("{place}.{key}"), rule))
     }
 }
 

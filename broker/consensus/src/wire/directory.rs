@@ -7,6 +7,7 @@ use posthorn_cluster::assignments::Assignments;
 use posthorn_cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
+use posthorn_cluster::gaps::marks::GapMarks;
 use posthorn_proto::cluster::v1 as proto;
 use posthorn_proto::cluster::v1::applied::Outcome;
 use posthorn_proto::cluster::v1::command::Command as Kind;
@@ -63,6 +64,7 @@ impl Wire for Command {
                 taken_over: update.taken_over.iter().map(id_to_message).collect(),
                 standbys: update.standbys.iter().map(standby_to_message).collect(),
                 homes: update.assignments.iter().map(Wire::to_message).collect(),
+                gap_marks: update.gap_marks.iter().map(Wire::to_message).collect(),
             }),
         };
         proto::Command { command: Some(kind) }
@@ -98,6 +100,7 @@ impl Wire for Command {
                     taken_over,
                     standbys,
                     homes,
+                    gap_marks,
                 } = update;
                 let closed = closed.iter().map(|id| id_from_message("Update", "closed", id));
                 let taken_over = taken_over.iter();
@@ -115,6 +118,10 @@ impl Wire for Command {
                     closed: closed.collect::<Result<_, _>>()?,
                     topics: topics.into_iter().map(topic_from_message).collect(),
                     assignments: homes
+                        .into_iter()
+                        .map(Wire::from_message)
+                        .collect::<Result<_, _>>()?,
+                    gap_marks: gap_marks
                         .into_iter()
                         .map(Wire::from_message)
                         .collect::<Result<_, _>>()?,
@@ -185,7 +192,7 @@ impl Wire for Header {
     const NAME: &'static str = "DirectoryHeader";
 
     fn to_message(&self) -> proto::DirectoryHeader {
-        let Header { epoch, version, runs, latest, removed, assignments } = self;
+        let Header { epoch, version, runs, latest, removed, assignments, gap_marks } = self;
         proto::DirectoryHeader {
             epoch: *epoch,
             version: *version,
@@ -197,11 +204,14 @@ impl Wire for Header {
                 .iter()
                 .map(|(id, runs)| (u32::from(*id), runs.to_message()))
                 .collect(),
+            gap_marks: gap_marks.0.iter().map(Wire::to_message).collect(),
         }
     }
 
     fn from_message(message: proto::DirectoryHeader) -> Result<Header, WireError> {
-        let proto::DirectoryHeader { epoch, version, runs, latest, removed, homes } = message;
+        let proto::DirectoryHeader { epoch, version, runs, latest, removed, homes, gap_marks } =
+            message;
+        let gap_marks = gap_marks.into_iter().map(Wire::from_message);
         let homes =
             homes.into_iter().map(|(id, runs)| Ok((partition(id)?, Wire::from_message(runs)?)));
         Ok(Header {
@@ -211,6 +221,7 @@ impl Wire for Header {
             latest: latest.into_iter().map(|(node, latest)| (NodeId(node), latest)).collect(),
             removed: removed.into_iter().map(NodeId).collect(),
             assignments: Assignments(Arc::new(homes.collect::<Result<_, _>>()?)),
+            gap_marks: GapMarks(Arc::new(gap_marks.collect::<Result<_, _>>()?)),
         })
     }
 }

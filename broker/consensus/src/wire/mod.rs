@@ -8,6 +8,7 @@
 mod assignments;
 mod bans;
 mod directory;
+mod gap_marks;
 mod members;
 mod raft;
 mod rpc;

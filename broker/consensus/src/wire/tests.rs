@@ -10,7 +10,9 @@ use posthorn_cluster::assignments::{Assignment, AssignmentChange, Assignments, S
 use posthorn_cluster::directory::{
     Applied, Command, Context, Entry, Header, Run, TopicChange, Update,
 };
+use posthorn_cluster::gaps::marks::{GapMark, GapMarkChange, GapMarks};
 use posthorn_proto::cluster::v1 as proto;
+use posthorn_types::ids::CellId;
 use posthorn_types::ids::{ConnectionId, DiskId, NodeId, NodeRun};
 use posthorn_types::message::topic::TopicId;
 use proptest::collection::{btree_map, vec};
@@ -206,16 +208,41 @@ fn command() -> impl Strategy<Value = Command> {
         ids(),
         vec(topic, 0..5),
         vec(change, 0..5),
+        vec(
+            (gap_mark(), any::<bool>()).prop_map(|(mark, is_set)| GapMarkChange { mark, is_set }),
+            0..3,
+        ),
     )
-        .prop_map(|(number, opened, taken_over, standbys, closed, topics, assignments)| {
-            let amended = opened.iter().skip(1).cloned().collect();
-            Update { number, opened, amended, taken_over, standbys, closed, topics, assignments }
-        });
+        .prop_map(
+            |(number, opened, taken_over, standbys, closed, topics, assignments, gap_marks)| {
+                let amended = opened.iter().skip(1).cloned().collect();
+                Update {
+                    number,
+                    opened,
+                    amended,
+                    taken_over,
+                    standbys,
+                    closed,
+                    topics,
+                    assignments,
+                    gap_marks,
+                }
+            },
+        );
     let update = (run(), update).prop_map(|(run, update)| Command::Update { run, update });
     let raise = any::<u32>().prop_map(|version| Command::Raise { version });
     let dismiss = any::<(u32, bool)>()
         .prop_map(|(node, is_removed)| Command::Dismiss { node: NodeId(node), is_removed });
     prop_oneof![join, evict, update, raise, dismiss]
+}
+
+fn gap_mark() -> impl Strategy<Value = GapMark> {
+    (run(), 0..=20_u32, address(), address()).prop_map(|(run, cell, api, stage)| GapMark {
+        run,
+        cell: CellId::new(cell).unwrap(),
+        api,
+        stage,
+    })
 }
 
 fn applied() -> impl Strategy<Value = Applied> {
@@ -247,8 +274,9 @@ fn header() -> impl Strategy<Value = Header> {
         vec((run(), state), 0..5),
         latest,
         btree_map(any::<u8>(), assignment, 0..5),
+        vec(gap_mark(), 0..3),
     );
-    parts.prop_map(|(epoch, version, runs, latest, assignments)| {
+    parts.prop_map(|(epoch, version, runs, latest, assignments, gap_marks)| {
         let removed = latest.keys().step_by(2).copied().map(NodeId).collect();
         let latest = latest.into_iter().map(|(node, latest)| (NodeId(node), latest)).collect();
         Header {
@@ -258,6 +286,7 @@ fn header() -> impl Strategy<Value = Header> {
             latest,
             removed,
             assignments: Assignments(Arc::new(assignments)),
+            gap_marks: GapMarks(Arc::new(gap_marks.into_iter().collect())),
         }
     })
 }

@@ -28,6 +28,7 @@ use super::entries::{Entries, StageKey};
 use super::orphan_scan::OrphanScan;
 use super::shard::Shard;
 use crate::bans::{Ban, BanKey, Bans, Full};
+use crate::gaps::marks::{GapMark, GapMarkChange, GapMarks};
 
 pub use super::shard::{Context, Entry, StoredEntry};
 use super::topic_set::TopicSet;
@@ -56,6 +57,7 @@ pub struct Directory {
     assignments: Assignments,
     entries: Entries,
     bans: Bans,
+    gap_marks: GapMarks,
 }
 
 /// A run's entry in the directory.
@@ -130,6 +132,8 @@ pub struct Update {
     /// In order: a topic may be added and removed several times.
     pub topics: Vec<TopicChange>,
     pub assignments: Vec<AssignmentChange>,
+    /// Needs [`VERSION_5`].
+    pub gap_marks: Vec<GapMarkChange>,
 }
 
 /// The result of a command.
@@ -165,6 +169,7 @@ pub struct Header {
     pub latest: Vec<(NodeId, u32)>,
     pub removed: BTreeSet<NodeId>,
     pub assignments: Assignments,
+    pub gap_marks: GapMarks,
 }
 
 /// The snapshot is corrupt: no directory could have written it.
@@ -189,6 +194,7 @@ impl Default for Directory {
             assignments: Assignments::default(),
             entries: Entries::default(),
             bans: Bans::default(),
+            gap_marks: GapMarks::default(),
         }
     }
 }
@@ -245,6 +251,10 @@ impl Directory {
 
     pub fn bans(&self) -> &Bans {
         &self.bans
+    }
+
+    pub fn gap_marks(&self) -> impl Iterator<Item = &GapMark> {
+        self.gap_marks.0.iter()
     }
 
     pub fn run(&self, run: NodeRun) -> Option<&Run> {
@@ -362,15 +372,17 @@ impl Directory {
             latest: self.latest.iter().map(|(node, latest)| (*node, *latest)).collect(),
             removed: self.removed.clone(),
             assignments: self.assignments.clone(),
+            gap_marks: self.gap_marks.clone(),
         }
     }
 
     /// Creates a directory without entries. Add them with [`Directory::restore_entry`].
     pub fn restore(header: Header) -> Result<Directory, RestoreError> {
-        let Header { epoch, version, runs, latest, removed, assignments } = header;
+        let Header { epoch, version, runs, latest, removed, assignments, gap_marks } = header;
         let latest = latest.into_iter().collect();
+        let empty = Directory::default();
         let mut directory =
-            Directory { epoch, version, latest, removed, assignments, ..Directory::default() };
+            Directory { epoch, version, latest, removed, assignments, gap_marks, ..empty };
         for (id, run) in runs {
             let run = Run { connections: 0, topics: TopicSet::default(), ..run };
             if directory.runs.insert(id, run).is_some() {
@@ -446,8 +458,7 @@ impl Directory {
 
     fn update(&mut self, run: NodeRun, update: &Update) -> Applied {
         let Some(known) = self.runs.get_mut(&run) else { return Applied::Fenced };
-        let Update { number, opened, amended, taken_over, standbys, closed, topics, assignments } =
-            update;
+        let Update { number, opened, amended, taken_over, standbys, closed, topics, .. } = update;
         if *number <= known.updates {
             return Applied::Repeated;
         }
@@ -478,7 +489,12 @@ impl Directory {
         }
         let is_current =
             |run: &NodeRun| self.runs.get(run).is_some_and(|record| record.evicted_at.is_none());
-        assignments.iter().for_each(|change| self.assignments.apply(run, *change, is_current));
+        for change in &update.assignments {
+            self.assignments.apply(run, *change, is_current);
+        }
+        for change in &update.gap_marks {
+            self.gap_marks.apply(run, change, is_current);
+        }
         Applied::Updated
     }
 
@@ -557,6 +573,7 @@ impl Update {
             + self.standbys.len()
             + self.topics.len()
             + self.assignments.len()
+            + self.gap_marks.len()
     }
 
     pub fn is_empty(&self) -> bool {

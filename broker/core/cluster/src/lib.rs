@@ -1,6 +1,7 @@
 //! The directory of connections, and how nodes join, stay in, leave and fail.
 
 pub mod assignments;
+pub mod attendance;
 pub mod backlog;
 pub mod balance;
 pub mod bans;
@@ -10,6 +11,7 @@ pub mod directory;
 pub mod drain;
 pub mod election_timer;
 mod entries;
+pub mod gaps;
 pub mod group;
 pub mod listing;
 pub mod liveness;

@@ -9,6 +9,7 @@ use posthorn_types::ids::{ConnectionId, NodeRun};
 
 use crate::assignments::AssignmentChange;
 use crate::directory::{Context, TopicChange, Update};
+use crate::gaps::marks::GapMarkChange;
 
 /// Maximum number of changes per update. Enough to commit a burst of new connections at once, and small enough that
 /// replication does not delay heartbeats.
@@ -43,6 +44,7 @@ pub enum Change {
     /// This run has its first connection of a topic, or has none any more.
     Topic(TopicChange),
     Assignment(AssignmentChange),
+    GapMark(Box<GapMarkChange>),
 }
 
 impl UpdateBatcher {
@@ -114,6 +116,7 @@ impl UpdateBatcher {
                 Some(Change::Closed(connection)) => update.closed.push(connection),
                 Some(Change::Topic(change)) => update.topics.push(change),
                 Some(Change::Assignment(change)) => update.assignments.push(change),
+                Some(Change::GapMark(change)) => update.gap_marks.push(*change),
                 None => break,
             }
         }

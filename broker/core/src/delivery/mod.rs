@@ -59,6 +59,7 @@ use crate::delivery::group_query::{GroupQuery, GroupSize};
 pub use crate::delivery::history::HistoryClient;
 use crate::delivery::history::newest::Newest;
 use crate::delivery::history::readers::Readers;
+pub use crate::delivery::history::renewals::Renewals;
 use crate::delivery::host::{BoxThen, Host, Then};
 pub use crate::delivery::interest::Interest;
 pub use crate::delivery::interest::early_joins::EarlyJoins;
@@ -104,6 +105,7 @@ pub struct Delivery<H: Host> {
     pub closes: Arc<FinalCloses<H>>,
     pub interest: Arc<Interest<H>>,
     pub history: Arc<HistoryClient<H>>,
+    pub renewals: Arc<Renewals<H>>,
     pub absences: Arc<Absences<H>>,
     pub standbys: Arc<Standbys<H>>,
     pub copies: Arc<Copies<H>>,
@@ -161,6 +163,7 @@ impl<H: Host> Delivery<H> {
                 successors: Successors::new(&peers, &standbys, settings.slice),
                 leaving: Leaving::new(&host, &peers, &standbys, &copies),
                 repairs: Repairs::new(&host, &peers, &local, &standbys),
+                renewals: Renewals::new(&host, &peers),
                 monitor: peers.monitor.clone(),
                 rules: local.rules.clone(),
                 receipts: local.receipts.clone(),
@@ -329,6 +332,7 @@ impl<H: Host> Delivery<H> {
                 return then(Reply { is_repeated: true, ..Verdict::Done.into() });
             }
             Rpc::Call(call) => return self.partitions.on_call(to, call, then),
+            Rpc::Renewal(renewal) => return self.partitions.on_renewal(to, &renewal, then),
             Rpc::Record(record) => return then(self.partitions.on_record(to, &record).into()),
         }
         then(Verdict::Done.into());

@@ -3,6 +3,8 @@
 //! A change succeeds only once each run has it in its replica, or is evicted. A handshake is checked for the last time after its
 //! connection can be found. So either the check sees the ban, or the close that follows the ban finds the connection.
 
+mod other_cells;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,10 +25,11 @@ use posthorn_routing::stages::Stage;
 use posthorn_runtime::telemetry::Metrics;
 use posthorn_types::connection::{CloseCause, CloseFrame};
 use posthorn_types::connection_info::{Authorized, ConnectionInfo};
-use posthorn_types::ids::NodeRun;
+use posthorn_types::ids::{CellId, NodeRun};
 use posthorn_types::message::outcome::DeliverError;
 use prost::Message as _;
 
+pub use crate::bans::other_cells::{BanEffect, BanOrder};
 use crate::delivery::{ConnectionHandle, Delivery, for_each_connection};
 use crate::services::Services;
 
@@ -60,6 +63,10 @@ pub(crate) struct KeptOut {
 pub enum BanError {
     #[error("the API has reached its limit of bans: lift some, or give them a shorter time")]
     Full,
+    #[error(
+        "the API has reached its limit of bans in cell {0}, so the ban holds only in others: lift some"
+    )]
+    FullInCell(CellId),
     #[error("bans need all nodes to be upgraded")]
     NotUpgraded,
     #[error(transparent)]

@@ -32,6 +32,7 @@ const SILENT: &str = "it does not answer";
 
 pub(super) struct Link {
     cell: CellId,
+    role: Role,
     shared: Mutex<Shared>,
     /// Notified if the timer must look earlier than it has planned.
     timer: Notify,
@@ -39,7 +40,16 @@ pub(super) struct Link {
     runtime: Batches,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    /// Operators see its state. The others have the same address and credentials.
+    Main,
+    OfApi,
+}
+
 pub(super) struct Outgoing {
+    /// Calls with the same key arrive in order.
+    pub(super) order_key: u64,
     pub(super) request: Request,
     pub(super) deadline: Instant,
     pub(super) waiter: Waiter,
@@ -74,10 +84,11 @@ struct Health {
 }
 
 impl Link {
-    pub(super) fn start(dialer: Dialer, reporter: Reporter) -> Arc<Link> {
+    pub(super) fn start(dialer: Dialer, reporter: Reporter, role: Role) -> Arc<Link> {
         let now = Instant::now();
         let link = Arc::new(Link {
             cell: dialer.cell,
+            role,
             shared: Mutex::new(Shared {
                 machine: cell_link::Link::new(now),
                 dialer: Arc::new(dialer),
@@ -93,7 +104,7 @@ impl Link {
         link
     }
 
-    pub(super) fn with_dialer(self: &Arc<Link>, dialer: Dialer) -> Arc<Link> {
+    pub(super) fn set_dialer(self: &Arc<Link>, dialer: Dialer) {
         self.with(|shared| {
             let old = &shared.dialer;
             if old.url != dialer.url || old.authorization != dialer.authorization {
@@ -102,24 +113,25 @@ impl Link {
             }
             shared.dialer = Arc::new(dialer);
         });
-        self.clone()
     }
 
     pub(super) fn close(self: &Arc<Link>) {
         self.with(|shared| {
             shared.machine.close();
             shared.health.is_closed = true;
-            self.reporter.metrics.unreachable.set(0);
-            self.reporter.metrics.waiting.set(0);
+            if self.role == Role::Main {
+                self.reporter.metrics.unreachable.set(0);
+                self.reporter.metrics.waiting.set(0);
+            }
         });
     }
 
-    pub(super) fn submit(self: &Arc<Link>, Outgoing { request, deadline, waiter }: Outgoing) {
+    pub(super) fn submit(self: &Arc<Link>, outgoing: Outgoing) {
+        let Outgoing { order_key, request, deadline, waiter } = outgoing;
         let bytes = request.action.encoded_len();
         if bytes > CALL_BYTES_MAX {
             return self.fail(waiter, Lost::Unreachable(CellFault::TooLarge));
         }
-        let order_key = waiter.connection.hash64();
         let request = Arc::new(request);
         let deadline =
             deadline - MARGIN_MAX.min(deadline.saturating_duration_since(Instant::now()) / 4);
@@ -218,7 +230,7 @@ impl Link {
     }
 
     fn report(&self, Shared { machine, dialer, health, .. }: &mut Shared) {
-        if health.is_closed {
+        if health.is_closed || self.role != Role::Main {
             return;
         }
         let metrics = &self.reporter.metrics;

@@ -1,35 +1,45 @@
-//! Sends the calls for clients of other cells there. The first letter of a connection's ID names its cell.
+//! Keeps the links to other cells, and sends calls there. The first letter of a connection's ID names its cell.
 //!
 //! Invariants:
 //!
 //! * Only the owning cell says that a connection is gone, or the operator, by marking that cell as retired.
 //! * Without the section `cell`, every connection counts as this cluster's.
 
+mod all;
 mod dial;
 mod link;
+mod links;
 mod remote;
 mod report;
+pub mod stage_wire;
 pub mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use posthorn_config::cell::{CellSettings, OtherCell};
 use posthorn_consensus::Consensus;
 use posthorn_fabric::Fabric;
-use posthorn_proto::cluster::v1::CellHello;
+use posthorn_proto::cluster::v1::cell_call::Action;
+use posthorn_proto::cluster::v1::{CellAnswer, CellHello};
 use posthorn_proto::v1::{CellLink, CellLinkState};
 use posthorn_runtime::telemetry::CellMetrics;
 use posthorn_runtime::tls::BackendTls;
 use posthorn_types::ids::{CellId, ConnectionId};
 use posthorn_types::message::outcome::{CellFault, DeliverError};
+use posthorn_types::message::topic::Topic;
 
+pub use crate::cells::all::{AllCells, Need};
 use crate::cells::dial::{Dialer, Introduction};
-use crate::cells::link::{Link, Outgoing};
+use crate::cells::link::Outgoing;
+use crate::cells::links::Links;
 pub use crate::cells::remote::RemoteConnection;
-use crate::cells::report::Reporter;
+use crate::cells::report::{Reporter, Subject, Waiter};
+use crate::cells::wire::{Request, scope_of};
+use crate::delivery::later;
 use crate::services::{CurrentStages, Services};
 
 pub struct Cells {
@@ -38,6 +48,8 @@ pub struct Cells {
     is_configured: AtomicBool,
     active_others: AtomicU32,
     others: ArcSwap<BTreeMap<CellId, Other>>,
+    /// A bit for each cell that the publishes of some API skip.
+    absent: AtomicU32,
     introduction: ArcSwapOption<Introduction>,
     /// By number. A cell has no series before it is listed or called.
     reporters: [OnceLock<Reporter>; CellId::MAX as usize + 1],
@@ -54,7 +66,7 @@ pub struct CellSetup {
 }
 
 enum Other {
-    Linked(Arc<Link>),
+    Linked(Arc<Links>),
     Retired,
 }
 
@@ -65,6 +77,7 @@ impl Cells {
             is_configured: AtomicBool::new(false),
             active_others: AtomicU32::new(0),
             others: ArcSwap::default(),
+            absent: AtomicU32::new(0),
             introduction: ArcSwapOption::empty(),
             reporters: Default::default(),
             consensus: services.consensus.clone(),
@@ -98,9 +111,49 @@ impl Cells {
         self.configured().map(|_| RemoteConnection { cells: self, cell, connection })
     }
 
-    /// The number of cells that a call for a user, a group or a stage leaves out. None if there are none.
-    pub fn unreached(&self) -> Option<u32> {
+    /// The number of other cells that are not retired. None if there are none.
+    pub fn others(&self) -> Option<u32> {
         Some(self.active_others.load(Ordering::Relaxed)).filter(|count| *count > 0)
+    }
+
+    /// The number of cells that a stage's calls for audiences leave out. None if there are none.
+    pub fn unreached(&self, api: &str, stage: &str) -> Option<u32> {
+        self.others().filter(|_| !self.is_spanned_by(api, stage))
+    }
+
+    /// Whether a stage has `cells: all`.
+    pub fn is_spanned_by(&self, api: &str, stage: &str) -> bool {
+        self.stages.load().named(api, stage).is_some_and(|stage| stage.topics.spans_cells)
+    }
+
+    /// The other cells that are not retired.
+    pub fn linked(&self) -> Vec<CellId> {
+        let others = self.others.load();
+        let linked = others.iter().filter(|(_, other)| matches!(other, Other::Linked(_)));
+        linked.map(|(cell, _)| *cell).collect()
+    }
+
+    /// Makes a call for the stage of a topic, by the link for single connections. So a busy API does not delay it.
+    pub(crate) async fn ask(
+        &self,
+        cell: CellId,
+        topic: &Topic,
+        action: Action,
+        deadline: Instant,
+    ) -> Result<CellAnswer, DeliverError> {
+        let answer = later(|respond| {
+            let call = Outgoing {
+                order_key: topic.id().0,
+                request: Request { action, scope: scope_of(topic) },
+                deadline,
+                waiter: Waiter { subject: Subject::Stage, respond },
+            };
+            self.submit(cell, None, call);
+        });
+        match answer.await.unwrap_or(Err(DeliverError::Unknown)) {
+            Err(DeliverError::Gone) => Err(DeliverError::of_cell(cell, CellFault::NotListed)),
+            answer => answer.and_then(stage_wire::without_error),
+        }
     }
 
     /// None without the section `cell`.
@@ -115,7 +168,10 @@ impl Cells {
     pub fn status(&self) -> Vec<CellLink> {
         let others = self.others.load();
         let status = others.iter().map(|(cell, other)| match other {
-            Other::Linked(link) => link.status(),
+            Other::Linked(links) => CellLink {
+                is_absent: self.absent.load(Ordering::Relaxed) & 1 << cell.number() != 0,
+                ..links.main.status()
+            },
             Other::Retired => CellLink {
                 cell_id: cell.number(),
                 state: CellLinkState::Retired.into(),
@@ -143,11 +199,11 @@ impl Cells {
                 tls: setup.tls.clone(),
                 introduction: introduction.clone(),
             };
-            let link = match before.get(&cell) {
-                Some(Other::Linked(link)) => link.with_dialer(dialer),
-                Some(Other::Retired) | None => Link::start(dialer, self.reporter(cell).clone()),
+            let Some(Other::Linked(links)) = before.get(&cell) else {
+                return (cell, Other::Linked(Links::start(dialer, self.reporter(cell).clone())));
             };
-            (cell, Other::Linked(link))
+            links.set_dialer(&dialer);
+            (cell, Other::Linked(links.clone()))
         });
         others.collect()
     }
@@ -155,10 +211,10 @@ impl Cells {
     fn replace(&self, others: BTreeMap<CellId, Other>) {
         let others = Arc::new(others);
         for (cell, before) in self.others.swap(others.clone()).iter() {
-            if let Other::Linked(link) = before
+            if let Other::Linked(links) = before
                 && !matches!(others.get(cell), Some(Other::Linked(_)))
             {
-                link.close();
+                links.close();
             }
         }
     }
@@ -167,9 +223,27 @@ impl Cells {
         matches!(self.others.load().get(&cell), Some(Other::Retired))
     }
 
-    fn submit(&self, cell: CellId, call: Outgoing) {
+    fn set_absent(&self, absent: impl Iterator<Item = CellId>) {
+        let bits = absent.fold(0, |bits, cell| bits | 1 << cell.number());
+        self.absent.store(bits, Ordering::Relaxed);
+        for (number, reporter) in self.reporters.iter().enumerate() {
+            reporter.get().inspect(|reporter| reporter.metrics.absent.set(bits >> number & 1));
+        }
+    }
+
+    fn close_link_of_api(&self, cell: CellId, api: &str) {
+        if let Some(Other::Linked(links)) = self.others.load().get(&cell) {
+            links.close_api(api);
+        }
+    }
+
+    /// Without an API, the call takes the main link.
+    fn submit(&self, cell: CellId, api: Option<&Arc<str>>, call: Outgoing) {
         match self.others.load().get(&cell) {
-            Some(Other::Linked(link)) => link.submit(call),
+            Some(Other::Linked(links)) => match api {
+                Some(api) => links.of_api(api).submit(call),
+                None => links.main.submit(call),
+            },
             Some(Other::Retired) => (call.waiter.respond)(Err(DeliverError::Gone)),
             None => {
                 let error = DeliverError::of_cell(cell, CellFault::NotListed);

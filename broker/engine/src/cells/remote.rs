@@ -14,8 +14,8 @@ use posthorn_types::message::topic::Topic;
 
 use crate::cells::Cells;
 use crate::cells::link::Outgoing;
-use crate::cells::report::Waiter;
-use crate::cells::wire::{self, Request};
+use crate::cells::report::{Subject, Waiter};
+use crate::cells::wire::{self, Request, scope_of};
 use crate::delivery::wire::{answers, decode_run, encode_id, encode_request};
 use crate::delivery::{later, trace};
 
@@ -122,13 +122,13 @@ impl RemoteConnection<'_> {
         deadline: Instant,
         respond: impl Then<Result<CellAnswer, DeliverError>>,
     ) {
-        let waiter = Waiter { connection: self.connection, respond: Box::new(respond) };
-        let request = Request { action, scope };
-        self.cells.submit(self.cell, Outgoing { request, deadline, waiter });
+        let subject = Subject::Connection(self.connection);
+        let call = Outgoing {
+            order_key: self.connection.hash64(),
+            request: Request { action, scope },
+            deadline,
+            waiter: Waiter { subject, respond: Box::new(respond) },
+        };
+        self.cells.submit(self.cell, None, call);
     }
-}
-
-/// The stage of a topic.
-fn scope_of(topic: &Topic) -> Scope {
-    Scope::everyone().within_stage(topic.api.clone(), topic.stage.clone())
 }

@@ -24,8 +24,16 @@ pub(super) struct Reporter {
 
 /// The sender of a call.
 pub(super) struct Waiter {
-    pub(super) connection: ConnectionId,
+    pub(super) subject: Subject,
     pub(super) respond: BoxThen<Result<CellAnswer, DeliverError>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Subject {
+    Connection(ConnectionId),
+    Stage,
+    /// It is not counted, because no caller has made it.
+    Probe,
 }
 
 impl Reporter {
@@ -38,6 +46,11 @@ impl Reporter {
     pub(super) fn finish(&self, waiter: Waiter, answer: Result<CellAnswer, DeliverError>) {
         let is_answered = answer.is_ok();
         let answer = answer.and_then(|answer| wire::without_failure(self.cell, answer));
+        let connection = match waiter.subject {
+            Subject::Connection(connection) => Some(connection),
+            Subject::Stage => None,
+            Subject::Probe => return (waiter.respond)(answer),
+        };
         let outcome = match answer {
             Err(DeliverError::Unavailable(Unavailable::Cell(..))) => CellOutcome::Unreachable,
             _ if is_answered => CellOutcome::Answered,
@@ -48,7 +61,7 @@ impl Reporter {
         if let Err(error) = &answer
             && outcome != CellOutcome::Answered
         {
-            self.record(Some(waiter.connection), &error.to_string());
+            self.record(connection, &error.to_string());
         }
         (waiter.respond)(answer);
     }

@@ -9,7 +9,9 @@ use posthorn_proto::cluster::v1::cell_call::Action;
 use posthorn_proto::cluster::v1::cell_scope::Names;
 use posthorn_proto::cluster::v1::{CellAnswer, CellCall, CellCalls, CellHello, CellScope};
 use posthorn_types::ids::{CellId, ConnectionId, NodeRun};
+use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::{Answered, CellFault, DeliverError, Reached};
+use posthorn_types::message::topic::Topic;
 
 use crate::delivery::wire::{answers, encode_run};
 
@@ -26,6 +28,7 @@ pub(super) const CALL_BYTES_MAX: usize = 7 * 1024 * 1024;
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The content of a call.
+#[derive(Clone)]
 pub(super) struct Request {
     pub(super) action: Action,
     pub(super) scope: Scope,
@@ -65,6 +68,11 @@ pub fn has_common_version(hello: &CellHello) -> bool {
     hello.version_min.max(VERSION_MIN) <= hello.version_max.min(VERSION_MAX)
 }
 
+/// The stage of a topic.
+pub(super) fn scope_of(topic: &Topic) -> Scope {
+    Scope::everyone().within_stage(topic.api.clone(), topic.stage.clone())
+}
+
 fn encode_scope(scope: &Scope) -> CellScope {
     let ScopeParts { api, stage, apis, permitted } = scope.parts();
     let names = |all| Names { all };
@@ -88,6 +96,7 @@ pub fn encode_answer(answered: &Answered, owner: Option<NodeRun>) -> CellAnswer 
         Err(DeliverError::OWNER_UNREACHABLE) => encode_failure(Failure::OwnerUnreachable),
         Err(DeliverError::NO_PRIMARY) => encode_failure(Failure::NoPrimary),
         Err(DeliverError::Overloaded) => encode_failure(Failure::Overloaded),
+        Err(DeliverError::History(HistoryError::NotKept)) => encode_failure(Failure::NoHistory),
         _ => CellAnswer {
             reply: answers::encode_answer(answered),
             owner: owner.map(encode_run),
@@ -107,6 +116,7 @@ pub(super) fn without_failure(
         Ok(Failure::OwnerUnreachable) => DeliverError::OWNER_UNREACHABLE,
         Ok(Failure::NoPrimary) => DeliverError::NO_PRIMARY,
         Ok(Failure::Overloaded) => DeliverError::Overloaded,
+        Ok(Failure::NoHistory) => DeliverError::History(HistoryError::NotKept),
         Ok(Failure::NotPermitted) => DeliverError::of_cell(cell, CellFault::NotPermitted),
         Ok(Failure::AnotherCell) => DeliverError::of_cell(cell, CellFault::WrongAddress),
         Ok(Failure::Unsupported) => DeliverError::of_cell(cell, CellFault::Incompatible),
@@ -130,9 +140,12 @@ pub(super) fn decode_reached(
     answer: CellAnswer,
 ) -> Result<Reached, DeliverError> {
     answers::decode_answer(connection, answer.reply)?;
-    let Counts { accepted, rejected, closed, unknown_nodes: nodes_unknown, is_repeated } =
-        answer.counts.ok_or(DeliverError::Unknown)?;
-    Ok(Reached { accepted, rejected, closed, nodes_unknown, is_repeated, ..Reached::default() })
+    answer.counts.map(decode_counts).ok_or(DeliverError::Unknown)
+}
+
+pub(super) fn decode_counts(counts: Counts) -> Reached {
+    let Counts { accepted, rejected, closed, unknown_nodes: nodes_unknown, is_repeated } = counts;
+    Reached { accepted, rejected, closed, nodes_unknown, is_repeated, ..Reached::default() }
 }
 
 #[cfg(test)]
@@ -140,7 +153,6 @@ mod tests {
     use std::time::Duration;
 
     use posthorn_cluster::cell_link::Sent;
-    use posthorn_types::message::history::HistoryError;
 
     use super::*;
 
@@ -154,6 +166,7 @@ mod tests {
             DeliverError::TooManyGroups,
             DeliverError::Overloaded,
             DeliverError::History(HistoryError::NeedsEnvelope),
+            DeliverError::History(HistoryError::NotKept),
             DeliverError::MOVED,
             DeliverError::OWNER_UNREACHABLE,
             DeliverError::BUSY,

@@ -25,7 +25,7 @@ use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::content::Content;
 use posthorn_types::message::outcome::{Answered, DeliverError, Reached};
 use posthorn_types::message::post::{Body, Post};
-use posthorn_types::message::topic::{Audience, TopicId};
+use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::sync::Mutex;
 use tokio::sync::{Notify, oneshot};
 
@@ -47,13 +47,25 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(65);
 /// A client may have this many publishes waiting, however many others wait. Its socket is no longer read before that.
 const CLIENT_ALLOWANCE: usize = 4096;
 
-type AudienceResponder = BoxThen<Result<Reached, DeliverError>>;
+pub type AudienceResponder = BoxThen<Result<Reached, DeliverError>>;
+
+/// Passes the requests of stages with `cells: all` on to the other cells.
+pub trait Forwarder: Send + Sync {
+    /// Sends the request at once. `respond` gets the total, once the returned responder has got this cell's result.
+    fn forward(
+        &self,
+        request: &AudienceRequest,
+        deadline: Instant,
+        respond: AudienceResponder,
+    ) -> AudienceResponder;
+}
 
 pub struct Publishers {
     pub(crate) traffic: GroupTraffic,
     metrics: Arc<Metrics>,
     stages: CurrentStages,
     delivery: Arc<Delivery>,
+    forwarder: Arc<dyn Forwarder>,
     consensus: Consensus,
     load: Arc<Load>,
     state: Mutex<State>,
@@ -69,6 +81,10 @@ pub enum Source {
     Stream {
         deadline: Instant,
         waiting: oneshot::Sender<()>,
+    },
+    /// It waits as long as a stream, because a rejection would not undo its effect in the other cell.
+    OtherCell {
+        deadline: Instant,
     },
     /// Streams do not move with a connection. So their ends are published even after it has moved.
     Client {
@@ -101,6 +117,18 @@ struct Publish {
     respond: AudienceResponder,
     /// None if a reload has removed the stage.
     stage: Option<Arc<StageMetrics>>,
+    forwarder: Option<Arc<dyn Forwarder>>,
+}
+
+/// A publish that the nodes have not answered yet.
+struct Begun {
+    topic: Topic,
+    id: TopicId,
+    payload_bytes: usize,
+    charge: Option<Ticket>,
+    at: Instant,
+    /// Its answer waits only for nodes, and not for clients.
+    awaits_nodes: bool,
 }
 
 /// A message of a client for a group.
@@ -113,18 +141,21 @@ pub struct GroupMessage {
 }
 
 impl Publishers {
-    pub fn new(services: &Services, delivery: &Arc<Delivery>) -> Arc<Publishers> {
-        let (consensus, load) = (services.consensus.clone(), services.load.clone());
-        let (delivery, state, answered) = (delivery.clone(), Mutex::default(), Notify::new());
+    pub fn new(
+        services: &Services,
+        delivery: &Arc<Delivery>,
+        forwarder: Arc<dyn Forwarder>,
+    ) -> Arc<Publishers> {
         Arc::new(Publishers {
             traffic: GroupTraffic::default(),
             metrics: services.metrics.clone(),
             stages: services.stages.clone(),
-            delivery,
-            consensus,
-            load,
-            state,
-            answered,
+            delivery: delivery.clone(),
+            forwarder,
+            consensus: services.consensus.clone(),
+            load: services.load.clone(),
+            state: Mutex::default(),
+            answered: Notify::new(),
         })
     }
 
@@ -191,28 +222,66 @@ impl Publishers {
         self.send(request, source, Box::new(respond));
     }
 
-    /// Sends a request to all connections of its topic, when it is its turn.
+    /// Sends a request to all connections of its topic, when it is its turn. If its stage says so, also to those of other cells.
     pub fn send(
         self: &Arc<Publishers>,
         request: AudienceRequest,
         source: Source,
         respond: AudienceResponder,
     ) {
+        self.admit(request, source, Some(&self.forwarder), respond);
+    }
+
+    /// The same, but never to other cells.
+    pub fn send_within_cell(
+        self: &Arc<Publishers>,
+        request: AudienceRequest,
+        source: Source,
+        respond: AudienceResponder,
+    ) {
+        self.admit(request, source, None, respond);
+    }
+
+    fn admit(
+        self: &Arc<Publishers>,
+        request: AudienceRequest,
+        source: Source,
+        forwarder: Option<&Arc<dyn Forwarder>>,
+        respond: AudienceResponder,
+    ) {
+        let stages = self.stages.load();
+        let stage = stages.named(&request.topic.api, &request.topic.stage);
+        let spans_cells = stage.is_some_and(|stage| stage.topics.spans_cells);
+        let forwarder = forwarder.filter(|_| spans_cells).cloned();
+        let stage = stage.map(|stage| stage.metrics.clone());
+        drop(stages);
         let Some(post) = request.command.post() else {
-            return self.delivery.publisher.send(request, source.deadline(), None, respond);
+            let deadline = source.deadline();
+            let respond = forward(forwarder, &request, deadline, respond);
+            return self.delivery.publisher.send(request, deadline, None, respond);
         };
-        let (topic, payload_bytes, now) = (request.topic.id(), post.body.bytes(), Instant::now());
+        let topic = request.topic.id();
+        let payload_bytes = post.body.bytes();
+        let now = Instant::now();
         let (sender, allowance) = match &source {
             Source::Client { sender, .. } => {
                 (Sender::Client(sender.info.connection), CLIENT_ALLOWANCE)
             }
-            Source::Call { .. } | Source::Stream { .. } => (Sender::Backends(topic), 0),
+            Source::Call { .. } | Source::Stream { .. } | Source::OtherCell { .. } => {
+                (Sender::Backends(topic), 0)
+            }
         };
         let api = request.topic.api.clone();
-        let stage =
-            self.stages.load().named(&api, &request.topic.stage).map(|stage| stage.metrics.clone());
-        let publish =
-            Publish { request, topic, payload_bytes, source, received_at: now, respond, stage };
+        let publish = Publish {
+            request,
+            topic,
+            payload_bytes,
+            source,
+            received_at: now,
+            respond,
+            stage,
+            forwarder,
+        };
         let is_paused = self.is_paused();
         let mut state = self.state.lock();
         if matches!(publish.request.topic.audience, Audience::Group(_))
@@ -307,41 +376,38 @@ impl Publishers {
     }
 
     fn begin(self: &Arc<Publishers>, publish: Publish, charge: Option<Ticket>) {
-        let Publish { request, topic, payload_bytes, source, respond, received_at, stage } =
-            publish;
-        let (publishers, api, began_at) = (self.clone(), request.topic.api.clone(), Instant::now());
-        let awaits_nodes =
-            request.command.post().is_some_and(|post| post.progress == Progress::Accepted);
-        let published = request.topic.clone();
-        let settle = move |reached: &Result<Reached, DeliverError>| {
-            let now = Instant::now();
-            let deliveries = reached.as_ref().map_or(0, |reached| reached.accepted);
-            publishers.traffic.on_published(now, &published, payload_bytes, deliveries);
-            let mut state = publishers.state.lock();
-            let Reached { mut members_seen, mut busy, nodes_unknown, .. } =
-                *reached.as_ref().unwrap_or(&Reached::default());
-            if reached.as_ref().is_ok_and(|own| own.nodes_unknown == 0 && !own.is_outdated) {
-                state.sizes.on_reached(now, topic, members_seen);
-            } else if nodes_unknown > 0
-                && awaits_nodes
-                && !publishers.delivery.publisher.has_silent_peer()
-            {
-                // That node is still at work, perhaps for as long again.
-                members_seen = members_seen.max(state.sizes.last(topic).unwrap_or(0));
-                busy = busy.max(now - began_at);
-            }
-            if let Some(cost) = cost(members_seen, payload_bytes, charge.is_some()) {
-                let window = state.windows.entry(api).or_default();
-                let ticket = charge.unwrap_or_else(|| window.charge(now, cost, Progress::Accepted));
-                window.on_answered(now, ticket, cost, busy);
-                publishers.answered.notify_waiters();
-            }
+        let Publish {
+            request,
+            topic,
+            payload_bytes,
+            source,
+            respond,
+            received_at,
+            stage,
+            forwarder,
+        } = publish;
+        let begun = Begun {
+            topic: request.topic.clone(),
+            id: topic,
+            payload_bytes,
+            charge,
+            at: Instant::now(),
+            awaits_nodes: request
+                .command
+                .post()
+                .is_some_and(|post| post.progress == Progress::Accepted),
         };
+        let publishers = self.clone();
+        let settle =
+            move |reached: &Result<Reached, DeliverError>| publishers.settle(begun, reached);
         let metrics = self.metrics.clone();
-        let respond = move |reached: Result<Reached, DeliverError>| {
-            metrics.publishes.on_published(&reached, received_at.elapsed());
-            stage.iter().for_each(|stage| stage.on_published(&reached));
-            respond(reached);
+        // Each cell counts its own part.
+        let counted = move |respond: AudienceResponder| {
+            move |reached: Result<Reached, DeliverError>| {
+                metrics.publishes.on_published(&reached, received_at.elapsed());
+                stage.iter().for_each(|stage| stage.on_published(&reached));
+                respond(reached);
+            }
         };
         match source {
             Source::Client { sender, ends_stream } => {
@@ -349,11 +415,12 @@ impl Publishers {
                 let publish = move |permitted: Answered| match permitted {
                     Err(error) if !(error == DeliverError::MOVED && ends_stream) => {
                         settle(&Err(error));
-                        respond(Err(error));
+                        counted(respond)(Err(error));
                     }
                     _ => {
                         // The wait for the permit may have lasted a whole pause.
                         let deadline = Instant::now() + PUBLISH_TIMEOUT;
+                        let respond = counted(forward(forwarder, &request, deadline, respond));
                         delivery.publisher.send_and_settle(
                             request,
                             deadline,
@@ -365,9 +432,36 @@ impl Publishers {
                 };
                 OwnerCheck::in_order(&sender, Box::new(publish));
             }
-            Source::Call { deadline } | Source::Stream { deadline, .. } => {
+            Source::Call { deadline }
+            | Source::Stream { deadline, .. }
+            | Source::OtherCell { deadline } => {
+                let respond = counted(forward(forwarder, &request, deadline, respond));
                 self.delivery.publisher.send_and_settle(request, deadline, None, respond, settle);
             }
+        }
+    }
+
+    /// Learns the topic's size from the answers, and charges the window for the real cost.
+    fn settle(&self, begun: Begun, reached: &Result<Reached, DeliverError>) {
+        let Begun { topic, id, payload_bytes, charge, at, awaits_nodes } = begun;
+        let now = Instant::now();
+        let deliveries = reached.as_ref().map_or(0, |reached| reached.accepted);
+        self.traffic.on_published(now, &topic, payload_bytes, deliveries);
+        let mut state = self.state.lock();
+        let Reached { mut members_seen, mut busy, nodes_unknown, .. } =
+            *reached.as_ref().unwrap_or(&Reached::default());
+        if reached.as_ref().is_ok_and(|own| own.nodes_unknown == 0 && !own.is_outdated) {
+            state.sizes.on_reached(now, id, members_seen);
+        } else if nodes_unknown > 0 && awaits_nodes && !self.delivery.publisher.has_silent_peer() {
+            // That node is still at work, perhaps for as long again.
+            members_seen = members_seen.max(state.sizes.last(id).unwrap_or(0));
+            busy = busy.max(now - at);
+        }
+        if let Some(cost) = cost(members_seen, payload_bytes, charge.is_some()) {
+            let window = state.windows.entry(topic.api).or_default();
+            let ticket = charge.unwrap_or_else(|| window.charge(now, cost, Progress::Accepted));
+            window.on_answered(now, ticket, cost, busy);
+            self.answered.notify_waiters();
         }
     }
 
@@ -394,7 +488,9 @@ impl Source {
     /// When the outcome of a request that begins now must be known.
     pub fn deadline(&self) -> Instant {
         match self {
-            Source::Call { deadline } | Source::Stream { deadline, .. } => *deadline,
+            Source::Call { deadline }
+            | Source::Stream { deadline, .. }
+            | Source::OtherCell { deadline } => *deadline,
             Source::Client { .. } => Instant::now() + PUBLISH_TIMEOUT,
         }
     }
@@ -414,9 +510,21 @@ impl Publish {
         let half = |deadline: Instant| (deadline - self.received_at) / 2;
         let wait_max = match self.source {
             Source::Call { deadline } => half(deadline).min(CALL_WAIT_MAX),
-            Source::Stream { deadline, .. } => half(deadline),
+            Source::Stream { deadline, .. } | Source::OtherCell { deadline } => half(deadline),
             Source::Client { .. } => return false,
         };
         now > self.received_at + wait_max
+    }
+}
+
+fn forward(
+    forwarder: Option<Arc<dyn Forwarder>>,
+    request: &AudienceRequest,
+    deadline: Instant,
+    respond: AudienceResponder,
+) -> AudienceResponder {
+    match forwarder {
+        Some(forwarder) => forwarder.forward(request, deadline, respond),
+        None => respond,
     }
 }

@@ -1,14 +1,18 @@
 //! Admits the publishes that wait for the arrival of their message, and answers them in time. The core's `Receipts` decide everything else.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::{Either, select};
 use posthorn_base::count_limit::{CountPermit, Shares};
 use posthorn_base::draining::Draining;
 use posthorn_runtime::telemetry::Metrics;
 use posthorn_types::message::history::Arrival;
 use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::topic::Topic;
 
+use crate::cells::AllCells;
 use crate::delivery::{Delivery, later};
 use crate::services::Services;
 
@@ -19,6 +23,7 @@ const MARGIN_MAX: Duration = Duration::from_millis(250);
 
 pub struct Arrivals {
     delivery: Arc<Delivery>,
+    all_cells: Arc<AllCells>,
     draining: Arc<Draining>,
     metrics: Arc<Metrics>,
     /// By API.
@@ -28,14 +33,20 @@ pub struct Arrivals {
 /// The right of one publish to wait.
 pub struct ArrivalWait {
     arrivals: Arc<Arrivals>,
+    topic: Topic,
     until: Instant,
     permit: CountPermit,
 }
 
 impl Arrivals {
-    pub(super) fn new(services: &Services, delivery: &Arc<Delivery>) -> Arc<Arrivals> {
+    pub(super) fn new(
+        services: &Services,
+        delivery: &Arc<Delivery>,
+        all_cells: &Arc<AllCells>,
+    ) -> Arc<Arrivals> {
         Arc::new(Arrivals {
             delivery: delivery.clone(),
+            all_cells: all_cells.clone(),
             draining: services.draining.clone(),
             metrics: services.metrics.clone(),
             shares: Shares::default(),
@@ -45,30 +56,38 @@ impl Arrivals {
     /// Call this before the publish, so that a rejected one has no effect. The wait begins now.
     pub fn reserve(
         self: &Arc<Self>,
-        api: &Arc<str>,
+        topic: &Topic,
         wait: Duration,
     ) -> Result<ArrivalWait, DeliverError> {
-        let Some(permit) = self.shares.enter(api.clone(), Some(WAITING_MAX)) else {
+        let Some(permit) = self.shares.enter(topic.api.clone(), Some(WAITING_MAX)) else {
             self.metrics.publishes.on_published(&Err(DeliverError::BUSY), Duration::ZERO);
             return Err(DeliverError::BUSY);
         };
-        Ok(ArrivalWait { arrivals: self.clone(), until: Instant::now() + wait, permit })
+        let until = Instant::now() + wait;
+        Ok(ArrivalWait { arrivals: self.clone(), topic: topic.clone(), until, permit })
     }
 }
 
 impl ArrivalWait {
-    /// Adds to the result of the publish whether its message has arrived. The caller gives up at `deadline`.
+    /// Adds to the result of the publish whether its message has arrived, in any cell. The caller gives up at `deadline`.
     pub async fn finish(self, published: Reached, deadline: Instant) -> Reached {
-        let ArrivalWait { arrivals, until, permit } = self;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let answer_at = deadline - MARGIN_MAX.min(left / 5);
+        let arrivals = self.arrivals.clone();
+        let arrival = self.wait_everywhere(&published, deadline).await;
+        arrivals.metrics.publishes.on_arrival(arrival);
+        Reached { has_arrived: arrival == Arrival::Arrived, ..published }
+    }
+
+    /// Waits only for the clients of this cell, and counts nothing.
+    pub async fn wait(self, published: &Reached, deadline: Instant) -> Arrival {
+        let ArrivalWait { arrivals, until, permit, .. } = self;
+        let answer_at = before(deadline);
         let answer = later(|then| {
             // The core goes on if the caller leaves, so it holds the permit.
             let then = move |arrival| {
                 drop(permit);
                 then(arrival);
             };
-            arrivals.delivery.receipts.wait(&published, until.min(answer_at), then);
+            arrivals.delivery.receipts.wait(published, until.min(answer_at), then);
         });
         let arrival = tokio::select! {
             biased;
@@ -76,8 +95,41 @@ impl ArrivalWait {
             () = tokio::time::sleep_until(answer_at.into()) => None,
             () = arrivals.draining.leaving() => None,
         };
-        let arrival = arrival.unwrap_or(Arrival::Unacknowledged);
-        arrivals.metrics.publishes.on_arrival(arrival);
-        Reached { has_arrived: arrival == Arrival::Arrived, ..published }
+        arrival.unwrap_or(Arrival::Unacknowledged)
     }
+
+    async fn wait_everywhere(self, published: &Reached, deadline: Instant) -> Arrival {
+        let arrivals = self.arrivals.clone();
+        let topic = self.topic.clone();
+        let kept = published.other_cells.as_ref().map_or(&[][..], |cells| &cells.kept);
+        let answer_at = before(deadline);
+        // The answer of another cell takes time, too.
+        let until = self.until.min(before(answer_at));
+        let elsewhere = pin!(async {
+            tokio::select! {
+                has_arrived = arrivals.all_cells.await_arrival(&topic, kept, until, answer_at) => has_arrived,
+                () = arrivals.draining.leaving() => false,
+            }
+        });
+        let (here, is_elsewhere) =
+            match select(pin!(self.wait(published, deadline)), elsewhere).await {
+                Either::Left((Arrival::Arrived, _)) | Either::Right((true, _)) => {
+                    return Arrival::Arrived;
+                }
+                Either::Left((here, elsewhere)) => (here, elsewhere.await),
+                Either::Right((false, here)) => (here.await, false),
+            };
+        match here {
+            _ if is_elsewhere => Arrival::Arrived,
+            Arrival::NoConnection if kept.iter().any(|kept| kept.has_members) => {
+                Arrival::Unacknowledged
+            }
+            here => here,
+        }
+    }
+}
+
+/// When an answer must leave.
+fn before(deadline: Instant) -> Instant {
+    deadline - MARGIN_MAX.min(deadline.saturating_duration_since(Instant::now()) / 5)
 }

@@ -32,7 +32,7 @@ use tokio::sync::mpsc;
 use crate::backends::disconnects::DisconnectRetrier;
 use crate::backends::inbound::Inbound;
 use crate::bans::Bans;
-use crate::cells::Cells;
+use crate::cells::{AllCells, Cells};
 use crate::delivery::driver::Driver;
 use crate::delivery::online::Online;
 use crate::delivery::presence::Presence;
@@ -59,6 +59,7 @@ pub struct Gateway {
     pub arrivals: Arc<Arrivals>,
     pub calls: Calls,
     pub cells: Arc<Cells>,
+    pub all_cells: Arc<AllCells>,
     pub topics: Topics,
     pub bans: Bans,
     pub handshakes: Handshakes,
@@ -111,8 +112,10 @@ impl Gateway {
             find_protocol: posthorn_session::encodings::named,
         };
         let delivery = Delivery::new(driver.clone(), budget(edge), settings);
-        let (publishers, presence) =
-            (Publishers::new(&services, &delivery), Presence::new(&delivery));
+        let cells = Arc::new(Cells::new(&services));
+        let all_cells = AllCells::new(&services, &delivery, &cells);
+        let publishers = Publishers::new(&services, &delivery, all_cells.clone());
+        let presence = Presence::new(&delivery);
         let inbound = Arc::new(Inbound::new(limits.reply_bytes_max, limits.hub_reply_bytes_max));
         let disconnects = DisconnectRetrier::new(
             &services,
@@ -124,13 +127,13 @@ impl Gateway {
         let online = Online::new(&services, &delivery, &presence);
         let hubs = WebPubSub::new(&services, &delivery, &publishers, &presence, &online, &inbound);
         let (hubs, disconnects) = (Arc::new(hubs), Arc::new(disconnects));
-        let cells = Arc::new(Cells::new(&services));
         let gateway = Arc::new(Gateway {
             publishers,
-            arrivals: Arrivals::new(&services, &delivery),
+            arrivals: Arrivals::new(&services, &delivery, &all_cells),
             calls: Calls::new(&services, &delivery, &cells, edge),
+            topics: Topics::new(&services, &delivery, &cells, presence),
             cells,
-            topics: Topics::new(&services, &delivery, presence),
+            all_cells,
             bans: Bans::new(&services, &delivery),
             handshakes: Handshakes::new(&services, &delivery, &inbound),
             clients: Clients {

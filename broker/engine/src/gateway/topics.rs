@@ -4,15 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use posthorn_cluster::gaps::Missed;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::group_query::{GroupQuery, GroupSize};
 use posthorn_runtime::telemetry::Metrics;
 use posthorn_session::reading::{Page, Wanted};
 use posthorn_types::connection::recent::AGE_MAX;
+use posthorn_types::ids::CellId;
+use posthorn_types::message::history::Start;
 use posthorn_types::message::outcome::{DeliverError, Outcome, Reached};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::sync::Mutex;
 
+use crate::cells::Cells;
+use crate::cells::stage_wire::{self, StageCall};
 use crate::delivery::presence::{MemberWatch, Presence, Share};
 use crate::delivery::{Delivery, later};
 use crate::services::{CurrentStages, Services};
@@ -23,6 +28,7 @@ pub struct Topics {
     stages: CurrentStages,
     metrics: Arc<Metrics>,
     delivery: Arc<Delivery>,
+    cells: Arc<Cells>,
     presence: Arc<Presence>,
     /// The stages that this node does not define, with the time at which a call last found connections of theirs.
     undefined: Mutex<BTreeMap<TopicId, Instant>>,
@@ -32,6 +38,7 @@ impl Topics {
     pub(super) fn new(
         services: &Services,
         delivery: &Arc<Delivery>,
+        cells: &Arc<Cells>,
         presence: Arc<Presence>,
     ) -> Topics {
         Topics {
@@ -39,6 +46,7 @@ impl Topics {
             stages: services.stages.clone(),
             metrics: services.metrics.clone(),
             delivery: delivery.clone(),
+            cells: cells.clone(),
             presence,
             undefined: Mutex::default(),
         }
@@ -69,8 +77,7 @@ impl Topics {
         }
         let mut has_connections = self.has_stage(api, stage);
         if !has_connections {
-            let barrier = tokio::time::timeout_at(deadline.into(), self.consensus.barrier()).await;
-            barrier.ok().and_then(Result::ok).ok_or(DeliverError::NO_QUORUM)?;
+            self.synchronize(deadline).await?;
             has_connections = self.has_stage(api, stage);
         }
         let id = Topic { api: api.into(), stage: stage.into(), audience: Audience::Everyone }.id();
@@ -80,6 +87,12 @@ impl Topics {
             undefined.insert(id, Instant::now());
         }
         Ok(undefined.contains_key(&id))
+    }
+
+    /// Succeeds once this node's replica has all that was committed before, which needs a quorum.
+    pub async fn synchronize(&self, deadline: Instant) -> Outcome {
+        let barrier = tokio::time::timeout_at(deadline.into(), self.consensus.barrier()).await;
+        barrier.ok().and_then(Result::ok).ok_or(DeliverError::NO_QUORUM)
     }
 
     /// The time for a request whose caller sets no deadline. Its topic may have all connections of the cluster.
@@ -127,6 +140,32 @@ impl Topics {
     ) -> Result<Page, DeliverError> {
         let read = |then| self.delivery.history.read(topic, wanted, messages_max, deadline, then);
         until(deadline, later(read)).await
+    }
+
+    /// Reads the history that another cell keeps.
+    pub async fn read_history_in(
+        &self,
+        cell: CellId,
+        topic: &Topic,
+        start: Start,
+        messages_max: u32,
+        deadline: Instant,
+    ) -> Result<Page, DeliverError> {
+        let read = StageCall::Read { audience: topic.audience.clone(), start, messages_max };
+        let answer = self.cells.ask(cell, topic, read.encode(), deadline).await?;
+        stage_wire::decode_page(answer).ok_or(DeliverError::Unknown)
+    }
+
+    /// Gives the readers of these histories a reset. Returns the number of histories.
+    pub async fn renew_histories(
+        &self,
+        stage: &Topic,
+        missed: Missed,
+        deadline: Instant,
+    ) -> Result<u64, DeliverError> {
+        self.synchronize(deadline).await?;
+        until(deadline, later(|then| self.delivery.renewals.renew(stage, missed, deadline, then)))
+            .await
     }
 
     /// With a key, no later attempt deletes anything once [`Topics::finish_change`] has succeeded.

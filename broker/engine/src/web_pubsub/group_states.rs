@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use posthorn_api_gateway::failures::FailureReason;
 use posthorn_base::count_limit::CountPermit;
 use posthorn_core::delivery::SLICE;
 use posthorn_core::delivery::watches::MemberNews;
@@ -53,6 +54,22 @@ struct Subscriber {
 impl GroupStates {
     pub(super) fn new(services: &Services, presence: Arc<Presence>) -> GroupStates {
         GroupStates { stages: services.stages.clone(), presence, by_topic: Mutex::default() }
+    }
+
+    /// Watches do not cross cells. If the stage does, this also shows operators why the subscription is rejected.
+    pub(super) fn would_lack_cells(&self, handle: &ConnectionHandle) -> bool {
+        let stages = self.stages.load();
+        let Some(stage) = stages.of(&handle.info).filter(|stage| stage.topics.spans_cells) else {
+            return false;
+        };
+        let error = "a stage with `cells: all` does not show the states of a group's members";
+        stage.on_rejected(
+            &handle.info,
+            "subscribeGroupState",
+            FailureReason::InvalidParameter,
+            error,
+        );
+        true
     }
 
     /// States name their users, so they are not for members that get no list of who is online.

@@ -169,6 +169,9 @@ impl Requests {
                     StateError::TooLong => AckError::InternalServerError,
                 })
             }
+            StateRequest::Subscribe if self.states.would_lack_cells(&handle) => {
+                Err(AckError::Forbidden)
+            }
             StateRequest::Subscribe if !self.states.may_see(&handle, group) => {
                 Err(AckError::Forbidden)
             }

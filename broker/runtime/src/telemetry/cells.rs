@@ -10,6 +10,9 @@ const CALLS: &str = "posthorn_cell_calls_total";
 const WAITING: &str = "posthorn_cell_calls_waiting";
 const ROUND_TRIP: &str = "posthorn_cell_round_trip_seconds";
 const RECEIVED: &str = "posthorn_cell_calls_received_total";
+const ABSENT: &str = "posthorn_cell_absent";
+const SKIPPED: &str = "posthorn_cell_calls_skipped_total";
+const RESETS: &str = "posthorn_cell_histories_reset_total";
 
 label! {
     /// How a call to another cell has ended.
@@ -29,6 +32,9 @@ pub struct CellMetrics {
     pub waiting: Gauge,
     pub round_trip_seconds: Gauge,
     pub received: Counter,
+    pub absent: Gauge,
+    pub skipped: Counter,
+    pub histories_reset: Counter,
 }
 
 /// Describes the series. Call this once, before any handle is created.
@@ -36,7 +42,7 @@ pub(super) fn describe(registry: &mut Registry) {
     let cell = || ("cell", Values::Configured("numbers of other cells"));
     let help = "1 while this node has no link to a listed cell, so that calls for its clients fail at once.";
     registry.describe_gauges(UNREACHABLE, vec![cell()], help);
-    let help = "Calls for the clients of another cell, by outcome. `answered` includes that cell's own errors.";
+    let help = "Calls to another cell, by outcome. `answered` includes that cell's own errors.";
     registry.describe_counters(CALLS, vec![cell(), ("outcome", Values::of::<CellOutcome>())], help);
     let help = "Calls to another cell that are queued or unanswered.";
     registry.describe_gauges(WAITING, vec![cell()], help);
@@ -44,6 +50,12 @@ pub(super) fn describe(registry: &mut Registry) {
     registry.describe_gauges(ROUND_TRIP, vec![cell()], help);
     let help = "Calls that another cell has sent to this node.";
     registry.describe_counters(RECEIVED, vec![cell()], help);
+    let help = "1 while publishes of a stage with `cells: all` skip another cell, because calls to it make no progress.";
+    registry.describe_gauges(ABSENT, vec![cell()], help);
+    let help = "Calls for a group, a user or a stage that have skipped an absent cell.";
+    registry.describe_counters(SKIPPED, vec![cell()], help);
+    let help = "Histories whose readers get a reset, because another cell has reported that they may lack its messages.";
+    registry.describe_counters(RESETS, vec![cell()], help);
 }
 
 impl CellMetrics {
@@ -56,6 +68,9 @@ impl CellMetrics {
             waiting: metrics::gauge!(WAITING, "cell" => cell.to_string()),
             round_trip_seconds: metrics::gauge!(ROUND_TRIP, "cell" => cell.to_string()),
             received: metrics::counter!(RECEIVED, "cell" => cell.to_string()),
+            absent: metrics::gauge!(ABSENT, "cell" => cell.to_string()),
+            skipped: metrics::counter!(SKIPPED, "cell" => cell.to_string()),
+            histories_reset: metrics::counter!(RESETS, "cell" => cell.to_string()),
         }
     }
 }

@@ -15,6 +15,7 @@ pub(super) fn json_of(link: &CellLink) -> Value {
         "url": given(&link.url),
         "state": name_of(link.state()),
         "error": given(&link.error),
+        "is_absent": link.is_absent,
         "since_ms": link.since_ms,
         "round_trip_us": link.round_trip_us,
         "waiting_calls": link.waiting_calls,
@@ -40,6 +41,7 @@ pub(super) fn text_of(nodes: &[NodeStatus], is_coloured: bool) -> String {
         let links: Vec<_> = nodes.iter().filter_map(|node| link_of(node, cell)).collect();
         table.push(row_of(cell, &links, nodes.len()));
         remarks.extend(remarks_on(cell, &nodes));
+        remarks.extend(remark_on_absence(cell, &nodes));
     }
     format!("\n{}{remarks}", table.render(is_coloured))
 }
@@ -90,6 +92,16 @@ fn remarks_on(cell: u32, nodes: &[&NodeStatus]) -> Vec<String> {
         format!("no link to cell {cell} at node{plural} {}: {}\n", nodes.join(", "), plain(trouble))
     });
     lines.collect()
+}
+
+fn remark_on_absence(cell: u32, nodes: &[&NodeStatus]) -> Option<String> {
+    let skipping =
+        nodes.iter().filter(|node| link_of(node, cell).is_some_and(|link| link.is_absent));
+    let ids: Vec<_> = skipping.map(|node| node.node_id.to_string()).collect();
+    let plural = if ids.len() == 1 { "" } else { "s" };
+    let nodes = ids.join(", ");
+    (!ids.is_empty())
+        .then(|| format!("cell {cell} is absent at node{plural} {nodes}: publishes skip it\n"))
 }
 
 fn link_of(node: &NodeStatus, cell: u32) -> Option<&CellLink> {

@@ -1,5 +1,6 @@
 //! Cells without a delay between them. The suite `faults` has those that fail.
 
+mod audiences;
 mod calls;
 mod mock_cell;
 mod permissions;

@@ -97,6 +97,7 @@ async fn backends_and_operators_read_end_and_delete_a_history() {
         audience: Some(group("room-1")),
         start: Some(Start::Last(3)),
         page_size: 2,
+        cell: None,
     };
     let page = stage.grpc(2).await.read_history(read).await.unwrap().into_inner();
     assert_eq!((page.messages.len(), &page.position, page.has_more), (2, &positions[2], true));

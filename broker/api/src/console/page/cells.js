@@ -19,6 +19,17 @@ const distinct = (texts) => [...new Set(texts.filter(Boolean))].join(', ') || 'â
 const linkOf = (node, cellId) => node.cellLinks.find((/** @type {Answer} */ link) => link.cellId === cellId);
 
 /**
+ * Empty if all is well.
+ * @param {Answer} [link]
+ */
+function causeOf(link) {
+  if (!link) return 'not listed in cell.others';
+  if (isRetired(link)) return 'marked as retired';
+  if (!isUp(link)) return link.error || 'connecting';
+  return link.isAbsent ? 'absent, so publishes skip it' : '';
+}
+
+/**
  * A line for each cause of a missing link, with the nodes that have it.
  * @param {number} cellId
  * @param {Answer[]} nodes
@@ -28,8 +39,8 @@ function causesOf(cellId, nodes) {
   const causes = new Map();
   for (const node of nodes) {
     const link = linkOf(node, cellId);
-    if (isUp(link)) continue;
-    const cause = isRetired(link) ? 'marked as retired' : link ? link.error || 'connecting' : 'not listed in cell.others';
+    const cause = causeOf(link);
+    if (!cause) continue;
     causes.set(cause, [...causes.get(cause) ?? [], node.nodeId]);
   }
   return [...causes].map(([cause, ids]) => h('div', { class: 'bad text' }, `${ids.length === 1 ? 'Node' : 'Nodes'} ${ids.join(', ')}: ${cause}`));

@@ -9,6 +9,7 @@ pub(crate) mod entry;
 pub(crate) mod newest;
 mod placement;
 pub(crate) mod readers;
+pub(crate) mod renewals;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -166,6 +166,21 @@ impl Circumstances<'_> {
     }
 }
 
+/// Begins a new epoch without messages. The idempotency keys stay, because their publishes may still be repeated. Returns the
+/// change for the standby.
+pub(super) fn renew(topic: &Topic, history: &mut History, epoch: u64) -> Option<Part> {
+    // Values do not cross cells.
+    if history.values.is_some() {
+        return None;
+    }
+    let has_ended = history.has_ended;
+    history.delete();
+    history.has_ended = has_ended;
+    history.epoch = epoch;
+    history.is_in_doubt = true;
+    Some(Part { deletes: true, ..history.part(topic, history.last, Vec::new()) })
+}
+
 fn read(history: &History, call: &Call, reply: &mut Reply) {
     let (last, count) = (history.last, call.messages_max as usize);
     let bytes = call.bytes_max.map_or(PAGE_BYTES_MAX, |bytes| PAGE_BYTES_MAX.min(bytes as usize));

@@ -1,5 +1,6 @@
-//! Performs calls at the primary of a history: appends, reads and deletions.
+//! Performs calls at the primary of a history: appends, reads, deletions and renewals.
 
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,17 +12,17 @@ use posthorn_types::message::history::{Position, Retention};
 use posthorn_types::message::outcome::Reached;
 use posthorn_types::message::topic::Topic;
 
-use crate::delivery::history::entry;
+use crate::delivery::history::{entry, renewals};
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::partitions::Partitions;
 use crate::delivery::partitions::budgets::Budget;
-use crate::delivery::partitions::calls::{Circumstances, Origin, Pressure};
+use crate::delivery::partitions::calls::{Circumstances, Origin, Pressure, renew};
 use crate::delivery::partitions::empty::Review;
-use crate::delivery::partitions::histories::{History, Scan};
-use crate::delivery::partitions::partition::Role;
+use crate::delivery::partitions::histories::{History, Scan, Store};
+use crate::delivery::partitions::partition::{Partition, Role};
 use crate::delivery::partitions::reconcile::Cause;
 use crate::delivery::peers::request::Total;
-use crate::delivery::peers::rpc::{Appended, Call, Reply, Verdict};
+use crate::delivery::peers::rpc::{Appended, Call, Name, Renewal, Reply, Verdict};
 use crate::delivery::settings::fan_out_time;
 use crate::delivery::tally::Tally;
 
@@ -41,6 +42,57 @@ impl<H: Host> Partitions<H> {
         self.perform(run, call, Origin::Caller, then);
     }
 
+    pub(crate) fn on_renewal(
+        self: &Arc<Self>,
+        run: NodeRun,
+        renewal: &Renewal,
+        then: BoxThen<Reply>,
+    ) {
+        let Ok(id) = PartitionId::try_from(renewal.partition) else {
+            return then(Verdict::Refused.into());
+        };
+        let refused = self.with_partition(id, |partition| {
+            if !self.accepts(run, id, partition, Cause::Call(None)) {
+                return Some(then);
+            }
+            let topics = topics_of(renewal, &partition.store);
+            for topic in &topics {
+                let epoch = self.history.unique(run);
+                let part = partition.store.with(topic, |history| renew(topic, history, epoch));
+                self.send_records(id, partition.record(topic, part.as_ref()));
+            }
+            // A former primary must not claim that the other histories do not exist.
+            self.send_records(id, partition.record(&Topic::from(&Name::default()), None));
+            let renewed = topics.iter().map(Name::from).collect();
+            let on_copied = move |is_copied| match is_copied {
+                true => then(Reply { renewed, ..Verdict::Done.into() }),
+                false => then(Verdict::Unknown.into()),
+            };
+            partition.held.push_back((partition.number, Box::new(on_copied)));
+            None
+        });
+        if let Some(then) = refused {
+            then(Verdict::Refused.into());
+        }
+    }
+
+    /// Whether this run is the partition's primary, and can take a further call.
+    fn accepts(
+        self: &Arc<Self>,
+        run: NodeRun,
+        id: PartitionId,
+        partition: &mut Partition,
+        cause: Cause,
+    ) -> bool {
+        if partition.role != Role::Primary || partition.run != Some(run) {
+            self.reconcile(id, partition, cause);
+        }
+        partition.role == Role::Primary
+            && !partition.is_swapping
+            && partition.held.len() < HELD_MAX
+            && self.host.lease_status().held() == partition.run
+    }
+
     fn perform(
         self: &Arc<Self>,
         run: NodeRun,
@@ -51,13 +103,7 @@ impl<H: Host> Partitions<H> {
         let (topic, now) = (Topic::from(&call.topic), self.seconds());
         let id = partition_of(topic.id());
         let refused = self.with_partition(id, |partition| {
-            if partition.role != Role::Primary || partition.run != Some(run) {
-                self.reconcile(id, partition, Cause::Call(call.silent_term));
-            }
-            let accepts = partition.role == Role::Primary
-                && !partition.is_swapping
-                && partition.held.len() < HELD_MAX;
-            if !accepts || self.host.lease_status().held() != partition.run {
+            if !self.accepts(run, id, partition, Cause::Call(call.silent_term)) {
                 return Some((then, Verdict::Refused));
             }
             // While the settings of nodes differ, they must not replace each other's history.
@@ -238,4 +284,16 @@ impl<H: Host> Partitions<H> {
             self.send_to_members(&topic, Bytes::new(), Position::unknown(topic.id()), drop);
         }
     }
+}
+
+/// The histories of a renewal that exist.
+fn topics_of(renewal: &Renewal, store: &Store) -> Vec<Topic> {
+    let Some(after) = renewal.after.as_ref().map(Topic::from) else {
+        return renewal.topics.iter().map(Topic::from).filter(|topic| store.has(topic)).collect();
+    };
+    let next = |last: &Topic| {
+        let (next, _) = store.first_from(Bound::Excluded(last))?;
+        (next.api == last.api && next.stage == last.stage).then(|| next.clone())
+    };
+    std::iter::successors(next(&after), next).take(renewals::PAGE_MAX).collect()
 }

@@ -2,11 +2,13 @@
 
 use std::ops::Range;
 
+use posthorn_cluster::assignments::partition_of;
+
 use super::*;
 use crate::delivery::Delivery;
 use crate::delivery::partitions::budgets::Budget;
 use crate::delivery::partitions::partition::Link;
-use crate::delivery::peers::rpc::{Call, Entry, Record, Reply, Verdict};
+use crate::delivery::peers::rpc::{Call, Entry, Record, Renewal, Reply, Verdict};
 use crate::delivery::tests::*;
 
 const HOUR_S: u64 = 3600;
@@ -25,6 +27,43 @@ fn a_primary_replies_only_after_its_standby() {
     assert_eq!((node.host.sent(), results.take()), (vec!["rpc"], vec![Verdict::Refused]));
     node.host.reply("rpc", rpc_reply(Verdict::Done));
     assert_eq!(results.take(), [Verdict::Done]);
+}
+
+#[test]
+fn a_renewal_pages_through_one_stage_and_keeps_only_keys_and_ends() {
+    let node = node(&[HERE]);
+    let results = Results::new();
+    let call = Call { topic: (&group(KEPT)).into(), retention: RETENTION, ..Call::default() };
+    // This claims the partition.
+    node.partitions.on_call(HERE, call, Box::new(drop));
+    node.host.pass_ms(0);
+    let id = partition_of(group(KEPT).id());
+    let in_stage = |stage: &str, name: u32| Topic { stage: stage.into(), ..of_api("api", name) };
+    node.partitions.with_partition(id, |partition| {
+        for topic in (0..70).map(|name| in_stage("x", name)).chain([in_stage("y", 0)]) {
+            partition.store.with(&topic, |history| {
+                history.epoch = 1;
+                history.retention = RETENTION;
+                history.push(0, &Entry { key: 7, body: Some("a".into()), ..Entry::default() });
+                history.has_ended = true;
+            });
+        }
+    });
+    let mut after = Some((&Topic { stage: "x".into(), ..group("") }).into());
+    for count in [64, 6] {
+        let renewal = Renewal { partition: id.into(), topics: Vec::new(), after };
+        node.partitions.on_renewal(HERE, &renewal, results.map(|reply: Reply| reply.renewed));
+        let mut renewed = results.take().remove(0);
+        assert_eq!(renewed.len(), count);
+        after = renewed.pop();
+    }
+    let partition = node.partitions.partitions[usize::from(id)].lock();
+    let state = |topic| {
+        let history = partition.store.get(&topic).unwrap();
+        (history.epoch == 1, history.body(1).is_some(), history.find(7), history.has_ended)
+    };
+    assert!((0..70).all(|name| state(in_stage("x", name)) == (false, false, Some(1), true)));
+    assert_eq!(state(in_stage("y", 0)), (true, true, Some(1), true));
 }
 
 #[test]

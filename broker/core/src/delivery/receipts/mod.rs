@@ -87,9 +87,7 @@ impl<H: Host> Receipts<H> {
         let id = WaitId { position, number: publishers.count };
         publishers.waiting.insert(id, Box::new(then));
         drop(publishers);
-        // Copies count as members, so a connection that is moving is not missed.
-        let has_connection = published.members_seen > 0 || published.nodes_unknown > 0;
-        self.clone().ask(match has_connection {
+        self.clone().ask(match published.may_have_members() {
             true => Wait { id, until, otherwise: Arrival::Unacknowledged },
             false => Wait { id, until: self.host.now(), otherwise: Arrival::NoConnection },
         });

@@ -84,16 +84,18 @@ pub enum Unavailable {
     Cell(CellId, CellFault),
 }
 
-/// Why a call has not reached the cell of its connection.
+/// Why a call has not reached another cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CellFault {
     #[error("it is not listed in `cell.others`")]
     NotListed,
     #[error("there is no link to it")]
     NoLink,
+    #[error("it does not answer, or has no quorum")]
+    Absent,
     #[error("it has rejected this cell's credentials")]
     Credentials,
-    #[error("this cell lacks the permission `cell` for the connection's stage there")]
+    #[error("this cell lacks the permission `cell` for the stage there")]
     NotPermitted,
     #[error("its address leads to another cell, or to a cluster that is not a cell")]
     WrongAddress,
@@ -160,8 +162,26 @@ pub struct Reached {
     pub is_outdated: bool,
     /// For awaited messages only: a client has acknowledged it.
     pub has_arrived: bool,
-    /// Set by the API only: the other cells, to which the request has not gone.
-    pub cells_unreached: Option<u32>,
+    /// Boxed, because most clusters have none.
+    pub other_cells: Option<Box<OtherCells>>,
+}
+
+/// The part of other cells in a request for a topic.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OtherCells {
+    /// Those that it was not sent to, because its stage keeps to one cell.
+    pub unreached: u32,
+    /// Those that it has skipped.
+    pub absent: u32,
+    pub kept: Vec<KeptInCell>,
+}
+
+/// The place of a published message in the history of another cell.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeptInCell {
+    pub cell: CellId,
+    pub position: Position,
+    pub has_members: bool,
 }
 
 impl DeliverError {
@@ -197,6 +217,34 @@ impl Reached {
         self.members_seen += other.members_seen;
         self.busy = self.busy.max(other.busy);
         self.members.merge(other.members);
+    }
+
+    /// Adds the result of another cell. The position and the facts about nodes stay those of this one.
+    pub fn add_cell(&mut self, cell: CellId, other: Reached) {
+        let has_members = other.may_have_members();
+        if let Some(position) = other.position {
+            self.other_cells_mut().kept.push(KeptInCell { cell, position, has_members });
+        }
+        self.add(Reached { members_seen: 0, ..other });
+    }
+
+    pub fn other_cells_mut(&mut self) -> &mut OtherCells {
+        self.other_cells.get_or_insert_default()
+    }
+
+    /// None if there are none.
+    pub fn unreached_cells(&self) -> Option<u32> {
+        self.other_cells.as_ref().map(|cells| cells.unreached).filter(|count| *count > 0)
+    }
+
+    /// None if there are none.
+    pub fn absent_cells(&self) -> Option<u32> {
+        self.other_cells.as_ref().map(|cells| cells.absent).filter(|count| *count > 0)
+    }
+
+    /// For publishes only. Copies count as members, so a connection that is moving is not missed.
+    pub fn may_have_members(&self) -> bool {
+        self.members_seen > 0 || self.nodes_unknown > 0
     }
 
     /// Whether every member has the message, or will learn that it has missed it.

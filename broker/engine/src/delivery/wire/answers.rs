@@ -35,7 +35,7 @@ pub fn encode_reached(reached: &Reached) -> Bytes {
         is_repeated,
         is_outdated: _,
         has_arrived: _,
-        cells_unreached: _,
+        other_cells: _,
         position: _,
         answered: _,
     } = reached;
@@ -45,11 +45,7 @@ pub fn encode_reached(reached: &Reached) -> Bytes {
     if *nodes_unknown > 0 {
         return encode_answer(&Err(DeliverError::Unknown));
     }
-    let (members, end) = members.parts();
-    let members = members.map(|(id, user)| wire::Member {
-        connection_id: encode_id(Some(id)),
-        user_id: user.map(str::to_owned),
-    });
+    let (members, members_end) = encode_members(members);
     let reply = wire::OwnerReply {
         accepted: *accepted,
         rejected: *rejected,
@@ -60,8 +56,8 @@ pub fn encode_reached(reached: &Reached) -> Bytes {
         movable: movable.iter().copied().collect(),
         is_repeated: *is_repeated,
         takeovers: standbys.first().map(|(_, takeovers)| *takeovers),
-        members: members.collect(),
-        members_end: encode_id(end),
+        members,
+        members_end,
         members_seen: *members_seen,
         busy_ms: busy.as_millis() as u32,
         copies: copies.collect(),
@@ -84,12 +80,7 @@ pub fn decode_reached(run: NodeRun, answer: &Bytes) -> Result<Reached, DeliverEr
 fn reached_of(run: NodeRun, answer: wire::OwnerReply) -> Option<Reached> {
     let wire::OwnerReply { accepted, rejected, closed, members, members_end, takeovers, .. } =
         answer;
-    let members = members.into_iter().map(|wire::Member { connection_id, user_id }| {
-        let connection = ConnectionId::try_from(&*connection_id).ok()?;
-        Some((connection, user_id.map(Box::from)))
-    });
-    let members = members.collect::<Option<Vec<_>>>()?;
-    let members = MemberPage::from_parts(members, decode_id(&members_end).ok()?);
+    let members = decode_members(members, &members_end)?;
     let members_seen = answer.members_seen.max(accepted);
     let busy = Duration::from_millis(answer.busy_ms.into());
     let standbys = takeovers.map(|takeovers| (run, takeovers)).into_iter().collect();
@@ -115,6 +106,25 @@ fn reached_of(run: NodeRun, answer: wire::OwnerReply) -> Option<Reached> {
             .collect::<Option<_>>()?,
         ..Reached::default()
     })
+}
+
+/// The members, and the end of their page.
+pub(crate) fn encode_members(page: &MemberPage) -> (Vec<wire::Member>, Bytes) {
+    let (members, end) = page.parts();
+    let members = members.map(|(id, user)| wire::Member {
+        connection_id: encode_id(Some(id)),
+        user_id: user.map(str::to_owned),
+    });
+    (members.collect(), encode_id(end))
+}
+
+pub(crate) fn decode_members(members: Vec<wire::Member>, end: &[u8]) -> Option<MemberPage> {
+    let members = members.into_iter().map(|wire::Member { connection_id, user_id }| {
+        let connection = ConnectionId::try_from(&*connection_id).ok()?;
+        Some((connection, user_id.map(Box::from)))
+    });
+    let members = members.collect::<Option<Vec<_>>>()?;
+    Some(MemberPage::from_parts(members, decode_id(end).ok()?))
 }
 
 pub fn encode_answer(answered: &Result<CommandResult, DeliverError>) -> Bytes {

@@ -1,6 +1,7 @@
 //! How nodes encode requests to connections of other nodes.
 
 pub mod answers;
+pub mod for_cells;
 #[doc(hidden)]
 pub mod fuzz;
 mod packed;
@@ -95,24 +96,7 @@ fn encode_audience_request(request: &AudienceRequest) -> Bytes {
     let AudienceRequest { topic, except, filter, command, taken_over_after, only } = request;
     let change_key = command.change_key();
     let command = match command {
-        Command::Post(Post { body, from_user, progress, time_to_live, .. }) => {
-            let content = body.content();
-            Some(TopicCommand::Publish(wire::PublishCommand {
-                payload: content.payload.clone(),
-                data_type: encode_data_type(Some(content.data_type)).into(),
-                metadata: encode_metadata(&content.metadata),
-                from_user: from_user.as_ref().map(ToString::to_string),
-                progress: encode_progress(*progress),
-                ttl_s: encode_ttl(*time_to_live),
-                stream: content.stream.as_ref().map(ToString::to_string),
-                event: content.event.as_ref().map(ToString::to_string),
-                position: content.mark.map(|mark| encode_position(mark.position)),
-                is_last: content.mark.is_some_and(|mark| mark.is_last),
-                is_awaited: content.mark.is_some_and(|mark| mark.is_awaited),
-                key: content.key.as_ref().map(|key| key.name.to_string()),
-                removes: content.key.as_ref().is_some_and(|key| key.is_removed),
-            }))
-        }
+        Command::Post(post) => Some(TopicCommand::Publish(encode_publish(post))),
         Command::Change(change) | Command::Keyed(_, change) => match change {
             AddToGroups(names, replay) => {
                 Some(TopicCommand::AddToGroups(encode_join(names, replay)))
@@ -261,16 +245,6 @@ pub fn decode_request(frame: Bytes) -> Result<(NodeRun, PeerRequest), Malformed>
     decode_for_owner(wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?)
 }
 
-/// A request of another cell, which names no owner.
-pub fn decode_connection_request(frame: Bytes) -> Result<ConnectionRequest, Malformed> {
-    let request = wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?;
-    let request = wire::OwnerRequest { owner: Some(wire::NodeRun::default()), ..request };
-    match decode_for_owner(request)? {
-        (_, PeerRequest::Connection(request)) => Ok(request.into_owned()),
-        _ => Err(Malformed),
-    }
-}
-
 fn decode_for_owner(request: wire::OwnerRequest) -> Result<(NodeRun, PeerRequest), Malformed> {
     let owner = decode_run(request.owner)?;
     let trace = trace::decode(request.trace);
@@ -330,24 +304,7 @@ fn decode_audience_request(
     let command = match request.command {
         None => Command::Get,
         Some(TopicCommand::Publish(publish)) => {
-            let data_type = decode_data_type(publish.data_type()).ok_or(Malformed)?;
-            let content = Content::new(data_type, publish.payload)
-                .with_metadata(decode_metadata(publish.metadata))
-                .with_event(publish.event)
-                .with_time_to_live(publish.ttl_s);
-            let mark = publish.position.map(|mark| Mark {
-                position: decode_position(mark),
-                is_last: publish.is_last,
-                is_awaited: publish.is_awaited,
-            });
-            let key = ValueKey::of(publish.key, publish.removes);
-            let content = Content { stream: publish.stream.map(Arc::from), mark, key, ..content };
-            Command::Post(Post {
-                from_user: publish.from_user.map(Box::from),
-                progress: decode_progress(publish.progress)?,
-                trace: trace.map(Box::new),
-                ..Post::from(Body::Typed(content))
-            })
+            Command::Post(Post { trace: trace.map(Box::new), ..decode_publish(publish)? })
         }
         Some(TopicCommand::AddToGroups(groups)) => change(decode_join(groups)),
         Some(TopicCommand::RemoveFromGroups(groups)) => {
@@ -372,6 +329,45 @@ fn decode_audience_request(
         command,
         taken_over_after: request.taken_over_after,
         only: (!request.only.is_empty()).then(|| request.only.into_iter().collect()),
+    })
+}
+
+pub(crate) fn encode_publish(post: &Post) -> wire::PublishCommand {
+    let content = post.body.content();
+    wire::PublishCommand {
+        payload: content.payload.clone(),
+        data_type: encode_data_type(Some(content.data_type)).into(),
+        metadata: encode_metadata(&content.metadata),
+        from_user: post.from_user.as_ref().map(ToString::to_string),
+        progress: encode_progress(post.progress),
+        ttl_s: encode_ttl(post.time_to_live),
+        stream: content.stream.as_ref().map(ToString::to_string),
+        event: content.event.as_ref().map(ToString::to_string),
+        position: content.mark.map(|mark| encode_position(mark.position)),
+        is_last: content.mark.is_some_and(|mark| mark.is_last),
+        is_awaited: content.mark.is_some_and(|mark| mark.is_awaited),
+        key: content.key.as_ref().map(|key| key.name.to_string()),
+        removes: content.key.as_ref().is_some_and(|key| key.is_removed),
+    }
+}
+
+pub(crate) fn decode_publish(publish: wire::PublishCommand) -> Result<Post, Malformed> {
+    let data_type = decode_data_type(publish.data_type()).ok_or(Malformed)?;
+    let content = Content::new(data_type, publish.payload)
+        .with_metadata(decode_metadata(publish.metadata))
+        .with_event(publish.event)
+        .with_time_to_live(publish.ttl_s);
+    let mark = publish.position.map(|mark| Mark {
+        position: decode_position(mark),
+        is_last: publish.is_last,
+        is_awaited: publish.is_awaited,
+    });
+    let key = ValueKey::of(publish.key, publish.removes);
+    let content = Content { stream: publish.stream.map(Arc::from), mark, key, ..content };
+    Ok(Post {
+        from_user: publish.from_user.map(Box::from),
+        progress: decode_progress(publish.progress)?,
+        ..Post::from(Body::Typed(content))
     })
 }
 
@@ -471,11 +467,11 @@ fn decode_metadata(metadata: BTreeMap<String, String>) -> Metadata {
     metadata.into_iter().map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-fn encode_close(frame: &CloseFrame) -> wire::CloseCommand {
+pub(crate) fn encode_close(frame: &CloseFrame) -> wire::CloseCommand {
     wire::CloseCommand { code: frame.code.into(), reason: frame.reason.to_string() }
 }
 
-fn decode_close(
+pub(crate) fn decode_close(
     wire::CloseCommand { code, reason }: wire::CloseCommand,
 ) -> Result<CloseFrame, Malformed> {
     let code = u16::try_from(code).map_err(|_| Malformed)?;

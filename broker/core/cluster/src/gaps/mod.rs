@@ -1,0 +1,195 @@
+//! Remembers the histories of one API that may lack messages in another cell, until that cell has confirmed their report.
+//!
+//! The names are only in memory. So the run first sets a [mark](marks) in the directory. If it ends, another run *inherits* the
+//! mark, and reports all histories of the stage.
+//!
+//! Invariants:
+//!
+//! * A publish that another cell has missed succeeds only after the changes from [`Gaps::poll_change`] are committed.
+//! * A stage keeps a mark until a report is confirmed that was taken after its last such publish.
+
+pub mod marks;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use posthorn_types::ids::{CellId, NodeRun};
+use posthorn_types::message::topic::Audience;
+
+use crate::gaps::marks::{GapMark, GapMarkChange};
+
+/// With more, all histories of the stage count as missed.
+const REMEMBERED_MAX: Size = Size { topics: 64 * 1024, bytes: 8 * 1024 * 1024 };
+const REPORT_MAX: Size = Size { topics: 4096, bytes: 1024 * 1024 };
+/// Each report costs its readers a reset. So a stage that keeps missing messages is reported at most this often.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub struct Gaps {
+    cell: CellId,
+    api: Arc<str>,
+    stages: BTreeMap<Arc<str>, OfStage>,
+    /// Each with the run that must propose it.
+    changes: VecDeque<(NodeRun, GapMarkChange)>,
+}
+
+/// Histories of one stage.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Missed {
+    Topics(BTreeSet<Audience>),
+    All,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    pub stage: Arc<str>,
+    pub missed: Missed,
+}
+
+#[derive(Debug)]
+struct OfStage {
+    /// The run that has set the mark.
+    run: NodeRun,
+    untold: Missed,
+    /// Of the names in `untold`.
+    bytes: usize,
+    is_reporting: bool,
+    paused_until: Option<Instant>,
+}
+
+struct Size {
+    topics: usize,
+    bytes: usize,
+}
+
+impl Gaps {
+    pub fn new(cell: CellId, api: Arc<str>) -> Gaps {
+        Gaps { cell, api, stages: BTreeMap::new(), changes: VecDeque::new() }
+    }
+
+    /// `run` is this node's current one.
+    pub fn on_missed(&mut self, run: NodeRun, stage: &Arc<str>, audience: &Audience) {
+        self.mark(run, stage).add(Missed::Topics([audience.clone()].into()));
+    }
+
+    /// Takes over the mark of a run that has ended.
+    pub fn inherit(&mut self, run: NodeRun, mark: GapMark) {
+        self.mark(run, &mark.stage).add(Missed::All);
+        self.changes.push_back((run, GapMarkChange { mark, is_set: false }));
+    }
+
+    /// The reports to send now. Pass each to [`Gaps::on_confirmed`] or [`Gaps::on_failed`].
+    pub fn take_reports(&mut self, now: Instant) -> Vec<Report> {
+        let reports = self.stages.iter_mut().filter_map(|(stage, gaps)| {
+            Some(Report { stage: stage.clone(), missed: gaps.take(now)? })
+        });
+        reports.collect()
+    }
+
+    pub fn on_confirmed(&mut self, Report { stage, .. }: Report) {
+        let Some(gaps) = self.stages.get_mut(&stage) else { return };
+        gaps.is_reporting = false;
+        if gaps.untold == Missed::none() {
+            let run = gaps.run;
+            self.stages.remove(&stage);
+            self.change(run, stage, false);
+        }
+    }
+
+    pub fn on_failed(&mut self, now: Instant, Report { stage, missed }: Report) {
+        let Some(gaps) = self.stages.get_mut(&stage) else { return };
+        gaps.is_reporting = false;
+        gaps.paused_until = Some(now + REPORT_INTERVAL);
+        gaps.add(missed);
+    }
+
+    /// They must be committed in this order.
+    pub fn poll_change(&mut self) -> Option<(NodeRun, GapMarkChange)> {
+        self.changes.pop_front()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.stages.is_empty()
+    }
+
+    /// The mark of an earlier run of this node stays, until a run inherits it.
+    fn mark(&mut self, run: NodeRun, stage: &Arc<str>) -> &mut OfStage {
+        if self.stages.get(stage).is_none_or(|gaps| gaps.run != run) {
+            self.change(run, stage.clone(), true);
+        }
+        let gaps = self.stages.entry(stage.clone()).or_insert_with(|| OfStage::new(run));
+        gaps.run = run;
+        gaps
+    }
+
+    fn change(&mut self, run: NodeRun, stage: Arc<str>, is_set: bool) {
+        let mark = GapMark { run, cell: self.cell, api: self.api.clone(), stage };
+        self.changes.push_back((run, GapMarkChange { mark, is_set }));
+    }
+}
+
+impl Missed {
+    fn none() -> Missed {
+        Missed::Topics(BTreeSet::new())
+    }
+}
+
+impl OfStage {
+    fn new(run: NodeRun) -> OfStage {
+        OfStage { run, untold: Missed::none(), bytes: 0, is_reporting: false, paused_until: None }
+    }
+
+    fn add(&mut self, missed: Missed) {
+        if let (Missed::Topics(untold), Missed::Topics(added)) = (&mut self.untold, missed) {
+            for audience in added {
+                let bytes = bytes_of(&audience);
+                if untold.insert(audience) {
+                    self.bytes += bytes;
+                }
+            }
+            if untold.len() <= REMEMBERED_MAX.topics && self.bytes <= REMEMBERED_MAX.bytes {
+                return;
+            }
+        }
+        self.untold = Missed::All;
+        self.bytes = 0;
+    }
+
+    fn take(&mut self, now: Instant) -> Option<Missed> {
+        if self.is_reporting || self.paused_until.is_some_and(|until| now < until) {
+            return None;
+        }
+        let missed = self.take_batch();
+        self.is_reporting = true;
+        self.paused_until = (self.untold == Missed::none()).then_some(now + REPORT_INTERVAL);
+        Some(missed)
+    }
+
+    fn take_batch(&mut self) -> Missed {
+        let Missed::Topics(untold) = &mut self.untold else {
+            return mem::replace(&mut self.untold, Missed::none());
+        };
+        let mut batch = BTreeSet::new();
+        let mut bytes = 0;
+        while batch.len() < REPORT_MAX.topics
+            && bytes < REPORT_MAX.bytes
+            && let Some(audience) = untold.pop_first()
+        {
+            bytes += bytes_of(&audience);
+            batch.insert(audience);
+        }
+        self.bytes -= bytes;
+        Missed::Topics(batch)
+    }
+}
+
+fn bytes_of(audience: &Audience) -> usize {
+    match audience {
+        Audience::Group(name) | Audience::User(name) => name.len(),
+        Audience::Everyone => 0,
+    }
+}

@@ -1,0 +1,104 @@
+//! Makes and lifts bans in other cells, and reads such calls of theirs.
+
+use std::time::Instant;
+
+use posthorn_cluster::bans::{Ban, BanKey};
+use posthorn_consensus::Wire as _;
+use posthorn_proto::cluster::v1::cell_answer::Failure;
+use posthorn_proto::cluster::v1::cell_ban::Change;
+use posthorn_proto::cluster::v1::cell_call::Action;
+use posthorn_proto::cluster::v1::{BanDetails, CellAnswer, CellBan};
+use posthorn_types::connection::CloseFrame;
+use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::ids::CellId;
+use posthorn_types::message::outcome::{CellFault, DeliverError, Unavailable};
+use posthorn_types::message::topic::{Audience, Topic};
+use prost::Message as _;
+
+use crate::bans::BanError;
+use crate::cells::stage_wire::{decode_key, encode_key};
+use crate::cells::{Cells, wire};
+use crate::delivery::wire::{decode_close, encode_close};
+
+/// One attempt of a caller to change a ban.
+#[derive(Clone)]
+pub struct BanOrder {
+    pub key: BanKey,
+    /// With the frame for its connections. None lifts the ban.
+    pub ban: Option<(Ban, CloseFrame)>,
+    pub idempotency_key: Option<IdempotencyKey>,
+    pub attempt: Option<u32>,
+}
+
+/// The effect of an order.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BanEffect {
+    pub closed: u64,
+    /// There was a ban to lift.
+    pub existed: bool,
+}
+
+impl BanOrder {
+    /// Any failure of the link or of that cell names the cell.
+    pub async fn send(
+        &self,
+        cells: &Cells,
+        cell: CellId,
+        deadline: Instant,
+    ) -> Result<BanEffect, BanError> {
+        let BanKey { api, stage, .. } = self.key.clone();
+        let stage = Topic { api, stage, audience: Audience::Everyone };
+        let answer = match cells.ask(cell, &stage, self.encode(), deadline).await {
+            Ok(answer) => answer,
+            Err(error @ DeliverError::Unavailable(Unavailable::Cell(..))) => {
+                return Err(error.into());
+            }
+            Err(_) => return Err(DeliverError::of_cell(cell, CellFault::Absent).into()),
+        };
+        match BanDetails::decode(answer.details).map_err(|_| DeliverError::Unknown)? {
+            BanDetails { is_full: true, .. } => Err(BanError::FullInCell(cell)),
+            BanDetails { closed, existed, .. } => Ok(BanEffect { closed, existed }),
+        }
+    }
+
+    /// None if it is malformed, or for another stage.
+    pub fn decode(stage: &Topic, order: CellBan) -> Option<BanOrder> {
+        let (key, ban) = match order.change? {
+            Change::Lift(key) => (BanKey::from_message(key).ok()?, None),
+            Change::Put(stored) => {
+                let (key, ban) = <(BanKey, Ban)>::from_message(stored).ok()?;
+                (key, Some((ban, decode_close(order.close?).ok()?)))
+            }
+        };
+        let is_of_stage = key.api == stage.api && key.stage == stage.stage;
+        let idempotency_key = decode_key(&order.idempotency_key);
+        is_of_stage.then_some(BanOrder { key, ban, idempotency_key, attempt: order.attempt })
+    }
+
+    fn encode(&self) -> Action {
+        let change = match &self.ban {
+            Some((ban, _)) => Change::Put((self.key.clone(), ban.clone()).to_message()),
+            None => Change::Lift(self.key.to_message()),
+        };
+        Action::Ban(CellBan {
+            change: Some(change),
+            close: self.ban.as_ref().map(|(_, frame)| encode_close(frame)),
+            idempotency_key: encode_key(self.idempotency_key),
+            attempt: self.attempt,
+        })
+    }
+}
+
+impl BanEffect {
+    pub fn encode(effect: Result<BanEffect, BanError>) -> CellAnswer {
+        let details = match effect {
+            Ok(BanEffect { closed, existed }) => BanDetails { closed, existed, is_full: false },
+            Err(BanError::Full | BanError::FullInCell(_)) => {
+                BanDetails { is_full: true, ..BanDetails::default() }
+            }
+            Err(BanError::NotUpgraded) => return wire::encode_failure(Failure::Unsupported),
+            Err(BanError::Failed(error)) => return wire::encode_answer(&Err(error), None),
+        };
+        CellAnswer { details: details.encode_to_vec().into(), ..CellAnswer::default() }
+    }
+}

@@ -1,0 +1,140 @@
+//! Combines the results of all cells into that of one call.
+
+use posthorn_cluster::update_batcher::ChangeNumber;
+use posthorn_types::ids::{CellId, NodeRun};
+use posthorn_types::message::command::{Change, Command};
+use posthorn_types::message::outcome::{CellFault, DeliverError, Reached, Unavailable};
+
+/// The cells without which a call fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// It takes something away from clients, so it must never succeed by half.
+    All,
+    /// It skips those that are absent.
+    Present,
+    /// A cell that fails counts as a node that has not answered.
+    None,
+}
+
+/// The result of one other cell.
+pub(super) type Part = Result<Reached, Missing>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Missing {
+    /// The cell was absent, so the call was not sent. For a history, the gap is already known.
+    Skipped(Option<Marked>),
+    /// The cell has become absent since the call was sent.
+    GivenUp,
+    Failed(DeliverError),
+}
+
+/// The change of the directory after which a gap is certain to be reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Marked {
+    pub(super) run: NodeRun,
+    pub(super) change: ChangeNumber,
+}
+
+impl Need {
+    pub fn of(command: &Command) -> Need {
+        match command {
+            Command::Get | Command::List { .. } => Need::None,
+            Command::Post(_) => Need::Present,
+            Command::Change(change) | Command::Keyed(_, change) => match change {
+                Change::AddToGroups(..) => Need::Present,
+                Change::RemoveFromGroups(_)
+                | Change::SetTags(_)
+                | Change::Close(_)
+                | Change::Permission(_) => Need::All,
+            },
+        }
+    }
+
+    pub(super) fn total(
+        self,
+        own: Result<Reached, DeliverError>,
+        parts: Vec<(CellId, Part)>,
+    ) -> Result<Reached, DeliverError> {
+        let mut total = own.map_err(|error| error_of_own(error, &parts))?;
+        for (cell, part) in parts {
+            match part {
+                Ok(reached) => total.add_cell(cell, reached),
+                Err(Missing::Failed(error)) if is_misconfigured(error) => return Err(error),
+                Err(Missing::Failed(error @ DeliverError::Unavailable(Unavailable::Cell(..))))
+                    if self == Need::All =>
+                {
+                    return Err(error);
+                }
+                Err(Missing::Failed(_)) if self == Need::None => total.nodes_unknown += 1,
+                Err(Missing::Failed(_)) => return Err(DeliverError::Unknown),
+                Err(Missing::Skipped(_) | Missing::GivenUp) if self == Need::All => {
+                    return Err(DeliverError::of_cell(cell, CellFault::Absent));
+                }
+                Err(Missing::Skipped(_) | Missing::GivenUp) => total.other_cells_mut().absent += 1,
+            }
+        }
+        Ok(total)
+    }
+}
+
+/// No repetition can succeed, so the caller must see the cause.
+pub(super) fn is_misconfigured(error: DeliverError) -> bool {
+    let DeliverError::Unavailable(Unavailable::Cell(_, fault)) = error else { return false };
+    matches!(fault, CellFault::NotPermitted | CellFault::Incompatible | CellFault::TooLarge)
+}
+
+/// A temporary error says that nothing was done, which must then be true of all cells.
+fn error_of_own(error: DeliverError, parts: &[(CellId, Part)]) -> DeliverError {
+    let is_temporary = matches!(error, DeliverError::Overloaded | DeliverError::Unavailable(_));
+    let had_no_effect = |(_, part): &(CellId, Part)| {
+        matches!(part, Err(Missing::Skipped(_))) || *part == Err(Missing::Failed(error))
+    };
+    // This error makes no such promise.
+    let admits_effect = error == DeliverError::NO_QUORUM;
+    if is_temporary && !admits_effect && !parts.iter().all(had_no_effect) {
+        return DeliverError::Unknown;
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OVERLOADED: DeliverError = DeliverError::Overloaded;
+
+    #[test]
+    fn a_missing_cell_counts_by_the_need_of_the_call() {
+        let cell = CellId::default();
+        let one = || Reached { accepted: 1, ..Reached::default() };
+        let totals = |missing| {
+            [Need::All, Need::Present, Need::None].map(|need| {
+                let total = need.total(Ok(one()), vec![(cell, Ok(one())), (cell, Err(missing))]);
+                total.map(|total| (total.accepted, total.nodes_unknown, total.absent_cells()))
+            })
+        };
+        let absent = Ok((2, 0, Some(1)));
+        for missing in [Missing::Skipped(None), Missing::GivenUp] {
+            let unreachable = Err(DeliverError::of_cell(cell, CellFault::Absent));
+            assert_eq!(totals(missing), [unreachable, absent, absent]);
+        }
+        let unknown = Err(DeliverError::Unknown);
+        assert_eq!(totals(Missing::Failed(OVERLOADED)), [unknown, unknown, Ok((2, 1, None))]);
+        let denied = DeliverError::of_cell(cell, CellFault::NotPermitted);
+        assert_eq!(totals(Missing::Failed(denied)), [Err(denied); 3]);
+    }
+
+    #[test]
+    fn a_rejection_here_is_unknown_if_another_cell_may_have_accepted() {
+        let parts = [
+            Err(Missing::Skipped(None)),
+            Err(Missing::Failed(OVERLOADED)),
+            Err(Missing::GivenUp),
+            Ok(Reached::default()),
+        ];
+        let errors = parts.map(|part| {
+            Need::Present.total(Err(OVERLOADED), vec![(CellId::default(), part)]).unwrap_err()
+        });
+        assert_eq!(errors, [OVERLOADED, OVERLOADED, DeliverError::Unknown, DeliverError::Unknown]);
+    }
+}

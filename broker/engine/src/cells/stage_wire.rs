@@ -1,0 +1,240 @@
+//! How cells encode their calls for the groups, users and histories of a stage, and the answers to them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use posthorn_cluster::gaps::Missed;
+use posthorn_proto::cluster::v1::cell_audience::Members;
+use posthorn_proto::cluster::v1::cell_call::Action;
+use posthorn_proto::cluster::v1::history_page::Gap as WireGap;
+use posthorn_proto::cluster::v1::{
+    ArrivalQuestion, AudienceCommand, AudienceDetails, CellAnswer, CellAudience, FinishedAttempt,
+    HistoryDeletion, HistoryPage, HistoryRead, MissedPublishes,
+};
+use posthorn_runtime::telemetry::TraceSpan;
+use posthorn_session::reading::Page;
+use posthorn_types::connection::recent::IdempotencyKey;
+use posthorn_types::message::command::{AudienceRequest, Command};
+use posthorn_types::message::history::{Gap, HistoryError, Position, Start};
+use posthorn_types::message::outcome::{DeliverError, Reached};
+use posthorn_types::message::post::Body;
+use posthorn_types::message::topic::{Audience, Topic};
+use prost::Message as _;
+
+use crate::cells::wire;
+use crate::delivery::wire::records::{decode_position, encode_position};
+use crate::delivery::wire::{answers, decode_publish, encode_publish, for_cells};
+
+/// A call other than a command. Its topics are in the stage that its scope names.
+pub enum StageCall {
+    Finished { audience: Audience, key: u64, is_publish: bool },
+    Deletion { audience: Audience, key: Option<u64> },
+    Read { audience: Audience, start: Start, messages_max: u32 },
+    Missed(Missed),
+    Awaited { position: Position, has_members: bool, wait: Duration },
+}
+
+impl StageCall {
+    pub(crate) fn encode(self) -> Action {
+        match self {
+            StageCall::Finished { audience, key, is_publish } => {
+                let audience = Some(encode_audience(&audience));
+                Action::Finished(FinishedAttempt {
+                    audience,
+                    key,
+                    is_publish,
+                    ..Default::default()
+                })
+            }
+            StageCall::Deletion { audience, key } => Action::Deletion(HistoryDeletion {
+                audience: Some(encode_audience(&audience)),
+                key,
+            }),
+            StageCall::Read { audience, start, messages_max } => {
+                let audience = Some(encode_audience(&audience));
+                let read = HistoryRead { audience, messages_max, ..HistoryRead::default() };
+                Action::Read(match start {
+                    Start::Last(last) => HistoryRead { last, ..read },
+                    Start::After(after) => {
+                        HistoryRead { after: Some(encode_position(after)), ..read }
+                    }
+                })
+            }
+            StageCall::Missed(Missed::All) => Action::Missed(MissedPublishes::default()),
+            StageCall::Missed(Missed::Topics(topics)) => {
+                let audiences = topics.iter().map(encode_audience).collect();
+                Action::Missed(MissedPublishes { audiences })
+            }
+            StageCall::Awaited { position, has_members, wait } => {
+                Action::Awaited(ArrivalQuestion {
+                    position: Some(encode_position(position)),
+                    has_members,
+                    wait_ms: wait.as_millis() as u32,
+                })
+            }
+        }
+    }
+
+    /// None if it is malformed, or another kind of call.
+    pub fn decode(action: Action) -> Option<StageCall> {
+        Some(match action {
+            Action::Finished(FinishedAttempt { audience, key, is_publish, .. }) => {
+                let audience = decode_audience(audience.unwrap_or_default());
+                StageCall::Finished { audience, key, is_publish }
+            }
+            Action::Deletion(HistoryDeletion { audience, key }) => {
+                StageCall::Deletion { audience: decode_audience(audience?), key }
+            }
+            Action::Read(HistoryRead { audience, after, last, messages_max }) => {
+                let start = after.map(decode_position).map_or(Start::Last(last), Start::After);
+                StageCall::Read { audience: decode_audience(audience?), start, messages_max }
+            }
+            Action::Missed(missed) if missed.audiences.is_empty() => StageCall::Missed(Missed::All),
+            Action::Missed(missed) => {
+                let topics = missed.audiences.into_iter().map(decode_audience);
+                StageCall::Missed(Missed::Topics(topics.collect()))
+            }
+            Action::Awaited(ArrivalQuestion { position, has_members, wait_ms }) => {
+                let wait = Duration::from_millis(wait_ms.into());
+                StageCall::Awaited { position: decode_position(position?), has_members, wait }
+            }
+            Action::Command(_)
+            | Action::Filtered(_)
+            | Action::Audience(_)
+            | Action::Ban(_)
+            | Action::Probe(_) => return None,
+        })
+    }
+}
+
+pub(super) fn encode_command(request: &AudienceRequest, span: &TraceSpan) -> Action {
+    let mut command = AudienceCommand {
+        request: for_cells::encode_for_audience(request, span),
+        ..AudienceCommand::default()
+    };
+    if let Some(post) = request.command.post() {
+        command.idempotency_key = encode_key(post.idempotency_key);
+        command.wait_max_ms = post.wait_max.map_or(0, |time| time.as_millis() as u32);
+        command.is_last = post.is_last;
+        command.is_awaited = post.is_awaited;
+        command.is_transient = post.body.is_transient();
+    }
+    Action::Audience(command)
+}
+
+/// None if it is malformed, or for another stage.
+pub fn decode_command(stage: &Topic, command: &AudienceCommand) -> Option<AudienceRequest> {
+    let mut request = for_cells::decode_for_audience(&command.request).ok()?;
+    if let Command::Post(post) = &mut request.command {
+        let wait_max = Duration::from_millis(command.wait_max_ms.into());
+        post.idempotency_key = decode_key(&command.idempotency_key);
+        post.wait_max = Some(wait_max).filter(|time| !time.is_zero());
+        post.is_last = command.is_last;
+        post.is_awaited = command.is_awaited;
+        if let Body::Typed(content) = &mut post.body {
+            content.is_transient = command.is_transient;
+            // Only this cell's history may number a message.
+            content.mark = None;
+        }
+    }
+    (request.topic.api == stage.api && request.topic.stage == stage.stage).then_some(request)
+}
+
+/// None is encoded as nothing.
+pub(crate) fn encode_key(key: Option<IdempotencyKey>) -> Bytes {
+    key.map(|key| Bytes::copy_from_slice(key.as_bytes())).unwrap_or_default()
+}
+
+pub(crate) fn decode_key(key: &[u8]) -> Option<IdempotencyKey> {
+    key.try_into().ok()
+}
+
+pub fn encode_reached(reached: &Result<Reached, DeliverError>) -> CellAnswer {
+    let details = reached.as_ref().map(|reached| {
+        let (members, members_end) = answers::encode_members(&reached.members);
+        let details = AudienceDetails {
+            members,
+            members_end,
+            members_seen: reached.members_seen,
+            position: reached.position.map(encode_position),
+            has_arrived: reached.has_arrived,
+        };
+        details.encode_to_vec().into()
+    });
+    CellAnswer { details: details.unwrap_or_default(), ..wire::encode_reached(reached) }
+}
+
+/// None if it is malformed.
+pub(super) fn decode_reached(answer: &CellAnswer) -> Option<Reached> {
+    let details = AudienceDetails::decode(&*answer.details).ok()?;
+    Some(Reached {
+        members: answers::decode_members(details.members, &details.members_end)?,
+        members_seen: details.members_seen,
+        position: details.position.map(decode_position),
+        has_arrived: details.has_arrived,
+        ..wire::decode_counts(answer.counts.unwrap_or_default())
+    })
+}
+
+pub fn encode_page(page: Result<Page, DeliverError>) -> CellAnswer {
+    let page = match page {
+        Ok(page) if page.values.is_none() => page,
+        Ok(_) => return encode_reached(&Err(DeliverError::History(HistoryError::NotKept))),
+        Err(error) => return encode_reached(&Err(error)),
+    };
+    let gap = match page.gap {
+        None => WireGap::None,
+        Some(Gap::Expired) => WireGap::Expired,
+        Some(Gap::Lost) => WireGap::Lost,
+    };
+    let page = HistoryPage {
+        from: Some(encode_position(page.from)),
+        last: page.last,
+        has_ended: page.has_ended,
+        gap: gap.into(),
+        messages: page.messages.iter().map(|(post, _)| encode_publish(post)).collect(),
+    };
+    CellAnswer { details: page.encode_to_vec().into(), ..CellAnswer::default() }
+}
+
+/// None if it is malformed.
+pub(crate) fn decode_page(answer: CellAnswer) -> Option<Page> {
+    let page = HistoryPage::decode(answer.details).ok()?;
+    let gap = match WireGap::try_from(page.gap).ok()? {
+        WireGap::None => None,
+        WireGap::Expired => Some(Gap::Expired),
+        WireGap::Lost => Some(Gap::Lost),
+    };
+    let messages =
+        page.messages.into_iter().map(|own| Some((decode_publish(own).ok()?, [].into())));
+    Some(Page {
+        from: decode_position(page.from?),
+        last: page.last,
+        has_ended: page.has_ended,
+        gap,
+        messages: messages.collect::<Option<_>>()?,
+        values: None,
+    })
+}
+
+/// An error in the answer's `reply` becomes [`DeliverError::Unknown`].
+pub(super) fn without_error(answer: CellAnswer) -> Result<CellAnswer, DeliverError> {
+    answers::decode_outcome(&answer.reply).map(|()| answer).map_err(|_| DeliverError::Unknown)
+}
+
+fn encode_audience(audience: &Audience) -> CellAudience {
+    let members = match audience {
+        Audience::Everyone => None,
+        Audience::Group(group) => Some(Members::Group(group.to_string())),
+        Audience::User(user) => Some(Members::User(user.to_string())),
+    };
+    CellAudience { members }
+}
+
+fn decode_audience(audience: CellAudience) -> Audience {
+    match audience.members {
+        None => Audience::Everyone,
+        Some(Members::Group(group)) => Audience::Group(group.into()),
+        Some(Members::User(user)) => Audience::User(user.into()),
+    }
+}

@@ -1,0 +1,34 @@
+//! The requests that go to another cell. They name no owner, because that cell finds it.
+
+use bytes::Bytes;
+use posthorn_proto::cluster::v1 as wire;
+use posthorn_runtime::telemetry::TraceSpan;
+use posthorn_types::message::command::{AudienceRequest, ConnectionRequest};
+use prost::Message as _;
+
+use super::{Malformed, PeerRequest, decode_for_owner, encode_audience_request};
+use crate::delivery::trace;
+
+/// Protocol buffers may be concatenated.
+pub(crate) fn encode_for_audience(request: &AudienceRequest, span: &TraceSpan) -> Bytes {
+    let head = wire::OwnerRequest { trace: trace::encode(span), ..Default::default() };
+    [&head.encode_to_vec()[..], &encode_audience_request(request)].concat().into()
+}
+
+pub(crate) fn decode_for_audience(frame: &[u8]) -> Result<AudienceRequest, Malformed> {
+    let PeerRequest::Broadcast(broadcast) = decode(frame)? else { return Err(Malformed) };
+    let request = broadcast.into_owned().request;
+    Ok(AudienceRequest { taken_over_after: None, only: None, ..request })
+}
+
+pub fn decode_for_connection(frame: &[u8]) -> Result<ConnectionRequest, Malformed> {
+    let PeerRequest::Connection(request) = decode(frame)? else { return Err(Malformed) };
+    Ok(request.into_owned())
+}
+
+/// It copies the payload. Otherwise a message that waits for its client would keep its whole batch in memory.
+fn decode(frame: &[u8]) -> Result<PeerRequest, Malformed> {
+    let request = wire::OwnerRequest::decode(frame).map_err(|_| Malformed)?;
+    let request = wire::OwnerRequest { owner: Some(wire::NodeRun::default()), ..request };
+    decode_for_owner(request).map(|(_, request)| request)
+}

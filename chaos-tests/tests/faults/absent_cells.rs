@@ -1,0 +1,219 @@
+//! Three cells with TLS and round trips of 150 ms share a group with a history. One of them fails while a backend publishes.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use nix::sys::signal::Signal;
+use posthorn_chaos::audiences::{group, user};
+use posthorn_chaos::cells::{Cells, Distance, Link, TOKEN, reason_of};
+use posthorn_chaos::cluster::Cluster;
+use posthorn_chaos::hub_client::HubClient;
+use posthorn_chaos::{PATIENCE, authorized, eventually};
+use posthorn_proto::v1::ban_service_client::BanServiceClient;
+use posthorn_proto::v1::block_clients_request::Clients;
+use posthorn_proto::v1::group_service_client::GroupServiceClient;
+use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::{
+    BlockClientsRequest, CloseConnectionsRequest, CountConnectionsRequest, PublishRequest,
+};
+use serde_json::json;
+use tonic::transport::Channel;
+
+use crate::PROCESSORS;
+
+const APIS: &str = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
+    stages: { dev: { cells: all, history: [{ groups: '*' }] } }\n";
+const NODES: usize = 3;
+/// The cell that fails. The backend calls cell 0.
+const FAILED: usize = 2;
+const RECOVERY_MAX: Duration = Duration::from_secs(6);
+const RESET: &str = "reset";
+
+struct Scene {
+    cells: Cells,
+    /// The node of cell 0 that the backend calls.
+    node: usize,
+    /// One in each cell, in the groups `busy` and `quiet`.
+    readers: Vec<HubClient>,
+    /// The messages to `busy` are numbered from 1.
+    accepted: u64,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publishes_skip_a_killed_cell_and_nothing_is_taken_away_by_half() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    join_all((0..NODES).map(|node| scene.cells[FAILED].take(node).kill())).await;
+    scene.assert_others_go_on().await;
+
+    scene.cells.bring_up(&[FAILED]).await;
+    scene.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publishes_skip_a_frozen_cell() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    join_all((0..NODES).map(|node| scene.cells[FAILED].node(node).pause())).await;
+    scene.assert_others_go_on().await;
+
+    (0..NODES).for_each(|node| scene.cells[FAILED].node(node).signal(Signal::SIGCONT));
+    scene.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publishes_skip_a_cell_that_answers_but_has_no_quorum() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    // A node that shuts down sends the links to the others.
+    scene.cells[FAILED].stop(2).await;
+    scene.cells[FAILED].stop(1).await;
+    scene.assert_others_go_on().await;
+
+    scene.cells[FAILED].bring_up(1..NODES).await;
+    scene.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_partition_only_the_histories_with_gaps_get_a_reset() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    let before = scene.accepted;
+    scene.cells.links_of(FAILED).for_each(Link::cut);
+    scene.assert_others_go_on().await;
+
+    scene.cells.links_of(FAILED).for_each(Link::heal);
+    let first_whole = scene.finish().await;
+    let expected = (1..=before).map(|number| format!("busy {number}"));
+    let mut expected: Vec<_> = expected.chain([format!("busy {RESET}")]).collect();
+    expected.extend((first_whole..=scene.accepted).map(|number| format!("busy {number}")));
+    assert_eq!(scene.read(FAILED).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn if_the_skipping_node_dies_another_has_all_histories_reset() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    scene.cells.links_of(FAILED).for_each(Link::cut);
+    scene.assert_others_go_on().await;
+    scene.cells[0].take(scene.node).kill().await;
+    scene.node = 0;
+
+    scene.cells.links_of(FAILED).for_each(Link::heal);
+    // No further publish may be needed for that.
+    let mut reset = Vec::new();
+    while reset.len() < 2 {
+        let message = scene.readers[FAILED].next("message").await;
+        reset.extend((message["notice"] == RESET).then(|| message["data"]["group"].clone()));
+    }
+    reset.sort_by_key(ToString::to_string);
+    assert_eq!(reset, ["busy", "quiet"]);
+}
+
+impl Scene {
+    async fn start() -> Scene {
+        let cells = Cells::start(3, Distance::Far, || Cluster::of(NODES).steady().apis(APIS)).await;
+        let claims = json!({ "sub": "ann", "webpubsub.group": ["busy", "quiet"] });
+        let mut readers = Vec::new();
+        for cluster in cells.clusters() {
+            readers.push(HubClient::with_claims(cluster, 0, &claims).await);
+        }
+        let mut scene = Scene { cells, node: 1, readers, accepted: 0 };
+        scene.publish_until(None).await;
+        scene
+    }
+
+    /// The cell has just failed.
+    async fn assert_others_go_on(&mut self) {
+        let failed_at = Instant::now();
+        self.publish_until(Some(1)).await;
+        println!("publishes recovered after {:?}", failed_at.elapsed());
+        assert!(failed_at.elapsed() < RECOVERY_MAX);
+        for _ in 0..5 {
+            assert_eq!(self.publish().await, Some(1));
+        }
+        let mut groups = self.groups();
+        let count = CountConnectionsRequest { audience: Some(user("ann")) };
+        let counted =
+            groups.count_connections(authorized(TOKEN, count)).await.unwrap().into_inner();
+        assert_eq!(
+            (counted.connections, counted.unknown_nodes, counted.absent_cells),
+            (2, 0, Some(1))
+        );
+        assert_eq!(self.take_away().await, ["CELL_UNREACHABLE"; 2]);
+        let series = format!("posthorn_cell_absent{{cell=\"{FAILED}\"}}");
+        self.cells[0].await_metric(self.node, &series, 1.0).await;
+    }
+
+    /// The cell has returned. Returns the first message that has reached it again.
+    async fn finish(&mut self) -> u64 {
+        self.publish_until(None).await;
+        let first_whole = self.accepted;
+        self.publish_until(None).await;
+        self.cells.await_links().await;
+        assert_eq!(self.take_away().await, ["OK"; 2]);
+        let all: Vec<_> = (1..=self.accepted).map(|number| format!("busy {number}")).collect();
+        for cell in 0..FAILED {
+            assert_eq!(self.read(cell).await, all);
+        }
+        first_whole
+    }
+
+    /// The reasons of a close and of a ban.
+    async fn take_away(&self) -> [String; 2] {
+        let close = CloseConnectionsRequest { audience: Some(user("bob")), ..Default::default() };
+        let closed = self.groups().close_connections(authorized(TOKEN, close)).await;
+        let block = BlockClientsRequest {
+            api_id: "dev".into(),
+            stage: "dev".into(),
+            clients: Some(Clients::UserId("bob".into())),
+            ..BlockClientsRequest::default()
+        };
+        let mut bans = BanServiceClient::new(self.cells.channel(0, self.node));
+        let blocked = bans.block_clients(authorized(TOKEN, block)).await;
+        [reason_of(&closed), reason_of(&blocked)]
+    }
+
+    async fn publish_until(&mut self, absent_cells: Option<u32>) {
+        let began_at = Instant::now();
+        while self.publish().await != absent_cells {
+            assert!(began_at.elapsed() < PATIENCE, "no publish with {absent_cells:?}");
+        }
+    }
+
+    /// Repeats the next message until it is accepted. Returns its number of absent cells.
+    async fn publish(&mut self) -> Option<u32> {
+        let number = (self.accepted + 1).to_string();
+        let request = PublishRequest {
+            audience: Some(group("busy")),
+            payload: Some(Payload::Text(number.clone())),
+            idempotency_key: number,
+            ..PublishRequest::default()
+        };
+        let response = eventually("a publish", || async {
+            self.groups().publish(authorized(TOKEN, request.clone())).await.ok()
+        })
+        .await;
+        self.accepted += 1;
+        response.into_inner().reached.unwrap().absent_cells
+    }
+
+    /// What the reader of a cell has got, up to the last accepted message.
+    async fn read(&mut self, cell: usize) -> Vec<String> {
+        let last = format!("busy {}", self.accepted);
+        let mut read = Vec::new();
+        while read.last() != Some(&last) {
+            let message = self.readers[cell].next("message").await;
+            let (group, what) = match message["notice"].as_str() {
+                Some(notice) => (&message["data"]["group"], notice),
+                None => (&message["group"], message["data"].as_str().unwrap()),
+            };
+            read.push(format!("{} {what}", group.as_str().unwrap()));
+        }
+        read
+    }
+
+    fn groups(&self) -> GroupServiceClient<Channel> {
+        GroupServiceClient::new(self.cells.channel(0, self.node))
+    }
+}
