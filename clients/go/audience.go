@@ -76,8 +76,10 @@ type Result struct {
 	Outdated bool
 	// With [ArrivalWait]: a device of the user has acknowledged the message. If false, that is not known.
 	Arrived bool
-	// The number of other cells. A call for a group, a user or everyone does not reach them: repeat it at each.
+	// The other cells, unless the stage has `cells: all`. A call for a group, a user or everyone does not reach them.
 	UnreachedCells int
+	// With `cells: all`: the cells that the call has skipped, because they are absent.
+	AbsentCells int
 }
 
 func resultOf(reached *pb.Reached) Result {
@@ -86,5 +88,6 @@ func resultOf(reached *pb.Reached) Result {
 		Rejected:       int(reached.GetRejected()),
 		UnknownNodes:   int(reached.GetUnknownNodes()),
 		UnreachedCells: int(reached.GetUnreachedCells()),
+		AbsentCells:    int(reached.GetAbsentCells()),
 	}
 }

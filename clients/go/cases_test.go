@@ -49,6 +49,7 @@ type failureCase struct {
 		SameKey                bool  `json:"same_key"`
 		PauseMs                int64 `json:"pause_ms"`
 		UnreachedCells         int   `json:"unreached_cells"`
+		AbsentCells            int   `json:"absent_cells"`
 		Sent                   [][]int
 		Results                []outcome
 	}
@@ -58,6 +59,7 @@ type caseStep struct {
 	Fault, Code, Reason, Pushback string
 	UnknownNodes                  uint32  `json:"unknown_nodes"`
 	UnreachedCells                *uint32 `json:"unreached_cells"`
+	AbsentCells                   *uint32 `json:"absent_cells"`
 	LaterRelease                  bool    `json:"later_release"`
 	Results                       []*pb.PublishManyResponse
 }
@@ -163,6 +165,7 @@ func (r *caseRun) call(ctx context.Context, t *testing.T, broker *posthorn.Clien
 	if r.Call != "batch" {
 		counted := func(result posthorn.Result, err error) error {
 			equal(t, result.UnreachedCells, r.Expect.UnreachedCells)
+			equal(t, result.AbsentCells, r.Expect.AbsentCells)
 			return err
 		}
 		calls := map[string]func() error{
@@ -233,8 +236,8 @@ func (r *caseRun) answer(_ any, stream grpc.ServerStream) error {
 			return err
 		}
 		return refusal(code, step.Reason, 0, strings.Fields(step.Pushback)...)(stream)
-	case step.UnknownNodes > 0 || step.UnreachedCells != nil:
-		reached := &pb.Reached{UnknownNodes: step.UnknownNodes, UnreachedCells: step.UnreachedCells}
+	case step.UnknownNodes > 0 || step.UnreachedCells != nil || step.AbsentCells != nil:
+		reached := &pb.Reached{UnknownNodes: step.UnknownNodes, UnreachedCells: step.UnreachedCells, AbsentCells: step.AbsentCells}
 		return stream.SendMsg(&pb.PublishResponse{Reached: reached})
 	default:
 		// Without results, this is an empty reply of any type.

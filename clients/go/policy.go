@@ -143,7 +143,8 @@ func (f *failure) classify(wasSent, isForGroups bool) {
 	switch f.Code {
 	case codes.Unavailable:
 		f.isTransient = true
-		f.isUnknown = f.Reason == "" && wasSent || f.Reason == "NO_QUORUM" && isForGroups
+		isLate := f.Reason == "NO_QUORUM" || f.Reason == "CELL_UNREACHABLE"
+		f.isUnknown = f.Reason == "" && wasSent || isLate && isForGroups
 		f.blamesNode = f.Reason == "" || f.Reason == "DRAINING" || f.Reason == "NO_QUORUM"
 	case codes.DeadlineExceeded, codes.Canceled:
 		f.isTransient, f.isTimeout, f.isUnknown = true, true, wasSent
@@ -158,7 +159,7 @@ func (f *failure) classify(wasSent, isForGroups bool) {
 
 func (f *failure) classifyForBans() {
 	// A node can fail after it has stored the ban.
-	f.isUnknown = f.isUnknown || f.Reason == "NO_QUORUM" || f.Reason == "BUSY"
+	f.isUnknown = f.isUnknown || f.Reason == "NO_QUORUM" || f.Reason == "BUSY" || f.Reason == "CELL_UNREACHABLE"
 	// No other node can help, because bans need all nodes.
 	if f.Code == codes.Unimplemented && !f.isMisdirected {
 		const message = "the node does not know bans: upgrade all nodes to a release after 0.5.0"

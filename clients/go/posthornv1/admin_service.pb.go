@@ -263,7 +263,7 @@ const (
 	FailureReason_FAILURE_REASON_BANNED FailureReason = 22
 	// A ban was not made, because its API has reached the limit. The error has the principal and the ban.
 	FailureReason_FAILURE_REASON_TOO_MANY_BANS FailureReason = 23
-	// There is no link to another cell, or a call for one of its clients was not sent or not answered. API and stage are empty,
+	// There is no link to another cell, or it is absent, or a call to it was not sent or not answered. API and stage are empty,
 	// and `integration_id` names the cell.
 	FailureReason_FAILURE_REASON_CELL_UNREACHABLE FailureReason = 24
 )
@@ -1283,8 +1283,10 @@ type CellLink struct {
 	Software  string `protobuf:"bytes,10,opt,name=software,proto3" json:"software,omitempty"`
 	// Cells may have different definitions.
 	DefinitionsDigest string `protobuf:"bytes,11,opt,name=definitions_digest,json=definitionsDigest,proto3" json:"definitions_digest,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Publishes of stages with `cells: all` skip the cell. Its link may still be up, for example if it has no quorum.
+	IsAbsent      bool `protobuf:"varint,12,opt,name=is_absent,json=isAbsent,proto3" json:"is_absent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CellLink) Reset() {
@@ -1392,6 +1394,13 @@ func (x *CellLink) GetDefinitionsDigest() string {
 		return x.DefinitionsDigest
 	}
 	return ""
+}
+
+func (x *CellLink) GetIsAbsent() bool {
+	if x != nil {
+		return x.IsAbsent
+	}
+	return false
 }
 
 // The certificates of one section of a node's configuration.
@@ -3479,7 +3488,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\x0f_snapshot_indexB\b\n" +
 	"\x06_drainB\n" +
 	"\n" +
-	"\b_cell_id\"\xfb\x02\n" +
+	"\b_cell_id\"\x98\x03\n" +
 	"\bCellLink\x12\x17\n" +
 	"\acell_id\x18\x01 \x01(\rR\x06cellId\x12\x10\n" +
 	"\x03url\x18\x02 \x01(\tR\x03url\x120\n" +
@@ -3493,7 +3502,8 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\anode_id\x18\t \x01(\rR\x06nodeId\x12\x1a\n" +
 	"\bsoftware\x18\n" +
 	" \x01(\tR\bsoftware\x12-\n" +
-	"\x12definitions_digest\x18\v \x01(\tR\x11definitionsDigestB\x10\n" +
+	"\x12definitions_digest\x18\v \x01(\tR\x11definitionsDigest\x12\x1b\n" +
+	"\tis_absent\x18\f \x01(\bR\bisAbsentB\x10\n" +
 	"\x0e_round_trip_us\"e\n" +
 	"\x11CertificateStatus\x12\x18\n" +
 	"\asection\x18\x01 \x01(\tR\asection\x12 \n" +

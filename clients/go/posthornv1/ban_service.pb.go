@@ -42,7 +42,9 @@ type RevokeTokensRequest struct {
 	CloseCode   uint32 `protobuf:"varint,7,opt,name=close_code,json=closeCode,proto3" json:"close_code,omitempty"`
 	CloseReason string `protobuf:"bytes,8,opt,name=close_reason,json=closeReason,proto3" json:"close_reason,omitempty"`
 	// For operators. At most 256 bytes.
-	Note          string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
+	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
+	// Makes the ban only in this cell.
+	Cell          *uint32 `protobuf:"varint,10,opt,name=cell,proto3,oneof" json:"cell,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -151,6 +153,13 @@ func (x *RevokeTokensRequest) GetNote() string {
 	return ""
 }
 
+func (x *RevokeTokensRequest) GetCell() uint32 {
+	if x != nil && x.Cell != nil {
+		return *x.Cell
+	}
+	return 0
+}
+
 type isRevokeTokensRequest_End interface {
 	isRevokeTokensRequest_End()
 }
@@ -172,7 +181,7 @@ type RevokeTokensResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of connections that the call has closed.
 	Closed uint64 `protobuf:"varint,1,opt,name=closed,proto3" json:"closed,omitempty"`
-	// The number of other cells, in which the call has had no effect. Repeat it there. Absent if there are none.
+	// The number of other cells, in which the call has had no effect, because the stage lacks `cells: all`. Absent if there are none.
 	UnreachedCells *uint32 `protobuf:"varint,2,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -244,7 +253,9 @@ type BlockClientsRequest struct {
 	CloseCode   uint32 `protobuf:"varint,7,opt,name=close_code,json=closeCode,proto3" json:"close_code,omitempty"`
 	CloseReason string `protobuf:"bytes,8,opt,name=close_reason,json=closeReason,proto3" json:"close_reason,omitempty"`
 	// For operators. At most 256 bytes.
-	Note          string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
+	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
+	// Makes the ban only in this cell.
+	Cell          *uint32 `protobuf:"varint,10,opt,name=cell,proto3,oneof" json:"cell,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -362,6 +373,13 @@ func (x *BlockClientsRequest) GetNote() string {
 		return x.Note
 	}
 	return ""
+}
+
+func (x *BlockClientsRequest) GetCell() uint32 {
+	if x != nil && x.Cell != nil {
+		return *x.Cell
+	}
+	return 0
 }
 
 type isBlockClientsRequest_Clients interface {
@@ -902,7 +920,7 @@ var File_posthorn_v1_ban_service_proto protoreflect.FileDescriptor
 
 const file_posthorn_v1_ban_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dposthorn/v1/ban_service.proto\x12\vposthorn.v1\"\x9c\x02\n" +
+	"\x1dposthorn/v1/ban_service.proto\x12\vposthorn.v1\"\xbe\x02\n" +
 	"\x13RevokeTokensRequest\x12\x15\n" +
 	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\tR\x05stage\x12\x17\n" +
@@ -914,12 +932,15 @@ const file_posthorn_v1_ban_service_proto_rawDesc = "" +
 	"\n" +
 	"close_code\x18\a \x01(\rR\tcloseCode\x12!\n" +
 	"\fclose_reason\x18\b \x01(\tR\vcloseReason\x12\x12\n" +
-	"\x04note\x18\t \x01(\tR\x04noteB\x05\n" +
-	"\x03end\"p\n" +
+	"\x04note\x18\t \x01(\tR\x04note\x12\x17\n" +
+	"\x04cell\x18\n" +
+	" \x01(\rH\x01R\x04cell\x88\x01\x01B\x05\n" +
+	"\x03endB\a\n" +
+	"\x05_cell\"p\n" +
 	"\x14RevokeTokensResponse\x12\x16\n" +
 	"\x06closed\x18\x01 \x01(\x04R\x06closed\x12,\n" +
 	"\x0funreached_cells\x18\x02 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
-	"\x10_unreached_cells\"\x9d\x02\n" +
+	"\x10_unreached_cells\"\xbf\x02\n" +
 	"\x13BlockClientsRequest\x12\x15\n" +
 	"\x06api_id\x18\x01 \x01(\tR\x05apiId\x12\x14\n" +
 	"\x05stage\x18\x02 \x01(\tR\x05stage\x12\x19\n" +
@@ -931,9 +952,12 @@ const file_posthorn_v1_ban_service_proto_rawDesc = "" +
 	"\n" +
 	"close_code\x18\a \x01(\rR\tcloseCode\x12!\n" +
 	"\fclose_reason\x18\b \x01(\tR\vcloseReason\x12\x12\n" +
-	"\x04note\x18\t \x01(\tR\x04noteB\t\n" +
+	"\x04note\x18\t \x01(\tR\x04note\x12\x17\n" +
+	"\x04cell\x18\n" +
+	" \x01(\rH\x02R\x04cell\x88\x01\x01B\t\n" +
 	"\aclientsB\x05\n" +
-	"\x03end\"p\n" +
+	"\x03endB\a\n" +
+	"\x05_cell\"p\n" +
 	"\x14BlockClientsResponse\x12\x16\n" +
 	"\x06closed\x18\x01 \x01(\x04R\x06closed\x12,\n" +
 	"\x0funreached_cells\x18\x02 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +

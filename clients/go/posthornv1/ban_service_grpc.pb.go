@@ -32,7 +32,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Revokes tokens, and blocks users and addresses, from any node. Such a *ban* is for one stage. Once a call has
-// succeeded, all nodes apply it, also after a restart of all of them.
+// succeeded, all nodes apply it, also after a restart of all of them. If the stage has `cells: all`, these are the nodes of all cells.
 //
 // A call waits for a silent node until that is evicted. After an error, the ban may hold at some or all nodes, so repeat the
 // call. Callers authenticate as for `ConnectionService`, and errors have the same form:
@@ -46,6 +46,7 @@ const (
 // | `FAILED_PRECONDITION` | `NOT_UPGRADED` | nothing was done: some node has an earlier release |
 // | `UNAVAILABLE` | `NO_QUORUM`, `BUSY` | the ban may hold, but its connections may still be open |
 // | `DEADLINE_EXCEEDED` | `OUTCOME_UNKNOWN` | the same |
+// | `UNAVAILABLE` | `CELL_UNREACHABLE` | the change may hold in some cells, but another has not confirmed it |
 type BanServiceClient interface {
 	// Closes all connections of a user, and rejects the user's tokens that were issued before. A token without `iat` counts
 	// as older. A second call extends the first. Needs the permission `delete` or `operate`.
@@ -112,7 +113,7 @@ func (c *banServiceClient) LiftBan(ctx context.Context, in *LiftBanRequest, opts
 // for forward compatibility.
 //
 // Revokes tokens, and blocks users and addresses, from any node. Such a *ban* is for one stage. Once a call has
-// succeeded, all nodes apply it, also after a restart of all of them.
+// succeeded, all nodes apply it, also after a restart of all of them. If the stage has `cells: all`, these are the nodes of all cells.
 //
 // A call waits for a silent node until that is evicted. After an error, the ban may hold at some or all nodes, so repeat the
 // call. Callers authenticate as for `ConnectionService`, and errors have the same form:
@@ -126,6 +127,7 @@ func (c *banServiceClient) LiftBan(ctx context.Context, in *LiftBanRequest, opts
 // | `FAILED_PRECONDITION` | `NOT_UPGRADED` | nothing was done: some node has an earlier release |
 // | `UNAVAILABLE` | `NO_QUORUM`, `BUSY` | the ban may hold, but its connections may still be open |
 // | `DEADLINE_EXCEEDED` | `OUTCOME_UNKNOWN` | the same |
+// | `UNAVAILABLE` | `CELL_UNREACHABLE` | the change may hold in some cells, but another has not confirmed it |
 type BanServiceServer interface {
 	// Closes all connections of a user, and rejects the user's tokens that were issued before. A token without `iat` counts
 	// as older. A second call extends the first. Needs the permission `delete` or `operate`.

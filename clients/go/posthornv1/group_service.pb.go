@@ -170,11 +170,13 @@ type Reached struct {
 	UnknownNodes uint32 `protobuf:"varint,3,opt,name=unknown_nodes,json=unknownNodes,proto3" json:"unknown_nodes,omitempty"`
 	// A change was skipped, because an earlier call with its idempotency key has succeeded. Use a new key for each change.
 	Repeated bool `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	// The number of other cells, whose connections a call for a user, a group or a stage does not reach. Absent if there are none,
-	// and for one connection.
+	// The number of other cells, which a call for a user, a group or a stage does not reach, because the stage lacks `cells: all`.
+	// Absent if there are none, and for one connection.
 	UnreachedCells *uint32 `protobuf:"varint,5,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// With `cells: all`: the number of cells that the call has skipped, because they are absent. Absent if there are none.
+	AbsentCells   *uint32 `protobuf:"varint,6,opt,name=absent_cells,json=absentCells,proto3,oneof" json:"absent_cells,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Reached) Reset() {
@@ -238,6 +240,13 @@ func (x *Reached) GetRepeated() bool {
 func (x *Reached) GetUnreachedCells() uint32 {
 	if x != nil && x.UnreachedCells != nil {
 		return *x.UnreachedCells
+	}
+	return 0
+}
+
+func (x *Reached) GetAbsentCells() uint32 {
+	if x != nil && x.AbsentCells != nil {
+		return *x.AbsentCells
 	}
 	return 0
 }
@@ -1257,8 +1266,10 @@ type CountConnectionsResponse struct {
 	UnknownNodes uint32 `protobuf:"varint,2,opt,name=unknown_nodes,json=unknownNodes,proto3" json:"unknown_nodes,omitempty"`
 	// As in `Reached`.
 	UnreachedCells *uint32 `protobuf:"varint,3,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// As in `Reached`.
+	AbsentCells   *uint32 `protobuf:"varint,4,opt,name=absent_cells,json=absentCells,proto3,oneof" json:"absent_cells,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CountConnectionsResponse) Reset() {
@@ -1308,6 +1319,13 @@ func (x *CountConnectionsResponse) GetUnknownNodes() uint32 {
 func (x *CountConnectionsResponse) GetUnreachedCells() uint32 {
 	if x != nil && x.UnreachedCells != nil {
 		return *x.UnreachedCells
+	}
+	return 0
+}
+
+func (x *CountConnectionsResponse) GetAbsentCells() uint32 {
+	if x != nil && x.AbsentCells != nil {
+		return *x.AbsentCells
 	}
 	return 0
 }
@@ -1384,8 +1402,10 @@ type ListMembersResponse struct {
 	UnknownNodes uint32 `protobuf:"varint,3,opt,name=unknown_nodes,json=unknownNodes,proto3" json:"unknown_nodes,omitempty"`
 	// As in `Reached`.
 	UnreachedCells *uint32 `protobuf:"varint,4,opt,name=unreached_cells,json=unreachedCells,proto3,oneof" json:"unreached_cells,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// As in `Reached`.
+	AbsentCells   *uint32 `protobuf:"varint,5,opt,name=absent_cells,json=absentCells,proto3,oneof" json:"absent_cells,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListMembersResponse) Reset() {
@@ -1442,6 +1462,13 @@ func (x *ListMembersResponse) GetUnknownNodes() uint32 {
 func (x *ListMembersResponse) GetUnreachedCells() uint32 {
 	if x != nil && x.UnreachedCells != nil {
 		return *x.UnreachedCells
+	}
+	return 0
+}
+
+func (x *ListMembersResponse) GetAbsentCells() uint32 {
+	if x != nil && x.AbsentCells != nil {
+		return *x.AbsentCells
 	}
 	return 0
 }
@@ -1717,7 +1744,9 @@ type ReadHistoryRequest struct {
 	//	*ReadHistoryRequest_Last
 	Start isReadHistoryRequest_Start `protobuf_oneof:"start"`
 	// Maximum number of messages, up to 1,000. 0 means 100. A page has fewer if they exceed 256 KiB.
-	PageSize      uint32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageSize uint32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// The cell whose history is read. Each has its own positions. Default: that of the called node.
+	Cell          *uint32 `protobuf:"varint,5,opt,name=cell,proto3,oneof" json:"cell,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1787,6 +1816,13 @@ func (x *ReadHistoryRequest) GetLast() uint32 {
 func (x *ReadHistoryRequest) GetPageSize() uint32 {
 	if x != nil {
 		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ReadHistoryRequest) GetCell() uint32 {
+	if x != nil && x.Cell != nil {
+		return *x.Cell
 	}
 	return 0
 }
@@ -2364,14 +2400,16 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\rconnection_id\x18\x05 \x01(\tH\x00R\fconnectionId\x122\n" +
 	"\x15except_connection_ids\x18\x06 \x03(\tR\x13exceptConnectionIds\x12\x16\n" +
 	"\x06filter\x18\a \x01(\tR\x06filterB\t\n" +
-	"\amembers\"\xc4\x01\n" +
+	"\amembers\"\xfd\x01\n" +
 	"\aReached\x12\x1a\n" +
 	"\baccepted\x18\x01 \x01(\x04R\baccepted\x12\x1a\n" +
 	"\brejected\x18\x02 \x01(\x04R\brejected\x12#\n" +
 	"\runknown_nodes\x18\x03 \x01(\rR\funknownNodes\x12\x1a\n" +
 	"\brepeated\x18\x04 \x01(\bR\brepeated\x12,\n" +
-	"\x0funreached_cells\x18\x05 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
-	"\x10_unreached_cells\"\xf1\x03\n" +
+	"\x0funreached_cells\x18\x05 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01\x12&\n" +
+	"\fabsent_cells\x18\x06 \x01(\rH\x01R\vabsentCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cellsB\x0f\n" +
+	"\r_absent_cells\"\xf1\x03\n" +
 	"\x0ePublishRequest\x121\n" +
 	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\x12\x14\n" +
 	"\x04text\x18\x02 \x01(\tH\x00R\x04text\x12\x18\n" +
@@ -2441,23 +2479,27 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\x18CloseConnectionsResponse\x12.\n" +
 	"\areached\x18\x01 \x01(\v2\x14.posthorn.v1.ReachedR\areached\"L\n" +
 	"\x17CountConnectionsRequest\x121\n" +
-	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\"\xa3\x01\n" +
+	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\"\xdc\x01\n" +
 	"\x18CountConnectionsResponse\x12 \n" +
 	"\vconnections\x18\x01 \x01(\x04R\vconnections\x12#\n" +
 	"\runknown_nodes\x18\x02 \x01(\rR\funknownNodes\x12,\n" +
-	"\x0funreached_cells\x18\x03 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
-	"\x10_unreached_cells\"\x83\x01\n" +
+	"\x0funreached_cells\x18\x03 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01\x12&\n" +
+	"\fabsent_cells\x18\x04 \x01(\rH\x01R\vabsentCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cellsB\x0f\n" +
+	"\r_absent_cells\"\x83\x01\n" +
 	"\x12ListMembersRequest\x121\n" +
 	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\xd3\x01\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\x8c\x02\n" +
 	"\x13ListMembersResponse\x12-\n" +
 	"\amembers\x18\x01 \x03(\v2\x13.posthorn.v1.MemberR\amembers\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12#\n" +
 	"\runknown_nodes\x18\x03 \x01(\rR\funknownNodes\x12,\n" +
-	"\x0funreached_cells\x18\x04 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01B\x12\n" +
-	"\x10_unreached_cells\"H\n" +
+	"\x0funreached_cells\x18\x04 \x01(\rH\x00R\x0eunreachedCells\x88\x01\x01\x12&\n" +
+	"\fabsent_cells\x18\x05 \x01(\rH\x01R\vabsentCells\x88\x01\x01B\x12\n" +
+	"\x10_unreached_cellsB\x0f\n" +
+	"\r_absent_cells\"H\n" +
 	"\x13WatchMembersRequest\x121\n" +
 	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\"\xad\x01\n" +
 	"\x14WatchMembersResponse\x123\n" +
@@ -2475,13 +2517,15 @@ const file_posthorn_v1_group_service_proto_rawDesc = "" +
 	"\rconnection_id\x18\x01 \x01(\tR\fconnectionId\x12\x1c\n" +
 	"\auser_id\x18\x02 \x01(\tH\x00R\x06userId\x88\x01\x01B\n" +
 	"\n" +
-	"\b_user_id\"\x9b\x01\n" +
+	"\b_user_id\"\xbd\x01\n" +
 	"\x12ReadHistoryRequest\x121\n" +
 	"\baudience\x18\x01 \x01(\v2\x15.posthorn.v1.AudienceR\baudience\x12\x16\n" +
 	"\x05after\x18\x02 \x01(\tH\x00R\x05after\x12\x14\n" +
 	"\x04last\x18\x03 \x01(\rH\x00R\x04last\x12\x1b\n" +
-	"\tpage_size\x18\x04 \x01(\rR\bpageSizeB\a\n" +
-	"\x05start\"\xa2\x01\n" +
+	"\tpage_size\x18\x04 \x01(\rR\bpageSize\x12\x17\n" +
+	"\x04cell\x18\x05 \x01(\rH\x01R\x04cell\x88\x01\x01B\a\n" +
+	"\x05startB\a\n" +
+	"\x05_cell\"\xa2\x01\n" +
 	"\x13ReadHistoryResponse\x127\n" +
 	"\bmessages\x18\x01 \x03(\v2\x1b.posthorn.v1.HistoryMessageR\bmessages\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\tR\bposition\x12\x19\n" +

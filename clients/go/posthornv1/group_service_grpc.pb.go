@@ -51,7 +51,8 @@ const (
 // | `PERMISSION_DENIED` | `PERMISSION_DENIED` | nothing was done: the caller lacks the permission for the stage |
 // | `NOT_FOUND` | `UNKNOWN_STAGE` | nothing was done: the API or the stage does not exist |
 // | `UNAVAILABLE` | `BUSY` | nothing was done: too many requests are waiting; retry |
-// | `UNAVAILABLE` | `CELL_UNREACHABLE` | nothing was done: the audience is one connection, whose cell cannot be reached; retry |
+// | `UNAVAILABLE` | `CELL_UNREACHABLE` | another cell cannot be reached. For one connection, nothing was done. Otherwise the remaining cells have been reached; retry |
+// | `FAILED_PRECONDITION` | `ALL_CELLS` | a stage with `cells: all` does not offer `WatchMembers` |
 // | `UNAVAILABLE` | `NO_QUORUM` | some connections may have been reached: the node is not part of a quorum |
 // | `DEADLINE_EXCEEDED` | `OUTCOME_UNKNOWN` | some connections may have been reached |
 // | `RESOURCE_EXHAUSTED` | `OVERLOADED` | nothing was done: the API publishes more than the nodes can deliver; retry after the delay in `RetryInfo` |
@@ -277,7 +278,8 @@ func (c *groupServiceClient) DeleteHistory(ctx context.Context, in *DeleteHistor
 // | `PERMISSION_DENIED` | `PERMISSION_DENIED` | nothing was done: the caller lacks the permission for the stage |
 // | `NOT_FOUND` | `UNKNOWN_STAGE` | nothing was done: the API or the stage does not exist |
 // | `UNAVAILABLE` | `BUSY` | nothing was done: too many requests are waiting; retry |
-// | `UNAVAILABLE` | `CELL_UNREACHABLE` | nothing was done: the audience is one connection, whose cell cannot be reached; retry |
+// | `UNAVAILABLE` | `CELL_UNREACHABLE` | another cell cannot be reached. For one connection, nothing was done. Otherwise the remaining cells have been reached; retry |
+// | `FAILED_PRECONDITION` | `ALL_CELLS` | a stage with `cells: all` does not offer `WatchMembers` |
 // | `UNAVAILABLE` | `NO_QUORUM` | some connections may have been reached: the node is not part of a quorum |
 // | `DEADLINE_EXCEEDED` | `OUTCOME_UNKNOWN` | some connections may have been reached |
 // | `RESOURCE_EXHAUSTED` | `OVERLOADED` | nothing was done: the API publishes more than the nodes can deliver; retry after the delay in `RetryInfo` |

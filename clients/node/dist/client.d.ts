@@ -36,7 +36,7 @@ export declare class Client {
     listBans(options?: CallOptions): AsyncGenerator<Ban>;
     /** Returns false if there was no such ban, also because an earlier attempt has lifted it. */
     liftBan(kind: BanKind, subject: string, options?: CallOptions): Promise<boolean>;
-    /** Yields the audience's connections. It fails if a node does not answer, because the list would be incomplete. */
+    /** Yields the audience's connections. It fails if a node or a cell does not answer, because the list would be incomplete. */
     members(of: Audience, options?: CallOptions): AsyncGenerator<Member>;
     /** Yields all kept messages, or those after a position, oldest first. */
     history(of: Audience, options?: {

@@ -108,12 +108,14 @@ export class Client {
         checkOptions(CALL, options);
         return (await this.#askBans('LiftBan', subjectOf(kind, subject), options)).existed;
     }
-    /** Yields the audience's connections. It fails if a node does not answer, because the list would be incomplete. */
+    /** Yields the audience's connections. It fails if a node or a cell does not answer, because the list would be incomplete. */
     async *members(of, options) {
         checkOptions(CALL, options);
         for await (const page of this.#pages('ListMembers', of, options)) {
             if (page.unknownNodes)
                 throw new PosthornError('unavailable', `${page.unknownNodes} of the nodes did not list their members`);
+            if (page.absentCells)
+                throw new PosthornError('unavailable', `${page.absentCells} of the cells did not list their members`);
             yield* untilAborted(page.members, options);
         }
     }

@@ -55,8 +55,10 @@ export interface Result {
     outdated?: boolean;
     /** Only with `arrivalWaitMs`: a device of the user has acknowledged the message. If false, that is not known. */
     arrived?: boolean;
-    /** Only with other cells: their number. A call for a group, a user or everyone does not reach them, so repeat it at each. */
+    /** Only with other cells, and without `cells: all`: their number. A call for a group, a user or everyone does not reach them. */
     unreachedCells?: number;
+    /** Only with `cells: all`: the cells that the call has skipped, because they are absent. */
+    absentCells?: number;
 }
 export type Member = {
     connectionId: string;
@@ -88,6 +90,7 @@ type Reached = {
     rejected?: string;
     unknownNodes?: number;
     unreachedCells?: number;
+    absentCells?: number;
 };
 export type Counted = {
     reached?: Reached;

@@ -47,6 +47,8 @@ export function resultOf({ reached, position = '', outdated = false, arrived = f
     const result = { accepted: Number(reached?.accepted ?? 0), rejected: Number(reached?.rejected ?? 0), unknownNodes: reached?.unknownNodes ?? 0, position };
     if (reached?.unreachedCells)
         result.unreachedCells = reached.unreachedCells;
+    if (reached?.absentCells)
+        result.absentCells = reached.absentCells;
     if (request.arrivalWaitMs)
         return { ...result, arrived };
     return request.key ? { ...result, outdated } : result;

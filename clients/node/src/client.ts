@@ -127,11 +127,12 @@ export class Client {
     return (await this.#askBans<{ existed: boolean }>('LiftBan', subjectOf(kind, subject), options)).existed;
   }
 
-  /** Yields the audience's connections. It fails if a node does not answer, because the list would be incomplete. */
+  /** Yields the audience's connections. It fails if a node or a cell does not answer, because the list would be incomplete. */
   async *members(of: Audience, options?: CallOptions): AsyncGenerator<Member> {
     checkOptions(CALL, options);
-    for await (const page of this.#pages<{ members: Member[]; unknownNodes: number }>('ListMembers', of, options)) {
+    for await (const page of this.#pages<{ members: Member[]; unknownNodes: number; absentCells?: number }>('ListMembers', of, options)) {
       if (page.unknownNodes) throw new PosthornError('unavailable', `${page.unknownNodes} of the nodes did not list their members`);
+      if (page.absentCells) throw new PosthornError('unavailable', `${page.absentCells} of the cells did not list their members`);
       yield* untilAborted(page.members, options);
     }
   }

@@ -57,8 +57,10 @@ export interface Result {
   outdated?: boolean;
   /** Only with `arrivalWaitMs`: a device of the user has acknowledged the message. If false, that is not known. */
   arrived?: boolean;
-  /** Only with other cells: their number. A call for a group, a user or everyone does not reach them, so repeat it at each. */
+  /** Only with other cells, and without `cells: all`: their number. A call for a group, a user or everyone does not reach them. */
   unreachedCells?: number;
+  /** Only with `cells: all`: the cells that the call has skipped, because they are absent. */
+  absentCells?: number;
 }
 
 export type Member = { connectionId: string; userId?: string };
@@ -92,7 +94,7 @@ export const PUBLISH: Rules<PublishOptions> = {
 export const VALUE: Rules<ValueOptions> = { ...PUBLISH, version: VERSION };
 
 export type Payload = { json?: string; text?: string; binary?: string };
-type Reached = { accepted?: string; rejected?: string; unknownNodes?: number; unreachedCells?: number };
+type Reached = { accepted?: string; rejected?: string; unknownNodes?: number; unreachedCells?: number; absentCells?: number };
 export type Counted = { reached?: Reached; position?: string; outdated?: boolean; arrived?: boolean };
 
 export function payloadOf(message: unknown, what = 'a message'): Payload {
@@ -113,6 +115,7 @@ export function dataOf({ json, text, binary }: Payload): unknown {
 export function resultOf({ reached, position = '', outdated = false, arrived = false }: Counted, request: Fields): Result {
   const result: Result = { accepted: Number(reached?.accepted ?? 0), rejected: Number(reached?.rejected ?? 0), unknownNodes: reached?.unknownNodes ?? 0, position };
   if (reached?.unreachedCells) result.unreachedCells = reached.unreachedCells;
+  if (reached?.absentCells) result.absentCells = reached.absentCells;
   if (request.arrivalWaitMs) return { ...result, arrived };
   return request.key ? { ...result, outdated } : result;
 }

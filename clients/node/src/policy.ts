@@ -16,7 +16,10 @@ export interface Fields {
 }
 
 /** A service can give these reasons after a part of the call has had its effect. */
-const LATE_REASONS = new Map([['GroupService', ['NO_QUORUM']], ['BanService', ['NO_QUORUM', 'BUSY']]]);
+const LATE_REASONS = new Map([
+  ['GroupService', ['NO_QUORUM', 'CELL_UNREACHABLE']],
+  ['BanService', ['NO_QUORUM', 'BUSY', 'CELL_UNREACHABLE']],
+]);
 
 /** A failed cell must not hold up the calls for other cells. A few attempts get past a node that alone has no link. */
 const CELL_ATTEMPTS_MAX = 3;

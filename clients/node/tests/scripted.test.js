@@ -53,9 +53,9 @@ function scripted(script, seen, stop) {
       return response.end('{"code":"invalid_argument","message":"scripted"}', () => request.socket.destroy());
     }
     const body = await json(request);
-    const { fault, code, reason = '', pushback = '0', unknown_nodes, unreached_cells, results, later_release } = script[seen.length] ?? {};
+    const { fault, code, reason = '', pushback = '0', unknown_nodes, unreached_cells, absent_cells, results, later_release } = script[seen.length] ?? {};
     seen.push({ ...body, headers: request.headers });
-    const fields = { reached: { unknownNodes: unknown_nodes, unreachedCells: unreached_cells }, values: [], results: results ?? body.publishes?.map(() => ({ code: 0 })) };
+    const fields = { reached: { unknownNodes: unknown_nodes, unreachedCells: unreached_cells, absentCells: absent_cells }, values: [], results: results ?? body.publishes?.map(() => ({ code: 0 })) };
     const success = /PostToConnection|DrainNode/.test(request.url) ? {} : fields;
     if (fault === 'silence') return;
     if (fault === 'cancel') return stop.abort();
@@ -113,6 +113,7 @@ for (const { name, call, nodes = 1, closed_ports = 0, wrong_ports = [], settings
     }
     if (expect.carries) assert(seen[0].json.includes(expect.carries), seen[0].json);
     assert.equal(outcome?.unreachedCells, expect.unreached_cells);
+    assert.equal(outcome?.absentCells, expect.absent_cells);
     if (expect.recovers) await broker.publish(room, 1);
     if (call !== 'batch') return assertOutcome(outcome, expect);
     assert.deepEqual(seen.map((request) => request.publishes.map((publish) => +publish.json)), expect.sent);

@@ -248,6 +248,8 @@ class Calls(Caller):
             page = yield from self._ask(method, of, pageSize=1000, pageToken=token)
             if silent := page.get("unknownNodes"):
                 raise PosthornError("unavailable", f"{silent} of the nodes did not list their {field}")
+            if absent := page.get("absentCells"):
+                raise PosthornError("unavailable", f"{absent} of the cells did not list their {field}")
             found += page[field]
             if not (token := page["nextPageToken"]):
                 return found

@@ -99,8 +99,10 @@ class Result:
     outdated: bool = False
     # With `arrival_wait_ms`: a device of the user has acknowledged the message. If false, that is not known.
     arrived: bool = False
-    # The number of other cells. A call for a group, a user or everyone does not reach them: repeat it at each.
+    # The other cells, unless the stage has `cells: all`. A call for a group, a user or everyone does not reach them.
     unreached_cells: int = 0
+    # With `cells: all`: the cells that the call has skipped, because they are absent.
+    absent_cells: int = 0
 
 
 @dataclass(frozen=True)
@@ -128,6 +130,7 @@ def result_of(reply: Json) -> Result:
         outdated=reply.get("outdated", False),
         arrived=reply.get("arrived", False),
         unreached_cells=reached.get("unreachedCells", 0),
+        absent_cells=reached.get("absentCells", 0),
     )
 
 

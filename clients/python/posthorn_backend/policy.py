@@ -23,7 +23,10 @@ _CODES = dict(enumerate(_CODE_NAMES.split()))
 _PROXY_CODES = {401: "unauthenticated", 403: "permission_denied", 413: "invalid_argument"}
 _PROXY_CODES |= dict.fromkeys((429, 502, 503, 504), "unavailable")
 # A service can give these reasons after a part of the call has had its effect.
-_LATE_REASONS = {"GroupService": ("NO_QUORUM",), "BanService": ("NO_QUORUM", "BUSY")}
+_LATE_REASONS = {
+    "GroupService": ("NO_QUORUM", "CELL_UNREACHABLE"),
+    "BanService": ("NO_QUORUM", "BUSY", "CELL_UNREACHABLE"),
+}
 
 # Nodes write all fields of a reply, so one of them tells it from that of another service. None stands for a reply that
 # is empty, except for `repeated`.

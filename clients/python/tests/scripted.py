@@ -71,6 +71,7 @@ class ScriptedNode(BaseHTTPRequestHandler):
             return "{}"
         results = step.get("results", [{"code": 0}] * len(body.get("publishes", [])))
         reached = {"unknownNodes": step.get("unknown_nodes", 0), "unreachedCells": step.get("unreached_cells", 0)}
+        reached["absentCells"] = step.get("absent_cells", 0)
         reply = {"reached": reached, "values": [], "nextPageToken": ""}
         return json.dumps(reply | {"results": [{"reason": "", "message": ""} | result for result in results]})
 

@@ -75,6 +75,7 @@ def test_shared_case(case, dial, cleanup, certificate):
     assert len(attempts) == expect["attempts"] and attempts == sorted(set(attempts))
     assert expect.get("says", "") in str(result)
     assert getattr(result, "unreached_cells", 0) == expect.get("unreached_cells", 0)
+    assert getattr(result, "absent_cells", 0) == expect.get("absent_cells", 0)
     if "tries" in expect:
         assert result.attempts == expect["tries"]
     if "carries" in expect:

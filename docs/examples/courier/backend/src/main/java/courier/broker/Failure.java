@@ -138,7 +138,7 @@ final class Failure extends Exception {
 
   private boolean mayHaveHadEffect(String service) {
     return switch (reason) {
-      case "NO_QUORUM" -> !service.equals(ConnectionServiceGrpc.SERVICE_NAME);
+      case "NO_QUORUM", "CELL_UNREACHABLE" -> !service.equals(ConnectionServiceGrpc.SERVICE_NAME);
       case "BUSY" -> service.equals(BanServiceGrpc.SERVICE_NAME);
       default -> leavesOutcomeOpen();
     };

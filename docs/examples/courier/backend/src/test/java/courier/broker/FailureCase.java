@@ -38,6 +38,7 @@ final class FailureCase {
     String pushback;
     int unknownNodes;
     int unreachedCells;
+    int absentCells;
     boolean laterRelease;
     List<Result> results;
   }
@@ -52,6 +53,7 @@ final class FailureCase {
     boolean sameKey;
     boolean recovers;
     int unreachedCells;
+    int absentCells;
     String says = "";
     String carries = "";
     List<List<Integer>> sent = List.of();

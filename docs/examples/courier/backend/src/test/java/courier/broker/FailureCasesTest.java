@@ -34,6 +34,7 @@ import posthorn.v1.GroupServiceGrpc;
 import posthorn.v1.GroupServiceOuterClass.Audience;
 import posthorn.v1.GroupServiceOuterClass.PublishRequest;
 import posthorn.v1.GroupServiceOuterClass.PublishResponse;
+import posthorn.v1.GroupServiceOuterClass.Reached;
 import posthorn.v1.GroupServiceOuterClass.ReadValuesRequest;
 import posthorn.v1.GroupServiceOuterClass.RemoveFromGroupsRequest;
 import posthorn.v1.GroupServiceOuterClass.RemoveFromGroupsResponse;
@@ -116,7 +117,9 @@ class FailureCasesTest {
       return;
     }
     if (expect.error == null) {
-      assertEquals(expect.unreachedCells, unreachedCellsOf(call(scenario, broker)));
+      Reached reached = reachedOf(call(scenario, broker));
+      assertEquals(expect.unreachedCells, reached.getUnreachedCells());
+      assertEquals(expect.absentCells, reached.getAbsentCells());
       return;
     }
     BrokerException error = assertThrows(BrokerException.class, () -> call(scenario, broker));
@@ -143,11 +146,11 @@ class FailureCasesTest {
     };
   }
 
-  private static int unreachedCellsOf(Object reply) {
+  private static Reached reachedOf(Object reply) {
     if (reply instanceof RemoveFromGroupsResponse removal) {
-      return removal.getReached().getUnreachedCells();
+      return removal.getReached();
     }
-    return reply instanceof PublishResponse sent ? sent.getReached().getUnreachedCells() : 0;
+    return reply instanceof PublishResponse sent ? sent.getReached() : Reached.getDefaultInstance();
   }
 
   private static Object valueOf(FailureCase.Payload payload) {

@@ -158,6 +158,9 @@ final class ScriptedNodes implements AutoCloseable {
     if (step.unreachedCells > 0) {
       reply.getReachedBuilder().setUnreachedCells(step.unreachedCells);
     }
+    if (step.absentCells > 0) {
+      reply.getReachedBuilder().setAbsentCells(step.absentCells);
+    }
     return reply.setPosition(step.laterRelease ? "unknown to a post" : "").build();
   }
 
