@@ -808,8 +808,11 @@ tests:
       - { series: 'posthorn_cell_unreachable{job="posthorn",instance="1",cell="1"}', values: '0x40' }
       - { series: 'posthorn_cell_unreachable{job="posthorn",instance="0",cell="2"}', values: '0x16 1x4 0x20' }
       - { series: 'posthorn_cell_unreachable{job="posthorn",instance="0",cell="3"}', values: '1x15 0x25' }
+      - { series: 'posthorn_cell_unreachable{job="posthorn",instance="0",cell="4"}', values: '0x40' }
+      - { series: 'posthorn_cell_absent{job="posthorn",instance="0",cell="4"}', values: '0x4 1x36' }
     promql_expr_test:
       - expr: count by (alertname, severity, cell) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples:
           - { labels: '{alertname="PosthornCellUnreachable",severity="page",cell="1"}', value: 1 }
+          - { labels: '{alertname="PosthornCellUnreachable",severity="page",cell="4"}', value: 1 }

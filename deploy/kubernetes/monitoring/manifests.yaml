@@ -161,7 +161,7 @@ spec:
           runbook: docs/runbook.md#posthorncellunreachable
           summary: '{{ $value }} of the nodes of {{ or $labels.installation $labels.job
             }} cannot reach cell {{ $labels.cell }}'
-        expr: sum by (job, installation, cell) (posthorn_cell_unreachable) > 0
+        expr: count by (job, installation, cell) (posthorn_cell_unreachable > 0 or posthorn_cell_absent > 0)
         for: 2m
         labels:
           severity: page

@@ -62,12 +62,12 @@ groups:
           runbook: docs/runbook.md#posthornpublishesfail
       - alert: PosthornCellUnreachable
         expr: >-
-          sum by (job, installation, cell) (posthorn_cell_unreachable) > 0
+          count by (job, installation, cell) (posthorn_cell_unreachable > 0 or posthorn_cell_absent > 0)
         for: 2m
         labels: { severity: page }
         annotations:
           summary: '{{ $value }} of the nodes of {{ or $labels.installation $labels.job }} cannot reach cell {{ $labels.cell }}'
-          description: 'At these nodes, calls for the clients of that cell fail with CELL_UNREACHABLE.'
+          description: 'At these nodes, calls for the clients of that cell fail, and publishes skip it.'
           runbook: docs/runbook.md#posthorncellunreachable
       - alert: PosthornHandshakesFail
         expr: >-
