@@ -2,10 +2,12 @@
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use posthorn_base::clock::epoch_ms;
+use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::ban_service_client::BanServiceClient;
 use posthorn_proto::v1::{
-    Ban, BlockClientsRequest, LiftBanRequest, ListBansRequest, RevokeTokensRequest, ban,
-    block_clients_request as block, lift_ban_request as lift, revoke_tokens_request as revoke,
+    Ban, BlockClientsRequest, GetClusterRequest, LiftBanRequest, ListBansRequest,
+    RevokeTokensRequest, ban, block_clients_request as block, lift_ban_request as lift,
+    revoke_tokens_request as revoke,
 };
 use serde_json::json;
 use tonic::Status;
@@ -126,6 +128,9 @@ pub(super) struct CopyArguments {
     /// The number of the other cell.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=20))]
     to_cell: u32,
+    /// Print JSON: `cell` and `copied`.
+    #[arg(long)]
+    json: bool,
 }
 
 pub(super) async fn run(command: BansCommand) -> Exit {
@@ -250,15 +255,30 @@ async fn lift_ban(arguments: LiftArguments) -> Result<(), Exit> {
     Ok(())
 }
 
-async fn copy_all(CopyArguments { api, to_cell }: CopyArguments) -> Result<(), Exit> {
+async fn copy_all(CopyArguments { api, to_cell, json }: CopyArguments) -> Result<(), Exit> {
     let access = api.connect().await?;
+    if own_cell(&access).await == Some(to_cell) {
+        let advice = "set --api to a node of the cell that has the bans";
+        print::failure(&format!("this node is itself in cell {to_cell}"), Some(advice));
+        return Err(Exit::Usage);
+    }
     let bans = all_pages(&access, ListBansRequest::default()).await;
     let bans = bans.map_err(|status| api.tell(&status))?;
     let count = bans.len();
     let copies = stream::iter(bans).map(|ban| copy(&access, ban, to_cell));
     let copied = copies.buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await;
     copied.map_err(|status| api.tell(&status))?;
-    print::line(&format!("bans copied to cell {to_cell}: {count}"))
+    match json {
+        true => print::json(&json!({ "cell": to_cell, "copied": count })),
+        false => print::line(&format!("bans copied to cell {to_cell}: {count}")),
+    }
+}
+
+/// `None` if the caller may not see the cluster.
+async fn own_cell(access: &Access) -> Option<u32> {
+    let mut client = AdminServiceClient::new(access.channel.clone());
+    let response = client.get_cluster(access.request(GetClusterRequest {})).await.ok()?;
+    Some(response.into_inner().cluster?.cell_id.unwrap_or_default())
 }
 
 async fn copy(access: &Access, ban: Ban, cell: u32) -> Result<(), Status> {

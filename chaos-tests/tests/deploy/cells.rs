@@ -99,7 +99,7 @@ async fn the_nodes_and_the_validation_get_the_token_for_other_cells() {
             assert_eq!(volume.unwrap()["secret"]["secretName"], secret);
         }
         let folder = TempDir::with_prefix("posthorn-").unwrap();
-        std::fs::write(folder.path().join("token"), "a token for other cells").unwrap();
+        std::fs::write(folder.path().join("token"), "a-token-for-other-cells").unwrap();
         let config = release.config().replace("/etc/posthorn-cell/token", "token");
         assert_ne!(config, release.config());
         let file = folder.path().join("posthorn.yaml");

@@ -157,11 +157,13 @@ spec:
           severity: page
       - alert: PosthornCellUnreachable
         annotations:
-          description: At these nodes, calls for the clients of that cell fail with CELL_UNREACHABLE.
+          description: At these nodes, calls for the clients of that cell fail, and publishes
+            skip it.
           runbook: docs/runbook.md#posthorncellunreachable
           summary: '{{ $value }} of the nodes of {{ or $labels.installation $labels.job
             }} cannot reach cell {{ $labels.cell }}'
-        expr: count by (job, installation, cell) (posthorn_cell_unreachable > 0 or posthorn_cell_absent > 0)
+        expr: count by (job, installation, cell) (posthorn_cell_unreachable > 0 or posthorn_cell_absent
+          > 0)
         for: 2m
         labels:
           severity: page

@@ -12,7 +12,7 @@ use posthorn_proto::v1::WatchMembersRequest;
 use serde_json::{Value, json};
 
 use super::{Answer, Caller, UNREACHABLE};
-use crate::commands::output_of;
+use crate::commands::{output_of, run};
 
 const APIS: &str = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
     stages: { dev: { cells: all, history: [{ groups: log }, { users: '*' }] } }\n";
@@ -103,6 +103,9 @@ async fn a_ban_holds_in_every_cell_or_fails() {
     assert_eq!([scene.admits(0, "bob", 1).await, scene.admits(1, "bob", 1).await], [false, true]);
     assert_eq!(scene.copy_bans().await, "bans copied to cell 1: 1\n");
     assert!(!scene.admits(1, "bob", 1).await);
+    let api = scene.cells[1].node(0).at("api").to_string();
+    let to_itself = run(&api, TOKEN, &["bans", "copy", "--to-cell", "1"]).await;
+    assert!(to_itself.stderr.contains("is itself in cell 1"), "{}", to_itself.stderr);
 
     let settings = CellSettings { link_permission: "other/*/cell", ..scene.cells.settings(1) };
     scene.cells.configure(1, &settings);
