@@ -288,7 +288,13 @@ impl Call {
     }
 
     fn order(&self, key: BanKey, ban: Option<(Ban, CloseFrame)>) -> BanOrder {
-        BanOrder { key, ban, idempotency_key: self.attempt.key, attempt: self.attempt.number }
+        BanOrder {
+            key,
+            ban,
+            idempotency_key: self.attempt.key,
+            attempt: self.attempt.number,
+            is_check: false,
+        }
     }
 
     fn ban(&self, end: &End, note: &str) -> Result<Ban, Status> {

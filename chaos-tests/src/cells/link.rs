@@ -37,6 +37,8 @@ struct State {
     open_sockets: usize,
     /// The bytes of sockets with a lower number wait.
     first_passing: usize,
+    /// For each direction of each socket.
+    bytes_per_s: Option<u32>,
 }
 
 #[derive(Clone, Copy)]
@@ -86,6 +88,10 @@ impl Link {
     /// Only new sockets work, as while TCP waits to repeat the packets of the others.
     pub fn hold_open_sockets(&self) {
         self.state.send_modify(|state| state.first_passing = state.next_socket);
+    }
+
+    pub fn limit(&self, bytes_per_s: u32) {
+        self.state.send_modify(|state| state.bytes_per_s = Some(bytes_per_s));
     }
 
     /// All bytes that were held back arrive.
@@ -165,6 +171,10 @@ impl Relay {
                     sleep_until(due).await;
                 }
                 self.await_passage().await;
+                let bytes_per_s = self.state.borrow().bytes_per_s;
+                if let Some(bytes_per_s) = bytes_per_s {
+                    sleep(Duration::from_secs(bytes.len() as u64) / bytes_per_s).await;
+                }
                 if bytes.is_empty() || to.write_all(&bytes).await.is_err() {
                     break;
                 }

@@ -12,9 +12,11 @@ use posthorn_chaos::{PATIENCE, authorized, eventually};
 use posthorn_proto::v1::ban_service_client::BanServiceClient;
 use posthorn_proto::v1::block_clients_request::Clients;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
+use posthorn_proto::v1::lift_ban_request::Subject;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{
-    BlockClientsRequest, CloseConnectionsRequest, CountConnectionsRequest, PublishRequest,
+    BlockClientsRequest, CloseConnectionsRequest, CountConnectionsRequest, LiftBanRequest,
+    ListBansRequest, PublishRequest,
 };
 use serde_json::json;
 use tonic::transport::Channel;
@@ -110,6 +112,80 @@ async fn if_the_skipping_node_dies_another_has_all_histories_reset() {
     assert_eq!(reset, ["busy", "quiet"]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_publish_that_its_caller_gives_up_leaves_no_silent_gap() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    let before = scene.accepted;
+    scene.cells.link(0, FAILED).cut();
+    let mut request = authorized(TOKEN, message("given up"));
+    request.set_timeout(Duration::from_millis(500));
+    assert!(scene.groups().publish(request).await.is_err());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    scene.cells.link(0, FAILED).heal();
+    scene.publish_until(None).await;
+    for cell in [0, FAILED] {
+        let read = scene.read(cell).await;
+        let next = &read[before as usize];
+        assert!(next == "busy given up" || next == "busy reset", "cell {cell}: {read:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_clients_on_a_slow_link_do_not_make_a_backend_fail() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    scene.cells.link(0, FAILED).limit(1_000_000);
+    let claims = json!({ "sub": "eve", "role": "webpubsub.sendToGroup" });
+    let large = json!({ "type": "sendToGroup", "group": "empty", "dataType": "text", "data": "x".repeat(100_000) });
+    let mut senders = Vec::new();
+    for _ in 0..15 {
+        let mut sender = HubClient::with_claims(&scene.cells[0], scene.node, &claims).await;
+        for _ in 0..10 {
+            sender.begin(large.clone()).await;
+        }
+        senders.push(sender);
+    }
+    for number in 0..5 {
+        let request = authorized(TOKEN, message(&format!("small {number}")));
+        let reached = scene.groups().publish(request).await.unwrap().into_inner().reached;
+        assert_eq!(reached.unwrap().absent_cells, None);
+    }
+    for sender in &mut senders {
+        for _ in 0..10 {
+            assert_eq!(sender.next("ack").await["success"], true);
+        }
+    }
+    scene.publish_until(None).await;
+    assert!(!scene.read(FAILED).await.contains(&format!("busy {RESET}")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_block_and_a_lift_at_the_same_time_leave_all_cells_alike() {
+    let _alone = PROCESSORS.lock().await;
+    let scene = Scene::start().await;
+    let bans = |cell| BanServiceClient::new(scene.cells.channel(cell, 0));
+    let (mut blocking, mut lifting) = (bans(0), bans(1));
+    for _ in 0..3 {
+        let lift = LiftBanRequest {
+            api_id: "dev".into(),
+            stage: "dev".into(),
+            subject: Some(Subject::BlockedUserId("bob".into())),
+        };
+        let (blocked, lifted) = tokio::join!(
+            blocking.block_clients(authorized(TOKEN, block_of_bob())),
+            lifting.lift_ban(authorized(TOKEN, lift)),
+        );
+        assert_eq!([reason_of(&blocked), reason_of(&lifted)], ["OK"; 2]);
+        let mut counts = Vec::new();
+        for cell in 0..3 {
+            let listed = bans(cell).list_bans(authorized(TOKEN, ListBansRequest::default())).await;
+            counts.push(listed.unwrap().into_inner().bans.len());
+        }
+        assert!(counts == [0; 3] || counts == [1; 3], "{counts:?}");
+    }
+}
+
 impl Scene {
     async fn start() -> Scene {
         let cells = Cells::start(3, Distance::Far, || Cluster::of(NODES).steady().apis(APIS)).await;
@@ -141,6 +217,9 @@ impl Scene {
             (2, 0, Some(1))
         );
         assert_eq!(self.take_away().await, ["CELL_UNREACHABLE"; 2]);
+        let last =
+            PublishRequest { audience: Some(group("ending")), ends: true, ..message("last") };
+        assert_eq!(reason_of(&groups.publish(authorized(TOKEN, last)).await), "CELL_UNREACHABLE");
         let series = format!("posthorn_cell_absent{{cell=\"{FAILED}\"}}");
         self.cells[0].await_metric(self.node, &series, 1.0).await;
     }
@@ -163,14 +242,8 @@ impl Scene {
     async fn take_away(&self) -> [String; 2] {
         let close = CloseConnectionsRequest { audience: Some(user("bob")), ..Default::default() };
         let closed = self.groups().close_connections(authorized(TOKEN, close)).await;
-        let block = BlockClientsRequest {
-            api_id: "dev".into(),
-            stage: "dev".into(),
-            clients: Some(Clients::UserId("bob".into())),
-            ..BlockClientsRequest::default()
-        };
         let mut bans = BanServiceClient::new(self.cells.channel(0, self.node));
-        let blocked = bans.block_clients(authorized(TOKEN, block)).await;
+        let blocked = bans.block_clients(authorized(TOKEN, block_of_bob())).await;
         [reason_of(&closed), reason_of(&blocked)]
     }
 
@@ -183,13 +256,7 @@ impl Scene {
 
     /// Repeats the next message until it is accepted. Returns its number of absent cells.
     async fn publish(&mut self) -> Option<u32> {
-        let number = (self.accepted + 1).to_string();
-        let request = PublishRequest {
-            audience: Some(group("busy")),
-            payload: Some(Payload::Text(number.clone())),
-            idempotency_key: number,
-            ..PublishRequest::default()
-        };
+        let request = message(&(self.accepted + 1).to_string());
         let response = eventually("a publish", || async {
             self.groups().publish(authorized(TOKEN, request.clone())).await.ok()
         })
@@ -215,5 +282,24 @@ impl Scene {
 
     fn groups(&self) -> GroupServiceClient<Channel> {
         GroupServiceClient::new(self.cells.channel(0, self.node))
+    }
+}
+
+/// For the group `busy`, with its text as its key.
+fn message(text: &str) -> PublishRequest {
+    PublishRequest {
+        audience: Some(group("busy")),
+        payload: Some(Payload::Text(text.into())),
+        idempotency_key: text.into(),
+        ..PublishRequest::default()
+    }
+}
+
+fn block_of_bob() -> BlockClientsRequest {
+    BlockClientsRequest {
+        api_id: "dev".into(),
+        stage: "dev".into(),
+        clients: Some(Clients::UserId("bob".into())),
+        ..BlockClientsRequest::default()
     }
 }

@@ -139,6 +139,20 @@ impl Bans {
         true
     }
 
+    /// Whether no later change has undone this one. `None` stands for a lift.
+    pub fn holds(&self, key: &BanKey, change: Option<&Ban>, now_s: u64) -> bool {
+        let is_current = |ban: &&Ban| now_s < ban.until_s;
+        let own = self.by_api.get(&key.api).and_then(|own| own.by_key.get(key));
+        match (own.filter(is_current), change.filter(is_current)) {
+            (None, None) => true,
+            (Some(own), Some(ban)) if matches!(key.subject, Subject::Tokens(_)) => {
+                own.until_s >= ban.until_s && own.issued_before_s >= ban.issued_before_s
+            }
+            (Some(own), Some(ban)) => own.until_s == ban.until_s,
+            (Some(_), None) | (None, Some(_)) => false,
+        }
+    }
+
     /// Adds a ban of a snapshot.
     pub fn restore(&mut self, key: BanKey, ban: Ban) {
         let own = Arc::make_mut(self.by_api.entry(key.api.clone()).or_default());

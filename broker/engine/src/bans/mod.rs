@@ -64,7 +64,7 @@ pub enum BanError {
     #[error("the API has reached its limit of bans: lift some, or give them a shorter time")]
     Full,
     #[error(
-        "the API has reached its limit of bans in cell {0}, so the ban holds only in others: lift some"
+        "the API has reached its limit of bans in cell {0}, so the ban may hold only in others: lift some"
     )]
     FullInCell(CellId),
     #[error("bans need all nodes to be upgraded")]
@@ -105,6 +105,12 @@ impl Bans {
         let applied = self.commit(BanChange::Lift(key)).await?;
         self.enforce_everywhere(EnforceBanRequest::default()).await?;
         Ok(applied == Applied::Updated)
+    }
+
+    /// Whether a ban, or else its lift, holds after all changes that have succeeded.
+    pub fn holds(&self, key: &BanKey, change: Option<&Ban>) -> bool {
+        let now_s = epoch_ms() / 1000;
+        self.consensus.replica().read(|directory| directory.bans().holds(key, change, now_s))
     }
 
     /// The bans that follow a key and have not ended. `is_listed` gets one key for each stage.

@@ -28,6 +28,8 @@ pub struct BanOrder {
     pub ban: Option<(Ban, CloseFrame)>,
     pub idempotency_key: Option<IdempotencyKey>,
     pub attempt: Option<u32>,
+    /// It only asks whether the change still holds.
+    pub is_check: bool,
 }
 
 /// The effect of an order.
@@ -36,6 +38,8 @@ pub struct BanEffect {
     pub closed: u64,
     /// There was a ban to lift.
     pub existed: bool,
+    /// The answer to a check.
+    pub holds: bool,
 }
 
 impl BanOrder {
@@ -57,7 +61,7 @@ impl BanOrder {
         };
         match BanDetails::decode(answer.details).map_err(|_| DeliverError::Unknown)? {
             BanDetails { is_full: true, .. } => Err(BanError::FullInCell(cell)),
-            BanDetails { closed, existed, .. } => Ok(BanEffect { closed, existed }),
+            BanDetails { closed, existed, holds, .. } => Ok(BanEffect { closed, existed, holds }),
         }
     }
 
@@ -72,7 +76,8 @@ impl BanOrder {
         };
         let is_of_stage = key.api == stage.api && key.stage == stage.stage;
         let idempotency_key = decode_key(&order.idempotency_key);
-        is_of_stage.then_some(BanOrder { key, ban, idempotency_key, attempt: order.attempt })
+        let CellBan { attempt, is_check, .. } = order;
+        is_of_stage.then_some(BanOrder { key, ban, idempotency_key, attempt, is_check })
     }
 
     fn encode(&self) -> Action {
@@ -85,6 +90,7 @@ impl BanOrder {
             close: self.ban.as_ref().map(|(_, frame)| encode_close(frame)),
             idempotency_key: encode_key(self.idempotency_key),
             attempt: self.attempt,
+            is_check: self.is_check,
         })
     }
 }
@@ -92,7 +98,9 @@ impl BanOrder {
 impl BanEffect {
     pub fn encode(effect: Result<BanEffect, BanError>) -> CellAnswer {
         let details = match effect {
-            Ok(BanEffect { closed, existed }) => BanDetails { closed, existed, is_full: false },
+            Ok(BanEffect { closed, existed, holds }) => {
+                BanDetails { closed, existed, holds, is_full: false }
+            }
             Err(BanError::Full | BanError::FullInCell(_)) => {
                 BanDetails { is_full: true, ..BanDetails::default() }
             }

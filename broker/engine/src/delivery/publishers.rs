@@ -31,6 +31,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
+use crate::delivery::link_shares::{LinkShares, Room};
 use crate::delivery::recent_traffic::GroupTraffic;
 use crate::delivery::trace;
 use crate::services::{CurrentStages, Services};
@@ -66,6 +67,7 @@ pub struct Publishers {
     stages: CurrentStages,
     delivery: Arc<Delivery>,
     forwarder: Arc<dyn Forwarder>,
+    link_shares: LinkShares,
     consensus: Consensus,
     load: Arc<Load>,
     state: Mutex<State>,
@@ -152,6 +154,7 @@ impl Publishers {
             stages: services.stages.clone(),
             delivery: delivery.clone(),
             forwarder,
+            link_shares: LinkShares::default(),
             consensus: services.consensus.clone(),
             load: services.load.clone(),
             state: Mutex::default(),
@@ -199,6 +202,7 @@ impl Publishers {
         if let Some(span) = span.recording() {
             set_connection(span, &sender.info);
         }
+        let bytes = content.payload.len();
         let request = AudienceRequest {
             topic: sender.topic(Audience::Group(group)),
             except: no_echo.then_some(sender.info.connection).into_iter().collect(),
@@ -219,7 +223,22 @@ impl Publishers {
             drop(span);
             respond(reached);
         };
-        self.send(request, source, Box::new(respond));
+        let Topic { api, stage, .. } = &request.topic;
+        if !self.stages.load().named(api, stage).is_some_and(|stage| stage.topics.spans_cells) {
+            return self.send(request, source, Box::new(respond));
+        }
+        let api = api.clone();
+        let this = self.clone();
+        let begin = move |room: Room| {
+            let respond = move |reached: Result<Reached, DeliverError>| {
+                let has_reached_all =
+                    reached.as_ref().is_ok_and(|own| own.absent_cells().is_none());
+                respond(reached);
+                room.end(has_reached_all);
+            };
+            this.send(request, source, Box::new(respond));
+        };
+        self.link_shares.begin(&api, sender.info.connection, bytes, Box::new(begin));
     }
 
     /// Sends a request to all connections of its topic, when it is its turn. If its stage says so, also to those of other cells.

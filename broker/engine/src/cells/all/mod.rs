@@ -6,6 +6,7 @@
 //! * A publish to a history succeeds without a cell only after it is certain that the readers there will get a reset.
 
 mod recipient;
+mod repetitions;
 mod total;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +31,9 @@ use tokio::time::timeout_at;
 
 use crate::cells::Cells;
 use crate::cells::all::recipient::{Call, Recipient};
+use crate::cells::all::repetitions::{Repeatable, Repetitions};
 pub use crate::cells::all::total::Need;
-use crate::cells::all::total::{Marked, Missing, Part};
+use crate::cells::all::total::{ENDED, Marked, Missing, Part};
 use crate::cells::stage_wire::{self, StageCall};
 use crate::cells::wire::{Request, scope_of};
 use crate::delivery::publishers::{AudienceResponder, Forwarder};
@@ -48,6 +50,7 @@ pub struct AllCells {
     stages: CurrentStages,
     delivery: Arc<Delivery>,
     recipients: Mutex<BTreeMap<RecipientKey, Arc<Recipient>>>,
+    repetitions: Arc<Repetitions>,
 }
 
 /// The cell and the API.
@@ -58,8 +61,9 @@ type Total = Result<Reached, DeliverError>;
 /// A message that the topic's history keeps, if it has one.
 struct Publish {
     topic: Topic,
-    /// Its sender can repeat it after an error.
-    has_key: bool,
+    /// Set if it has an idempotency key.
+    repeatable: Option<Repeatable>,
+    repetitions: Arc<Repetitions>,
 }
 
 impl AllCells {
@@ -74,6 +78,7 @@ impl AllCells {
             stages: services.stages.clone(),
             delivery: delivery.clone(),
             recipients: Mutex::default(),
+            repetitions: Arc::default(),
         })
     }
 
@@ -235,7 +240,12 @@ impl Forwarder for AllCells {
         let parts = send(&recipients, &call);
         let publish = post.filter(|post| !post.body.is_transient()).map(|post| Publish {
             topic: request.topic.clone(),
-            has_key: post.idempotency_key.is_some(),
+            repeatable: post.idempotency_key.map(|key| Repeatable {
+                call,
+                key,
+                bytes: post.body.bytes(),
+            }),
+            repetitions: self.repetitions.clone(),
         });
         let delivery = self.delivery.clone();
         let registrar = self.consensus.registrar().clone();
@@ -267,19 +277,25 @@ impl Publish {
         }
     }
 
-    /// None if that is impossible. A publish without a key is not repeated, so its failure leaves a gap, too.
+    /// None if that is impossible. A failure leaves a gap, too, unless this node repeats the publish.
     fn mark_gaps(
         &self,
         recipients: &[Arc<Recipient>],
         parts: &[(CellId, Part)],
     ) -> Option<Vec<Marked>> {
         let marks = recipients.iter().zip(parts).filter_map(|(recipient, (_, part))| match part {
-            Ok(_) => None,
-            Err(Missing::Failed(_)) if self.has_key => None,
+            // The readers of a history that has ended are owed nothing.
+            Ok(_) | Err(Missing::Failed(ENDED)) => None,
+            Err(Missing::Failed(_)) if self.repeat_at(recipient) => None,
             Err(Missing::Skipped(Some(marked))) => Some(Some(*marked)),
             Err(_) => Some(recipient.on_missed(&self.topic)),
         });
         marks.collect()
+    }
+
+    fn repeat_at(&self, recipient: &Arc<Recipient>) -> bool {
+        let begin = |publish| self.repetitions.begin(recipient, &self.topic, publish);
+        self.repeatable.as_ref().is_some_and(begin)
     }
 }
 

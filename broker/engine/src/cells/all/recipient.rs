@@ -1,6 +1,7 @@
 //! One other cell, as the recipient of one API's calls: whether it is absent, and what it has missed.
 //!
-//! Invariant: when the cell returns, it is sent the report of its gaps before any publish.
+//! Invariant: when the cell returns, it is sent the first report of its gaps before any publish. Readers of the histories in further
+//! reports may get newer messages before their reset.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,7 +3,10 @@
 use posthorn_cluster::update_batcher::ChangeNumber;
 use posthorn_types::ids::{CellId, NodeRun};
 use posthorn_types::message::command::{Change, Command};
+use posthorn_types::message::history::HistoryError;
 use posthorn_types::message::outcome::{CellFault, DeliverError, Reached, Unavailable};
+
+pub(super) const ENDED: DeliverError = DeliverError::History(HistoryError::Ended);
 
 /// The cells without which a call fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +42,8 @@ impl Need {
     pub fn of(command: &Command) -> Need {
         match command {
             Command::Get | Command::List { .. } => Need::None,
+            // A cell that missed the end of a history would go on with it.
+            Command::Post(post) if post.is_last => Need::All,
             Command::Post(_) => Need::Present,
             Command::Change(change) | Command::Keyed(_, change) => match change {
                 Change::AddToGroups(..) => Need::Present,
@@ -86,6 +91,9 @@ pub(super) fn is_misconfigured(error: DeliverError) -> bool {
 /// A temporary error says that nothing was done, which must then be true of all cells.
 fn error_of_own(error: DeliverError, parts: &[(CellId, Part)]) -> DeliverError {
     let is_temporary = matches!(error, DeliverError::Overloaded | DeliverError::Unavailable(_));
+    if error == ENDED && parts.iter().any(|(_, part)| part.is_ok()) {
+        return DeliverError::Unknown;
+    }
     let had_no_effect = |(_, part): &(CellId, Part)| {
         matches!(part, Err(Missing::Skipped(_))) || *part == Err(Missing::Failed(error))
     };
@@ -136,5 +144,8 @@ mod tests {
             Need::Present.total(Err(OVERLOADED), vec![(CellId::default(), part)]).unwrap_err()
         });
         assert_eq!(errors, [OVERLOADED, OVERLOADED, DeliverError::Unknown, DeliverError::Unknown]);
+        let after_end = |part| Need::Present.total(Err(ENDED), vec![(CellId::default(), part)]);
+        assert_eq!(after_end(Err(Missing::Failed(ENDED))), Err(ENDED));
+        assert_eq!(after_end(Ok(Reached::default())), Err(DeliverError::Unknown));
     }
 }
