@@ -1,36 +1,22 @@
-"""Plans the attempts of each call. All retries are here.
+"""Makes the attempts of each call, as `attempts` decides.
 
 A call is a generator that yields requests and pauses, so that the plain and the async client share all decisions.
 """
 
 import logging
-import random
 import ssl
-from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from math import ceil
-from secrets import token_urlsafe
 from time import monotonic
 from typing import Any, TypeVar
 
 import httpx
 
+from .attempts import Attempts, Timeouts
 from .checks import check_positive, check_type, flag_of
-from .messages import Json, result_of
-from .policy import (
-    CHANGES,
-    MESSAGES,
-    READ_PREFIXES,
-    Batch,
-    Failure,
-    arrival_wait_s,
-    failure_of,
-    outcome_of,
-    rejects_arrival_wait,
-    with_key,
-    without_arrival_wait,
-)
+from .messages import Json
+from .policy import Batch, Failure, outcome_of
 from .pool import AVOID_S, Node, Pool
 from .versions import Versions
 
@@ -55,10 +41,6 @@ Steps = Generator[Turn | Rest | httpx.Request | float, Any, T]
 
 # A healthy node gets this long to report a timeout itself, so that it is not taken for a silent one.
 GRACE_S = 0.25
-# A large batch gets more time, because a needless repetition adds much load to a busy node.
-PUBLISHES_PER_TIMEOUT = 200
-# A failed cell must not hold up the calls for other cells. A few attempts get past a node that alone has no link.
-CELL_ATTEMPTS_MAX = 3
 
 _log = logging.getLogger("posthorn_backend")
 
@@ -86,7 +68,9 @@ class Caller:
             raise ValueError("timeouts must be positive, and timeout_s at most 100, because keys last two minutes")
         if not callable(token):
             check_type("token", token, str)
-        self.api, self.stage, self._token = api, stage, token
+        self.api = api
+        self.stage = stage
+        self._token = token
         self._pool = Pool(nodes, "https" if tls else "http" if insecure else None)
         needs_tls = any(node.url.scheme == "https" for node in self._pool.nodes())
         tls = tls or (ssl.create_default_context() if needs_tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
@@ -95,58 +79,28 @@ class Caller:
         self._versions = Versions()
         # The methods for which the log has said that they reach one cell only.
         self._warned: set[str] = set()
-        self._timeout_s, self._attempt_s, self._change_s = timeout_s, attempt_timeout_s, change_timeout_s
+        self._timeouts = Timeouts(call_s=timeout_s, attempt_s=attempt_timeout_s, change_s=change_timeout_s)
 
     def _call(self, method: str, request: Json, headers: Json | None = None, batch: Batch | None = None) -> Steps[Json]:
-        name, headers = method.rpartition("/")[2], dict(headers or {})
-        is_read, is_change = name.startswith(READ_PREFIXES), name in CHANGES
-        is_once = not (is_read or is_change or name in MESSAGES or batch)
-        request = with_key(request) if name in MESSAGES else request
-        if is_change:
-            headers["idempotency-key"] = token_urlsafe(16)
-        wait_min_s = self._timeout_s if is_once else self._change_s if is_change else 0
-        deadline, patience_s, pause_s = monotonic() + self._timeout_s, self._attempt_s, 0.02
-        affinity, tries, is_unknown = _affinity_of(batch.pending[0] if batch else request), Counter[Node](), False
-        arrival_s = arrival_wait_s({"publishes": list(batch.pending.values())} if batch else request)
-        may_await_arrival = True
-        yield Turn(deadline, awaits_arrival=arrival_s > 0)
+        attempts = Attempts(method, request, batch, self._timeouts, self._versions)
+        yield Turn(attempts.deadline, awaits_arrival=attempts.arrival_s > 0)
         while True:
-            node = self._pool.pick(affinity, tries)
-            tries[node] += 1
-            headers["posthorn-attempt"] = str(tries.total())
-            size = ceil(len(batch.pending) / PUBLISHES_PER_TIMEOUT) if batch else 1
-            wait_s = max(0.001, min(max(size * patience_s, wait_min_s) + arrival_s, deadline - monotonic()))
-            sent = [self._versions.for_attempt(each) for each in (batch.pending.values() if batch else [request])]
-            sent = sent if may_await_arrival else [without_arrival_wait(each) for each in sent]
-            body = {"publishes": sent} if batch else sent[0]
-            outcome = outcome_of(method, (yield self._request(node, method, body, headers, patience_s, wait_s)))
-            if batch:
-                outcome = batch.on_outcome(outcome)
-            elif is_change and isinstance(outcome, dict) and result_of(outcome).unknown_nodes:
-                outcome = failure_of(method, "deadline_exceeded", "OUTCOME_UNKNOWN", "some nodes did not answer")
-            node.avoided_until = monotonic() + AVOID_S if isinstance(outcome, Failure) and outcome.blames_node else 0
+            node = self._pool.pick(attempts.affinity, attempts.by_node)
+            body = attempts.begin(node)
+            all_headers = dict(headers or {}) | attempts.headers()
+            response = yield self._request(node, method, body, all_headers, attempts.patience_s, attempts.wait_s())
+            outcome = attempts.judge(outcome_of(method, response))
             if not isinstance(outcome, Failure):
+                node.avoided_until = 0
                 self._warn_of_cells(method, outcome)
                 return outcome
-
-            error = outcome.error
-            error.node, error.attempts = node.url.netloc.decode(), tries.total()
-            error.is_outcome_unknown = is_unknown = (is_unknown or error.is_outcome_unknown) and not is_read
-            is_transient = self._versions.on_error(error, sent) or outcome.is_transient
-            if may_await_arrival and rejects_arrival_wait(error):
-                may_await_arrival = False
-                is_transient = True
-            is_hopeless = outcome.is_misdirected and len(tries) >= len(self._pool.nodes())
-            is_hopeless |= error.reason == "CELL_UNREACHABLE" and error.attempts >= CELL_ATTEMPTS_MAX
-            delay_s = error.retry_after_s + random.uniform(pause_s / 2, pause_s)
-            if not is_transient or (is_once and is_unknown) or is_hopeless or monotonic() + delay_s > deadline:
-                raise error
+            node.avoided_until = monotonic() + AVOID_S if outcome.blames_node else 0
+            delay_s = attempts.on_failure(outcome, node, len(self._pool.nodes()))
+            if delay_s is None:
+                raise outcome.error
             yield delay_s
-            if monotonic() > deadline:
-                raise error
-            pause_s = min(2 * pause_s, 1)
-            if error.code == "deadline_exceeded":
-                patience_s = min(2 * patience_s, 8 * self._attempt_s)
+            if monotonic() > attempts.deadline:
+                raise outcome.error
 
     def _warn_of_cells(self, method: str, reply: Json) -> None:
         """For calls without a `Result`, such as bans. It warns once for each method."""
@@ -167,10 +121,3 @@ class Caller:
         extensions = {"timeout": timeout.as_dict(), "sni_hostname": node.origin.host}
         url = node.url.copy_with(path=f"/posthorn.v1.{method}")
         return httpx.Request("POST", url, json=body, headers=headers, extensions=extensions)
-
-
-def _affinity_of(request: Json) -> str:
-    """Calls for one audience go to one node, which gives them one order."""
-    target = request.get("audience") or request
-    names = (target.get(field) for field in ("group", "userId", "connectionId", "stage"))
-    return next(filter(None, names), "") or token_urlsafe(4)
