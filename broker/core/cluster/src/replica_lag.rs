@@ -13,8 +13,10 @@ const PROOFS: u32 = 3;
 #[derive(Debug)]
 pub struct ReplicaLag {
     node_timeout: Duration,
-    /// The leader's highest index, and the time of its last answer.
-    leader: (u64, BootTime),
+    /// The leader's highest index.
+    at_leader: u64,
+    /// The time of its last answer.
+    answered_at: BootTime,
     /// The index that the replica must reach next, and the lag since the leader had it.
     awaited: u64,
     lag: Duration,
@@ -36,38 +38,67 @@ pub enum Remedy {
 impl ReplicaLag {
     /// A replica is behind after half of `node_timeout`. Its run ends after four times that timeout.
     pub fn new(node_timeout: Duration) -> ReplicaLag {
-        let (leader, lag) = ((0, BootTime(Duration::ZERO)), Duration::ZERO);
-        ReplicaLag { node_timeout, leader, awaited: 0, lag, proofs_owed: 0, total: lag }
+        ReplicaLag {
+            node_timeout,
+            at_leader: 0,
+            answered_at: BootTime(Duration::ZERO),
+            awaited: 0,
+            lag: Duration::ZERO,
+            proofs_owed: 0,
+            total: Duration::ZERO,
+        }
     }
 
     /// The leader and this replica have applied the log up to these indexes. A leader of release 0.4 reports 0.
     pub fn on_answer(&mut self, now: BootTime, at_leader: u64, applied: u64) -> Option<Remedy> {
-        let ((before, at), small) = (self.leader, self.node_timeout / 4);
-        self.leader = (before.max(at_leader), now);
         if at_leader == 0 {
             *self = ReplicaLag::new(self.node_timeout);
             return None;
         }
+        let has_leader_advanced = at_leader > self.at_leader;
+        let since_answer = now.0.saturating_sub(self.answered_at.0);
+        self.at_leader = self.at_leader.max(at_leader);
+        self.answered_at = now;
         if applied >= self.awaited {
-            let is_proof = self.lag < small && at_leader > self.awaited;
-            self.proofs_owed = self.proofs_owed.saturating_sub(is_proof.into());
-            (self.awaited, self.lag) = (self.leader.0, Duration::ZERO);
-            self.total *= u32::from(self.is_behind());
-            return self.is_behind().then_some(Remedy::Probe);
+            return self.on_caught_up(at_leader);
         }
-        if at_leader > before {
+        if has_leader_advanced {
             // A longer time without an answer may be the fault of the leader or the network.
-            let step = now.0.saturating_sub(at.0).min(small);
-            (self.lag, self.total) = (self.lag + step, self.total + step);
+            let step = since_answer.min(self.small_lag());
+            self.lag += step;
+            self.total += step;
         }
-        if self.lag >= if self.is_behind() { small } else { self.node_timeout / 2 } {
-            self.proofs_owed = PROOFS;
+        Some(self.on_lagging())
+    }
+
+    fn on_caught_up(&mut self, at_leader: u64) -> Option<Remedy> {
+        if self.lag < self.small_lag() && at_leader > self.awaited {
+            self.proofs_owed = self.proofs_owed.saturating_sub(1);
         }
-        if self.total < self.node_timeout * 4 {
+        self.awaited = self.at_leader;
+        self.lag = Duration::ZERO;
+        if self.is_behind() {
             return Some(Remedy::Probe);
         }
         self.total = Duration::ZERO;
-        Some(Remedy::GiveUp)
+        None
+    }
+
+    fn on_lagging(&mut self) -> Remedy {
+        let lag_max = if self.is_behind() { self.small_lag() } else { self.node_timeout / 2 };
+        if self.lag >= lag_max {
+            self.proofs_owed = PROOFS;
+        }
+        if self.total < self.node_timeout * 4 {
+            return Remedy::Probe;
+        }
+        self.total = Duration::ZERO;
+        Remedy::GiveUp
+    }
+
+    /// A replica that catches up within this time proves that it keeps up.
+    fn small_lag(&self) -> Duration {
+        self.node_timeout / 4
     }
 
     pub fn is_behind(&self) -> bool {
