@@ -130,7 +130,7 @@ pub struct EdgeSettings {
     /// client's address. Connections from other addresses must not.
     pub proxy_protocol: bool,
     /// Maximum size of a client's message. A larger one closes the connection with 1009.
-    /// With exactly the default value, hubs have [their own limit](hubs.md#limits) instead.
+    /// Hubs have [their own default](hubs.md#limits).
     pub message_bytes_max: Limit<u64>,
     /// Maximum size of a client's frame. A larger one closes the connection with 1009. API Gateway's limit is 32768, which keeps
     /// browsers from sending larger messages: they choose the size of frames themselves.
@@ -252,7 +252,7 @@ pub struct ApiSettings {
     pub non_utf8_payload: NonUtf8Payload,
     /// Maximum size of a posted payload, and of a backend's reply to a client's message. A larger post is
     /// rejected. Instead of a larger reply, the client receives an error.
-    /// With exactly the default value, hubs have [their own limit](hubs.md#limits) instead.
+    /// Hubs have [their own default](hubs.md#limits).
     pub payload_bytes_max: u32,
     /// Deadline of calls whose caller sets none. A call for a group, a user or a stage gets one more second for each 10,000
     /// connections of the cluster, up to 50.

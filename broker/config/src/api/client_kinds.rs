@@ -99,7 +99,8 @@ impl Api {
                 && principals.hub_keys.iter().any(|key| key.principal == one.name)
         });
         let rule = "clients can connect to this hub without a token, at the stage's URL: \
-                    set `clients: [hub]`, or `clients: [plain, hub]` to keep this";
+                    set `clients: [plain]` if you use no hub, `clients: [hub]` if all clients have its tokens, \
+                    or `clients: [plain, hub]` to keep this";
         let is_unnoticed = is_open && has_key && stage.clients.is_none();
         is_unnoticed.then(|| Fault::new(format!("apis.{}.stages.{name}", self.id), rule))
     }

@@ -228,6 +228,8 @@ fn page(whole: &Value, sections: &[(&Value, String)]) -> String {
          defaults.\n\n\
          * **Units:** names end in their unit. `_ms`, `_s` and `_bytes_max` are whole numbers of milliseconds, \
          seconds and bytes.\n\
+         * **Defaults:** a setting that you write applies, whatever its value. The only exception is in the \
+         [limits of hubs](hubs.md#limits).\n\
          * **Environment:** a variable can set any key: `POSTHORN_EDGE__LISTEN` sets `edge.listen`.\n\
          * **Files:** paths are relative to the configuration file.\n\
          * **Headings:** `*` stands for a name that you choose, `[]` for each item of a list.\n\
