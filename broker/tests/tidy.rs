@@ -25,27 +25,28 @@ const LINES_MAX: usize = 600;
 
 #[test]
 fn the_modules_of_the_engine_use_only_those_before_them() {
-    const ORDER: &[&str] = &[
-        "services",
-        "sessions",
-        "delivery",
-        "cells",
-        "bans",
-        "backends",
-        "web_pubsub",
-        "gateway",
-        "operator",
-    ];
-    for (index, module) in ORDER.iter().enumerate() {
-        for (path, text) in sources(&format!("engine/src/{module}")) {
-            for (number, line) in code_of(&text) {
-                for used in line.split("crate::").skip(1).map(first_word) {
-                    assert!(
-                        ORDER[..=index].contains(&&*used),
-                        "{}:{number}: uses `{used}`",
-                        path.display()
-                    );
-                }
+    let order = "services sessions delivery cells bans backends web_pubsub gateway operator";
+    assert_order("engine/src", order);
+}
+
+#[test]
+fn the_parts_of_a_session_use_only_those_before_them() {
+    let order =
+        "protocol messages record effects copies queues requests histories profile encodings";
+    assert_order("core/session/src", order);
+}
+
+/// Each module, a file or a folder, may use only itself and those before it.
+fn assert_order(folder: &str, modules: &str) {
+    let order: Vec<_> = modules.split(' ').collect();
+    for (path, text) in sources(folder) {
+        let inside = path.strip_prefix(root().join(folder)).expect("a source is below its folder");
+        let module = first_word(&inside.to_string_lossy());
+        let Some(index) = order.iter().position(|own| *own == module) else { continue };
+        for (number, line) in code_of(&text) {
+            for used in line.split("crate::").skip(1).map(first_word) {
+                let is_before = order[..=index].contains(&&*used);
+                assert!(is_before, "{}:{number}: uses `{used}`", path.display());
             }
         }
     }

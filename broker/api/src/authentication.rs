@@ -5,6 +5,9 @@
 //! * The requests of a call end with an error. The method still answers those that it has read. So the caller knows that
 //!   the others had no effect.
 //! * Responses that are no answers to requests, such as the events of `Tail`, end at once with that error.
+//!
+//! A backend's stream outlives its JWT, because gRPC cannot send a new one. Otherwise short-lived tokens would end it every few
+//! minutes.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;

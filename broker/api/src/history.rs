@@ -11,12 +11,12 @@ use posthorn_proto::v1::{
     Audience, DeleteHistoryResponse, HistoryMessage, ReadHistoryRequest, ReadHistoryResponse,
 };
 use posthorn_routing::auth::callers::Caller;
-use posthorn_session::reading::Page;
+use posthorn_session::histories::page::Page;
 use posthorn_types::message::content::DataType;
 use posthorn_types::message::history::{HistoryError, Position, Replay, Start};
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::post::Post;
-use posthorn_types::message::topic::{Audience as Members, Topic};
+use posthorn_types::message::topic::{self, Topic};
 
 use crate::attempt::Attempt;
 use crate::audit::Audit;
@@ -104,7 +104,12 @@ pub(super) fn replay_of(
 ) -> Result<Replay, BadRequest> {
     let (api, stage) = audience.map_or(("", ""), |audience| (&audience.api_id, &audience.stage));
     let id = |group: &Arc<str>| {
-        Topic { api: api.into(), stage: stage.into(), audience: Members::Group(group.clone()) }.id()
+        Topic {
+            api: api.into(),
+            stage: stage.into(),
+            audience: topic::Audience::Group(group.clone()),
+        }
+        .id()
     };
     let is_of_group = |position: &Position| groups.iter().any(|group| id(group) == position.topic);
     let after =

@@ -1,4 +1,7 @@
 //! `ListConnections`: parses requests, and converts pages to replies with page tokens.
+//!
+//! A page of connections starts after the last one shown, never at an offset, and its token is signed. So any node can return the
+//! next page, and stores nothing.
 
 use std::time::Instant;
 

@@ -16,7 +16,7 @@ use posthorn_types::ids::{CellId, ConnectionId};
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::filter::{Filter, FilterError};
 use posthorn_types::message::outcome::{DeliverError, Reached};
-use posthorn_types::message::topic::{Audience as Members, Topic};
+use posthorn_types::message::topic::{self, Topic};
 use tokio::sync::oneshot;
 
 use crate::connections::id_of;
@@ -75,15 +75,18 @@ impl Target {
         let filter = Some(&*filter).filter(|filter| !filter.is_empty());
         let filter = filter.map(str::parse).transpose().map_err(BadRequest::Filter)?;
         let audience = match members {
-            None => Members::Everyone,
+            None => topic::Audience::Everyone,
             Some(WireMembers::UserId(user)) if user.is_empty() => {
                 return Err(BadRequest::Invalid("audience.user_id: must not be empty").into());
             }
-            Some(WireMembers::UserId(user)) => Members::User(user.into()),
-            Some(WireMembers::Group(group)) => Members::Group(group_of(group)?),
+            Some(WireMembers::UserId(user)) => topic::Audience::User(user.into()),
+            Some(WireMembers::Group(group)) => topic::Audience::Group(group_of(group)?),
             Some(WireMembers::ConnectionId(id)) => {
-                let stage =
-                    Topic { api: api_id.into(), stage: stage.into(), audience: Members::Everyone };
+                let stage = Topic {
+                    api: api_id.into(),
+                    stage: stage.into(),
+                    audience: topic::Audience::Everyone,
+                };
                 let target =
                     Target::of_connection(stage, id_of(&id)?, Scope::everyone(), except, filter);
                 return Ok(target.map_err(BadRequest::Filter)?);

@@ -10,7 +10,7 @@ use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::keyed_value::Payload;
 use posthorn_proto::v1::{KeyedValue, ReadValuesRequest, ReadValuesResponse};
 use posthorn_routing::auth::callers::Caller;
-use posthorn_session::reading::{Page, Wanted};
+use posthorn_session::histories::page::{Page, Wanted};
 use posthorn_types::message::content::DataType;
 use posthorn_types::message::history::{Gap, HistoryError, Start, Version};
 use posthorn_types::message::outcome::DeliverError;

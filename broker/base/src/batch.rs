@@ -9,6 +9,9 @@
 //!
 //! * A batch that has run for `TURN` is divided, so that other threads can take a part and other tasks get their turn.
 //! * Tokio's budget does not interrupt these tasks. One that may always have work must call [`take_turns`].
+//!
+//! Without batches, concurrent calls take a third more processor time. Clients' connections stay Tokio's own tasks, so that a
+//! broadcast spreads over all threads.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

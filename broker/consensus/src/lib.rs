@@ -35,7 +35,7 @@ pub use lease::state::LeaseState;
 pub use membership::authorize::PeerAuthorizer;
 use membership::bootstrap::{Bootstrap, is_first};
 use membership::join_loop::JoinLoop;
-use membership::members::Members;
+use membership::members::MembershipControl;
 pub use membership::removal::RemovalError;
 use membership::seeds::Seeds;
 use membership::versions::{PeerVersions, Versions};
@@ -100,7 +100,7 @@ pub struct Consensus {
     load: Arc<Load>,
     lease_state: Arc<LeaseState>,
     proposals: Proposals,
-    members: Members,
+    members: MembershipControl,
     lifecycle_events: mpsc::Sender<LifecycleEvent>,
 }
 
@@ -147,7 +147,7 @@ struct Tasks {
     bootstrap: Bootstrap,
     join_loop: JoinLoop,
     leadership: Leadership,
-    members: Members,
+    members: MembershipControl,
     holder: RunHolder,
     lifecycle_events: mpsc::Receiver<LifecycleEvent>,
     failed: watch::Sender<Option<Failure>>,
@@ -175,7 +175,7 @@ impl Consensus {
         fabric.set_disk(DiskId(raft_id));
         let raft = start_raft(settings, &fabric, store.clone(), machine).await?;
         let leadership = Leadership::new(raft.clone(), replica.clone(), fabric.clone(), settings);
-        let members = Members::new(&leadership, own, settings, metrics.clone());
+        let members = MembershipControl::new(&leadership, own, settings, metrics.clone());
         let seeds = Seeds::new(node, settings, raft.clone(), fabric.clone());
         let elections = Elections::new(raft.clone(), settings.election_timeout_ms.0);
         let proposals = Proposals::new(raft.clone(), fabric.clone(), leadership.clone(), elections);

@@ -13,7 +13,7 @@ use prost::Message as _;
 use tracing::info;
 
 use crate::lease::leader::Leadership;
-use crate::membership::members::{AdmitRequest, Members};
+use crate::membership::members::{AdmitRequest, MembershipControl};
 use crate::membership::versions::PeerVersions;
 use crate::raft::elections::Elections;
 use crate::raft::requests::{AskError, commit};
@@ -32,7 +32,7 @@ pub(super) struct Service {
     pub(super) elections: Elections,
     pub(super) store: LogStore,
     pub(super) leadership: Leadership,
-    pub(super) members: Members,
+    pub(super) members: MembershipControl,
     /// Whether this node may form the cluster, if there is none.
     pub(super) may_form: bool,
     pub(super) snapshots: Snapshots,

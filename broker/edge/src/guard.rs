@@ -10,7 +10,7 @@ use posthorn_engine::gateway::Gateway;
 use posthorn_engine::sessions::tail::TailEventKind;
 use posthorn_runtime::telemetry::FloodMeter;
 use posthorn_session::Session;
-use posthorn_session::login::Login;
+use posthorn_session::requests::login::Login;
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::{Action, CloseCause, Connection, Verdict};
 

@@ -1,4 +1,8 @@
 //! Performs one handshake, from the first byte to the response, as [`Connection`] decides.
+//!
+//! `$connect` waits for the registration. If they ran in parallel, a node could crash after the backend accepted the client and
+//! before the commit, and no node would call `$disconnect`. It costs one commit. In return, a backend can post to the new ID from
+//! its `$connect` handler.
 
 use std::future::Future;
 use std::pin::Pin;

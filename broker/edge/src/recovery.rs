@@ -18,7 +18,7 @@ use posthorn_engine::sessions::recovery::Released;
 use posthorn_fabric::PeerStream;
 use posthorn_runtime::telemetry::{GaugeGuard, Refused};
 use posthorn_session::encodings;
-use posthorn_session::owed::notice_after_close;
+use posthorn_session::histories::owed::notice_after_close;
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::ids::NodeRun;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};

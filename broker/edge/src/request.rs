@@ -4,6 +4,9 @@
 //! This module parses requests itself, instead of using a server library, because backends receive
 //! the header names as the client spelled them, and because each kind of invalid request has its
 //! own status.
+//!
+//! A general HTTP server also keeps connections alive, replies 400 instead of 426, and keeps buffers that an idle connection does
+//! not need.
 
 use httparse::{EMPTY_HEADER, Status};
 use posthorn_api::is_for_api;

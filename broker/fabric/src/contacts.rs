@@ -3,6 +3,9 @@
 //! A connected peer has proved its identity by its certificate, so the address of the connection is more
 //! reliable than DNS, whose answers may be cached and out of date. Still, the address is only a
 //! candidate: it is dialed in addition to the configured one, and the certificate is checked again.
+//! Nodes dial it first, and the advertised address a moment later.
+//!
+//! A peer is a node ID and a data directory, so a replaced node and its successor share neither connections nor addresses.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -5,6 +5,8 @@
 //!
 //! But a handshake costs as much as dozens of posts, and every node posts to every other. So further connections for posts are
 //! *quiet*: they send few keep-alives, and stay open for much longer. They are lost if what they send gets no answer.
+//!
+//! Frequent keep-alives go to five peers. Between dozens of nodes, they would take more processor time than the clients do.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};

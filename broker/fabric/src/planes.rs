@@ -8,6 +8,8 @@
 //!
 //! * A datagram reaches its endpoint whichever socket receives it (see `socket`). Other systems have only one socket.
 //! * The port is not shared with another process.
+//!
+//! The planes share a port. A second one would need a change in every firewall and network policy.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};

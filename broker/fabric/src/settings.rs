@@ -7,7 +7,7 @@ use posthorn_types::ids::{CellId, ClusterName, NodeId};
 use tokio::runtime::Handle;
 
 use super::hello::{PROTOCOL_VERSIONS, ProtocolVersions};
-use super::lane::{UNREPORTED_BYTES_MAX, Window};
+use super::lane::{InFlightLimits, UNREPORTED_BYTES_MAX};
 use super::tls::TlsFiles;
 
 #[derive(Debug, Clone)]
@@ -126,8 +126,8 @@ impl FabricSettings {
         self.limits.check()
     }
 
-    pub(super) fn window(&self) -> Window {
-        Window {
+    pub(super) fn in_flight_limits(&self) -> InFlightLimits {
+        InFlightLimits {
             unanswered_max: self.limits.lane_unanswered_max,
             unreceived_bytes_max: self.limits.lane_unreceived_bytes_max,
         }

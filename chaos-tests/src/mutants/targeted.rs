@@ -13,7 +13,7 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "leave-events-unanswered-after-a-takeover",
         file: "broker/core/session/src/moving.rs",
-        old: "self.adopt_requests(now);",
+        old: "self.answers(&mut Effects::default()).adopt(now);",
         new: "",
         caught_by: Test::File("cluster", "owners::a_former_owner_drops_its_calls"),
     },
@@ -159,8 +159,8 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "drop-the-queue-before-the-close-frame",
         file: "broker/core/session/src/closing.rs",
-        old: "self.is_shut = true;",
-        new: "self.is_shut = true;\nself.outbox.close().for_each(drop);",
+        old: "self.queues.is_shut = true;",
+        new: "self.queues.is_shut = true;\nself.queues.outbox.close().for_each(drop);",
         caught_by: Test::File("cluster", "drain_under_load::a_drain_writes_a_full_queue"),
     },
     Mutant {

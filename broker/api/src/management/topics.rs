@@ -19,8 +19,8 @@ use posthorn_proto::v1::{Audience, PublishRequest, ReadHistoryRequest, ReadValue
 use posthorn_routing::auth::callers::Caller;
 use posthorn_routing::stages::Stage;
 use posthorn_session::encodings::envelope::Envelope;
+use posthorn_session::histories::page::Page;
 use posthorn_session::protocol::Protocol as _;
-use posthorn_session::reading::Page;
 use posthorn_types::message::command::{Change, Command};
 use posthorn_types::message::content::DataType;
 use posthorn_types::message::outcome::Reached;

@@ -1,4 +1,7 @@
 //! Registers the connections of this run in the directory, and removes them.
+//!
+//! A change that nobody waits for lingers for 10 ms, such as the end of a connection. It then shares the commit of the next
+//! handshake.
 
 use std::collections::VecDeque;
 use std::future::Future;

@@ -5,6 +5,8 @@
 //!   leaders committed.
 //! * It acknowledges a heartbeat only if a quorum has followed it since that arrived. A deposed leader must
 //!   not extend a lease that its successor does not know of. This needs no clock, so a late answer counts.
+//! * It ignores a heartbeat that arrives after it has decided to evict. The eviction may be in progress, and an extended lease
+//!   would outlive the run.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

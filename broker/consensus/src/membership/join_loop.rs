@@ -14,7 +14,7 @@ use tracing::{debug, info, warn};
 
 use crate::Consensus;
 use crate::lease::state::LeaseState;
-use crate::membership::members::{AdmitRequest, Members};
+use crate::membership::members::{AdmitRequest, MembershipControl};
 use crate::membership::seeds::Seeds;
 use crate::proposals::{Leader, Proposals};
 use crate::raft::store::LogStore;
@@ -32,7 +32,7 @@ pub(crate) struct JoinLoop {
     fabric_address: Arc<str>,
     seeds: Seeds,
     proposals: Proposals,
-    members: Members,
+    members: MembershipControl,
     lease_state: Arc<LeaseState>,
 }
 

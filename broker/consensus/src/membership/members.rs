@@ -2,6 +2,10 @@
 //!
 //! * Changes are made one at a time. Each applies only to the membership for which it was decided.
 //! * [`Membership`] decides the next step and which nodes may join.
+//!
+//! A leader waits two seconds before it hands over because of a membership change. An operator's request to remove a node ends
+//! with the leader that received it, so the next leader must learn of it first. Of two nodes, it could otherwise hand leadership
+//! back to the one that is to be removed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +42,7 @@ const LAG_MAX: u64 = 256;
 type Changes = ChangeMembers<RaftId, Member>;
 
 #[derive(Clone)]
-pub(crate) struct Members {
+pub(crate) struct MembershipControl {
     raft: Raft,
     replica: Replica,
     leadership: Leadership,
@@ -70,19 +74,19 @@ pub(crate) struct AdmitRequest {
 /// The outcome of removing a node.
 pub(crate) type Removal = Result<(), RemoveError>;
 
-impl Members {
+impl MembershipControl {
     pub(crate) fn new(
         leadership: &Leadership,
         own: &NodeSettings,
         settings: &ClusterSettings,
         metrics: Arc<Metrics>,
-    ) -> Members {
+    ) -> MembershipControl {
         let Leadership { raft, replica, .. } = leadership.clone();
         let rules = Rules {
             voters_max: settings.voters_max(),
             absence_max: settings.voter_replace_after_s.0,
         };
-        Members {
+        MembershipControl {
             raft,
             replica,
             leadership: leadership.clone(),

@@ -1,4 +1,6 @@
 //! The raft group: openraft's storage on sled, its state machine, and its network.
+//!
+//! A restarted leader must win an election (`enable_leader_restore`), because it no longer knows how much was committed.
 
 pub(super) mod barrier;
 pub(super) mod compaction;

@@ -2,6 +2,12 @@
 //!
 //! Every request begins with the raft ID of its receiver. A node that lost its disk answers at the
 //! same address under another raft ID, and must not be mistaken for the previous member.
+//!
+//! Reasons:
+//!
+//! * Proposals, votes, heartbeats and log entries have long timeouts, 30 and 10 s. QUIC already repeats lost packets. With short
+//!   timeouts, a busy cluster would repeat the same work and never finish it.
+//! * Each heartbeat waits for the answer to the last. Otherwise a leader that can send but not receive would prevent an election.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};

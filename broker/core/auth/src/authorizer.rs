@@ -61,8 +61,8 @@ impl AuthorizerAnswer {
         if answer.kind() != Kind::Object {
             return Err(AuthorizerAnswerError::NotAnObject);
         }
-        let Members { principal_id, policy_document, context, usage_identifier_key } =
-            Members::of(answer);
+        let AnswerFields { principal_id, policy_document, context, usage_identifier_key } =
+            AnswerFields::of(answer);
         let principal_id = principal_id
             .filter(|id| id.kind() == Kind::Number || id.as_name().is_some())
             .map(stringify);
@@ -82,17 +82,17 @@ impl AuthorizerAnswer {
 type Context = Vec<(Box<str>, Box<str>)>;
 
 #[derive(Default)]
-struct Members<'a> {
+struct AnswerFields<'a> {
     principal_id: Option<Value<'a>>,
     policy_document: Option<Value<'a>>,
     context: Option<Value<'a>>,
     usage_identifier_key: Option<Value<'a>>,
 }
 
-impl<'a> Members<'a> {
+impl<'a> AnswerFields<'a> {
     /// Treats `null` as absent and ignores unknown members.
-    fn of(answer: Value<'a>) -> Members<'a> {
-        let mut members = Members::default();
+    fn of(answer: Value<'a>) -> AnswerFields<'a> {
+        let mut members = AnswerFields::default();
         for (name, value) in answer.members() {
             let value = Some(value).filter(|value| value.kind() != Kind::Null);
             match &*name.decode() {

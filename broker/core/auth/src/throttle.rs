@@ -4,6 +4,9 @@
 //!
 //! * All numbers are integers, so that no rounding errors accumulate.
 //! * A bucket stores only its level. Its limits are arguments, so they can change at any time.
+//!
+//! A shared rate limit lends a second burst during a flood, instead of holding a part of the first back. So a client that is
+//! alone still gets the whole burst.
 
 mod by_sender;
 mod shared;

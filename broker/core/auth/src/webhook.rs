@@ -1,4 +1,6 @@
 //! Signs events by the scheme of Standard Webhooks.
+//!
+//! Only `HTTP_EVENT` is signed. Other types send a client's own bytes, so a client could have a forged event signed.
 
 use std::fmt;
 use std::ops::RangeInclusive;

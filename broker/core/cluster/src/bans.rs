@@ -4,6 +4,9 @@
 //!
 //! * Changes use no clock. Each new ban carries its time, and removes a few bans that have ended by then.
 //! * Each API has its own limits, so none can use up the room of another.
+//!
+//! Bans are in the directory, because nothing else survives a restart of all nodes. Their call waits until each run has applied
+//! it, so a handshake needs no barrier.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -16,6 +16,13 @@
 //!   removes its topics.
 //! * The protocol version never decreases. A command that needs a version appears in the log only after the version was
 //!   raised to it.
+//!
+//! Reasons:
+//!
+//! * Only the first join and the last leave of a topic at a node need a commit, and a message crosses the network once for each
+//!   node. A topic is a hash of 64 bits: if two share it, some nodes get a message without having members.
+//! * A proposal without a reply is repeated and may commit twice, even after its successor. Without the numbers of updates, a
+//!   removed entry could come back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! Nothing is unsafe if it is wrong. It waits for the configured timeout while heartbeats are regular, and longer where they have
 //! lately been late.
+//!
+//! Failover starts after 400 ms (`election_timeout_ms`, randomly up to a fifth more) with a heartbeat every 50 ms. The timer is
+//! Posthorn's own, because openraft's cannot adapt to late heartbeats. Requests to a leader fail as soon as another leads.
 
 use std::time::{Duration, Instant};
 

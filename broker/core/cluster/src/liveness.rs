@@ -5,6 +5,9 @@
 //! no node's clock runs faster than another's by more than the factor `node_timeout / lease_max`.
 //!
 //! Evicting later is always safe. So the leader waits longer whenever the silence may not be the run's fault.
+//!
+//! The lease is 3 s and the leader's timeout 5 s. This is long enough for pauses of a busy machine, an election, and clocks whose
+//! rates differ by half. It is short enough to begin a dead node's `$disconnect` calls within seconds.
 
 use std::collections::BTreeMap;
 use std::ops::Add;

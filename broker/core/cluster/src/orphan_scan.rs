@@ -2,6 +2,8 @@
 //!
 //! The scan holds one shard at a time. A clone of the whole directory would be simpler. But the clients of a lost node
 //! reconnect at this moment, so nearly every shard changes and is copied, on all nodes at once.
+//!
+//! The scan has a thread of its own. An index by run would cost memory and time for every connection.
 
 use std::sync::Arc;
 

@@ -3,6 +3,9 @@
 //! Every node stores every connection, so the size of an entry limits the size of a cluster. Much of a context is common to
 //! many connections, such as the stage and the browser. It is stored once. An entry takes 48 bytes, plus the rest of its
 //! context, plus some unused capacity.
+//!
+//! Shards are copied on write, so that a snapshot of millions of entries blocks no one. A shard is a list of small chunks, so a
+//! change shifts or copies only one of them.
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;

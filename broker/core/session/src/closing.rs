@@ -7,37 +7,82 @@
 
 use std::mem;
 use std::sync::Arc;
+use std::time::Instant;
 
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::{CloseCause, CloseFrame};
+use posthorn_types::message::outcome::Outcome;
+use posthorn_types::message::post::{Body, Post};
 
-use crate::follows::Follows;
-use crate::{Role, Session};
-
-#[derive(Default)]
-pub(super) enum Closing {
-    /// The connection is open, or has all its last messages in its outbox.
-    #[default]
-    Idle,
-    CatchingUp {
-        closing_message: Option<Message>,
-    },
-    /// The client has missed messages, and cannot get a notice.
-    Missed,
-}
+use crate::Session;
+use crate::effects::Effects;
+use crate::histories::follows::Follows;
+use crate::histories::owed::Closing;
+use crate::histories::waitlists::Waitlists;
+use crate::messages::outgoing::Outgoing;
+use crate::requests::unanswered::Unanswered;
 
 impl<R> Session<R> {
+    /// Asks the connection's task to close it. Only the first cause counts, unless the client could return after it.
+    pub fn close(&mut self, now: Instant, cause: CloseCause, out: &mut Effects<R>) -> bool {
+        let mut closing_message = match (&cause, self.profile.encoding()) {
+            (CloseCause::ByBackend(frame), Some(protocol)) => protocol.closing_message(frame),
+            _ => None,
+        };
+        if self.queues.is_final(&cause) {
+            self.catch_up(&cause, &mut closing_message);
+        }
+        if let Some(message) = closing_message.filter(|_| !self.is_catching_up()) {
+            // A client that does not read misses it.
+            let _ = self.queue(now, &Outgoing::for_one(&Post::from(Body::Encoded(message))), out);
+        }
+        if matches!(cause, CloseCause::Fenced | CloseCause::CutOff) && self.is_reliable() {
+            self.answers(out).abandon();
+        }
+        self.queues.request_close(cause, out)
+    }
+
+    pub(super) fn close_for_gap(&mut self, now: Instant, out: &mut Effects<R>) {
+        self.profile.follows_mut().closing = Closing::Missed;
+        self.close(now, CloseCause::ByBackend(CloseFrame::missed_messages()), out);
+    }
+
+    pub(super) fn close_if_too_slow(&mut self, out: &mut Effects<R>) {
+        if self.queues.take_too_slow() {
+            self.catch_up(&CloseCause::TooSlow, &mut None);
+            self.queues.request_close(CloseCause::TooSlow, out);
+        }
+    }
+
+    /// For a session that is over: answers with `outcome` once no other node can continue it, or that one does.
+    pub fn when_ended(&mut self, caller: R, outcome: Outcome, out: &mut Effects<R>) {
+        let Some(owner) = self.queues.role.owner() else { return out.answer(caller, outcome) };
+        let Some(replication) = &mut owner.replication else { return out.answer(caller, outcome) };
+        let released = replication.end(&mut self.profile, Some((caller, outcome)), out);
+        owner.release(&mut self.queues.outbox, released, out);
+    }
+
+    /// The connection has ended at this node. Drops its messages, and answers their senders.
+    pub fn end(&mut self, out: &mut Effects<R>) {
+        if let Some(follows) = self.profile.follows_if_any() {
+            follows.closing = Closing::Idle;
+            follows.waitlists = Waitlists::default();
+        }
+        self.unanswered = Unanswered::default();
+        self.queues.end(&mut self.profile, out);
+    }
+
     /// Accepts no more messages. Those accepted before are still sent. `cause` is that of the Close frame, if one follows.
     pub fn shut(&mut self, cause: Option<&CloseCause>) {
         if let Some(cause) = cause {
             self.catch_up(cause, &mut None);
         }
-        self.is_shut = true;
+        self.queues.is_shut = true;
     }
 
     /// The Close frame to send instead of `frame`. `None` until the connection's task has taken all accepted messages.
     pub fn close_frame(&self, frame: &Arc<CloseFrame>) -> Option<Arc<CloseFrame>> {
-        if !self.outbox.is_empty() || self.is_catching_up() {
+        if !self.queues.outbox.is_empty() || self.is_catching_up() {
             return None;
         }
         Some(match self.closing() {
@@ -50,16 +95,14 @@ impl<R> Session<R> {
 
     /// Whether the connection is closing, and accepted messages are not in its outbox yet.
     pub fn is_catching_up(&self) -> bool {
-        matches!(self.closing(), Some(Closing::CatchingUp { .. }))
-            && !self.is_suspended()
-            && !self.has_moved()
+        self.profile.follows().is_some_and(|follows| follows.is_catching_up(&self.queues))
     }
 
     /// Call this just before the session is over. Takes the closing message if it must wait.
-    pub(super) fn catch_up(&mut self, cause: &CloseCause, closing_message: &mut Option<Message>) {
+    fn catch_up(&mut self, cause: &CloseCause, closing_message: &mut Option<Message>) {
         let is_due = cause.is_orderly() && !self.is_over() && !self.is_suspended();
         let is_behind = self.profile.follows().is_some_and(Follows::is_behind)
-            || self.owner().is_some_and(|owner| owner.first_held().is_some());
+            || self.queues.owner().is_some_and(|owner| owner.first_held().is_some());
         if is_due && is_behind && matches!(self.closing(), None | Some(Closing::Idle)) {
             let closing_message = closing_message.take();
             self.profile.follows_mut().closing = Closing::CatchingUp { closing_message };
@@ -71,10 +114,10 @@ impl<R> Session<R> {
         if !self.is_catching_up() {
             return;
         }
-        if let Role::Owner(owner) = &mut self.role {
+        if let Some(owner) = self.queues.role.owner() {
             let held = owner.first_held();
             // The client cannot return, and its acknowledgements are no longer read.
-            if self.outbox.is_empty() {
+            if self.queues.outbox.is_empty() {
                 owner.messages.on_acknowledged(held.map_or(u64::MAX, |first| first - 1));
             }
             if held.is_some() {
@@ -86,7 +129,7 @@ impl<R> Session<R> {
             && let Closing::CatchingUp { closing_message: Some(last) } =
                 mem::take(&mut follows.closing)
         {
-            self.outbox.push_always(last, None);
+            self.queues.outbox.push_always(last, None);
         }
     }
 

@@ -4,7 +4,6 @@ use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::{Answered, CommandResult, Outcome};
 use smallvec::SmallVec;
 
-use crate::protection::Change;
 use crate::record::Record;
 
 /// `R` identifies a caller that waits.
@@ -18,6 +17,13 @@ pub struct Effects<R> {
     pub wakes: bool,
     /// The standby has not been told of an acknowledgement. The caller must ask the session to do that, now or later.
     pub has_untold: bool,
+}
+
+/// A change of the directory to make. Its result goes to the session as news of the standby.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    Name(NodeRun),
+    Remove,
 }
 
 pub struct ToStandby {

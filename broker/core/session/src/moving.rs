@@ -16,16 +16,19 @@ use posthorn_types::message::outcome::{DeliverError, SessionDetails};
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::TopicId;
 
-use crate::budget::Budget;
+use crate::copies::permit::Permit;
+use crate::copies::protection::Protection;
+use crate::copies::replication::Replicated;
+use crate::copies::standby::Standby;
 use crate::effects::{Effects, ToStandby};
-use crate::permit::Permit;
+use crate::messages::budget::Budget;
 use crate::profile::{Client, CopiedProfile};
-use crate::protection::Protection;
 use crate::protocol::Protocol;
+use crate::queues::Role;
+use crate::queues::owner::Owner;
 use crate::record::{CopyRecord, MessageRecord, Record};
-use crate::replication::Held;
-use crate::standby::Standby;
-use crate::{Applied, InOrder, Queued, Role, Session, StandbyEvent};
+use crate::requests::unanswered::Unanswered;
+use crate::{InOrder, Queued, Session, StandbyEvent};
 
 /// The keys in a copy take the room that its state leaves of this. Nodes do not send much larger requests.
 const COPY_BYTES: usize = 4 * 1024 * 1024;
@@ -33,38 +36,50 @@ const COPY_BYTES: usize = 4 * 1024 * 1024;
 const POST_KEY_BYTES: usize = 40;
 const PUBLISHED_KEY_BYTES: usize = 16;
 
+/// The work that is left before a record may be confirmed.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Applied {
+    Done,
+    /// The copy must be a member of exactly these groups.
+    Groups(BTreeSet<Arc<str>>),
+    TakeOver,
+    /// The copy must be dropped.
+    Ended,
+}
+
 impl<R> Session<R> {
     // ---- at the owner ----
 
     /// The node that gets the records.
     pub fn standby(&self) -> Option<NodeRun> {
-        self.protection()?.standby()
+        self.queues.protection()?.standby()
     }
 
     /// Whether the connection would continue at another node if this one failed.
     pub fn is_protected(&self) -> bool {
-        self.protection()
+        self.queues
+            .protection()
             .is_some_and(|protection| protection.is_protected() || protection.is_handing_over())
     }
 
     /// Whether this run may have or get the connection.
     pub fn may_depend_on(&self, run: NodeRun) -> bool {
         self.copied_from() == Some(run)
-            || self.protection().is_some_and(|protection| protection.may_depend_on(run))
+            || self.queues.protection().is_some_and(|protection| protection.may_depend_on(run))
     }
 
     pub fn has_moved(&self) -> bool {
-        self.protection().is_some_and(Protection::has_moved)
+        self.queues.has_moved()
     }
 
     /// The place of the connection among those that this node has taken over. 0 if it began here.
     pub fn takeover(&self) -> u64 {
-        self.owner().map_or(0, |owner| owner.takeover)
+        self.queues.owner().map_or(0, |owner| owner.takeover)
     }
 
     /// `None` if the client cannot return to the connection.
     pub fn details(&self, now: Instant) -> Option<SessionDetails> {
-        let owner = self.owner()?;
+        let owner = self.queues.owner()?;
         Some(SessionDetails {
             away: owner.suspended_at.map(|since| now.saturating_duration_since(since)),
             unacknowledged: owner.messages.len(),
@@ -74,14 +89,14 @@ impl<R> Session<R> {
 
     /// From now on, a lost standby must be replaced.
     pub fn keep_protected(&mut self) {
-        if let Role::Owner(owner) = &mut self.role {
+        if let Some(owner) = self.queues.role.owner() {
             owner.wants_standby = true;
         }
     }
 
     /// Whether the connection is to have a standby at all times.
     pub fn wants_standby(&self) -> bool {
-        self.owner().is_some_and(|owner| owner.wants_standby)
+        self.queues.owner().is_some_and(|owner| owner.wants_standby)
             && self.is_reliable()
             && !self.is_over()
     }
@@ -97,8 +112,8 @@ impl<R> Session<R> {
 
     /// The number of the first record of a new copy. `None` if the connection has a standby, is over, or cannot have one.
     pub fn next_copy(&self) -> Option<u64> {
-        let is_alone = self.protection().is_none_or(Protection::is_alone);
-        let first = self.protection().map_or(1, Protection::upcoming_record);
+        let is_alone = self.queues.protection().is_none_or(Protection::is_alone);
+        let first = self.queues.protection().map_or(1, Protection::upcoming_record);
         (is_alone && self.is_reliable() && !self.is_over()).then_some(first)
     }
 
@@ -110,11 +125,12 @@ impl<R> Session<R> {
         caller: R,
         out: &mut Effects<R>,
     ) {
-        let Role::Owner(owner) = &mut self.role else { return };
+        let Some(owner) = self.queues.role.owner() else { return };
         // The copy has the user even if the credentials name it.
         let user = Box::<str>::from(self.profile.user(info).unwrap_or_default());
         self.profile.set_user(&user);
-        let (messages, state) = (&owner.messages, self.profile.copy());
+        let messages = &owner.messages;
+        let state = self.profile.copy();
         let room = COPY_BYTES.saturating_sub(state.len()) / 2;
         let posts = KeyKind::Post.allowance().max(room / POST_KEY_BYTES);
         let publishes = KeyKind::Carried.allowance().max(room / PUBLISHED_KEY_BYTES);
@@ -127,19 +143,10 @@ impl<R> Session<R> {
             keys: self.recent.copy(now, posts),
         }));
         let messages = messages.iter().map(|(number, frame, expires_at)| {
-            let (frame, publication, key, position) = (frame.clone(), None, None, None);
-            let message = MessageRecord {
-                number,
-                frame,
-                expires_at,
-                publication,
-                key,
-                position,
-                acknowledged: 0,
-            };
+            let message = MessageRecord { number, expires_at, ..MessageRecord::of(frame.clone()) };
             Record::Message(Box::new(message))
         });
-        let requests = owner.unanswered.copy().map(|(own, state)| Record::Request(own, state));
+        let requests = self.unanswered.copy().map(|(own, state)| Record::Request(own, state));
         let awaited = owner.messages.awaited.iter().map(|own| Record::Awaited(Box::new(own)));
         let records = [copy].into_iter().chain(messages).chain(awaited).chain(requests).collect();
         owner.replication.get_or_insert_default().begin(standby, records, caller, out);
@@ -147,7 +154,7 @@ impl<R> Session<R> {
 
     /// The client must not get this repetition of a publish, at whichever node. Only an owner decides that for good.
     pub fn pass_over(&mut self, now: Instant, id: PublicationId, out: &mut Effects<R>) {
-        let Role::Owner(owner) = &mut self.role else { return };
+        let Some(owner) = self.queues.role.owner() else { return };
         // The standby already knows the key of a message that the client has.
         if owner.received.on_received(now, id)
             && let Some(replication) = &mut owner.replication
@@ -158,14 +165,12 @@ impl<R> Session<R> {
 
     /// Sends a record without an effect. The standby refuses it if it has dropped its copy.
     pub fn check_copy(&mut self, out: &mut Effects<R>) {
-        if let Some(replication) = self.role.replication() {
-            replication.send(|| Record::Acknowledged(0), out);
-        }
+        self.queues.tell_standby(|| Record::Acknowledged(0), out);
     }
 
     /// One answer to [`Effects::has_untold`].
     pub fn tell_acknowledgement(&mut self, out: &mut Effects<R>) {
-        if let Some(replication) = self.role.replication() {
+        if let Some(replication) = self.queues.role.replication() {
             replication.untold.is_listed = false;
             replication.tell_acknowledgement(out);
         }
@@ -173,7 +178,7 @@ impl<R> Session<R> {
 
     /// The other, some seconds later. True if the acknowledgement is a recent one, for which the caller must come again.
     pub fn tell_old_acknowledgement(&mut self, now: Instant, out: &mut Effects<R>) -> bool {
-        let Some(replication) = self.role.replication() else { return false };
+        let Some(replication) = self.queues.role.replication() else { return false };
         if replication.untold.is_old(now) {
             replication.tell_acknowledgement(out);
         }
@@ -183,8 +188,11 @@ impl<R> Session<R> {
 
     /// Lets a former standby drop its copy, which publishes would otherwise count as a member.
     pub fn end_copy(&mut self, standby: NodeRun, out: &mut Effects<R>) {
-        let number =
-            self.role.replication().and_then(|replication| replication.protection.closing_record());
+        let number = self
+            .queues
+            .role
+            .replication()
+            .and_then(|replication| replication.protection.closing_record());
         out.records.extend(number.map(|number| ToStandby { standby, number, record: Record::End }));
     }
 
@@ -193,19 +201,20 @@ impl<R> Session<R> {
         if let StandbyEvent::Flushed { is_flushed, .. } = &mut event {
             *is_flushed &= !self.is_over();
         }
-        let Role::Owner(owner) = &mut self.role else { return };
+        let Some(owner) = self.queues.role.owner() else { return };
         let Some(replication) = &mut owner.replication else { return };
         let released = replication.on(event, &mut self.profile, out);
-        owner.release(&mut self.outbox, released, out);
+        owner.release(&mut self.queues.outbox, released, out);
         if matches!(event, StandbyEvent::Moved) && self.has_moved() {
-            self.abandon_requests(out);
-            (self.close_request, out.wakes) = (Some(CloseCause::Moved), true);
+            self.answers(out).abandon();
+            self.queues.close_request = Some(CloseCause::Moved);
+            out.wakes = true;
         }
     }
 
     /// Answers once all changes of the profile so far hold at any node that continues the connection.
     pub fn confirm(&mut self, caller: R, out: &mut Effects<R>) {
-        match self.role.replication() {
+        match self.queues.role.replication() {
             Some(replication) => replication.confirm(&mut self.profile, caller, out),
             None => out.answer(caller, Ok(())),
         }
@@ -213,13 +222,15 @@ impl<R> Session<R> {
 
     /// The same after a change that may have found nothing to do. That holds only if no other node has taken over and changed more.
     pub fn confirm_change(&mut self, caller: R, out: &mut Effects<R>) {
-        self.profile.is_changed |= self.protection().is_some_and(|own| !own.is_unnamed());
+        if self.queues.protection().is_some_and(|own| !own.is_unnamed()) {
+            self.profile.set_changed();
+        }
         self.confirm(caller, out);
     }
 
     /// Answers once the connection has a standby, or with an error once it has none.
     pub fn when_settled(&mut self, caller: R, out: &mut Effects<R>) {
-        match self.role.replication() {
+        match self.queues.role.replication() {
             Some(replication) => replication.when_settled(&mut self.profile, caller, out),
             None => out.answer(caller, Err(DeliverError::Unknown)),
         }
@@ -227,25 +238,22 @@ impl<R> Session<R> {
 
     /// Asks the standby to take over, and answers whether it has. The client must have no socket.
     pub fn hand_over(&mut self, caller: R, out: &mut Effects<R>) {
-        match self.role.replication() {
+        match self.queues.role.replication() {
             Some(replication) => replication.hand_over(&mut self.profile, caller, out),
             None => out.answer(caller, Err(DeliverError::Unknown)),
         }
     }
 
-    fn protection(&self) -> Option<&Protection<Held<R>>> {
-        self.owner()?.protection()
-    }
-
     // ---- permits ----
 
     pub fn last_record(&self) -> u64 {
-        self.protection().map_or(0, |protection| protection.upcoming_record() - 1)
+        self.queues.protection().map_or(0, |protection| protection.upcoming_record() - 1)
     }
 
     /// Whether the standby lets this node do what it must know of from `record`.
     pub fn permit(&mut self, now: BootTime, record: u64) -> Permit {
-        self.role
+        self.queues
+            .role
             .replication()
             .map_or(Permit::Granted, |replication| replication.permit(now, record))
     }
@@ -258,14 +266,14 @@ impl<R> Session<R> {
         caller: R,
         out: &mut Effects<R>,
     ) -> Option<R> {
-        match self.role.replication() {
+        match self.queues.role.replication() {
             Some(replication) => replication.ask_permit((now, record), caller, out),
             None => Some(caller),
         }
     }
 
     pub fn queue_effect(&mut self, effect: R) -> InOrder<R> {
-        let Some(replication) = self.role.replication() else { return InOrder::Now(effect) };
+        let Some(replication) = self.queues.role.replication() else { return InOrder::Now(effect) };
         let order = if replication.effects.is_some() { InOrder::Behind } else { InOrder::First };
         replication.effects.get_or_insert_default().push_back(effect);
         order
@@ -273,13 +281,13 @@ impl<R> Session<R> {
 
     /// After false, the next effect is the first again.
     pub fn has_effects(&mut self) -> bool {
-        let Some(replication) = self.role.replication() else { return false };
+        let Some(replication) = self.queues.role.replication() else { return false };
         replication.effects.take_if(|effects| effects.is_empty());
         replication.effects.is_some()
     }
 
     pub fn next_effect(&mut self) -> Option<R> {
-        self.role.replication()?.effects.as_mut()?.pop_front()
+        self.queues.role.replication()?.effects.as_mut()?.pop_front()
     }
 
     // ---- at the standby ----
@@ -297,21 +305,20 @@ impl<R> Session<R> {
             let at = now.checked_sub(*age).unwrap_or(now);
             session.recent.on_accepted(at, *key, *fingerprint, Queued::Kept);
         }
-        session.role = Role::Standby(Box::new(Standby::new(now, owner, number, copy)));
-        session.is_shut = true;
+        session.queues.role = Role::Standby(Box::new(Standby::new(now, owner, number, copy)));
+        session.queues.is_shut = true;
         let groups = session.profile.restore(copied);
         Some((session, groups))
     }
 
     /// The run that has the connection, if this is a copy.
     pub fn copied_from(&self) -> Option<NodeRun> {
-        let Role::Standby(standby) = &self.role else { return None };
-        Some(standby.owner)
+        Some(self.queues.standby()?.owner)
     }
 
     /// When this copy got its last record. `None` once this node has begun to take it over.
     pub fn copied_at(&self) -> Option<Instant> {
-        let Role::Standby(standby) = &self.role else { return None };
+        let standby = self.queues.standby()?;
         (!standby.is_taking_over).then_some(standby.copied_at)
     }
 
@@ -323,67 +330,98 @@ impl<R> Session<R> {
         number: u64,
         record: Record,
     ) -> Option<Applied> {
-        let Role::Standby(standby) = &mut self.role else { return None };
+        let limits = self.queues.budget().limits.unacknowledged;
+        let standby = self.queues.role.standby()?;
         if !standby.accept_record(owner, number) {
             return None;
         }
-        let (limits, recent) = (self.charge.budget.limits, &mut self.recent);
-        let applied = standby.apply(now, limits.unacknowledged, record, &mut self.profile, recent);
-        if applied == Some(Applied::Ended) {
-            self.role = Role::Simple;
+        standby.copied_at = now;
+        match record {
+            // A whole copy only begins a standby.
+            Record::Copy(_) => return None,
+            Record::Message(message) => {
+                if let Some(position) = message.position {
+                    self.profile.follows_mut().on_copied(position);
+                }
+                if let Some((key, fingerprint)) = message.key {
+                    self.recent.on_accepted(now, key, fingerprint, Queued::Kept);
+                }
+                standby.messages.on_numbered(now, limits, *message);
+            }
+            Record::Awaited(message) => standby.messages.on_awaited(*message),
+            Record::PassedOver(id) => standby.messages.on_passed_over(now, id),
+            Record::Acknowledged(number) => standby.messages.on_acknowledged(number),
+            Record::Succeeded(ack_id) => self.profile.on_succeeded(ack_id),
+            Record::State(state) => {
+                return Some(Applied::Groups(self.profile.restore(CopiedProfile::decode(&state)?)));
+            }
+            Record::Permit(duration) => standby.promise(now, duration),
+            Record::Request(request, state) => _ = self.unanswered.set(&request, state),
+            Record::HandOver => {
+                standby.on_handed_over(now);
+                return Some(Applied::TakeOver);
+            }
+            Record::End => {
+                self.queues.role = Role::Simple;
+                self.unanswered = Unanswered::default();
+                return Some(Applied::Ended);
+            }
         }
-        applied
+        Some(Applied::Done)
     }
 
     /// This copy gets the entries of its node's log of broadcasts up to `last`. Returns how far it had come, if that is less.
     pub fn advance_in_log(&mut self, last: u64) -> Option<u64> {
-        let Role::Standby(standby) = &mut self.role else { return None };
+        let standby = self.queues.role.standby()?;
         Some(mem::replace(&mut standby.log_position, last)).filter(|before| *before < last)
     }
 
     /// Whether this copy knows what the owner has done with a published message.
     pub fn has_copied(&self, now: Instant, id: PublicationId) -> bool {
-        matches!(&self.role, Role::Standby(copy) if copy.messages.received.has_received(now, id))
+        matches!(&self.queues.role, Role::Standby(copy) if copy.messages.received.has_received(now, id))
     }
 
     /// The message that this copy has just got was only for connections that match a filter.
     pub fn on_filtered(&mut self, id: PublicationId, filter: &Filter) {
-        if let Role::Standby(standby) = &mut self.role {
+        if let Some(standby) = self.queues.role.standby() {
             standby.messages.on_filtered(id, filter);
         }
     }
 
     /// The profile of this copy has changed later than the owner's. Drops the messages that the owner has passed over meanwhile.
     pub fn drop_passed_over(&mut self, info: &ConnectionInfo, left: &BTreeSet<TopicId>) {
-        if let Role::Standby(standby) = &mut self.role {
+        if let Some(standby) = self.queues.role.standby() {
             standby.messages.drop_passed_over(left, |filter| self.profile.matches(info, filter));
         }
     }
 
     /// Refuses all further records. False if the copy was dropped before.
     pub fn begin_takeover(&mut self, now: Instant) -> bool {
-        let Role::Standby(standby) = &mut self.role else { return false };
-        standby.is_taking_over = true;
-        standby.messages.drop_rejected(standby.copied_at);
-        standby.messages.on_last_record(now);
+        let Some(standby) = self.queues.role.standby() else { return false };
+        standby.begin_takeover(now);
         true
     }
 
     /// How long the owner may still act for the client. The takeover must wait for that.
     pub fn promised_for(&self, now: Instant) -> Duration {
-        let Role::Standby(standby) = &self.role else { return Duration::ZERO };
+        let Some(standby) = self.queues.standby() else { return Duration::ZERO };
         standby.promised_until.saturating_duration_since(now)
     }
 
     /// This node owns the connection now, as the `takeover`th that it has taken over.
     pub fn take_over(&mut self, now: Instant, takeover: u64) {
-        let Role::Standby(standby) = mem::replace(&mut self.role, Role::Simple) else { return };
-        let limits = self.charge.budget.limits.unacknowledged;
-        let owner = standby.into_owner(now, limits, takeover, &mut self.profile);
+        let Role::Standby(standby) = mem::replace(&mut self.queues.role, Role::Simple) else {
+            return;
+        };
+        let limits = self.queues.charge.budget.limits.unacknowledged;
+        self.profile.events += standby.unknown_events();
+        let owner = Owner::after(now, *standby, limits, takeover);
         if !owner.messages.is_recoverable() {
-            self.close_request = Some(CloseCause::Unacknowledged);
+            self.queues.close_request = Some(CloseCause::Unacknowledged);
         }
-        (self.role, self.is_shut) = (Role::Owner(Box::new(owner)), false);
-        self.adopt_requests(now);
+        self.queues.role = Role::Owner(Box::new(owner));
+        self.queues.is_shut = false;
+        // Without a socket or a standby, this has no effects.
+        self.answers(&mut Effects::default()).adopt(now);
     }
 }

@@ -22,11 +22,14 @@ use posthorn_types::message::tags::{TagError, Tags};
 use posthorn_types::message::topic::{Audience, TopicId};
 use serde::{Deserialize, Serialize};
 
-use crate::acks::AckIds;
-use crate::consents::{Consents, Given};
-use crate::follows::{CopiedFollows, Follows, POSITIONS_IN_ONE_MAX};
-use crate::login::Login;
+use crate::copies::replication::Replicated;
+use crate::histories::follows::{CopiedFollows, Follows, POSITIONS_IN_ONE_MAX};
+use crate::histories::reading::Recipient;
 use crate::protocol::Protocol;
+use crate::requests::acks::AckIds;
+use crate::requests::answers::Asker;
+use crate::requests::consents::{Consents, Given};
+use crate::requests::login::Login;
 
 /// Maximum number of groups of one connection.
 const GROUPS_MAX: usize = 1_000;
@@ -46,7 +49,7 @@ pub struct Profile {
     /// False saves every call of a session a look at `labels`, which is rarely in the cache.
     may_have_follows: bool,
     /// The last copy is out of date.
-    pub(super) is_changed: bool,
+    is_changed: bool,
 }
 
 #[derive(Default)]
@@ -170,10 +173,28 @@ impl Profile {
     }
 
     /// Whether the client is told its position when it joins a topic with a history.
-    pub(super) fn shows_joins(&self) -> bool {
+    fn shows_joins(&self) -> bool {
         self.encoding().is_some_and(|encoding| {
             encoding.shows_joins() || self.client().is_some_and(|client| client.shows_joins)
         })
+    }
+
+    pub(super) fn as_recipient(&self) -> Recipient {
+        Recipient {
+            encoding: self.encoding(),
+            shows_joins: self.shows_joins(),
+            is_extended: self.is_extended(),
+            is_visible: self.is_visible,
+        }
+    }
+
+    pub(super) fn as_asker(&self) -> Asker<'_> {
+        Asker {
+            protocol: self.protocol(),
+            has_encoding: self.encoding().is_some(),
+            is_extended: self.is_extended(),
+            succeeded: self.client().map(|client| &client.acks),
+        }
     }
 
     pub fn is_extended(&self) -> bool {
@@ -199,6 +220,14 @@ impl Profile {
             return None;
         }
         self.labels.as_ref()?.follows.as_deref()
+    }
+
+    /// `None` if the connection has never followed a history.
+    pub(super) fn follows_if_any(&mut self) -> Option<&mut Follows> {
+        if !self.may_have_follows {
+            return None;
+        }
+        self.labels.as_mut()?.follows.as_deref_mut()
     }
 
     /// A standby learns of positions from the records of messages, so this is no change.
@@ -371,15 +400,14 @@ impl Profile {
 
     /// The client's positions for the message that it has taken from this place of its outbox.
     pub(super) fn take_splice(&mut self, taken: outbox::Position) -> Option<Splice> {
-        self.follows()?;
-        let splices = &mut self.labels.as_mut()?.follows.as_mut()?.splices;
+        let splices = &mut self.follows_if_any()?.splices;
         splices.pop_front_if(|(at, _)| *at == taken).map(|(_, splice)| splice)
     }
 
     pub fn leave(&mut self, audience: &Audience) {
         self.has_left_any = true;
-        if self.follows().is_some() {
-            self.follows_mut().remove(audience);
+        if let Some(follows) = self.follows_if_any() {
+            follows.remove(audience);
         }
         if let Audience::Group(name) = audience
             && self.groups().contains(name)
@@ -399,37 +427,6 @@ impl Profile {
 
     pub(super) fn on_succeeded(&mut self, ack_id: u64) {
         self.client.iter_mut().for_each(|client| client.acks.on_succeeded(ack_id));
-    }
-
-    /// Encodes a [`CopiedProfile`].
-    pub(super) fn copy(&mut self) -> Bytes {
-        self.is_changed = false;
-        let Some(client) = self.client() else { return Bytes::new() };
-        let user = self.labels.as_ref().and_then(|labels| labels.user.clone());
-        let copied = CopiedProfile {
-            user: user.filter(|user| !user.is_empty()),
-            groups: self.groups().clone(),
-            tags: Some(self.tags()).filter(|tags| !tags.is_empty()).cloned(),
-            subprotocol: client.subprotocol.clone(),
-            reconnection_token: client.reconnection_token.clone(),
-            permissions: client.permissions.clone(),
-            acks: client.acks.clone(),
-            connection_state: client.connection_state.clone(),
-            group_states: client.group_states.clone(),
-            subscriptions: client.subscriptions.clone(),
-            events: self.events,
-            principal: client.principal.clone(),
-            follows: self.follows().and_then(Follows::copy),
-            login: client.login.clone(),
-            consents: client.consents.given.clone(),
-            shows_joins: client.shows_joins,
-            is_extended: client.is_extended,
-            assigned: client.consents.assigned.clone(),
-            sends: client.consents.sends.clone(),
-            shown: self.labels.as_ref().and_then(|labels| labels.shown.clone()),
-        };
-        // Texts, numbers and sets of them can always be serialized.
-        serde_json::to_vec(&copied).unwrap_or_default().into()
     }
 
     /// Takes everything from the owner's profile but the groups, which it returns: these must be joined.
@@ -461,6 +458,47 @@ impl Profile {
     fn labels_mut(&mut self) -> &mut Labels {
         self.is_changed = true;
         self.labels.get_or_insert_default()
+    }
+}
+
+impl Replicated for Profile {
+    fn is_changed(&self) -> bool {
+        self.is_changed
+    }
+
+    fn set_changed(&mut self) {
+        self.is_changed = true;
+    }
+
+    /// Encodes a [`CopiedProfile`].
+    fn copy(&mut self) -> Bytes {
+        self.is_changed = false;
+        let Some(client) = self.client() else { return Bytes::new() };
+        let user = self.labels.as_ref().and_then(|labels| labels.user.clone());
+        let copied = CopiedProfile {
+            user: user.filter(|user| !user.is_empty()),
+            groups: self.groups().clone(),
+            tags: Some(self.tags()).filter(|tags| !tags.is_empty()).cloned(),
+            subprotocol: client.subprotocol.clone(),
+            reconnection_token: client.reconnection_token.clone(),
+            permissions: client.permissions.clone(),
+            acks: client.acks.clone(),
+            connection_state: client.connection_state.clone(),
+            group_states: client.group_states.clone(),
+            subscriptions: client.subscriptions.clone(),
+            events: self.events,
+            principal: client.principal.clone(),
+            follows: self.follows().and_then(Follows::copy),
+            login: client.login.clone(),
+            consents: client.consents.given.clone(),
+            shows_joins: client.shows_joins,
+            is_extended: client.is_extended,
+            assigned: client.consents.assigned.clone(),
+            sends: client.consents.sends.clone(),
+            shown: self.labels.as_ref().and_then(|labels| labels.shown.clone()),
+        };
+        // Texts, numbers and sets of them can always be serialized.
+        serde_json::to_vec(&copied).unwrap_or_default().into()
     }
 }
 

@@ -7,7 +7,23 @@ use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::history::Position;
 use posthorn_types::message::post::Source;
 
-use crate::unanswered::ClientRequest;
+/// A request, as its client identifies it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ClientRequest {
+    /// By its acknowledgement ID.
+    Numbered(u64),
+    /// By the ID of an invocation.
+    Named(Box<str>),
+}
+
+impl ClientRequest {
+    pub fn bytes(&self) -> usize {
+        match self {
+            ClientRequest::Numbered(_) => 0,
+            ClientRequest::Named(name) => name.len(),
+        }
+    }
+}
 
 /// All that a client learns of a request whose own answer it cannot get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,14 +3,15 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use posthorn_types::connection::message::Message;
 use posthorn_types::connection::recent::{Fingerprint, IdempotencyKey};
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::history::Position;
 use posthorn_types::message::publication::PublicationId;
 
-use crate::awaited::AwaitedMessage;
-use crate::unanswered::{ClientRequest, RequestState};
+use crate::messages::awaited::AwaitedMessage;
+use crate::protocol::ClientRequest;
 
 /// A request has a payload once, unless this many others come between its records.
 pub const RECENT_MESSAGES: usize = 32;
@@ -77,6 +78,15 @@ pub struct MessageRecord {
     pub acknowledged: u64,
 }
 
+/// News of a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RequestState {
+    Open,
+    /// This answer waits for the client to return.
+    Kept(Message),
+    Written,
+}
+
 /// Records that a standby has not accepted: the first of each connection.
 pub type Refused = Vec<(ConnectionId, u64)>;
 
@@ -97,6 +107,19 @@ impl Record {
 }
 
 impl MessageRecord {
+    /// A message that has nothing but its frame yet.
+    pub(crate) fn of(frame: SharedFrame) -> MessageRecord {
+        MessageRecord {
+            number: 0,
+            frame,
+            expires_at: None,
+            publication: None,
+            key: None,
+            position: None,
+            acknowledged: 0,
+        }
+    }
+
     /// Whether the records differ at most in the numbers that each connection has of its own.
     pub fn is_like(&self, other: &MessageRecord) -> bool {
         self.frame.is_clone_of(&other.frame)

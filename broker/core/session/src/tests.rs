@@ -11,15 +11,16 @@ use posthorn_types::connection::outbox::OutboxLimits;
 use posthorn_types::connection_info::{ConnectionInfo, Endpoint};
 use posthorn_types::ids::{ConnectionId, NodeId, NodeRun};
 use posthorn_types::limits::key_budget::KeyKind;
+use posthorn_types::message::post::Post;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 
 use super::*;
-use crate::budget::{BudgetLimits, Sum};
+use crate::copies::permit::Permit;
 use crate::encodings::envelope::Envelope;
-use crate::permit::Permit;
-use crate::resend::ResendLimits;
-use crate::unanswered::ClientRequest;
+use crate::messages::budget::{BudgetLimits, Sum};
+use crate::messages::resend::ResendLimits;
+use crate::protocol::ClientRequest;
 
 const STANDBY: NodeRun = NodeRun { node: NodeId(1), incarnation: 1 };
 
@@ -53,7 +54,7 @@ fn a_published_payload_counts_once_for_every_kind_of_client() {
         hubs.into_iter().chain([None, Some(&Envelope::Json as _), Some(&Envelope::Event as _)])
     {
         let (shared, client) =
-            (outgoing::Encodings::default(), || Client { protocol, ..Client::default() });
+            (messages::outgoing::Encodings::default(), || Client { protocol, ..Client::default() });
         let mut sessions = [(); 20].map(|()| Session::<Caller>::new(&budget, Some(client())));
         for session in &mut sessions {
             let outgoing = Outgoing::for_topic(&post, &topic, None).shared_by(20, Some(&shared));
@@ -199,11 +200,11 @@ fn turns_begin_in_order() {
     let (mut calls, mut out) = (Calls::default(), Effects::default());
     for caller in ["first", "second", "third"] {
         calls.begin();
-        calls.take_turn(|| caller);
+        calls.take_place(|| caller);
     }
     calls.when_quiet("quiet", &mut out);
     for next in ["second", "third", "quiet"] {
-        calls.end_turn(&mut out);
+        calls.leave_place(&mut out);
         calls.end(Volume::default(), &mut out);
         assert_eq!(answers(&mut out), [(next, Ok(()))]);
     }
@@ -300,7 +301,7 @@ fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
     let fingerprint = post(0).body.fingerprint();
     for number in 0..140_000 {
         session.recent.on_accepted(now, key(number), fingerprint, Queued::Kept);
-        session.role.received().unwrap().remember(now, number);
+        session.queues.role.received().unwrap().remember(now, number);
     }
     session.copy_to(now, (STANDBY, &info()), "copy", &mut out);
     session.charge_keys(&keys, &api);
@@ -320,7 +321,7 @@ fn a_connection_keeps_its_keys_and_its_copy_gets_the_newest() {
         assert!(accepted.unwrap().is_repeated, "{number}");
         let id =
             PublicationId { publisher: STANDBY, topic: TopicId(1), number: 1, key: Some(number) };
-        assert!(session.role.received().unwrap().has_received(later, id), "{number}");
+        assert!(session.queues.role.received().unwrap().has_received(later, id), "{number}");
         session.charge_keys(&keys, &api);
         assert!(keys.bytes() > 0);
         session.expire_keys(later + Duration::from_secs(1));
@@ -336,5 +337,5 @@ fn a_client_that_repeats_one_request_without_reading_cannot_grow_its_outbox() {
         session.on_request(&request, out);
         let _ = session.answer(Instant::now(), &request, Message::text("forbidden"), out);
     }
-    assert!(session.outbox.len() <= 1000, "{} answers wait", session.outbox.len());
+    assert!(session.queues.outbox.len() <= 1000, "{} answers wait", session.queues.outbox.len());
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use posthorn_types::message::topic::{Audience, Topic};
 
 use crate::delivery::host::Host;
-use crate::delivery::local::topic_members::Members;
+use crate::delivery::local::topic_members::TopicMembers;
 use crate::delivery::partitions::Partitions;
 use crate::delivery::partitions::histories::HistorySize;
 
@@ -29,7 +29,7 @@ impl GroupQuery<'_> {
     /// Looks at all topics of this node.
     pub(super) fn run<H: Host>(
         &self,
-        members: &Members<H>,
+        members: &TopicMembers<H>,
         partitions: &Partitions<H>,
     ) -> BTreeMap<Arc<str>, GroupSize> {
         let GroupQuery { api, stage, prefix, after, groups_max } = *self;

@@ -48,7 +48,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use posthorn_session::budget::Budget;
+use posthorn_session::messages::budget::Budget;
 use posthorn_types::ids::NodeRun;
 
 pub use crate::delivery::absences::Absences;
@@ -67,7 +67,7 @@ pub use crate::delivery::interest::publisher_leases::PublisherLeases;
 pub use crate::delivery::local::backlog::Unfinished;
 use crate::delivery::local::owner_check::OwnerCheck;
 use crate::delivery::local::registry::Registry;
-use crate::delivery::local::topic_members::Members;
+use crate::delivery::local::topic_members::TopicMembers;
 pub use crate::delivery::local::{Local, handle, owner_check, registry, topic_members};
 pub use crate::delivery::partitions::Partitions;
 pub use crate::delivery::partitions::histories::HistorySize;
@@ -97,7 +97,7 @@ use crate::delivery::watches::Watches;
 pub struct Delivery<H: Host> {
     pub budget: Arc<Budget>,
     pub registry: Arc<Registry<H>>,
-    pub members: Arc<Members<H>>,
+    pub members: Arc<TopicMembers<H>>,
     pub local: Arc<Local<H>>,
     pub rules: Arc<HistoryRules<H>>,
     pub receipts: Arc<Receipts<H>>,

@@ -2,6 +2,8 @@
 //!
 //! A publish that passed a history by would leave a hole that no reader can see. So the nodes tell each other their rules, and a
 //! topic has a history if any node says so. A node's own rule comes first. A new process publishes only once it has asked the others.
+//!
+//! Otherwise publishes would have to fail during each rollout. Other nodes learn a new rule a round trip after its own node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

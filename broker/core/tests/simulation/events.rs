@@ -12,9 +12,9 @@ use posthorn_core::delivery::owner_check::{OwnerCheck, Step};
 use posthorn_core::gateway::retries::Retries;
 use posthorn_core::ids::ConnectionId;
 use posthorn_core::session::Session;
-use posthorn_core::session::permit::Permit;
+use posthorn_core::session::copies::permit::Permit;
+use posthorn_core::session::protocol::ClientRequest;
 use posthorn_core::session::protocol::Conclusion;
-use posthorn_core::session::unanswered::ClientRequest;
 
 use crate::clients::Kind;
 use crate::coverage::Happened;
@@ -99,7 +99,7 @@ impl EventCall {
                     .expect("a hub has one");
                 let _ = session.answer(now, &request, ack, out);
             }
-            session.calls.end_turn(out);
+            session.calls.leave_place(out);
             session.calls.end(Volume::default(), out);
         });
     }
@@ -164,7 +164,7 @@ impl World {
             is_awake: Arc::new(AtomicBool::new(true)),
             due: self.now,
         };
-        call.handle.with(|session, _| session.calls.take_turn(|| Box::new(call.waker())));
+        call.handle.with(|session, _| session.calls.take_place(|| Box::new(call.waker())));
         self.events.calls.push(call);
     }
 

@@ -16,7 +16,7 @@ use posthorn_core::message::history::{Position, Replay, Retention, Rule, Start};
 use posthorn_core::message::outcome::{DeliverError, Reached};
 use posthorn_core::message::post::Post;
 use posthorn_core::message::topic::{Audience, Topic, TopicId};
-use posthorn_core::session::reading::Page;
+use posthorn_core::session::histories::page::Page;
 use serde_json::Value;
 
 use crate::coverage::Happened;

@@ -17,7 +17,7 @@ use posthorn_core::gateway::event::connection_info::ConnectionInfo;
 use posthorn_core::ids::{NodeId, NodeRun};
 use posthorn_core::message::history::Rule;
 use posthorn_core::message::topic::Topic;
-use posthorn_core::session::budget::Sum;
+use posthorn_core::session::messages::budget::Sum;
 use posthorn_core::session::record::{Numbered, Record};
 
 pub(crate) type Delivery = posthorn_core::delivery::Delivery<SimulatedHost>;

@@ -15,8 +15,8 @@ use posthorn_core::message::command::{Change, Command, ConnectionRequest};
 use posthorn_core::message::history::Replay;
 use posthorn_core::message::outcome::Answered;
 use posthorn_core::session::Session;
-use posthorn_core::session::consents::JoinId;
-use posthorn_core::session::login::Login;
+use posthorn_core::session::requests::consents::JoinId;
+use posthorn_core::session::requests::login::Login;
 use serde_json::{Value, json};
 
 use crate::clients::Kind;

@@ -21,8 +21,8 @@ use posthorn_core::delivery::Sizes;
 use posthorn_core::delivery::host::LeaseStatus;
 use posthorn_core::delivery::{REVIEW_INTERVAL, Settings};
 use posthorn_core::ids::{ConnectionId, DiskId, NodeId, NodeRun};
-use posthorn_core::session::budget::{Budget, BudgetLimits};
-use posthorn_core::session::resend::ResendLimits;
+use posthorn_core::session::messages::budget::{Budget, BudgetLimits};
+use posthorn_core::session::messages::resend::ResendLimits;
 
 use crate::chance::Chance;
 use crate::coverage::Happened;

@@ -51,7 +51,7 @@ pub enum Key {
 pub struct NotJson;
 
 /// The members of an object in order, including repeated names.
-pub struct Members<'a>(Items<'a>);
+pub struct ObjectEntries<'a>(Items<'a>);
 
 /// The elements of an array in order.
 pub struct Elements<'a>(Items<'a>);
@@ -139,8 +139,8 @@ impl<'a> Value<'a> {
     }
 
     /// The members of an object. Empty for other kinds.
-    pub fn members(self) -> Members<'a> {
-        Members(Items::new(self, Kind::Object))
+    pub fn members(self) -> ObjectEntries<'a> {
+        ObjectEntries(Items::new(self, Kind::Object))
     }
 
     /// The elements of an array. Empty for other kinds.
@@ -149,11 +149,11 @@ impl<'a> Value<'a> {
     }
 }
 
-impl<'a> Iterator for Members<'a> {
+impl<'a> Iterator for ObjectEntries<'a> {
     type Item = (Quoted<'a>, Value<'a>);
 
     fn next(&mut self) -> Option<(Quoted<'a>, Value<'a>)> {
-        let Members(Items { cursor, more }) = self;
+        let ObjectEntries(Items { cursor, more }) = self;
         if !std::mem::take(more) {
             return None;
         }

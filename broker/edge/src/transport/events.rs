@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use posthorn_session::budget::Budget;
+use posthorn_session::messages::budget::Budget;
 use posthorn_types::connection::frames::Incoming;
 use posthorn_types::connection::outbox::Position;
 use posthorn_types::connection::{CloseCause, CloseFrame};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 
-use posthorn_session::budget::Budget;
+use posthorn_session::messages::budget::Budget;
 use posthorn_types::connection::frames::Incoming;
 use posthorn_types::connection::message::{Message, Splice};
 use posthorn_types::connection::outbox::Position;

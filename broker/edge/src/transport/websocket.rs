@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
-use posthorn_session::budget::Budget;
+use posthorn_session::messages::budget::Budget;
 use posthorn_types::connection::frames::{
     self, Decompress, FrameFault, FrameLimits, FrameReader, Incoming,
 };

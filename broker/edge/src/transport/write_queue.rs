@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
-use posthorn_session::budget::{Budget, Charge};
+use posthorn_session::messages::budget::{Budget, Charge};
 use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::{COPIED_BYTES_MAX, Message, Splice};
 use tokio::io::AsyncWrite;
@@ -167,7 +167,7 @@ mod tests {
     use std::future::poll_fn;
 
     use posthorn_base::striped_sum::StripedSum;
-    use posthorn_session::budget::BudgetLimits;
+    use posthorn_session::messages::budget::BudgetLimits;
     use posthorn_types::connection::outbox::OutboxLimits;
     use tokio::io::AsyncReadExt as _;
 

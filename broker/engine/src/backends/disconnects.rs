@@ -3,7 +3,8 @@
 //!
 //! * The directory keeps a connection until its `$disconnect` call was answered. If this node dies first, another node
 //!   makes the call.
-//! * `$disconnect` is the last event of a connection: it waits until all messages of the client were handled.
+//! * `$disconnect` is the last event of a connection: it waits until all messages of the client were handled. So no
+//!   later message recreates deleted state.
 //! * [`Backlog`] decides when to make each call, how many at once, and when to give up.
 //! * If this node's configuration lacks the stage, the call is retried, as if the backend had not answered. A new
 //!   configuration may be about to arrive.

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 use posthorn_core::delivery::owner_check::{OwnerCheck, Step};
 use posthorn_integration::Gate;
-use posthorn_session::permit::Permit;
+use posthorn_session::copies::permit::Permit;
 
 use crate::delivery::driver::Driver;
 use crate::delivery::later;

@@ -37,9 +37,9 @@ pub trait Ticket: Send + Sync {
 }
 
 /// A message's place in the order in which the connection's messages are handled. Dropping it lets the next one begin.
-pub struct Turn {
+pub struct Place {
     handle: Arc<ConnectionHandle>,
-    /// Set while earlier turns have not ended.
+    /// Set while earlier messages have not left their places.
     begun: Option<oneshot::Receiver<()>>,
 }
 
@@ -66,18 +66,18 @@ impl InFlight {
         in_flight
     }
 
-    /// Queues behind the turns taken before.
-    pub fn take_turn(&self) -> Turn {
+    /// Queues behind the places taken before.
+    pub fn take_place(&self) -> Place {
         let mut begun = None;
         self.handle.with(|session, _| {
-            session.calls.take_turn(|| {
+            session.calls.take_place(|| {
                 let (begin, receiver) = oneshot::channel();
                 begun = Some(receiver);
                 // The node may have stopped.
                 Box::new(|_| _ = begin.send(()))
             });
         });
-        Turn { handle: self.handle.clone(), begun }
+        Place { handle: self.handle.clone(), begun }
     }
 
     pub(super) fn on_replied(&self, reply: (u16, Option<Body>), metrics: &RouteMetrics) -> Outcome {
@@ -95,8 +95,8 @@ impl Drop for InFlight {
     }
 }
 
-impl Turn {
-    /// Returns once the previous turn has ended.
+impl Place {
+    /// Returns once the previous message has left its place.
     pub async fn begin(&mut self) {
         if let Some(begun) = self.begun.take() {
             let _ = begun.await;
@@ -104,9 +104,9 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for Place {
     fn drop(&mut self) {
-        self.handle.with(|session, out| session.calls.end_turn(out));
+        self.handle.with(|session, out| session.calls.leave_place(out));
     }
 }
 

@@ -37,7 +37,7 @@ use tracing::info;
 use crate::backends::connect_answer::{ConnectAnswer, interpret};
 use crate::backends::facts::{ClientFacts, next_origin, set_connection_state};
 use crate::backends::gate::OwnerGate;
-use crate::backends::in_flight::{InFlight, Turn};
+use crate::backends::in_flight::{InFlight, Place};
 use crate::backends::reply_types;
 use crate::backends::throttling::Limits;
 use crate::delivery::ConnectionHandle;
@@ -212,7 +212,7 @@ impl Inbound {
         }
     }
 
-    /// Calls the integration of a route, in turn unless the route is concurrent.
+    /// Calls the integration of a route, in order unless the route is concurrent.
     pub fn call(
         self: &Arc<Inbound>,
         stage: &Arc<Stage>,
@@ -229,7 +229,7 @@ impl Inbound {
             route: route.clone(),
             origin: next_origin(handle),
             gate: Arc::new(OwnerGate(OwnerCheck::of_call(handle))),
-            turn: (!route.is_concurrent).then(|| in_flight.take_turn()),
+            place: (!route.is_concurrent).then(|| in_flight.take_place()),
             request: request(span.context()),
             span,
             in_flight,
@@ -315,7 +315,7 @@ struct MessageCall {
     origin: Origin,
     gate: Arc<dyn Gate>,
     /// Set if the route handles messages in order.
-    turn: Option<Turn>,
+    place: Option<Place>,
     request: Request,
     span: TraceSpan,
     in_flight: InFlight,
@@ -323,10 +323,10 @@ struct MessageCall {
 
 impl MessageCall {
     async fn run(mut self) {
-        if let Some(turn) = &mut self.turn {
-            turn.begin().await;
+        if let Some(place) = &mut self.place {
+            place.begin().await;
         }
-        // Boxed to save memory while the message waits for its turn.
+        // Boxed to save memory while the message waits for the earlier ones.
         let span = std::mem::take(&mut self.span);
         Box::pin(self.call(span)).await;
     }

@@ -1,6 +1,6 @@
 //! Asks a backend whether a client may join a group: the route `$mayJoin`.
 //!
-//! The call takes its turn among the client's messages, unless the route is concurrent. Only a status of 2xx is a yes.
+//! The call takes its place among the client's messages, unless the route is concurrent. Only a status of 2xx is a yes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,14 +15,14 @@ use posthorn_core::delivery::owner_check::OwnerCheck;
 use posthorn_integration::{Answer, CallError, Gate};
 use posthorn_routing::stages::request_record::RequestRecord;
 use posthorn_routing::stages::{Route, Stage};
-use posthorn_session::consents::{Consents, JoinId};
+use posthorn_session::requests::consents::{Consents, JoinId};
 use posthorn_types::connection::message::Message;
 use posthorn_types::message::presence_role::PresenceRole;
 use serde_json::json;
 
 use crate::backends::facts::{ClientFacts, next_origin};
 use crate::backends::gate::OwnerGate;
-use crate::backends::in_flight::{InFlight, Turn};
+use crate::backends::in_flight::{InFlight, Place};
 use crate::backends::inbound::{begin_span, log_failure, show_handled};
 use crate::backends::reply_slips::Slips;
 use crate::delivery::ConnectionHandle;
@@ -41,7 +41,7 @@ pub struct ConsentRequest {
     id: JoinId,
     origin: Origin,
     gate: Arc<dyn Gate>,
-    turn: Option<Turn>,
+    place: Option<Place>,
 }
 
 /// Why a client may not join.
@@ -71,15 +71,15 @@ impl ConsentRequest {
             has_presence: stage.topics.presence(group).is_some(),
             origin: next_origin(&handle),
             gate: Arc::new(OwnerGate(OwnerCheck::of_call(&handle))),
-            turn: (!route.is_concurrent).then(|| in_flight.take_turn()),
+            place: (!route.is_concurrent).then(|| in_flight.take_place()),
             handle,
         })
     }
 
     /// Keep the request until the consent is used.
     pub async fn ask(&mut self) -> Result<Consent, NoConsent> {
-        if let Some(turn) = &mut self.turn {
-            turn.begin().await;
+        if let Some(place) = &mut self.place {
+            place.begin().await;
         }
         if with_consents(&self.handle, |consents| consents.is_waiting(self.id)) != Some(true) {
             return Err(NoConsent::Cancelled);
@@ -87,7 +87,7 @@ impl ConsentRequest {
         if !self.gate.wait().await {
             return Err(NoConsent::Failed);
         }
-        // Boxed to save memory while the request waits for its turn.
+        // Boxed to save memory while the request waits for the earlier ones.
         match Box::pin(self.call()).await {
             (200..300, Some(consent)) => Ok(consent),
             (429, _) => Err(NoConsent::Throttled),

@@ -11,7 +11,7 @@ use posthorn_routing::auth::throttles::{Limiter, UserLimiter, sender_id};
 use posthorn_routing::stages::{Route, Stage};
 use posthorn_runtime::telemetry::RateLimit;
 use posthorn_session::Session;
-use posthorn_session::pending_messages::Calls;
+use posthorn_session::requests::pending_messages::Calls;
 use posthorn_types::connection::CloseCause;
 
 use crate::delivery::ConnectionHandle;

@@ -4,6 +4,8 @@
 //!
 //! * Only the owning cell says that a connection is gone, or the operator, by marking that cell as retired.
 //! * Without the section `cell`, every connection counts as this cluster's.
+//!
+//! Links use the API listener. The fabric would need UDP between all pods, and one authority for all cells.
 
 mod all;
 mod dial;

@@ -12,7 +12,7 @@ use posthorn_proto::cluster::v1::{
     HistoryDeletion, HistoryPage, HistoryRead, MissedPublishes,
 };
 use posthorn_runtime::telemetry::TraceSpan;
-use posthorn_session::reading::Page;
+use posthorn_session::histories::page::Page;
 use posthorn_types::connection::recent::IdempotencyKey;
 use posthorn_types::message::command::{AudienceRequest, Command};
 use posthorn_types::message::history::{Gap, HistoryError, Position, Start};

@@ -24,7 +24,7 @@ use posthorn_fabric::{Destination, Fabric, LANES, PostError, PostRefused};
 use posthorn_runtime::load::Load;
 use posthorn_runtime::telemetry::{Metrics, Posted, api_history_bytes};
 use posthorn_session::Accepted;
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_types::connection_info::ConnectionInfo;
 use posthorn_types::ids::{NodeId, NodeRun};
 use posthorn_types::message::command::{AudienceRequest, ConnectionRequest};

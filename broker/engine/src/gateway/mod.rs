@@ -24,8 +24,8 @@ use posthorn_fabric::Fabric;
 use posthorn_routing::stages::Stages;
 use posthorn_runtime::load::Load;
 use posthorn_runtime::telemetry::Metrics;
-use posthorn_session::budget::{Budget, BudgetLimits};
-use posthorn_session::resend::ResendLimits;
+use posthorn_session::messages::budget::{Budget, BudgetLimits};
+use posthorn_session::messages::resend::ResendLimits;
 use posthorn_types::connection::outbox::OutboxLimits;
 use tokio::sync::mpsc;
 

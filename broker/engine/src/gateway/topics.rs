@@ -8,7 +8,7 @@ use posthorn_cluster::gaps::Missed;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::group_query::{GroupQuery, GroupSize};
 use posthorn_runtime::telemetry::Metrics;
-use posthorn_session::reading::{Page, Wanted};
+use posthorn_session::histories::page::{Page, Wanted};
 use posthorn_types::connection::recent::AGE_MAX;
 use posthorn_types::ids::CellId;
 use posthorn_types::message::history::Start;

@@ -1,6 +1,6 @@
 //! The requests of each route in the last minutes.
 //!
-//! They are differences between readings of the node's metrics, so that a request is not counted a second time.
+//! They are differences between readings of the node's metrics, one a minute, so that a request is not counted a second time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -186,7 +186,7 @@ fn has_joined_itself(handle: &ConnectionHandle, group: &str) -> bool {
 fn wait_for_notifications(stage: Option<&Arc<Stage>>, in_flight: Arc<InFlight>) {
     let keys = [RouteKey::JOINED, RouteKey::LEFT];
     if stage.is_some_and(|stage| keys.iter().any(|key| stage.routes.notification(key).is_some())) {
-        let mut turn = in_flight.take_turn();
+        let mut turn = in_flight.take_place();
         tokio::spawn(async move {
             turn.begin().await;
             drop((turn, in_flight));

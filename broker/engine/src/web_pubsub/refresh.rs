@@ -1,6 +1,8 @@
 //! Replaces the token of a connection that ends with its token.
 //!
 //! The client is told of a success only once the new expiry holds at any node that continues the connection.
+//!
+//! A refresh changes only the expiry. The claims are in the directory, so new ones would cost a commit for each client and token.
 
 use std::sync::Arc;
 
@@ -10,7 +12,7 @@ use posthorn_cluster::bans::Token;
 use posthorn_routing::auth::clients::Refreshed;
 use posthorn_routing::stages::{Stage, Stages};
 use posthorn_session::encodings::web_pubsub::downstream::refresh::{RefreshError, answer};
-use posthorn_session::login::Login;
+use posthorn_session::requests::login::Login;
 use posthorn_types::connection::message::Message;
 use posthorn_types::message::outcome::Answered;
 

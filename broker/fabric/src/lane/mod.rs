@@ -52,7 +52,7 @@ pub(super) struct PeerLimits {
 
 /// How much of a lane may be in flight.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Window {
+pub(super) struct InFlightLimits {
     /// Frames sent whose answers were not received. At the limit, later frames wait in the queue.
     pub(super) unanswered_max: u64,
     /// Bytes of frames that the receiver has not acknowledged. At the limit, later frames wait in

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Answer, LaneBroken, PeerLimits, PostError, Record, Session, Window};
+use super::{Answer, InFlightLimits, LaneBroken, PeerLimits, PostError, Record, Session};
 
 /// Minimum time between two searches for passed deadlines, since each search visits all frames.
 const DEADLINE_RESOLUTION: Duration = Duration::from_millis(5);
@@ -28,7 +28,7 @@ const DEADLINE_RESOLUTION: Duration = Duration::from_millis(5);
 /// `T` identifies the caller that gets the outcome.
 #[derive(Debug)]
 pub(crate) struct SenderLane<T> {
-    window: Window,
+    in_flight: InFlightLimits,
     session: Option<Session>,
     /// The receiver's limits, known once attached.
     peer_limits: PeerLimits,
@@ -74,9 +74,9 @@ pub(crate) struct Held {
 }
 
 impl<T> SenderLane<T> {
-    pub(crate) fn new(window: Window) -> SenderLane<T> {
+    pub(crate) fn new(in_flight: InFlightLimits) -> SenderLane<T> {
         SenderLane {
-            window,
+            in_flight,
             session: None,
             peer_limits: PeerLimits { unanswered_max: 0, frame_bytes_max: 0 },
             is_attached: false,
@@ -143,7 +143,7 @@ impl<T> SenderLane<T> {
             return Err(LaneBroken("invalid number of received frames"));
         }
         self.peer_limits = PeerLimits {
-            unanswered_max: peer_limits.unanswered_max.min(self.window.unanswered_max),
+            unanswered_max: peer_limits.unanswered_max.min(self.in_flight.unanswered_max),
             ..peer_limits
         };
         self.release(received);
@@ -258,7 +258,7 @@ impl<T> SenderLane<T> {
         let Some(next) = self.queue.front() else { return false };
         let bytes = self.unreceived_bytes + next.frame.len();
         self.outstanding() < self.peer_limits.unanswered_max
-            && (self.unreceived.is_empty() || bytes <= self.window.unreceived_bytes_max)
+            && (self.unreceived.is_empty() || bytes <= self.in_flight.unreceived_bytes_max)
     }
 
     /// Drops queued frames that exceed the receiver's limit: it would end the session because of
@@ -324,7 +324,8 @@ impl<T> SenderLane<T> {
 mod tests {
     use super::*;
 
-    const WINDOW: Window = Window { unanswered_max: 3, unreceived_bytes_max: 20 };
+    const IN_FLIGHT: InFlightLimits =
+        InFlightLimits { unanswered_max: 3, unreceived_bytes_max: 20 };
     const SESSION: Session = Session { process: 7, number: 1 };
     const PEER_LIMITS: PeerLimits = PeerLimits { unanswered_max: 9, frame_bytes_max: 100 };
 
@@ -482,7 +483,7 @@ mod tests {
 
     impl Scenario {
         fn new() -> Scenario {
-            Scenario { lane: SenderLane::new(WINDOW), start: Instant::now() }
+            Scenario { lane: SenderLane::new(IN_FLIGHT), start: Instant::now() }
         }
 
         fn attached() -> Scenario {

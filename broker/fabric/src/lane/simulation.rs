@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Answer, PeerLimits, PostError, ReceiverLane, Record, SenderLane, Session, Window};
+use super::{
+    Answer, InFlightLimits, PeerLimits, PostError, ReceiverLane, Record, SenderLane, Session,
+};
 
 const SEEDS: u64 = 2_000;
 const STEPS: u32 = 400;
-const WINDOW: Window = Window { unanswered_max: 8, unreceived_bytes_max: 100 };
+const IN_FLIGHT: InFlightLimits = InFlightLimits { unanswered_max: 8, unreceived_bytes_max: 100 };
 
 #[test]
 fn lost_connections_never_lose_duplicate_or_reorder_frames() {
@@ -66,8 +68,8 @@ impl World {
             seed,
             chance: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
             now: Instant::now(),
-            sender: SenderLane::new(WINDOW),
-            receiver: ReceiverLane::new(WINDOW.unanswered_max),
+            sender: SenderLane::new(IN_FLIGHT),
+            receiver: ReceiverLane::new(IN_FLIGHT.unanswered_max),
             session: Session { process: 1, number: 1 },
             to_receiver: VecDeque::new(),
             to_sender: VecDeque::new(),
@@ -182,14 +184,14 @@ impl World {
         }
         let received = self.receiver.on_attached(seen).unwrap();
         let peer_limits =
-            PeerLimits { unanswered_max: WINDOW.unanswered_max, frame_bytes_max: 100 };
+            PeerLimits { unanswered_max: IN_FLIGHT.unanswered_max, frame_bytes_max: 100 };
         self.sender.on_attached(self.session, received, peer_limits).unwrap();
         self.is_attached = true;
     }
 
     fn restart_receiver(&mut self) {
         self.lose_connection();
-        self.receiver = ReceiverLane::new(WINDOW.unanswered_max);
+        self.receiver = ReceiverLane::new(IN_FLIGHT.unanswered_max);
         self.session.process += 1;
         self.open.clear();
     }

@@ -141,7 +141,7 @@ impl LaneTask {
             address,
             posted: Vec::with_capacity(POSTED_MAX),
             incarnation: 0,
-            lane: SenderLane::new(common.settings.window()),
+            lane: SenderLane::new(common.settings.in_flight_limits()),
             charged: Held::default(),
             attempt: 0,
             attachment: Attachment::Detached { until: now, since: now },

@@ -25,7 +25,7 @@ use posthorn_config::principals::PrincipalSettings;
 use posthorn_integration::{Authorizer, AuthorizerError, Clients};
 use posthorn_runtime::telemetry::Refused;
 use posthorn_session::encodings::web_pubsub::downstream::refresh::RefreshError;
-use posthorn_session::login::{Changed, Login};
+use posthorn_session::requests::login::{Changed, Login};
 use posthorn_types::connection_info::{ApiKey, Authorized, ConnectionInfo, Signer};
 use tracing::field::display;
 use tracing::info;

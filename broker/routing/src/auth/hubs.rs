@@ -17,8 +17,8 @@ use posthorn_session::encodings::web_pubsub::client_token::{
 };
 use posthorn_session::encodings::web_pubsub::reconnection_token::{self, ReconnectionError};
 use posthorn_session::encodings::web_pubsub::subprotocol::Subprotocol;
-use posthorn_session::login::Login;
 use posthorn_session::protocol::Protocol as _;
+use posthorn_session::requests::login::Login;
 use posthorn_types::connection_info::{Authorized, ROLES};
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::names;

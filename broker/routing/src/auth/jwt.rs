@@ -15,7 +15,7 @@ use posthorn_config::api::JwtAuthorizerSettings;
 use posthorn_integration::Clients;
 use posthorn_integration::key_sets::{IssuerKeys, NotVerified};
 use posthorn_session::encodings::web_pubsub::downstream::refresh::RefreshError;
-use posthorn_session::login::Login;
+use posthorn_session::requests::login::Login;
 use posthorn_types::connection_info::Authorized;
 
 use crate::auth::token_groups::TokenGroups;

@@ -18,6 +18,11 @@
 //! * All writes go through one thread, in order.
 //! * Everything read from the disk is validated. Damage or any disk error ends the store: every
 //!   later call fails, and [`LogStore::failure`] notifies the node, which must end its process.
+//!
+//! This module adds to sled. sled's `flush` does not call fsync, so `fdatasync` follows each batch. Entries are split into a few
+//! KiB, because sled stores larger values outside the synced file. A small extra file records how much was acknowledged, so that
+//! a truncated store is rejected. New entries first go to a journal of fixed size, and sled gets them in batches, because each of
+//! its flushes wakes seven threads.
 
 mod engine;
 mod format;

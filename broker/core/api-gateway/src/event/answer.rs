@@ -52,14 +52,14 @@ impl Answer {
         if answer.kind() != Kind::Object {
             return Err(AnswerError::NotAnObject);
         }
-        let Members {
+        let AnswerFields {
             status_code,
             headers,
             multi_value_headers,
             body,
             is_base64_encoded,
             has_misplaced_header,
-        } = Members::of(answer);
+        } = AnswerFields::of(answer);
         if has_misplaced_header && status_default.is_none() {
             return Err(AnswerError::MisplacedHeader);
         }
@@ -74,7 +74,7 @@ impl Answer {
 }
 
 #[derive(Default)]
-struct Members<'a> {
+struct AnswerFields<'a> {
     status_code: Option<Value<'a>>,
     headers: Option<Value<'a>>,
     multi_value_headers: Option<Value<'a>>,
@@ -83,9 +83,9 @@ struct Members<'a> {
     has_misplaced_header: bool,
 }
 
-impl<'a> Members<'a> {
-    fn of(answer: Value<'a>) -> Members<'a> {
-        let mut members = Members::default();
+impl<'a> AnswerFields<'a> {
+    fn of(answer: Value<'a>) -> AnswerFields<'a> {
+        let mut members = AnswerFields::default();
         for (name, value) in answer.members() {
             let value = Some(value).filter(|value| value.kind() != Kind::Null);
             match &*name.decode() {

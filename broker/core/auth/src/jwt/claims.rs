@@ -7,7 +7,7 @@ use posthorn_types::json::{Kind, Value};
 use posthorn_types::message::names::is_group;
 use posthorn_types::message::tags::Tags;
 
-use crate::jwt::members::{self, Members, seconds, string, strings, text, values};
+use crate::jwt::members::{self, RawClaims, seconds, string, strings, text, values};
 use crate::jwt::membership::Membership;
 use crate::jwt::{Algorithm, TokenError};
 
@@ -25,7 +25,7 @@ pub struct Claims {
     expires_at_s: Option<u64>,
     not_before_s: Option<u64>,
     issued_at_s: Option<u64>,
-    members: Members,
+    members: RawClaims,
     /// Whether the keys of an object name groups.
     has_groups_in_objects: bool,
 }
@@ -87,7 +87,7 @@ pub enum ClaimsError {
 }
 
 impl Claims {
-    pub(super) fn parse(members: Members, algorithm: Algorithm) -> Result<Claims, TokenError> {
+    pub(super) fn parse(members: RawClaims, algorithm: Algorithm) -> Result<Claims, TokenError> {
         let audiences = match members.typed("aud", strings)? {
             Some(audiences) => audiences,
             None => members.typed("client_id", members::name)?.into_iter().collect(),

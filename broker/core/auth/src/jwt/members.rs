@@ -12,17 +12,17 @@ const SECONDS_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// Names and JSON texts, in the token's order. Of two with one name, the last counts.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Members(Vec<(Box<str>, Box<str>)>);
+pub(super) struct RawClaims(Vec<(Box<str>, Box<str>)>);
 
-impl Members {
-    pub(super) fn parse(payload: &[u8]) -> Option<Members> {
+impl RawClaims {
+    pub(super) fn parse(payload: &[u8]) -> Option<RawClaims> {
         let object = json::parse(str::from_utf8(payload).ok()?)
             .ok()
             .filter(|all| all.kind() == Kind::Object)?;
         let mut last: BTreeMap<_, _> =
             object.members().map(|(name, value)| (name.decode(), value)).collect();
         let members = object.members().filter_map(|(name, _)| last.remove_entry(&name.decode()));
-        Some(Members(members.map(|(name, value)| (name.into(), value.raw().into())).collect()))
+        Some(RawClaims(members.map(|(name, value)| (name.into(), value.raw().into())).collect()))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, Value<'_>)> {
@@ -38,7 +38,7 @@ impl Members {
         self.find(path).filter(|value| value.kind() != Kind::Null)
     }
 
-    /// Like [`Members::at`], but null is a value.
+    /// Like [`RawClaims::at`], but null is a value.
     pub(super) fn find(&self, path: &str) -> Option<Value<'_>> {
         follow(path, &|name| self.get(name))
     }

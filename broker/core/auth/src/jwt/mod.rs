@@ -156,7 +156,7 @@ impl Parts<'_> {
     }
 
     fn claims(&self, algorithm: Algorithm) -> Result<Claims, TokenError> {
-        let members = members::Members::parse(&self.payload).ok_or(TokenError::Malformed)?;
+        let members = members::RawClaims::parse(&self.payload).ok_or(TokenError::Malformed)?;
         Claims::parse(members, algorithm)
     }
 }

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::connection::message::{Message, Splice};
-use posthorn_types::message::content::{Content, DataType};
+use posthorn_types::message::content::{Content, DataType, NoticeKind};
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::history::Position;
 use posthorn_types::message::post::Source;
@@ -51,7 +51,7 @@ impl Protocol for Envelope {
         let given = content.event.as_deref().filter(|name| fault_of_event_name(name).is_none());
         let (name, data) = match self {
             _ if content.notice.is_some() => {
-                (content.notice, String::from_utf8_lossy(&content.payload))
+                (content.notice.map(NoticeKind::name), String::from_utf8_lossy(&content.payload))
             }
             Envelope::Json | Envelope::JsonEvent => {
                 (given, downstream::json(source, content).into())

@@ -8,8 +8,8 @@ use posthorn_types::message::topic::{Audience, Topic, TopicId};
 
 use super::*;
 use crate::encodings::envelope::Envelope;
+use crate::histories::page::{Next, Page, PageRead};
 use crate::profile::ConnectOptions;
-use crate::reading::{Due, Next, Page};
 
 struct Member {
     session: Session<Caller>,
@@ -26,7 +26,7 @@ fn messages_that_overtake_the_first_page_are_not_read_again() {
     }
     assert_eq!(member.on_page(asked, 9..10), Next::Stop);
     assert_eq!(member.take(), ["10", "11", "12"]);
-    assert_eq!(member.session.charge.budget.bytes(), 0);
+    assert_eq!(member.session.queues.charge.budget.bytes(), 0);
 }
 
 #[test]
@@ -118,9 +118,8 @@ impl Member {
     fn publish(&mut self, offset: u64) {
         let (post, published) = (self.message(offset), (&self.topic.audience, self.at(offset)));
         let outgoing = Outgoing::for_topic(&post, &self.topic, None);
-        self.session.on_published(published, Some(&outgoing), |session, outgoing| {
-            session.queue(self.now, outgoing, &mut Effects::default()).map(drop)
-        });
+        let out = &mut Effects::default();
+        self.session.on_published(self.now, published, Some(&outgoing), &|_, _| None, out);
     }
 
     fn begin_read(&mut self) -> Start {
@@ -142,18 +141,17 @@ impl Member {
             messages: messages.collect(),
             values: None,
         };
-        let queue = |session: &mut Session<_>, out: &mut _, due: Due<'_>| {
-            let post = match due {
-                Due::InPage(index) => &page.messages[index].0,
-                Due::Early(post) => post,
-            };
-            session.queue(self.now, &Outgoing::for_topic(post, &self.topic, None), out).map(drop)
+        let posts = page.messages.iter().map(|(post, _)| post);
+        let outgoing: Vec<_> =
+            posts.map(|post| Outgoing::for_topic(post, &self.topic, None)).collect();
+        let read = PageRead {
+            connection: info().connection,
+            topic: &self.topic,
+            asked: &asked.into(),
+            page: &page,
+            outgoing: &outgoing,
         };
-        let (now, read) = (
-            self.now,
-            crate::reading::PageRead { topic: &self.topic, asked: &asked.into(), page: &page },
-        );
-        self.session.on_page(now, read, &mut Effects::default(), queue).0
+        self.session.on_page(self.now, read, &|_, _| None, &mut Effects::default()).0
     }
 
     fn take(&mut self) -> Vec<String> {

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use posthorn_session::consents::JoinId;
 use posthorn_session::profile::Profile;
+use posthorn_session::requests::consents::JoinId;
 use posthorn_types::message::history::Replay;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome};
 use posthorn_types::message::permissions::Permission;

@@ -2,6 +2,9 @@
 //!
 //! The backend's call waits meanwhile, so that no later message can follow them. What the client still lacks afterwards,
 //! its session tells it.
+//!
+//! A removal or a close first reads the history. A publish succeeds without a silent node, so that node cannot know what it has
+//! missed. The call waits for the read, because afterwards the read could also bring later messages.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -88,7 +91,8 @@ impl<H: Host> Ending<H> {
         let now = host.now();
         let waits = self.handle.with(|session, out| match self.kind {
             Kind::Removal => {
-                newest.iter().filter(|newest| session.flush_lane(now, **newest, out)).count() > 0
+                newest.iter().filter(|newest| session.flush_waitlist(now, **newest, out)).count()
+                    > 0
             }
             kind => kind.awaits_return(session, now),
         });

@@ -9,7 +9,7 @@ pub mod joining;
 use std::sync::Arc;
 
 use posthorn_session::Session;
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_session::profile::Profile;
 use posthorn_types::connection::CloseCause;
 use posthorn_types::message::command::{Change, Command, PermissionCommand};

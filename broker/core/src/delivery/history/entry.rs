@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use posthorn_session::reading::Page;
-use posthorn_session::sweep::PageOfValues;
+use posthorn_session::histories::page::Page;
+use posthorn_session::histories::page::PageOfValues;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::content::{Content, DataType};
 use posthorn_types::message::history::{Gap, Mark, Position, Start, ValueKey, Version};

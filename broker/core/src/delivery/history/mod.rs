@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use posthorn_cluster::assignments::{Assignment, VERSION, partition_of};
 use posthorn_cluster::directory::{VERSION_4, VERSION_5};
 use posthorn_cluster::placement::mix;
-use posthorn_session::reading::{Page, Wanted};
+use posthorn_session::histories::page::{Page, Wanted};
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::{DiskId, NodeRun};
 use posthorn_types::message::command::AudienceRequest;

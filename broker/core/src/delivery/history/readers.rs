@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use posthorn_cluster::assignments::{PartitionId, partition_of};
 use posthorn_session::Session;
-use posthorn_session::follows::ReaderId;
-use posthorn_session::outgoing::{Encodings, Outgoing};
-use posthorn_session::reading::{Due, Next, Page, PageRead, Wanted};
+use posthorn_session::histories::follows::ReaderId;
+use posthorn_session::histories::page::{Next, Page, PageRead, Wanted};
+use posthorn_session::messages::outgoing::{Encodings, Outgoing};
 
-use posthorn_types::message::notice::Notice;
 use posthorn_types::message::outcome::{Answered, DeliverError, Outcome};
 use posthorn_types::message::topic::{Audience, Topic, TopicId};
 use posthorn_types::sync::Mutex;
@@ -258,27 +257,14 @@ impl<H: Host> Readers<H> {
         let (now, mut again) = (self.host.now(), Vec::new());
         for mut reader in readers {
             let handle = reader.handle.clone();
-            let queue = |session: &mut Session<_>, out: &mut _, due: Due<'_>| match due {
-                Due::InPage(index) if page.messages[index].1.contains(&handle.info.connection) => {
-                    let position = page.from.at(page.from.offset + 1 + index as u64);
-                    let notice = session
-                        .profile
-                        .extended_notice(Notice::Skipped { position }, &topic.audience);
-                    notice.map_or(Ok(()), |post| {
-                        session.queue(now, &Outgoing::for_one(&post), out).map(drop)
-                    })
-                }
-                Due::InPage(index) => handle.queue(session, out, now, &outgoing[index], None),
-                Due::Early(post) => {
-                    let outgoing = Outgoing::for_topic(post, topic, None);
-                    handle.queue(session, out, now, &outgoing, None)
-                }
+            let observer = |outgoing: &Outgoing<'_>, accepted| {
+                self.host.on_queued(&handle, outgoing, accepted)
             };
+            let connection = handle.info.connection;
+            let read = PageRead { connection, topic, asked: wanted, page, outgoing: &outgoing };
             let ((next, told), progress, has_begun) = handle.with(|session, out| {
                 let step = match reader.is_needed(session, page.from.topic) {
-                    true => {
-                        session.on_page(now, PageRead { topic, asked: wanted, page }, out, queue)
-                    }
+                    true => session.on_page(now, read, &observer, out),
                     false => (Next::Stop, None),
                 };
                 (step, session.progress(), session.has_begun(page.from.topic))

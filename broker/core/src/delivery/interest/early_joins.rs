@@ -7,6 +7,9 @@
 //! * The owner may not know a new run yet. So a new run sends every request for a topic to each earlier run, until they have settled.
 //!   A run that has ended is told nothing, and does the same.
 //! * If the owner dies before the commit, the run that calls `$disconnect` still knows the user.
+//!
+//! The user and groups from `$connect` go to every node, instead of waiting for a second commit. If publishers asked nodes with
+//! open handshakes instead, one dead node would delay all publishes. With more than eight nodes, the commit is cheaper.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -21,7 +24,7 @@ use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
 use crate::delivery::interest::publisher_leases::PublisherLeases;
-use crate::delivery::local::topic_members::Members;
+use crate::delivery::local::topic_members::TopicMembers;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{Joined, Reply, Rpc, Verdict, is_done};
 use crate::delivery::settings::CHANGE_TIMEOUT;
@@ -39,7 +42,7 @@ const ENTRY_BYTES: usize = 64;
 pub struct EarlyJoins<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
-    members: Arc<Members<H>>,
+    members: Arc<TopicMembers<H>>,
     leases: Arc<PublisherLeases<H>>,
     /// The last change that this node has told other runs of.
     last_told: Mutex<Option<(NodeRun, ChangeNumber)>>,
@@ -74,7 +77,7 @@ impl<H: Host> EarlyJoins<H> {
     pub(crate) fn new(
         host: &Arc<H>,
         peers: &Arc<Peers<H>>,
-        members: &Arc<Members<H>>,
+        members: &Arc<TopicMembers<H>>,
         leases: &Arc<PublisherLeases<H>>,
     ) -> Arc<Self> {
         Arc::new(EarlyJoins {

@@ -19,13 +19,13 @@ use crate::delivery::interest::early_joins::EarlyJoins;
 use crate::delivery::interest::open_barriers::OpenBarriers;
 use crate::delivery::interest::publisher_leases::PublisherLeases;
 use crate::delivery::local::handle::Handle;
-use crate::delivery::local::topic_members::{Joins, Members};
+use crate::delivery::local::topic_members::{Joins, TopicMembers};
 use crate::delivery::peers::Peers;
 
 /// Combines the replica with newer facts about the runs' topics.
 pub struct Interest<H: Host> {
     host: Arc<H>,
-    members: Arc<Members<H>>,
+    members: Arc<TopicMembers<H>>,
     pub(crate) barriers: OpenBarriers,
     pub leases: Arc<PublisherLeases<H>>,
     pub early_joins: Arc<EarlyJoins<H>>,
@@ -34,7 +34,7 @@ pub struct Interest<H: Host> {
 impl<H: Host> Interest<H> {
     pub(crate) fn new(
         host: &Arc<H>,
-        members: &Arc<Members<H>>,
+        members: &Arc<TopicMembers<H>>,
         peers: &Arc<Peers<H>>,
     ) -> Arc<Self> {
         let leases = PublisherLeases::new(host, peers, members);

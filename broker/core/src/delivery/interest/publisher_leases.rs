@@ -20,7 +20,7 @@ use posthorn_types::message::topic::TopicId;
 use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::{BoxThen, Host, Known, Then};
-use crate::delivery::local::topic_members::Members;
+use crate::delivery::local::topic_members::TopicMembers;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::rpc::{Rpc, Topics, is_done};
 use crate::delivery::tally::Tally;
@@ -36,7 +36,7 @@ const PUBLISHES_MIN: usize = 3;
 pub struct PublisherLeases<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
-    members: Arc<Members<H>>,
+    members: Arc<TopicMembers<H>>,
     held: Mutex<Held>,
     granted: Mutex<Granted>,
 }
@@ -69,7 +69,7 @@ impl<H: Host> PublisherLeases<H> {
     pub(crate) fn new(
         host: &Arc<H>,
         peers: &Arc<Peers<H>>,
-        members: &Arc<Members<H>>,
+        members: &Arc<TopicMembers<H>>,
     ) -> Arc<Self> {
         Arc::new(PublisherLeases {
             host: host.clone(),

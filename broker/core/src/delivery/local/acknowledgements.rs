@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use posthorn_cluster::directory::VERSION_5;
-use posthorn_session::untold::UNTOLD_MAX;
+use posthorn_session::copies::untold::UNTOLD_MAX;
 use posthorn_types::sync::Mutex;
 
 use crate::delivery::host::Host;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use posthorn_session::Session;
 use posthorn_session::effects::Effects;
-use posthorn_session::outgoing::{Encodings, Outgoing};
+use posthorn_session::messages::outgoing::{Encodings, Outgoing};
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::publication::PublicationId;
 use posthorn_types::message::topic::{Audience, Topic};

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_session::Session;
-use posthorn_session::budget::Backlog;
 use posthorn_session::effects::Effects;
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::messages::budget::Backlog;
+use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::notice::Notice;
@@ -274,9 +274,9 @@ impl<H: Host> Slice<'_, H> {
         let notice = notice.and_then(|notice| session.profile.extended_notice(notice, published.0));
         let notice = notice.as_ref().map(Outgoing::for_one);
         let outgoing = if is_left_out { notice.as_ref() } else { Some(&self.outgoing) };
-        session.on_published(published, outgoing, |session, outgoing| {
-            handle.queue(session, out, self.fan_out.arrived_at, outgoing, None)
-        })
+        let observer =
+            |outgoing: &Outgoing<'_>, accepted| handle.host().on_queued(handle, outgoing, accepted);
+        session.on_published(self.fan_out.arrived_at, published, outgoing, &observer, out)
     }
 }
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use posthorn_session::budget::Budget;
 use posthorn_session::effects::Effects;
-use posthorn_session::follows::Follows;
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::histories::follows::Follows;
+use posthorn_session::messages::budget::Budget;
+use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_session::profile::Client;
 use posthorn_session::{Queued, Session};
 use posthorn_types::connection::CloseCause;

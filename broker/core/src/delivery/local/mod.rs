@@ -24,8 +24,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use posthorn_session::Session;
-use posthorn_session::budget::Budget;
-use posthorn_session::outgoing::{Encodings, Outgoing};
+use posthorn_session::messages::budget::Budget;
+use posthorn_session::messages::outgoing::{Encodings, Outgoing};
 use posthorn_session::profile::Profile;
 use posthorn_types::ids::ConnectionId;
 use posthorn_types::message::notice::Notice;
@@ -43,7 +43,7 @@ use crate::delivery::local::registry::Registry;
 use crate::delivery::local::replicator::Replicator;
 use crate::delivery::local::rounds::Rounds;
 use crate::delivery::local::slices::Slices;
-use crate::delivery::local::topic_members::Members;
+use crate::delivery::local::topic_members::TopicMembers;
 use crate::delivery::local::unprotected::Unprotected;
 use crate::delivery::peers::Peers;
 use crate::delivery::receipts::Receipts;
@@ -64,7 +64,7 @@ pub struct Local<H: Host> {
     pub(crate) registry: Arc<Registry<H>>,
     pub(crate) rules: Arc<HistoryRules<H>>,
     pub(crate) receipts: Arc<Receipts<H>>,
-    pub(crate) members: Arc<Members<H>>,
+    pub(crate) members: Arc<TopicMembers<H>>,
     pub(crate) replicator: Arc<Replicator<H>>,
     pub(crate) acknowledgements: Arc<Acknowledgements<H>>,
     pub(crate) rounds: Arc<Rounds<H>>,
@@ -105,7 +105,7 @@ impl<H: Host> Local<H> {
         let paced = slices.behind(&backlogs.records);
         let repairing = paced.behind(&backlogs.changes);
         let rules = HistoryRules::new(host, peers);
-        let members = Arc::new(Members::new(host, &rules));
+        let members = Arc::new(TopicMembers::new(host, &rules));
         Arc::new(Local {
             host: host.clone(),
             budget: budget.clone(),

@@ -3,12 +3,12 @@
 //! * A call of a backend passes it before it joins the integration's queue, and again directly before each attempt is
 //!   written. A client's publish passes it when its wait for room is over.
 //! * A connection without a standby needs only the lease. One with a standby also needs a
-//!   [permit](posthorn_session::permit).
+//!   [permit](posthorn_session::copies::permit).
 //! * A node that serves without a quorum goes on during a pause, unless it knows that the connection has moved.
 
 use std::sync::Arc;
 
-use posthorn_session::permit::Permit;
+use posthorn_session::copies::permit::Permit;
 use posthorn_session::{InOrder, Session};
 use posthorn_types::ids::NodeRun;
 pub use posthorn_types::lease::Step;

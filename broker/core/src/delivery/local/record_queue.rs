@@ -2,13 +2,16 @@
 //!
 //! * Records are sent in order. Those for which the standby needs a commit share no request with other connections' messages.
 //! * Only a lack of answers counts against the standby. The length of the queue does not.
+//!
+//! Records wait in short queues without priorities. A fan-out waits instead of filling them. So a post or a permit never has to
+//! overtake a record of its own connection.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use posthorn_cluster::directory::VERSION_5;
+use posthorn_session::record::RequestState;
 use posthorn_session::record::{MessageRecord, Numbered, RECENT_MESSAGES, Record};
-use posthorn_session::unanswered::RequestState;
 use posthorn_types::ids::ConnectionId;
 
 /// Limits for one request.

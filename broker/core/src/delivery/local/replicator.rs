@@ -1,6 +1,12 @@
 //! Sends the records of this node's sessions to their standbys, and tells the sessions the answers.
 //!
 //! A standby fails only if it makes no progress. This is counted in checks, so a stall of this node does not count against it.
+//!
+//! A broadcast costs a record for each member with a standby. A client numbers the messages of all its groups and posts in one
+//! sequence, and the standby must know that order before the client sees it. The records of a slice travel as one payload and a
+//! packed list (`engine/delivery/wire/packed`), and carry the clients' last acknowledgements. One record for a whole broadcast
+//! would save about a quarter of a delivery without its socket, and a tenth with it. But it needs a fence at each takeover, one
+//! lane for all records, and a way back for members that fall out of step.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,8 +15,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use posthorn_cluster::update_batcher;
+use posthorn_session::effects::Change;
 use posthorn_session::effects::{Effects, ToStandby};
-use posthorn_session::protection::Change;
 use posthorn_session::record::{Numbered, Refused};
 use posthorn_session::{Session, StandbyEvent};
 use posthorn_types::ids::NodeRun;

@@ -1,7 +1,7 @@
 //! Fan-out, and the end of connections.
 
 use posthorn_cluster::directory::{Command, VERSION_5};
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_session::record::Record;
 use posthorn_types::connection::message::Message;
 use posthorn_types::message::outcome::DeliverError;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use posthorn_cluster::directory::TopicChange;
 use posthorn_cluster::update_batcher::{Change, ChangeNumber};
 use posthorn_session::Session;
-use posthorn_session::outgoing::Outgoing;
+use posthorn_session::messages::outgoing::Outgoing;
 use posthorn_session::profile::Profile;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::group_state::{Texts, TooLong};
@@ -29,7 +29,7 @@ use crate::delivery::settings::SLICE;
 
 const SHARDS: usize = 64;
 
-pub struct Members<H: Host> {
+pub struct TopicMembers<H: Host> {
     host: Arc<H>,
     rules: Arc<HistoryRules<H>>,
     pub(crate) feeds: Feeds,
@@ -70,10 +70,10 @@ pub enum StateError {
     TooLong,
 }
 
-impl<H: Host> Members<H> {
-    pub(crate) fn new(host: &Arc<H>, rules: &Arc<HistoryRules<H>>) -> Members<H> {
+impl<H: Host> TopicMembers<H> {
+    pub(crate) fn new(host: &Arc<H>, rules: &Arc<HistoryRules<H>>) -> TopicMembers<H> {
         let shards = std::array::from_fn(|_| RwLock::default());
-        Members {
+        TopicMembers {
             host: host.clone(),
             rules: rules.clone(),
             feeds: Feeds::default(),

@@ -1,14 +1,14 @@
 //! The effect of one call on one history at its primary.
 
 use bytes::Bytes;
-use posthorn_session::reading::PAGE_BYTES_MAX;
+use posthorn_session::histories::page::PAGE_BYTES_MAX;
 use posthorn_types::message::history::ValueKey;
 use posthorn_types::message::topic::Topic;
 
 use crate::delivery::history::entry;
 use crate::delivery::partitions::empty::MINUTE_S;
 use crate::delivery::partitions::histories::History;
-use crate::delivery::partitions::values::Room;
+use crate::delivery::partitions::values::{Room, Values};
 use crate::delivery::peers::rpc::{Appended, Call, Entry, Part, Reply, Verdict};
 
 /// Values that one call removes for their age.
@@ -43,59 +43,75 @@ pub(super) struct Circumstances<'c> {
     pub(super) unique: &'c dyn Fn() -> u64,
 }
 
-impl Circumstances<'_> {
-    /// Returns the reply, and the change for the standby.
-    pub(super) fn perform(
-        &self,
-        topic: &Topic,
-        history: &mut History,
-        call: &mut Call,
-    ) -> (Reply, Option<Part>) {
-        let is_replaced =
-            history.epoch != 0 && history.values.is_some() != call.retention.keeps_values();
-        let is_new = history.epoch == 0 || is_replaced;
-        if is_new {
-            *history = History::new((self.unique)(), call.retention);
-            history.is_in_doubt = is_replaced;
+/// Returns the reply, and the change for the standby.
+pub(super) fn perform(
+    topic: &Topic,
+    history: &mut History,
+    call: &mut Call,
+    circumstances: &Circumstances<'_>,
+) -> (Reply, Option<Part>) {
+    let now = circumstances.now;
+    let is_replaced =
+        history.epoch != 0 && history.values.is_some() != call.retention.keeps_values();
+    let is_new = history.epoch == 0 || is_replaced;
+    if is_new {
+        *history = History::new((circumstances.unique)(), call.retention);
+        history.is_in_doubt = is_replaced;
+    }
+    // The standby may not see a member that leaves soon.
+    let is_use_news = history.used_at / MINUTE_S != now / MINUTE_S;
+    history.retention = call.retention;
+    history.used_at = now;
+    history.expire(now);
+
+    let from = history.last;
+    let mut writer = Writer { history, circumstances, added: Vec::new() };
+    let appended = writer.write(call);
+    let added = writer.added;
+    let mut reply = Reply { appended, ..Reply::from(Verdict::Done) };
+    read(history, call, &mut reply);
+
+    let is_changed = is_new || is_use_news || call.deletes || !added.is_empty();
+    let deletes = call.deletes || is_replaced;
+    let part = is_changed.then(|| Part { deletes, ..history.part(topic, from, added) });
+    (reply, part)
+}
+
+/// Makes the changes of one call.
+struct Writer<'w> {
+    history: &'w mut History,
+    circumstances: &'w Circumstances<'w>,
+    /// The entries that the standby needs.
+    added: Vec<Entry>,
+}
+
+impl Writer<'_> {
+    /// Returns the outcome of each entry.
+    fn write(&mut self, call: &mut Call) -> Vec<Appended> {
+        if self.circumstances.origin == Origin::Expiry {
+            call.entries = self.removals_of_old_values();
         }
-        // The standby may not see a member that leaves soon.
-        let is_use_news = history.used_at / MINUTE_S != self.now / MINUTE_S;
-        (history.retention, history.used_at) = (call.retention, self.now);
-        history.expire(self.now);
-        if self.origin == Origin::Expiry {
-            call.entries = self.removals_of_old_values(history);
-        }
-        let (from, mut reply, mut added) = (history.last, Reply::from(Verdict::Done), Vec::new());
-        for entry in &mut call.entries {
-            let before = history.last;
-            let (verdict, offset) = self
-                .append(history, entry)
-                .map_or_else(|refusal| (refusal, 0), |offset| (Verdict::Done, offset));
-            added.extend((history.last > before).then(|| entry.clone()));
-            reply.appended.push(Appended {
-                verdict: verdict.into(),
-                offset,
-                ..Appended::default()
-            });
-        }
+        let outcomes = call.entries.iter_mut().map(|entry| match self.append(entry) {
+            Ok(offset) => Appended { verdict: Verdict::Done.into(), offset, ..Appended::default() },
+            Err(refusal) => Appended { verdict: refusal.into(), ..Appended::default() },
+        });
+        let outcomes = outcomes.collect();
         if call.deletes {
-            added.extend(self.delete(history));
+            self.delete();
         }
-        if let Some(values) = history.values.as_mut().filter(|_| !self.is_copying) {
+        if let Some(values) = &mut self.history.values
+            && !self.circumstances.is_copying
+        {
             values.limit_removals(call.retention);
         }
-        read(history, call, &mut reply);
-        let is_changed = is_new || is_use_news || call.deletes || !added.is_empty();
-        let part =
-            || Part { deletes: call.deletes || is_replaced, ..history.part(topic, from, added) };
-        (reply, is_changed.then(part))
+        outcomes
     }
 
-    fn removals_of_old_values(&self, history: &History) -> Vec<Entry> {
-        let Some(values) = &history.values else { return Vec::new() };
-        let keys = values.expired(self.now, history.retention.age_max_s).take(EXPIRED_MAX);
-        let removals = keys.map(|key| Entry {
-            key: (self.unique)(),
+    fn removals_of_old_values(&self) -> Vec<Entry> {
+        let Some(values) = &self.history.values else { return Vec::new() };
+        let keys = values.expired(self.circumstances.now, self.history.retention.age_max_s);
+        let removals = keys.take(EXPIRED_MAX).map(|key| Entry {
+            key: (self.circumstances.unique)(),
             body: Some(entry::removal(key)),
             // A backend may set the same version again, but no earlier one.
             version: values.version_of(key).saturating_sub(1),
@@ -105,7 +121,8 @@ impl Circumstances<'_> {
     }
 
     /// Returns the message's offset, also if it is repeated. A value's entry gets the shared version that its key has then.
-    fn append(&self, history: &mut History, change: &mut Entry) -> Result<u64, Verdict> {
+    fn append(&mut self, change: &mut Entry) -> Result<u64, Verdict> {
+        let history = &*self.history;
         let key = &change.key;
         let body = change.body.get_or_insert_default().clone();
         if let Some(offset) = history.find(*key) {
@@ -114,55 +131,61 @@ impl Circumstances<'_> {
             return is_same.then_some(offset).ok_or(Verdict::KeyReused);
         }
         let (value_key, is_last) = entry::head(&body);
-        if let (Origin::Caller, Some(values), Some(ValueKey { name, .. })) =
-            (self.origin, &history.values, &value_key)
+        if self.circumstances.origin == Origin::Caller
+            && let Some(values) = &history.values
+            && let Some(ValueKey { name, .. }) = &value_key
         {
             if values.is_outdated(name, change) {
                 return Err(Verdict::Outdated);
             }
             change.version = change.version.max(values.version_of(name));
         }
-        self.admit(history, value_key, &body)?;
-        history.push(self.now, change);
-        history.has_ended = is_last;
-        Ok(history.last)
+        self.admit(value_key, &body)?;
+        self.history.push(self.circumstances.now, change);
+        self.history.has_ended = is_last;
+        self.added.push(change.clone());
+        Ok(self.history.last)
     }
 
-    fn admit(&self, history: &History, key: Option<ValueKey>, body: &Bytes) -> Result<(), Verdict> {
-        match (&history.values, key) {
-            _ if history.has_ended => Err(Verdict::Ended),
-            (None, None) if self.pressure >= Pressure::Full => Err(Verdict::Full),
+    fn admit(&self, key: Option<ValueKey>, body: &Bytes) -> Result<(), Verdict> {
+        if self.history.has_ended {
+            return Err(Verdict::Ended);
+        }
+        match (&self.history.values, key) {
+            (None, None) if self.circumstances.pressure >= Pressure::Full => Err(Verdict::Full),
             (None, None) => Ok(()),
+            (Some(values), Some(key)) => self.admit_value(values, &key, body.len()),
             // The settings have changed meanwhile.
             (None, Some(_)) | (Some(_), None) => Err(Verdict::Refused),
-            (Some(values), Some(ValueKey { name, is_removed, .. })) => {
-                let before = values.bytes_of(&name);
-                let is_affordable = self.pressure == Pressure::None
-                    || before.is_some_and(|before| body.len() <= 2 * before);
-                match is_removed {
-                    true if before.is_some() => Ok(()),
-                    _ if self.pressure == Pressure::Exhausted => Err(Verdict::Full),
-                    true => Ok(()),
-                    false
-                        if is_affordable
-                            && values.has_room(history.retention, &name, body.len()) =>
-                    {
-                        Ok(())
-                    }
-                    false => Err(Verdict::NoRoom),
-                }
-            }
         }
     }
 
+    fn admit_value(&self, values: &Values, key: &ValueKey, bytes: usize) -> Result<(), Verdict> {
+        let pressure = self.circumstances.pressure;
+        let before = values.bytes_of(&key.name);
+        let frees_memory = key.is_removed && before.is_some();
+        if pressure == Pressure::Exhausted && !frees_memory {
+            return Err(Verdict::Full);
+        }
+        if key.is_removed {
+            return Ok(());
+        }
+        let is_affordable =
+            pressure == Pressure::None || before.is_some_and(|before| bytes <= 2 * before);
+        let has_room = is_affordable && values.has_room(self.history.retention, &key.name, bytes);
+        has_room.then_some(()).ok_or(Verdict::NoRoom)
+    }
+
     /// Readers must drop deleted values, too. So the deletion takes an offset, which puts them all before the horizon.
-    fn delete(&self, history: &mut History) -> Option<Entry> {
+    fn delete(&mut self) {
+        let history = &mut *self.history;
         history.delete();
-        history.values.as_mut()?.advance_horizon(history.last + 1);
-        let deletion = Entry { key: (self.unique)(), ..Entry::default() };
-        history.push(self.now, &deletion);
+        let Some(values) = &mut history.values else { return };
+        values.advance_horizon(history.last + 1);
+        let deletion = Entry { key: (self.circumstances.unique)(), ..Entry::default() };
+        history.push(self.circumstances.now, &deletion);
         history.is_in_doubt = true;
-        Some(deletion)
+        self.added.push(deletion);
     }
 }
 
@@ -182,16 +205,20 @@ pub(super) fn renew(topic: &Topic, history: &mut History, epoch: u64) -> Option<
 }
 
 fn read(history: &History, call: &Call, reply: &mut Reply) {
-    let (last, count) = (history.last, call.messages_max as usize);
+    let last = history.last;
+    let count = call.messages_max as usize;
     let bytes = call.bytes_max.map_or(PAGE_BYTES_MAX, |bytes| PAGE_BYTES_MAX.min(bytes as usize));
     let kept_from = |first: u64| {
         Some(call.offset)
             .filter(|offset| call.epoch == Some(history.epoch) && (first..=last).contains(offset))
     };
-    (reply.epoch, reply.last, reply.has_ended) = (history.epoch, last, history.has_ended);
+    reply.epoch = history.epoch;
+    reply.last = last;
+    reply.has_ended = history.has_ended;
     if let Some(values) = history.values.as_ref().filter(|_| count > 0) {
         let since = kept_from(values.horizon());
-        (reply.from, reply.is_snapshot) = (last, Some(since.is_none()));
+        reply.from = last;
+        reply.is_snapshot = Some(since.is_none());
         let (page, next_key) =
             values.page(since, call.after_key.as_deref(), Room { values: count, bytes });
         reply.bodies = page.iter().map(|value| value.body.clone()).collect();

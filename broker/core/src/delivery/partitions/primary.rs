@@ -16,7 +16,7 @@ use crate::delivery::history::{entry, renewals};
 use crate::delivery::host::{BoxThen, Host, Then};
 use crate::delivery::partitions::Partitions;
 use crate::delivery::partitions::budgets::Budget;
-use crate::delivery::partitions::calls::{Circumstances, Origin, Pressure, renew};
+use crate::delivery::partitions::calls::{self, Circumstances, Origin, Pressure, renew};
 use crate::delivery::partitions::empty::Review;
 use crate::delivery::partitions::histories::{History, Scan, Store};
 use crate::delivery::partitions::partition::{Partition, Role};
@@ -131,7 +131,7 @@ impl<H: Host> Partitions<H> {
             };
             let (reply, part) = partition
                 .store
-                .with(&topic, |history| circumstances.perform(&topic, history, &mut call));
+                .with(&topic, |history| calls::perform(&topic, history, &mut call, &circumstances));
             self.send_records(id, partition.record(&topic, part.as_ref()));
             let this = self.clone();
             let on_copied = move |is_copied| match is_copied {

@@ -26,6 +26,7 @@ pub(crate) enum PeerEvent {
     Loopback { from: NodeRun, to: NodeRun, rpc: Rpc, then: BoxThen<Reply> },
 }
 
+/// These events begin in timers, and have no caller to return to.
 pub(crate) type Listener = Arc<dyn Fn(PeerEvent) + Send + Sync>;
 
 /// This node's view of the runs in the cluster.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::ReentrantMutex;
 use posthorn_session::Session;
 use posthorn_session::effects::Effects;
-use posthorn_session::outgoing::{Encodings, Outgoing};
+use posthorn_session::messages::outgoing::{Encodings, Outgoing};
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::command::AudienceRequest;
 use posthorn_types::message::outcome::{DeliverError, Reached};

@@ -3,6 +3,8 @@
 //! The other nodes of the topic take over the members that it owns, and stop using it as the standby of theirs. Then no member
 //! depends on it, even if it is still alive. A connection without a standby may be a member, so the publish waits for that node.
 //! It also waits if the members are so many that the eviction comes first. A mistake would cost them all their copies.
+//!
+//! That limit is 16,384 members at a node.
 
 use std::sync::Arc;
 

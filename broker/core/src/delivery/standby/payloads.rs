@@ -5,7 +5,7 @@ use std::mem;
 use std::sync::{Arc, LazyLock, Weak};
 
 use bytes::Bytes;
-use posthorn_session::budget::Budget;
+use posthorn_session::messages::budget::Budget;
 use posthorn_session::record::{Numbered, RECENT_MESSAGES, Record};
 use posthorn_types::connection::message::Message;
 use posthorn_types::message::frame::SharedFrame;

@@ -28,7 +28,7 @@ use posthorn_types::sync::Mutex;
 use crate::delivery::host::{Host, Known, Then};
 use crate::delivery::interest::Interest;
 use crate::delivery::local::feeds::{Feed, FeedCursor, Feeds};
-use crate::delivery::local::topic_members::Members;
+use crate::delivery::local::topic_members::TopicMembers;
 use crate::delivery::peers::Peers;
 use crate::delivery::peers::request::{PeerReply, PeerRequest, WatchRequest, Watcher};
 use crate::delivery::watches::subscription::Subscription;
@@ -46,7 +46,7 @@ const SLICE_TIME: Duration = Duration::from_millis(1);
 pub struct Watches<H: Host> {
     host: Arc<H>,
     peers: Arc<Peers<H>>,
-    members: Arc<Members<H>>,
+    members: Arc<TopicMembers<H>>,
     interest: Arc<Interest<H>>,
     state: Mutex<State>,
 }
@@ -82,7 +82,7 @@ impl<H: Host> Watches<H> {
     pub(crate) fn new(
         host: &Arc<H>,
         peers: &Arc<Peers<H>>,
-        members: &Arc<Members<H>>,
+        members: &Arc<TopicMembers<H>>,
         interest: &Arc<Interest<H>>,
     ) -> Arc<Self> {
         let (by_number, synchronized_at) = (BTreeMap::new(), host.now());

@@ -6,6 +6,9 @@
 //! * A frame is rejected at the first byte that shows that it is unacceptable. Earlier frames are still read.
 //! * A payload takes memory for the bytes that have arrived, not for the length that its header announces.
 //! * Between two messages, a reader has no buffers.
+//!
+//! tungstenite's stream keeps its buffers, allocates what a header announces, has no compression, and does not limit fragments.
+//! `fuzz/frames` compares both.
 
 use std::io::Cursor;
 use std::time::Instant;

@@ -26,7 +26,7 @@ pub struct Content {
     /// Set if its topic has a history.
     pub mark: Option<Mark>,
     /// The kind of notice, if the broker itself is the sender.
-    pub notice: Option<&'static str>,
+    pub notice: Option<NoticeKind>,
     /// The name that the publisher has given the message, for server-sent events and JSON.
     pub event: Option<Arc<str>>,
     pub key: Option<ValueKey>,
@@ -97,6 +97,32 @@ impl DataType {
             [DataType::Json, DataType::Text, DataType::Binary, DataType::Protobuf].into_iter();
         all.find(|own| own.name().as_bytes().eq_ignore_ascii_case(name))
             .ok_or(ContentError::UnknownType)
+    }
+}
+
+/// The kinds of notices, as clients know them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NoticeKind {
+    Joined,
+    Reset,
+    Synced,
+    Online,
+    OnlineUnknown,
+    Left,
+    Skipped,
+}
+
+impl NoticeKind {
+    pub fn name(self) -> &'static str {
+        match self {
+            NoticeKind::Joined => "joined",
+            NoticeKind::Reset => "reset",
+            NoticeKind::Synced => "synced",
+            NoticeKind::Online => "online",
+            NoticeKind::OnlineUnknown => "online_unknown",
+            NoticeKind::Left => "left",
+            NoticeKind::Skipped => "skipped",
+        }
     }
 }
 

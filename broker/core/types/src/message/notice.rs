@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::message::content::{Content, DataType};
+use crate::message::content::{Content, DataType, NoticeKind};
 use crate::message::history::{Gap, Mark, Position};
 use crate::message::online_users::UserData;
 use crate::message::topic::Audience;
@@ -53,24 +53,24 @@ struct Json<'n> {
 
 impl Notice<'_> {
     pub fn content(self, audience: &Audience) -> Content {
-        let (name, position) = match self {
-            Notice::Joined { position, .. } => ("joined", Some(position)),
+        let (kind, position) = match self {
+            Notice::Joined { position, .. } => (NoticeKind::Joined, Some(position)),
             Notice::Reset { position, .. } | Notice::Snapshot { position, .. } => {
-                ("reset", Some(position))
+                (NoticeKind::Reset, Some(position))
             }
-            Notice::Closed { .. } => ("reset", None),
-            Notice::Synced { position } => ("synced", Some(position)),
-            Notice::Online { .. } => ("online", None),
-            Notice::OnlineUnknown => ("online_unknown", None),
-            Notice::Left => ("left", None),
-            Notice::Skipped { position } => ("skipped", Some(position)),
+            Notice::Closed { .. } => (NoticeKind::Reset, None),
+            Notice::Synced { position } => (NoticeKind::Synced, Some(position)),
+            Notice::Online { .. } => (NoticeKind::Online, None),
+            Notice::OnlineUnknown => (NoticeKind::OnlineUnknown, None),
+            Notice::Left => (NoticeKind::Left, None),
+            Notice::Skipped { position } => (NoticeKind::Skipped, Some(position)),
         };
         let group = if let Audience::Group(group) = audience { Some(&**group) } else { None };
         // Texts and numbers can always be serialized.
         let json = serde_json::to_vec(&Json { r#type: "notice", notice: self, group });
         let mark = position.map(Mark::from);
         Content {
-            notice: Some(name),
+            notice: Some(kind),
             mark,
             ..Content::new(DataType::Json, json.unwrap_or_default())
         }

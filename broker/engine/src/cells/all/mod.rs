@@ -1,9 +1,15 @@
-//! Sends the calls of stages with `cells: all` to every other cell. Cells exchange no memberships.
+//! Sends the calls of stages with `cells: all` to every other cell.
 //!
 //! Invariants:
 //!
 //! * A call that takes something away from clients succeeds only if every cell has confirmed it.
 //! * A publish to a history succeeds without a cell only after it is certain that the readers there will get a reset.
+//!
+//! Reasons:
+//!
+//! * Cells exchange no memberships, because each connect would then reach every cell again.
+//! * Each cell numbers its own history. One home for each would keep positions valid everywhere, but its failure would block
+//!   handshakes in all cells.
 
 mod recipient;
 mod repetitions;

@@ -2,6 +2,9 @@
 //!
 //! Nothing is prepared: each node looks at its connections when it is asked. It sends many more rows than the operator gets, so
 //! that a user is also found if their connections are spread over the nodes.
+//!
+//! A connection counts its own traffic, and `top` scans all of them. A shared summary would cost each message a lookup, most of
+//! all in a broadcast. The four sums decay from the time of the last message, so they need no timer. They take 16 bytes.
 
 mod query;
 mod rows;

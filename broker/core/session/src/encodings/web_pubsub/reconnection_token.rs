@@ -4,6 +4,9 @@
 //! it has the key. The nodes that have the connection know its token, and need no key.
 //!
 //! A token is valid for as long as its connection lives. Only nodes of release 0.3 and earlier read the time, as its end.
+//!
+//! A hub without an access key signs reconnection tokens with the cluster's ID, so that any node can reject a wrong one. Random
+//! bytes in each token, which only the owner and its standby know, keep that ID from being enough.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -7,8 +7,8 @@ use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::post::Source;
 
 use crate::encodings::web_pubsub::downstream::{self, ServerFrame};
+use crate::protocol::ClientRequest;
 use crate::protocol::{Conclusion, Protocol};
-use crate::unanswered::ClientRequest;
 
 /// A WebSocket subprotocol (RFC 6455 section 1.9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

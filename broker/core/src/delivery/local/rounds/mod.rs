@@ -2,6 +2,7 @@
 //!
 //! * A topic has one *round* at a time, which applies its waiting requests to a snapshot of its members. So each member gets
 //!   the requests in the order of their arrival, whichever thread has its slice, and writes those of a round together.
+//!   So no member needs a fixed thread.
 //! * A request is answered after its last slice. To its sender, the wait is the same as a slow network.
 //! * The next slice waits until the members of the last have written. If these have sent records, it also waits for the standbys.
 
@@ -24,7 +25,7 @@ use crate::delivery::local::rounds::queue::{Pause, Queue};
 use crate::delivery::local::rounds::round::{Progress, Round, Share};
 pub(crate) use crate::delivery::local::rounds::round::{Visit, Visitor};
 use crate::delivery::local::rounds::threads::Threads;
-use crate::delivery::local::topic_members::Members;
+use crate::delivery::local::topic_members::TopicMembers;
 use crate::delivery::settings::Settings;
 use crate::delivery::tally::Tally;
 
@@ -38,7 +39,7 @@ const SLICES_PER_TURN_MAX: usize = 16;
 
 pub(crate) struct Rounds<H: Host> {
     host: Arc<H>,
-    members: Arc<Members<H>>,
+    members: Arc<TopicMembers<H>>,
     backlogs: Backlogs<H>,
     threads: Arc<Threads<H>>,
     /// The members of a slice. A topic with no more needs no rounds.
@@ -53,7 +54,7 @@ pub(crate) struct Rounds<H: Host> {
 impl<H: Host> Rounds<H> {
     pub(super) fn new(
         host: &Arc<H>,
-        members: &Arc<Members<H>>,
+        members: &Arc<TopicMembers<H>>,
         backlogs: &Backlogs<H>,
         settings: Settings,
     ) -> Arc<Self> {

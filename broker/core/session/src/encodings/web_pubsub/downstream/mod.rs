@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use posthorn_types::connection::message::{Message, MessageKind, Splice};
-use posthorn_types::message::content::{Content, DataType, Metadata};
+use posthorn_types::message::content::{Content, DataType, Metadata, NoticeKind};
 use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::history::{HistoryError, Position};
 use posthorn_types::message::post::Source;
@@ -307,7 +307,7 @@ fn head_of<'f>(source: Source<'f>, content: &'f Content) -> JsonHead<'f> {
     JsonHead {
         r#type: "message",
         from: source.name(),
-        notice: content.notice,
+        notice: content.notice.map(NoticeKind::name),
         event: content.event.as_deref(),
         group: source.group(),
         from_user_id: source.user(),

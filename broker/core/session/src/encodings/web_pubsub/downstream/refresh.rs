@@ -4,7 +4,7 @@ use posthorn_types::connection::message::Message;
 use serde::Serialize;
 
 use super::{JSON, JsonError, seconds};
-use crate::login::Changed;
+use crate::requests::login::Changed;
 
 /// Why the connection keeps its expiry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

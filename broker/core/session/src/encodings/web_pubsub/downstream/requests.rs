@@ -5,7 +5,7 @@ use posthorn_types::message::content::Content;
 use serde::Serialize;
 
 use super::{AckError, JSON, JsonError, with_data};
-use crate::unanswered::ClientRequest;
+use crate::protocol::ClientRequest;
 
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "camelCase", rename_all_fields = "camelCase")]

@@ -28,7 +28,7 @@ pub enum Permit {
 }
 
 /// The permits of one connection, at its owner. One is asked for at a time.
-pub(super) struct Permits<R> {
+pub(crate) struct Permits<R> {
     ends_at: Option<BootTime>,
     /// The record that asks for the next permit, and when that one will end.
     asked: Option<(u64, BootTime)>,
@@ -46,7 +46,7 @@ impl<R> Default for Permits<R> {
 }
 
 impl<R> Permits<R> {
-    pub(super) fn is_valid(&mut self, now: BootTime) -> bool {
+    pub(crate) fn is_valid(&mut self, now: BootTime) -> bool {
         let is_valid = self.ends_at.is_some_and(|ends_at| now < ends_at);
         self.is_unused &= !is_valid;
         is_valid
@@ -54,7 +54,7 @@ impl<R> Permits<R> {
 
     /// Answers the caller when the next permit has arrived, or never will. Returns the duration to ask for in `record`, unless
     /// an earlier request is on its way.
-    pub(super) fn ask(&mut self, now: BootTime, record: u64, caller: R) -> Option<Duration> {
+    pub(crate) fn ask(&mut self, now: BootTime, record: u64, caller: R) -> Option<Duration> {
         self.waiting.push(caller);
         if self.asked.is_some() {
             return None;
@@ -67,7 +67,7 @@ impl<R> Permits<R> {
     }
 
     /// The standby has accepted all records up to this one.
-    pub(super) fn on_confirmed(&mut self, record: u64, out: &mut Effects<R>) {
+    pub(crate) fn on_confirmed(&mut self, record: u64, out: &mut Effects<R>) {
         if let Some((_, ends_at)) = self.asked.take_if(|(asked, _)| *asked <= record) {
             (self.ends_at, self.is_unused) = (Some(ends_at), true);
             out.answer_all(mem::take(&mut self.waiting), Ok(()));
@@ -75,13 +75,13 @@ impl<R> Permits<R> {
     }
 
     /// The standby is no longer bound by its promise, or no longer the standby.
-    pub(super) fn revoke(&mut self, out: &mut Effects<R>) {
+    pub(crate) fn revoke(&mut self, out: &mut Effects<R>) {
         out.answer_all(mem::take(self).waiting, Ok(()));
     }
 }
 
 /// How long a standby keeps a promise of this duration. Its clock may be half as fast again as the owner's.
-pub(super) fn kept_for(duration: Duration) -> Duration {
+pub(crate) fn kept_for(duration: Duration) -> Duration {
     duration.min(DURATION_MAX) * 3 / 2
 }
 

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::resend::ResendLimits;
+use crate::messages::resend::ResendLimits;
 
 /// An older acknowledgement gets its own record at the next look.
 pub const UNTOLD_MAX: Duration = Duration::from_secs(3);
@@ -15,25 +15,25 @@ const BYTES_MAX: usize = 16 * 1024;
 const LIMITS_SHARE: usize = 8;
 
 #[derive(Default)]
-pub(super) struct Untold {
+pub(crate) struct Untold {
     last: Option<Acknowledgement>,
     /// The node will look at it later.
-    pub(super) is_listed: bool,
+    pub(crate) is_listed: bool,
 }
 
 /// It stands for all acknowledgements since the standby was last told.
 #[derive(Clone, Copy)]
-pub(super) struct Acknowledgement {
-    pub(super) number: u64,
-    pub(super) since: Instant,
+pub(crate) struct Acknowledgement {
+    pub(crate) number: u64,
+    pub(crate) since: Instant,
     /// The messages that the owner has forgotten.
-    pub(super) messages: usize,
-    pub(super) bytes: usize,
+    pub(crate) messages: usize,
+    pub(crate) bytes: usize,
 }
 
 impl Untold {
     /// True if the standby must be told now.
-    pub(super) fn add(&mut self, new: Acknowledgement, limits: ResendLimits) -> bool {
+    pub(crate) fn add(&mut self, new: Acknowledgement, limits: ResendLimits) -> bool {
         let sum = self.last.get_or_insert(Acknowledgement { messages: 0, bytes: 0, ..new });
         sum.number = new.number;
         sum.messages += new.messages;
@@ -42,15 +42,15 @@ impl Untold {
             || sum.bytes > BYTES_MAX.min(limits.bytes_max / LIMITS_SHARE)
     }
 
-    pub(super) fn take(&mut self) -> Option<u64> {
+    pub(crate) fn take(&mut self) -> Option<u64> {
         self.last.take().map(|last| last.number)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.last.is_none()
     }
 
-    pub(super) fn is_old(&self, now: Instant) -> bool {
+    pub(crate) fn is_old(&self, now: Instant) -> bool {
         self.last.as_ref().is_some_and(|last| last.since + UNTOLD_MAX <= now)
     }
 }

@@ -7,7 +7,7 @@ use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::{Outbox, OutboxLimits};
 pub use posthorn_types::sum::Sum;
 
-use crate::resend::ResendLimits;
+use crate::messages::resend::ResendLimits;
 
 /// Overhead counted per message, so that many empty messages also reach the limit.
 const MESSAGE_BYTES: u64 = 64;
@@ -41,22 +41,40 @@ pub struct BudgetLimits {
 
 /// A part of the budget, which is returned when this is dropped.
 pub struct Charge {
-    pub(super) budget: Arc<Budget>,
+    pub(crate) budget: Arc<Budget>,
     bytes: u64,
 }
 
 /// The bytes that wait for one client or several.
 #[derive(Default, Clone, Copy)]
 pub struct Backlog {
-    pub(super) own: u64,
+    pub(crate) own: u64,
     /// Payloads that the members of a group keep together.
-    pub(super) shared: u64,
+    pub(crate) shared: u64,
 }
 
 /// A payload that is counted once, for as long as any client keeps it.
 struct Charged {
     payload: Bytes,
     _charge: Charge,
+}
+
+/// How much of a payload the budget has yet to admit for one client.
+#[derive(Clone, Copy)]
+pub(crate) enum Share {
+    /// About this many clients get the payload.
+    OneOf(usize),
+    /// It has waited in a queue that counts, too.
+    Admitted,
+}
+
+impl Share {
+    pub(crate) fn of(self, bytes: usize) -> usize {
+        match self {
+            Share::OneOf(clients) => bytes / clients,
+            Share::Admitted => 0,
+        }
+    }
 }
 
 impl Budget {
@@ -81,20 +99,20 @@ impl Budget {
     }
 
     /// Whether a client, for which `backlog` bytes wait, may queue a message of this size.
-    pub(super) fn has_room(&self, bytes: usize, backlog: u64) -> bool {
+    pub(crate) fn has_room(&self, bytes: usize, backlog: u64) -> bool {
         let has_room = |max| self.bytes() + cost(1, bytes) <= max;
         backlog + cost(1, bytes) <= ALLOWANCE_BYTES || self.limits.bytes_max.is_none_or(has_room)
     }
 
     /// Like [`Budget::has_room`], for a payload that is counted already. `bytes` is the client's share of it.
-    pub(super) fn has_room_for_charged(&self, bytes: usize, backlog: u64) -> bool {
+    pub(crate) fn has_room_for_charged(&self, bytes: usize, backlog: u64) -> bool {
         let reserve = |max| if backlog < SMALL_BACKLOG_BYTES { max / 4 } else { 0 };
         let has_room = |max: u64| self.bytes() <= max.saturating_add(reserve(max));
         backlog + cost(1, bytes) <= ALLOWANCE_BYTES || self.limits.bytes_max.is_none_or(has_room)
     }
 
     /// The limits for the outbox of a reliable client. The client's acknowledgements do not free this room.
-    pub(super) fn numbered_limits(&self) -> OutboxLimits {
+    pub(crate) fn numbered_limits(&self) -> OutboxLimits {
         let BudgetLimits { outbox, unacknowledged, .. } = self.limits;
         OutboxLimits {
             bytes_max: outbox.bytes_max.saturating_add(unacknowledged.bytes_max),
@@ -103,7 +121,7 @@ impl Budget {
     }
 
     /// The limits for messages of histories, which can wait there. They leave half of a client's room to others.
-    pub(super) fn history_limits(&self) -> (OutboxLimits, ResendLimits) {
+    pub(crate) fn history_limits(&self) -> (OutboxLimits, ResendLimits) {
         let BudgetLimits { outbox, unacknowledged: kept, .. } = self.limits;
         let [bytes_max, messages_max] = [outbox.bytes_max, outbox.messages_max].map(half);
         let outbox = OutboxLimits { bytes_max, messages_max };
@@ -112,7 +130,7 @@ impl Budget {
     }
 
     /// The bytes of histories that may be on their way to even the slowest client.
-    pub(super) fn window_min(&self) -> usize {
+    pub(crate) fn window_min(&self) -> usize {
         WINDOW_BYTES_MIN.min(half(self.limits.outbox.bytes_max))
     }
 
@@ -145,7 +163,7 @@ impl Drop for Charge {
 }
 
 impl Backlog {
-    pub(super) fn of<R>(outbox: &Outbox<R>) -> Backlog {
+    pub(crate) fn of<R>(outbox: &Outbox<R>) -> Backlog {
         let own = cost(outbox.len(), outbox.uncharged_bytes());
         Backlog { own, shared: (outbox.bytes() - outbox.uncharged_bytes()) as u64 }
     }
@@ -170,6 +188,6 @@ fn half(limit: usize) -> usize {
     limit.div_ceil(2)
 }
 
-pub(super) fn cost(messages: usize, payload_bytes: usize) -> u64 {
+pub(crate) fn cost(messages: usize, payload_bytes: usize) -> u64 {
     messages as u64 * MESSAGE_BYTES + payload_bytes as u64
 }

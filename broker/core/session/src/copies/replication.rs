@@ -8,20 +8,31 @@
 use std::collections::VecDeque;
 use std::mem;
 
+use bytes::Bytes;
 use posthorn_cluster::liveness::BootTime;
 use posthorn_types::connection::outbox::Progress;
 use posthorn_types::ids::NodeRun;
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 
+use crate::copies::permit::{Permit, Permits};
+use crate::copies::protection::{Cancelled, Next, Protection};
+use crate::copies::untold::Untold;
 use crate::effects::{Effects, ToStandby};
-use crate::permit::{Permit, Permits};
-use crate::profile::Profile;
-use crate::protection::{Cancelled, Next, Protection};
 use crate::record::Record;
-use crate::untold::Untold;
+
+/// The profile of a connection, as far as its replication needs it.
+pub(crate) trait Replicated {
+    /// Whether the last copy is out of date.
+    fn is_changed(&self) -> bool;
+
+    fn set_changed(&mut self);
+
+    /// Encodes it. From then on, it counts as unchanged.
+    fn copy(&mut self) -> Bytes;
+}
 
 /// An effect that must not happen before the standby knows of it.
-pub(super) enum Held<R> {
+pub(crate) enum Held<R> {
     /// Writing the message with this number.
     Message(u64),
     /// The answer to a sender whose message was held just before.
@@ -61,9 +72,9 @@ pub enum InOrder<R> {
 }
 
 /// A session has this from its first standby on.
-pub(super) struct Replication<R> {
-    pub(super) protection: Protection<Held<R>>,
-    pub(super) untold: Untold,
+pub(crate) struct Replication<R> {
+    pub(crate) protection: Protection<Held<R>>,
+    pub(crate) untold: Untold,
     /// Callers that wait for the answer to a record.
     asked: Vec<(u64, R)>,
     /// The last record with the profile, until it is answered.
@@ -75,7 +86,7 @@ pub(super) struct Replication<R> {
     ending: Ending<R>,
     permits: Permits<R>,
     /// Effects that wait for a permit, while a caller releases them. The limit for the client's messages in flight bounds them.
-    pub(super) effects: Option<VecDeque<R>>,
+    pub(crate) effects: Option<VecDeque<R>>,
 }
 
 enum Ending<R> {
@@ -106,7 +117,7 @@ impl<R> Default for Replication<R> {
 
 impl<R> Replication<R> {
     /// Sends a copy. The caller is answered once the standby has applied the first record.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         &mut self,
         standby: NodeRun,
         records: Vec<Record>,
@@ -121,7 +132,7 @@ impl<R> Replication<R> {
     }
 
     /// Tells the standby, if there is one. Returns the number of the record.
-    pub(super) fn send(
+    pub(crate) fn send(
         &mut self,
         record: impl FnOnce() -> Record,
         out: &mut Effects<R>,
@@ -131,13 +142,13 @@ impl<R> Replication<R> {
         Some(number)
     }
 
-    pub(super) fn tell_acknowledgement(&mut self, out: &mut Effects<R>) {
+    pub(crate) fn tell_acknowledgement(&mut self, out: &mut Effects<R>) {
         if let Some(number) = self.untold.take() {
             self.send(|| Record::Acknowledged(number), out);
         }
     }
 
-    pub(super) fn send_profile(&mut self, profile: &mut Profile, out: &mut Effects<R>) {
+    pub(crate) fn send_profile(&mut self, profile: &mut impl Replicated, out: &mut Effects<R>) {
         self.profile = self.send(|| Record::State(profile.copy()), out);
         for (record, _) in &mut self.changes {
             *record = record.or(self.profile);
@@ -145,17 +156,22 @@ impl<R> Replication<R> {
     }
 
     /// Answers once all changes of the profile so far are certain to last.
-    pub(super) fn confirm(&mut self, profile: &mut Profile, caller: R, out: &mut Effects<R>) {
-        let is_known = !profile.is_changed && self.profile.is_none();
+    pub(crate) fn confirm(
+        &mut self,
+        profile: &mut impl Replicated,
+        caller: R,
+        out: &mut Effects<R>,
+    ) {
+        let is_known = !profile.is_changed() && self.profile.is_none();
         if is_known && !self.protection.has_moved() {
             return out.answer(caller, Ok(()));
         }
-        self.changes.push((self.profile.filter(|_| !profile.is_changed), caller));
+        self.changes.push((self.profile.filter(|_| !profile.is_changed()), caller));
         self.review(profile, out);
     }
 
     /// Whether the owner may do what the standby must know of from `record`.
-    pub(super) fn permit(&mut self, now: BootTime, record: u64) -> Permit {
+    pub(crate) fn permit(&mut self, now: BootTime, record: u64) -> Permit {
         if self.protection.has_moved() {
             Permit::Lost
         } else if self.protection.is_unnamed()
@@ -169,7 +185,7 @@ impl<R> Replication<R> {
     }
 
     /// Returns the caller if the standby cannot be asked, because the directory is about to change.
-    pub(super) fn ask_permit(
+    pub(crate) fn ask_permit(
         &mut self,
         (now, record): (BootTime, u64),
         caller: R,
@@ -188,7 +204,12 @@ impl<R> Replication<R> {
     }
 
     /// Asks the standby to take over. The caller is answered once it has.
-    pub(super) fn hand_over(&mut self, profile: &mut Profile, caller: R, out: &mut Effects<R>) {
+    pub(crate) fn hand_over(
+        &mut self,
+        profile: &mut impl Replicated,
+        caller: R,
+        out: &mut Effects<R>,
+    ) {
         let Some(standby) = self.protection.standby().filter(|_| self.protection.is_protected())
         else {
             return out.answer(caller, Err(DeliverError::Unknown));
@@ -204,15 +225,20 @@ impl<R> Replication<R> {
     }
 
     /// Answers once the connection has a standby, or with an error once it has none.
-    pub(super) fn when_settled(&mut self, profile: &mut Profile, caller: R, out: &mut Effects<R>) {
+    pub(crate) fn when_settled(
+        &mut self,
+        profile: &mut impl Replicated,
+        caller: R,
+        out: &mut Effects<R>,
+    ) {
         self.settling.push(caller);
         self.review(profile, out);
     }
 
     /// The connection ends for good, unless it has moved. Then the caller is told so, and otherwise gets its outcome.
-    pub(super) fn end(
+    pub(crate) fn end(
         &mut self,
-        profile: &mut Profile,
+        profile: &mut impl Replicated,
         caller: Option<(R, Outcome)>,
         out: &mut Effects<R>,
     ) -> Vec<Held<R>> {
@@ -234,10 +260,10 @@ impl<R> Replication<R> {
     }
 
     /// Returns the effects that may happen now.
-    pub(super) fn on(
+    pub(crate) fn on(
         &mut self,
         event: StandbyEvent,
-        profile: &mut Profile,
+        profile: &mut impl Replicated,
         out: &mut Effects<R>,
     ) -> Vec<Held<R>> {
         let Next { effects, change } = match event {
@@ -281,14 +307,14 @@ impl<R> Replication<R> {
         &mut self,
         record: u64,
         is_done: bool,
-        profile: &mut Profile,
+        profile: &mut impl Replicated,
         out: &mut Effects<R>,
     ) {
         let asked = self.asked.extract_if(.., |(asked, _)| *asked == record);
         let outcome = if is_done { Ok(()) } else { Err(DeliverError::Unknown) };
         out.answer_all(asked.map(|(_, caller)| caller), outcome);
         if self.profile.take_if(|sent| *sent == record).is_some() && !is_done {
-            profile.is_changed = true;
+            profile.set_changed();
         }
         if is_done {
             let changes = self.changes.extract_if(.., |(sent, _)| *sent == Some(record));
@@ -301,7 +327,7 @@ impl<R> Replication<R> {
     }
 
     /// Answers the callers whose outcome has become certain.
-    fn review(&mut self, profile: &mut Profile, out: &mut Effects<R>) {
+    fn review(&mut self, profile: &mut impl Replicated, out: &mut Effects<R>) {
         let (is_alone, has_moved) = (self.protection.is_alone(), self.protection.has_moved());
         match self.protection.gives_permits() {
             true => self.permits.on_confirmed(self.protection.confirmed(), out),

@@ -1,7 +1,9 @@
 //! Limits the bytes of histories that are on their way to one client, to about what it reads in half a second.
 //!
 //! Bytes count as read once the client acknowledges them, or answers a Ping that followed them. So the limit covers all buffers
-//! on the way. Without such answers, the window is *blind*: bytes count as read once the socket takes them.
+//! on the way. Without such answers, bytes count as read once the socket takes them.
+//!
+//! Pings measure a reader's speed, because libraries acknowledge by a timer, and the kernel cannot see the buffers of a proxy.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -12,22 +14,31 @@ use posthorn_types::connection::outbox::Position;
 const DELAY: Duration = Duration::from_millis(400);
 /// Also assumed for a client that only acknowledges, which it may do by a timer.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
-/// The window turns blind if the first Pong takes longer.
+/// If the first Pong takes longer, the window stops waiting for answers.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// It also does if the client's answers wait for this long behind its requests.
-const DEAF_MAX: Duration = Duration::from_millis(200);
+const UNREAD_MAX: Duration = Duration::from_millis(200);
 
 /// How a client shows its progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Feedback {
+pub(crate) enum Feedback {
     None,
     Pongs,
     PongsAndAcks,
 }
 
+/// The source of the window's knowledge of what the client has read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Gauge {
+    /// Its Pongs and acknowledgements.
+    Answers,
+    /// No answer can be expected, so all that the socket takes counts as read.
+    Socket,
+}
+
 /// A message is known by its sequence number, or else by its place in the outbox.
 #[derive(Default)]
-pub(super) struct Window {
+pub(crate) struct ReadWindow {
     /// Oldest first. About four fill the window.
     spans: VecDeque<Span>,
     /// The messages after the last span.
@@ -42,7 +53,7 @@ pub(super) struct Window {
     answered: Position,
     ignores_pings: bool,
     /// Since when the node has left input in the socket.
-    deaf_since: Option<Instant>,
+    unread_since: Option<Instant>,
 }
 
 /// Messages that share one Ping.
@@ -54,50 +65,53 @@ struct Span {
     taken: Option<(Position, Instant)>,
 }
 
-impl Window {
+impl ReadWindow {
     /// While the client keeps up, it doubles with each round trip.
-    pub(super) fn size(&self, now: Instant, min: usize) -> usize {
+    pub(crate) fn size(&self, now: Instant, min: usize) -> usize {
         min.max(self.recent_at(now) as usize)
     }
 
     /// Without a span, no answer would ever make room.
-    pub(super) fn has_room(&self, now: Instant, min: usize) -> bool {
+    pub(crate) fn has_room(&self, now: Instant, min: usize) -> bool {
         self.spans.is_empty() || self.in_flight < self.size(now, min)
     }
 
-    pub(super) fn on_queued(&mut self, now: Instant, min: usize, message: u64, bytes: usize) {
+    pub(crate) fn on_queued(&mut self, now: Instant, min: usize, message: u64, bytes: usize) {
         self.in_flight += bytes;
-        (self.open.last, self.open.bytes) = (message, self.open.bytes + bytes);
+        self.open.last = message;
+        self.open.bytes += bytes;
         if self.open.bytes >= min / 2 && self.open.bytes >= self.size(now, min) / 4 {
             self.spans.push_back(std::mem::take(&mut self.open));
         }
     }
 
     /// True if the message ends a span.
-    pub(super) fn on_taken(&mut self, now: Instant, message: u64, place: Position) -> bool {
+    pub(crate) fn on_taken(&mut self, now: Instant, message: u64, place: Position) -> bool {
         let due = self.spans.iter_mut().take_while(|span| span.last <= message);
         let mut is_any = false;
         for span in due.filter(|span| span.taken.is_none()) {
-            (span.taken, is_any) = (Some((place, now)), true);
+            span.taken = Some((place, now));
+            is_any = true;
         }
         is_any
     }
 
-    pub(super) fn on_pinged(&mut self, place: Position) {
+    pub(crate) fn on_pinged(&mut self, place: Position) {
         self.pinged = place;
     }
 
-    pub(super) fn unanswered_ping(&self) -> Option<Position> {
+    pub(crate) fn unanswered_ping(&self) -> Option<Position> {
         (self.answered < self.pinged).then_some(self.pinged)
     }
 
     /// False if it is no news. A client may answer only the newest of several Pings, which may be for another purpose.
-    pub(super) fn on_pong(&mut self, now: Instant, place: Position) -> bool {
+    pub(crate) fn on_pong(&mut self, now: Instant, place: Position) -> bool {
         let place = place.min(self.pinged);
         if place <= self.answered {
             return false;
         }
-        (self.answered, self.ignores_pings) = (place, false);
+        self.answered = place;
+        self.ignores_pings = false;
         let asked = self.spans.iter().filter_map(|span| span.taken).find(|(own, _)| *own == place);
         let took = asked.map_or(ROUND_TRIP_MAX, |(_, at)| now.saturating_duration_since(at));
         self.round_trip = Some(took.min(self.round_trip.unwrap_or(ROUND_TRIP_MAX)));
@@ -105,7 +119,7 @@ impl Window {
         true
     }
 
-    pub(super) fn on_acknowledged(&mut self, now: Instant, number: u64) {
+    pub(crate) fn on_acknowledged(&mut self, now: Instant, number: u64) {
         self.count_as_read(now, |span| span.last <= number);
         if self.open.last <= number {
             let bytes = std::mem::take(&mut self.open.bytes);
@@ -114,30 +128,38 @@ impl Window {
     }
 
     /// The next socket gets the unacknowledged messages again, and may have another speed.
-    pub(super) fn on_socket_lost(&mut self) {
+    pub(crate) fn on_socket_lost(&mut self) {
         self.spans.iter_mut().for_each(|span| span.taken = None);
-        (self.recent, self.round_trip, self.deaf_since) = (None, None, None);
+        self.recent = None;
+        self.round_trip = None;
+        self.unread_since = None;
         self.answered = self.pinged;
     }
 
-    pub(super) fn set_listening(&mut self, now: Instant, is_listening: bool) {
-        self.deaf_since = (!is_listening).then(|| self.deaf_since.unwrap_or(now));
+    pub(crate) fn set_listening(&mut self, now: Instant, is_listening: bool) {
+        self.unread_since = (!is_listening).then(|| self.unread_since.unwrap_or(now));
     }
 
-    /// Counts what the socket has taken as read, if the window is blind. Returns whether it is.
-    pub(super) fn review(&mut self, now: Instant, feedback: Feedback) -> bool {
-        let is_late = |since: Instant| now.saturating_duration_since(since) > ANSWER_MAX;
-        self.ignores_pings |= feedback == Feedback::Pongs
-            && self.round_trip.is_none()
-            && self.spans.front().and_then(|span| span.taken).is_some_and(|(_, at)| is_late(at));
-        if feedback == Feedback::None {
-            self.round_trip = Some(Duration::ZERO);
+    /// Chooses the gauge. If that is the socket, counts what it has taken as read.
+    pub(crate) fn review(&mut self, now: Instant, feedback: Feedback) -> Gauge {
+        match feedback {
+            Feedback::None => self.round_trip = Some(Duration::ZERO),
+            Feedback::Pongs => self.ignores_pings |= self.is_first_pong_late(now),
+            Feedback::PongsAndAcks => (),
         }
-        let is_blind = feedback == Feedback::None
-            || self.ignores_pings
-            || self.deaf_since.is_some_and(|since| now > since + DEAF_MAX);
-        self.count_as_read(now, |span| is_blind && span.taken.is_some());
-        is_blind
+        let are_answers_unread = self.unread_since.is_some_and(|since| now > since + UNREAD_MAX);
+        if feedback != Feedback::None && !self.ignores_pings && !are_answers_unread {
+            return Gauge::Answers;
+        }
+        self.count_as_read(now, |span| span.taken.is_some());
+        Gauge::Socket
+    }
+
+    fn is_first_pong_late(&self, now: Instant) -> bool {
+        let Some((_, pinged_at)) = self.spans.front().and_then(|span| span.taken) else {
+            return false;
+        };
+        self.round_trip.is_none() && now.saturating_duration_since(pinged_at) > ANSWER_MAX
     }
 
     fn count_as_read(&mut self, now: Instant, is_read: impl Fn(&Span) -> bool) {
@@ -171,7 +193,7 @@ mod tests {
 
     /// Sends without end over a link. Returns the part of its capacity that was used, and the longest wait in front of it.
     fn saturate(bytes_per_s: u32, round_trip_ms: u64) -> (f64, Duration) {
-        let (start, mut window) = (Instant::now(), Window::default());
+        let (start, mut window) = (Instant::now(), ReadWindow::default());
         let (mut now, mut free_at, mut pongs) = (start, start, VecDeque::new());
         let (mut sent, mut wait_max) = (0, Duration::ZERO);
         while now < start + Duration::from_secs(60) {
@@ -207,11 +229,11 @@ mod tests {
             (Feedback::PongsAndAcks, true, false),
             (Feedback::PongsAndAcks, false, true),
         ] {
-            let (now, mut window) = (Instant::now(), Window::default());
+            let (now, mut window) = (Instant::now(), ReadWindow::default());
             window.on_queued(now, MIN, 1, MIN);
             window.on_taken(now, 1, 1);
             window.set_listening(now, is_listening);
-            assert!(!window.review(now + DEAF_MAX, feedback));
+            assert_eq!(window.review(now + UNREAD_MAX, feedback), Gauge::Answers);
             window.review(now + 2 * ANSWER_MAX, feedback);
             assert_eq!(window.has_room(now + 2 * ANSWER_MAX, MIN), opens);
         }

@@ -9,18 +9,18 @@ use std::sync::Arc;
 use posthorn_types::message::presence_role::PresenceRole;
 
 /// The groups that the client has joined by itself, each with the role that the backend has named.
-pub(super) type Given = BTreeMap<Arc<str>, Option<PresenceRole>>;
+pub(crate) type Given = BTreeMap<Arc<str>, Option<PresenceRole>>;
 
 #[derive(Default)]
 pub struct Consents {
     /// At most as many as the client has messages in flight.
     waiting: BTreeMap<JoinId, Arc<str>>,
     last: JoinId,
-    pub(super) given: Given,
+    pub(crate) given: Given,
     /// Those of `given` that its credentials or a backend have put it into, too.
-    pub(super) assigned: BTreeSet<Arc<str>>,
+    pub(crate) assigned: BTreeSet<Arc<str>>,
     /// Those of `given` to which it may also send.
-    pub(super) sends: BTreeSet<Arc<str>>,
+    pub(crate) sends: BTreeSet<Arc<str>>,
 }
 
 /// Tells the joins of one connection apart, also those for the same group.
@@ -60,7 +60,7 @@ impl Consents {
         }
     }
 
-    pub(super) fn copied(
+    pub(crate) fn copied(
         given: Given,
         assigned: BTreeSet<Arc<str>>,
         sends: BTreeSet<Arc<str>>,

@@ -11,7 +11,7 @@ use crate::effects::Effects;
 
 pub struct Calls<R> {
     in_flight: u32,
-    is_turn_taken: bool,
+    is_place_taken: bool,
     /// Number of consecutive messages that a rate limit has rejected.
     pub throttled: u16,
     /// Messages handled since the connection's task last checked.
@@ -22,7 +22,7 @@ pub struct Calls<R> {
 
 struct Waiting<R> {
     /// At most as many as are in flight.
-    turns: VecDeque<R>,
+    places: VecDeque<R>,
     quiet: Vec<R>,
     bucket: Option<TokenBucket>,
 }
@@ -30,7 +30,7 @@ struct Waiting<R> {
 impl<R> Default for Calls<R> {
     fn default() -> Calls<R> {
         let handled = Volume::default();
-        Calls { in_flight: 0, is_turn_taken: false, throttled: 0, handled, waiting: None }
+        Calls { in_flight: 0, is_place_taken: false, throttled: 0, handled, waiting: None }
     }
 }
 
@@ -50,7 +50,7 @@ impl<R> Calls<R> {
         out.wakes = true;
         if let Some(waiting) = self.waiting.as_mut().filter(|_| self.in_flight == 0) {
             out.answer_all(mem::take(&mut waiting.quiet), Ok(()));
-            waiting.turns = VecDeque::new();
+            waiting.places = VecDeque::new();
             self.waiting.take_if(|waiting| waiting.bucket.is_none());
         }
     }
@@ -60,16 +60,16 @@ impl<R> Calls<R> {
         self.waiting().bucket.get_or_insert_with(|| TokenBucket::new(now))
     }
 
-    /// Queues a message in flight behind those that took a turn before. The caller is made only if it must wait.
-    pub fn take_turn(&mut self, caller: impl FnOnce() -> R) {
-        if mem::replace(&mut self.is_turn_taken, true) {
-            self.waiting().turns.push_back(caller());
+    /// Queues a message in flight behind those that took a place before. The caller is made only if it must wait.
+    pub fn take_place(&mut self, caller: impl FnOnce() -> R) {
+        if mem::replace(&mut self.is_place_taken, true) {
+            self.waiting().places.push_back(caller());
         }
     }
 
-    pub fn end_turn(&mut self, out: &mut Effects<R>) {
-        let next = self.waiting.as_mut().and_then(|waiting| waiting.turns.pop_front());
-        self.is_turn_taken = next.is_some();
+    pub fn leave_place(&mut self, out: &mut Effects<R>) {
+        let next = self.waiting.as_mut().and_then(|waiting| waiting.places.pop_front());
+        self.is_place_taken = next.is_some();
         out.answer_all(next, Ok(()));
     }
 
@@ -86,7 +86,7 @@ impl<R> Calls<R> {
     }
 
     fn waiting(&mut self) -> &mut Waiting<R> {
-        let new = || Box::new(Waiting { turns: VecDeque::new(), quiet: Vec::new(), bucket: None });
+        let new = || Box::new(Waiting { places: VecDeque::new(), quiet: Vec::new(), bucket: None });
         self.waiting.get_or_insert_with(new)
     }
 }

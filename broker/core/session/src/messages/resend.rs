@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use posthorn_types::message::frame::SharedFrame;
 
-use crate::awaited::Awaited;
+use crate::messages::awaited::Awaited;
 
 #[derive(Debug, Default)]
 pub struct ResendBuffer {
@@ -21,7 +21,7 @@ pub struct ResendBuffer {
     /// The last number that was assigned.
     last: u64,
     has_overflowed: bool,
-    pub(super) awaited: Awaited,
+    pub(crate) awaited: Awaited,
 }
 
 /// Limits of a buffer. A connection that needs more must be closed.
@@ -80,14 +80,14 @@ impl ResendBuffer {
     }
 
     /// Drops expired messages if this one would not fit.
-    pub(super) fn make_room(&mut self, now: Instant, limits: ResendLimits, frame: &SharedFrame) {
+    pub(crate) fn make_room(&mut self, now: Instant, limits: ResendLimits, frame: &SharedFrame) {
         if !self.has_room(limits, frame) {
             self.remove_expired(now);
         }
     }
 
     /// Adds a message that the owner of the connection has numbered, within its limits.
-    pub(super) fn push_numbered(
+    pub(crate) fn push_numbered(
         &mut self,
         number: u64,
         frame: SharedFrame,
@@ -162,7 +162,7 @@ impl ResendBuffer {
 
     /// A message larger than the whole budget is accepted if nothing else is waiting: the maximum message size is
     /// enforced elsewhere.
-    pub(super) fn has_room(&self, limits: ResendLimits, frame: &SharedFrame) -> bool {
+    pub(crate) fn has_room(&self, limits: ResendLimits, frame: &SharedFrame) -> bool {
         let fits = self.bytes + frame.bytes() <= limits.bytes_max || self.unacknowledged.is_empty();
         fits && self.unacknowledged.len() < limits.messages_max
     }

@@ -13,71 +13,65 @@ use std::sync::Arc;
 
 use posthorn_types::message::history::{Position, Start};
 use posthorn_types::message::notice::Notice;
+use posthorn_types::message::outcome::Outcome;
 
-use crate::reading::Page;
-
-/// The part of a [`Page`] that only values have.
-#[derive(Debug, Clone)]
-pub struct PageOfValues {
-    pub is_snapshot: bool,
-    /// The next page begins after this key. `None` on the last page.
-    pub next: Option<Arc<str>>,
-}
+use crate::histories::page::{Page, PageOfValues};
 
 #[derive(Clone)]
-pub(super) struct Sweep {
+pub(crate) struct Sweep {
     end: Position,
     is_snapshot: bool,
     /// The last key that is done.
-    pub(super) after_key: Option<Arc<str>>,
+    pub(crate) after_key: Option<Arc<str>>,
 }
 
 /// Something to queue for the client.
-pub(super) enum Item {
+pub(crate) enum Item {
     Notice(Notice<'static>),
     /// With its index in the page.
     Value(usize),
 }
 
 /// How far a client has come in the values of one topic.
-pub(super) struct Progress {
-    pub(super) start: Start,
-    pub(super) sweep: Option<Box<Sweep>>,
+pub(crate) struct Progress {
+    pub(crate) start: Start,
+    pub(crate) sweep: Option<Box<Sweep>>,
 }
 
 impl Progress {
-    /// `queue` also gets the position before its item. `None` once it has found no room.
-    pub(super) fn on_page(
+    /// `queue` also gets the position before its item. Stops at its first error, which means that the client has no room.
+    pub(crate) fn on_page(
         &mut self,
         page: &Page,
-        PageOfValues { is_snapshot, next }: &PageOfValues,
-        mut queue: impl FnMut(Start, Item) -> Option<()>,
-    ) -> Option<()> {
-        let (end, is_snapshot) = (page.from, *is_snapshot);
-        if self
-            .sweep
-            .take_if(|own| (own.end.epoch, own.is_snapshot) != (end.epoch, is_snapshot))
-            .is_some()
-        {
-            return Some(());
+        values: &PageOfValues,
+        mut queue: impl FnMut(Start, Item) -> Outcome,
+    ) -> Outcome {
+        let end = page.from;
+        let is_snapshot = values.is_snapshot;
+        let is_outdated =
+            |own: &Sweep| own.end.epoch != end.epoch || own.is_snapshot != is_snapshot;
+        if self.sweep.as_deref().is_some_and(is_outdated) {
+            // The next read begins another sweep.
+            self.sweep = None;
+            return Ok(());
         }
         if self.sweep.is_none() && is_snapshot {
             let position = Position::unknown(end.topic);
             self.start = Start::After(position);
             queue(self.start, Item::Notice(Notice::Snapshot { position, reason: "snapshot" }))?;
         }
-        let sweep =
-            self.sweep.get_or_insert_with(|| Box::new(Sweep { end, is_snapshot, after_key: None }));
+        let new = || Box::new(Sweep { end, is_snapshot, after_key: None });
+        let sweep = self.sweep.get_or_insert_with(new);
         for (index, (post, _)) in page.messages.iter().enumerate() {
             queue(self.start, Item::Value(index))?;
             sweep.after_key = post.body.key().map(|key| key.name.clone());
         }
-        if next.is_some() {
-            sweep.after_key.clone_from(next);
-            return Some(());
+        if values.next.is_some() {
+            sweep.after_key.clone_from(&values.next);
+            return Ok(());
         }
         queue(self.start, Item::Notice(Notice::Synced { position: sweep.end }))?;
         *self = Progress { start: Start::After(sweep.end), sweep: None };
-        Some(())
+        Ok(())
     }
 }

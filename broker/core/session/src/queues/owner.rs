@@ -13,16 +13,16 @@ use posthorn_types::connection::outbox::{Outbox, Position, Progress};
 use posthorn_types::message::outcome::{DeliverError, Outcome};
 use posthorn_types::message::publication::Received;
 
-use crate::awaited::AwaitedMessage;
-use crate::budget::{Backlog, Budget, cost};
+use crate::copies::protection::Protection;
+use crate::copies::replication::{Held, Replication};
+use crate::copies::standby::Standby;
+use crate::copies::untold::Acknowledgement;
 use crate::effects::Effects;
-use crate::protection::Protection;
+use crate::messages::awaited::AwaitedMessage;
+use crate::messages::budget::{Backlog, Budget, Share, cost};
+use crate::messages::resend::{Pushed, ResendBuffer, ResendLimits};
+use crate::queues::unwritten::Unwritten;
 use crate::record::{MessageRecord, Record};
-use crate::replication::{Held, Replication};
-use crate::resend::{Pushed, ResendBuffer, ResendLimits};
-use crate::unanswered::Unanswered;
-use crate::untold::Acknowledgement;
-use crate::unwritten::Unwritten;
 
 /// Where an accepted message is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,18 +35,17 @@ pub enum Queued {
     Kept,
 }
 
-pub(super) struct Owner<R> {
-    pub(super) messages: ResendBuffer,
-    pub(super) unwritten: Unwritten,
-    pub(super) unanswered: Unanswered,
-    pub(super) received: Received,
+pub(crate) struct Owner<R> {
+    pub(crate) messages: ResendBuffer,
+    pub(crate) unwritten: Unwritten,
+    pub(crate) received: Received,
     /// Since when the client has had no socket.
-    pub(super) suspended_at: Option<Instant>,
-    pub(super) replication: Option<Box<Replication<R>>>,
+    pub(crate) suspended_at: Option<Instant>,
+    pub(crate) replication: Option<Box<Replication<R>>>,
     /// Whether the connection always has a standby.
-    pub(super) wants_standby: bool,
+    pub(crate) wants_standby: bool,
     /// The place of the connection among those that this node has taken over. 0 if it began here.
-    pub(super) takeover: u64,
+    pub(crate) takeover: u64,
 }
 
 impl<R> Default for Owner<R> {
@@ -54,7 +53,6 @@ impl<R> Default for Owner<R> {
         Owner {
             messages: ResendBuffer::default(),
             unwritten: Unwritten::default(),
-            unanswered: Unanswered::default(),
             received: Received::default(),
             suspended_at: None,
             replication: None,
@@ -65,27 +63,37 @@ impl<R> Default for Owner<R> {
 }
 
 /// A message that has no number yet.
-pub(super) struct NewMessage {
-    pub(super) record: MessageRecord,
+pub(crate) struct NewMessage {
+    pub(crate) record: MessageRecord,
     /// Whether its sender learns that it was rejected, and can repeat it for that client alone.
-    pub(super) is_repeatable: bool,
-    /// The number of clients that share its payload.
-    pub(super) sharers: usize,
+    pub(crate) is_repeatable: bool,
+    pub(crate) share: Share,
 }
 
 impl<R> Owner<R> {
-    pub(super) fn protection(&self) -> Option<&Protection<Held<R>>> {
+    /// Continues a copy. The client has no socket yet.
+    pub(crate) fn after(
+        now: Instant,
+        standby: Standby,
+        limits: ResendLimits,
+        takeover: u64,
+    ) -> Owner<R> {
+        let (messages, received) = standby.messages.take_over(now, limits);
+        Owner { messages, received, suspended_at: Some(now), takeover, ..Owner::default() }
+    }
+
+    pub(crate) fn protection(&self) -> Option<&Protection<Held<R>>> {
         self.replication.as_ref().map(|replication| &replication.protection)
     }
 
     /// Numbers a message. After an error, `messages` may be unrecoverable: then the client must be closed, because it would miss
     /// the message without noticing.
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         now: Instant,
         outbox: &mut Outbox<R>,
         budget: &Budget,
-        NewMessage { record: mut message, is_repeatable, sharers }: NewMessage,
+        NewMessage { record: mut message, is_repeatable, share }: NewMessage,
         out: &mut Effects<R>,
     ) -> Result<Queued, DeliverError> {
         let MessageRecord { ref frame, expires_at, publication, .. } = message;
@@ -94,7 +102,7 @@ impl<R> Owner<R> {
             self.received.on_received(now, id);
             return Ok(Queued::Kept);
         }
-        match self.make_room(now, outbox, budget, frame.bytes(), sharers) {
+        match self.make_room(now, outbox, budget, frame.bytes(), share) {
             Ok(()) => (),
             Err(error) if is_repeatable => return Err(error),
             Err(_) => self.messages.overflow(),
@@ -122,7 +130,7 @@ impl<R> Owner<R> {
     }
 
     /// The message that has just got its number is awaited. Its receipt is due at whichever node the client acknowledges it.
-    pub(super) fn on_awaited(&mut self, message: AwaitedMessage, out: &mut Effects<R>) {
+    pub(crate) fn on_awaited(&mut self, message: AwaitedMessage, out: &mut Effects<R>) {
         self.messages.awaited.push(message);
         if let Some(replication) = &mut self.replication {
             replication.send(|| Record::Awaited(Box::new(message)), out);
@@ -136,7 +144,7 @@ impl<R> Owner<R> {
         outbox: &mut Outbox<R>,
         budget: &Budget,
         bytes: usize,
-        sharers: usize,
+        share: Share,
     ) -> Outcome {
         let limits = budget.numbered_limits();
         if !outbox.has_room(limits, self.unwritten.bytes() + bytes) {
@@ -146,17 +154,17 @@ impl<R> Owner<R> {
                 return Err(DeliverError::TooSlow);
             }
         }
-        let has_room = budget.has_room_for_charged(bytes / sharers, self.backlog(outbox).bytes());
+        let has_room = budget.has_room_for_charged(share.of(bytes), self.backlog(outbox).bytes());
         has_room.then_some(()).ok_or(DeliverError::BUSY)
     }
 
-    pub(super) fn backlog(&self, outbox: &Outbox<R>) -> Backlog {
+    pub(crate) fn backlog(&self, outbox: &Outbox<R>) -> Backlog {
         let own = cost(outbox.len() + self.messages.len(), outbox.bytes());
         Backlog { own, shared: self.messages.bytes().max(self.unwritten.bytes()) as u64 }
     }
 
     /// Answers the sender of a message that was held.
-    pub(super) fn wait(
+    pub(crate) fn wait(
         &mut self,
         outbox: &mut Outbox<R>,
         (progress, caller): (Progress, R),
@@ -171,7 +179,7 @@ impl<R> Owner<R> {
     }
 
     /// The standby knows of these effects, or can no longer take over.
-    pub(super) fn release(
+    pub(crate) fn release(
         &mut self,
         outbox: &mut Outbox<R>,
         held: impl IntoIterator<Item = Held<R>>,
@@ -197,7 +205,7 @@ impl<R> Owner<R> {
         }
     }
 
-    pub(super) fn on_acknowledged(
+    pub(crate) fn on_acknowledged(
         &mut self,
         now: Instant,
         number: u64,
@@ -224,18 +232,17 @@ impl<R> Owner<R> {
     }
 
     /// The client has returned. Queues what it has not acknowledged, except what the standby does not have yet.
-    pub(super) fn resume(&mut self, now: Instant, outbox: &mut Outbox<R>) {
+    pub(crate) fn resume(&mut self, now: Instant, outbox: &mut Outbox<R>) {
         self.suspended_at = None;
         let held = self.first_held();
         let resent = self.messages.resend(now, held.map_or(u64::MAX, |first| first - 1));
         for number in resent.map(|(number, _)| number).collect::<Vec<_>>() {
             self.write(outbox, number);
         }
-        self.unanswered.on_resumed(outbox);
     }
 
     /// The number of the first message that waits until the standby has it.
-    pub(super) fn first_held(&self) -> Option<u64> {
+    pub(crate) fn first_held(&self) -> Option<u64> {
         self.protection().into_iter().flat_map(Protection::held).find_map(|held| {
             let Held::Message(number) = held else { return None };
             Some(*number)

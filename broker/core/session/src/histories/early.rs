@@ -9,28 +9,28 @@ use posthorn_types::message::history::Position;
 use posthorn_types::message::post::Post;
 use posthorn_types::message::topic::TopicId;
 
-use crate::budget::cost;
+use crate::messages::budget::cost;
 
 /// For all histories of one connection. Further messages must be read.
 const MESSAGES_MAX: usize = 64;
 const BYTES_MAX: usize = 1024 * 1024;
 
 /// `None` stands for a message that leaves the connection out.
-pub(super) type Kept = Option<Arc<Post>>;
+pub(crate) type Kept = Option<Arc<Post>>;
 
 #[derive(Default)]
-pub(super) struct Early {
+pub(crate) struct Early {
     messages: BTreeMap<Position, Kept>,
     bytes: usize,
 }
 
 impl Early {
     /// Its part of the node's budget.
-    pub(super) fn cost(&self) -> u64 {
+    pub(crate) fn cost(&self) -> u64 {
         cost(self.messages.len(), self.bytes)
     }
 
-    pub(super) fn keep(&mut self, position: Position, message: Kept) {
+    pub(crate) fn keep(&mut self, position: Position, message: Kept) {
         let bytes = self.bytes + bytes_of(&message);
         if self.messages.len() < MESSAGES_MAX
             && bytes <= BYTES_MAX
@@ -40,12 +40,12 @@ impl Early {
         }
     }
 
-    pub(super) fn take(&mut self, position: Position) -> Option<Kept> {
+    pub(crate) fn take(&mut self, position: Position) -> Option<Kept> {
         self.messages.remove(&position).inspect(|message| self.bytes -= bytes_of(message))
     }
 
     /// Drops the messages of a topic, except those that follow `own`.
-    pub(super) fn discard(&mut self, topic: TopicId, own: Option<Position>) {
+    pub(crate) fn discard(&mut self, topic: TopicId, own: Option<Position>) {
         self.messages.retain(|position, message| {
             let is_due = own.is_some_and(|own| own.epoch == position.epoch && own < *position);
             let stays = position.topic != topic || is_due;

@@ -14,7 +14,7 @@ use posthorn_types::message::topic::{Audience, Topic};
 use posthorn_types::sync::Mutex;
 use smallvec::SmallVec;
 
-use crate::budget::Budget;
+use crate::messages::budget::Budget;
 use crate::protocol::Protocol;
 
 /// It belongs to one thread.
@@ -24,9 +24,9 @@ pub struct Outgoing<'p> {
     pub topic: Option<&'p Topic>,
     pub publication: Option<PublicationId>,
     /// Whether its sender learns that it was rejected, and can repeat it for that client alone.
-    pub(super) is_repeatable: bool,
+    pub(crate) is_repeatable: bool,
     /// About this many clients get it. At least 1.
-    pub(super) sharers: usize,
+    pub(crate) sharers: usize,
     kept: OnceCell<Arc<Post>>,
     frames: RefCell<Frames>,
     encodings: Option<&'p Encodings>,
@@ -42,7 +42,7 @@ struct Frames(SmallVec<[(&'static str, SharedFrame); 1]>);
 
 /// The message for one client.
 #[derive(Clone)]
-pub(super) enum Encoded {
+pub(crate) enum Encoded {
     Plain(Message),
     /// It gets the next number of a reliable client.
     Numbered(SharedFrame),
@@ -84,11 +84,11 @@ impl<'p> Outgoing<'p> {
     }
 
     /// One copy for all clients that keep the message for later.
-    pub(super) fn to_keep(&self) -> Arc<Post> {
+    pub(crate) fn to_keep(&self) -> Arc<Post> {
         self.kept.get_or_init(|| Arc::new(self.post.clone())).clone()
     }
 
-    pub(super) fn encode(&self, protocol: Option<&dyn Protocol>, budget: &Arc<Budget>) -> Encoded {
+    pub(crate) fn encode(&self, protocol: Option<&dyn Protocol>, budget: &Arc<Budget>) -> Encoded {
         let protocol = protocol.filter(|_| !matches!(self.post.body, Body::Encoded(_)));
         if protocol.is_none() && self.sharers == 1 {
             return Encoded::Plain(self.post.body.plain());
@@ -124,7 +124,7 @@ impl<'p> Outgoing<'p> {
 
 impl Encoded {
     /// Without a number.
-    pub(super) fn message(&self) -> &Message {
+    pub(crate) fn message(&self) -> &Message {
         match self {
             Encoded::Plain(message) => message,
             Encoded::Numbered(frame) => frame.message(),

@@ -1,5 +1,5 @@
-//! The messages of histories that wait for room in a client's window. Each history has a *lane*, and the lanes take turns, so that each gets
-//! an equal share of the bytes.
+//! The messages of histories that wait for room in a client's window. Each history has a *waitlist*, and each waitlist
+//! gets an equal share of the bytes.
 //!
 //! These messages have no numbers yet, and a standby does not know them. So they can be dropped, and read again later.
 
@@ -9,34 +9,35 @@ use std::time::{Duration, Instant};
 use posthorn_types::message::history::{Mark, Position, Start};
 use posthorn_types::message::topic::TopicId;
 
-use crate::budget::cost;
-use crate::outgoing::Encoded;
-use crate::resend::ResendLimits;
+use crate::messages::budget::cost;
+use crate::messages::outgoing::Encoded;
+use crate::messages::resend::ResendLimits;
 
 #[derive(Default)]
-pub(super) struct Lanes {
+pub(crate) struct Waitlists {
     /// None is empty.
-    by_topic: BTreeMap<TopicId, Lane>,
-    turns: BTreeSet<(u64, TopicId)>,
-    /// The turn of the last message that was sent.
+    by_topic: BTreeMap<TopicId, Waitlist>,
+    /// By their ranks. The first is served next.
+    order: BTreeSet<(u64, TopicId)>,
+    /// The rank of the last message that was sent.
     clock: u64,
     size: Size,
 }
 
-struct Lane {
+struct Waitlist {
     /// Where the client is without these messages.
     start: Start,
     waiting: VecDeque<Waiting>,
     /// The clock when its first message became that, plus the size of this message.
-    turn: u64,
+    rank: u64,
 }
 
-pub(super) struct Waiting {
-    pub(super) encoded: Encoded,
+pub(crate) struct Waiting {
+    pub(crate) encoded: Encoded,
     /// Has the client's position after this message, if that moves it.
-    pub(super) mark: Option<Mark>,
+    pub(crate) mark: Option<Mark>,
     /// From then on, messages behind this one may be dropped. `None` if a read could not continue here.
-    pub(super) stale_at: Option<Instant>,
+    pub(crate) stale_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -47,43 +48,43 @@ struct Size {
 }
 
 /// A burst must outlast the growth of the window, because a short history may have dropped it already.
-pub(super) const MESSAGE_WAIT_MAX: Duration = Duration::from_secs(3);
+pub(crate) const MESSAGE_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Dropping values loses nothing, and only costs a read.
-pub(super) const VALUE_WAIT_MAX: Duration = Duration::from_millis(300);
+pub(crate) const VALUE_WAIT_MAX: Duration = Duration::from_millis(300);
 
-/// A few small messages always have room in their lane.
+/// A few small messages always have room in their waitlist.
 const SMALL_BYTES_MAX: usize = 1024;
 const SMALL_MESSAGES_MAX: usize = 16;
-/// A reserve for the first messages of all lanes.
+/// A reserve for the first messages of all waitlists.
 const FIRST_MESSAGES_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-impl Lanes {
-    pub(super) fn len(&self) -> usize {
+impl Waitlists {
+    pub(crate) fn len(&self) -> usize {
         self.size.messages
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.turns.is_empty()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.order.is_empty()
     }
 
     /// Includes payloads that other clients share.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         cost(self.size.messages, self.size.bytes)
     }
 
     /// Their part of the node's budget.
-    pub(super) fn cost(&self) -> u64 {
+    pub(crate) fn cost(&self) -> u64 {
         cost(2 * self.size.messages, self.size.uncharged_bytes)
     }
 
     /// `None` if no message of the topic waits.
-    pub(super) fn start(&self, topic: TopicId) -> Option<Start> {
-        self.by_topic.get(&topic).map(|lane| lane.start)
+    pub(crate) fn start(&self, topic: TopicId) -> Option<Start> {
+        self.by_topic.get(&topic).map(|waitlist| waitlist.start)
     }
 
     /// Busy topics leave room for the others.
-    pub(super) fn has_room(&self, topic: TopicId, limits: ResendLimits, bytes: usize) -> bool {
-        match self.by_topic.get(&topic).map_or(0, |lane| lane.waiting.len()) {
+    pub(crate) fn has_room(&self, topic: TopicId, limits: ResendLimits, bytes: usize) -> bool {
+        match self.by_topic.get(&topic).map_or(0, |waitlist| waitlist.waiting.len()) {
             ..SMALL_MESSAGES_MAX if bytes <= SMALL_BYTES_MAX => true,
             0 => self.size.bytes < limits.bytes_max.saturating_add(FIRST_MESSAGES_BYTES_MAX),
             _ => {
@@ -93,40 +94,40 @@ impl Lanes {
         }
     }
 
-    pub(super) fn push(&mut self, topic: TopicId, start: Start, message: Waiting) {
+    pub(crate) fn push(&mut self, topic: TopicId, start: Start, message: Waiting) {
         self.size.add(&message);
-        let lane = self.by_topic.entry(topic).or_insert_with(|| {
-            let turn = self.clock + message.bytes() as u64;
-            self.turns.insert((turn, topic));
-            Lane { start, turn, waiting: VecDeque::new() }
+        let waitlist = self.by_topic.entry(topic).or_insert_with(|| {
+            let rank = self.clock + message.bytes() as u64;
+            self.order.insert((rank, topic));
+            Waitlist { start, rank, waiting: VecDeque::new() }
         });
-        lane.waiting.push_back(message);
+        waitlist.waiting.push_back(message);
     }
 
-    pub(super) fn next_turn(&self) -> Option<TopicId> {
-        self.turns.first().map(|(_, topic)| *topic)
+    pub(crate) fn next_topic(&self) -> Option<TopicId> {
+        self.order.first().map(|(_, topic)| *topic)
     }
 
-    pub(super) fn first(&self, topic: TopicId) -> Option<&Waiting> {
+    pub(crate) fn first(&self, topic: TopicId) -> Option<&Waiting> {
         self.by_topic.get(&topic)?.waiting.front()
     }
 
-    /// The client has the lane's first message, and the next lane has its turn.
-    pub(super) fn on_sent(&mut self, topic: TopicId) {
-        let Some(lane) = self.by_topic.get_mut(&topic) else { return };
-        if let Some(sent) = lane.waiting.pop_front() {
+    /// The client has the waitlist's first message, and the next waitlist is served.
+    pub(crate) fn on_sent(&mut self, topic: TopicId) {
+        let Some(waitlist) = self.by_topic.get_mut(&topic) else { return };
+        if let Some(sent) = waitlist.waiting.pop_front() {
             self.size.remove(&sent);
-            lane.start = sent.mark.map_or(lane.start, |mark| Start::After(mark.position));
+            waitlist.start = sent.mark.map_or(waitlist.start, |mark| Start::After(mark.position));
         }
-        self.clock = self.clock.max(lane.turn);
-        let Some(next) = lane.waiting.front() else { return self.remove(topic) };
-        self.turns.remove(&(lane.turn, topic));
-        lane.turn = self.clock + next.bytes() as u64;
-        self.turns.insert((lane.turn, topic));
+        self.clock = self.clock.max(waitlist.rank);
+        let Some(next) = waitlist.waiting.front() else { return self.remove(topic) };
+        self.order.remove(&(waitlist.rank, topic));
+        waitlist.rank = self.clock + next.bytes() as u64;
+        self.order.insert((waitlist.rank, topic));
     }
 
-    /// Cuts a lane that has waited for too long to about `bytes`, and returns its new end. One message stays, and keeps the turn.
-    pub(super) fn drop_stale(
+    /// Cuts a waitlist that has waited for too long to about `bytes`, and returns its new end. One message stays, and keeps the rank.
+    pub(crate) fn drop_stale(
         &mut self,
         now: Instant,
         topic: TopicId,
@@ -145,13 +146,13 @@ impl Lanes {
         waiting[kept].mark.map(|mark| mark.position)
     }
 
-    pub(super) fn remove(&mut self, topic: TopicId) {
-        let Some(lane) = self.by_topic.remove(&topic) else { return };
-        lane.waiting.iter().for_each(|message| self.size.remove(message));
-        self.turns.remove(&(lane.turn, topic));
+    pub(crate) fn remove(&mut self, topic: TopicId) {
+        let Some(waitlist) = self.by_topic.remove(&topic) else { return };
+        waitlist.waiting.iter().for_each(|message| self.size.remove(message));
+        self.order.remove(&(waitlist.rank, topic));
         if self.is_empty() {
             // Keeps idle connections small.
-            *self = Lanes::default();
+            *self = Waitlists::default();
         }
     }
 }

@@ -30,6 +30,8 @@ use std::collections::VecDeque;
 
 use posthorn_types::ids::NodeRun;
 
+use crate::effects::Change;
+
 /// `T` is an effect.
 #[derive(Debug)]
 pub struct Protection<T> {
@@ -71,13 +73,6 @@ enum State {
     },
     /// Another node owns the connection.
     Moved,
-}
-
-/// A change of the directory to make. Report the result to [`Protection::on_named`] or [`Protection::on_removed`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
-    Name(NodeRun),
-    Remove,
 }
 
 /// The consequences of an event.

@@ -10,70 +10,70 @@ use posthorn_types::message::history::{Position, Replay, Start};
 use posthorn_types::message::topic::{Audience, TopicId};
 use serde::{Deserialize, Serialize};
 
-use crate::closing::Closing;
-use crate::early::Early;
-use crate::lanes::Lanes;
-use crate::owed::Owed;
-use crate::sweep::Sweep;
-use crate::window::Window;
+use crate::histories::early::Early;
+use crate::histories::owed::{Closing, Owed};
+use crate::histories::sweep::Sweep;
+use crate::histories::waitlists::Waitlists;
+use crate::histories::window::ReadWindow;
+use crate::queues::Queues;
 
 /// Maximum number of histories of a client that gets all its positions with each message.
-pub(super) const POSITIONS_IN_ONE_MAX: usize = 32;
+pub(crate) const POSITIONS_IN_ONE_MAX: usize = 32;
 /// For this long, such a client also gets back its positions in other histories, because a backend may be about to add it.
 const CARRIED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub struct Follows {
-    pub(super) by_topic: BTreeMap<TopicId, Follow>,
+    pub(crate) by_topic: BTreeMap<TopicId, Follow>,
     /// The client's request. A position is removed when its history has begun, because a join can be undone until then.
     requested: Replay,
     /// When [`CARRIED_MAX`] ends. It begins with the first message.
     carried_until: Option<Instant>,
     pub(super) early: Early,
-    pub(super) lanes: Lanes,
-    pub(super) window: Window,
+    pub(crate) waitlists: Waitlists,
+    pub(crate) window: ReadWindow,
     /// The last one that any topic has had.
-    pub(super) readers: ReaderId,
+    readers: ReaderId,
     /// The client's positions for shared messages in its outbox, in order.
-    pub(super) splices: VecDeque<(outbox::Position, Splice)>,
-    pub(super) closing: Closing,
+    pub(crate) splices: VecDeque<(outbox::Position, Splice)>,
+    pub(crate) closing: Closing,
     /// The client gets messages as fast as its queues take them.
     pub is_unpaced: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Follow {
-    pub(super) audience: Audience,
-    pub(super) start: Start,
-    /// The history has answered. From then on, `start` is the position after the last message in its lane or beyond.
-    pub(super) has_begun: bool,
+pub(crate) struct Follow {
+    pub(crate) audience: Audience,
+    pub(crate) start: Start,
+    /// The history has answered. From then on, `start` is the position after the last message in its waitlist or beyond.
+    pub(crate) has_begun: bool,
     /// No reader is needed: there is one, or the join will start one.
     #[serde(skip)]
-    pub(super) is_read: bool,
+    pub(crate) is_read: bool,
     /// The newest message that was passed over since the last read began.
     #[serde(skip)]
-    pub(super) missed: Option<Position>,
+    pub(crate) missed: Option<Position>,
     /// Set while the client has had no room for anything of the history. It is owed the messages after this offset. Earlier
     /// ones may expire meanwhile without leaving a gap.
     #[serde(skip)]
-    pub(super) untold: Option<u64>,
+    pub(crate) untold: Option<u64>,
     /// The newest message that is known to exist. It stays as it is once the connection is closing.
     #[serde(skip)]
-    pub(super) newest: Option<Position>,
+    pub(crate) newest: Option<Position>,
     /// Only a read can tell which message is the newest.
     #[serde(skip)]
     is_in_doubt: bool,
     /// The client has room, so messages that are passed over are due soon.
     #[serde(skip)]
-    pub(super) keeps_early: bool,
+    pub(crate) keeps_early: bool,
     /// The newest reader, and when it began.
     #[serde(skip)]
-    pub(super) reader: Option<(ReaderId, Instant)>,
+    pub(crate) reader: Option<(ReaderId, Instant)>,
     #[serde(skip)]
     pub(super) sweep: Option<Box<Sweep>>,
     /// No value of the client is newer than its position, so published ones can follow.
     #[serde(skip)]
-    pub(super) is_synced: bool,
+    pub(crate) is_synced: bool,
 }
 
 /// Tells the readers of one connection apart.
@@ -81,7 +81,7 @@ pub type ReaderId = u64;
 
 /// Follows on their way to a standby.
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct CopiedFollows {
+pub(crate) struct CopiedFollows {
     topics: Vec<(u64, Follow)>,
     #[serde(rename = "wish")]
     requested: Replay,
@@ -89,7 +89,7 @@ pub(super) struct CopiedFollows {
 
 impl Follows {
     /// Of several positions in one history, the first counts.
-    pub(super) fn set_requested(&mut self, mut requested: Replay) {
+    pub(crate) fn set_requested(&mut self, mut requested: Replay) {
         let mut topics = BTreeSet::new();
         requested.after.retain(|position| topics.insert(position.topic));
         self.requested = requested;
@@ -106,7 +106,7 @@ impl Follows {
     }
 
     /// The topic got its history after the connection had joined. So the client is owed all of it.
-    pub(super) fn adopt(&mut self, audience: &Audience, newest: Position) {
+    pub(crate) fn adopt(&mut self, audience: &Audience, newest: Position) {
         if !self.by_topic.contains_key(&newest.topic) {
             let known = self.requested.after.iter().find(|own| own.topic == newest.topic);
             let start = Start::After(known.copied().unwrap_or(newest.at(0)));
@@ -115,14 +115,14 @@ impl Follows {
     }
 
     /// Applies a backend's `replay` to all topics that have not begun.
-    pub(super) fn prefer(&mut self, replay: &Replay) {
+    pub(crate) fn prefer(&mut self, replay: &Replay) {
         self.by_topic.iter_mut().for_each(|(id, follow)| follow.prefer(*id, replay));
     }
 
     pub fn remove(&mut self, audience: &Audience) {
         for (id, _) in self.by_topic.extract_if(.., |_, follow| follow.audience == *audience) {
             self.early.discard(id, None);
-            self.lanes.remove(id);
+            self.waitlists.remove(id);
         }
     }
 
@@ -131,21 +131,59 @@ impl Follows {
         self.requested.after.retain(|position| position.topic != id);
     }
 
-    pub(super) fn on_begun(&mut self, id: TopicId) -> Option<&mut Follow> {
+    pub(crate) fn on_begun(&mut self, id: TopicId) -> Option<&mut Follow> {
         self.forget_requested(id);
         let follow = self.by_topic.get_mut(&id)?;
         follow.has_begun = true;
         Some(follow)
     }
 
-    pub(super) fn is_behind(&self) -> bool {
-        !self.lanes.is_empty() || self.by_topic.values().any(Follow::is_behind)
+    pub(crate) fn is_behind(&self) -> bool {
+        !self.waitlists.is_empty() || self.by_topic.values().any(Follow::is_behind)
     }
 
-    /// Includes the messages in the topic's lane.
-    pub(super) fn owed(&self, id: TopicId) -> Owed {
+    /// Whether the connection is closing, and accepted messages are not in its outbox yet.
+    pub(crate) fn is_catching_up<R>(&self, queues: &Queues<R>) -> bool {
+        matches!(self.closing, Closing::CatchingUp { .. })
+            && !queues.is_suspended()
+            && !queues.has_moved()
+    }
+
+    /// Whether the connection still takes messages from the history of a topic.
+    pub(crate) fn reads<R>(&self, queues: &Queues<R>, topic: TopicId) -> bool {
+        let Some(follow) = self.by_topic.get(&topic) else { return false };
+        !queues.is_over() || self.is_catching_up(queues) && follow.is_behind()
+    }
+
+    /// Their part of the node's budget.
+    pub(crate) fn cost(&self) -> u64 {
+        self.early.cost() + self.waitlists.cost()
+    }
+
+    /// Earlier readers of the topic must stop.
+    pub(crate) fn add_reader(&mut self, now: Instant, topic: TopicId) -> ReaderId {
+        self.readers += 1;
+        if let Some(follow) = self.by_topic.get_mut(&topic) {
+            follow.reader = Some((self.readers, now));
+            follow.is_read = true;
+        }
+        self.readers
+    }
+
+    /// The position for a `reset`, if the client is owed messages of the topic.
+    pub(crate) fn reset_position(&self, id: TopicId) -> Option<Position> {
+        match (self.owed(id), self.by_topic.get(&id)?.start) {
+            (Owed::Nothing, _) => None,
+            (Owed::UpTo(newest), _) => Some(newest),
+            (Owed::Unknown, Start::After(own)) => Some(own),
+            (Owed::Unknown, Start::Last(_)) => Some(Position::unknown(id)),
+        }
+    }
+
+    /// Includes the messages in the topic's waitlist.
+    fn owed(&self, id: TopicId) -> Owed {
         let Some(follow) = self.by_topic.get(&id) else { return Owed::Nothing };
-        let waits = self.lanes.start(id).is_some_and(|sent| sent != follow.start);
+        let waits = self.waitlists.start(id).is_some_and(|sent| sent != follow.start);
         match (follow.owed(), follow.start) {
             (Owed::Nothing, Start::After(queued)) if waits => Owed::UpTo(queued),
             (owed, _) => owed,
@@ -159,12 +197,13 @@ impl Follows {
     }
 
     /// Leaves the messages that have waited for too long to the history.
-    pub(super) fn drop_stale(&mut self, now: Instant, id: TopicId, kept_bytes: usize) {
+    pub(crate) fn drop_stale(&mut self, now: Instant, id: TopicId, kept_bytes: usize) {
         if let Some(follow) = self.by_topic.get_mut(&id)
             && let Some(newest) = follow.position()
-            && let Some(kept) = self.lanes.drop_stale(now, id, kept_bytes)
+            && let Some(kept) = self.waitlists.drop_stale(now, id, kept_bytes)
         {
-            (follow.start, follow.keeps_early) = (Start::After(kept), false);
+            follow.start = Start::After(kept);
+            follow.keeps_early = false;
             follow.miss(newest);
             self.early.discard(id, None);
         }
@@ -176,12 +215,12 @@ impl Follows {
     }
 
     /// All that the client would have to name when it returns, after it has got `last`.
-    pub(super) fn positions_with(&mut self, now: Instant, last: Position) -> Vec<Position> {
+    pub(crate) fn positions_with(&mut self, now: Instant, last: Position) -> Vec<Position> {
         let carries = now < *self.carried_until.get_or_insert(now + CARRIED_MAX);
         let is_carried =
             |position: &Position| carries && !self.by_topic.contains_key(&position.topic);
         let followed = self.by_topic.iter().filter_map(|(id, follow)| {
-            match self.lanes.start(*id).unwrap_or(follow.start) {
+            match self.waitlists.start(*id).unwrap_or(follow.start) {
                 Start::After(position) => Some(position),
                 Start::Last(_) => None,
             }
@@ -192,18 +231,21 @@ impl Follows {
     }
 
     /// The owner has queued a message of a history. The standby may not know of the join yet.
-    pub(super) fn on_copied(&mut self, position: Position) {
+    pub(crate) fn on_copied(&mut self, position: Position) {
         match self.on_begun(position.topic) {
             Some(follow) => follow.start = Start::After(position),
             None => self.requested.after.push(position),
         }
     }
 
-    pub(super) fn copy(&self) -> Option<CopiedFollows> {
+    pub(crate) fn copy(&self) -> Option<CopiedFollows> {
         let topics = self.by_topic.iter().map(|(id, follow)| {
             (
                 id.0,
-                Follow { start: self.lanes.start(*id).unwrap_or(follow.start), ..follow.clone() },
+                Follow {
+                    start: self.waitlists.start(*id).unwrap_or(follow.start),
+                    ..follow.clone()
+                },
             )
         });
         let copied = CopiedFollows { topics: topics.collect(), requested: self.requested.clone() };
@@ -219,7 +261,7 @@ impl From<CopiedFollows> for Follows {
 }
 
 impl Follow {
-    pub(super) fn new(audience: &Audience, start: Start, has_begun: bool) -> Follow {
+    pub(crate) fn new(audience: &Audience, start: Start, has_begun: bool) -> Follow {
         Follow {
             audience: audience.clone(),
             start,
@@ -237,18 +279,18 @@ impl Follow {
     }
 
     /// The position after the last queued message, once the client can get the next one.
-    pub(super) fn position(&self) -> Option<Position> {
+    pub(crate) fn position(&self) -> Option<Position> {
         let Start::After(own) = self.start else { return None };
         (self.has_begun && self.untold.is_none() && own.epoch != 0).then_some(own)
     }
 
     /// Whether accepted messages may wait in the history. Then there is a reader.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         self.owed() != Owed::Nothing
     }
 
     /// The accepted messages that wait in the history.
-    pub(super) fn owed(&self) -> Owed {
+    pub(crate) fn owed(&self) -> Owed {
         if !self.has_begun || matches!(self.start, Start::Last(_)) {
             Owed::Nothing
         } else if self.is_in_doubt || self.sweep.is_some() {
@@ -259,21 +301,26 @@ impl Follow {
     }
 
     /// Whether the message at this position is still to be queued.
-    pub(super) fn lacks(&self, position: Position) -> bool {
+    pub(crate) fn lacks(&self, position: Position) -> bool {
         matches!(self.start, Start::After(own) if position.epoch != own.epoch || position > own)
     }
 
     /// True if a reader must be started.
-    pub(super) fn on_newest(&mut self, newest: Position) -> bool {
+    pub(crate) fn on_newest(&mut self, newest: Position) -> bool {
         if !self.has_begun || !self.lacks(newest) {
             return false;
         }
         self.miss(newest);
+        self.ask_for_reader()
+    }
+
+    /// True if a reader must be started.
+    pub(crate) fn ask_for_reader(&mut self) -> bool {
         !mem::replace(&mut self.is_read, true)
     }
 
     /// Ends the doubt, unless another history has replaced that of `newest`.
-    pub(super) fn settle_at(&mut self, newest: Position) {
+    pub(crate) fn settle_at(&mut self, newest: Position) {
         if self.newest.is_none_or(|known| known.epoch == newest.epoch) {
             self.is_in_doubt = false;
             self.missed = None;
@@ -286,7 +333,7 @@ impl Follow {
         }
     }
 
-    pub(super) fn miss(&mut self, position: Position) {
+    pub(crate) fn miss(&mut self, position: Position) {
         self.missed = Some(match self.missed {
             Some(missed) if missed.epoch != position.epoch => Position::unknown(position.topic),
             missed => missed.map_or(position, |missed| missed.max(position)),
@@ -298,7 +345,7 @@ impl Follow {
     }
 
     /// A page begins at `from`, and its history ends with `last`. A client that is closing is owed no later messages than before.
-    pub(super) fn on_page(&mut self, from: Position, last: u64, is_closing: bool) {
+    pub(crate) fn on_page(&mut self, from: Position, last: u64, is_closing: bool) {
         if !is_closing || self.is_in_doubt {
             self.on_newer(from.at(last));
         } else if self.newest.is_some_and(|newest| newest.epoch != from.epoch) {

@@ -18,9 +18,9 @@ use posthorn_types::message::frame::SharedFrame;
 use posthorn_types::message::publication::{PublicationId, Received};
 use posthorn_types::message::topic::TopicId;
 
-use crate::awaited::AwaitedMessage;
+use crate::messages::awaited::AwaitedMessage;
+use crate::messages::resend::{Pushed, ResendBuffer, ResendLimits};
 use crate::record::MessageRecord;
-use crate::resend::{Pushed, ResendBuffer, ResendLimits};
 
 /// A message that the owner has not numbered after this time was rejected there.
 const UNNUMBERED_MAX: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ pub struct CopiedMessages {
     /// Number of the owner's last record.
     record: u64,
     numbered: ResendBuffer,
-    pub(super) received: Received,
+    pub(crate) received: Received,
     /// Messages from publishers that the owner has not numbered yet, as far as this node knows. Oldest first.
     unnumbered: VecDeque<Unnumbered>,
     unnumbered_bytes: usize,
@@ -153,19 +153,19 @@ impl CopiedMessages {
     }
 
     /// Drops the messages that the owner would have numbered by this time.
-    pub(super) fn drop_rejected(&mut self, at: Instant) {
+    pub(crate) fn drop_rejected(&mut self, at: Instant) {
         while self.unnumbered.front().is_some_and(|first| !is_recent(at, first.since)) {
             self.take_unnumbered(0);
         }
     }
 
-    pub(super) fn on_filtered(&mut self, id: PublicationId, filter: &Filter) {
+    pub(crate) fn on_filtered(&mut self, id: PublicationId, filter: &Filter) {
         if let Some(last) = self.unnumbered.back_mut().filter(|last| last.id == id) {
             last.filter = Some(Box::new(filter.clone()));
         }
     }
 
-    pub(super) fn drop_passed_over(
+    pub(crate) fn drop_passed_over(
         &mut self,
         left: &BTreeSet<TopicId>,
         matches: impl Fn(&Filter) -> bool,

@@ -17,15 +17,15 @@ pub struct AwaitedMessage {
 /// In the order of the numbers. It takes one word while it is empty, as it nearly always is.
 #[derive(Debug, Default)]
 #[expect(clippy::box_collection, reason = "keeps idle connections small")]
-pub(super) struct Awaited(Option<Box<VecDeque<AwaitedMessage>>>);
+pub(crate) struct Awaited(Option<Box<VecDeque<AwaitedMessage>>>);
 
 impl Awaited {
-    pub(super) fn push(&mut self, message: AwaitedMessage) {
+    pub(crate) fn push(&mut self, message: AwaitedMessage) {
         self.0.get_or_insert_default().push_back(message);
     }
 
     /// Removes the messages up to this number, and returns their positions.
-    pub(super) fn take_until(&mut self, number: u64) -> Vec<Position> {
+    pub(crate) fn take_until(&mut self, number: u64) -> Vec<Position> {
         let Some(all) = &mut self.0 else { return Vec::new() };
         let count = all.partition_point(|message| message.number <= number);
         let positions = all.drain(..count).map(|message| message.position).collect();
@@ -33,7 +33,7 @@ impl Awaited {
         positions
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = AwaitedMessage> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = AwaitedMessage> {
         self.0.iter().flat_map(|all| all.iter().copied())
     }
 }

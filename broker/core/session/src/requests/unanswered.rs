@@ -9,33 +9,18 @@
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::{Outbox, Position};
 
+use crate::protocol::ClientRequest;
+use crate::record::RequestState;
+
 /// Further requests are answered only if the client has a socket with room at that moment.
 const COUNT_MAX: usize = 2048;
 const NAME_BYTES_MAX: usize = 256;
 
-/// A request, as its client identifies it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ClientRequest {
-    /// By its acknowledgement ID.
-    Numbered(u64),
-    /// By the ID of an invocation.
-    Named(Box<str>),
-}
-
-/// News of a request, for the standby.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RequestState {
-    Open,
-    /// This answer waits for the client to return.
-    Kept(Message),
-    Written,
-}
-
 /// Tells the standby, if there is one.
-pub(super) type Tell<'t> = &'t mut dyn FnMut(&ClientRequest, RequestState);
+pub(crate) type Tell<'t> = &'t mut dyn FnMut(&ClientRequest, RequestState);
 
 #[derive(Default)]
-pub(super) struct Unanswered(Vec<Entry>);
+pub(crate) struct Unanswered(Vec<Entry>);
 
 struct Entry {
     request: ClientRequest,
@@ -45,29 +30,33 @@ struct Entry {
 }
 
 impl Unanswered {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The size of the answers that wait for the client to return.
-    pub(super) fn kept_bytes(&self) -> usize {
+    pub(crate) fn kept_bytes(&self) -> usize {
         let kept = self.0.iter().filter(|entry| entry.position.is_none());
         kept.flat_map(|entry| &entry.answer).map(|answer| answer.payload.len()).sum()
     }
 
-    pub(super) fn is_open(&self, request: &ClientRequest) -> bool {
+    pub(crate) fn is_open(&self, request: &ClientRequest) -> bool {
         self.0.iter().any(|entry| entry.request == *request && entry.answer.is_none())
     }
 
-    pub(super) fn open(&self) -> Vec<ClientRequest> {
+    pub(crate) fn open(&self) -> Vec<ClientRequest> {
         let open = self.0.iter().filter(|entry| entry.answer.is_none());
         open.map(|entry| entry.request.clone()).collect()
     }
 
     /// All that a new standby must know.
-    pub(super) fn copy(&self) -> impl Iterator<Item = (ClientRequest, RequestState)> {
+    pub(crate) fn copy(&self) -> impl Iterator<Item = (ClientRequest, RequestState)> {
         let state = |answer: Option<Message>| answer.map_or(RequestState::Open, RequestState::Kept);
         self.0.iter().map(move |entry| (entry.request.clone(), state(entry.answer.clone())))
     }
 
     /// False if the request is beyond the limits, and is not remembered.
-    pub(super) fn set(&mut self, request: &ClientRequest, state: RequestState) -> bool {
+    pub(crate) fn set(&mut self, request: &ClientRequest, state: RequestState) -> bool {
         // An answer that is still in the outbox must go on counting.
         if self.0.iter().any(|entry| entry.request == *request && entry.position.is_some()) {
             return false;
@@ -84,21 +73,23 @@ impl Unanswered {
     }
 
     /// The answer is in the outbox at `position`. Without one, it waits for the client.
-    pub(super) fn on_answered(
+    pub(crate) fn on_answered(
         &mut self,
         request: &ClientRequest,
-        (answer, position): (Message, Option<Position>),
+        answer: Message,
+        position: Option<Position>,
         tell: Tell<'_>,
     ) {
         let Some(entry) = self.0.iter_mut().find(|entry| entry.request == *request) else { return };
         if position.is_none() {
             tell(request, RequestState::Kept(answer.clone()));
         }
-        (entry.answer, entry.position) = (Some(answer), position);
+        entry.answer = Some(answer);
+        entry.position = position;
     }
 
     /// The outbox is written up to this position.
-    pub(super) fn on_written(&mut self, written: Position, tell: Tell<'_>) {
+    pub(crate) fn on_written(&mut self, written: Position, tell: Tell<'_>) {
         self.remove(|entry| {
             let is_written = entry.position.is_some_and(|position| position <= written);
             if is_written {
@@ -109,7 +100,7 @@ impl Unanswered {
     }
 
     /// The outbox is dropped with the socket.
-    pub(super) fn on_suspended(&mut self, tell: Tell<'_>) {
+    pub(crate) fn on_suspended(&mut self, tell: Tell<'_>) {
         for Entry { request, answer, position } in &mut self.0 {
             if let (Some(answer), Some(_)) = (answer, position.take()) {
                 tell(request, RequestState::Kept(answer.clone()));
@@ -117,7 +108,7 @@ impl Unanswered {
         }
     }
 
-    pub(super) fn on_resumed<R>(&mut self, outbox: &mut Outbox<R>) {
+    pub(crate) fn on_resumed<R>(&mut self, outbox: &mut Outbox<R>) {
         for entry in self.0.iter_mut().filter(|entry| entry.position.is_none()) {
             entry.position = entry.answer.clone().map(|answer| outbox.push_always(answer, None));
         }
@@ -128,15 +119,6 @@ impl Unanswered {
         if self.0.is_empty() {
             // Keeps idle connections small.
             self.0 = Vec::new();
-        }
-    }
-}
-
-impl ClientRequest {
-    pub fn bytes(&self) -> usize {
-        match self {
-            ClientRequest::Numbered(_) => 0,
-            ClientRequest::Named(name) => name.len(),
         }
     }
 }

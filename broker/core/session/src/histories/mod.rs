@@ -1,0 +1,15 @@
+//! How a connection reads the histories of its topics. `Follows` is the state, and `Reading` moves it on.
+//!
+//! ```text
+//! publishes, pages ──> reading ──> waitlists ──> window ──> outbox <── replies, posts, other publishes
+//! ```
+
+mod early;
+pub mod follows;
+pub mod owed;
+pub(crate) mod pacing;
+pub mod page;
+pub(crate) mod reading;
+mod sweep;
+pub(crate) mod waitlists;
+pub(crate) mod window;

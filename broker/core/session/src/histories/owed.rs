@@ -1,0 +1,47 @@
+//! The messages that a client is owed when its membership or its connection ends, and the notice if it will not get them.
+//!
+//! `Follow::owed` decides for each end:
+//!
+//! | end | if the client is owed messages |
+//! |---|---|
+//! | removal, leave | `reset` precedes the end. A client without notices is closed with 4410 |
+//! | close, expiry, drain | the Close frame waits for them: see `closing` |
+//! | final close of a client that is away | `reset` precedes the Close frame when it returns |
+
+use posthorn_types::connection::message::Message;
+use posthorn_types::message::history::Position;
+use posthorn_types::message::notice::Notice;
+use posthorn_types::message::post::Source;
+use posthorn_types::message::topic::Audience;
+
+use crate::protocol::Protocol;
+
+/// The accepted messages of a history that are not in the client's queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owed {
+    Nothing,
+    UpTo(Position),
+    /// Only a read can tell.
+    Unknown,
+}
+
+/// How far a closing connection has come with its last messages.
+#[derive(Default)]
+pub(crate) enum Closing {
+    /// The connection is open, or has all its last messages in its outbox.
+    #[default]
+    Idle,
+    CatchingUp {
+        closing_message: Option<Message>,
+    },
+    /// The client has missed messages, and cannot get a notice.
+    Missed,
+}
+
+/// The notice for a client that returns to a connection which was closed for good. It has the number of
+/// `Session::last_owed`, so a client that has all messages drops it as a repetition.
+pub fn notice_after_close(protocol: &dyn Protocol, last_owed: u64) -> Option<Message> {
+    let notice = Notice::Closed { reason: "closed" }.content(&Audience::Everyone);
+    let frame = protocol.encode(Source::Server, &notice);
+    Some(protocol.number(&frame, last_owed)?.apply(frame.message()))
+}

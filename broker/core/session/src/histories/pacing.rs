@@ -1,0 +1,260 @@
+//! Passes the messages of histories to a client's queues, as fast as the client reads them.
+//!
+//! A message that has no room stays in its history, so the client is not closed for it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::outbox::{self, Outbox};
+use posthorn_types::message::content::{Content, NoticeKind};
+use posthorn_types::message::history::{Mark, Position, Start};
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::post::Body;
+use posthorn_types::message::topic::TopicId;
+
+use crate::effects::Effects;
+use crate::histories::follows::Follows;
+use crate::histories::waitlists::{MESSAGE_WAIT_MAX, VALUE_WAIT_MAX, Waiting};
+use crate::histories::window::{Feedback, Gauge};
+use crate::messages::awaited::AwaitedMessage;
+use crate::messages::budget::{Budget, Share, cost};
+use crate::messages::outgoing::{Encoded, Outgoing};
+use crate::messages::resend::ResendLimits;
+use crate::protocol::Protocol;
+use crate::queues::Queues;
+use crate::queues::owner::{NewMessage, Owner, Queued};
+use crate::record::MessageRecord;
+
+/// A larger message stays shared until it is written, although the client gets its own positions with it.
+const SPLICED_AT_ONCE_BYTES_MAX: usize = 2048;
+
+/// The parts of a session that one call needs for this.
+pub(crate) struct Pacer<'s, R> {
+    now: Instant,
+    follows: &'s mut Follows,
+    outbox: &'s mut Outbox<R>,
+    owner: Option<&'s mut Owner<R>>,
+    budget: &'s Arc<Budget>,
+    encoding: Option<&'static dyn Protocol>,
+    /// No reply follows any more, or the stage wants no window.
+    is_unpaced: bool,
+}
+
+/// How the node learns that the client has read the messages so far.
+pub(crate) enum Checkpoint {
+    /// This Ping must follow them.
+    Ping(outbox::Position),
+    /// Only the socket shows it.
+    Socket,
+}
+
+impl<'s, R> Pacer<'s, R> {
+    /// `None` if the session takes no more messages of histories.
+    pub(crate) fn of(
+        now: Instant,
+        follows: &'s mut Follows,
+        queues: &'s mut Queues<R>,
+        encoding: Option<&'static dyn Protocol>,
+    ) -> Option<Pacer<'s, R>> {
+        let is_closing = queues.is_over();
+        if is_closing && !follows.is_catching_up(queues) {
+            return None;
+        }
+        Some(Pacer {
+            now,
+            is_unpaced: is_closing || follows.is_unpaced,
+            follows,
+            outbox: &mut queues.outbox,
+            owner: queues.role.owner(),
+            budget: &queues.charge.budget,
+            encoding,
+        })
+    }
+
+    /// Accepts the next message of a history, or a notice about it.
+    pub(crate) fn push(
+        &mut self,
+        outgoing: &Outgoing<'_>,
+        out: &mut Effects<R>,
+    ) -> Result<Queued, DeliverError> {
+        let Body::Typed(content @ Content { mark: Some(mark), .. }) = &outgoing.post.body else {
+            return Err(DeliverError::Gone);
+        };
+        let topic = mark.position.topic;
+        let mark = content.position().map(|_| *mark);
+        let encoded = outgoing.encode(self.encoding, self.budget);
+        let bytes = encoded.message().payload.len();
+        let backlog = cost(self.outbox.len(), self.outbox.bytes()) + self.follows.waitlists.cost();
+        let is_admitted = || self.budget.has_room(bytes, backlog);
+        // An owner asks the budget itself.
+        if self.is_due(topic, content)
+            && self.has_room(&encoded)
+            && (self.owner.is_some() || is_admitted())
+        {
+            return self.send(encoded, mark, Share::OneOf(outgoing.sharers), out);
+        }
+        if !self.follows.waitlists.has_room(topic, self.waitlist_limits(), bytes) || !is_admitted()
+        {
+            return Err(DeliverError::TooSlow);
+        }
+        let start = self.start_before(topic, content).ok_or(DeliverError::Gone)?;
+        let stale_at = self.stale_at(content);
+        self.follows.waitlists.push(topic, start, Waiting { encoded, mark, stale_at });
+        Ok(Queued::Kept)
+    }
+
+    fn is_due(&self, topic: TopicId, content: &Content) -> bool {
+        match content.notice {
+            // Tells the client its position before its join succeeds.
+            Some(NoticeKind::Joined) => self.follows.waitlists.start(topic).is_none(),
+            _ => self.follows.waitlists.is_empty() && self.has_window(),
+        }
+    }
+
+    /// Where the client is without this message.
+    fn start_before(&self, topic: TopicId, content: &Content) -> Option<Start> {
+        match (content.notice, content.position()) {
+            (None | Some(NoticeKind::Skipped), Some(own)) => {
+                Some(Start::After(own.at(own.offset.saturating_sub(1))))
+            }
+            (Some(NoticeKind::Joined), Some(own)) => Some(Start::After(own)),
+            _ => self.follows.by_topic.get(&topic).map(|follow| follow.start),
+        }
+    }
+
+    /// When the messages behind this one may be left to the history.
+    fn stale_at(&self, content: &Content) -> Option<Instant> {
+        let is_message = matches!(content.notice, None | Some(NoticeKind::Skipped));
+        // A client without an encoding would be closed if the history had dropped the messages.
+        let may_drop = is_message && content.position().is_some() && self.encoding.is_some();
+        let wait_max = if content.key.is_some() { VALUE_WAIT_MAX } else { MESSAGE_WAIT_MAX };
+        may_drop.then(|| self.now + wait_max)
+    }
+
+    /// Fills the window from the waitlists.
+    pub(crate) fn serve(&mut self, out: &mut Effects<R>) {
+        if self.follows.waitlists.is_empty() {
+            return;
+        }
+        self.follows.window.review(self.now, self.feedback());
+        while let Some(topic) = self.follows.waitlists.next_topic()
+            && self.has_window()
+            && self.send_first(topic, out)
+        {}
+    }
+
+    /// Sends a whole waitlist, however full the window is. False if the client's queues have no room for all.
+    pub(crate) fn flush(&mut self, topic: TopicId, out: &mut Effects<R>) -> bool {
+        while self.send_first(topic, out) {}
+        self.follows.waitlists.start(topic).is_none()
+    }
+
+    /// The connection's task has taken a message, with its number if it has one. Its work must end at a checkpoint.
+    pub(crate) fn on_taken(&mut self, number: Option<u64>) -> Option<Checkpoint> {
+        let place = self.outbox.taken();
+        let feedback = self.feedback();
+        let message = if self.owner.is_some() { number? } else { place };
+        let window = &mut self.follows.window;
+        if self.is_unpaced || !window.on_taken(self.now, message, place) {
+            return None;
+        }
+        match window.review(self.now, feedback) {
+            Gauge::Socket => Some(Checkpoint::Socket),
+            Gauge::Answers => {
+                window.on_pinged(place);
+                Some(Checkpoint::Ping(self.outbox.ping()))
+            }
+        }
+    }
+
+    fn send_first(&mut self, topic: TopicId, out: &mut Effects<R>) -> bool {
+        let Some(first) = self.follows.waitlists.first(topic) else { return false };
+        if !self.has_room(&first.encoded)
+            || self.send(first.encoded.clone(), first.mark, Share::Admitted, out).is_err()
+        {
+            return false;
+        }
+        self.follows.waitlists.on_sent(topic);
+        true
+    }
+
+    fn send(
+        &mut self,
+        encoded: Encoded,
+        mark: Option<Mark>,
+        share: Share,
+        out: &mut Effects<R>,
+    ) -> Result<Queued, DeliverError> {
+        let bytes = encoded.message().payload.len().max(1);
+        let position = mark.map(|mark| mark.position);
+        let (queued, message) = match (encoded, &mut self.owner) {
+            (Encoded::Numbered(frame), Some(owner)) => {
+                let record = MessageRecord { position, ..MessageRecord::of(frame) };
+                let message = NewMessage { record, is_repeatable: true, share };
+                let queued = owner.push(self.now, self.outbox, self.budget, message, out)?;
+                let number = owner.messages.last();
+                if let Some(Mark { position, is_awaited: true, .. }) = mark {
+                    owner.on_awaited(AwaitedMessage { number, position }, out);
+                }
+                (queued, number)
+            }
+            (Encoded::Plain(message), None) => {
+                let place = self.send_plain(message, position);
+                (Queued::At(place), place)
+            }
+            _ => return Err(DeliverError::Gone),
+        };
+        if !self.is_unpaced {
+            self.follows.window.on_queued(self.now, self.budget.window_min(), message, bytes);
+        }
+        out.wakes |= matches!(queued, Queued::At(_));
+        Ok(queued)
+    }
+
+    fn send_plain(&mut self, mut message: Message, position: Option<Position>) -> outbox::Position {
+        let encoding = self.encoding.filter(|encoding| encoding.has_one_position());
+        let mut splice = encoding.zip(position).and_then(|(encoding, position)| {
+            encoding.positions(&message, &self.follows.positions_with(self.now, position))
+        });
+        if let Some(splice) = splice.take_if(|_| message.payload.len() <= SPLICED_AT_ONCE_BYTES_MAX)
+        {
+            message = splice.apply(&message);
+        }
+        let place = self.outbox.push_always(message, None);
+        self.follows.splices.extend(splice.map(|splice| (place, splice)));
+        place
+    }
+
+    fn has_window(&self) -> bool {
+        self.is_unpaced || self.follows.window.has_room(self.now, self.budget.window_min())
+    }
+
+    /// Whether the client's queues have room, however fast it is.
+    fn has_room(&self, encoded: &Encoded) -> bool {
+        let (outbox, unacknowledged) = self.budget.history_limits();
+        match (encoded, &self.owner) {
+            (Encoded::Numbered(frame), Some(owner)) => {
+                owner.messages.has_room(unacknowledged, frame)
+            }
+            _ => self.outbox.has_room(outbox, encoded.message().payload.len()),
+        }
+    }
+
+    fn waitlist_limits(&self) -> ResendLimits {
+        let outbox::OutboxLimits { messages_max, bytes_max } = self.budget.limits.outbox;
+        match self.owner {
+            Some(_) => self.budget.history_limits().1,
+            None => ResendLimits { messages_max, bytes_max },
+        }
+    }
+
+    /// Clients written for API Gateway expect no Pings between their messages, and event streams have none.
+    fn feedback(&self) -> Feedback {
+        match self.encoding {
+            _ if self.owner.is_some() => Feedback::PongsAndAcks,
+            Some(encoding) if !encoding.has_one_position() => Feedback::Pongs,
+            _ => Feedback::None,
+        }
+    }
+}

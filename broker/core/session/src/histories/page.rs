@@ -1,0 +1,83 @@
+//! The pages of a history that a reader fetches for a session.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::history::{Gap, Position, Start};
+use posthorn_types::message::post::Post;
+use posthorn_types::message::topic::Topic;
+
+use crate::messages::outgoing::Outgoing;
+
+pub const PAGE_BYTES_MAX: usize = 256 * 1024;
+/// A larger window makes no difference to a read.
+pub(super) const WANTED_WINDOW_MAX: usize = 2 * PAGE_BYTES_MAX;
+
+/// The page that a reader needs.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Wanted {
+    pub start: Start,
+    /// Continues a sweep.
+    pub after_key: Option<Arc<str>>,
+    /// The client's window, rounded so that clients can share a read.
+    pub window: usize,
+}
+
+/// Messages that follow each other in a history, or values in the order of their keys.
+#[derive(Debug, Clone)]
+pub struct Page {
+    /// The position before the first message. For values, the newest position.
+    pub from: Position,
+    /// The offset of the newest message of the history.
+    pub last: u64,
+    pub has_ended: bool,
+    /// Set if `from` is not the position that was asked for.
+    pub gap: Option<Gap>,
+    /// Each with the connections that it leaves out.
+    pub messages: Vec<(Post, BTreeSet<ConnectionId>)>,
+    pub values: Option<PageOfValues>,
+}
+
+/// The part of a [`Page`] that only values have.
+#[derive(Debug, Clone)]
+pub struct PageOfValues {
+    pub is_snapshot: bool,
+    /// The next page begins after this key. `None` on the last page.
+    pub next: Option<Arc<str>>,
+}
+
+/// The result of a read of a history, for one connection.
+#[derive(Clone, Copy)]
+pub struct PageRead<'a> {
+    pub connection: ConnectionId,
+    pub topic: &'a Topic,
+    pub asked: &'a Wanted,
+    pub page: &'a Page,
+    /// The page's messages, with the encodings that its readers share.
+    pub outgoing: &'a [Outgoing<'a>],
+}
+
+/// A reader's next step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Next {
+    Stop,
+    Read,
+    /// Ask again later, because messages wait in the topic's waitlist.
+    Wait,
+    /// Not even the waitlist has room. Read again once the client has taken some of its messages.
+    Full,
+}
+
+impl From<Start> for Wanted {
+    fn from(start: Start) -> Wanted {
+        Wanted { start, after_key: None, window: WANTED_WINDOW_MAX }
+    }
+}
+
+impl Page {
+    /// The position after its last message.
+    pub fn end(&self) -> Position {
+        self.from.at(self.from.offset + self.messages.len() as u64)
+    }
+}

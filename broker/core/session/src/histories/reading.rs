@@ -1,0 +1,332 @@
+//! Queues the messages of histories for a client: each once, in order, and without a gap that it is not told of.
+//!
+//! A published message is queued only if it is the next one and has room. Otherwise the session needs a *reader*, which fetches
+//! pages from the history until the session has caught up. So a slow client loses nothing that is still kept. A reader also
+//! watches the topic's waitlist, and fetches the next page only when that is empty.
+//!
+//! The first page gives the connection its position, whether the client has room or not. Notices wait for room like messages.
+
+use std::time::Instant;
+
+use posthorn_types::connection::outbox;
+use posthorn_types::message::history::{Gap, Position, Start};
+use posthorn_types::message::notice::Notice;
+use posthorn_types::message::outcome::{DeliverError, Outcome};
+use posthorn_types::message::post::{Body, Post};
+use posthorn_types::message::topic::{Audience, Topic, TopicId};
+
+use crate::effects::Effects;
+use crate::histories::follows::{Follow, Follows};
+use crate::histories::pacing::Pacer;
+use crate::histories::page::{Next, Page, PageOfValues, PageRead, WANTED_WINDOW_MAX, Wanted};
+use crate::histories::sweep::{Item, Progress};
+use crate::messages::outgoing::Outgoing;
+use crate::protocol::Protocol;
+use crate::queues::owner::Queued;
+use crate::queues::{Accepted, Queues};
+
+/// Learns the outcome of each message. It may return a caller that is answered once the message is written.
+pub type Observer<'o, R> = &'o dyn Fn(&Outgoing<'_>, Result<Accepted, DeliverError>) -> Option<R>;
+
+/// The parts of a session that one call needs for this.
+pub(crate) struct Reading<'s, R> {
+    pub(crate) now: Instant,
+    pub(crate) follows: &'s mut Follows,
+    pub(crate) queues: &'s mut Queues<R>,
+    pub(crate) recipient: Recipient,
+    pub(crate) observer: Observer<'s, R>,
+    pub(crate) out: &'s mut Effects<R>,
+    pub(crate) left: LeftToDo,
+}
+
+/// The client, as far as reading depends on it.
+pub(crate) struct Recipient {
+    pub(crate) encoding: Option<&'static dyn Protocol>,
+    pub(crate) shows_joins: bool,
+    pub(crate) is_extended: bool,
+    /// Its handshake has succeeded.
+    pub(crate) is_visible: bool,
+}
+
+/// The work that a reading leaves to its session.
+#[derive(Default)]
+pub(crate) struct LeftToDo {
+    /// The standby must learn of a new position.
+    pub(crate) has_changed: bool,
+    /// The client has missed messages, and cannot get a notice. It must be closed.
+    pub(crate) has_missed: bool,
+}
+
+impl<R> Reading<'_, R> {
+    /// `message` is `None` if it leaves the connection out. True if a reader must be started.
+    pub(crate) fn on_published(
+        &mut self,
+        audience: &Audience,
+        position: Position,
+        message: Option<&Outgoing<'_>>,
+    ) -> bool {
+        let topic = position.topic;
+        let before = Start::After(position.at(position.offset.saturating_sub(1)));
+        let is_value = message.is_some_and(|message| message.post.body.key().is_some());
+        if position.epoch != 0 {
+            // The topic got its history after the connection had joined.
+            let start = if is_value { Start::After(Position::unknown(topic)) } else { before };
+            self.follows
+                .by_topic
+                .entry(topic)
+                .or_insert_with(|| Follow::new(audience, start, true));
+        }
+        let Some(follow) = self.follow(topic) else { return false };
+        let own = follow.position();
+        let keeps_early = follow.keeps_early;
+        if own.is_some_and(|own| own.epoch == position.epoch && own.offset >= position.offset) {
+            return false;
+        }
+        let is_next = own.map(Start::After) == Some(before) && (!is_value || follow.is_synced);
+        let is_queued = is_next && message.is_none_or(|message| self.queue(message).is_ok());
+        if !is_next && keeps_early && position.epoch != 0 {
+            self.keep_early(position, message);
+        }
+        let waits = self.follows.waitlists.start(topic).is_some();
+        let Some(follow) = self.follow(topic) else { return false };
+        if is_queued {
+            follow.start = Start::After(position);
+            return waits && follow.ask_for_reader();
+        }
+        follow.keeps_early &= !is_next;
+        follow.miss(position);
+        follow.ask_for_reader()
+    }
+
+    fn keep_early(&mut self, position: Position, message: Option<&Outgoing<'_>>) {
+        let early = &mut self.follows.early;
+        let bytes = message.map_or(0, |message| message.post.body.bytes());
+        if self.queues.budget().has_room(bytes, early.cost()) {
+            early.keep(position, message.map(Outgoing::to_keep));
+        }
+    }
+
+    /// The page for a read that has not been sent yet, or else the reader's next step.
+    pub(crate) fn begin_read(&mut self, topic: TopicId, kept_bytes: usize) -> Result<Wanted, Next> {
+        let reads = self.follows.reads(self.queues, topic);
+        let is_over = self.queues.is_over();
+        let follows = &mut *self.follows;
+        if !is_over {
+            follows.drop_stale(self.now, topic, kept_bytes);
+        }
+        let follow = follows.by_topic.get_mut(&topic).filter(|_| reads).ok_or(Next::Stop)?;
+        if follows.waitlists.start(topic).is_some() {
+            return Err(Next::Wait);
+        }
+        follow.is_read = follow.position().is_none() || follow.is_behind();
+        if !follow.is_read {
+            follows.early.discard(topic, None);
+            return Err(Next::Stop);
+        }
+        follow.missed = None;
+        follow.keeps_early = true;
+        follow.is_synced = false;
+        let window = match is_over {
+            true => WANTED_WINDOW_MAX,
+            false => follows.window.size(self.now, self.queues.budget().window_min()),
+        };
+        Ok(Wanted {
+            start: follow.start,
+            after_key: follow.sweep.as_ref().and_then(|sweep| sweep.after_key.clone()),
+            window: 1 << window.clamp(1, WANTED_WINDOW_MAX).ilog2(),
+        })
+    }
+
+    /// Queues a page. Also returns the gap that the client was told of.
+    pub(crate) fn on_page(&mut self, read: PageRead<'_>) -> (Next, Option<Gap>) {
+        let PageRead { topic, asked, page, .. } = read;
+        let from = page.from;
+        let id = from.topic;
+        let is_over = self.queues.is_over();
+        // The Close frame may wait for this reader.
+        self.out.wakes |= is_over;
+        let reads = self.follows.reads(self.queues, id);
+        let Some(follow) = self.follow(id).filter(|_| reads) else { return (Next::Stop, None) };
+        follow.on_page(from, page.last, is_over);
+        if let Some(values) = &page.values {
+            return (self.on_values(read, values), None);
+        }
+        follow.sweep = None;
+        self.queue_early(topic, id);
+        let Some(follow) = self.follow(id) else { return (Next::Stop, None) };
+        let is_within = |own: &Position| {
+            own.epoch == from.epoch && own.offset >= from.offset && page.gap != Some(Gap::Lost)
+        };
+        let (own, told) = match follow.position().filter(is_within) {
+            Some(own) => (own, None),
+            None if follow.start != asked.start => return (Next::Read, None),
+            None => match self.begin_at(topic, page) {
+                Ok(told) => (from, told),
+                Err(DeliverError::Gone) => return (Next::Stop, page.gap),
+                Err(_) => return (self.next_step(page, true), None),
+            },
+        };
+        let is_full = !self.queue_page(own, read) || !self.queue_early(topic, id);
+        (self.next_step(page, is_full), told)
+    }
+
+    fn on_values(&mut self, read: PageRead<'_>, values: &PageOfValues) -> Next {
+        let PageRead { topic, asked, page, .. } = read;
+        let id = page.from.topic;
+        if self.recipient.encoding.is_none() {
+            // The settings have changed since the join.
+            self.left.has_missed = true;
+            return Next::Stop;
+        }
+        self.left.has_changed |= !self.follow(id).is_some_and(|follow| follow.has_begun);
+        let Some(follow) = self.follows.on_begun(id) else { return Next::Stop };
+        let after_key = follow.sweep.as_ref().and_then(|sweep| sweep.after_key.as_ref());
+        if follow.start != asked.start || after_key != asked.after_key.as_ref() {
+            return Next::Read;
+        }
+        let mut progress = Progress { start: follow.start, sweep: follow.sweep.take() };
+        let queued = progress.on_page(page, values, |start, item| {
+            self.follow(id).ok_or(DeliverError::Gone)?.start = start;
+            match item {
+                Item::Value(index) => self.queue_from(read, index),
+                Item::Notice(notice) => self.tell(topic, notice),
+            }
+        });
+        let Some(follow) = self.follow(id) else { return Next::Stop };
+        let is_synced = progress.sweep.is_none() && progress.start == Start::After(page.from);
+        follow.start = progress.start;
+        follow.sweep = progress.sweep;
+        follow.is_synced = is_synced;
+        follow.untold = None;
+        let is_full = queued.is_err() || is_synced && !self.queue_early(topic, id);
+        self.next_step(page, is_full)
+    }
+
+    /// Takes a position, and tells the client where it begins, or that it has missed messages. After an error, it is told later.
+    fn begin_at(&mut self, topic: &Topic, page: &Page) -> Result<Option<Gap>, DeliverError> {
+        let position = page.from;
+        let follow = self.follow(position.topic).ok_or(DeliverError::Gone)?;
+        let owed_after = follow.untold.unwrap_or(match follow.start {
+            Start::Last(_) => page.last,
+            Start::After(own) => own.offset,
+        });
+        let gap = page.gap.filter(|gap| *gap == Gap::Lost || position.offset > owed_after);
+        let has_ended = page.has_ended && position.offset == page.last;
+        let notice = match gap {
+            Some(reason) => Some(Notice::Reset { position, reason }),
+            None => self.recipient.shows_joins.then_some(Notice::Joined { position, has_ended }),
+        };
+        let told = match notice {
+            None => Ok(()),
+            Some(notice) if self.recipient.encoding.is_some() => self.tell(topic, notice),
+            // A browser could not see why its handshake has failed.
+            Some(_) if !self.recipient.is_visible => Err(DeliverError::TooSlow),
+            Some(_) => {
+                self.left.has_missed = true;
+                return Err(DeliverError::Gone);
+            }
+        };
+        self.left.has_changed = true;
+        // A gap that was not told stays, so the next read finds it again.
+        if let Some(follow) = self.follows.on_begun(position.topic)
+            && (told.is_ok() || gap.is_none())
+        {
+            follow.start = Start::After(position);
+            follow.untold = (told.is_err() || notice.is_none()).then_some(owed_after);
+        }
+        told.map(|()| gap)
+    }
+
+    /// Queues the messages after `own`. False if the client has no room for all.
+    fn queue_page(&mut self, own: Position, read: PageRead<'_>) -> bool {
+        let newest = self.follow(own.topic).and_then(|follow| follow.newest);
+        let end = newest.map_or(0, |newest| newest.offset).min(read.page.end().offset);
+        let first = read.page.from.offset;
+        let mut offset = own.offset;
+        while offset < end && self.queue_from(read, (offset - first) as usize).is_ok() {
+            offset += 1;
+        }
+        let is_complete = offset >= end;
+        if let Some(follow) = self.follow(own.topic)
+            && (is_complete || offset > own.offset)
+        {
+            follow.start = Start::After(own.at(offset));
+            follow.untold = None;
+        }
+        is_complete
+    }
+
+    /// Queues one message of a page. A client with extensions is told if it is left out.
+    fn queue_from(&mut self, read: PageRead<'_>, index: usize) -> Outcome {
+        let (_, left_out) = &read.page.messages[index];
+        if !left_out.contains(&read.connection) {
+            return self.queue(&read.outgoing[index]);
+        }
+        if !self.recipient.is_extended {
+            return Ok(());
+        }
+        let from = read.page.from;
+        let position = from.at(from.offset + 1 + index as u64);
+        self.tell(read.topic, Notice::Skipped { position })
+    }
+
+    /// Queues the kept messages that are next. False if the client has no room for all.
+    fn queue_early(&mut self, topic: &Topic, id: TopicId) -> bool {
+        while let Some(own) = self.follow(id).and_then(|follow| follow.position())
+            && let next = own.at(own.offset + 1)
+            && let Some(message) = self.follows.early.take(next)
+        {
+            if let Some(post) = message
+                && self.queue(&Outgoing::for_topic(&post, topic, None)).is_err()
+            {
+                return false;
+            }
+            if let Some(follow) = self.follow(id) {
+                follow.start = Start::After(next);
+            }
+        }
+        true
+    }
+
+    fn next_step(&mut self, page: &Page, is_full: bool) -> Next {
+        let topic = page.from.topic;
+        let Some(follow) = self.follows.by_topic.get_mut(&topic) else { return Next::Stop };
+        let next = match self.follows.waitlists.start(topic) {
+            Some(_) => Next::Wait,
+            None if is_full => Next::Full,
+            None if follow.is_behind() => Next::Read,
+            None => Next::Stop,
+        };
+        follow.is_read = next != Next::Stop;
+        // The next page of values has all that is published before its read.
+        follow.keeps_early = !is_full && page.values.is_none();
+        let kept_after = follow.position().filter(|_| follow.is_read && follow.keeps_early);
+        self.follows.early.discard(topic, kept_after);
+        next
+    }
+
+    fn queue(&mut self, outgoing: &Outgoing<'_>) -> Outcome {
+        let queued = self.push(outgoing);
+        let accepted = queued.map(|queued| Accepted { queued, is_repeated: false });
+        if let Some(caller) = (self.observer)(outgoing, accepted)
+            && let Ok(queued @ Queued::At(_)) = queued
+        {
+            self.queues.wait(queued, outbox::Progress::Written, caller, self.out);
+        }
+        queued.map(drop)
+    }
+
+    fn tell(&mut self, topic: &Topic, notice: Notice<'_>) -> Outcome {
+        let post = Post::from(Body::Typed(notice.content(&topic.audience)));
+        self.push(&Outgoing::for_one(&post)).map(drop)
+    }
+
+    fn push(&mut self, outgoing: &Outgoing<'_>) -> Result<Queued, DeliverError> {
+        let pacer = Pacer::of(self.now, self.follows, self.queues, self.recipient.encoding);
+        pacer.ok_or(DeliverError::Gone)?.push(outgoing, self.out)
+    }
+
+    fn follow(&mut self, topic: TopicId) -> Option<&mut Follow> {
+        self.follows.by_topic.get_mut(&topic)
+    }
+}

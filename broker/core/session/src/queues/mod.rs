@@ -1,0 +1,279 @@
+//! The queues of one client, and whether they still accept messages.
+
+pub(crate) mod owner;
+mod unwritten;
+
+use std::mem;
+use std::sync::Arc;
+use std::time::Instant;
+
+use posthorn_types::connection::CloseCause;
+use posthorn_types::connection::message::Message;
+use posthorn_types::connection::outbox::{Outbox, Position, Progress, Unfinished};
+use posthorn_types::message::outcome::DeliverError;
+use posthorn_types::message::publication::Received;
+
+use crate::copies::protection::Protection;
+use crate::copies::replication::{Held, Replicated, Replication};
+use crate::copies::standby::Standby;
+use crate::effects::Effects;
+use crate::messages::budget::{Backlog, Budget, Charge, Share, cost};
+use crate::queues::owner::{NewMessage, Owner, Queued};
+use crate::record::Record;
+
+/// `R` identifies a caller that waits.
+pub(crate) struct Queues<R> {
+    pub(crate) outbox: Outbox<R>,
+    pub(crate) role: Role<R>,
+    pub(crate) charge: Charge,
+    pub(crate) close_request: Option<CloseCause>,
+    pub(crate) is_shut: bool,
+    /// The outbox had no room, and the stage closes slow clients.
+    is_too_slow: bool,
+}
+
+pub(crate) enum Role<R> {
+    /// The connection ends with its socket.
+    Simple,
+    Owner(Box<Owner<R>>),
+    /// `is_shut` is set, too.
+    Standby(Box<Standby>),
+}
+
+/// A message that a session has accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Accepted {
+    pub queued: Queued,
+    /// It was accepted before, with the same idempotency key.
+    pub is_repeated: bool,
+}
+
+/// A message that gets no number.
+pub(crate) struct PlainMessage {
+    pub(crate) message: Message,
+    pub(crate) share: Share,
+    pub(crate) expires_at: Option<Instant>,
+    /// An encoding makes messages larger, so its client has a larger outbox.
+    pub(crate) is_for_encoding: bool,
+}
+
+impl<R> Queues<R> {
+    pub(crate) fn new(budget: &Arc<Budget>, is_reliable: bool) -> Queues<R> {
+        Queues {
+            outbox: Outbox::default(),
+            role: if is_reliable { Role::Owner(Box::default()) } else { Role::Simple },
+            charge: Charge::new(budget),
+            close_request: None,
+            is_shut: false,
+            is_too_slow: false,
+        }
+    }
+
+    pub(crate) fn budget(&self) -> &Arc<Budget> {
+        &self.charge.budget
+    }
+
+    /// Counts the queues in the node's budget, together with `other_bytes` of the session.
+    pub(crate) fn charge(&mut self, other_bytes: u64) {
+        let kept = match &self.role {
+            Role::Simple => 0,
+            Role::Owner(owner) => owner.messages.len(),
+            Role::Standby(standby) => standby.messages.size().0,
+        };
+        let own = cost(self.outbox.len() + kept, self.outbox.uncharged_bytes());
+        self.charge.set(own + other_bytes);
+    }
+
+    /// After `TooSlow`, the session must ask [`Queues::take_too_slow`].
+    pub(crate) fn push_plain(&mut self, plain: PlainMessage) -> Result<Position, DeliverError> {
+        let PlainMessage { message, share, expires_at, is_for_encoding } = plain;
+        let budget = &self.charge.budget;
+        let bytes = message.payload.len();
+        let mut limits = budget.limits.outbox;
+        if is_for_encoding {
+            limits.bytes_max = budget.limits.protocol_outbox_bytes_max;
+        }
+        if !self.outbox.has_room(limits, bytes) {
+            self.is_too_slow = budget.limits.closes_slow_clients;
+            return Err(DeliverError::TooSlow);
+        }
+        let backlog = Backlog::of(&self.outbox).bytes();
+        let has_room = match message.is_charged {
+            true => budget.has_room_for_charged(share.of(bytes), backlog),
+            false => budget.has_room(bytes, backlog),
+        };
+        has_room.then(|| self.outbox.push_always(message, expires_at)).ok_or(DeliverError::BUSY)
+    }
+
+    /// True once after the client has become too slow to stay.
+    pub(crate) fn take_too_slow(&mut self) -> bool {
+        mem::take(&mut self.is_too_slow)
+    }
+
+    /// Closes a client that would miss the message without noticing.
+    pub(crate) fn push_numbered(
+        &mut self,
+        now: Instant,
+        message: NewMessage,
+        out: &mut Effects<R>,
+    ) -> Result<Queued, DeliverError> {
+        let Role::Owner(owner) = &mut self.role else { return Err(DeliverError::Gone) };
+        let queued = owner.push(now, &mut self.outbox, &self.charge.budget, message, out);
+        if !owner.messages.is_recoverable() {
+            self.request_close(CloseCause::Unacknowledged, out);
+        }
+        queued
+    }
+
+    /// Answers the sender of a message that was just queued, once it has come this far.
+    pub(crate) fn wait(
+        &mut self,
+        queued: Queued,
+        progress: Progress,
+        caller: R,
+        out: &mut Effects<R>,
+    ) {
+        match (queued, &mut self.role) {
+            (Queued::At(position), _) => {
+                out.answer_all(self.outbox.wait(position, progress, caller), Ok(()));
+                out.wakes = true;
+            }
+            (Queued::Held, Role::Owner(owner)) => {
+                owner.wait(&mut self.outbox, (progress, caller), out);
+            }
+            _ if progress == Progress::Accepted => out.answer(caller, Ok(())),
+            // The message may expire, or be lost with this node.
+            _ => out.answer(caller, Err(DeliverError::Unknown)),
+        }
+    }
+
+    pub(crate) fn backlog(&self) -> Backlog {
+        match &self.role {
+            Role::Simple => Backlog::of(&self.outbox),
+            Role::Owner(owner) => owner.backlog(&self.outbox),
+            Role::Standby(standby) => standby.backlog(),
+        }
+    }
+
+    /// Drops the outbox with the socket. The numbered messages are kept, so the client may still get them.
+    pub(crate) fn suspend(&mut self, now: Instant, out: &mut Effects<R>) {
+        if let Role::Owner(owner) = &mut self.role {
+            owner.suspended_at.get_or_insert(now);
+            owner.unwritten.discard(Position::MAX);
+        }
+        out.answer_all(self.outbox.close().map(|(caller, _)| caller), Err(DeliverError::Unknown));
+    }
+
+    // ---- the end ----
+
+    /// Only the first cause counts, unless the client could return after it. Returns whether this one does.
+    pub(crate) fn request_close(&mut self, cause: CloseCause, out: &mut Effects<R>) -> bool {
+        let counts = !self.is_over() && (self.close_request.is_none() || !cause.is_recoverable());
+        if counts {
+            self.close_request = Some(cause);
+            out.wakes = true;
+        }
+        counts
+    }
+
+    pub(crate) fn take_close_request(&mut self) -> Option<CloseCause> {
+        let cause = self.close_request.take()?;
+        self.is_shut |= self.is_final(&cause);
+        Some(cause)
+    }
+
+    pub(crate) fn is_over(&self) -> bool {
+        self.is_shut || self.close_request.as_ref().is_some_and(|cause| self.is_final(cause))
+    }
+
+    /// Whether the client cannot return after a close with this cause.
+    pub(crate) fn is_final(&self, cause: &CloseCause) -> bool {
+        self.owner().is_none() || !cause.is_recoverable()
+    }
+
+    /// Drops all messages, and answers their senders.
+    pub(crate) fn end(&mut self, profile: &mut impl Replicated, out: &mut Effects<R>) {
+        self.is_shut = true;
+        let had_standby = self.protection().is_some();
+        for (caller, unfinished) in self.outbox.close() {
+            // The standby may continue the connection, with the message.
+            let is_lost = unfinished == Unfinished::NotSent && !had_standby;
+            let error = if is_lost { DeliverError::Gone } else { DeliverError::Unknown };
+            out.answer(caller, Err(error));
+        }
+        let Role::Owner(owner) = &mut self.role else {
+            self.role = Role::Simple;
+            return;
+        };
+        let mut replication = owner.replication.take();
+        if let Some(replication) = &mut replication {
+            for held in replication.protection.release() {
+                let Held::Answer(_, caller) = held else { continue };
+                out.answer(caller, Err(DeliverError::Unknown));
+            }
+            replication.end(profile, None, out);
+        }
+        **owner = Owner { replication, takeover: owner.takeover, ..Owner::default() };
+    }
+
+    // ---- the role ----
+
+    pub(crate) fn owner(&self) -> Option<&Owner<R>> {
+        let Role::Owner(owner) = &self.role else { return None };
+        Some(owner)
+    }
+
+    pub(crate) fn standby(&self) -> Option<&Standby> {
+        let Role::Standby(standby) = &self.role else { return None };
+        Some(standby)
+    }
+
+    /// `None` if the connection has never had a standby.
+    pub(crate) fn protection(&self) -> Option<&Protection<Held<R>>> {
+        self.owner()?.protection()
+    }
+
+    pub(crate) fn is_suspended(&self) -> bool {
+        self.owner().is_some_and(|owner| owner.suspended_at.is_some())
+    }
+
+    /// Whether a message in the outbox would reach a socket.
+    pub(crate) fn is_reachable(&self) -> bool {
+        !self.is_shut && !self.is_suspended()
+    }
+
+    pub(crate) fn has_moved(&self) -> bool {
+        self.protection().is_some_and(Protection::has_moved)
+    }
+
+    /// Sends a record if the connection has a standby.
+    pub(crate) fn tell_standby(&mut self, record: impl FnOnce() -> Record, out: &mut Effects<R>) {
+        if let Some(replication) = self.role.replication() {
+            replication.send(record, out);
+        }
+    }
+}
+
+impl<R> Role<R> {
+    pub(crate) fn owner(&mut self) -> Option<&mut Owner<R>> {
+        let Role::Owner(owner) = self else { return None };
+        Some(owner)
+    }
+
+    pub(crate) fn standby(&mut self) -> Option<&mut Standby> {
+        let Role::Standby(standby) = self else { return None };
+        Some(standby)
+    }
+
+    pub(crate) fn received(&mut self) -> Option<&mut Received> {
+        match self {
+            Role::Simple => None,
+            Role::Owner(owner) => Some(&mut owner.received),
+            Role::Standby(standby) => Some(&mut standby.messages.received),
+        }
+    }
+
+    pub(crate) fn replication(&mut self) -> Option<&mut Replication<R>> {
+        self.owner()?.replication.as_deref_mut()
+    }
+}

@@ -1,0 +1,8 @@
+//! The client's requests: those in flight, those that have succeeded, and those whose answers it does not have yet.
+
+pub mod acks;
+pub(crate) mod answers;
+pub mod consents;
+pub mod login;
+pub mod pending_messages;
+pub(crate) mod unanswered;
