@@ -108,7 +108,8 @@ pub async fn measure(setup: Setup<'_>) -> Result<Measured, LoadError> {
         senders.spawn(Sender { grpc, ids, in_flight, token, counts: counts.clone() }.run());
     }
     tokio::time::sleep(WARM_UP.get()).await;
-    let (meter, started) = (Meter::start_all(clusters), Instant::now());
+    let meter = Meter::start_all(clusters);
+    let started = Instant::now();
     let before = counts.received.load(Ordering::Relaxed);
     tokio::time::sleep(MEASURED.get()).await;
     // A busy machine may deliver nothing within a short measurement.

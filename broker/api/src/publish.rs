@@ -248,7 +248,8 @@ fn reserve_wait(
 }
 
 fn post_of(caller: &Caller, request: PublishRequest, bytes_max: usize) -> Result<Post, BadRequest> {
-    let (progress, value_key) = (progress_of(request.wait_for)?, key_of(&request)?);
+    let progress = progress_of(request.wait_for)?;
+    let value_key = key_of(&request)?;
     let PublishRequest { payload, ttl_s, idempotency_key: key, wait_max_ms, ends, event, .. } =
         request;
     let is_awaited = request.arrival_wait_ms > 0;

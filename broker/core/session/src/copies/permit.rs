@@ -40,7 +40,8 @@ pub(crate) struct Permits<R> {
 
 impl<R> Default for Permits<R> {
     fn default() -> Permits<R> {
-        let (waiting, duration) = (Vec::new(), DURATION_MIN);
+        let waiting = Vec::new();
+        let duration = DURATION_MIN;
         Permits { ends_at: None, asked: None, waiting, duration, is_unused: false }
     }
 }
@@ -69,7 +70,8 @@ impl<R> Permits<R> {
     /// The standby has accepted all records up to this one.
     pub(crate) fn on_confirmed(&mut self, record: u64, out: &mut Effects<R>) {
         if let Some((_, ends_at)) = self.asked.take_if(|(asked, _)| *asked <= record) {
-            (self.ends_at, self.is_unused) = (Some(ends_at), true);
+            self.ends_at = Some(ends_at);
+            self.is_unused = true;
             out.answer_all(mem::take(&mut self.waiting), Ok(()));
         }
     }

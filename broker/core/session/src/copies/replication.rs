@@ -137,7 +137,8 @@ impl<R> Replication<R> {
         record: impl FnOnce() -> Record,
         out: &mut Effects<R>,
     ) -> Option<u64> {
-        let (standby, number) = (self.protection.standby()?, self.protection.next_record()?);
+        let standby = self.protection.standby()?;
+        let number = self.protection.next_record()?;
         out.records.push(ToStandby { standby, number, record: record() });
         Some(number)
     }
@@ -328,7 +329,8 @@ impl<R> Replication<R> {
 
     /// Answers the callers whose outcome has become certain.
     fn review(&mut self, profile: &mut impl Replicated, out: &mut Effects<R>) {
-        let (is_alone, has_moved) = (self.protection.is_alone(), self.protection.has_moved());
+        let is_alone = self.protection.is_alone();
+        let has_moved = self.protection.has_moved();
         match self.protection.gives_permits() {
             true => self.permits.on_confirmed(self.protection.confirmed(), out),
             false => self.permits.revoke(out),

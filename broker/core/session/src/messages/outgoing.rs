@@ -93,7 +93,8 @@ impl<'p> Outgoing<'p> {
         if protocol.is_none() && self.sharers == 1 {
             return Encoded::Plain(self.post.body.plain());
         }
-        let (name, encode) = (protocol.map_or("", Protocol::name), || self.frame(protocol, budget));
+        let name = protocol.map_or("", Protocol::name);
+        let encode = || self.frame(protocol, budget);
         let mut frames = self.frames.borrow_mut();
         let frame = frames.get(name, || match self.encodings {
             Some(Encodings(all)) => all.lock().get(name, encode).clone().map(with_own_count),

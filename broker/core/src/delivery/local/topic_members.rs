@@ -108,7 +108,9 @@ impl<H: Host> TopicMembers<H> {
         replay: &Replay,
         join: impl FnOnce(&mut Profile) -> Result<(), E>,
     ) -> Result<ChangeNumber, E> {
-        let (id, run, rule) = (topic.id(), handle.owner, self.rules.of(&topic));
+        let id = topic.id();
+        let run = handle.owner;
+        let rule = self.rules.of(&topic);
         let mut shard = self.shard(id).write();
         let role = |profile: &Profile| match &topic.audience {
             Audience::Group(group) => profile.presence_role(group),

@@ -257,7 +257,9 @@ impl<H: Host> Standbys<H> {
         let Some(standby) = candidates.pop() else {
             return then(false);
         };
-        let (this, connection, is_paced) = (self.clone(), handle.clone(), job.is_some());
+        let this = self.clone();
+        let connection = handle.clone();
+        let is_paced = job.is_some();
         let on_settled: Responder = Box::new(move |settled| {
             if settled.is_ok() || connection.is_over() || candidates.is_empty() {
                 then(settled.is_ok());
