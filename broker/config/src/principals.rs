@@ -62,7 +62,8 @@ pub struct JwtRule {
 #[serde(deny_unknown_fields)]
 pub(super) struct RawPrincipal {
     /// Permissions of the form `{api}/{stage}/{verb}`, with the wildcards `*` and `?`. The verbs are post,
-    /// get, delete, list, group, connect, cell, metrics, admin, and `*` for all except the last three. `cell` allows another
+    /// get, delete, list, group, connect, and `*` for these six. Operators and monitoring have inspect, operate, admin and
+    /// metrics. `cell` allows another
     /// [cell](cells.md) to forward the calls of its backends. `group` allows changing
     /// the members of groups. `connect` allows clients with tokens of the principal's `hub_keys`, and signed
     /// handshakes if `$connect` has the authorization type `AWS_IAM`. `metrics` and `admin` ignore API and stage.

@@ -124,12 +124,12 @@ enum Command {
     Connections(ConnectionsCommand),
     /// Show the events of one connection, live, through any node, until it is closed.
     ///
-    /// Needs the permission `*/*/admin`. If the command reads too slowly, events are dropped and
+    /// Needs the permission `inspect`, and `operate` for payloads. If the command reads too slowly, events are dropped and
     /// counted. The connection is never slowed down.
     Tail(TailArguments),
     /// Show the latest failed requests of clients at all nodes, with their request IDs.
     ///
-    /// Needs the permission `*/*/admin`. Nodes keep the latest failures in memory, without payloads.
+    /// Needs the permission `inspect`. Nodes keep the latest failures in memory, without payloads.
     /// The log of a node has more about each, under its request ID.
     Failures(FailuresArguments),
     /// Keep clients out: revoke tokens, and block users and addresses.

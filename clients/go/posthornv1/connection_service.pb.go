@@ -468,7 +468,7 @@ type Connection struct {
 	Session *Session `protobuf:"bytes,11,opt,name=session,proto3" json:"session,omitempty"`
 	// For how long the client has been behind a history, in milliseconds. Absent if that is less than a second, and in lists.
 	BehindMs *uint64 `protobuf:"varint,12,opt,name=behind_ms,json=behindMs,proto3,oneof" json:"behind_ms,omitempty"`
-	// The kept claims of its JSON Web Token, as a JSON object. Only for callers with the permission `admin`, and not in lists.
+	// The kept claims of its JSON Web Token, as a JSON object. Only for callers with the permission `operate`, and not in lists.
 	ClaimsJson string `protobuf:"bytes,13,opt,name=claims_json,json=claimsJson,proto3" json:"claims_json,omitempty"`
 	// The first 100 roles of a hub's client. `not` precedes one that a backend has taken away. Empty in lists.
 	Roles         []string `protobuf:"bytes,14,rep,name=roles,proto3" json:"roles,omitempty"`

@@ -47,7 +47,7 @@ config:
   log:
     format: json
   # Callers of the API. At least one is required. /metrics needs the token of one with the permission */*/metrics,
-  # and `posthorn cluster status` that of one with */*/admin.
+  # and `posthorn cluster status` that of one with */*/inspect.
   # This creates a token, and prints its hash:
   #   openssl rand -hex 32 | tee token | tr -d '\n' | sha256sum
   principals: {}
