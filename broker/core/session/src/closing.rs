@@ -20,7 +20,6 @@ use crate::histories::follows::Follows;
 use crate::histories::owed::Closing;
 use crate::histories::waitlists::Waitlists;
 use crate::messages::outgoing::Outgoing;
-use crate::requests::unanswered::Unanswered;
 
 impl<R> Session<R> {
     /// Asks the connection's task to close it. Only the first cause counts, unless the client could return after it.
@@ -36,7 +35,7 @@ impl<R> Session<R> {
             // A client that does not read misses it.
             let _ = self.queue(now, &Outgoing::for_one(&Post::from(Body::Encoded(message))), out);
         }
-        if matches!(cause, CloseCause::Fenced | CloseCause::CutOff) && self.is_reliable() {
+        if matches!(cause, CloseCause::Fenced | CloseCause::CutOff) {
             self.answers(out).abandon();
         }
         self.queues.request_close(cause, out)
@@ -68,7 +67,7 @@ impl<R> Session<R> {
             follows.closing = Closing::Idle;
             follows.waitlists = Waitlists::default();
         }
-        self.unanswered = Unanswered::default();
+        self.profile.forget_unanswered();
         self.queues.end(&mut self.profile, out);
     }
 

@@ -72,8 +72,6 @@ const UNANNOUNCED_BYTES_MAX: usize = 32 * 1024;
 pub struct Session<R> {
     pub profile: Profile,
     pub calls: Calls<R>,
-    /// Empty unless the client is reliable.
-    unanswered: Unanswered,
     queues: Queues<R>,
     recent: PostKeys<Queued>,
 }
@@ -100,7 +98,6 @@ impl<R> Session<R> {
         Session {
             profile,
             calls: Calls::default(),
-            unanswered: Unanswered::default(),
             queues: Queues::new(budget, is_reliable),
             recent: PostKeys::default(),
         }
@@ -109,7 +106,8 @@ impl<R> Session<R> {
     /// Counts the queues in the node's budget. Call this after other calls.
     pub fn charge(&mut self) {
         let histories = self.profile.follows().map_or(0, Follows::cost);
-        self.queues.charge(histories + self.unanswered.kept_bytes() as u64);
+        let answers = self.profile.unanswered().map_or(0, Unanswered::kept_bytes);
+        self.queues.charge(histories + answers as u64);
     }
 
     /// Counts the idempotency keys in the node's budget for them. Call this after other calls.
@@ -262,7 +260,8 @@ impl<R> Session<R> {
 
     /// The requests that will still get an answer.
     pub fn open_requests(&self) -> Vec<ClientRequest> {
-        if self.is_reliable() { self.unanswered.open() } else { Vec::new() }
+        let unanswered = self.profile.unanswered().filter(|_| self.is_reliable());
+        unanswered.map_or(Vec::new(), Unanswered::open)
     }
 
     /// How often a standby has taken over without being asked. Each time, requests may have been performed without a trace.
@@ -283,7 +282,7 @@ impl<R> Session<R> {
     ) -> Option<Work> {
         if has_written {
             out.answer_all(self.queues.outbox.on_written(), Ok(()));
-            if !self.unanswered.is_empty() {
+            if self.profile.unanswered().is_some_and(|unanswered| !unanswered.is_empty()) {
                 self.answers(out).on_written();
             }
         }
@@ -380,7 +379,9 @@ impl<R> Session<R> {
     pub fn resume(&mut self, now: Instant) {
         if let Some(owner) = self.queues.role.owner() {
             owner.resume(now, &mut self.queues.outbox);
-            self.unanswered.on_resumed(&mut self.queues.outbox);
+            if let Some(unanswered) = self.profile.unanswered_mut() {
+                unanswered.on_resumed(&mut self.queues.outbox);
+            }
         }
     }
 
@@ -417,12 +418,7 @@ impl<R> Session<R> {
     // ---- its parts ----
 
     fn answers<'s>(&'s mut self, out: &'s mut Effects<R>) -> Answers<'s, R> {
-        Answers {
-            unanswered: &mut self.unanswered,
-            queues: &mut self.queues,
-            asker: self.profile.as_asker(),
-            out,
-        }
+        Answers { queues: &mut self.queues, asker: self.profile.as_asker(), out }
     }
 
     /// `None` if the session takes no messages of histories.

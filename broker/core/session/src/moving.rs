@@ -146,7 +146,8 @@ impl<R> Session<R> {
             let message = MessageRecord { number, expires_at, ..MessageRecord::of(frame.clone()) };
             Record::Message(Box::new(message))
         });
-        let requests = self.unanswered.copy().map(|(own, state)| Record::Request(own, state));
+        let unanswered = self.profile.unanswered().into_iter().flat_map(Unanswered::copy);
+        let requests = unanswered.map(|(own, state)| Record::Request(own, state));
         let awaited = owner.messages.awaited.iter().map(|own| Record::Awaited(Box::new(own)));
         let records = [copy].into_iter().chain(messages).chain(awaited).chain(requests).collect();
         owner.replication.get_or_insert_default().begin(standby, records, caller, out);
@@ -356,14 +357,16 @@ impl<R> Session<R> {
                 return Some(Applied::Groups(self.profile.restore(CopiedProfile::decode(&state)?)));
             }
             Record::Permit(duration) => standby.promise(now, duration),
-            Record::Request(request, state) => _ = self.unanswered.set(&request, state),
+            Record::Request(request, state) => {
+                _ = self.profile.unanswered_mut()?.set(&request, state)
+            }
             Record::HandOver => {
                 standby.on_handed_over(now);
                 return Some(Applied::TakeOver);
             }
             Record::End => {
                 self.queues.role = Role::Simple;
-                self.unanswered = Unanswered::default();
+                self.profile.forget_unanswered();
                 return Some(Applied::Ended);
             }
         }

@@ -30,6 +30,7 @@ use crate::requests::acks::AckIds;
 use crate::requests::answers::Asker;
 use crate::requests::consents::{Consents, Given};
 use crate::requests::login::Login;
+use crate::requests::unanswered::Unanswered;
 
 /// Maximum number of groups of one connection.
 const GROUPS_MAX: usize = 1_000;
@@ -78,6 +79,8 @@ pub struct Client {
     pub permissions: Permissions,
     /// Its last requests that succeeded.
     pub acks: AckIds,
+    /// Empty unless the client is reliable. Records copy it, not the profile.
+    pub unanswered: Unanswered,
     /// A text that a backend has attached to the connection.
     pub connection_state: Option<Arc<str>>,
     pub group_states: GroupStates,
@@ -188,12 +191,26 @@ impl Profile {
         }
     }
 
-    pub(super) fn as_asker(&self) -> Asker<'_> {
-        Asker {
-            protocol: self.protocol(),
-            has_encoding: self.encoding().is_some(),
-            is_extended: self.is_extended(),
-            succeeded: self.client().map(|client| &client.acks),
+    pub(super) fn as_asker(&mut self) -> Asker<'_> {
+        let protocol = self.protocol();
+        let has_encoding = self.encoding().is_some();
+        let is_extended = self.is_extended();
+        let client = self.client.as_deref_mut();
+        let (succeeded, unanswered) = client.map(|own| (&own.acks, &mut own.unanswered)).unzip();
+        Asker { protocol, has_encoding, is_extended, succeeded, unanswered }
+    }
+
+    pub(super) fn unanswered(&self) -> Option<&Unanswered> {
+        Some(&self.client()?.unanswered)
+    }
+
+    pub(super) fn unanswered_mut(&mut self) -> Option<&mut Unanswered> {
+        Some(&mut self.client.as_mut()?.unanswered)
+    }
+
+    pub(super) fn forget_unanswered(&mut self) {
+        if let Some(unanswered) = self.unanswered_mut() {
+            *unanswered = Unanswered::default();
         }
     }
 
@@ -437,6 +454,7 @@ impl Profile {
         self.labels_mut().follows = copied.follows.map(|follows| Box::new(follows.into()));
         self.labels_mut().shown = copied.shown;
         self.events = copied.events;
+        let unanswered = self.unanswered_mut().map(mem::take).unwrap_or_default();
         self.client = Some(Box::new(Client {
             protocol: self.protocol(),
             subprotocol: copied.subprotocol,
@@ -444,6 +462,7 @@ impl Profile {
             principal: copied.principal,
             permissions: copied.permissions,
             acks: copied.acks,
+            unanswered,
             connection_state: copied.connection_state,
             group_states: copied.group_states,
             subscriptions: copied.subscriptions,

@@ -20,7 +20,6 @@ use crate::requests::unanswered::{Tell, Unanswered};
 
 /// The parts of a session that one call needs for this.
 pub(crate) struct Answers<'s, R> {
-    pub(crate) unanswered: &'s mut Unanswered,
     pub(crate) queues: &'s mut Queues<R>,
     pub(crate) asker: Asker<'s>,
     pub(crate) out: &'s mut Effects<R>,
@@ -31,7 +30,9 @@ pub(crate) struct Asker<'s> {
     pub(crate) protocol: Option<&'static dyn Protocol>,
     pub(crate) has_encoding: bool,
     pub(crate) is_extended: bool,
+    /// Both are absent if the client has no protocol.
     pub(crate) succeeded: Option<&'s AckIds>,
+    pub(crate) unanswered: Option<&'s mut Unanswered>,
 }
 
 impl<R> Answers<'_, R> {
@@ -53,7 +54,7 @@ impl<R> Answers<'_, R> {
         if self.asker.is_extended && !self.queues.is_over() {
             return self.answer_with_number(now, request, answer);
         }
-        let is_open = self.queues.owner().is_some() && self.unanswered.is_open(request);
+        let is_open = self.unanswered().is_some_and(|own| own.is_open(request));
         let queued = if self.queues.is_reachable() {
             self.out.wakes = true;
             self.push_plain(answer.clone()).map(Some)
@@ -76,7 +77,7 @@ impl<R> Answers<'_, R> {
     /// The client will continue at another node. One with extensions asks there what has become of its requests.
     pub(crate) fn abandon(&mut self) {
         if !self.asker.is_extended {
-            for request in self.unanswered.open() {
+            for request in self.open() {
                 self.conclude(&request, Conclusion::Interrupted);
             }
         }
@@ -85,7 +86,7 @@ impl<R> Answers<'_, R> {
     /// The client comes from another node: no answer will follow for its open requests.
     pub(crate) fn adopt(&mut self, now: Instant) {
         self.abandon();
-        for request in self.unanswered.open() {
+        for request in self.open() {
             if let Some(answer) = self.conclusion(&request, Conclusion::Interrupted) {
                 let _ = self.answer(now, &request, answer);
             }
@@ -148,7 +149,7 @@ impl<R> Answers<'_, R> {
 
     /// Whether the answer can wait for the client to return.
     fn has_room_to_keep(&self, answer: &Message) -> bool {
-        let kept = self.unanswered.kept_bytes();
+        let kept = self.unanswered().map_or(0, Unanswered::kept_bytes);
         let bytes = answer.payload.len();
         let budget = self.queues.budget();
         kept + bytes <= budget.limits.protocol_outbox_bytes_max
@@ -175,10 +176,20 @@ impl<R> Answers<'_, R> {
         self.change(|unanswered, tell| unanswered.on_answered(request, answer, at, tell));
     }
 
+    fn open(&self) -> Vec<ClientRequest> {
+        self.unanswered().map_or(Vec::new(), Unanswered::open)
+    }
+
     /// Only the owner of a reliable connection keeps requests by itself. A copy has them from its records.
+    fn unanswered(&self) -> Option<&Unanswered> {
+        self.queues.owner().and(self.asker.unanswered.as_deref())
+    }
+
     fn change(&mut self, change: impl FnOnce(&mut Unanswered, Tell<'_>)) {
-        if self.queues.owner().is_some() {
-            change(self.unanswered, &mut |request, state| {
+        if self.queues.owner().is_some()
+            && let Some(unanswered) = &mut self.asker.unanswered
+        {
+            change(unanswered, &mut |request, state| {
                 self.queues.tell_standby(|| Record::Request(request.clone(), state), self.out);
             });
         }

@@ -5,4 +5,4 @@ pub(crate) mod answers;
 pub mod consents;
 pub mod login;
 pub mod pending_messages;
-pub(crate) mod unanswered;
+pub mod unanswered;

@@ -20,7 +20,7 @@ const NAME_BYTES_MAX: usize = 256;
 pub(crate) type Tell<'t> = &'t mut dyn FnMut(&ClientRequest, RequestState);
 
 #[derive(Default)]
-pub(crate) struct Unanswered(Vec<Entry>);
+pub struct Unanswered(Vec<Entry>);
 
 struct Entry {
     request: ClientRequest,
