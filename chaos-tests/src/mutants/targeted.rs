@@ -48,7 +48,7 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "reorder-messages",
         file: "broker/engine/src/backends/inbound.rs",
-        old: "(!route.is_concurrent).then(|| in_flight.take_turn())",
+        old: "(!route.is_concurrent).then(|| in_flight.take_place())",
         new: "None",
         caught_by: Test::File("cluster", "messages::messages_are_handled_in_order"),
     },
@@ -83,7 +83,7 @@ pub(super) const BUGS: &[Mutant] = &[
     Mutant {
         name: "deliver-by-slot",
         file: "broker/core/src/delivery/local/registry.rs",
-        old: "self.shard(id).read().find(id.hash64(), |handle| handle.info.connection == id)",
+        old: "self.shard(id).read().find(hash(id), |handle| handle.info.connection == id)",
         new: "self.shard(id).read().iter().next()",
         caught_by: Test::Row("kill-owner"),
     },

@@ -26,7 +26,7 @@ values:
   timeout_s: "0"
   user: nobody
   duration_s: 1s
-  to_cell: "0"
+  to_cell: "1"
   history read cell: "0"
 
 # The arguments that a command gets beside its required ones. `dev` ends because a port is in use.
