@@ -358,7 +358,7 @@ impl<R> Session<R> {
             }
             Record::Permit(duration) => standby.promise(now, duration),
             Record::Request(request, state) => {
-                _ = self.profile.unanswered_mut()?.set(&request, state)
+                self.profile.unanswered_mut()?.set(&request, state);
             }
             Record::HandOver => {
                 standby.on_handed_over(now);
