@@ -122,7 +122,8 @@ async fn a_connect_takes_as_many_instructions_with_eight_cells_as_with_one() {
     assert!(costs[0] > 10_000 && costs[1] <= costs[0] * 11 / 10, "{costs:?}");
 }
 
-/// Connects one client after the other, so that each has its own commit.
+/// Connects one client after the other, so that each has its own commit. Returns the median of three rounds, because the work of
+/// links varies on a busy machine.
 async fn connect_cost(cluster: &Cluster, counter: &Counter) -> u64 {
     let mut clients = Vec::new();
     let mut connect = async |count: u64| {
@@ -134,9 +135,14 @@ async fn connect_cost(cluster: &Cluster, counter: &Counter) -> u64 {
     connect(WARM_UP).await;
     control(cluster, "--instr=on").await;
     connect(WARM_UP).await;
-    counter.measure_timers(cluster).await;
-    connect(CONNECTS).await;
-    counter.read(cluster).await / CONNECTS
+    let mut costs = [0; 3];
+    for cost in &mut costs {
+        counter.measure_timers(cluster).await;
+        connect(CONNECTS / 2).await;
+        *cost = counter.read(cluster).await / (CONNECTS / 2);
+    }
+    costs.sort_unstable();
+    costs[1]
 }
 
 fn patient_node() -> ClusterBuilder {
