@@ -265,7 +265,7 @@ impl Scene {
         response.into_inner().reached.unwrap().absent_cells
     }
 
-    /// What the reader of a cell has got, up to the last accepted message.
+    /// The messages and notices that the reader of a cell has got, up to the last accepted message.
     async fn read(&mut self, cell: usize) -> Vec<String> {
         let last = format!("busy {}", self.accepted);
         let mut read = Vec::new();
