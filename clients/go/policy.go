@@ -162,7 +162,7 @@ func (f *failure) classifyForBans() {
 	f.isUnknown = f.isUnknown || f.Reason == "NO_QUORUM" || f.Reason == "BUSY" || f.Reason == "CELL_UNREACHABLE"
 	// No other node can help, because bans need all nodes.
 	if f.Code == codes.Unimplemented && !f.isMisdirected {
-		const message = "the node does not know bans: upgrade all nodes to a release after 0.5.0"
+		const message = "the node does not know bans: upgrade all nodes to 0.6.0 or later"
 		f.Error = &Error{Code: codes.FailedPrecondition, Reason: "NOT_UPGRADED", Message: message}
 	}
 }

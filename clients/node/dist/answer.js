@@ -27,7 +27,7 @@ export function replyOf(method, { status, headers, content }) {
     const retryAfterMs = /^\d+$/.test(String(pause)) ? Number(pause) : Infinity;
     if (status >= 400 && reply?.code === 'unimplemented' && method.startsWith('BanService/')) {
         // No other node can help, because bans need all nodes.
-        throw new PosthornError('failed_precondition', 'the node does not know bans: upgrade all nodes to a release after 0.5.0', { reason: 'NOT_UPGRADED' });
+        throw new PosthornError('failed_precondition', 'the node does not know bans: upgrade all nodes to 0.6.0 or later', { reason: 'NOT_UPGRADED' });
     }
     if (status >= 400 && typeof reply?.code === 'string' && /^[a-z_]+$/.test(reply.code)) {
         throw answeredError(method, reply.code, String(reason), String(reply.message ?? reply.code), retryAfterMs);

@@ -134,7 +134,7 @@ def failure_of(method: str, code: str, reason: str, message: str) -> Failure:
     service = method.partition("/")[0]
     if service == "BanService" and code == "unimplemented":
         # No other node can help, because bans need all nodes.
-        advice = "the node does not know bans: upgrade all nodes to a release after 0.5.0"
+        advice = "the node does not know bans: upgrade all nodes to 0.6.0 or later"
         return Failure(PosthornError("failed_precondition", advice, "NOT_UPGRADED"), is_transient=False)
     error = PosthornError(code, message, reason)
     if code == "unavailable":
