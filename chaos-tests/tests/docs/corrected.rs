@@ -1,5 +1,6 @@
 //! The changelog names the same corrected results as the list that the suite `differential` excuses.
 
+use posthorn_chaos::releases::LAST;
 use serde::Deserialize;
 
 use crate::pages::Page;
@@ -24,25 +25,31 @@ fn the_changelog_has_the_list_of_corrected_results() {
     // One correction may need several entries.
     sentences.dedup();
     assert_eq!(
-        corrected_results(&Page::read("CHANGELOG.md").prose),
+        corrected_results(&Page::read("CHANGELOG.md").prose, LAST.version),
         sentences,
-        "\"Corrected results\" of \"Unreleased\" in CHANGELOG.md must equal {LIST}"
+        "\"Corrected results\" since the last release in CHANGELOG.md must equal {LIST}"
     );
 }
 
 #[test]
-fn only_the_unreleased_corrected_results_count() {
-    let released = "## 1.0.0\n### Corrected results\n* Old.";
-    let unreleased =
-        "## Unreleased\n### Corrected results\n\n* One\n  result.\n* Two.\n### Added\n* New.";
-    let read = |text: &str| corrected_results(&text.lines().map(str::to_owned).collect::<Vec<_>>());
-    assert_eq!(read(&format!("{unreleased}\n{released}")), ["One result.", "Two."]);
-    assert!(read(&format!("## Unreleased\n{released}")).is_empty());
+fn only_the_corrected_results_since_the_last_release_count() {
+    let released = "## 1.0.0 - 2026-01-01\n### Corrected results\n* Old.";
+    let news = "### Corrected results\n\n* One\n  result.\n* Two.\n### Added\n* New.";
+    let read = |text: String| {
+        corrected_results(&text.lines().map(str::to_owned).collect::<Vec<_>>(), "1.0.0")
+    };
+    // A release has its heading before it has its tag.
+    for heading in ["## Unreleased", "## 1.1.0 - 2026-02-01"] {
+        assert_eq!(read(format!("{heading}\n{news}\n{released}")), ["One result.", "Two."]);
+    }
+    assert!(read(format!("## Unreleased\n{released}")).is_empty());
 }
 
 /// Each item as one line.
-fn corrected_results(changelog: &[String]) -> Vec<String> {
-    let lines = section(section(changelog, "## ", "Unreleased"), "### ", "Corrected results");
+fn corrected_results(changelog: &[String], last_release: &str) -> Vec<String> {
+    let heading = format!("## {last_release} ");
+    let news = changelog.split(|line| line.starts_with(&heading)).next().unwrap_or_default();
+    let lines = section(news, "### ", "Corrected results");
     let mut items: Vec<String> = Vec::new();
     for line in lines {
         if let Some(item) = line.strip_prefix("* ") {
