@@ -1,5 +1,6 @@
 //! The calls of a stage with `cells: all` reach the groups, users and bans of every cell.
 
+use futures_util::future::join_all;
 use posthorn_chaos::audiences::group;
 use posthorn_chaos::cells::{CellSettings, Cells, Distance, Other, TOKEN, reason_of};
 use posthorn_chaos::cluster::Cluster;
@@ -124,6 +125,35 @@ async fn a_ban_holds_in_every_cell_or_fails() {
         (caller.call("BanService/RevokeTokens", &ann).await.reason == "OK").then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cell_without_room_for_a_ban_is_named() {
+    let scene = Scene::start(2).await;
+    let callers = [0, 1].map(|cell| Caller::at(&scene.cells, cell));
+    let block = async |caller: &Caller, number: usize, cell: Option<u32>| {
+        let user = format!("{number}{}", "x".repeat(8000));
+        let mut ban = json!({ "apiId": "dev", "stage": "dev", "userId": user });
+        if let Some(cell) = cell {
+            ban["cell"] = cell.into();
+        }
+        caller.call("BanService/BlockClients", &ban).await
+    };
+    let mut is_full = false;
+    for first in (1..4000).step_by(50) {
+        let blocks = (first..first + 50).map(|number| block(&callers[0], number, Some(0)));
+        is_full = join_all(blocks).await.iter().all(|answer| answer.reason == "TOO_MANY_BANS");
+        if is_full {
+            break;
+        }
+    }
+    assert!(is_full);
+    for caller in &callers {
+        let answer = block(caller, 0, None).await;
+        assert_eq!(answer.reason, "TOO_MANY_BANS");
+        let text = answer.body.to_string();
+        assert!(text.contains("in cell 0, so the ban may hold only in others"), "{text}");
+    }
 }
 
 impl Scene {
