@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use posthorn_base::old_names;
 use posthorn_base::text_file;
+use posthorn_types::spelling::is_near;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_path_to_error::Segment;
@@ -245,7 +246,7 @@ fn deserialize<T: DeserializeOwned>(
             removed.contains(&missing)
         });
         if !is_consequence {
-            report(&key_of(&steps), &rule);
+            report(&key_of(&steps), &with_likely_name(&rule));
         }
         is_whole &= unknown.is_some();
         // Remove the whole list. Without one item, the others would get different indices.
@@ -345,6 +346,15 @@ fn parse(file: &Path, text: &str) -> Result<Value, ConfigError> {
 
 fn name_behind<'r>(begin: &str, rule: &'r str) -> Option<&'r str> {
     rule.strip_prefix(begin)?.strip_prefix(" `")?.split('`').next()
+}
+
+/// Adds a guess to the error for an unknown key, whose list of expected names can be long.
+fn with_likely_name(rule: &str) -> String {
+    let likely = name_behind("unknown field", rule).and_then(|written| {
+        let (_, expected) = rule.rsplit_once(", expected one of `")?;
+        expected.split('`').step_by(2).find(|known| is_near(written, known))
+    });
+    likely.map_or_else(|| rule.to_owned(), |name| format!("{rule}: did you mean `{name}`?"))
 }
 
 /// The names of the path's members, and `[0]` for the first item of a list.

@@ -68,8 +68,8 @@ pub(super) fn of_refusal(status: StatusCode) -> Option<&'static str> {
             "a valid credential is required, as a --header or in the URL. `posthorn failures` shows rejected ones"
         }
         StatusCode::FORBIDDEN => {
-            "check that the port is `edge.listen`, that the path belongs to a stage, such as /{api}/{stage}, and its \
-             `clients`, authorizer, origins and API key"
+            "check that the port is `edge.listen`, that the path belongs to a stage, such as /{api}/{stage} or \
+             /client/hubs/{api}, and its `clients`, authorizer, origins and API key. `posthorn failures` shows the cause, also a ban"
         }
         StatusCode::NOT_FOUND => "check that the port is a node's `edge.listen`",
         StatusCode::UPGRADE_REQUIRED => "the WebSocket handshake is invalid: check each --header",

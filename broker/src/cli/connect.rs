@@ -38,7 +38,9 @@ pub(super) async fn connect(arguments: &ConnectArguments) -> Exit {
     let mut socket = match open(arguments).await {
         Ok(socket) => socket,
         Err(Failure(what, next, exit)) => {
-            print::failure(&format!("{url}: {what}"), next);
+            // The query may contain a token.
+            let place = url.split_once('?').map_or(url.as_str(), |(place, _)| place);
+            print::failure(&format!("{place}: {what}"), next);
             return exit;
         }
     };

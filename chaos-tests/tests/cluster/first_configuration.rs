@@ -1,5 +1,6 @@
 //! A hub with a login and signed events needs ten lines, and `check` finds the usual mistakes in them.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -10,11 +11,11 @@ use posthorn_chaos::hub_key::{HUB_KEY, hub_token};
 use posthorn_chaos::management::Management;
 use posthorn_chaos::process::binary;
 use posthorn_chaos::server::{Reply, Server};
-use posthorn_chaos::within;
+use posthorn_chaos::{eventually, within};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 
 const API: &str = "apis:
   app:
@@ -28,19 +29,13 @@ const API: &str = "apis:
     stages: { prod: { clients: [hub], hub_authorization: stage } }
 ";
 
+const TWO_WAY: &str = "bid: { route_response_selection_expression: $default,";
+
 #[tokio::test]
 async fn the_printed_url_works_and_an_operator_sees_and_closes_its_client() {
     let (backend, ip) = (Server::start(|_| Reply::new(500, "", "")).await, own_ip());
     let folder = folder_with(&API.replace("http://backend/", &backend.url())).await;
-    let mut dev = command(
-        folder.path(),
-        &format!("dev --nodes 1 --ip {ip} --api-file api.yaml --data-dir data"),
-    );
-    let mut dev = dev.stdout(Stdio::piped()).spawn().unwrap();
-    let (mut lines, mut banner) = (BufReader::new(dev.stdout.take().unwrap()), String::new());
-    while !banner.contains("Ctrl-C") {
-        assert!(within("the banner", lines.read_line(&mut banner)).await.unwrap() > 0);
-    }
+    let (_dev, banner) = start_dev(folder.path(), ip).await;
     assert!(!banner.contains("/prod"), "{banner}");
     let url = banner.split_whitespace().find(|word| word.starts_with("ws:")).unwrap();
     assert!(Client::connect(url).await.is_err());
@@ -77,9 +72,47 @@ async fn the_printed_url_works_and_an_operator_sees_and_closes_its_client() {
 }
 
 #[tokio::test]
+async fn the_list_of_failures_names_each_mistake_of_a_client() {
+    let backend = Server::start(|_| Reply::new(401, "", "")).await;
+    let api = API.replace("http://backend/", &backend.url()).replace("$default: {", TWO_WAY);
+    let folder = folder_with(&api).await;
+    let ip = own_ip();
+    let _dev = start_dev(folder.path(), ip).await;
+    let failures = async || posthorn(folder.path(), &format!("failures --api {ip}:8081")).await;
+    let token = hub_token("", &json!({ "iss": "own", "aud": "app", "sub": "u" }));
+    for (place, expected) in [
+        ("8080/client/hubs/apps", "/client/hubs/apps: there is no such hub"),
+        ("8080/prod", "/prod: the `clients` of the stage lack `plain`"),
+        ("8080/test", "/test: no stage has this host and path"),
+        ("8081/client/hubs/app", "clients connect to edge.listen"),
+    ] {
+        let connect = format!("connect ws://{ip}:{place}?access_token={token}");
+        let said = posthorn(folder.path(), &connect).await;
+        assert!(said.contains("403") && !said.contains(&token), "{said}");
+        let listed = failures().await;
+        assert!(listed.contains(expected) && !listed.contains(&token), "{listed}");
+        assert_eq!(listed.matches("unknown").count(), 1, "{listed}");
+    }
+
+    let url = format!("ws://{ip}:8080/client/hubs/app?access_token={token}");
+    let handshake = Client::handshake(&url, &[("sec-websocket-protocol", RELIABLE)]).await;
+    let mut hub = HubClient::new(handshake.unwrap().0).await;
+    for (frame, expected) in [
+        (json!({ "type": "joinGroup", "group": "lot" }), "no route $mayJoin"),
+        (json!({ "type": "sendToGroup", "group": "lot", "data": 1 }), "send to the group: lot"),
+        (json!({ "type": "event", "event": "bids", "data": 1 }), "event bids"),
+        (json!({ "type": "event", "event": "bid", "data": 1 }), "compare the signing secrets"),
+    ] {
+        hub.ask(frame).await;
+        eventually(expected, || async { failures().await.contains(expected).then_some(()) }).await;
+    }
+}
+
+#[tokio::test]
 async fn check_names_each_mistake() {
     for (right, wrong, expected) in [
         (", hub_authorization: stage", "", "the hub ignores the authorizer"),
+        ("clients:", "cliets:", "did you mean `clients`?"),
         ("[events.key]", "[login.key]", "login.key: must have `whsec_`"),
         ("[events.key]", "[events.key, events.key, events.key]", "at most two"),
         ("HTTP_EVENT", "HTTP_PROXY", "signing_secret_files: is not valid"),
@@ -96,6 +129,18 @@ async fn check_names_each_mistake() {
     }
     let chosen = folder_with(&API.replace(": stage", ": hub_key")).await;
     assert!(!posthorn(chosen.path(), "check api.yaml").await.contains("ignores"));
+}
+
+/// Also returns its banner.
+async fn start_dev(folder: &Path, ip: IpAddr) -> (Child, String) {
+    let words = format!("dev --nodes 1 --ip {ip} --api-file api.yaml --data-dir data");
+    let mut dev = command(folder, &words).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(dev.stdout.as_mut().unwrap());
+    let mut banner = String::new();
+    while !banner.contains("Ctrl-C") {
+        assert!(within("the banner", lines.read_line(&mut banner)).await.unwrap() > 0);
+    }
+    (dev, banner)
 }
 
 async fn folder_with(api: &str) -> TempDir {

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::extract::{Request, State};
+use axum::http::header::SEC_WEBSOCKET_KEY;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
@@ -65,6 +66,7 @@ use crate::slot::on_authenticated;
 
 /// An ID that AWS's SDKs create for each call and repeat in its retries.
 const INVOCATION_ID: &str = "amz-sdk-invocation-id";
+const WRONG_PORT: &str = "this port is for backends: clients connect to edge.listen";
 
 pub(super) struct Management {
     gateway: Arc<Gateway>,
@@ -103,7 +105,12 @@ impl Management {
         span: &mut TraceSpan,
     ) -> Result<Done, Refusal> {
         let (head, body) = request.into_parts();
-        let target = Target::parse(head.uri.path()).ok_or(Refusal::NoSuchPlace)?;
+        let Some(target) = Target::parse(head.uri.path()) else {
+            if head.headers.contains_key(SEC_WEBSOCKET_KEY) {
+                self.gateway.stages().on_misdirected_client(head.uri.path(), WRONG_PORT);
+            }
+            return Err(Refusal::NoSuchPlace);
+        };
         let verb = verb_of(&head.method, &target)?;
         let id: Result<ConnectionId, _> = target.id.parse();
         let stages = self.gateway.stages();

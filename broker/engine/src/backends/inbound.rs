@@ -432,7 +432,9 @@ fn refuse(
         let record = RequestRecord::new(stage, &handle.info, request, EventType::Message);
         let record = record.with_route(key).with_span(span);
         let record = match rejected {
-            Rejected::NoRoute => record,
+            Rejected::NoRoute => {
+                record.with_event_name(in_flight.event.as_deref().map(|(name, _)| &**name))
+            }
             Rejected::Throttled(cause) => record.with_cause(cause),
             Rejected::Invalid(ValidationError(why)) => record.with_validation_error(Some(why)),
         };

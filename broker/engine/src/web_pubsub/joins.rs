@@ -24,6 +24,8 @@ use crate::web_pubsub::client::{Ack, may};
 const STAYS_WARNING: &str = "the client stays in a group that its token or a backend has given it, and left it in release 0.4: \
     let the backend remove it, or set the stage's `legacy: [leave_ends_grants]`";
 
+const NO_ROLE: &str = "the API has no route $mayJoin, and the client has no role to join the group";
+
 #[derive(Clone)]
 pub(super) struct Joins {
     pub(super) delivery: Arc<Delivery>,
@@ -42,6 +44,10 @@ impl Joins {
         let has_role = may(handle, JoinLeaveGroup, &join.group);
         let asked = stage.and_then(|stage| Some((stage, stage.routes.may_join()?)));
         if !has_role && asked.is_none() {
+            if let Some(stage) = stage {
+                let error = format!("{NO_ROLE}: {}", join.group);
+                stage.on_rejected(&handle.info, "joinGroup", FailureReason::Credentials, &error);
+            }
             return ack.send(Err(AckError::Forbidden));
         }
         if !join.has_valid_position(handle) {

@@ -94,6 +94,11 @@ impl Requests {
                 self.joins.leave(stages.of(&handle.info), ack, in_flight, &group.into());
             }
             ClientFrame::SendToGroup { group, .. } if !may(&handle, SendToGroup, &group) => {
+                if let Some(stage) = stages.of(&handle.info) {
+                    let error = format!("the client has no role to send to the group: {group}");
+                    let reason = FailureReason::Credentials;
+                    stage.on_rejected(&handle.info, "sendToGroup", reason, &error);
+                }
                 ack.send(Err(AckError::Forbidden));
             }
             ClientFrame::SendToGroup { group, content, no_echo, key, .. } => {

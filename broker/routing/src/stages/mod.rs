@@ -296,6 +296,24 @@ impl Stages {
         self.failures.lock().record(kind, request);
     }
 
+    /// No stage accepts a client where it has asked. Strangers choose the paths, so all of these are one kind of failure.
+    pub fn on_misdirected_client(&self, path: &str, advice: &str) {
+        let kind = FailureKind {
+            api: "".into(),
+            stage: "".into(),
+            route: Some(RouteKey::CONNECT.into()),
+            integration: None,
+            reason: FailureReason::UnknownStage,
+        };
+        let path = &path[..path.floor_char_boundary(NAME_BYTES_MAX)];
+        let request = FailedRequest {
+            at_ms: clock::epoch_ms(),
+            error: format!("{path}: {advice}").into(),
+            ..FailedRequest::default()
+        };
+        self.failures.lock().record(kind, request);
+    }
+
     /// The `$disconnect` of a connection was not answered, and is not called again.
     pub fn on_given_up(&self, [api, stage]: &[Arc<str>; 2], connection: ConnectionId) {
         let kind = FailureKind {

@@ -24,6 +24,8 @@ use crate::stages::{Route, Stage};
 
 /// A longer call is listed among the failures. The alert `PosthornBackendSlow` has the same limit.
 const SLOW: Duration = Duration::from_millis(2500);
+/// Backends reject a wrong signature with 401, too.
+const SIGNATURE_ADVICE: &str = "If all calls get 401, compare the signing secrets and the clocks";
 
 pub struct StageLog {
     pub log: Arc<AccessLog>,
@@ -91,6 +93,11 @@ impl<'a> RequestRecord<'a> {
     /// `None` if no route matches.
     pub fn with_route(self, key: Option<&'a str>) -> RequestRecord<'a> {
         RequestRecord { route_key: key, ..self }
+    }
+
+    /// Sets the name that a hub's client has given its event.
+    pub fn with_event_name(self, event_name: Option<&'a str>) -> RequestRecord<'a> {
+        RequestRecord { event_name, ..self }
     }
 
     /// Sets why a message does not match its model, or which parameters a handshake lacks.
@@ -267,7 +274,10 @@ impl<'a> RequestRecord<'a> {
         let address = route
             .filter(|_| matches!(reason, FailureReason::Rejected(_)))
             .and_then(|route| self.stage.integration_addresses.get(&route.integration.id));
-        let answered_by = address.map(|address| format!("answered by {address}"));
+        let answered_by = address.map(|address| match reason {
+            FailureReason::Rejected(401) => format!("answered by {address}. {SIGNATURE_ADVICE}"),
+            _ => format!("answered by {address}"),
+        });
         let error = self
             .called
             .as_ref()
