@@ -11,8 +11,8 @@ PosthornClient connectCourier(File store, Future<String?> Function() fetchToken)
   ),
 );
 
-Future<void> showOffers(PosthornClient client, Future<void> Function(Object? offer) show) async {
+Future<void> saveOffers(PosthornClient client, Future<void> Function(Object? offer) save) async {
   await for (final event in client.events) {
-    if (event is Message) await show(event.data);
+    if (event is Message) await save(event.data);
   }
 }

@@ -42,6 +42,9 @@ final class Message extends PosthornEvent {
   /// The key whose value the message replaces, or removes.
   final String? key;
   final bool removed;
+
+  @override
+  String toString() => 'Message($group, $data)';
 }
 
 enum ResetReason {
@@ -66,6 +69,9 @@ final class Reset extends PosthornEvent {
   const Reset(this.reason, {super.group});
 
   final ResetReason reason;
+
+  @override
+  String toString() => 'Reset($group, ${reason.name})';
 }
 
 /// The latest value of each key of a group with `keep: latest`.
@@ -76,6 +82,9 @@ final class Values extends PosthornEvent {
 
   /// False while the node is still sending all values.
   final bool isComplete;
+
+  @override
+  String toString() => 'Values($group, $values)';
 }
 
 /// The first 1,000 users that are online in a group.
@@ -89,16 +98,25 @@ final class Online extends PosthornEvent {
 
   /// The stage's `presence_data`, by user.
   final Map<String, Map<String, String>> userData;
+
+  @override
+  String toString() => 'Online($group, $users)';
 }
 
 /// The client is a member. A join gets this once, perhaps after its first messages.
 final class Joined extends PosthornEvent {
   const Joined({super.group});
+
+  @override
+  String toString() => 'Joined($group)';
 }
 
 /// The backend has removed the client from a group without a join. A join ends with an error instead.
 final class Removed extends PosthornEvent {
   const Removed({super.group});
+
+  @override
+  String toString() => 'Removed($group)';
 }
 
 /// `waiting` is the time before the next attempt, or before `resume`. `closed` is final.
@@ -112,6 +130,9 @@ final class StateChange {
   final PosthornException? cause;
   final String? connectionId;
   final String? userId;
+
+  @override
+  String toString() => [state.name, ?cause?.message].join(': ');
 }
 
 enum ErrorCode {
