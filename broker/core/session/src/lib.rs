@@ -8,6 +8,7 @@
 //! | part | its state | job |
 //! |---|---|---|
 //! | `lib`, `closing`, `moving`, `reading` | [`Session`] | the calls, which join the parts |
+//! | `encodings` | | the frames of each kind of client |
 //! | `profile` | `Profile` | user, groups, tags and permissions |
 //! | `histories` | `Follows` | reads histories as fast as the client takes them |
 //! | `requests` | `Calls`, `Unanswered` | the client's requests and their answers |

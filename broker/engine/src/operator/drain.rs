@@ -1,9 +1,7 @@
 //! Drains a node when an operator requests it.
 //!
 //! The leader checks all drains, and remembers those that it has allowed until their nodes report them. So two drains through
-//! different nodes cannot both count on each other's node.
-//!
-//! It checks a drain against the quorum, and remembers one for at most ten seconds.
+//! different nodes cannot both count on each other's node for the quorum. It remembers one for at most ten seconds.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

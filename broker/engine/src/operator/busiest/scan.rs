@@ -65,7 +65,7 @@ pub(super) async fn scan(
         summary: Summary::new(SUMMARY_SIZE),
     };
     let mut waited = Duration::ZERO;
-    while scan.take_place(&mut handles, (2 * waited).clamp(TURN_MIN, TURN_MAX)) {
+    while scan.take_turn(&mut handles, (2 * waited).clamp(TURN_MIN, TURN_MAX)) {
         let paused_at = Instant::now();
         tokio::task::yield_now().await;
         waited = paused_at.elapsed();
@@ -75,7 +75,7 @@ pub(super) async fn scan(
 
 impl Scan<'_> {
     /// False after the last connection.
-    fn take_place(
+    fn take_turn(
         &mut self,
         handles: &mut impl Iterator<Item = Arc<ConnectionHandle>>,
         time: Duration,
