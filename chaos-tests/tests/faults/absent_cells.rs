@@ -16,9 +16,9 @@ use posthorn_proto::v1::lift_ban_request::Subject;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{
     BlockClientsRequest, CloseConnectionsRequest, CountConnectionsRequest, LiftBanRequest,
-    ListBansRequest, PublishRequest,
+    ListBansRequest, ListFailuresRequest, PublishRequest,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use crate::PROCESSORS;
@@ -29,6 +29,7 @@ const NODES: usize = 3;
 /// The cell that fails. The backend calls cell 0.
 const FAILED: usize = 2;
 const RECOVERY_MAX: Duration = Duration::from_secs(6);
+const WAITING: &str = "posthorn_publishes_waiting";
 const RESET: &str = "reset";
 
 struct Scene {
@@ -136,11 +137,10 @@ async fn busy_clients_on_a_slow_link_do_not_make_a_backend_fail() {
     let _alone = PROCESSORS.lock().await;
     let mut scene = Scene::start().await;
     scene.cells.link(0, FAILED).limit(1_000_000);
-    let claims = json!({ "sub": "eve", "role": "webpubsub.sendToGroup" });
-    let large = json!({ "type": "sendToGroup", "group": "empty", "dataType": "text", "data": "x".repeat(100_000) });
+    let large = to_group("empty", &"x".repeat(100_000));
     let mut senders = Vec::new();
     for _ in 0..15 {
-        let mut sender = HubClient::with_claims(&scene.cells[0], scene.node, &claims).await;
+        let mut sender = scene.sender("eve").await;
         for _ in 0..10 {
             sender.begin(large.clone()).await;
         }
@@ -158,6 +158,55 @@ async fn busy_clients_on_a_slow_link_do_not_make_a_backend_fail() {
     }
     scene.publish_until(None).await;
     assert!(!scene.read(FAILED).await.contains(&format!("busy {RESET}")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_waiting_messages_of_a_blocked_user_are_dropped() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    scene.cells.link(0, FAILED).cut();
+    let mut bob = scene.sender("bob").await;
+    for _ in 0..12 {
+        bob.begin(to_group("quiet", &"x".repeat(100_000))).await;
+    }
+    // Three fill the share.
+    scene.cells[0].await_metric(scene.node, WAITING, 9.0).await;
+    let block = BlockClientsRequest { cell: Some(0), ..block_of_bob() };
+    let mut bans = BanServiceClient::new(scene.cells.channel(0, scene.node));
+    bans.block_clients(authorized(TOKEN, block)).await.unwrap();
+    scene.cells.link(0, FAILED).heal();
+    scene.cells[0].await_metric(scene.node, WAITING, 0.0).await;
+    scene.publish_until(None).await;
+    let read = scene.read(0).await;
+    assert_eq!(read.iter().filter(|text| text.starts_with("quiet x")).count(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_that_sends_and_leaves_fills_no_memory_and_keeps_no_other_waiting() {
+    let _alone = PROCESSORS.lock().await;
+    let scene = Scene::start().await;
+    scene.cells.link(0, FAILED).limit(1_000_000);
+    let waiting = async || scene.cells[0].metric(scene.node, WAITING).await.unwrap();
+    let send_and_leave = async || {
+        let mut eve = scene.sender("eve").await;
+        eve.begin(to_group("empty", &"x".repeat(900_000))).await;
+        eve.send(&json!({ "type": "ping" })).await;
+        eve.next("pong").await;
+        eve.client.close().await;
+    };
+    while waiting().await < 20.0 {
+        send_and_leave().await;
+    }
+    assert_eq!(scene.sender("ben").await.ask(to_group("quiet", "hi")).await, "ok");
+    assert!(waiting().await > 0.0, "ben has waited for all of eve's messages");
+    for _ in 0..60 {
+        send_and_leave().await;
+        // 32 MiB, and the messages of the last connections.
+        assert!(waiting().await <= 40.0);
+    }
+    let request = authorized(TOKEN, ListFailuresRequest::default());
+    let failures = scene.cells[0].admin(0).await.list_failures(request).await.unwrap();
+    assert!(format!("{failures:?}").contains("a client that has left was dropped"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -199,6 +248,11 @@ impl Scene {
         scene
     }
 
+    async fn sender(&self, user: &str) -> HubClient {
+        let claims = json!({ "sub": user, "role": "webpubsub.sendToGroup" });
+        HubClient::with_claims(&self.cells[0], self.node, &claims).await
+    }
+
     /// The cell has just failed.
     async fn assert_others_go_on(&mut self) {
         let failed_at = Instant::now();
@@ -219,7 +273,11 @@ impl Scene {
         assert_eq!(self.take_away().await, ["CELL_UNREACHABLE"; 2]);
         let last =
             PublishRequest { audience: Some(group("ending")), ends: true, ..message("last") };
-        assert_eq!(reason_of(&groups.publish(authorized(TOKEN, last)).await), "CELL_UNREACHABLE");
+        let without_key = PublishRequest { idempotency_key: String::new(), ..last.clone() };
+        for request in [last, without_key] {
+            let ended = groups.publish(authorized(TOKEN, request)).await;
+            assert_eq!(reason_of(&ended), "CELL_UNREACHABLE");
+        }
         let series = format!("posthorn_cell_absent{{cell=\"{FAILED}\"}}");
         self.cells[0].await_metric(self.node, &series, 1.0).await;
     }
@@ -293,6 +351,10 @@ fn message(text: &str) -> PublishRequest {
         idempotency_key: text.into(),
         ..PublishRequest::default()
     }
+}
+
+fn to_group(group: &str, text: &str) -> Value {
+    json!({ "type": "sendToGroup", "group": group, "dataType": "text", "data": text })
 }
 
 fn block_of_bob() -> BlockClientsRequest {

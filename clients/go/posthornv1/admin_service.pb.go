@@ -242,8 +242,10 @@ const (
 	// The message exceeded a rate limit.
 	FailureReason_FAILURE_REASON_THROTTLED FailureReason = 13
 	// A backend has sent a message or a change to an API or a stage that does not exist. Such a request has no connection.
+	// With the route `$connect` and no API: no stage accepts clients at the URL of a handshake.
 	FailureReason_FAILURE_REASON_UNKNOWN_STAGE FailureReason = 14
-	// A client's token, signature, API key or origin was rejected, in its handshake or in a refresh.
+	// A client's token, signature, API key or origin was rejected, in its handshake or in a refresh. Or it lacks the role for a
+	// join or for a message to a group.
 	FailureReason_FAILURE_REASON_CREDENTIALS FailureReason = 15
 	// A client's handshake or join has an invalid parameter, such as a position.
 	FailureReason_FAILURE_REASON_INVALID_PARAMETER FailureReason = 16

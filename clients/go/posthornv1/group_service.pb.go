@@ -273,7 +273,7 @@ type PublishRequest struct {
 	// If not 0, the response comes after this time at the latest, and does not wait for a node that is known to be silent. Nodes
 	// that have not answered are counted as unknown, and still get the message if they can. It has no effect with a history.
 	WaitMaxMs uint32 `protobuf:"varint,8,opt,name=wait_max_ms,json=waitMaxMs,proto3" json:"wait_max_ms,omitempty"`
-	// This is the last message of the audience's history, such as the end of an answer.
+	// This is the last message of the audience's history, such as the end of an answer. With `cells: all`, it needs every cell.
 	Ends bool `protobuf:"varint,9,opt,name=ends,proto3" json:"ends,omitempty"`
 	// The name of the server-sent event, instead of `message`. Clients that get JSON see it as `event`. At most 128 bytes
 	// without control characters, and not the name of one of Posthorn's own events.

@@ -53,6 +53,10 @@ impl<R> Session<R> {
         }
     }
 
+    pub fn is_closed_by_backend(&self) -> bool {
+        self.queues.is_closed_by_backend
+    }
+
     /// For a session that is over: answers with `outcome` once no other node can continue it, or that one does.
     pub fn when_ended(&mut self, caller: R, outcome: Outcome, out: &mut Effects<R>) {
         let Some(owner) = self.queues.role.owner() else { return out.answer(caller, outcome) };

@@ -7,21 +7,36 @@ use std::time::Instant;
 
 use posthorn_cluster::link_share::LinkShare;
 use posthorn_types::ids::ConnectionId;
+use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::sync::Mutex;
 
-/// Begins a publish, which keeps the room until it has ended.
-type Begin = Box<dyn FnOnce(Room) + Send>;
+use crate::delivery::ConnectionHandle;
 
 /// Has an entry for each API whose clients have published to other cells.
 #[derive(Default)]
 pub(super) struct LinkShares(Mutex<HashMap<Arc<str>, Arc<Share>>>);
 
+pub(super) struct Waiting {
+    pub(super) sender: Arc<ConnectionHandle>,
+    /// The members must learn of the end of a stream, whatever has become of its sender.
+    pub(super) ends_stream: bool,
+    /// Begins the publish, which keeps the room until it has ended. Or fails it.
+    pub(super) begin: Box<dyn FnOnce(Result<Room, DeliverError>) + Send>,
+}
+
 struct Share(Mutex<State>);
 
 struct State {
-    publishes: LinkShare<Begin>,
+    publishes: LinkShare<Sender, Waiting>,
     /// Only one thread begins publishes, so that those of a client keep their order.
     is_served: bool,
+}
+
+/// A user has one turn, with any number of connections.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Sender {
+    User(Box<str>),
+    Anonymous(ConnectionId),
 }
 
 /// The part of a share that one publish takes. Dropping it lets others begin.
@@ -32,14 +47,33 @@ pub(super) struct Room {
 }
 
 impl LinkShares {
-    pub(super) fn begin(&self, api: &Arc<str>, client: ConnectionId, bytes: usize, begin: Begin) {
+    pub(super) fn begin(&self, api: &Arc<str>, bytes: usize, publish: Waiting) {
         let new = || {
             let publishes = LinkShare::new(Instant::now());
             Arc::new(Share(Mutex::new(State { publishes, is_served: false })))
         };
         let share = self.0.lock().entry(api.clone()).or_insert_with(new).clone();
-        share.0.lock().publishes.push(client, bytes, begin);
+        let anonymous = Sender::Anonymous(publish.sender.info.connection);
+        let sender = publish.sender.user_id().map_or(anonymous, Sender::User);
+        let mut state = share.0.lock();
+        state.publishes.push(sender, bytes, publish);
+        let abandoned = state.publishes.sweep(Waiting::is_abandoned);
+        drop(state);
+        for publish in abandoned {
+            (publish.begin)(Err(DeliverError::Overloaded));
+        }
         share.serve();
+    }
+}
+
+impl Waiting {
+    fn is_abandoned(&self) -> bool {
+        !self.ends_stream && self.sender.read(|session| session.is_over())
+    }
+
+    /// A ban or a close must silence a client, also if the link is far behind.
+    fn is_silenced(&self) -> bool {
+        !self.ends_stream && self.sender.read(|session| session.is_closed_by_backend())
     }
 }
 
@@ -49,9 +83,15 @@ impl Share {
         if mem::replace(&mut state.is_served, true) {
             return;
         }
-        while let Some((bytes, begin)) = state.publishes.take(Instant::now()) {
+        while let Some((bytes, publish)) = state.publishes.take(Instant::now()) {
             drop(state);
-            begin(Room { share: self.clone(), bytes, has_reached_all: false });
+            let room = Room { share: self.clone(), bytes, has_reached_all: false };
+            if publish.is_silenced() {
+                drop(room);
+                (publish.begin)(Err(DeliverError::Gone));
+            } else {
+                (publish.begin)(Ok(room));
+            }
             state = self.0.lock();
         }
         state.is_served = false;

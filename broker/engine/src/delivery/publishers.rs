@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use posthorn_api_gateway::failures::FailureReason;
 use posthorn_cluster::directory::Directory;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::host::BoxThen;
@@ -31,7 +32,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
-use crate::delivery::link_shares::{LinkShares, Room};
+use crate::delivery::link_shares::{LinkShares, Room, Waiting};
 use crate::delivery::recent_traffic::GroupTraffic;
 use crate::delivery::trace;
 use crate::services::{CurrentStages, Services};
@@ -47,6 +48,7 @@ const LATE_INTERVAL: Duration = Duration::from_millis(50);
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(65);
 /// A client may have this many publishes waiting, however many others wait. Its socket is no longer read before that.
 const CLIENT_ALLOWANCE: usize = 4096;
+const DROPPED: &str = "the link is too slow, so a message of a client that has left was dropped";
 
 pub type AudienceResponder = BoxThen<Result<Reached, DeliverError>>;
 
@@ -169,8 +171,7 @@ impl Publishers {
         message: GroupMessage,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
-        let source = Source::Client { sender: sender.clone(), ends_stream: false };
-        self.publish_as(sender, source, message, respond);
+        self.publish_as(sender, false, message, respond);
     }
 
     /// The same, for the message that ends a stream of the client.
@@ -182,19 +183,14 @@ impl Publishers {
         no_echo: bool,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
-        let source = Source::Client { sender: sender.clone(), ends_stream: true };
-        self.publish_as(
-            sender,
-            source,
-            GroupMessage { group, content, no_echo, key: None },
-            respond,
-        );
+        let message = GroupMessage { group, content, no_echo, key: None };
+        self.publish_as(sender, true, message, respond);
     }
 
     fn publish_as(
         self: &Arc<Publishers>,
-        sender: &ConnectionHandle,
-        source: Source,
+        sender: &Arc<ConnectionHandle>,
+        ends_stream: bool,
         GroupMessage { group, content, no_echo, key }: GroupMessage,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
@@ -202,6 +198,7 @@ impl Publishers {
         if let Some(span) = span.recording() {
             set_connection(span, &sender.info);
         }
+        let source = Source::Client { sender: sender.clone(), ends_stream };
         let bytes = content.payload.len();
         let request = AudienceRequest {
             topic: sender.topic(Audience::Group(group)),
@@ -229,7 +226,17 @@ impl Publishers {
         }
         let api = api.clone();
         let this = self.clone();
-        let begin = move |room: Room| {
+        let counted = GaugeGuard::new(&self.load.metrics.publishes_waiting);
+        let received_at = Instant::now();
+        let begin = move |room: Result<Room, DeliverError>| {
+            drop(counted);
+            let room = match room {
+                Ok(room) => room,
+                Err(error) => {
+                    this.on_dropped(&request.topic, error, received_at);
+                    return respond(Err(error));
+                }
+            };
             let respond = move |reached: Result<Reached, DeliverError>| {
                 let has_reached_all =
                     reached.as_ref().is_ok_and(|own| own.absent_cells().is_none());
@@ -238,7 +245,19 @@ impl Publishers {
             };
             this.send(request, source, Box::new(respond));
         };
-        self.link_shares.begin(&api, sender.info.connection, bytes, Box::new(begin));
+        let waiting = Waiting { sender: sender.clone(), ends_stream, begin: Box::new(begin) };
+        self.link_shares.begin(&api, bytes, waiting);
+    }
+
+    /// A client's publish has waited for other cells, and its connection has ended.
+    fn on_dropped(&self, topic: &Topic, error: DeliverError, received_at: Instant) {
+        self.metrics.publishes.on_published(&Err(error), received_at.elapsed());
+        let stages = self.stages.load();
+        let Some(stage) = stages.named(&topic.api, &topic.stage) else { return };
+        stage.metrics.on_published(&Err(error));
+        if error == DeliverError::Overloaded {
+            stage.on_failure(Some("sendToGroup"), FailureReason::CellUnreachable, DROPPED);
+        }
     }
 
     /// Sends a request to all connections of its topic, when it is its turn. If its stage says so, also to those of other cells.

@@ -28,6 +28,7 @@ pub(crate) struct Queues<R> {
     pub(crate) charge: Charge,
     pub(crate) close_request: Option<CloseCause>,
     pub(crate) is_shut: bool,
+    pub(crate) is_closed_by_backend: bool,
     /// The outbox had no room, and the stage closes slow clients.
     is_too_slow: bool,
 }
@@ -65,6 +66,7 @@ impl<R> Queues<R> {
             charge: Charge::new(budget),
             close_request: None,
             is_shut: false,
+            is_closed_by_backend: false,
             is_too_slow: false,
         }
     }
@@ -170,6 +172,7 @@ impl<R> Queues<R> {
     pub(crate) fn request_close(&mut self, cause: CloseCause, out: &mut Effects<R>) -> bool {
         let counts = !self.is_over() && (self.close_request.is_none() || !cause.is_recoverable());
         if counts {
+            self.is_closed_by_backend |= matches!(cause, CloseCause::ByBackend(_));
             self.close_request = Some(cause);
             out.wakes = true;
         }

@@ -24,7 +24,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tracing::{info, warn};
 
 use crate::cells::Cells;
-use crate::cells::all::total::{Marked, Missing, Need, Part, is_misconfigured};
+use crate::cells::all::total::{Marked, Missing, Need, Part, is_lasting};
 use crate::cells::link::Outgoing;
 use crate::cells::report::{Subject, Waiter};
 use crate::cells::stage_wire::{self, StageCall};
@@ -155,14 +155,14 @@ impl Recipient {
         !self.state.lock().gaps.is_empty()
     }
 
-    /// After an error, this waits for the next progress. If the cell becomes absent instead, the call can still succeed.
+    /// After an error that may pass, this waits for the next progress. If the cell becomes absent instead, the call can still succeed.
     async fn settle(
         &self,
         answer: impl Future<Output = Result<Reached, DeliverError>>,
         need: Need,
     ) -> Result<Reached, DeliverError> {
         let reached = answer.await;
-        if need != Need::All && reached.as_ref().is_err_and(|error| !is_misconfigured(*error)) {
+        if need != Need::All && reached.as_ref().is_err_and(|error| !is_lasting(*error)) {
             self.progressed.notified().await;
         }
         reached

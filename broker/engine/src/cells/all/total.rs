@@ -60,6 +60,9 @@ impl Need {
         own: Result<Reached, DeliverError>,
         parts: Vec<(CellId, Part)>,
     ) -> Result<Reached, DeliverError> {
+        if self == Need::All && own == Err(ENDED) {
+            return Err(error_of_repeated_end(&parts));
+        }
         let mut total = own.map_err(|error| error_of_own(error, &parts))?;
         for (cell, part) in parts {
             match part {
@@ -86,6 +89,30 @@ impl Need {
 pub(super) fn is_misconfigured(error: DeliverError) -> bool {
     let DeliverError::Unavailable(Unavailable::Cell(_, fault)) = error else { return false };
     matches!(fault, CellFault::NotPermitted | CellFault::Incompatible | CellFault::TooLarge)
+}
+
+/// The cell works, and would answer the same again.
+pub(super) fn is_lasting(error: DeliverError) -> bool {
+    is_misconfigured(error)
+        || matches!(
+            error,
+            DeliverError::History(_) | DeliverError::KeyReused | DeliverError::TooManyGroups
+        )
+}
+
+/// The history has ended here. Its caller must go on until it has ended in every cell.
+fn error_of_repeated_end(parts: &[(CellId, Part)]) -> DeliverError {
+    let unfinished = parts.iter().find_map(|(cell, part)| match part {
+        Err(Missing::Failed(ENDED)) => None,
+        Err(Missing::Skipped(_) | Missing::GivenUp) => {
+            Some(DeliverError::of_cell(*cell, CellFault::Absent))
+        }
+        Err(Missing::Failed(error @ DeliverError::Unavailable(Unavailable::Cell(..)))) => {
+            Some(*error)
+        }
+        Ok(_) | Err(Missing::Failed(_)) => Some(DeliverError::Unknown),
+    });
+    unfinished.unwrap_or(ENDED)
 }
 
 /// A temporary error says that nothing was done, which must then be true of all cells.
@@ -147,5 +174,20 @@ mod tests {
         let after_end = |part| Need::Present.total(Err(ENDED), vec![(CellId::default(), part)]);
         assert_eq!(after_end(Err(Missing::Failed(ENDED))), Err(ENDED));
         assert_eq!(after_end(Ok(Reached::default())), Err(DeliverError::Unknown));
+    }
+
+    #[test]
+    fn a_repeated_end_is_final_only_if_the_history_has_ended_everywhere() {
+        let cell = CellId::default();
+        let repeated = |missing| Need::All.total(Err(ENDED), vec![(cell, Err(missing))]);
+        let unreachable = DeliverError::of_cell(cell, CellFault::Absent);
+        assert_eq!(repeated(Missing::Skipped(None)), Err(unreachable));
+        assert_eq!(repeated(Missing::Failed(OVERLOADED)), Err(DeliverError::Unknown));
+        assert_eq!(repeated(Missing::Failed(ENDED)), Err(ENDED));
+    }
+
+    #[test]
+    fn the_answer_of_a_history_does_not_wait_for_the_absence_of_its_cell() {
+        assert_eq!([ENDED, OVERLOADED].map(is_lasting), [true, false]);
     }
 }
