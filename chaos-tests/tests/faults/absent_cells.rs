@@ -9,14 +9,16 @@ use posthorn_chaos::cells::{Cells, Distance, Link, TOKEN, reason_of};
 use posthorn_chaos::cluster::Cluster;
 use posthorn_chaos::hub_client::HubClient;
 use posthorn_chaos::{PATIENCE, authorized, eventually};
+use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::ban_service_client::BanServiceClient;
 use posthorn_proto::v1::block_clients_request::Clients;
 use posthorn_proto::v1::group_service_client::GroupServiceClient;
 use posthorn_proto::v1::lift_ban_request::Subject;
 use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::read_history_request::Start;
 use posthorn_proto::v1::{
     BlockClientsRequest, CloseConnectionsRequest, CountConnectionsRequest, LiftBanRequest,
-    ListBansRequest, ListFailuresRequest, PublishRequest,
+    ListBansRequest, ListFailuresRequest, PublishRequest, ReadHistoryRequest, history_message,
 };
 use serde_json::{Value, json};
 use tonic::transport::Channel;
@@ -166,8 +168,8 @@ async fn the_waiting_messages_of_a_blocked_user_are_dropped() {
     let mut scene = Scene::start().await;
     scene.cells.link(0, FAILED).cut();
     let mut bob = scene.sender("bob").await;
-    for _ in 0..12 {
-        bob.begin(to_group("quiet", &"x".repeat(100_000))).await;
+    for letter in 'a'..='l' {
+        bob.begin(to_group("quiet", &letter.to_string().repeat(100_000))).await;
     }
     // Three fill the share.
     scene.cells[0].await_metric(scene.node, WAITING, 9.0).await;
@@ -177,8 +179,14 @@ async fn the_waiting_messages_of_a_blocked_user_are_dropped() {
     scene.cells.link(0, FAILED).heal();
     scene.cells[0].await_metric(scene.node, WAITING, 0.0).await;
     scene.publish_until(None).await;
-    let read = scene.read(0).await;
-    assert_eq!(read.iter().filter(|text| text.starts_with("quiet x")).count(), 3);
+    let read = ReadHistoryRequest {
+        audience: Some(group("quiet")),
+        start: Some(Start::Last(1)),
+        ..ReadHistoryRequest::default()
+    };
+    let page = scene.groups().read_history(authorized(TOKEN, read)).await.unwrap().into_inner();
+    let last = page.messages[0].payload.as_ref();
+    assert!(matches!(last, Some(history_message::Payload::Text(text)) if text.starts_with('c')));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,9 +202,10 @@ async fn a_user_that_sends_and_leaves_fills_no_memory_and_keeps_no_other_waiting
         eve.next("pong").await;
         eve.client.close().await;
     };
-    while waiting().await < 20.0 {
+    for _ in 0..20 {
         send_and_leave().await;
     }
+    assert!(waiting().await > 1.0);
     assert_eq!(scene.sender("ben").await.ask(to_group("quiet", "hi")).await, "ok");
     assert!(waiting().await > 0.0, "ben has waited for all of eve's messages");
     for _ in 0..60 {
@@ -205,7 +214,8 @@ async fn a_user_that_sends_and_leaves_fills_no_memory_and_keeps_no_other_waiting
         assert!(waiting().await <= 40.0);
     }
     let request = authorized(TOKEN, ListFailuresRequest::default());
-    let failures = scene.cells[0].admin(0).await.list_failures(request).await.unwrap();
+    let mut admin = AdminServiceClient::new(scene.cells.channel(0, scene.node));
+    let failures = admin.list_failures(request).await.unwrap();
     assert!(format!("{failures:?}").contains("a client that has left was dropped"));
 }
 

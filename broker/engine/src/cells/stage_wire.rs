@@ -150,6 +150,10 @@ pub(crate) fn decode_key(key: &[u8]) -> Option<IdempotencyKey> {
 }
 
 pub fn encode_reached(reached: &Result<Reached, DeliverError>) -> CellAnswer {
+    if let Some(rejection) = reached.as_ref().err().and_then(|error| wire::encode_rejection(*error))
+    {
+        return rejection;
+    }
     let details = reached.as_ref().map(|reached| {
         let (members, members_end) = answers::encode_members(&reached.members);
         let details = AudienceDetails {

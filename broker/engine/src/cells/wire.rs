@@ -105,6 +105,18 @@ pub fn encode_answer(answered: &Answered, owner: Option<NodeRun>) -> CellAnswer 
     }
 }
 
+/// None unless a history has rejected a publish for good.
+pub(super) fn encode_rejection(error: DeliverError) -> Option<CellAnswer> {
+    Some(encode_failure(match error {
+        DeliverError::History(HistoryError::Ended) => Failure::HistoryEnded,
+        DeliverError::History(HistoryError::TooLarge) => Failure::TooLargeForHistory,
+        DeliverError::History(HistoryError::NeedsKey) => Failure::NeedsKey,
+        DeliverError::History(HistoryError::NoRoom) => Failure::NoRoom,
+        DeliverError::KeyReused => Failure::KeyReused,
+        _ => return None,
+    }))
+}
+
 /// The reverse of [`encode_failure`].
 pub(super) fn without_failure(
     cell: CellId,
@@ -117,6 +129,11 @@ pub(super) fn without_failure(
         Ok(Failure::NoPrimary) => DeliverError::NO_PRIMARY,
         Ok(Failure::Overloaded) => DeliverError::Overloaded,
         Ok(Failure::NoHistory) => DeliverError::History(HistoryError::NotKept),
+        Ok(Failure::HistoryEnded) => DeliverError::History(HistoryError::Ended),
+        Ok(Failure::TooLargeForHistory) => DeliverError::History(HistoryError::TooLarge),
+        Ok(Failure::NeedsKey) => DeliverError::History(HistoryError::NeedsKey),
+        Ok(Failure::NoRoom) => DeliverError::History(HistoryError::NoRoom),
+        Ok(Failure::KeyReused) => DeliverError::KeyReused,
         Ok(Failure::NotPermitted) => DeliverError::of_cell(cell, CellFault::NotPermitted),
         Ok(Failure::AnotherCell) => DeliverError::of_cell(cell, CellFault::WrongAddress),
         Ok(Failure::Unsupported) => DeliverError::of_cell(cell, CellFault::Incompatible),

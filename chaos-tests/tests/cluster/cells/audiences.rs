@@ -128,6 +128,16 @@ async fn a_ban_holds_in_every_cell_or_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_history_that_has_ended_in_every_cell_says_so() {
+    let scene = Scene::start(2).await;
+    let last = json!({ "audience": room("log"), "text": "last", "ends": true });
+    assert_eq!(scene.call(0, "Publish", last.clone()).await.reason, "OK");
+    for cell in [0, 1] {
+        assert_eq!(scene.call(cell, "Publish", last.clone()).await.reason, "HISTORY_ENDED");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_cell_without_room_for_a_ban_is_named() {
     let scene = Scene::start(2).await;
     let callers = [0, 1].map(|cell| Caller::at(&scene.cells, cell));

@@ -93,11 +93,7 @@ pub(super) fn is_misconfigured(error: DeliverError) -> bool {
 
 /// The cell works, and would answer the same again.
 pub(super) fn is_lasting(error: DeliverError) -> bool {
-    is_misconfigured(error)
-        || matches!(
-            error,
-            DeliverError::History(_) | DeliverError::KeyReused | DeliverError::TooManyGroups
-        )
+    is_misconfigured(error) || matches!(error, DeliverError::History(_) | DeliverError::KeyReused)
 }
 
 /// The history has ended here. Its caller must go on until it has ended in every cell.
