@@ -61,10 +61,12 @@ async fn a_hub_accepts_the_tokens_of_its_stages_authorizer_wherever_they_are() {
         let refused = hubs.open(0, &format!("{PATH}?{query}"), &[]).await.err().unwrap();
         assert_eq!(refused.status, status, "{query}");
     }
-    let mut failures = hubs.cluster.await_failures(0, 2).await;
+    let mut failures = hubs.cluster.await_failures(0, 3).await;
     failures.sort();
     let failures: Vec<_> = failures.into_iter().map(|(reason, _)| reason).collect();
-    assert_eq!(failures, [FailureReason::Credentials, FailureReason::InvalidParameter]);
+    // The joins without a role have a row of their own.
+    let credentials = FailureReason::Credentials;
+    assert_eq!(failures, [credentials, credentials, FailureReason::InvalidParameter]);
     let elsewhere = format!("/client/hubs/other-hub?access_token={token}");
     assert_eq!(hubs.open(0, &elsewhere, &[]).await.err().unwrap().status, 401);
     hubs.reconfigure("hub_authorization: stage, ", "").await;
