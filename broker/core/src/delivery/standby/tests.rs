@@ -199,11 +199,12 @@ fn a_copy_gets_a_message_by_the_tags_that_it_had_then() {
         let filter = Some("tags/vip ne null".parse().unwrap());
         let request = AudienceRequest { filter, ..publish("room", text) };
         receive_request(&node, number, None, request, &results);
-        node.host.pass_ms(0);
     };
+    // The tags change while the first message still waits for its round.
     send(1, "before");
     copies[0].change(&node, |profile| profile.set_tags([("vip", "yes")]).unwrap());
     send(2, "after");
+    node.host.pass_ms(0);
     assert_eq!(copies[0].take_over(&node), ["after"]);
     assert!(copies[1].take_over(&node).is_empty());
 }
