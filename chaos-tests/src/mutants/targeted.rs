@@ -196,7 +196,7 @@ pub(super) const BUGS: &[Mutant] = &[
         file: "broker/core/src/delivery/publish/mod.rs",
         old: "!rules.are_unknown()",
         new: "(!rules.are_unknown() || true)",
-        caught_by: Test::File("simulation", "a_node_that_lacks_a_history"),
+        caught_by: Test::Unit("once_the_others_have_named_their_histories"),
     },
     Mutant {
         name: "forget-what-a-copy-lacks",

@@ -29,6 +29,22 @@ fn a_run_that_the_replica_learns_of_gets_all_waiting_publishes() {
 }
 
 #[test]
+fn a_new_process_publishes_only_once_the_others_have_named_their_histories() {
+    let node = node(&[HERE, OTHER]);
+    let results = Results::new();
+    for version in [VERSION_4, VERSION_5] {
+        node.host.commit(&posthorn_cluster::directory::Command::Raise { version });
+    }
+    node.rules.set_own(std::iter::empty());
+    node.publisher.send(publish("room", ""), node.host.deadline(), None, results.map(Total::err));
+    assert_eq!(node.host.sent(), ["rpc"]);
+    node.host.reply("rpc", rpc_reply(Verdict::Done));
+    assert_eq!(node.host.sent(), ["broadcast"]);
+    node.host.reply("broadcast", Ok(PeerReply::Broadcast(Ok(Reached::default()))));
+    assert_eq!(results.take(), [None]);
+}
+
+#[test]
 fn a_broadcast_for_another_run_of_this_node_is_rejected() {
     let (node, results) = (node(&[HERE]), Results::new());
     let broadcast =
