@@ -347,6 +347,10 @@ fn copy(from: &Path, to: &Path, address: &str) {
     std::fs::create_dir_all(to).expect("a folder can be created");
     for entry in std::fs::read_dir(from).expect("a folder can be listed") {
         let entry = entry.expect("an entry can be read");
+        // The stage `courier` leaves its builds there.
+        if entry.file_name() == "target" {
+            continue;
+        }
         if entry.path().is_dir() {
             copy(&entry.path(), &to.join(entry.file_name()), address);
             continue;
