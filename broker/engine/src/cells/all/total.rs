@@ -60,8 +60,12 @@ impl Need {
         own: Result<Reached, DeliverError>,
         parts: Vec<(CellId, Part)>,
     ) -> Result<Reached, DeliverError> {
-        if self == Need::All && own == Err(ENDED) {
-            return Err(error_of_repeated_end(&parts));
+        let is_rejected_elsewhere = own.is_ok()
+            && parts
+                .iter()
+                .any(|(_, part)| matches!(part, Err(Missing::Failed(DeliverError::History(_)))));
+        if self == Need::All && (own == Err(ENDED) || is_rejected_elsewhere) {
+            return Err(error_of_end(&parts));
         }
         let mut total = own.map_err(|error| error_of_own(error, &parts))?;
         for (cell, part) in parts {
@@ -96,17 +100,18 @@ pub(super) fn is_lasting(error: DeliverError) -> bool {
     is_misconfigured(error) || matches!(error, DeliverError::History(_) | DeliverError::KeyReused)
 }
 
-/// The history has ended here. Its caller must go on until it has ended in every cell.
-fn error_of_repeated_end(parts: &[(CellId, Part)]) -> DeliverError {
+/// The history has ended here, but some cell has rejected this end. Its caller must go on while a repetition can help.
+fn error_of_end(parts: &[(CellId, Part)]) -> DeliverError {
     let unfinished = parts.iter().find_map(|(cell, part)| match part {
-        Err(Missing::Failed(ENDED)) => None,
+        Ok(_) | Err(Missing::Failed(ENDED)) => None,
+        Err(Missing::Failed(error @ DeliverError::History(_))) => Some(*error),
         Err(Missing::Skipped(_) | Missing::GivenUp) => {
             Some(DeliverError::of_cell(*cell, CellFault::Absent))
         }
         Err(Missing::Failed(error @ DeliverError::Unavailable(Unavailable::Cell(..)))) => {
             Some(*error)
         }
-        Ok(_) | Err(Missing::Failed(_)) => Some(DeliverError::Unknown),
+        Err(Missing::Failed(_)) => Some(DeliverError::Unknown),
     });
     unfinished.unwrap_or(ENDED)
 }
@@ -180,6 +185,17 @@ mod tests {
         assert_eq!(repeated(Missing::Skipped(None)), Err(unreachable));
         assert_eq!(repeated(Missing::Failed(OVERLOADED)), Err(DeliverError::Unknown));
         assert_eq!(repeated(Missing::Failed(ENDED)), Err(ENDED));
+    }
+
+    #[test]
+    fn an_end_that_no_repetition_can_help_gets_a_final_answer() {
+        let end = |own, part| Need::All.total(own, vec![(CellId::default(), part)]);
+        let accepted = Reached::default;
+        assert_eq!(end(Ok(accepted()), Err(Missing::Failed(ENDED))), Err(ENDED));
+        assert_eq!(end(Err(ENDED), Ok(accepted())), Err(ENDED));
+        let not_kept = DeliverError::History(HistoryError::NotKept);
+        assert_eq!(end(Ok(accepted()), Err(Missing::Failed(not_kept))), Err(not_kept));
+        assert_eq!(end(Err(ENDED), Err(Missing::Failed(not_kept))), Err(not_kept));
     }
 
     #[test]
