@@ -33,14 +33,21 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
 /// Why the connection failed: the error, a suggestion and the exit code.
 struct Failure(String, Option<&'static str>, Exit);
 
+/// Leaves out a password, and the query, even if its `?` is mistyped.
+fn without_secrets(url: &str) -> String {
+    let (scheme, rest) = url.split_at(url.find("://").map_or(0, |start| start + "://".len()));
+    let authority = rest.split(['/', '?']).next().unwrap_or(rest);
+    let rest = &rest[authority.rfind('@').map_or(0, |at| at + 1)..];
+    let place = rest.split(['?', '&', '=', ';', '%']).next().unwrap_or(rest);
+    format!("{scheme}{place}")
+}
+
 pub(super) async fn connect(arguments: &ConnectArguments) -> Exit {
     let ConnectArguments { url, json, .. } = arguments;
     let mut socket = match open(arguments).await {
         Ok(socket) => socket,
         Err(Failure(what, next, exit)) => {
-            // The query may contain a token.
-            let place = url.split_once('?').map_or(url.as_str(), |(place, _)| place);
-            print::failure(&format!("{place}: {what}"), next);
+            print::failure(&format!("{}: {what}", without_secrets(url)), next);
             return exit;
         }
     };

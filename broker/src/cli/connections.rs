@@ -163,7 +163,7 @@ async fn close(arguments: &CloseArguments) -> Result<Exit, Exit> {
 }
 
 fn json_line(connection: &Connection) -> String {
-    format!("{}\n", json_of(connection))
+    print::json_line(&json_of(connection))
 }
 
 /// Columns have the same width on all pages, unless a value is very long.

@@ -84,7 +84,7 @@ fn json_line(failure: &Failure) -> String {
         "first_at_ms": failure.first_at_ms,
         "requests": failure.requests.iter().map(request_json).collect::<Value>(),
     });
-    format!("{failure}\n")
+    print::json_line(&failure)
 }
 
 fn given(text: &str) -> Option<&str> {

@@ -1,5 +1,6 @@
 //! Output of commands: JSON for programs, tables for people.
 
+use std::fmt::Write as _;
 use std::io::{self, Write as _};
 
 use posthorn_config::ConfigErrors;
@@ -26,7 +27,24 @@ pub(super) fn line(text: &str) -> Result<(), Exit> {
 
 /// Prints one line of JSON.
 pub(super) fn json(value: &Value) -> Result<(), Exit> {
-    line(&value.to_string())
+    text(&json_line(value))
+}
+
+/// JSON only requires escapes for the control characters of ASCII. Terminals obey others, too.
+pub(super) fn json_line(value: &Value) -> String {
+    let mut line = String::new();
+    for character in value.to_string().chars() {
+        match steers_terminal(character) {
+            true => _ = write!(line, "\\u{:04x}", u32::from(character)),
+            false => line.push(character),
+        }
+    }
+    line + "\n"
+}
+
+/// Control characters, and those that reverse the rest of a line.
+fn steers_terminal(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Prints an error, and a suggestion if there is one.
@@ -144,7 +162,7 @@ fn is_coloured_at(stream: &impl io::IsTerminal) -> bool {
 
 /// Removes control characters from text of other machines, which could move the terminal's cursor.
 pub(super) fn plain(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    text.chars().map(|c| if steers_terminal(c) { '\u{fffd}' } else { c }).collect()
 }
 
 /// Like [`plain`], but keeps lines and tabs. Output that is not a terminal gets the text as it is.
@@ -179,6 +197,13 @@ mod tests {
         assert_eq!(table.render(false), "NODE  STATE\n1     a\u{fffd}[2Jb\n-     7\n");
         let coloured = "NODE  STATE\n\x1b[31m1\x1b[0m     a\u{fffd}[2Jb\n-     7\n";
         assert_eq!(table.render(true), coloured);
+    }
+
+    #[test]
+    fn no_character_of_a_user_steers_the_terminal() {
+        let text = "ä\u{9b}2J\u{202e}";
+        assert_eq!(plain(text), "ä\u{fffd}2J\u{fffd}");
+        assert_eq!(json_line(&text.into()), "\"ä\\u009b2J\\u202e\"\n");
     }
 
     #[test]

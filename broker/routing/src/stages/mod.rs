@@ -305,6 +305,8 @@ impl Stages {
             integration: None,
             reason: FailureReason::UnknownStage,
         };
+        // A query with a mistyped or encoded `?` may contain a token.
+        let path = path.split(['&', '=', ';', '%']).next().unwrap_or(path);
         let path = &path[..path.floor_char_boundary(NAME_BYTES_MAX)];
         let request = FailedRequest {
             at_ms: clock::epoch_ms(),
