@@ -85,10 +85,13 @@ async fn the_list_of_failures_names_each_mistake_of_a_client() {
         ("8080/prod", "/prod: the `clients` of the stage lack `plain`"),
         ("8080/test", "/test: no stage has this host and path"),
         ("8081/client/hubs/app", "clients connect to edge.listen"),
+        ("8080/typo&token=secret", "/typo: no stage"),
+        ("8080/encoded%3Ftoken%3Dsecret", "/encoded: no stage"),
     ] {
-        let connect = format!("connect ws://{ip}:{place}?access_token={token}");
+        let connect = format!("connect ws://user:secret@{ip}:{place}?access_token={token}");
         let said = posthorn(folder.path(), &connect).await;
         assert!(said.contains("403") && !said.contains(&token), "{said}");
+        assert!(!said.contains("secret"), "{said}");
         let listed = failures().await;
         assert!(listed.contains(expected) && !listed.contains(&token), "{listed}");
         assert_eq!(listed.matches("unknown").count(), 1, "{listed}");
@@ -106,6 +109,10 @@ async fn the_list_of_failures_names_each_mistake_of_a_client() {
         hub.ask(frame).await;
         eventually(expected, || async { failures().await.contains(expected).then_some(()) }).await;
     }
+    hub.send(&json!({ "type": "sendToGroup", "group": "talk", "stream": { "streamId": "s" } }))
+        .await;
+    hub.next("streamClosed").await;
+    assert!(failures().await.contains("send to the group: talk"));
 }
 
 #[tokio::test]

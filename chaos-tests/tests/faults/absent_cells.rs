@@ -164,20 +164,28 @@ async fn busy_clients_on_a_slow_link_do_not_make_a_backend_fail() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_waiting_messages_of_a_blocked_user_are_dropped() {
+    assert_block_drops_messages(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_waiting_messages_of_a_blocked_user_who_has_left_are_dropped() {
+    assert_block_drops_messages(true).await;
+}
+
+async fn assert_block_drops_messages(leaves: bool) {
     let _alone = PROCESSORS.lock().await;
     let mut scene = Scene::start().await;
     scene.cells.link(0, FAILED).cut();
     let mut bob = scene.sender("bob").await;
-    for letter in 'a'..='l' {
+    for letter in 'a'..='i' {
         bob.begin(to_group("quiet", &letter.to_string().repeat(100_000))).await;
     }
     // Three fill the share.
-    scene.cells[0].await_metric(scene.node, WAITING, 9.0).await;
-    let block = BlockClientsRequest { cell: Some(0), ..block_of_bob() };
-    let mut bans = BanServiceClient::new(scene.cells.channel(0, scene.node));
-    bans.block_clients(authorized(TOKEN, block)).await.unwrap();
-    scene.cells.link(0, FAILED).heal();
-    scene.cells[0].await_metric(scene.node, WAITING, 0.0).await;
+    scene.cells[0].await_metric(scene.node, WAITING, 6.0).await;
+    if leaves {
+        bob.client.close().await;
+    }
+    scene.block_bob_and_heal().await;
     scene.publish_until(None).await;
     let read = ReadHistoryRequest {
         audience: Some(group("quiet")),
@@ -187,6 +195,44 @@ async fn the_waiting_messages_of_a_blocked_user_are_dropped() {
     let page = scene.groups().read_history(authorized(TOKEN, read)).await.unwrap().into_inner();
     let last = page.messages[0].payload.as_ref();
     assert!(matches!(last, Some(history_message::Payload::Text(text)) if text.starts_with('c')));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_whose_pieces_are_dropped_ends_with_an_error() {
+    let _alone = PROCESSORS.lock().await;
+    let mut scene = Scene::start().await;
+    scene.cells.link(0, FAILED).cut();
+    let mut bob = scene.sender("bob").await;
+    bob.send(&open_stream("quiet")).await;
+    for (number, text) in [(1, "x".repeat(300_000)), (2, "dropped".to_owned())] {
+        let piece = json!({ "type": "streamData", "streamId": "s", "streamSequenceId": number, "dataType": "text", "data": text });
+        bob.send(&piece).await;
+    }
+    bob.send(&json!({ "type": "streamEnd", "streamId": "s" })).await;
+    scene.cells[0].await_metric(scene.node, WAITING, 2.0).await;
+    scene.block_bob_and_heal().await;
+    assert_eq!(scene.readers[0].next("message").await["group"], "busy");
+    assert_eq!(scene.readers[0].next("message").await["stream"]["streamSequenceId"], 1);
+    let end = scene.readers[0].next("message").await;
+    assert_eq!(end["stream"]["error"]["name"], "Cancelled", "{end}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_frames_without_data_count_for_the_link_and_for_memory() {
+    let _alone = PROCESSORS.lock().await;
+    let scene = Scene::start().await;
+    scene.cells.link(0, FAILED).limit(1_000_000);
+    let error = json!({ "message": "x".repeat(900_000) });
+    let mut waiting_max = 0.0_f64;
+    for _ in 0..80 {
+        let mut eve = scene.sender("eve").await;
+        eve.send(&open_stream("empty")).await;
+        eve.send(&json!({ "type": "streamEnd", "streamId": "s", "error": error })).await;
+        eve.next("streamClosed").await;
+        eve.client.close().await;
+        waiting_max = waiting_max.max(scene.cells[0].metric(scene.node, WAITING).await.unwrap());
+    }
+    assert!((2.0..=40.0).contains(&waiting_max), "{waiting_max}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,6 +307,14 @@ impl Scene {
     async fn sender(&self, user: &str) -> HubClient {
         let claims = json!({ "sub": user, "role": "webpubsub.sendToGroup" });
         HubClient::with_claims(&self.cells[0], self.node, &claims).await
+    }
+
+    async fn block_bob_and_heal(&self) {
+        let block = BlockClientsRequest { cell: Some(0), ..block_of_bob() };
+        let mut bans = BanServiceClient::new(self.cells.channel(0, self.node));
+        bans.block_clients(authorized(TOKEN, block)).await.unwrap();
+        self.cells.link(0, FAILED).heal();
+        self.cells[0].await_metric(self.node, WAITING, 0.0).await;
     }
 
     /// The cell has just failed.
@@ -365,6 +419,10 @@ fn message(text: &str) -> PublishRequest {
 
 fn to_group(group: &str, text: &str) -> Value {
     json!({ "type": "sendToGroup", "group": group, "dataType": "text", "data": text })
+}
+
+fn open_stream(group: &str) -> Value {
+    json!({ "type": "sendToGroup", "group": group, "stream": { "streamId": "s" } })
 }
 
 fn block_of_bob() -> BlockClientsRequest {

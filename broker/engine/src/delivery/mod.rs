@@ -1,7 +1,7 @@
 //! Runs the core's [`Delivery`](posthorn_core::delivery::Delivery) on this node, and admits publishes and watches.
 
 pub mod driver;
-mod link_shares;
+pub(crate) mod link_shares;
 pub mod listing;
 pub mod online;
 pub mod presence;

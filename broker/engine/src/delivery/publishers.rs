@@ -32,7 +32,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::delivery::ConnectionHandle;
 use crate::delivery::Delivery;
-use crate::delivery::link_shares::{LinkShares, Room, Waiting};
+use crate::delivery::link_shares::{LinkShares, Room, StreamPart, Waiting};
 use crate::delivery::recent_traffic::GroupTraffic;
 use crate::delivery::trace;
 use crate::services::{CurrentStages, Services};
@@ -142,6 +142,9 @@ pub struct GroupMessage {
     /// Whether the sender is left out.
     pub no_echo: bool,
     pub key: Option<IdempotencyKey>,
+    /// The size of the client's frame, which stays in memory until the answer.
+    pub frame_bytes: usize,
+    pub part: Option<StreamPart>,
 }
 
 impl Publishers {
@@ -156,7 +159,7 @@ impl Publishers {
             stages: services.stages.clone(),
             delivery: delivery.clone(),
             forwarder,
-            link_shares: LinkShares::default(),
+            link_shares: LinkShares::new(services.consensus.replica().clone()),
             consensus: services.consensus.clone(),
             load: services.load.clone(),
             state: Mutex::default(),
@@ -171,36 +174,15 @@ impl Publishers {
         message: GroupMessage,
         respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
     ) {
-        self.publish_as(sender, false, message, respond);
-    }
-
-    /// The same, for the message that ends a stream of the client.
-    pub fn end_stream_of(
-        self: &Arc<Publishers>,
-        sender: &Arc<ConnectionHandle>,
-        group: Arc<str>,
-        content: Content,
-        no_echo: bool,
-        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
-    ) {
-        let message = GroupMessage { group, content, no_echo, key: None };
-        self.publish_as(sender, true, message, respond);
-    }
-
-    fn publish_as(
-        self: &Arc<Publishers>,
-        sender: &Arc<ConnectionHandle>,
-        ends_stream: bool,
-        GroupMessage { group, content, no_echo, key }: GroupMessage,
-        respond: impl FnOnce(Result<Reached, DeliverError>) + Send + 'static,
-    ) {
+        let GroupMessage { group, content, no_echo, key, frame_bytes, part } = message;
         let mut span = TraceSpan::begin(SpanKind::Server, "publish", None);
         if let Some(span) = span.recording() {
             set_connection(span, &sender.info);
         }
+        let ends_stream = matches!(part, Some(StreamPart::End { .. }));
         let source = Source::Client { sender: sender.clone(), ends_stream };
-        let bytes = content.payload.len();
-        let request = AudienceRequest {
+        let content_bytes = content.payload.len() + content.stream.as_deref().map_or(0, str::len);
+        let mut request = AudienceRequest {
             topic: sender.topic(Audience::Group(group)),
             except: no_echo.then_some(sender.info.connection).into_iter().collect(),
             filter: None,
@@ -222,12 +204,14 @@ impl Publishers {
         };
         let Topic { api, stage, .. } = &request.topic;
         if !self.stages.load().named(api, stage).is_some_and(|stage| stage.topics.spans_cells) {
+            part.iter().for_each(StreamPart::begin);
             return self.send(request, source, Box::new(respond));
         }
         let api = api.clone();
         let this = self.clone();
         let counted = GaugeGuard::new(&self.load.metrics.publishes_waiting);
         let received_at = Instant::now();
+        let own_part = part.clone();
         let begin = move |room: Result<Room, DeliverError>| {
             drop(counted);
             let room = match room {
@@ -243,10 +227,15 @@ impl Publishers {
                 respond(reached);
                 room.end(has_reached_all);
             };
+            if let Some(end) = own_part.and_then(|part| part.replacement())
+                && let Command::Post(Post { body: Body::Typed(content), .. }) = &mut request.command
+            {
+                content.stream = Some(end);
+            }
             this.send(request, source, Box::new(respond));
         };
-        let waiting = Waiting { sender: sender.clone(), ends_stream, begin: Box::new(begin) };
-        self.link_shares.begin(&api, bytes, waiting);
+        let waiting = Waiting { sender: sender.clone(), part, begin: Box::new(begin) };
+        self.link_shares.begin(&api, frame_bytes.max(content_bytes), waiting);
     }
 
     /// A client's publish has waited for other cells, and its connection has ended.

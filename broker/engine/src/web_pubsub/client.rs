@@ -1,5 +1,6 @@
 //! The state of a hub's client that stays at this node, and the answers to its requests.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -23,6 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backends::in_flight::{Ticket, send_reply};
 use crate::delivery::ConnectionHandle;
+use crate::delivery::link_shares::StreamProgress;
 
 /// How a client uses groups.
 pub(crate) enum Mode {
@@ -38,6 +40,8 @@ pub(crate) enum Mode {
 pub(crate) struct Hub {
     pub(super) subprotocol: Subprotocol,
     pub(super) streams: Mutex<Streams>,
+    /// Has the same keys as `streams`, and changes only while that is locked.
+    pub(super) stream_progress: Mutex<BTreeMap<Box<str>, Arc<StreamProgress>>>,
     pub(super) stream_timer: Mutex<Option<AbortOnDropHandle<()>>>,
     pending_acks: Mutex<PendingAcks>,
 }
@@ -60,8 +64,13 @@ impl Mode {
 
 impl Hub {
     pub(super) fn new(subprotocol: Subprotocol) -> Hub {
-        let (streams, stream_timer, pending_acks) = Default::default();
-        Hub { subprotocol, streams, stream_timer, pending_acks }
+        Hub {
+            subprotocol,
+            streams: Mutex::default(),
+            stream_progress: Mutex::default(),
+            stream_timer: Mutex::default(),
+            pending_acks: Mutex::default(),
+        }
     }
 }
 

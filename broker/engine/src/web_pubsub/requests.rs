@@ -94,16 +94,18 @@ impl Requests {
                 self.joins.leave(stages.of(&handle.info), ack, in_flight, &group.into());
             }
             ClientFrame::SendToGroup { group, .. } if !may(&handle, SendToGroup, &group) => {
-                if let Some(stage) = stages.of(&handle.info) {
-                    let error = format!("the client has no role to send to the group: {group}");
-                    let reason = FailureReason::Credentials;
-                    stage.on_rejected(&handle.info, "sendToGroup", reason, &error);
-                }
+                on_missing_role(stages, &handle, &group);
                 ack.send(Err(AckError::Forbidden));
             }
             ClientFrame::SendToGroup { group, content, no_echo, key, .. } => {
-                let key = key.map(|key| scoped_key(&handle, &group, &key));
-                let message = GroupMessage { group: group.into(), content, no_echo, key };
+                let message = GroupMessage {
+                    key: key.map(|key| scoped_key(&handle, &group, &key)),
+                    group: group.into(),
+                    content,
+                    no_echo,
+                    frame_bytes: in_flight.message.payload.len(),
+                    part: None,
+                };
                 self.publishers.publish_from(&handle, message, answer((ack, in_flight)));
             }
             // The first attempt will answer.
@@ -116,7 +118,7 @@ impl Requests {
             // The client ignores the reply.
             ClientFrame::CancelInvocation => (),
             ClientFrame::Stream { stream_id, request } => {
-                self.on_stream(in_flight, stream_id, request);
+                self.on_stream(stages, in_flight, stream_id, request);
             }
             ClientFrame::GroupState { group, request, .. } => {
                 self.on_group_state(ack, in_flight, &group, request);
@@ -144,14 +146,22 @@ impl Requests {
         self.inbound.dispatch(stages, in_flight);
     }
 
-    fn on_stream(&self, in_flight: InFlight, id: Box<str>, request: StreamRequest) {
+    fn on_stream(
+        &self,
+        stages: &Stages,
+        in_flight: InFlight,
+        id: Box<str>,
+        request: StreamRequest,
+    ) {
         let handle = in_flight.handle.clone();
         let open = hub_of(&handle).and_then(|hub| hub.streams.lock().group(&id));
-        if open.is_some_and(|group| !may(&handle, SendToGroup, &group)) {
+        if let Some(group) = open.filter(|group| !may(&handle, SendToGroup, group)) {
+            on_missing_role(stages, &handle, &group);
             return self.streams.refuse(in_flight, &id, AckError::Forbidden);
         }
         match request {
             StreamRequest::Open { group, .. } if !may(&handle, SendToGroup, &group) => {
+                on_missing_role(stages, &handle, &group);
                 self.streams.refuse(in_flight, &id, AckError::Forbidden);
             }
             StreamRequest::Open { group, no_echo, pause_max } => {
@@ -206,14 +216,21 @@ impl Requests {
     ) {
         let handle = in_flight.handle.clone();
         if !may(&handle, SendToGroup, group) {
+            on_missing_role(stages, &handle, group);
             return close(&handle, 1008, "the client has no permission to send to the group");
         }
         if !is_within_rate(stages, &handle, "sendToGroup") {
             let frame = ErrorFrame::TooManyRequests(request(None).id);
             return reply_error(&in_flight, &handle.attachment.metrics.unrouted, frame);
         }
-        let content = Body::Unchecked(in_flight.message.clone(), None).content().into_owned();
-        let message = GroupMessage { group: group.clone(), content, no_echo, key: None };
+        let message = GroupMessage {
+            group: group.clone(),
+            content: Body::Unchecked(in_flight.message.clone(), None).content().into_owned(),
+            no_echo,
+            key: None,
+            frame_bytes: in_flight.message.payload.len(),
+            part: None,
+        };
         let stage = stages.of(&handle.info).cloned();
         let respond = move |reached: Result<Reached, DeliverError>| {
             if let Err(DeliverError::History(error)) = reached {
@@ -222,6 +239,13 @@ impl Requests {
             drop(in_flight);
         };
         self.publishers.publish_from(&handle, message, respond);
+    }
+}
+
+fn on_missing_role(stages: &Stages, handle: &ConnectionHandle, group: &str) {
+    if let Some(stage) = stages.of(&handle.info) {
+        let error = format!("the client has no role to send to the group: {group}");
+        stage.on_rejected(&handle.info, "sendToGroup", FailureReason::Credentials, &error);
     }
 }
 

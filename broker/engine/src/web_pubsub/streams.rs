@@ -15,6 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::backends::in_flight::InFlight;
 use crate::delivery::ConnectionHandle;
+use crate::delivery::link_shares::StreamPart;
 use crate::delivery::publishers::{GroupMessage, Publishers};
 use crate::web_pubsub::client::hub_of;
 
@@ -26,8 +27,8 @@ pub(super) struct GroupStreams {
 impl GroupStreams {
     /// Rejects a request for a stream. If the stream is open, it ends.
     pub(super) fn refuse(&self, request: InFlight, id: &str, error: AckError) {
-        let (handle, error) =
-            (request.handle.clone(), StreamError::new(error.name(), &error.to_string()));
+        let handle = request.handle.clone();
+        let error = StreamError::new(error.name(), &error.to_string());
         match hub_of(&handle).and_then(|hub| hub.streams.lock().group(id)) {
             Some(_) => self.end(&handle, id, Some(&error), Some(request)),
             None => send(&handle, requests::stream_closed(id, Some(&error))),
@@ -42,11 +43,12 @@ impl GroupStreams {
         pause_max: Duration,
     ) {
         let Some(hub) = hub_of(handle) else { return };
-        let (now, mut streams) = (Instant::now(), hub.streams.lock());
+        let mut streams = hub.streams.lock();
         let is_new = streams.group(id).is_none();
-        let answer = match streams.open(now, id, group, pause_max) {
+        let answer = match streams.open(Instant::now(), id, group, pause_max) {
             Ok(next) => {
                 if is_new {
+                    hub.stream_progress.lock().insert(id.into(), Arc::default());
                     let timer = tokio::spawn(self.clone().end_after_pauses(Arc::downgrade(handle)));
                     *hub.stream_timer.lock() = Some(AbortOnDropHandle::new(timer));
                 }
@@ -69,7 +71,11 @@ impl GroupStreams {
         let handle = in_flight.handle.clone();
         let Some(hub) = hub_of(&handle) else { return };
         let number = piece.as_ref().map(|(number, _)| *number);
-        let decided = hub.streams.lock().on_piece(Instant::now(), &id, number);
+        let frame_bytes = in_flight.message.payload.len();
+        let mut streams = hub.streams.lock();
+        let decided = streams.on_piece(Instant::now(), &id, number);
+        let part = hub.stream_progress.lock().get(&id).cloned().map(StreamPart::Piece);
+        drop(streams);
         match (decided, piece) {
             (Piece::Publish(stream), Some((number, content))) => {
                 let content = content.with_stream(requests::piece(&id, number));
@@ -88,11 +94,9 @@ impl GroupStreams {
                     }
                 };
                 let Stream { group, no_echo, .. } = stream;
-                self.publishers.publish_from(
-                    &handle,
-                    GroupMessage { group, content, no_echo, key: None },
-                    respond,
-                );
+                let message =
+                    GroupMessage { group, content, no_echo, key: None, frame_bytes, part };
+                self.publishers.publish_from(&handle, message, respond);
             }
             (Piece::Missing(next), _) => send(&handle, requests::stream_nack(&id, next)),
             (Piece::Repeated(next), _) => send(&handle, requests::stream_ack(&id, next)),
@@ -110,13 +114,23 @@ impl GroupStreams {
         request: Option<InFlight>,
     ) {
         let Some(hub) = hub_of(handle) else { return };
-        let ended = hub.streams.lock().end(id);
+        let mut streams = hub.streams.lock();
+        let ended = streams.end(id).zip(hub.stream_progress.lock().remove(id));
+        drop(streams);
         let answer = match ended {
             None => requests::stream_closed(id, Some(&not_found())),
-            Some(Stream { group, no_echo, next, .. }) => {
+            Some((Stream { group, no_echo, next, .. }, progress)) => {
                 let end = requests::end_of_stream(id, next, error);
-                let content = Content::new(DataType::Text, "").with_stream(end);
-                self.publishers.end_stream_of(handle, group, content, no_echo, |_| drop(request));
+                let cancelled = requests::end_of_stream(id, next, Some(&sender_left())).into();
+                let message = GroupMessage {
+                    group,
+                    content: Content::new(DataType::Text, "").with_stream(end),
+                    no_echo,
+                    key: None,
+                    frame_bytes: request.as_ref().map_or(0, |own| own.message.payload.len()),
+                    part: Some(StreamPart::End { progress, cancelled }),
+                };
+                self.publishers.publish_from(handle, message, |_| drop(request));
                 requests::stream_closed(id, error.filter(|error| error.name != USER_ERROR))
             }
         };
@@ -127,8 +141,7 @@ impl GroupStreams {
     pub(super) fn end_all(&self, handle: &Arc<ConnectionHandle>) {
         let ids = hub_of(handle).map_or(Vec::new(), |hub| hub.streams.lock().ids());
         for id in ids {
-            let error = StreamError::new("Cancelled", "the sender has left");
-            self.end(handle, &id, Some(&error), None);
+            self.end(handle, &id, Some(&sender_left()), None);
         }
     }
 
@@ -154,6 +167,10 @@ fn unpublished(error: DeliverError) -> String {
         DeliverError::History(cause) => format!("a piece could not be published: {cause}"),
         _ => "a piece could not be published".to_owned(),
     }
+}
+
+fn sender_left() -> StreamError {
+    StreamError::new("Cancelled", "the sender has left")
 }
 
 fn not_found() -> StreamError {

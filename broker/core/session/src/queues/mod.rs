@@ -7,9 +7,9 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Instant;
 
-use posthorn_types::connection::CloseCause;
 use posthorn_types::connection::message::Message;
 use posthorn_types::connection::outbox::{Outbox, Position, Progress, Unfinished};
+use posthorn_types::connection::{CloseCause, CloseFrame};
 use posthorn_types::message::outcome::DeliverError;
 use posthorn_types::message::publication::Received;
 
@@ -172,7 +172,10 @@ impl<R> Queues<R> {
     pub(crate) fn request_close(&mut self, cause: CloseCause, out: &mut Effects<R>) -> bool {
         let counts = !self.is_over() && (self.close_request.is_none() || !cause.is_recoverable());
         if counts {
-            self.is_closed_by_backend |= matches!(cause, CloseCause::ByBackend(_));
+            if let CloseCause::ByBackend(frame) = &cause {
+                // The node itself closes a client that has missed messages.
+                self.is_closed_by_backend |= *frame != CloseFrame::missed_messages();
+            }
             self.close_request = Some(cause);
             out.wakes = true;
         }
