@@ -506,6 +506,9 @@ fn fabric_settings(config: &Config, versions: ProtocolVersions) -> FabricSetting
     let name = config.cluster.name.clone();
     let settings = FabricSettings::new(written.listen, config.node.id, name, files);
     FabricSettings {
+        advertised: written.advertise.parse().ok(),
+        // Kubernetes sets this in every pod. Elsewhere, a firewall may allow only the fabric's port.
+        names_may_be_translated: std::env::var_os("KUBERNETES_SERVICE_HOST").is_some(),
         versions,
         generation: config.cluster.generation,
         cell: config.cell_id(),

@@ -229,7 +229,7 @@ impl StatefulSet {
             };
             command.env(text(&variable["name"]), value);
         }
-        command.arg("--");
+        command.env("KUBERNETES_SERVICE_HOST", "10.96.0.1").arg("--");
         let arguments = container["args"].as_array().expect("arguments");
         command.args(arguments.iter().map(text)).arg("--end-with-stdin");
         let log = self.path(&format!("{name}.log"));

@@ -11,12 +11,13 @@ use tokio::time::timeout;
 
 use super::common::Common;
 use super::control::{self, ControlService};
-use super::endpoint;
 use super::peering::{Established, IntroductionError, Watch, introduce_as_acceptor};
 use super::planes::Plane;
 use super::posts::{PostService, Sessions};
 use super::tls::{TlsIdentity, Verdict, peer_chain};
 use super::traffic::Traffic;
+use super::wire::purpose_of;
+use super::{endpoint, locate};
 
 /// Open streams per posts connection. The old stream of a lane may still be open while the new one
 /// starts.
@@ -117,7 +118,8 @@ impl Acceptor {
         drop(handshake);
         let metrics = &self.common.metrics;
         let error = match welcomed {
-            Ok(Ok((purpose, established))) => {
+            Ok(Ok(None)) => return,
+            Ok(Ok(Some((purpose, established)))) => {
                 metrics.accepted.at(purpose).increment(1);
                 self.hold(purpose, established).await;
                 drop(permit);
@@ -140,11 +142,12 @@ impl Acceptor {
         tracing::debug!(%remote, %error, "did not accept a connection");
     }
 
+    /// None if the peer has only asked for this node's address.
     async fn welcome(
         &self,
         plane: Plane,
         incoming: Incoming,
-    ) -> Result<(Purpose, Established), AcceptError> {
+    ) -> Result<Option<(Purpose, Established)>, AcceptError> {
         let failed = |_| AcceptError::Refused(RefusalCause::FailedHandshake);
         let verdict = Verdict::default();
         let tls_identity = self.common.tls_identity();
@@ -153,11 +156,15 @@ impl Acceptor {
         let from_handshake = |error| from_handshake(error, verdict.get().copied());
         let connecting = incoming.accept_with(Arc::new(config)).map_err(from_handshake)?;
         let connection = connecting.await.map_err(from_handshake)?;
+        let node = holder_of(&connection, &tls_identity).map_err(AcceptError::Refused)?;
+        if locate::is_question(&connection) {
+            locate::answer(&self.common, &connection).await.map_err(IntroductionError::Lost)?;
+            return Ok(None);
+        }
         let purpose =
             purpose_of(&connection).ok_or(AcceptError::Refused(RefusalCause::FailedHandshake))?;
-        let node = holder_of(&connection, &tls_identity).map_err(AcceptError::Refused)?;
         let established = introduce_as_acceptor(&self.common, connection, node).await?;
-        Ok((purpose, established))
+        Ok(Some((purpose, established)))
     }
 
     async fn hold(&self, purpose: Purpose, established: Established) {
@@ -219,12 +226,6 @@ impl Acceptor {
             }
         }
     }
-}
-
-fn purpose_of(connection: &Connection) -> Option<Purpose> {
-    let data = connection.handshake_data()?;
-    let data = data.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?;
-    crate::wire::purpose_of(data.protocol.as_deref()?)
 }
 
 pub(super) fn holder_of(

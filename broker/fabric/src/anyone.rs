@@ -17,6 +17,7 @@ use super::common::Common;
 use super::control::{self, CallError};
 use super::hello::{PeerIdentity, Rejection};
 use super::link::{DialError, connect, introduce, resolve};
+use super::locate;
 use super::round_trips::allowance;
 use super::wire::CloseCode;
 
@@ -39,17 +40,37 @@ pub(super) async fn ask(
         Ok(addresses) => addresses?,
         Err(_) => return Err(DialError::Deadline),
     };
+    let is_name = name.parse::<SocketAddr>().is_err();
+    let may_be_translated = is_name && common.settings.names_may_be_translated;
     let ask = |address| {
-        let asked = ask_one(common, endpoint, address, request.clone(), deadline);
+        let request = request.clone();
         async move {
+            let answer = match may_be_translated {
+                true => locate_and_ask(common, endpoint, address, request, deadline).await,
+                false => ask_one(common, endpoint, address, request, deadline).await,
+            };
             let log = |error: &CallError| tracing::debug!(%address, %error, "no node answers at this address");
-            asked.await.inspect_err(log).ok()
+            answer.inspect_err(log).ok()
         }
     };
     let asked = stream::iter(addresses).map(ask).buffer_unordered(ASKED_AT_ONCE);
     let outcomes = asked
         .filter_map(|outcomes| async { outcomes.filter(|(who, _)| who.process != common.process) });
     Ok(outcomes.collect().await)
+}
+
+/// The time that it takes to locate the node does not shorten the time for its answer.
+async fn locate_and_ask(
+    common: &Common,
+    endpoint: &Endpoint,
+    address: SocketAddr,
+    request: (u8, Bytes),
+    deadline: Instant,
+) -> Result<PeerAnswer, CallError> {
+    let began = Instant::now();
+    let located = timeout_at(deadline, locate::ask(common, address)).await;
+    let located = located.map_err(|_| DialError::Deadline)??;
+    ask_one(common, endpoint, located, request, deadline + began.elapsed()).await
 }
 
 async fn ask_one(

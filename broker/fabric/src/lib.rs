@@ -38,6 +38,7 @@ mod incompatible;
 mod issued;
 mod lane;
 mod link;
+mod locate;
 mod node_names;
 mod peering;
 mod planes;

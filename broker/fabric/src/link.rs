@@ -32,7 +32,7 @@ use super::peering::{Established, IntroductionError, Watch, introduce_as_dialer}
 use super::planes::Plane;
 use super::tls::{TlsSetupError, Verdict};
 use super::traffic::Traffic;
-use super::wire::CloseCode;
+use super::wire::{CloseCode, alpn};
 
 /// Pause after a failure, and after a connection that lasted for less than `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
@@ -400,7 +400,7 @@ pub(super) async fn connect(
     name: &str,
 ) -> Result<Connection, DialError> {
     let verdict = Verdict::default();
-    let crypto = common.tls_identity().client_config(purpose, verdict.clone())?;
+    let crypto = common.tls_identity().client_config(&[alpn(purpose)], verdict.clone())?;
     let config = endpoint::client_config(&common.settings, purpose, is_quiet, crypto);
     common.routes.add(address);
     let connecting = endpoint.connect_with(config, address, name)?;

@@ -64,7 +64,7 @@ pub(super) async fn introduce_as_dialer(
     node: NodeId,
 ) -> Result<Established, IntroductionError> {
     let introduction = common.introduction();
-    let (mut send, mut recv) = connection.open_bi().await.map_err(lost)?;
+    let (mut send, mut recv) = connection.open_bi().await.map_err(MessageError::from)?;
     write_message(&mut send, &introduction.to_hello()).await?;
     let hello: Hello = read_message(&mut recv).await?;
     let refuse = |away| reject(common, &connection, node, away);
@@ -77,7 +77,7 @@ pub(super) async fn introduce_as_acceptor(
     connection: Connection,
     node: NodeId,
 ) -> Result<Established, IntroductionError> {
-    let (mut send, mut recv) = connection.accept_bi().await.map_err(lost)?;
+    let (mut send, mut recv) = connection.accept_bi().await.map_err(MessageError::from)?;
     let hello: Hello = match read_message(&mut recv).await {
         Ok(hello) => hello,
         Err(error @ (MessageError::TooLong(_) | MessageError::Malformed(_))) => {
@@ -134,10 +134,6 @@ impl Watch {
             }
         }
     }
-}
-
-fn lost(error: ConnectionError) -> MessageError {
-    MessageError::Unwritten(WriteError::ConnectionLost(error))
 }
 
 fn reject(common: &Common, connection: &Connection, node: NodeId, away: Rejection) -> Rejection {

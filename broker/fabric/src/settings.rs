@@ -14,6 +14,11 @@ use super::tls::TlsFiles;
 pub struct FabricSettings {
     /// The UDP address for all traffic between nodes.
     pub listen: SocketAddr,
+    /// Where other nodes should reach this one. None if it advertises a name.
+    pub advertised: Option<SocketAddr>,
+    /// Whether a name may resolve to an address that is translated on the way (see `locate`). Replies must then be able to
+    /// reach any port of this node.
+    pub names_may_be_translated: bool,
     pub node: NodeId,
     pub cluster: ClusterName,
     pub files: TlsFiles,
@@ -101,6 +106,8 @@ impl FabricSettings {
     ) -> FabricSettings {
         FabricSettings {
             listen,
+            advertised: None,
+            names_may_be_translated: false,
             node,
             cluster,
             files,

@@ -32,6 +32,7 @@ use rustls::{
 
 use super::node_names::{cluster_name, holder, server_name};
 use super::revocations::Revocations;
+use super::wire::{LOCATE, alpn};
 
 /// The files with a node's certificate and key, in PEM. They may be replaced while the node runs.
 #[derive(Debug, Clone)]
@@ -138,7 +139,7 @@ impl TlsIdentity {
     /// cause.
     pub(super) fn client_config(
         &self,
-        purpose: Purpose,
+        protocols: &[&[u8]],
         verdict: Verdict,
     ) -> Result<QuicClientConfig, TlsSetupError> {
         let verifier = Verifier { tls_identity: self.clone(), verdict };
@@ -147,7 +148,7 @@ impl TlsIdentity {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_cert_resolver(self.own.clone());
-        config.alpn_protocols = vec![crate::wire::alpn(purpose).to_vec()];
+        config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         config.resumption = Resumption::disabled();
         Ok(QuicClientConfig::try_from(config)?)
     }
@@ -162,8 +163,9 @@ impl TlsIdentity {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(self.own.clone());
-        config.alpn_protocols =
-            Purpose::ALL.iter().map(|purpose| crate::wire::alpn(*purpose).to_vec()).collect();
+        // Of the protocols that the peer offers, the first one in this list is selected.
+        config.alpn_protocols = vec![LOCATE.to_vec()];
+        config.alpn_protocols.extend(Purpose::ALL.iter().map(|purpose| alpn(*purpose).to_vec()));
         config.send_tls13_tickets = 0;
         Ok(QuicServerConfig::try_from(config)?)
     }

@@ -3,7 +3,10 @@
 use bytes::{BufMut as _, BytesMut};
 use posthorn_runtime::telemetry::{Label as _, Purpose};
 use prost::Message;
-use quinn::{ReadExactError, RecvStream, SendStream, VarInt, WriteError};
+use quinn::crypto::rustls::HandshakeData;
+use quinn::{
+    Connection, ConnectionError, ReadExactError, RecvStream, SendStream, VarInt, WriteError,
+};
 
 /// Maximum size of an introduction. Larger ones are rejected before they are read.
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -36,7 +39,15 @@ pub(super) const fn alpn(purpose: Purpose) -> &'static [u8] {
     }
 }
 
-pub(super) fn purpose_of(name: &[u8]) -> Option<Purpose> {
+/// The same for a connection that only asks for the peer's address (see `locate`).
+pub(super) const LOCATE: &[u8] = b"posthorn-locate/1";
+
+pub(super) fn protocol_of(connection: &Connection) -> Option<Vec<u8>> {
+    connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
+}
+
+pub(super) fn purpose_of(connection: &Connection) -> Option<Purpose> {
+    let name = protocol_of(connection)?;
     Purpose::ALL.iter().copied().find(|purpose| alpn(*purpose) == name)
 }
 
@@ -51,6 +62,12 @@ pub(super) enum MessageError {
     TooLong(usize),
     #[error("malformed message: {0}")]
     Malformed(#[from] prost::DecodeError),
+}
+
+impl From<ConnectionError> for MessageError {
+    fn from(error: ConnectionError) -> MessageError {
+        MessageError::Unwritten(WriteError::ConnectionLost(error))
+    }
 }
 
 impl From<CloseCode> for VarInt {

@@ -6,6 +6,7 @@ mod lanes;
 mod relay;
 mod strangers;
 mod tls_identity;
+mod translated;
 mod trust;
 
 use std::sync::Arc;

@@ -20,6 +20,7 @@ pub(super) struct Relay {
 
 struct State {
     leads_to: Mutex<SocketAddr>,
+    senders: Mutex<Vec<SocketAddr>>,
     is_cut: AtomicBool,
     lost_permille: AtomicU64,
     doubled_permille: AtomicU64,
@@ -33,6 +34,7 @@ impl Relay {
         let address = socket.local_addr().unwrap();
         let state = Arc::new(State {
             leads_to: Mutex::new(leads_to),
+            senders: Mutex::default(),
             is_cut: AtomicBool::new(false),
             lost_permille: AtomicU64::new(0),
             doubled_permille: AtomicU64::new(0),
@@ -46,6 +48,10 @@ impl Relay {
 
     pub(super) fn lead_to(&self, address: SocketAddr) {
         *self.state.leads_to.lock() = address;
+    }
+
+    pub(super) fn senders(&self) -> Vec<SocketAddr> {
+        self.state.senders.lock().clone()
     }
 
     pub(super) fn cut(&self, is_cut: bool) {
@@ -101,6 +107,7 @@ async fn forward(socket: Arc<UdpSocket>, state: Arc<State>) {
             let back = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
             tasks.spawn(answer(back.clone(), socket.clone(), from, state.clone()));
             vacant.insert(back);
+            state.senders.lock().push(from);
         }
         let to = *state.leads_to.lock();
         state.pass(&mut datagram[..length], &backs[&from], to).await;

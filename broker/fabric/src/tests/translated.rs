@@ -1,0 +1,62 @@
+//! Tests of names whose address is translated on the way. A relay stands for a Kubernetes Service.
+
+use super::relay::Relay;
+use super::*;
+
+fn start_asker(town: &Town) -> Node {
+    Node::start(FabricSettings { names_may_be_translated: true, ..town.settings(1) })
+}
+
+/// The nodes that answer at a name of the relay.
+async fn ask(asker: &Node, relay: &Relay) -> Vec<NodeId> {
+    let name = format!("localhost:{}", relay.address.port());
+    let answers = within(asker.fabric.ask_all_at(&name, ECHO, Bytes::new(), TIMEOUT)).await;
+    answers.unwrap().into_iter().map(|(who, _)| who.node).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_found_through_a_translator_is_reached_directly() {
+    let town = Town::new();
+    let one = start_asker(&town);
+    // The node's own port is not known before its start, so it advertises a second relay.
+    let nowhere = one.fabric.local_address();
+    let direct = Relay::start(nowhere).await;
+    let two = Node::start(FabricSettings { advertised: Some(direct.address), ..town.settings(2) });
+    direct.lead_to(two.fabric.local_address());
+    let service = Relay::start(two.fabric.local_address()).await;
+
+    let located = within(locate::ask(&one.fabric.common, service.address)).await;
+    assert_eq!(located.unwrap(), direct.address);
+    assert_eq!(two.fabric.met_at(NodeId(1)), []);
+
+    assert_eq!(ask(&one, &service).await, [NodeId(2)]);
+    assert_eq!(one.fabric.met_at(NodeId(2)), [direct.address]);
+    assert_eq!(direct.senders(), [one.fabric.local_address()]);
+    assert!(!service.senders().contains(&one.fabric.local_address()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_advertises_a_name_is_asked_through_the_translator() {
+    let town = Town::new();
+    let one = start_asker(&town);
+    let two = town.start(2);
+    let service = Relay::start(two.fabric.local_address()).await;
+
+    assert_eq!(ask(&one, &service).await, [NodeId(2)]);
+    assert_eq!(one.fabric.met_at(NodeId(2)), [service.address]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stranger_cannot_ask_for_the_address() {
+    let town = Town::new();
+    let elsewhere = Town::new();
+    let two = town.start(2);
+    // The stranger trusts the node, so that only the node can refuse.
+    let settings = elsewhere.settings(1);
+    let both = town.authority.certificate().to_owned() + elsewhere.authority.certificate();
+    std::fs::write(&settings.files.ca_file, both).unwrap();
+    let stranger = Node::start(settings);
+
+    let asked = locate::ask(&stranger.fabric.common, two.fabric.local_address());
+    assert!(within(asked).await.is_err());
+}
