@@ -3,7 +3,7 @@
 //! The API `dev` of both cells must send its events to `http://OBSERVER:8000/events`.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -11,7 +11,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use posthorn_chaos::cells::observed::Observed;
-use posthorn_chaos::history::{Event, History};
+use posthorn_chaos::history::{Event, History, Record};
 use posthorn_chaos::load::{Load, Plan, Sender, channel};
 use posthorn_chaos::oracle::{self, End};
 use posthorn_chaos::recorder::Recorder;
@@ -27,6 +27,9 @@ struct Observer {
     history: Arc<History>,
     load: Mutex<Load>,
     plan: Plan,
+    /// When all clients were connected for the first time. Before that, the Service may not lead to this backend yet, so a
+    /// `$connect` can fail.
+    began_at: OnceLock<u64>,
 }
 
 pub async fn start() -> Router {
@@ -40,18 +43,22 @@ pub async fn start() -> Router {
         token: Some(variable("TOKEN").leak()),
     };
     let load = Load::without_senders(vec![listeners().await], history.clone(), recorder, &plan);
+    let observer = Observer { history, load: Mutex::new(load), plan, began_at: OnceLock::new() };
     Router::new()
         .route("/connected", get(connected))
         .route("/send/{number}/{api}", get(send))
         .route("/figures", get(figures))
         .route("/end", get(end))
         .route("/report", get(report))
-        .with_state(Arc::new(Observer { history, load: Mutex::new(load), plan }))
+        .with_state(Arc::new(observer))
 }
 
 /// Returns 200 once every client is connected.
 async fn connected(State(observer): State<Arc<Observer>>) -> (StatusCode, String) {
     let clients = observer.load.lock().await.sitting().len();
+    if clients == CLIENTS {
+        observer.began_at.get_or_init(|| observer.history.now());
+    }
     let status = if clients == CLIENTS { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, format!("{clients} of {CLIENTS} clients are connected\n"))
 }
@@ -92,15 +99,24 @@ async fn report(State(observer): State<Arc<Observer>>) -> (StatusCode, String) {
     let violations = oracle::check(&records, End::InPeace);
     let lost = oracle::lost(&records, 0);
     let early = observed.gone_too_early().len();
-    let is_refusal = |event: &Event| matches!(event, Event::OpenFailed { status: Some(_), .. });
-    let refused = records.iter().filter(|record| is_refusal(&record.event)).count();
+    let began_at = observer.began_at.get().copied().unwrap_or_default();
+    let refusals: Vec<_> =
+        records.iter().filter(|record| record.at >= began_at).filter_map(refusal).collect();
+    let refused = refusals.len();
     let mut lines = vec![format!(
         "posts: {:?}; {lost} accepted and lost; {early} gone too early; {refused} handshakes refused\n",
         observed.outcomes()
     )];
     lines.extend(violations.iter().map(|violation| format!("{violation}\n")));
+    lines.extend(refusals);
     match violations.len() + lost + early + refused {
         0 => (StatusCode::OK, lines.concat()),
         _ => (StatusCode::INTERNAL_SERVER_ERROR, lines.concat()),
     }
+}
+
+/// A line for the report, if a handshake was refused.
+fn refusal(record: &Record) -> Option<String> {
+    let Event::OpenFailed { status: Some(status), .. } = record.event else { return None };
+    Some(format!("a handshake got {status} after {:?}\n", Duration::from_micros(record.at)))
 }
