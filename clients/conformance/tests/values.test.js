@@ -62,7 +62,8 @@ describe('random', { concurrency: true }, () => {
       assert.equal(JSON.parse(cluster.eventsOf(expected, '$mayJoin')[0].body).group, groups[2]);
       for (const group of groups) await cluster.publish(`@groups/${encodeURIComponent(group)}`, 1);
       await cluster.publish(`@users/${encodeURIComponent(expected)}`, 1);
-      await until(() => seen, [...groups, expected]);
+      // Different topics have no order.
+      await until(() => [...seen].sort(), [...groups, expected].sort());
       user.client.close();
     }
   });
