@@ -68,8 +68,7 @@ async fn locate_and_ask(
     deadline: Instant,
 ) -> Result<PeerAnswer, CallError> {
     let began = Instant::now();
-    let located = timeout_at(deadline, locate::ask(common, address)).await;
-    let located = located.map_err(|_| DialError::Deadline)??;
+    let located = locate::ask(common, address, deadline).await?;
     ask_one(common, endpoint, located, request, deadline + began.elapsed()).await
 }
 

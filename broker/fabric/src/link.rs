@@ -436,7 +436,7 @@ impl From<TlsSetupError> for DialError {
     }
 }
 
-fn from_handshake(error: &ConnectionError, verdict: Option<RefusalCause>) -> DialError {
+pub(super) fn from_handshake(error: &ConnectionError, verdict: Option<RefusalCause>) -> DialError {
     if let Some(cause) = verdict {
         return DialError::Refused(Rejection { cause, reason: cause.name().replace('_', " ") });
     }

@@ -10,32 +10,47 @@ use std::net::SocketAddr;
 
 use posthorn_runtime::telemetry::Purpose;
 use quinn::{Connection, Endpoint};
+use tokio::time::{Instant, timeout_at};
 
 use super::common::Common;
 use super::endpoint;
-use super::link::DialError;
+use super::link::{DialError, from_handshake};
+use super::round_trips::allowance;
 use super::tls::Verdict;
 use super::wire::{CloseCode, LOCATE, MessageError, alpn, protocol_of};
 use super::wire::{read_message, write_message};
 
-/// Returns the advertised address of the node. Returns `address` if the node advertises a name, or does not know the question.
-pub(super) async fn ask(common: &Common, address: SocketAddr) -> Result<SocketAddr, DialError> {
-    let lost = |error: &dyn std::error::Error| DialError::Lost(error.to_string());
-    let any_port = SocketAddr::new(common.settings.listen.ip(), 0);
-    let endpoint = Endpoint::client(any_port).map_err(|error| lost(&error))?;
+/// Returns the address that the node tells. Returns `address` if it tells none, or does not know the question.
+pub(super) async fn ask(
+    common: &Common,
+    address: SocketAddr,
+    deadline: Instant,
+) -> Result<SocketAddr, DialError> {
+    let connecting = timeout_at(deadline, connect(common, address));
+    let connection = connecting.await.map_err(|_| DialError::Deadline)??;
+    let mut told = None;
+    if is_question(&connection) {
+        let reading = timeout_at(deadline + allowance(&connection), read_answer(&connection));
+        let answer = reading.await.map_err(|_| DialError::Deadline)?;
+        told = answer.map_err(|error| DialError::Lost(error.to_string()))?;
+    }
+    connection.close(CloseCode::Done.into(), b"");
+    Ok(told.unwrap_or(address))
+}
+
+/// The socket is closed with the connection.
+async fn connect(common: &Common, address: SocketAddr) -> Result<Connection, DialError> {
+    let settings = &common.settings;
+    let any_port = SocketAddr::new(settings.listen.ip(), 0);
+    let endpoint =
+        Endpoint::client(any_port).map_err(|error| DialError::Lost(error.to_string()))?;
     // An earlier release would count a failed handshake if it knew none of the protocols.
     let protocols = [LOCATE, alpn(Purpose::Control)];
-    let crypto = common.tls_identity().client_config(&protocols, Verdict::default())?;
-    let config = endpoint::client_config(&common.settings, Purpose::Control, false, crypto);
-    let connecting =
-        endpoint.connect_with(config, address, &common.settings.cluster.to_string())?;
-    let connection = connecting.await.map_err(|error| lost(&error))?;
-    let advertised = match is_question(&connection) {
-        true => read_answer(&connection).await.map_err(|error| lost(&error))?,
-        false => None,
-    };
-    connection.close(CloseCode::Done.into(), b"");
-    Ok(advertised.unwrap_or(address))
+    let verdict = Verdict::default();
+    let crypto = common.tls_identity().client_config(&protocols, verdict.clone())?;
+    let config = endpoint::client_config(settings, Purpose::Control, false, crypto);
+    let connecting = endpoint.connect_with(config, address, &settings.cluster.to_string())?;
+    connecting.await.map_err(|error| from_handshake(&error, verdict.get().copied()))
 }
 
 async fn read_answer(connection: &Connection) -> Result<Option<SocketAddr>, MessageError> {
@@ -50,11 +65,14 @@ pub(super) fn is_question(connection: &Connection) -> bool {
     protocol_of(connection).is_some_and(|protocol| protocol == LOCATE)
 }
 
-/// Returns once the peer has read the answer.
+/// Tells the advertised address if the question has arrived at it. Another one might lead nowhere. Returns once the peer has read
+/// the answer.
 pub(super) async fn answer(common: &Common, connection: &Connection) -> Result<(), MessageError> {
     let (mut send, _) = connection.accept_bi().await?;
-    let advertised = common.settings.advertised.map(|address| address.to_string());
-    write_message(&mut send, &advertised.unwrap_or_default()).await?;
+    let arrived_at = connection.local_ip().map(|ip| ip.to_canonical());
+    let told = common.settings.advertised.filter(|address| Some(address.ip()) == arrived_at);
+    let text = told.map(|address| address.to_string()).unwrap_or_default();
+    write_message(&mut send, &text).await?;
     connection.closed().await;
     Ok(())
 }

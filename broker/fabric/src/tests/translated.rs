@@ -25,7 +25,7 @@ async fn a_node_that_is_found_through_a_translator_is_reached_directly() {
     direct.lead_to(two.fabric.local_address());
     let service = Relay::start(two.fabric.local_address()).await;
 
-    let located = within(locate::ask(&one.fabric.common, service.address)).await;
+    let located = locate::ask(&one.fabric.common, service.address, after(TIMEOUT)).await;
     assert_eq!(located.unwrap(), direct.address);
     assert_eq!(two.fabric.met_at(NodeId(1)), []);
 
@@ -36,14 +36,17 @@ async fn a_node_that_is_found_through_a_translator_is_reached_directly() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_advertises_a_name_is_asked_through_the_translator() {
+async fn a_node_that_advertises_no_address_of_its_own_is_asked_through_the_translator() {
     let town = Town::new();
-    let one = start_asker(&town);
-    let two = town.start(2);
-    let service = Relay::start(two.fabric.local_address()).await;
+    for written in ["a-name:7946", "0.0.0.0:7946", "[::1]:7946"] {
+        let one = start_asker(&town);
+        let two =
+            Node::start(FabricSettings { advertised: written.parse().ok(), ..town.settings(2) });
+        let service = Relay::start(two.fabric.local_address()).await;
 
-    assert_eq!(ask(&one, &service).await, [NodeId(2)]);
-    assert_eq!(one.fabric.met_at(NodeId(2)), [service.address]);
+        assert_eq!(ask(&one, &service).await, [NodeId(2)], "{written}");
+        assert_eq!(one.fabric.met_at(NodeId(2)), [service.address], "{written}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -57,6 +60,6 @@ async fn a_stranger_cannot_ask_for_the_address() {
     std::fs::write(&settings.files.ca_file, both).unwrap();
     let stranger = Node::start(settings);
 
-    let asked = locate::ask(&stranger.fabric.common, two.fabric.local_address());
+    let asked = locate::ask(&stranger.fabric.common, two.fabric.local_address(), after(TIMEOUT));
     assert!(within(asked).await.is_err());
 }
