@@ -24,7 +24,7 @@ async function startMember(t, options) {
 }
 
 async function restart(node) {
-  cluster.restart(node);
+  await cluster.restart(node);
   await until(() => cluster.isReady(node));
 }
 

@@ -54,7 +54,7 @@ async function survive(t, fail, { hasProxy } = {}) {
 
 /** Only a node that was restarted can be drained. */
 async function restart() {
-  cluster.restart(0);
+  await cluster.restart(0);
   await until(() => cluster.isReady(0));
 }
 

@@ -82,7 +82,7 @@ it('10,000 keys reach clients of all speeds while each node is killed, and no va
     await until(cluster.hasTwoCopies);
     cluster.kill(node);
     await addReader([30, Infinity, 100][node]);
-    cluster.restart(node);
+    await cluster.restart(node);
     await until(() => cluster.isReady(node));
     await readers[node].user.away();
     readers[random(readers.length)].user.proxy.cut();

@@ -41,7 +41,7 @@ async function startRoaming(t, options) {
 }
 
 async function restart(node, edit) {
-  cluster.restart(node, edit);
+  await cluster.restart(node, edit);
   await until(() => cluster.isReady(node));
 }
 

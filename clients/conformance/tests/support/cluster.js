@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { spawn } from 'node:child_process';
 import { generateKeyPairSync, randomInt, randomUUID, sign } from 'node:crypto';
 import { once } from 'node:events';
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
@@ -116,11 +116,16 @@ export async function startCluster(nodes = 1, edit = (api) => api, binary = proc
       child.kill();
       return once(child, 'exit');
     },
-    restart(node, edit = (text) => text) {
+    async restart(node, edit = (text) => text) {
+      while (!hasEnded(processOf(node).pid)) await sleep(10);
       const config = processOf(node).line.split('\0').find((word) => word.endsWith('.yaml'));
       writeFileSync(config, edit(readFileSync(config, 'utf8')));
-      restarted.push(spawn(binary, ['serve', '--config', config], { stdio: 'ignore' }));
-      processOf(node).pid = restarted.at(-1).pid;
+      const child = spawn(binary, ['serve', '--config', config], { stdio: ['ignore', 'ignore', 'pipe'] });
+      Promise.all([once(child, 'exit'), text(child.stderr)]).then(([[code], log]) => {
+        if (code) console.error(`node ${node} has exited with ${code}: ${log.slice(-2000)}`);
+      });
+      restarted.push(child);
+      processOf(node).pid = child.pid;
     },
     async stop() {
       endRestarted();
@@ -132,4 +137,13 @@ export async function startCluster(nodes = 1, edit = (api) => api, binary = proc
       rmSync(folder, { recursive: true, maxRetries: 5 });
     },
   };
+}
+
+/** A killed node locks its data directory until its last thread has ended. */
+function hasEnded(pid) {
+  try {
+    return readdirSync(`/proc/${pid}/task`).length === 1 && readFileSync(`/proc/${pid}/stat`, 'utf8').includes(') Z ');
+  } catch {
+    return true;
+  }
 }
