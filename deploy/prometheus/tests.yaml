@@ -401,6 +401,19 @@ tests:
         eval_time: 8m
         exp_samples: [{ labels: '{alertname="PosthornFileDescriptorsShort",severity="ticket"}', value: 1 }]
 
+  - name: PosthornAuditLogDropped for one line, but not for an old loss
+    interval: 15s
+    input_series:
+      - *scraped
+      - { series: 'posthorn_audit_log_lines_dropped_total{job="posthorn",instance="0"}', values: '0x10 1x80' }
+      - { series: 'posthorn_audit_log_lines_dropped_total{job="posthorn",instance="1"}', values: '5x90' }
+    promql_expr_test:
+      - expr: count by (alertname, severity, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="PosthornAuditLogDropped",severity="ticket",instance="0"}', value: 1 }
+      - { expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 20m, exp_samples: [] }
+
   - name: PosthornConfigurationRefused, PosthornCertificateRefused, PosthornAccessLogDropped
     interval: 15s
     input_series:

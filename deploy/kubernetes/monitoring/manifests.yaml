@@ -524,6 +524,14 @@ spec:
         expr: posthorn_certificate_expiry_timestamp_seconds - time() < 2 * 86400
         labels:
           severity: page
+      - alert: PosthornAuditLogDropped
+        annotations:
+          description: Its standard error is blocked, too slow or closed.
+          runbook: docs/runbook.md#posthornauditlogdropped
+          summary: '{{ $labels.instance }} drops lines of the audit log'
+        expr: increase(posthorn_audit_log_lines_dropped_total[15m]) > 0
+        labels:
+          severity: ticket
       - alert: PosthornAccessLogDropped
         annotations:
           description: The file or pipe is too slow for them.

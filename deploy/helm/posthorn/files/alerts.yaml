@@ -375,6 +375,14 @@ groups:
           summary: 'A certificate of {{ $labels.instance }}, section {{ $labels.section }}, expires within two days, or has expired'
           description: 'Then clients, backends or other nodes reject the node.'
           runbook: docs/runbook.md#posthorncertificateexpiressoon
+      - alert: PosthornAuditLogDropped
+        expr: >-
+          increase(posthorn_audit_log_lines_dropped_total[15m]) > 0
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} drops lines of the audit log'
+          description: 'Its standard error is blocked, too slow or closed.'
+          runbook: docs/runbook.md#posthornauditlogdropped
       - alert: PosthornAccessLogDropped
         expr: >-
           increase(posthorn_access_log_lines_dropped_total[15m]) > 0
