@@ -102,6 +102,15 @@ describe('a pause', { concurrency: true }, () => {
     assert.deepEqual([await repeated, await waiting, user.events('$default').length], ['repeated', 'waiting', 4]);
   });
 
+  it('ends the connection of a handshake whose answer is still on its way', async (t) => {
+    const user = await startUser(t, cluster);
+    user.proxy.delays = true;
+    await until(() => user.events('$connect').length, 1);
+    await pause(user);
+    user.proxy.catchUp();
+    await until(() => closeCodes(user), [1000]);
+  });
+
   it('may come before the first connection, in an outage, and before close', async (t) => {
     const user = await startUser(t, cluster, { mode: 'refuse' });
     await pause(user);
@@ -130,6 +139,59 @@ it('a backend learns that a message has arrived, but not during a pause, after w
   assert.equal(await hasArrived('second'), false);
   user.client.resume();
   await until(() => [user.messages, user.resets], [['first', 'second'], []]);
+});
+
+describe('a handler that fails', { concurrency: true }, () => {
+  const hasArrived = async (user, text, arrivalWaitMs) => !!(await cluster.insist('Publish', { userId: user.name }, { text, arrivalWaitMs })).arrived;
+  const isLocked = () => assert.fail('the database is locked');
+
+  it('gets its message again before later ones, and the message arrives when it succeeds', async (t) => {
+    let attempts = 0;
+    const user = await startUser(t, cluster, { retryHandlers: true, store: () => (++attempts <= 2 ? isLocked() : null) });
+    await user.settle();
+    const arrival = hasArrived(user, 'first', 8000).then((arrived) => [arrived, attempts > 2]);
+    await until(() => attempts > 0);
+    const { position } = await offer(user, 'second');
+    assert.deepEqual(await arrival, [true, true]);
+    await until(() => [user.messages, user.stored.includes(position)], [['first', 'first', 'first', 'second'], true]);
+    await until(() => user.errors.map(({ message }) => message), Array(2).fill('the database is locked'));
+  });
+
+  for (const end of ['killed', 'closed']) {
+    it(`reports no arrival, and leaves its messages to the next process after it is ${end}`, async (t) => {
+      const driver = startDriver(t);
+      const group = `kept-failing-${end}`;
+      const old = await startUser(t, cluster, { driver, retryHandlers: true, store: isLocked });
+      const failing = old.join(group);
+      await until(() => old.stored.includes(group));
+      await publish(group, 'news');
+      const arrival = hasArrived(old, 'first', 3000);
+      await until(() => old.messages.length > 1 && failing.messages.length > 1);
+      await offer(old, 'second');
+      await pause(old);
+      old.client.resume();
+      await old.settle();
+      if (end === 'closed') old.client.close();
+      assert.equal(await arrival, false);
+      await driver.kill();
+
+      const user = await startUser(t, cluster, { name: old.name, positions: old.stored });
+      const { messages } = user.join(group);
+      await until(() => [user.messages, messages, user.resets], [['first', 'second'], ['news'], []]);
+    });
+  }
+
+  it('keeps its message when the connection is renewed for lack of progress', async (t) => {
+    let store = isLocked;
+    const user = await startUser(t, cluster, { retryHandlers: true, patienceMs: 1000, store: () => store() });
+    await user.settle();
+    assert.equal(await hasArrived(user, 'first', 2000), false);
+    await until(() => closeCodes(user).includes(1000));
+    const stored = [];
+    store = () => void stored.push(user.messages.at(-1));
+    await offer(user, 'second');
+    await until(() => stored, ['first', 'second']);
+  });
 });
 
 describe('a change of network', { concurrency: true }, () => {

@@ -68,6 +68,11 @@ export interface Options<Data = unknown> extends Handlers<Data> {
     positions?: string | null;
     /** Gets the positions of the messages that your callbacks have got, at most every 100 ms. Store the text. It has no secret. */
     onPositions?(positions: string): void;
+    /**
+     * Awaits `onMessage` and `onReset`, also those of joins, and calls them again after an exception. Until they succeed, the message is not
+     * reported as arrived, the stored position stays before it, and later messages of its group wait.
+     */
+    retryHandlers?: boolean;
 }
 export interface JoinOptions<Data = unknown> extends Handlers<Data> {
     /** Begin with this many of the newest messages of the group's history. */

@@ -20,6 +20,8 @@ const POSITIONS_MAX = 100;
 const SHORT_OUTAGE_FAILURES = 7;
 /** A handshake is tried after this time anyway, because the probe may be forbidden. */
 const PROBING_MS_MAX = 75_000;
+/** By default, a backend waits at most this many times the patience. */
+const HANDLING_PATIENCES = 3;
 
 /** 4410 is a node's own code, for a close that could not wait for all messages. */
 const isByBackend = (code: number): boolean => code === 1000 || (code >= 3000 && code !== 4410);
@@ -49,6 +51,9 @@ export class Connection {
   readonly #settings: Settings;
   readonly #owner: Owner;
   readonly #timer = new Timer();
+  readonly #handlingTimer = new Timer();
+  /** The messages of this connection that a backend waits for and the application has not handled, oldest first. */
+  readonly #awaited = new Set<{ sequenceId: number }>();
   #socket?: Socket;
   /** Changes when an attempt is given up, so that its late results are ignored. */
   #attempt = 0;
@@ -81,6 +86,17 @@ export class Connection {
 
   send(text: string): void {
     this.#socket?.send(text);
+  }
+
+  /** Neither this message nor a later one is acknowledged until the returned function is called. */
+  holdBack(sequenceId: number): () => void {
+    const message = { sequenceId };
+    if (this.#awaited.add(message).size === 1) this.#watchAwaited();
+    return () => {
+      if (!this.#awaited.delete(message)) return;
+      this.#watchAwaited();
+      if (this.canSend) this.#socket?.acknowledge();
+    };
   }
 
   /** Something suggests that the socket is dead, or that the network is back. */
@@ -126,6 +142,16 @@ export class Connection {
     this.#setState('closed', cause);
   }
 
+  /** A node stops sending histories to a client that acknowledges nothing. */
+  #watchAwaited(): void {
+    if (!this.#awaited.size) return this.#handlingTimer.clear();
+    this.#handlingTimer.set(HANDLING_PATIENCES * this.#settings.patienceMs, () => {
+      const cause = new PosthornError('disconnected', 'the application does not handle its messages');
+      this.#retry(true, cause);
+      this.#owner.onError(cause);
+    });
+  }
+
   async #dial(): Promise<void> {
     if (this.#isPaused) return;
     const attempt = ++this.#attempt;
@@ -147,6 +173,7 @@ export class Connection {
       const protocols = token ? [SUBPROTOCOL, `bearer.${percentEncoded(token)}`] : [SUBPROTOCOL];
       this.#dialedAt = performance.now();
       this.#socket = new Socket(withParameters(url, this.#parameters(url)), protocols, this.#settings, {
+        firstHeldBack: () => this.#awaited.values().next().value?.sequenceId ?? Infinity,
         onFrame: (frame) => this.#onFrame(frame),
         onLost: (code, reason) => this.#onLost(code, reason),
         onUnusable: (cause) => this.#onUnusable(cause),
@@ -229,6 +256,8 @@ export class Connection {
     this.#socket = undefined;
     if (!endsConnection || !this.connected) return;
     this.connected = undefined;
+    this.#awaited.clear();
+    this.#handlingTimer.clear();
     this.#owner.onEnded(cause);
   }
 

@@ -53,7 +53,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
       if (isOtherUser) calls.requests.failAll('the user has changed');
       refresh.plan(expiresIn);
       topics.onConnected(isOtherUser, groups);
-      if (isFirst ? isCorrupt : hasGap) guard(() => options.onReset?.({ reason: isFirst ? 'moved' : 'reconnected' }));
+      if (isFirst ? isCorrupt : hasGap) topics.reset(isFirst ? 'moved' : 'reconnected');
     },
     onOpen(isReturn) {
       refresh.check();
@@ -79,7 +79,10 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
       if (state === 'closed') {
         unwatch();
         calls.requests.failAll('the client is closed');
-        for (const topic of topics.all()) topic.end();
+        for (const topic of topics.all()) {
+          topic.end();
+          topic.inbox.onClosed();
+        }
       }
       // A listener may close the client, or remove another listener.
       for (const listener of [...listeners]) {
@@ -94,6 +97,9 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
   const topics = new Topics({
     changes: calls.changes,
     handlers: options,
+    retryHandlers: options.retryHandlers,
+    holdBack: (sequenceId) => connection.holdBack(sequenceId),
+    onHandled: (): void => saver?.onChange(),
     guard,
     onError,
     isClosed: () => connection.state === 'closed',

@@ -1,7 +1,7 @@
 // Finds the options that have no effect, although the application expects one. Other unknown ones are harmless.
 
 const HANDLERS = ['onMessage', 'onValues', 'onOnline', 'onReset', 'onRemoved', 'onError'];
-export const CONNECT = [...HANDLERS, 'token', 'WebSocket', 'pingAfterMs', 'patienceMs', 'frameBytesMax', 'positions', 'onPositions'];
+export const CONNECT = [...HANDLERS, 'token', 'WebSocket', 'pingAfterMs', 'patienceMs', 'frameBytesMax', 'positions', 'onPositions', 'retryHandlers'];
 export const JOIN = [...HANDLERS, 'last', 'after'];
 export const REQUEST = ['timeoutMs', 'repeat'];
 /** These narrow who gets a message. */

@@ -17,6 +17,8 @@ const PING = '{"type":"ping"}';
 export type Settings = Required<Pick<Options, 'WebSocket' | 'pingAfterMs' | 'patienceMs' | 'frameBytesMax'>>;
 
 export interface SocketEvents {
+  /** The number of the first frame that must not be acknowledged yet. */
+  firstHeldBack(): number;
   onFrame(frame: Frame): void;
   onLost(code: number, reason: string): void;
   /** The node has sent a frame that is invalid or too large. */
@@ -78,7 +80,7 @@ export class Socket {
   end(endsConnection: boolean): void {
     const socket = this.#socket;
     // A backend may wait for it.
-    if (endsConnection && socket.readyState === 1 && this.sequenceId > this.#acknowledgedId) this.#acknowledge();
+    if (endsConnection && socket.readyState === 1 && this.sequenceId > this.#acknowledgedId) this.acknowledge();
     this.#hasEnded = true;
     this.#silence.clear();
     this.#acknowledgement.clear();
@@ -109,7 +111,7 @@ export class Socket {
     this.#silence.set(this.#settings.pingAfterMs, () => this.ping());
     this.#events.onFrame(frame);
     if (!frame.sequenceId || this.#hasEnded) return;
-    if (frame.wantsAck) this.#acknowledge();
+    if (frame.wantsAck) this.acknowledge();
     else this.#count(chars);
   }
 
@@ -131,14 +133,14 @@ export class Socket {
   /** The count and the size need no timer, which a hidden tab would delay. */
   #count(chars: number): void {
     this.#unacknowledgedChars += chars;
-    if (++this.#unacknowledged >= UNACKNOWLEDGED_MAX || this.#unacknowledgedChars >= UNACKNOWLEDGED_CHARS_MAX) this.#acknowledge();
-    else if (this.#unacknowledged === 1) this.#acknowledgement.set(UNACKNOWLEDGED_MS_MAX, () => this.#acknowledge());
+    if (++this.#unacknowledged >= UNACKNOWLEDGED_MAX || this.#unacknowledgedChars >= UNACKNOWLEDGED_CHARS_MAX) this.acknowledge();
+    else if (this.#unacknowledged === 1) this.#acknowledgement.set(UNACKNOWLEDGED_MS_MAX, () => this.acknowledge());
   }
 
-  #acknowledge(): void {
+  acknowledge(): void {
     this.#acknowledgement.clear();
     this.#unacknowledged = this.#unacknowledgedChars = 0;
-    this.#acknowledgedId = this.sequenceId;
-    this.send(`{"type":"sequenceAck","sequenceId":${this.sequenceId}}`);
+    this.#acknowledgedId = Math.min(this.sequenceId, this.#events.firstHeldBack() - 1);
+    if (this.#acknowledgedId) this.send(`{"type":"sequenceAck","sequenceId":${this.#acknowledgedId}}`);
   }
 }

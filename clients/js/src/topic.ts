@@ -8,18 +8,20 @@
 import { type Handlers, type JoinOptions, type Membership, PosthornError, type Reset } from './api.js';
 import type { Changes } from './changes.js';
 import { decode, type Frame, type Notice } from './frames.js';
+import { type Entry, Inbox, type InboxOwner } from './inbox.js';
 import { Values } from './values.js';
 
 /** Beyond this many waiting messages, the handlers get a reset instead. */
 const HELD_MAX = 10_000;
 
-export interface Context {
+export interface Context extends InboxOwner {
   changes: Changes;
   handlers: Handlers;
   /** Calls the application, and reports its exception. */
   guard(callback: () => unknown): void;
-  onError(error: unknown): void;
-  isClosed(): boolean;
+  retryHandlers?: boolean;
+  /** Holds back the acknowledgement of a message, and returns a function that releases it. */
+  holdBack(sequenceId: number): () => void;
   /** Whether joins outlast a removal by the backend, as in release 0.4. */
   keepsJoins(): boolean;
 }
@@ -27,12 +29,16 @@ export interface Context {
 interface Join {
   options: JoinOptions;
   settle(isJoined: boolean): void;
+  hasLeft?: boolean;
 }
+
+type Call = (handlers: Handlers) => unknown;
 
 export class Topic {
   position?: string;
   /** The position of an earlier process. It counts until there is another. */
   stored?: string;
+  readonly inbox: Inbox;
   readonly #group?: string;
   readonly #context: Context;
   readonly #joins = new Set<Join>();
@@ -59,6 +65,7 @@ export class Topic {
   constructor(group: string | undefined, context: Context) {
     this.#group = group;
     this.#context = context;
+    this.inbox = new Inbox(context);
   }
 
   get isGiven(): boolean {
@@ -76,7 +83,11 @@ export class Topic {
 
   /** A new process has no values, so it needs all of them again. */
   get positionToStore(): string | undefined {
-    return this.#values ? undefined : (this.position ?? this.stored);
+    return this.#values ? undefined : (this.inbox.before ?? this.#place).position;
+  }
+
+  get #place(): { position?: string } {
+    return { position: this.position ?? this.stored };
   }
 
   /** Whether the client's own handlers got messages on the last connection that no history keeps. */
@@ -106,15 +117,16 @@ export class Topic {
     const { reason, users } = (notice ? frame.data : {}) as Notice;
     const isMoved = notice === 'joined' && this.start && this.start !== position;
     const data = decode(frame);
+    const before = this.#place;
     this.position = position ?? this.position;
     this.#hasBegun = true;
     this.#isGiven ||= this.#phase === 'none';
     if (notice?.startsWith('online')) this.#online = users && (frame.data as Notice);
     this.#hasMessages ||= !notice;
     if (this.#keep(frame) && notice) return;
-    if (!notice) this.#tell((handlers) => handlers.onMessage?.(data, frame));
+    if (!notice) this.deliver((handlers) => handlers.onMessage?.(data, frame), before, frame);
     else if (notice === 'online') this.#tellOnline();
-    else if (notice === 'reset' || isMoved) this.#reset(isMoved ? 'moved' : reason);
+    else if (notice === 'reset' || isMoved) this.deliver(this.#resetOf(isMoved ? 'moved' : reason), before);
   }
 
   /** The connection is over, and its memberships with it. */
@@ -134,6 +146,7 @@ export class Topic {
     this.#hasGap ||= this.#hasBegun && (isOtherUser || !this.position) && this.#joins.size > 0;
     if (isOtherUser) {
       this.position = this.stored = undefined;
+      this.inbox.forgetPositions();
       this.#values?.all.clear();
       this.#values?.show();
     }
@@ -208,7 +221,7 @@ export class Topic {
     if (this.#phase === 'joined') join.settle(true);
     // The application gets its membership before the first call.
     queueMicrotask(() => {
-      if (isMoved) this.#tell((handlers) => handlers.onReset?.({ group: this.#group, reason: 'moved' }), [join]);
+      if (isMoved) this.deliver(this.#resetOf('moved'), undefined, undefined, [join]);
       this.#tellOnline([join]);
       this.#values?.show();
     });
@@ -216,6 +229,7 @@ export class Topic {
 
   #leave(join: Join): void {
     join.settle(false);
+    join.hasLeft = true;
     if (!this.#joins.delete(join) || this.#joins.size || this.#phase === 'leaving') return;
     if (this.#phase === 'none') return this.end();
     this.#phase = 'leaving';
@@ -273,7 +287,7 @@ export class Topic {
   #tellGap(): void {
     if (!this.#hasGap) return;
     this.#hasGap = false;
-    this.#reset('reconnected');
+    this.deliver(this.#resetOf('reconnected'));
   }
 
   /** Replaces the change in progress. */
@@ -287,18 +301,39 @@ export class Topic {
     this.#phase = 'none';
     this.#hasGap = false;
     if (this.#isGiven) return;
+    this.inbox.forgetPositions();
     // A view may join and leave before it gets anything.
     if (this.#hasBegun) this.stored = undefined;
     this.position = this.#last = this.#online = this.#values = undefined;
     this.#hasBegun = this.#hasMessages = false;
   }
 
-  #reset(reason: Reset['reason']): void {
-    this.#tell((handlers) => handlers.onReset?.({ group: this.#group, reason }));
+  #resetOf(reason: Reset['reason']): Call {
+    return (handlers) => handlers.onReset?.({ group: this.#group, reason });
+  }
+
+  /** Passes on a message or a reset. */
+  deliver(call: Call, before = this.#place, frame?: Frame, joins = [...this.#joins]): void {
+    if (!this.#context.retryHandlers) return this.#tell(call, joins);
+    const release = frame?.wantsAck && frame.sequenceId ? this.#context.holdBack(frame.sequenceId) : undefined;
+    this.inbox.add({ handle: this.#handlerOf(call, joins), before, release }, () => this.#handlerOf(this.#resetOf('moved'), [...this.#joins]));
+  }
+
+  /** A further attempt leaves out the joins that have succeeded. */
+  #handlerOf(call: Call, joins: Join[]): Entry['handle'] {
+    const succeeded = new Set<Join>();
+    return async () => {
+      for (const join of joins) {
+        if (join.hasLeft || succeeded.has(join)) continue;
+        await call(join.options);
+        succeeded.add(join);
+      }
+      if (!joins.length || (this.#isGiven && !succeeded.size)) await call(this.#context.handlers);
+    };
   }
 
   /** A callback may end any join, or add one. */
-  #tell(call: (handlers: Handlers) => unknown, joins = [...this.#joins]): void {
+  #tell(call: Call, joins = [...this.#joins]): void {
     const { guard, handlers } = this.#context;
     if (!joins.length) guard(() => call(handlers));
     for (const join of joins) if (this.#joins.has(join)) guard(() => call(join.options));

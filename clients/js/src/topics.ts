@@ -1,6 +1,6 @@
 // All groups that the client has joined or heard of, and its user.
 
-import type { JoinOptions, Membership } from './api.js';
+import type { JoinOptions, Membership, Reset } from './api.js';
 import type { Frame, Notice } from './frames.js';
 import type { Stored } from './positions.js';
 import { type Context, Topic } from './topic.js';
@@ -39,6 +39,11 @@ export class Topics {
     this.#of(group).onMessage(frame);
     // The node no longer knows which groups' messages are missing.
     if (reason === 'closed') for (const topic of this.all()) if (topic.isInUse) topic.onMessage(frame);
+  }
+
+  /** A reset for the client's own handler. */
+  reset(reason: Reset['reason']): void {
+    this.#user.deliver((handlers) => handlers.onReset?.({ reason }));
   }
 
   /** A URL has room for only some. Groups with joins come last, because a join names its position too. */

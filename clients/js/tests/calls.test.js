@@ -5,6 +5,7 @@ import { connect } from 'posthorn-client';
 import { WebSocket } from 'ws';
 
 import { startCluster } from '../../conformance/tests/support/cluster.js';
+import { startMock } from '../../conformance/tests/support/mock.js';
 import { startUser, until } from './support/user.js';
 
 const cluster = await startCluster();
@@ -117,4 +118,23 @@ it('a callback that pauses has its message acknowledged, and stored only after i
   const { position } = await cluster.publish(`@users/${user.name}`, 'offer');
   await user.hasSent({ sequenceId: 2 });
   assert.deepEqual([storedMeanwhile, user.stored.includes(position)], [false, true]);
+});
+
+it('with retryHandlers, a reset replaces too many waiting messages, and a join that has left gets none', async (t) => {
+  const mock = await startMock(t);
+  const got = [];
+  let unblock;
+  const blocked = new Promise((resolve) => (unblock = resolve));
+  const onMessage = (data) => blocked.then(() => got.push(data));
+  const user = await startUser(t, mock, { retryHandlers: true, onMessage, onReset: ({ reason }) => got.push(reason) });
+  const left = [];
+  const join = user.join('left', { onMessage: (data) => blocked.then(() => left.push(data)) });
+  const marker = user.join('marker');
+  await marker.joined;
+  for (let data = 0; data <= 10_001; data++) mock.send({ type: 'message', dataType: 'json', data });
+  for (const group of ['left', 'left', 'marker']) mock.send({ type: 'message', dataType: 'json', data: 1, group });
+  await until(() => marker.messages, [1]);
+  join.leave();
+  unblock();
+  await until(() => [got, left], [[0, 'moved', 10_001], [1]]);
 });

@@ -27,14 +27,20 @@ const ask = (id, what) =>
     report('question', id, { what, question: lastQuestion });
   });
 
-const handlersOf = (id) => ({
-  onMessage: (data, { group, fromUserId, event, dataType, position, isLast, key, removed }) =>
-    report('message', id, { data: toData(data), group, fromUserId, event, dataType, position, isLast, key, removed }),
+/** The IDs of the clients with `retryHandlers`. */
+const retrying = new Set();
+
+const handlersOf = (id, client = id) => ({
+  onMessage(data, { group, fromUserId, event, dataType, position, isLast, key, removed }) {
+    report('message', id, { data: toData(data), group, fromUserId, event, dataType, position, isLast, key, removed });
+    if (retrying.has(client)) return ask(client, 'store');
+  },
   onReset: (reset) => report('reset', id, reset),
   onOnline: (users, count, group, userData) => report('online', id, { users, count, group, userData: userData && Object.fromEntries(userData) }),
 });
 
 function start({ id, options }) {
+  if (options.retryHandlers) retrying.add(id);
   const client = connect(() => ask(id, 'url'), {
     ...options,
     ...handlersOf(id),
@@ -48,13 +54,13 @@ function start({ id, options }) {
   clients.set(id, client);
 }
 
-function join(client, { id, group, options: { values, ...options } }) {
+function join(client, { id, client: clientId, group, options: { values, ...options } }) {
   const own = {};
   const onError = (error) => report('ended', id, { error: toError(error) });
   const onValues = (all, { isComplete }) => Object.assign(own, { all, isComplete });
   joins.set(id, own);
   try {
-    own.membership = client.join(group, { ...options, ...handlersOf(id), onError, onValues: values ? onValues : undefined });
+    own.membership = client.join(group, { ...options, ...handlersOf(id, clientId), onError, onValues: values ? onValues : undefined });
     own.membership.joined.then((isJoined) => isJoined && report('joined', id));
   } catch (error) {
     onError(error);

@@ -15,13 +15,13 @@ const folder = mkdtempSync(join(tmpdir(), 'posthorn-package-'));
 after(() => rmSync(folder, { recursive: true }));
 const run = (program, ...options) => promisify(execFile)(program, options, { cwd: folder }).then(({ stdout }) => stdout, (error) => assert.fail(`${error}${error.stdout}`));
 
-it('dist is the build of src, and the module has less than 9 KiB with gzip', async (t) => {
+it('dist is the build of src, and the module has less than 10 KiB with gzip', async (t) => {
   await run(process.execPath, join(root, 'build.js'), 'built');
   const files = (path) => readdirSync(path).map((name) => `${name}\n${readFileSync(join(path, name))}`).join();
   assert(files(join(root, 'dist')) === files(join(folder, 'built')), 'dist is outdated: run `npm run build`');
   const { length } = gzipSync(readFileSync(join(root, 'dist/posthorn.js')));
   t.diagnostic(`${length} bytes`);
-  assert(length < 9 * 1024);
+  assert(length < 10 * 1024);
 });
 
 it('the package installs, has types and runs', async (t) => {

@@ -82,10 +82,10 @@ class RemoteClient {
   #joins = new Set();
 
   constructor(driver, url, options) {
-    const { pingAfterMs, patienceMs, frameBytesMax, positions } = options;
+    const { pingAfterMs, patienceMs, frameBytesMax, positions, retryHandlers } = options;
     this.#driver = driver;
-    this.#id = driver.begin({ do: 'connect', options: { pingAfterMs, patienceMs, frameBytesMax, positions } }, (event) => {
-      if (event.on === 'question') this.#answer(event.question, event.what === 'url' ? url : options.token);
+    this.#id = driver.begin({ do: 'connect', options: { pingAfterMs, patienceMs, frameBytesMax, positions, retryHandlers } }, (event) => {
+      if (event.on === 'question') this.#answer(event.question, event.what === 'url' ? url : options[event.what]);
       else if (event.on === 'state') this.#onState(event);
       else if (event.on === 'error') options.onError(errorOf(event.error));
       else if (event.on === 'positions') options.onPositions(event.positions);

@@ -41,7 +41,9 @@ export async function startProxy(target) {
       onClose: (code) => proxy.closes.push(code),
     });
     const recordDown = tap({ isServer: false, onText: (text) => proxy.received.push(text) });
+    link.delayed = proxy.delays ? [] : undefined;
     link.deliver = (chunk) => {
+      if (link.delayed) return link.delayed.push(chunk);
       if (!link.down) return;
       recordDown(chunk);
       client.write(chunk);
@@ -82,6 +84,15 @@ export async function startProxy(target) {
     /** The open sockets silently drop all bytes in these directions. */
     stall(directions = ['up', 'down']) {
       for (const link of links) for (const direction of directions) link[direction] = false;
+    },
+    /** With `true`, new sockets get nothing from the node until `catchUp`. */
+    delays: false,
+    catchUp() {
+      for (const link of links) {
+        const chunks = link.delayed ?? [];
+        link.delayed = undefined;
+        chunks.forEach(link.deliver);
+      }
     },
     cut() {
       for (const { client, node } of links) for (const socket of [client, node]) socket.destroy();
