@@ -15,8 +15,9 @@
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <maven.compiler.release>8</maven.compiler.release>
     <kotlin.compiler.daemon>false</kotlin.compiler.daemon>
-    <kotlin.version>2.4.21</kotlin.version>
-    <okhttp.version>5.5.1</okhttp.version>
+    <!-- These versions, and those of kotlinx, are the minimum for every app. Newer ones need a newer Kotlin or compileSdk. -->
+    <kotlin.version>2.2.21</kotlin.version>
+    <okhttp.version>5.3.2</okhttp.version>
   </properties>
 
   <dependencies>
@@ -33,13 +34,21 @@
     <dependency>
       <groupId>org.jetbrains.kotlinx</groupId>
       <artifactId>kotlinx-serialization-json-jvm</artifactId>
-      <version>1.11.0</version>
+      <version>1.9.0</version>
     </dependency>
     <!-- Gradle turns this into okhttp-android or okhttp-jvm. For Maven it is empty: see the profile. -->
     <dependency>
       <groupId>com.squareup.okhttp3</groupId>
       <artifactId>okhttp</artifactId>
       <version>${okhttp.version}</version>
+    </dependency>
+    <!-- Puts Gradle's metadata into the local repository. Without it, Gradle would take the empty jar from mavenLocal(). -->
+    <dependency>
+      <groupId>com.squareup.okhttp3</groupId>
+      <artifactId>okhttp</artifactId>
+      <version>${okhttp.version}</version>
+      <type>module</type>
+      <scope>provided</scope>
     </dependency>
     <!-- Only for SystemClock. -->
     <dependency>

@@ -13,8 +13,8 @@ fun main(arguments: Array<String>) = runBlocking {
         token = { System.getenv("TOKEN") }
         positions = PositionFile(File("positions.json"))
     }
-    launch { client.events.collect { println(it) } }
-    client.join("chat").collect { event ->
+    launch { client.handle { println(it) } }
+    client.handle(client.join("chat")) { event ->
         when (event) {
             is Joined -> client.sendToGroup("chat", Data.text("hello"))
 

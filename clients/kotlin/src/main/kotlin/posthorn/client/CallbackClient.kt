@@ -8,6 +8,7 @@ import kotlinx.coroutines.SupervisorJob
 import kotlinx.coroutines.asCoroutineDispatcher
 import kotlinx.coroutines.flow.Flow
 import kotlinx.coroutines.flow.catch
+import kotlinx.coroutines.flow.onEach
 import kotlinx.coroutines.launch
 import kotlinx.coroutines.runInterruptible
 import kotlinx.coroutines.yield
@@ -26,7 +27,7 @@ public class CallbackClient(url: Callable<String>, token: Callable<String?>?, op
     }
 
     public fun interface Callback {
-        /** [error] is null after a success. */
+        /** [error] is null after a success. [reply] is null after a failure, and also if the reply has no data. */
         public fun onResult(reply: Data?, error: PosthornException?)
     }
 
@@ -47,6 +48,7 @@ public class CallbackClient(url: Callable<String>, token: Callable<String?>?, op
 
     private val engine = Engine(Settings(suspending(url), options, token?.let { suspending(it) }))
     private val client = Client(engine)
+    private val retriesHandlers = options.retryHandlers
     private val scope = CoroutineScope(SupervisorJob() + executor.asCoroutineDispatcher())
     public val status: Status get() = client.status.value
 
@@ -86,16 +88,22 @@ public class CallbackClient(url: Callable<String>, token: Callable<String?>?, op
     // Both coroutines begin on the calling thread, which keeps the order of the calls. `yield` moves them to the executor.
 
     private fun follow(events: Flow<Event>, listener: Listener): Membership {
+        // A failure cannot wait in the flow that its message holds up.
+        val onError = { error: Throwable -> if (events === client.events) tell(listener, Failure(error)) else engine.onError(error) }
         val job = scope.launch(start = CoroutineStart.UNDISPATCHED) {
             var isOnExecutor = false
-            events.catch { emit(Failure(it)) }.collect { event ->
+            val onExecutor = events.catch { emit(Failure(it)) }.onEach {
                 if (!isOnExecutor) yield()
                 isOnExecutor = true
-                // A listener that also fails for a failure would never stop.
-                runCatching { listener.onEvent(event) }.onFailure { if (event is Failure) it.printStackTrace() else engine.onError(it) }
             }
+            if (retriesHandlers) client.handle(onExecutor, onError, listener::onEvent) else onExecutor.collect { tell(listener, it) }
         }
         return Membership { job.cancel() }
+    }
+
+    private fun tell(listener: Listener, event: Event) {
+        // A listener that also fails for a failure would never stop.
+        runCatching { listener.onEvent(event) }.onFailure { if (event is Failure) it.printStackTrace() else engine.onError(it) }
     }
 
     private fun call(callback: Callback, request: suspend () -> Data?) {

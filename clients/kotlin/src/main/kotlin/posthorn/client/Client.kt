@@ -2,17 +2,24 @@
 
 package posthorn.client
 
+import kotlinx.coroutines.CoroutineStart
 import kotlinx.coroutines.Job
+import kotlinx.coroutines.cancel
+import kotlinx.coroutines.coroutineScope
 import kotlinx.coroutines.currentCoroutineContext
+import kotlinx.coroutines.ensureActive
 import kotlinx.coroutines.flow.Flow
 import kotlinx.coroutines.flow.StateFlow
 import kotlinx.coroutines.flow.asStateFlow
+import kotlinx.coroutines.flow.first
 import kotlinx.coroutines.flow.flow
+import kotlinx.coroutines.launch
 import kotlinx.coroutines.suspendCancellableCoroutine
+import kotlinx.coroutines.withTimeoutOrNull
 import java.io.Closeable
 
 /**
- * Connects to a hub, such as `wss://HOST/client/hubs/orders`, and stays connected until [Client.close]. Throws an
+ * Connects to a hub, such as `wss://HOST/client/hubs/orders.prod`, and stays connected until [Client.close]. Throws an
  * [IllegalArgumentException] if the URL or an option is invalid.
  */
 public fun connect(url: String, configure: Options.() -> Unit = {}): Client {
@@ -55,6 +62,28 @@ public class Client internal constructor(private val engine: Engine) : Closeable
 
     /** Like [join], for a group with `keep: latest`. The flow also has [Values]. */
     public fun joinValues(group: String): Flow<Event> = flowOf(group, Beginning(wantsValues = true))
+
+    /**
+     * Collects [events], or the flow of a [join]. If [handler] throws for a [Message] or a [Reset], it gets that event again after a pause.
+     * Until it succeeds, the message is not reported as arrived, the stored position stays before it, and later events wait.
+     * After [close], a failure ends this call, and leaves the message to the next process.
+     *
+     * @param onError Gets each exception of [handler].
+     */
+    public suspend fun handle(
+        events: Flow<Event> = this.events,
+        onError: (Throwable) -> Unit = Throwable::printStackTrace,
+        handler: suspend (Event) -> Unit,
+    ): Unit = coroutineScope {
+        launch(start = CoroutineStart.UNDISPATCHED) {
+            events.collect { event ->
+                if (retry(event, onError, handler)) return@collect
+                // Only a cancellation leaves the event unhandled.
+                cancel()
+                ensureActive()
+            }
+        }
+    }
 
     /**
      * Sends an event to the route with this name, and returns the reply if there is one. Throws a [PosthornException]. After a
@@ -105,6 +134,20 @@ public class Client internal constructor(private val engine: Engine) : Closeable
 
     /** Ends the connection, its joins and its requests. It does not wait for that. */
     override fun close(): Unit = loop.post { engine.connection.close() }
+
+    /** Returns false if the client has closed before the handler has succeeded. */
+    private suspend fun retry(event: Event, onError: (Throwable) -> Unit, handler: suspend (Event) -> Unit): Boolean {
+        var failures = 0
+        while (true) {
+            val error = runCatching { handler(event) }.exceptionOrNull() ?: return true
+            // A CancellationException can also be a failure, as from `withTimeout`.
+            currentCoroutineContext().ensureActive()
+            runCatching { onError(error) }.onFailure(Throwable::printStackTrace)
+            if (event !is Message && event !is Reset) return true
+            val closed = withTimeoutOrNull(pauseMs(failures++)) { status.first { it.state == State.CLOSED } }
+            if (closed != null) return false
+        }
+    }
 
     private fun flowOf(group: String, beginning: Beginning): Flow<Event> {
         checkGroup(group)

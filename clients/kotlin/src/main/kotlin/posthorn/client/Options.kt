@@ -27,6 +27,9 @@ public class Options {
 
     /** Supplies settings such as a proxy or trusted certificates. Its time limits, dispatcher and pool are not used. */
     public var http: OkHttpClient? = null
+
+    /** For [CallbackClient]: if a listener throws for a message or a reset, it gets that event again, as with [Client.handle]. */
+    public var retryHandlers: Boolean = false
 }
 
 /** A validated copy, which the application cannot change. */

@@ -29,7 +29,8 @@ internal class Socket(private val loop: Loop, private val settings: Settings, pr
     private enum class Phase { OPENING, OPEN, CLOSING, ENDED }
 
     private var phase = Phase.OPENING
-    private val webSocket = Transport(loop, settings, this).open(url, token)
+    private val transport = Transport(loop, settings, this)
+    private val webSocket = transport.open(url, token)
     private val silence = loop.Timer()
     private val acknowledgement = loop.Timer()
     private var heardAtMs = 0L
@@ -75,7 +76,8 @@ internal class Socket(private val loop: Loop, private val settings: Settings, pr
 
     /** Ends the connection too. It does not wait for the node, because that can take minutes on a dead socket. */
     fun close() {
-        if (phase == Phase.OPEN) sendClose(1000)
+        // The node may have accepted a handshake whose answer is still on its way. OkHttp sends the frame after that answer.
+        if (phase == Phase.OPEN || (phase == Phase.OPENING && transport.mayHaveAsked)) sendClose(1000)
         leave()
     }
 

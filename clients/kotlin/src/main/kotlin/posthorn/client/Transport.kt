@@ -68,10 +68,18 @@ internal class Transport(private val loop: Loop, private val settings: Settings,
     private var bytesSinceMessage = 0L
     private var isOpen = false
 
+    /** Whether the request may have been sent. OkHttp reports no steps of a WebSocket, but it verifies the host just before. */
+    @Volatile
+    var mayHaveAsked = false
+        private set
+
     fun open(url: HttpUrl, token: String?): WebSocket {
+        mayHaveAsked = !url.isHttps
         val bearer = token?.let { "bearer." + URLEncoder.encode(it, "UTF-8").replace("+", "%20") }
         val request = Request.Builder().url(url).header("Sec-WebSocket-Protocol", listOfNotNull(SUBPROTOCOL, bearer).joinToString())
-        val http = (settings.http ?: defaultHttp).newBuilder()
+        val base = settings.http ?: defaultHttp
+        val http = base.newBuilder()
+            .hostnameVerifier { host, session -> base.hostnameVerifier.verify(host, session).also { mayHaveAsked = it } }
             .dispatcher(readers)
             .connectionPool(noPool)
             .addInterceptor(Interceptor { guard(it) })

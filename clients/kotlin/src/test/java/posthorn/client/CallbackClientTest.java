@@ -10,6 +10,7 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
 import org.junit.After;
 import org.junit.Test;
 
@@ -65,6 +66,29 @@ public class CallbackClientTest {
         expect("first");
         node.publish("room", 1);
         expect("second");
+    }
+
+    @Test
+    public void withRetryHandlersAListenerGetsItsFailureAndTheMessageAgain() throws InterruptedException {
+        Options options = new Options();
+        options.setRetryHandlers(true);
+        AtomicBoolean isLocked = new AtomicBoolean(true);
+        CallbackClient.Listener listener = event -> {
+            if (event instanceof Message && isLocked.getAndSet(false)) {
+                throw new IllegalStateException("locked");
+            }
+            onEvent(event);
+        };
+        try (FakeNode other = new FakeNode();
+                CallbackClient retrying = new CallbackClient(other::getUrl, null, options, executor, listener)) {
+            retrying.join("room", listener);
+            expect("joined room");
+            other.publish(null, 1);
+            other.publish(null, 2);
+            expect("locked");
+            expect("1");
+            expect("2");
+        }
     }
 
     private void onEvent(Event event) {

@@ -12,6 +12,7 @@ import kotlinx.coroutines.flow.filterIsInstance
 import kotlinx.coroutines.flow.first
 import kotlinx.coroutines.flow.toList
 import kotlinx.coroutines.withContext
+import kotlinx.coroutines.withTimeout
 import org.junit.Assert.assertEquals
 import org.junit.Assert.assertFalse
 import org.junit.Assert.assertTrue
@@ -157,6 +158,25 @@ class FlowsTest : ClientCase() {
         join.cancelAndJoin()
         node.publish("given", 3)
         assertEquals(listOf("1", "2", "3"), List(3) { client.events.nextMessage() })
+    }
+
+    @Test
+    fun `handle retries after a timeout of its handler, and keeps the message when it is cancelled or closed`() = test {
+        val errors = Channel<Throwable>(Channel.UNLIMITED)
+        val handle = suspend { client.handle(onError = { errors.trySend(it) }) { withTimeout(1) { awaitCancellation() } } }
+        client.events.first { it is Status && it.state == State.OPEN }
+        node.publish(null, 1)
+        val first = begin(handle)
+        repeat(2) { errors.receive() }
+        first.cancelAndJoin()
+        client.close()
+        handle()
+        assertEquals("1", client.events.nextMessage())
+    }
+
+    @Test
+    fun `handle throws if its join is rejected`() = test {
+        assertTrue(runCatching { client.handle(client.join("secret")) {} }.exceptionOrNull() is PosthornException)
     }
 
     /** The node serves one socket at a time, so it has read all frames of the first before the second handshake. */

@@ -9,6 +9,7 @@ import kotlinx.coroutines.Dispatchers
 import kotlinx.coroutines.Job
 import kotlinx.coroutines.SupervisorJob
 import kotlinx.coroutines.cancelAndJoin
+import kotlinx.coroutines.flow.Flow
 import kotlinx.coroutines.isActive
 import kotlinx.coroutines.launch
 import kotlinx.coroutines.runBlocking
@@ -23,6 +24,8 @@ import kotlinx.serialization.json.putJsonArray
 import okio.ByteString.Companion.decodeBase64
 import posthorn.client.Client
 import posthorn.client.Data
+import posthorn.client.Event
+import posthorn.client.Message
 import posthorn.client.PositionStore
 import posthorn.client.Removed
 import posthorn.client.Values
@@ -57,6 +60,7 @@ private class Command(private val members: JsonObject) {
 private class Driver {
     private val scope = CoroutineScope(SupervisorJob() + Dispatchers.IO)
     private val clients = HashMap<Long?, Client>()
+    private val retrying = ConcurrentHashMap<Client, Long>()
     private val joins = HashMap<Long, Job>()
     private val values = ConcurrentHashMap<Long, Values>()
     private val questions = ConcurrentHashMap<Int, CompletableDeferred<Command>>()
@@ -93,7 +97,16 @@ private class Driver {
             }
         }
         clients[id] = client
-        scope.launch { client.events.collect { reportEvent(id, it) } }
+        if (options.flag("retryHandlers")) retrying[client] = id
+        scope.launch { read(client, client.events) { reportEvent(id, it) } }
+    }
+
+    private suspend fun read(client: Client, events: Flow<Event>, onEvent: (Event) -> Unit) {
+        val id = retrying[client] ?: return events.collect { onEvent(it) }
+        client.handle(events, onError = { report("error", id) { put("error", toJson(it)) } }) { event ->
+            onEvent(event)
+            if (event is Message) ask(id, "store")
+        }
     }
 
     private suspend fun ask(id: Long, what: String): String? {
@@ -123,7 +136,7 @@ private class Driver {
         val options = command.options
         val last = options.number("last")?.toInt()
         val events = if (options.flag("values")) client.joinValues(group) else client.join(group, last, options.text("after"))
-        events.collect { event ->
+        read(client, events) { event ->
             when (event) {
                 is Values -> values[id] = event
                 is Removed -> reportRemoval(id)
