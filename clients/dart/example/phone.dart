@@ -3,7 +3,7 @@ import 'dart:io';
 import 'package:posthorn_client/posthorn_client.dart';
 
 PosthornClient connectCourier(File store, Future<String?> Function() fetchToken) => PosthornClient.connect(
-  'wss://ws.example.com/client/hubs/couriers',
+  'wss://ws.example.com/client/hubs/courier.prod',
   PosthornOptions(
     token: fetchToken,
     positions: store.existsSync() ? store.readAsStringSync() : null,
@@ -12,7 +12,7 @@ PosthornClient connectCourier(File store, Future<String?> Function() fetchToken)
 );
 
 Future<void> saveOffers(PosthornClient client, Future<void> Function(Object? offer) save) async {
-  await for (final event in client.events) {
+  await client.handle((event) async {
     if (event is Message) await save(event.data);
-  }
+  });
 }

@@ -82,6 +82,31 @@ Future<void> main() async {
     expect(hub.acknowledged, <Object?>[]);
   });
 
+  await test(
+    'a handler that is stopped after a failure leaves its message to the next, and first handles it',
+    () async {
+      final hub = Hub();
+      final failed = Completer<void>();
+      final client = await hub.start(PosthornOptions(onError: (_) => failed.complete()));
+      hub.send(1, wantsAck: true);
+      await client.handle((_) => throw StateError('locked'), until: failed.future);
+      await hub.settle(client);
+      expect(hub.acknowledged, <Object?>[]);
+      expect((await client.events.first as Message).data, 1);
+      await until(() => hub.acknowledged, [1]);
+    },
+  );
+
+  await test('a handler that keeps failing ends with its client', () async {
+    final hub = Hub();
+    late final PosthornClient client;
+    client = await hub.start(PosthornOptions(onError: (_) => client.close()));
+    hub.send(1, wantsAck: true);
+    await client.handle((_) => throw StateError('locked'));
+    await until(() => hub.socket.closeCode, 1000);
+    expect(hub.acknowledged, <Object?>[]);
+  });
+
   await test('a pause does not acknowledge a message that still waits', () async {
     final hub = Hub();
     final client = await hub.start();

@@ -129,10 +129,31 @@ Future<void> testHandshake() async {
     final url = 'wss://127.0.0.1:${server.port}/client/hubs/app';
     expect((await firstCause(connect(url))).contains('CERTIFICATE_VERIFY_FAILED'), true);
     final trust = SecurityContext()..setTrustedCertificates('$folder/cert');
-    final client = connect(url, PosthornOptions(httpClient: () => HttpClient(context: trust)));
-    for (final length in [1, 1000, 100000]) {
-      expect(await client.request('echo', 'ü' * length), 'ü' * length);
+    final own = connect(url, PosthornOptions(httpClient: () => HttpClient(context: trust)));
+    SecurityContext.defaultContext.setTrustedCertificates('$folder/cert');
+    final otherName = connect(url.replaceFirst('127.0.0.1', 'localhost'));
+    expect((await firstCause(otherName)).contains('CERTIFICATE_VERIFY_FAILED'), true);
+    for (final client in [own, connect(url)]) {
+      for (final length in [1, 1000, 100000, 3000000]) {
+        expect(await client.request('echo', 'ü' * length) == 'ü' * length, true);
+      }
+      await errorOf<PosthornException>(() => client.request('bye', null));
+      expect(await firstCause(client), 'disconnected: 4001');
     }
+  });
+
+  await test('a TLS handshake without an answer leaves no socket open', () async {
+    final server = await ServerSocket.bind(InternetAddress.loopbackIPv4, 0);
+    afterTest(server.close);
+    final open = <Socket>{};
+    server.listen((socket) async {
+      await socket.handleError((_) {}).forEach((_) => open.add(socket));
+      open.remove(socket..destroy());
+    });
+    final client = connect('wss://127.0.0.1:${server.port}');
+    await until(() => open.length, 1);
+    client.close();
+    await until(() => open.length, 0);
   });
 }
 
@@ -150,6 +171,7 @@ Future<void> echo(HttpRequest request) async {
   socket.add('{"type":"system","event":"connected","connectionId":"a","reconnectionToken":"b","groups":[]}');
   await for (final text in socket.cast<String>()) {
     final frame = jsonDecode(text) as Map<String, Object?>;
+    if (frame['event'] == 'bye') return unawaited(socket.close(4001));
     if (frame['type'] == 'invoke') socket.add(jsonEncode({...frame, 'type': 'invokeResponse'}));
   }
 }

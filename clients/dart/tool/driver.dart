@@ -15,6 +15,9 @@ final class Join {
 }
 
 final clients = <Object?, PosthornClient>{};
+
+/// The IDs of the clients with `retryHandlers`.
+final retrying = <PosthornClient, Object?>{};
 final joins = <Object?, Join>{};
 final questions = <Object?, Completer<String?>>{};
 int lastQuestion = 0;
@@ -81,13 +84,25 @@ void connect(Object? id, Json options) {
     final StateChange(:state, :cause, :connectionId, :userId) = change;
     report('state', id, {'state': state.name, 'cause': toError(cause), 'connectionId': connectionId, 'userId': userId});
   });
-  client.events.listen((event) => onEvent(id, event));
   clients[id] = client;
+  if (options['retryHandlers'] == true) {
+    retrying[client] = id;
+    return unawaited(client.handle((event) => store(client, id, event)));
+  }
+  client.events.listen((event) => onEvent(id, event));
+}
+
+Future<void> store(PosthornClient client, Object? id, PosthornEvent event) async {
+  onEvent(id, event);
+  if (event is Message) await ask(retrying[client], 'store');
 }
 
 void join(PosthornClient client, Object? id, String group, Json options) {
   final own = joins[id] = Join();
   void onError(Object error) => report('ended', id, {'error': toError(error)});
+  if (retrying.containsKey(client)) {
+    return unawaited(client.handleGroup(group, (event) => store(client, id, event)).catchError(onError));
+  }
   try {
     final last = options['last'] as int?;
     final events = client.join(

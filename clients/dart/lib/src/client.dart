@@ -4,6 +4,7 @@ import 'dart:async';
 
 import 'api.dart';
 import 'arguments.dart';
+import 'handling.dart';
 import 'options.dart';
 import 'requests.dart';
 import 'session.dart';
@@ -15,7 +16,7 @@ const _timeout = Duration(seconds: 30);
 
 /// Stays connected to a hub until [close]. It belongs to the isolate that has created it.
 final class PosthornClient {
-  /// Connects to a hub, such as `wss://HOST/client/hubs/orders`. Throws an [ArgumentError] if an argument is invalid.
+  /// Connects to a hub, such as `wss://HOST/client/hubs/orders.prod`. Throws an [ArgumentError] if an argument is invalid.
   factory PosthornClient.connect(String url, [PosthornOptions options = const PosthornOptions()]) {
     parseUrl(url);
     return PosthornClient.connectWith(() => url, options);
@@ -56,6 +57,28 @@ final class PosthornClient {
     checkGroup(group);
     checkStart(after, last);
     return Stream.multi((reader) => _session.join(group, Join(last: last, after: after, wantsValues: values), reader));
+  }
+
+  /// Passes [events] to [handler], one at a time, until the client is closed or [until] completes.
+  ///
+  /// An exception of the handler goes to `onError`. The handler then gets a [Message] or a [Reset] again after a pause.
+  /// Until it succeeds, the message is not reported as arrived, the stored position stays, and later events wait.
+  Future<void> handle(FutureOr<void> Function(PosthornEvent event) handler, {Future<void>? until}) =>
+      Handling(_session, _session.mailbox, handler).run(events, until);
+
+  /// Like [handle], for the events of a [join]. The client leaves when [until] completes.
+  Future<void> handleGroup(
+    String group,
+    FutureOr<void> Function(PosthornEvent event) handler, {
+    int? last,
+    String? after,
+    Future<void>? until,
+  }) {
+    checkGroup(group);
+    checkStart(after, last);
+    final join = Join(last: last, after: after, wantsValues: false);
+    final events = Stream<PosthornEvent>.multi((reader) => _session.join(group, join, reader));
+    return Handling(_session, join.mailbox, handler).run(events, until);
   }
 
   /// Sends an event to the route with this name, and returns the reply. Fails with a [PosthornException].

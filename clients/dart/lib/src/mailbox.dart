@@ -32,8 +32,8 @@ final class Mailbox {
   int _bytes = 0;
   MultiStreamController<PosthornEvent>? _reader;
 
-  /// Of the event that the reader is handling.
-  Hold? _hold;
+  /// The event that the reader is handling.
+  _Letter? _current;
   bool _isScheduled = false;
   bool _hasEnded = false;
   PosthornException? _error;
@@ -57,6 +57,15 @@ final class Mailbox {
     if (_waiting.length >= _eventsMax || _bytes >= _bytesMax) _compact();
     _append(_Letter(event, size, hold));
     _schedule();
+  }
+
+  /// The reader has failed to handle its message or reset, so the next reader gets it.
+  void putBack() {
+    if (_current case final letter?) {
+      _waiting.addFirst(letter);
+      _bytes += letter.size;
+    }
+    _current = null;
   }
 
   /// The stream ends after the waiting events.
@@ -92,7 +101,7 @@ final class Mailbox {
       _onHandled();
       if (_waiting.isEmpty) return _hasEnded ? _finish(reader) : null;
       final letter = _remove(_waiting.first);
-      _hold = letter.hold;
+      _current = letter;
       reader.addSync(letter.event);
     }
   }
@@ -104,8 +113,8 @@ final class Mailbox {
   }
 
   void _onHandled() {
-    _hold?.release();
-    _hold = null;
+    _current?.hold?.release();
+    _current = null;
   }
 
   /// Keeps the last event of each kind and group, with the first hold.

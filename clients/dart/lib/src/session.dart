@@ -52,6 +52,7 @@ final class Session implements Owner {
   bool _wasPaused = false;
 
   String? get userId => _userId;
+  Mailbox get mailbox => _own;
 
   void watch(MultiStreamController<StateChange> watcher) {
     watcher.add(_lastChange);

@@ -12,6 +12,7 @@ import 'api.dart';
 import 'framing.dart';
 import 'options.dart';
 import 'timing.dart';
+import 'tls.dart';
 
 const _subprotocol = 'json.reliable.webpubsub.azure.v1';
 
@@ -39,7 +40,7 @@ abstract interface class TransportListener {
 
 final class Transport {
   Transport(PosthornOptions options, TransportListener this._listener)
-    : _http = options.httpClient?.call() ?? HttpClient(),
+    : _http = options.httpClient?.call() ?? createHttpClient(),
       _reader = PacketReader(options.frameBytesMax);
 
   final HttpClient _http;
@@ -50,13 +51,17 @@ final class Transport {
   Socket? _socket;
   bool _isDone = false;
 
+  /// The request of the handshake is sent, so the node may have a connection.
+  bool _hasAsked = false;
+
   Future<void> open(Uri url, String? token) async {
     try {
       final socket = await _upgrade(url, token);
       // The reader gets the same errors.
       socket.done.ignore();
-      if (_listener == null) return socket.destroy();
+      if (_listener == null && !_linger.isSet) return socket.destroy();
       _socket = socket..listen(_onBytes, onError: _onDone, onDone: _onDone, cancelOnError: true);
+      if (_listener == null) return close(Ending.connection);
       _listener?.onOpen();
     } catch (error) {
       _onDone(error);
@@ -70,14 +75,19 @@ final class Transport {
   /// Does not wait for the node, because that can take minutes on a dead socket.
   void close(Ending ending) {
     _listener = null;
-    // From another zone, `HttpClient` cannot catch the error of the attempt that it cancels.
-    _zone.run(() => _http.close(force: true));
+    // The Close frame has to wait for the answer to the handshake.
+    final awaitsAnswer = _hasAsked && _socket == null && !_isDone;
+    if (awaitsAnswer && ending == Ending.connection) return _linger.set(_lingerMax, _cancelHandshake);
+    _cancelHandshake();
     _write(Opcode.close, Uint8List(2)..buffer.asByteData().setUint16(0, ending.closeCode));
     final socket = _socket;
     if (socket == null || _isDone) return;
     if (ending == Ending.socket) return socket.destroy();
     _linger.set(_lingerMax, socket.destroy);
   }
+
+  /// From another zone, `HttpClient` cannot catch the error of the attempt that it cancels.
+  void _cancelHandshake() => _zone.run(() => _http.close(force: true));
 
   /// Only a hub answers with the subprotocol. That replaces `Sec-WebSocket-Accept`, whose hash Dart does not offer.
   Future<Socket> _upgrade(Uri url, String? token) async {
@@ -90,6 +100,7 @@ final class Transport {
       ..set('Sec-WebSocket-Version', '13')
       ..set('Sec-WebSocket-Key', base64Encode(List.generate(16, (_) => random.nextInt(256))))
       ..set('Sec-WebSocket-Protocol', [_subprotocol, if (token != null) 'bearer.${_percentEncoded(token)}'].join(', '));
+    _hasAsked = true;
     final response = await request.close();
     if (response.statusCode != HttpStatus.switchingProtocols) {
       throw HttpException('the handshake was answered with ${response.statusCode}');
