@@ -25,7 +25,12 @@ class Courier(url: String, folder: File, logIn: suspend () -> String?, private v
         positions = PositionFile(File(folder, "positions"))
     }
 
-    suspend fun run(): Unit = client.events.collect { event ->
+    init {
+        // The system can start an app in the background.
+        client.pause()
+    }
+
+    suspend fun run(): Unit = client.handle(onError = { show("not stored: $it") }) { event ->
         when (event) {
             is Message -> onOffer(event.data.asJson().jsonObject.getValue("job").jsonPrimitive.content)
             is Reset -> show("reset ${event.reason}: load the open offers from your backend")

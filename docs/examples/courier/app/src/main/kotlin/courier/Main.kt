@@ -19,10 +19,11 @@ fun main(arguments: Array<String>): Unit = runBlocking(Dispatchers.IO) {
         System.err.println("usage: java -jar app.jar COURIER")
         exitProcess(2)
     }
-    val url = System.getenv("HUB_URL") ?: "ws://127.0.0.1:8084/client/hubs/courier"
+    val url = System.getenv("HUB_URL") ?: "ws://127.0.0.1:8084/client/hubs/courier.prod"
     val folder = File("phones", name).apply { mkdirs() }
     val courier = Courier(url, folder, logIn = { logIn(name) }, show = ::println)
     launch { courier.run() }
+    courier.onForeground()
     generateSequence(::readlnOrNull).forEach { perform(courier, it.trim().split(" ")) }
     exitProcess(0)
 }

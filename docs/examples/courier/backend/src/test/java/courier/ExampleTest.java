@@ -96,6 +96,18 @@ class ExampleTest {
   }
 
   @Test
+  void offerWhoseHandlerThrowsIsPushedAndComesAgain() throws Exception {
+    Phone gus = online("gus");
+    Files.createDirectory(gus.offersFile());
+    assertEquals("pushed", deployment.offer(0, "gus", "rice", 2000).join());
+    gus.app().await("not stored: ");
+    gus.app().kill();
+    Files.delete(gus.offersFile());
+    gus.startApp();
+    assertEquals("rice", gus.app().await("offer "));
+  }
+
+  @Test
   void theWaitForAnArrivalExtendsTheTimeOfAnAttempt() throws Exception {
     online("fay").link().freeze();
     Audience fay = STAGE.toBuilder().setUserId("fay").build();
