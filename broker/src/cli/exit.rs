@@ -2,6 +2,8 @@
 
 use std::process::ExitCode;
 
+use posthorn_runtime::telemetry::Streams;
+
 /// The exit codes of every subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
@@ -23,6 +25,16 @@ pub enum Exit {
     Incompatible = 8,
     /// The node was removed from its cluster.
     Removed = 9,
+}
+
+impl Exit {
+    /// Ends the process without a shutdown, once its last lines are written.
+    pub(super) fn now(self) -> ! {
+        if let Some(streams) = Streams::get() {
+            streams.flush();
+        }
+        std::process::exit(i32::from(self as u8))
+    }
 }
 
 impl From<Exit> for ExitCode {

@@ -27,6 +27,7 @@ mod post;
 mod print;
 mod secret;
 mod serve;
+mod stray_characters;
 mod tail;
 mod tls;
 mod token;
@@ -50,6 +51,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use node::NodeCommand;
 use posthorn_auth::origin::{NotAnOriginRule, OriginRule};
 use posthorn_fabric::{PROTOCOL_VERSIONS, ProtocolVersions};
+use posthorn_runtime::telemetry::Streams;
 use posthorn_types::ids::{ClusterName, NotAClusterName};
 
 /// A clustered WebSocket broker: a self-hosted alternative to AWS API Gateway WebSocket APIs.
@@ -346,9 +348,12 @@ pub fn command() -> clap::Command {
 /// Parses the arguments of this process, and runs the command.
 pub fn run() -> ExitCode {
     let arguments = parse().unwrap_or_else(|error| error.exit());
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
+    let serves_clients = matches!(arguments.command, Command::Serve { .. } | Command::Dev(_));
+    let streams = serves_clients.then(Streams::start).transpose();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let (_streams, runtime) = match (streams, runtime) {
+        (Ok(streams), Ok(runtime)) => (streams, runtime),
+        (Err(error), _) | (_, Err(error)) => {
             print::failure(&format!("cannot start: {error}"), None);
             return Exit::Failed.into();
         }
@@ -396,6 +401,7 @@ fn parse() -> Result<Arguments, clap::Error> {
     let mut command = command();
     let matches = command.try_get_matches_from_mut(std::env::args_os())?;
     empty_values::reject(&mut command, &matches)?;
+    stray_characters::warn(&matches);
     Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 

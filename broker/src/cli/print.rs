@@ -1,15 +1,22 @@
 //! Output of commands: JSON for programs, tables for people.
+//!
+//! In `serve` and `dev`, these functions queue their text, so a stalled reader blocks nothing.
 
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 
 use posthorn_config::ConfigErrors;
+use posthorn_runtime::telemetry::Streams;
 use serde_json::Value;
 
 use crate::cli::Exit;
 
 /// Prints text. If the reader closes the pipe early, the command ends successfully.
 pub(super) fn text(text: &str) -> Result<(), Exit> {
+    if let Some(streams) = Streams::get() {
+        streams.print(text);
+        return Ok(());
+    }
     let mut stdout = io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Ok(()) => Ok(()),
@@ -30,16 +37,21 @@ pub(super) fn json(value: &Value) -> Result<(), Exit> {
     text(&json_line(value))
 }
 
-/// JSON only requires escapes for the control characters of ASCII. Terminals obey others, too.
 pub(super) fn json_line(value: &Value) -> String {
-    let mut line = String::new();
-    for character in value.to_string().chars() {
-        match steers_terminal(character) {
-            true => _ = write!(line, "\\u{:04x}", u32::from(character)),
-            false => line.push(character),
+    escape_json(&value.to_string()) + "\n"
+}
+
+/// JSON only requires escapes for the control characters of ASCII. Terminals obey others, too.
+pub(super) fn escape_json(json: &str) -> String {
+    let mut escaped = String::new();
+    for character in json.chars() {
+        if steers_terminal(character) && character != '\n' {
+            let _ = write!(escaped, "\\u{:04x}", u32::from(character));
+        } else {
+            escaped.push(character);
         }
     }
-    line + "\n"
+    escaped
 }
 
 /// Control characters, and those that reverse the rest of a line.
@@ -53,10 +65,15 @@ pub(super) fn failure(what: &str, next: Option<&str>) {
         true => format!("\x1b[{}mposthorn:\x1b[0m", Colour::Red as u8),
         false => "posthorn:".to_owned(),
     };
-    // If standard error is closed, the exit code still reports the failure.
-    let _ = writeln!(io::stderr(), "{name} {what}");
-    if let Some(next) = next {
-        let _ = writeln!(io::stderr(), "  {next}");
+    let next = next.map(|next| format!("  {next}\n")).unwrap_or_default();
+    to_standard_error(&format!("{name} {what}\n{next}"));
+}
+
+fn to_standard_error(lines: &str) {
+    match Streams::get() {
+        Some(streams) => streams.print_error(lines),
+        // If standard error is closed, the exit code still reports a failure.
+        None => _ = io::stderr().write_all(lines.as_bytes()),
     }
 }
 
@@ -73,7 +90,7 @@ pub(super) fn warning(what: &str) {
         true => format!("\x1b[{}mwarning:\x1b[0m", Colour::Yellow as u8),
         false => "warning:".to_owned(),
     };
-    let _ = writeln!(io::stderr(), "{name} {what}");
+    to_standard_error(&format!("{name} {what}\n"));
 }
 
 /// A table whose columns are as wide as their widest cell.
@@ -167,7 +184,7 @@ pub(super) fn plain(text: &str) -> String {
 
 /// Like [`plain`], but keeps lines and tabs. Output that is not a terminal gets the text as it is.
 pub(super) fn harmless(text: &str) -> String {
-    let is_kept = |c: char| !c.is_control() || matches!(c, '\n' | '\t');
+    let is_kept = |c: char| !steers_terminal(c) || matches!(c, '\n' | '\t');
     match io::IsTerminal::is_terminal(&io::stdout()) {
         true => text.chars().map(|c| if is_kept(c) { c } else { '\u{fffd}' }).collect(),
         false => text.to_owned(),

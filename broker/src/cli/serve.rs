@@ -175,10 +175,10 @@ async fn run(
     } else {
         warn!("cannot handle signals: SIGINT and SIGTERM do not shut this node down gracefully");
     }
-    println!(
+    let _ = print::line(&format!(
         "listening edge={} api={} admin={} fabric={}",
         listening.edge, listening.api, listening.admin, listening.fabric
-    );
+    ));
     Box::pin(node.run(hangups)).await
 }
 
@@ -229,7 +229,7 @@ async fn end_on_signals(
         _ = terminate.recv() => (),
     }
     warn!("received a second signal: exiting immediately");
-    std::process::exit(i32::from(Exit::Failed as u8));
+    Exit::Failed.now();
 }
 
 /// Returns when standard input is closed.

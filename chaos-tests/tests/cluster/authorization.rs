@@ -160,6 +160,7 @@ async fn a_valid_token_is_accepted_and_its_claims_reach_the_backend() {
     let refused = cluster.handshake("/dev", &[]).await.err().unwrap();
     assert_eq!(refused.body["message"], "Unauthorized");
     assert!(refused.headers.contains_key("content-length"));
+    cluster.await_log(0, "the token has expired").await;
     let log = cluster.await_log(0, "fetched the keys of an issuer").await;
     assert!(!log.contains(payload), "tokens are not logged");
     let says_why = |line: &str| line.contains(" INFO ") && line.contains("the token has expired");

@@ -192,7 +192,10 @@ async fn no_close_is_missing_from_the_audit_log() {
     for _ in 0..12 {
         posthorn(&cluster, "app", "groups close --all").await.unwrap();
     }
-    let log = cluster.node(0).log();
+    let log = eventually("all lines", || async {
+        Some(cluster.node(0).log()).filter(|log| log.matches(" audit: ").count() >= 12)
+    })
+    .await;
     let lines: Vec<_> = log.lines().filter(|line| line.contains(" audit: ")).collect();
     assert_eq!(lines.len(), 12, "{log}");
     let expected = r#"call="CloseConnections" audience="dev/dev all" count=1 outcome="ok""#;

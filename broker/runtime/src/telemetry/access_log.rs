@@ -10,23 +10,19 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::time::Duration;
+use std::time::Instant;
 
 use metrics::Counter;
 use parking_lot::Mutex;
 use tracing::warn;
 
 use crate::telemetry::metric_registry::Registry;
+use crate::telemetry::output::{LineSender, Output, Sink};
+use crate::telemetry::streams::{FLUSH_TIMEOUT, Streams};
 
-/// Limit for queued lines. Further lines are dropped.
-const LINES_MAX: usize = 16 * 1024;
-/// Limit for the bytes of queued lines.
+/// Limit for the queued lines of one destination.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Limit for one write.
-const BATCH_BYTES_MAX: usize = 64 * 1024;
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+const DROPPED: &str = "posthorn_access_log_lines_dropped_total";
 
 /// Where an access log is written.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,167 +34,98 @@ pub enum Destination {
 /// The destinations of this process. One thread writes each, even if several stages share it.
 pub struct AccessLogs {
     open: Mutex<BTreeMap<Destination, Arc<AccessLog>>>,
-    counters: Counters,
+    written: Counter,
 }
 
 /// A handle for writing to a destination.
 pub struct AccessLog {
-    sender: SyncSender<Word>,
-    /// Bytes of queued lines.
-    bytes: Arc<AtomicUsize>,
-    counters: Counters,
+    output: Output,
+    lines: LineSender,
 }
 
-#[derive(Clone)]
-struct Counters {
-    written: Counter,
-    dropped: Counter,
-}
-
-enum Word {
-    Line(String),
-    /// The sender is dropped once all earlier lines are written.
-    Flush(SyncSender<()>),
+struct LogFile {
+    path: PathBuf,
+    file: Option<File>,
+    /// True after an error was logged, until a write succeeds.
+    is_failing: bool,
 }
 
 impl AccessLogs {
     pub(super) fn new(registry: &mut Registry) -> AccessLogs {
-        let counters = Counters {
-            written: registry
-                .counter("posthorn_access_log_lines_total", "Access log lines written."),
-            dropped: registry.counter(
-                "posthorn_access_log_lines_dropped_total",
-                "Access log lines dropped because the queue was full or writing failed.",
-            ),
-        };
-        AccessLogs { open: Mutex::default(), counters }
+        let written =
+            registry.counter("posthorn_access_log_lines_total", "Access log lines written.");
+        drop(registry.counter(
+            DROPPED,
+            "Access log lines dropped because the queue was full or writing failed.",
+        ));
+        AccessLogs { open: Mutex::default(), written }
     }
 
     pub fn open(&self, destination: &Destination) -> Arc<AccessLog> {
         let mut open = self.open.lock();
-        // A log without other handles belongs to a configuration that is no longer used.
-        open.retain(|other, log| other == destination || Arc::strong_count(log) > 1);
-        let begin = || Arc::new(AccessLog::begin(destination.clone(), self.counters.clone()));
+        // A log without other handles belongs to a configuration that is no longer used. A blocked
+        // one stays, or each reload could add a queue for the same destination.
+        open.retain(|other, log| {
+            other == destination || Arc::strong_count(log) > 1 || log.lines.is_waiting()
+        });
+        let begin = || Arc::new(AccessLog::begin(destination, self.written.clone()));
         open.entry(destination.clone()).or_insert_with(begin).clone()
     }
 
-    /// Waits until all queued lines are written, or until a timeout.
+    /// Waits until the queued lines of all files are written, or until a timeout.
     pub fn flush(&self) {
-        let logs: Vec<_> = self.open.lock().values().cloned().collect();
-        for log in logs {
-            let (done, written) = sync_channel(1);
-            if log.sender.try_send(Word::Flush(done)).is_ok() {
-                let _ = written.recv_timeout(FLUSH_TIMEOUT);
-            }
-        }
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        let mut files = self.open.lock().clone();
+        // The process flushes it when it exits.
+        files.remove(&Destination::Stdout);
+        files.values().for_each(|log| log.output.flush(deadline));
     }
 }
 
 impl AccessLog {
-    fn begin(destination: Destination, counters: Counters) -> AccessLog {
-        let (sender, words) = sync_channel(LINES_MAX);
-        let bytes = Arc::new(AtomicUsize::new(0));
-        let writer = Writer {
-            destination,
-            file: None,
-            is_failing: false,
-            bytes: bytes.clone(),
-            counters: counters.clone(),
+    fn begin(destination: &Destination, written: Counter) -> AccessLog {
+        let output = match destination {
+            Destination::Stdout => Streams::start().map(|(streams, _)| streams.stdout.clone()),
+            Destination::File(path) => {
+                let file = LogFile { path: path.clone(), file: None, is_failing: false };
+                Output::start("access-log", file)
+            }
         };
-        let thread = std::thread::Builder::new().name("access-log".to_owned());
-        if let Err(error) = thread.spawn(move || writer.run(&words)) {
-            // The receiver is dropped, so every line counts as dropped.
+        let output = output.unwrap_or_else(|error| {
             warn!(%error, "cannot start an access log's thread; dropping its lines");
-        }
-        AccessLog { sender, bytes, counters }
+            Output::closed()
+        });
+        AccessLog { lines: output.sender(BYTES_MAX, written, DROPPED), output }
     }
 
     /// Queues a line, or drops it.
     pub fn write(&self, line: String) {
-        let length = line.len();
-        if self.bytes.fetch_add(length, Ordering::Relaxed) + length <= BYTES_MAX
-            && !matches!(
-                self.sender.try_send(Word::Line(line)),
-                Err(TrySendError::Full(_) | TrySendError::Disconnected(_))
-            )
-        {
-            return;
-        }
-        self.bytes.fetch_sub(length, Ordering::Relaxed);
-        self.counters.dropped.increment(1);
+        self.lines.send((line + "\n").into());
     }
 }
 
-struct Writer {
-    destination: Destination,
-    file: Option<File>,
-    /// True after an error was logged, until a write succeeds.
-    is_failing: bool,
-    bytes: Arc<AtomicUsize>,
-    counters: Counters,
+impl Sink for LogFile {
+    const BATCH_BYTES_MAX: usize = 64 * 1024;
+
+    fn write(&mut self, lines: &[u8]) -> io::Result<()> {
+        let written = self.append(lines);
+        if let (Err(error), false) = (&written, self.is_failing) {
+            warn!(destination = ?self.path, %error, "cannot write an access log");
+        }
+        self.is_failing = written.is_err();
+        written
+    }
 }
 
-impl Writer {
-    /// Returns when all senders are dropped.
-    fn run(mut self, words: &Receiver<Word>) {
-        let mut batch = Vec::new();
-        while let Ok(first) = words.recv() {
-            let (mut lines, mut flushes, mut word) = (0, Vec::new(), Some(first));
-            while let Some(next) = word.take() {
-                match next {
-                    Word::Line(line) => {
-                        self.bytes.fetch_sub(line.len(), Ordering::Relaxed);
-                        batch.extend_from_slice(line.as_bytes());
-                        batch.push(b'\n');
-                        lines += 1;
-                    }
-                    Word::Flush(done) => flushes.push(done),
-                }
-                if batch.len() < BATCH_BYTES_MAX {
-                    word = words.try_recv().ok();
-                }
-            }
-            if lines > 0 {
-                self.write_batch(&batch, lines);
-            }
-            batch.clear();
-        }
-    }
-
-    fn write_batch(&mut self, batch: &[u8], lines: u64) {
-        match self.try_write(batch) {
-            Ok(()) => {
-                self.is_failing = false;
-                self.counters.written.increment(lines);
-            }
-            Err(error) => {
-                if !self.is_failing {
-                    warn!(destination = ?self.destination, %error, "cannot write an access log");
-                }
-                self.is_failing = true;
-                self.file = None;
-                self.counters.dropped.increment(lines);
-            }
-        }
-    }
-
-    fn try_write(&mut self, batch: &[u8]) -> io::Result<()> {
-        match &self.destination {
-            Destination::Stdout => {
-                let mut stdout = io::stdout().lock();
-                stdout.write_all(batch)?;
-                stdout.flush()
-            }
-            Destination::File(path) => {
-                let mut file = match self.file.take().filter(|file| is_at(file, path)) {
-                    Some(file) => file,
-                    None => OpenOptions::new().create(true).append(true).open(path)?,
-                };
-                file.write_all(batch)?;
-                self.file = Some(file);
-                Ok(())
-            }
-        }
+impl LogFile {
+    fn append(&mut self, lines: &[u8]) -> io::Result<()> {
+        let mut file = match self.file.take().filter(|file| is_at(file, &self.path)) {
+            Some(file) => file,
+            None => OpenOptions::new().create(true).append(true).open(&self.path)?,
+        };
+        file.write_all(lines)?;
+        self.file = Some(file);
+        Ok(())
     }
 }
 
@@ -229,19 +156,5 @@ mod tests {
         log.write("three".to_owned());
         logs.flush();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "three\n");
-    }
-
-    #[test]
-    fn lines_are_dropped_without_blocking_if_the_queue_is_full() {
-        let (sender, words) = sync_channel(2);
-        let counters = Counters { written: Counter::noop(), dropped: Counter::noop() };
-        let log = AccessLog { sender, bytes: Arc::default(), counters };
-        for line in ["one", "two", "three"] {
-            log.write(line.to_owned());
-        }
-        log.write("x".repeat(BYTES_MAX));
-        assert_eq!(log.bytes.load(Ordering::Relaxed), 6);
-        let lines = words.try_iter().filter(|word| matches!(word, Word::Line(_)));
-        assert_eq!(lines.count(), 2);
     }
 }

@@ -1,7 +1,6 @@
 //! The log: one line per event on standard error, as text or as JSON.
 
 use std::fmt::{self, Write as _};
-use std::io;
 use std::sync::OnceLock;
 
 use posthorn_config::node::{LogFormat, LogSettings};
@@ -16,6 +15,7 @@ use tracing_subscriber::{EnvFilter, reload};
 
 use crate::telemetry::log_limit::{LogIntervals, LogLimit};
 use crate::telemetry::log_targets::{PublicTargets, with_crates};
+use crate::telemetry::streams::{LogWriter, Streams, StreamsGuard};
 
 /// Replaces the filter of the process's log.
 static SET_FILTER: OnceLock<SetFilter> = OnceLock::new();
@@ -34,16 +34,22 @@ pub enum LogError {
     Thread(#[from] std::io::Error),
 }
 
-/// Starts the log of this process. Call this once. Drop the returned value when the process ends:
-/// this logs how many lines were omitted last.
-pub fn start_log(settings: &LogSettings) -> Result<LogIntervals, LogError> {
+/// When dropped, it logs how many lines were omitted last, and then writes the queued lines.
+pub struct LogGuard {
+    _intervals: LogIntervals,
+    _streams: StreamsGuard,
+}
+
+/// Starts the log of this process. Call this once, and keep the guard until the process ends.
+pub fn start_log(settings: &LogSettings) -> Result<LogGuard, LogError> {
     let filter = filter(&settings.filter)?;
     let limit = LogLimit::default();
+    let (streams, guard) = Streams::start()?;
     match settings.format {
-        LogFormat::Text => text(filter, standard_error).with(limit.clone()).try_init()?,
-        LogFormat::Json => json(filter, standard_error).with(limit.clone()).try_init()?,
+        LogFormat::Text => text(filter, LogWriter(streams)).with(limit.clone()).try_init()?,
+        LogFormat::Json => json(filter, LogWriter(streams)).with(limit.clone()).try_init()?,
     }
-    Ok(limit.start()?)
+    Ok(LogGuard { _intervals: limit.start()?, _streams: guard })
 }
 
 /// Replaces the filter, if the log was started. The format stays.
@@ -63,26 +69,6 @@ pub fn check_log(settings: &LogSettings) -> Result<(), LogError> {
 /// enable them. Likewise, only a filter that names the audit log turns it off.
 fn filter(written: &str) -> Result<EnvFilter, tracing_subscriber::filter::ParseError> {
     EnvFilter::try_new(format!("rustls=error,audit=info,{}", with_crates(written)))
-}
-
-fn standard_error() -> StandardError {
-    StandardError(io::stderr())
-}
-
-/// Ignores errors. On an error, tracing-subscriber would panic in the task that logs, but a node
-/// must keep running when nothing reads its log.
-struct StandardError(io::Stderr);
-
-impl io::Write for StandardError {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // There is no other place to report the error.
-        let _ = io::Write::write_all(&mut self.0, line);
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 fn text<W>(filter: EnvFilter, output: W) -> impl Subscriber + Send + Sync

@@ -56,7 +56,7 @@ pub(super) struct LogLimit {
 }
 
 /// Ends the last interval when dropped.
-pub struct LogIntervals {
+pub(super) struct LogIntervals {
     limit: LogLimit,
     _stop: SyncSender<()>,
 }

@@ -57,7 +57,7 @@ impl<'w, M: MakeWriter<'w>> MakeWriter<'w> for PublicTargets<M> {
                 to: format!("{label}{PUBLIC}{module}"),
             }
         });
-        Line { renaming, ..self.make_writer() }
+        Line { output: self.output.make_writer_for(event), renaming }
     }
 }
 

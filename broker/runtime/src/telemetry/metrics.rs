@@ -264,6 +264,7 @@ impl Metrics {
         crate::telemetry::api_limits::describe(registry);
         crate::telemetry::cells::describe(registry.begin("Cells"));
         log_limit::describe(registry.begin("Log"));
+        super::streams::describe(registry);
         Metrics {
             edge: EdgeMetrics::new(registry.begin("Clients")),
             api: ListenerMetrics::of_api(registry.begin("Callers")),

@@ -15,10 +15,12 @@ mod log_limit;
 mod log_targets;
 mod metric_registry;
 mod metrics;
+mod output;
 mod publishes;
 mod span_export;
 mod spans;
 mod storage;
+mod streams;
 mod striped_counter;
 
 pub use access_log::{AccessLog, AccessLogs, Destination};
@@ -31,9 +33,8 @@ pub use fabric::{Direction, FabricMetrics, Purpose, RefusalCause};
 pub use floods::{FloodMeter, HotGroups};
 pub use load::LoadMetrics;
 pub use loaded_files::{show_certificate_state, show_digests};
-pub use log::{LogError, check_log, reload_log, start_log};
+pub use log::{LogError, LogGuard, check_log, reload_log, start_log};
 pub use log_limit::AUDIT;
-pub use log_limit::LogIntervals;
 pub use metric_registry::{ByLabel, Exporter, GaugeGuard, Label, Registry, Series, Values};
 pub use metrics::*;
 pub use span_export::{SpanExportError, SpanMetrics, SpanSender};
@@ -42,4 +43,5 @@ pub use spans::{
     parse_traceparent,
 };
 pub use storage::StorageMetrics;
+pub use streams::{REJECTED_CALL, Streams, StreamsGuard};
 pub use striped_counter::StripedCounter;

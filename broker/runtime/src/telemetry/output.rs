@@ -1,0 +1,169 @@
+//! A queue of lines, and the thread that writes them to a file or a standard stream.
+//!
+//! Invariants:
+//!
+//! * Only that thread waits for the destination. Lines that do not fit into the queue, or that
+//!   cannot be written, are dropped and counted.
+//! * Each [`LineSender`] has its own part of the queue, so one kind of line cannot displace another.
+//! * Lines keep their order, also between senders.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Instant;
+
+use metrics::Counter;
+
+/// The memory of a queued line beside its text.
+const LINE_OVERHEAD_BYTES: usize = 64;
+
+/// A destination whose writes may block.
+pub(super) trait Sink: Send + 'static {
+    /// Limit for one write, unless a single line is longer.
+    const BATCH_BYTES_MAX: usize;
+
+    fn write(&mut self, lines: &[u8]) -> io::Result<()>;
+
+    /// The queue is empty, and the last write has succeeded.
+    fn on_caught_up(&mut self) {}
+}
+
+/// The thread ends when all clones and senders are dropped.
+#[derive(Clone)]
+pub(super) struct Output {
+    entries: Sender<Entry>,
+}
+
+/// Queues one kind of line.
+pub(super) struct LineSender {
+    entries: Sender<Entry>,
+    budget: Arc<Budget>,
+}
+
+struct Budget {
+    bytes: AtomicUsize,
+    bytes_max: usize,
+    written: Counter,
+    /// A name instead of a handle, because the log starts before the metrics.
+    dropped_metric: &'static str,
+    dropped: AtomicU64,
+}
+
+enum Entry {
+    Line(Line),
+    /// Dropped once all earlier lines are written.
+    Flush {
+        _done: Sender<()>,
+    },
+}
+
+/// Returns its bytes to the budget, and is counted, when it is dropped.
+struct Line {
+    text: Vec<u8>,
+    budget: Arc<Budget>,
+    is_written: bool,
+}
+
+impl Output {
+    pub(super) fn start(name: &str, sink: impl Sink) -> io::Result<Output> {
+        let (entries, queued) = channel();
+        std::thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || write_all(&queued, sink))?;
+        Ok(Output { entries })
+    }
+
+    /// An output that drops all lines.
+    pub(super) fn closed() -> Output {
+        Output { entries: channel().0 }
+    }
+
+    pub(super) fn sender(
+        &self,
+        bytes_max: usize,
+        written: Counter,
+        dropped_metric: &'static str,
+    ) -> LineSender {
+        let budget =
+            Budget { bytes: 0.into(), bytes_max, written, dropped_metric, dropped: 0.into() };
+        LineSender { entries: self.entries.clone(), budget: Arc::new(budget) }
+    }
+
+    /// Waits until the lines that are queued now are written, or until the deadline.
+    pub(super) fn flush(&self, deadline: Instant) {
+        let (done, written) = channel();
+        let flush = Entry::Flush { _done: done };
+        if self.entries.send(flush).is_ok() {
+            let _ = written.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
+    }
+}
+
+impl LineSender {
+    /// Queues a text that ends with a line break, or drops it.
+    pub(super) fn send(&self, text: Vec<u8>) {
+        let line = Line { text, budget: self.budget.clone(), is_written: false };
+        let queued = self.budget.bytes.fetch_add(line.bytes(), Ordering::Relaxed);
+        if queued + line.bytes() <= self.budget.bytes_max {
+            // Without a thread, the line counts as dropped.
+            let _ = self.entries.send(Entry::Line(line));
+        }
+    }
+
+    /// Whether a line of this sender still waits for the destination.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.budget.bytes.load(Ordering::Relaxed) > 0
+    }
+
+    /// The number of lines that were dropped since the last call.
+    pub(super) fn take_dropped(&self) -> u64 {
+        self.budget.dropped.swap(0, Ordering::Relaxed)
+    }
+}
+
+impl Line {
+    fn bytes(&self) -> usize {
+        self.text.capacity() + LINE_OVERHEAD_BYTES
+    }
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        self.budget.bytes.fetch_sub(self.bytes(), Ordering::Relaxed);
+        if self.is_written {
+            self.budget.written.increment(1);
+        } else {
+            self.budget.dropped.fetch_add(1, Ordering::Relaxed);
+            metrics::counter!(self.budget.dropped_metric).increment(1);
+        }
+    }
+}
+
+fn write_all<S: Sink>(entries: &Receiver<Entry>, mut sink: S) {
+    let mut batch = Vec::new();
+    let mut lines = Vec::new();
+    while let Ok(first) = entries.recv() {
+        let mut queued = std::iter::once(first).chain(entries.try_iter()).peekable();
+        let mut is_written = false;
+        while let Some(entry) = queued.next() {
+            let Entry::Line(line) = entry else { continue };
+            batch.extend_from_slice(&line.text);
+            lines.push(line);
+            if let Some(Entry::Line(next)) = queued.peek()
+                && batch.len() + next.text.len() <= S::BATCH_BYTES_MAX
+            {
+                continue;
+            }
+            is_written = sink.write(&batch).is_ok();
+            batch.clear();
+            for line in &mut lines {
+                line.is_written = is_written;
+            }
+            lines.clear();
+        }
+        if is_written {
+            sink.on_caught_up();
+        }
+    }
+}

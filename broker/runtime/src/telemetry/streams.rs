@@ -1,0 +1,219 @@
+//! Standard output and standard error of a process that serves clients.
+//!
+//! Their reader may stall, so each has an [`Output`]. The log, access logs, panics and the
+//! command's own messages all pass through these. A `println!` would wait for the reader.
+
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, Write as _};
+use std::panic::PanicHookInfo;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use metrics::Counter;
+use tracing::{Metadata, warn};
+use tracing_subscriber::fmt::MakeWriter;
+
+use crate::telemetry::log_limit::AUDIT;
+use crate::telemetry::metric_registry::Registry;
+use crate::telemetry::output::{LineSender, Output, Sink};
+
+/// The name of the audit log's events for rejected calls.
+pub const REJECTED_CALL: &str = "rejected call";
+
+/// Limit for the queued lines of each kind.
+const BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Linux does not interleave a write of this size with those of other writers to the same pipe.
+const ATOMIC_WRITE_BYTES: usize = 4096;
+/// How long an exit waits for the last lines.
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a panic, or the message that a process has started, waits to be written.
+const BRIEF_TIMEOUT: Duration = Duration::from_millis(250);
+
+const LOG_DROPPED: &str = "posthorn_log_lines_dropped_total";
+const AUDIT_DROPPED: &str = "posthorn_audit_log_lines_dropped_total";
+
+static STREAMS: OnceLock<Streams> = OnceLock::new();
+
+pub struct Streams {
+    pub(super) stdout: Output,
+    stderr: Output,
+    messages: LineSender,
+    errors: LineSender,
+    panics: LineSender,
+    log: LineSender,
+    audit: LineSender,
+    /// A caller without permissions must not displace the lines of calls that had an effect.
+    rejected_calls: LineSender,
+}
+
+/// Writes the last lines when it is dropped.
+#[must_use]
+pub struct StreamsGuard {
+    is_outermost: bool,
+}
+
+/// Passes the lines of the log to standard error.
+pub(super) struct LogWriter(pub(super) &'static Streams);
+
+struct StandardOutput {
+    /// True after an error was logged, until a write succeeds.
+    is_failing: bool,
+}
+
+struct StandardError;
+
+pub(super) fn describe(registry: &mut Registry) {
+    drop(registry.counter(
+        LOG_DROPPED,
+        "Lines of the node's log dropped because standard error was blocked, too slow or closed.",
+    ));
+    drop(registry.counter(
+        AUDIT_DROPPED,
+        "Lines of the audit log dropped because standard error was blocked, too slow or closed.",
+    ));
+}
+
+impl Streams {
+    /// Starts the threads, unless they run already. Keep the guard until the process ends.
+    pub fn start() -> io::Result<(&'static Streams, StreamsGuard)> {
+        if let Some(streams) = Streams::get() {
+            return Ok((streams, StreamsGuard { is_outermost: false }));
+        }
+        let stdout = Output::start("stdout", StandardOutput { is_failing: false })?;
+        let stderr = Output::start("stderr", StandardError)?;
+        let sender = |output: &Output, metric| output.sender(BYTES_MAX, Counter::noop(), metric);
+        let streams = STREAMS.get_or_init(|| Streams {
+            messages: sender(&stdout, LOG_DROPPED),
+            errors: sender(&stderr, LOG_DROPPED),
+            panics: sender(&stderr, LOG_DROPPED),
+            log: sender(&stderr, LOG_DROPPED),
+            audit: sender(&stderr, AUDIT_DROPPED),
+            rejected_calls: sender(&stderr, AUDIT_DROPPED),
+            stdout,
+            stderr,
+        });
+        std::panic::set_hook(Box::new(move |panic| streams.on_panic(panic)));
+        Ok((streams, StreamsGuard { is_outermost: true }))
+    }
+
+    /// `None` in a process that writes its output directly.
+    pub fn get() -> Option<&'static Streams> {
+        STREAMS.get()
+    }
+
+    /// Queues whole lines for standard output. It waits briefly, so that they precede later log
+    /// lines in a terminal. So only the main thread calls it.
+    pub fn print(&self, lines: &str) {
+        send_and_wait(&self.stdout, &self.messages, lines);
+    }
+
+    /// Queues whole lines for standard error.
+    pub fn print_error(&self, lines: &str) {
+        self.errors.send(lines.into());
+    }
+
+    /// Waits a limited time until all queued lines are written.
+    pub fn flush(&self) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        self.stdout.flush(deadline);
+        self.stderr.flush(deadline);
+    }
+
+    /// Waits briefly, because an abort may follow.
+    fn on_panic(&self, panic: &PanicHookInfo<'_>) {
+        let thread = std::thread::current();
+        let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            text += &format!("stack backtrace:\n{backtrace}\n");
+        }
+        send_and_wait(&self.stderr, &self.panics, &text);
+    }
+
+    /// Marks the gaps for those who read the log later.
+    fn log_dropped(&self) {
+        let dropped = self.audit.take_dropped() + self.rejected_calls.take_dropped();
+        if dropped > 0 {
+            warn!(target: AUDIT, dropped, "audit lines were dropped: standard error did not accept them");
+        }
+        let dropped = self.log.take_dropped() + self.panics.take_dropped();
+        if dropped > 0 {
+            warn!(dropped, "log lines were dropped: standard error did not accept them");
+        }
+    }
+}
+
+/// If the reader stalls, only the first call waits.
+fn send_and_wait(output: &Output, sender: &LineSender, lines: &str) {
+    let is_stalled = sender.is_waiting();
+    sender.send(lines.into());
+    if !is_stalled {
+        output.flush(Instant::now() + BRIEF_TIMEOUT);
+    }
+}
+
+impl Drop for StreamsGuard {
+    fn drop(&mut self) {
+        if self.is_outermost
+            && let Some(streams) = Streams::get()
+        {
+            streams.flush();
+        }
+    }
+}
+
+impl MakeWriter<'_> for LogWriter {
+    type Writer = &'static LineSender;
+
+    fn make_writer(&self) -> Self::Writer {
+        &self.0.log
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Self::Writer {
+        match (event.target(), event.name()) {
+            (AUDIT, REJECTED_CALL) => &self.0.rejected_calls,
+            (AUDIT, _) => &self.0.audit,
+            _ => &self.0.log,
+        }
+    }
+}
+
+impl io::Write for &LineSender {
+    /// tracing-subscriber passes a whole line at once.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.send(line.to_vec());
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Sink for StandardOutput {
+    const BATCH_BYTES_MAX: usize = ATOMIC_WRITE_BYTES;
+
+    fn write(&mut self, lines: &[u8]) -> io::Result<()> {
+        let mut stdout = io::stdout().lock();
+        let written = stdout.write_all(lines).and_then(|()| stdout.flush());
+        if let (Err(error), false) = (&written, self.is_failing) {
+            warn!(%error, "cannot write to standard output");
+        }
+        self.is_failing = written.is_err();
+        written
+    }
+}
+
+impl Sink for StandardError {
+    const BATCH_BYTES_MAX: usize = ATOMIC_WRITE_BYTES;
+
+    fn write(&mut self, lines: &[u8]) -> io::Result<()> {
+        io::stderr().write_all(lines)
+    }
+
+    fn on_caught_up(&mut self) {
+        if let Some(streams) = Streams::get() {
+            streams.log_dropped();
+        }
+    }
+}

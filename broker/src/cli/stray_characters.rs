@@ -1,0 +1,32 @@
+//! Warns of a user or a group whose name begins or ends with a character that one cannot see.
+//!
+//! Scripts get them from files with Windows line ends or a byte order mark. Such a name is valid, so
+//! a ban of it succeeds, and the real user stays connected.
+
+use clap::ArgMatches;
+
+use crate::cli::print;
+
+/// The IDs of the arguments that name users and groups.
+const NAMES: [&str; 4] = ["user", "tokens_of", "group", "groups"];
+
+pub(super) fn warn(matches: &ArgMatches) {
+    if let Some((_, inner)) = matches.subcommand() {
+        return warn(inner);
+    }
+    let values = NAMES.iter().filter_map(|id| matches.try_get_raw(id).ok().flatten()).flatten();
+    for name in values.filter_map(|value| value.to_str()) {
+        if name.starts_with(is_invisible) || name.ends_with(is_invisible) {
+            let trimmed = name.trim_matches(is_invisible);
+            print::warning(&format!(
+                "{name:?} begins or ends with a space or an invisible character, so it does not match {trimmed:?}"
+            ));
+        }
+    }
+}
+
+fn is_invisible(character: char) -> bool {
+    // Rust escapes all unprintable characters. After a letter, it leaves combining accents alone.
+    let is_unprintable = format!("a{character}").escape_debug().to_string().contains("\\u");
+    is_unprintable || character.is_whitespace() || character.is_control()
+}
