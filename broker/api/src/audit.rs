@@ -1,12 +1,16 @@
 //! The audit log: one line for each call that closes, bans or administers.
 //!
 //! The line is written when its [`Audit`] is dropped. So it is there also if the caller leaves before the answer.
+//! A call that is rejected before its method runs gets its line from [`expect`].
 
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::Extensions;
-use posthorn_runtime::telemetry::AUDIT;
+use posthorn_routing::auth::callers::Caller;
+use posthorn_runtime::telemetry::{AUDIT, REJECTED_CALL};
 use tonic::{Request, Status};
 use tracing::info;
 
@@ -15,6 +19,22 @@ use crate::listener::Remote;
 
 /// A filter or a name can have kilobytes.
 const AUDIENCE_BYTES_MAX: usize = 2048;
+const REJECTED: &str = "rejected";
+
+/// The gRPC methods that create an [`Audit`].
+const METHODS: [&str; 11] = [
+    "BlockClients",
+    "CloseConnections",
+    "CreateClientToken",
+    "DeleteConnection",
+    "DeleteHistory",
+    "DrainNode",
+    "GetDiagnostics",
+    "LiftBan",
+    "RemoveNode",
+    "RevokeTokens",
+    "Tail",
+];
 
 #[must_use]
 pub(super) struct Audit {
@@ -25,22 +45,50 @@ pub(super) struct Audit {
     /// The connections that the call has closed.
     count: Option<u64>,
     outcome: String,
+    /// Another `Audit` of the same request writes the line.
+    is_replaced: AtomicBool,
+}
+
+/// Audits a request as rejected when it is dropped, unless its method has created an [`Audit`].
+pub(super) fn expect(
+    request: &mut Extensions,
+    principal: &str,
+    call: &'static str,
+    audience: &str,
+) {
+    let audit = Audit::new(principal, request, call).about(audience);
+    request.insert(Arc::new(audit));
+}
+
+/// The same for a gRPC call, if its method is audited. The audience is in the unread body.
+pub(super) fn expect_grpc(request: &mut axum::extract::Request) {
+    let method = request.uri().path().rsplit('/').next().unwrap_or_default();
+    if let Some(call) = METHODS.into_iter().find(|call| *call == method)
+        && let Some(caller) = request.extensions().get::<Caller>().cloned()
+    {
+        expect(request.extensions_mut(), caller.name(), call, "");
+    }
 }
 
 impl Audit {
     /// `extensions` are those of the request.
     pub(super) fn new(principal: &str, extensions: &Extensions, call: &'static str) -> Audit {
+        if let Some(expected) = extensions.get::<Arc<Audit>>() {
+            expected.is_replaced.store(true, Ordering::Relaxed);
+        }
         Audit {
             principal: principal.to_owned(),
             address: extensions.get::<Remote>().map(|remote| remote.ip),
             call,
             audience: String::new(),
             count: None,
-            outcome: "rejected".to_owned(),
+            outcome: REJECTED.to_owned(),
+            is_replaced: AtomicBool::new(false),
         }
     }
 
     pub(super) fn of_grpc<T>(request: &Request<T>, call: &'static str) -> Result<Audit, Status> {
+        debug_assert!(METHODS.iter().any(|method| call.starts_with(method)), "{call}");
         Ok(Audit::new(caller_of(request)?.name(), request.extensions(), call))
     }
 
@@ -75,8 +123,15 @@ impl Audit {
 
 impl Drop for Audit {
     fn drop(&mut self) {
-        let Audit { principal, address, call, audience, count, outcome } = &*self;
+        let Audit { principal, address, call, audience, count, outcome, is_replaced } = &*self;
+        if is_replaced.load(Ordering::Relaxed) {
+            return;
+        }
         let address = address.map(tracing::field::display);
-        info!(target: AUDIT, principal, address, call, audience, count, outcome, "audited a call");
+        if outcome == REJECTED {
+            info!(name: REJECTED_CALL, target: AUDIT, { principal, address, call, audience, outcome }, "audited a call");
+        } else {
+            info!(target: AUDIT, principal, address, call, audience, count, outcome, "audited a call");
+        }
     }
 }

@@ -17,7 +17,7 @@ use tonic::Status;
 use crate::descriptors::{ADMIN_SERVICE, BAN_SERVICE, CONNECTION_SERVICE, service_of};
 use crate::grpc_status::ApiError;
 use crate::request_sizes::RequestSizes;
-use crate::{framing, queries};
+use crate::{audit, framing, queries};
 
 /// How long a refusal waits for the body of its request.
 const REFUSED_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -35,9 +35,10 @@ pub(super) struct Transcoded;
 /// Passes a call on to its gRPC service, unless it is rejected.
 pub(super) async fn accept<F: Future<Output = Response>>(
     intake: Intake,
-    request: Request,
+    mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
+    audit::expect_grpc(&mut request);
     let bytes_max = intake.sizes.at(request.uri().path());
     let Err(error) = intake.check(&request) else {
         return framing::read(bytes_max, request, next).await;

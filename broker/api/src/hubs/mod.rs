@@ -49,7 +49,7 @@ use serde_json::json;
 use tracing::info;
 
 use crate::attempt::Attempt;
-use crate::audit::Audit;
+use crate::audit::{self, Audit};
 use crate::call_headers;
 use crate::call_span::{begin_http, end_http};
 use crate::http_request::{HttpRequest, named_type, with_unreached_cells};
@@ -112,7 +112,7 @@ impl Hubs {
     }
 
     async fn answer(&self, request: Request) -> Result<Response, Refusal> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         let stages = self.gateway.stages();
         let path = head.uri.path();
         let unauthorized = |fault: Option<&str>| {
@@ -128,12 +128,16 @@ impl Hubs {
         })?;
         let body = self.read(body).await?;
         on_authenticated(&head.extensions);
+        let parsed = operation::parse(&head.method, path);
+        if let Ok((_, Operation::Close(_))) = parsed {
+            audit::expect(&mut head.extensions, &principal.name, "CloseConnections", path);
+        }
         let caller = self.callers.known().caller(principal);
         caller
             .take()
             .and_then(|()| self.gateway.calls.charge_call(&caller))
             .map_err(Refusal::Throttled)?;
-        let (hub, operation) = operation::parse(&head.method, path)?;
+        let (hub, operation) = parsed?;
         let Some(stage) = stages.hub(&hub) else {
             if let Operation::Send(_) = operation {
                 self.gateway.topics.on_misdirected(&hub, HUB_STAGE);

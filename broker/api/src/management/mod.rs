@@ -46,7 +46,7 @@ use posthorn_types::text;
 
 use tonic::Status;
 
-use crate::audit::Audit;
+use crate::audit::{self, Audit};
 use crate::call_headers::IDEMPOTENCY_KEY;
 use crate::call_span::{begin_http, end_http, set_connection_id};
 use crate::connections::IDEMPOTENCY_KEY_BYTES_MAX;
@@ -104,7 +104,7 @@ impl Management {
         call: &mut Option<Call>,
         span: &mut TraceSpan,
     ) -> Result<Done, Refusal> {
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         let Some(target) = Target::parse(head.uri.path()) else {
             if head.headers.contains_key(SEC_WEBSOCKET_KEY) {
                 self.gateway.stages().on_misdirected_client(head.uri.path(), WRONG_PORT);
@@ -136,6 +136,7 @@ impl Management {
         let caller = caller.map_err(Refusal::Unauthenticated).inspect_err(on_rejected)?;
         self.rejections.watch(&head.extensions, &caller);
         on_authenticated(&head.extensions);
+        expect_audit(verb, &caller, &mut head, &target);
         *span = begin_http(&head, target.resource.route());
         if is_connection {
             set_connection_id(span, &target.id);
@@ -331,6 +332,19 @@ fn verb_of(method: &Method, target: &Target) -> Result<Verb, Refusal> {
         (&Method::PUT | &Method::DELETE, Some(_)) => Ok(Verb::Group),
         (_, Some(_)) => Err(Refusal::MemberMethod),
     }
+}
+
+fn expect_audit(verb: Verb, caller: &Caller, head: &mut Parts, target: &Target) {
+    let (call, audience) = match (verb, target.resource, target.kept) {
+        (Verb::Delete, Resource::Connection, _) => {
+            ("DeleteConnection", format!("connection {}", target.id))
+        }
+        (Verb::Delete, _, Some(path::Kept::History)) => {
+            ("DeleteHistory", head.uri.path().to_owned())
+        }
+        _ => return,
+    };
+    audit::expect(&mut head.extensions, caller.name(), call, &audience);
 }
 
 fn audit_of_delete(caller: &Caller, head: &Parts, id: impl std::fmt::Display) -> Audit {
