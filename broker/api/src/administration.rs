@@ -101,7 +101,9 @@ impl Administration {
         request: Request<ListFailuresRequest>,
     ) -> Result<Response<ListFailuresResponse>, Status> {
         let scope = scope_of(&request, Verb::Inspect)?;
-        Ok(Response::new(self.operator.failures(request.get_ref(), &scope).await))
+        let with_payloads = scope_of(&request, Verb::Operate).ok();
+        let failures = self.operator.failures(request.get_ref(), &scope, with_payloads.as_ref());
+        Ok(Response::new(failures.await))
     }
 
     async fn list_groups(

@@ -2,13 +2,17 @@
 
 use posthorn_proto::v1::admin_service_client::AdminServiceClient;
 use posthorn_proto::v1::{
-    FailedRequest, Failure, FailureReason, ListFailuresRequest, ListFailuresResponse,
+    ApiSummary, FailedRequest, Failure, FailureReason, ListApisRequest, ListFailuresRequest,
+    ListFailuresResponse,
 };
 use serde_json::{Value, json};
 
 use crate::cli::access::ApiArguments;
 use crate::cli::print::{self, Table};
 use crate::cli::{Exit, connections};
+
+/// Failures have these requests as their route, even if their API does not define it.
+const BUILT_IN: [&str; 5] = ["$connect", "joinGroup", "leaveGroup", "sendToGroup", "refreshToken"];
 
 #[derive(clap::Args)]
 pub(super) struct FailuresArguments {
@@ -46,18 +50,46 @@ fn search_text(text: &str) -> Result<String, &'static str> {
 async fn list(arguments: FailuresArguments) -> Result<Exit, Exit> {
     let FailuresArguments { api, text, api_id, stage, route, json } = arguments;
     let access = api.connect().await?;
-    let request = access.request(ListFailuresRequest { api_id, stage, route, text });
-    let answer = AdminServiceClient::new(access.channel).list_failures(request).await;
+    let filter = ListFailuresRequest { api_id, stage, route, text };
+    let mut client = AdminServiceClient::new(access.channel.clone());
+    let answer = client.list_failures(access.request(filter.clone())).await;
     let ListFailuresResponse { failures, missing_node_ids } =
         answer.map_err(|status| api.tell(&status))?.into_inner();
     for node in missing_node_ids {
         print::warning(&format!("node {node} does not answer: its failures are missing"));
+    }
+    // Only a warning, because a script may ask before its API is deployed.
+    if failures.is_empty()
+        && [&filter.api_id, &filter.stage, &filter.route].iter().any(|name| !name.is_empty())
+        && let Ok(listed) = client.list_apis(access.request(ListApisRequest {})).await
+        && let Some(flag) = unmatched_flag(&filter, &listed.get_ref().apis)
+    {
+        print::warning(&format!(
+            "{flag} matches nothing: check the name, and your permission `inspect`"
+        ));
     }
     match json {
         true => print::text(&failures.iter().map(json_line).collect::<String>())?,
         false => print::text(&table_of(&failures).render(false))?,
     }
     Ok(Exit::Success)
+}
+
+/// The first filter that selects none of the APIs, stages or routes that the caller may inspect.
+fn unmatched_flag(filter: &ListFailuresRequest, apis: &[ApiSummary]) -> Option<String> {
+    let ListFailuresRequest { api_id, stage, route, .. } = filter;
+    let apis = apis.iter().filter(|own| api_id.is_empty() || own.api_id == *api_id);
+    let mut stages: Vec<_> = apis.flat_map(|own| &own.stages).collect();
+    if stages.is_empty() && !api_id.is_empty() {
+        return Some(format!("--api-id {api_id:?}"));
+    }
+    stages.retain(|own| stage.is_empty() || own.name == *stage);
+    if stages.is_empty() && !stage.is_empty() {
+        return Some(format!("--stage {stage:?}"));
+    }
+    let keys = stages.iter().flat_map(|own| &own.routes).map(|own| own.key.as_str());
+    let is_known = route.is_empty() || keys.chain(BUILT_IN).any(|key| key == route);
+    (!is_known).then(|| format!("--route {route:?}"))
 }
 
 /// docs/operating.md documents the keys, and programs rely on them.

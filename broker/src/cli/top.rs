@@ -191,7 +191,7 @@ fn json_line(at_ms: u64, row: &Busy) -> String {
         "bytes_sent_per_s": rounded(row.bytes_sent_per_s),
         "backlog_bytes": row.backlog_bytes,
     });
-    format!("{row}\n")
+    print::json_line(&row)
 }
 
 fn given(text: &str) -> Option<&str> {

@@ -23,13 +23,18 @@ use crate::operator::Operator;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// With [`LATEST_MAX`] requests each, they have less than the 4 MiB that gRPC clients accept by default.
 const FAILURES_MAX: usize = 1000;
+/// The beginnings of errors that quote nothing: a failed connection to this origin, a timeout, a status.
+const OWN_ERRORS: [&str; 4] =
+    ["http://", "https://", "no answer within ", "the authorizer answered with status "];
 
 impl Operator {
     /// Nodes that do not answer are named, and do not delay the others beyond a timeout.
+    /// Only the stages of `with_payloads` keep errors that may quote a client.
     pub async fn failures(
         &self,
         filter: &ListFailuresRequest,
         scope: &Scope,
+        with_payloads: Option<&Scope>,
     ) -> ListFailuresResponse {
         let peers = self.nodes();
         let answers = peers.values().map(|peer| async move {
@@ -46,6 +51,12 @@ impl Operator {
             }
         }
         failures.retain(|failure| scope.covers_stage(&failure.api_id, &failure.stage));
+        // Before the search, whose results would reveal the hidden text.
+        for failure in &mut failures {
+            if !with_payloads.is_some_and(|own| own.covers_stage(&failure.api_id, &failure.stage)) {
+                hide_quotes(failure);
+            }
+        }
         let failures = failures.into_iter().filter_map(|failure| matching(failure, filter));
         ListFailuresResponse { failures: joined(failures), missing_node_ids: missing }
     }
@@ -63,6 +74,30 @@ impl Operator {
         let failures = stages.failures.lock();
         let failures = failures.iter().map(|(kind, failures)| failure_of(node, kind, failures));
         ListFailuresResponse { failures: failures.collect(), missing_node_ids: Vec::new() }
+    }
+}
+
+/// Replaces the errors of backends and templates, which may quote a client's token or message.
+///
+/// It needs only the listed failure, so it also covers nodes of earlier releases.
+pub fn hide_quotes(failure: &mut Failure) {
+    let summary = match failure.reason() {
+        FailureReason::FunctionError => "the function failed",
+        FailureReason::Authorizer => "the authorizer failed",
+        FailureReason::Unreachable => "the backend could not be called",
+        FailureReason::Interrupted => "the call of the backend failed",
+        FailureReason::InvalidResponse => "the backend's answer is invalid",
+        FailureReason::NotMapped => "the event could not be converted to a request",
+        _ => return,
+    };
+    for FailedRequest { error, .. } in &mut failure.requests {
+        let after_event = error.strip_prefix("event ").and_then(|rest| rest.split_once(": "));
+        let cause = after_event.map_or(error.as_str(), |(_, cause)| cause);
+        if !cause.is_empty() && !OWN_ERRORS.iter().any(|own| cause.starts_with(own)) {
+            *error = format!(
+                "{summary} (`posthorn failures` shows the error to callers with `operate`)"
+            );
+        }
     }
 }
 

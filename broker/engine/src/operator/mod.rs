@@ -39,6 +39,7 @@ use crate::gateway::Gateway;
 use crate::operator::busiest::Scans;
 pub use crate::operator::deployment::Deployment;
 use crate::operator::drain::AllowedDrains;
+pub use crate::operator::failures::hide_quotes;
 use crate::operator::route_counts::RecentRoutes;
 use crate::operator::tail::AllWatched;
 pub use crate::operator::tail::{TailError, TailSubscriber};

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use posthorn_base::clock::epoch_ms;
+use posthorn_engine::operator::hide_quotes;
 use posthorn_proto::FILE_DESCRIPTOR_SET;
 use posthorn_proto::v1::{
     BusiestKind, Cluster, GetClusterRequest, GetDiagnosticsRequest, GetDiagnosticsResponse,
@@ -149,7 +150,10 @@ impl Bundle {
         let apis = async {
             in_time(client_of(access).list_apis(access.request(ListApisRequest {}))).await
         };
-        let (busiest, failures, apis) = tokio::join!(busiest, failures, apis);
+        let (busiest, mut failures, apis) = tokio::join!(busiest, failures, apis);
+        if let Ok(listed) = &mut failures {
+            listed.failures.iter_mut().for_each(hide_quotes);
+        }
         self.add_list("failures.json", "ListFailuresResponse", failures);
         self.add_list("apis.json", "ListApisResponse", apis);
         for ((_, file), answer) in kinds.into_iter().zip(busiest) {
@@ -198,7 +202,8 @@ impl Bundle {
                 .recursive(true)
                 .mode(0o700)
                 .create(file.parent().unwrap_or(folder))?;
-            std::fs::write(file, text)?;
+            let escaped = name.ends_with(".json").then(|| print::escape_json(text));
+            std::fs::write(file, escaped.as_ref().unwrap_or(text))?;
         }
         Ok(())
     }
