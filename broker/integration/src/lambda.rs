@@ -80,7 +80,7 @@ impl AwsClient {
     }
 
     /// Sends the whole event to a function, which replies with a status, headers and a body.
-    /// The function's reply to `$disconnect` is ignored and not parsed.
+    /// The function's reply to `$disconnect` has no effect, and may be invalid.
     pub(super) async fn call_proxy(
         &self,
         function: &FunctionName,
@@ -101,7 +101,8 @@ impl AwsClient {
             Invoked::Returned(body)
                 if matches!(event, Event::Disconnect(_)) || body.is_empty() && may_be_empty =>
             {
-                Ok(Answer::new(200, Vec::new(), None))
+                let ignored_status = ProxyAnswer::parse(&body, None).ok().map(|reply| reply.status);
+                Ok(Answer { ignored_status, ..Answer::new(200, Vec::new(), None) })
             }
             Invoked::Returned(body) => {
                 // The status of a reply to a message has no meaning: the function has returned, so the call
@@ -110,7 +111,11 @@ impl AwsClient {
                 let answer = ProxyAnswer::parse(&body, status)
                     .map_err(|error| CallError::BadAnswer(format!("{function}: {error}")))?;
                 let ProxyAnswer { status: answered, headers, body } = answer;
-                Ok(Answer::new(status.unwrap_or(answered), headers, body))
+                let ignored_status = status.and(Some(answered));
+                Ok(Answer {
+                    ignored_status,
+                    ..Answer::new(status.unwrap_or(answered), headers, body)
+                })
             }
             Invoked::FunctionError(error) => {
                 Err(CallError::FunctionError(format!("{function} failed: {}", excerpt(&error))))

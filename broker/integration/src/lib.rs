@@ -90,6 +90,8 @@ pub struct Answer {
     pub data_type: Option<DataType>,
     /// For such clients, too.
     pub metadata: Option<Metadata>,
+    /// The `statusCode` of a function, if it has no effect for this event.
+    pub ignored_status: Option<u16>,
 }
 
 /// Headers of the answer to `$connect`, which say what the connection gets.
@@ -99,7 +101,15 @@ pub const ROLE_HEADER: &str = "posthorn-role";
 
 impl Answer {
     fn new(status: u16, headers: Vec<(String, String)>, body: Option<Message>) -> Answer {
-        Answer { status, headers, body, is_mapped: false, data_type: None, metadata: None }
+        Answer {
+            status,
+            headers,
+            body,
+            is_mapped: false,
+            data_type: None,
+            metadata: None,
+            ignored_status: None,
+        }
     }
 
     /// Gives the body the type that the headers state.

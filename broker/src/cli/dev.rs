@@ -39,6 +39,9 @@ const VOTERS: usize = 3;
 /// A part of the log's filter. These modules warn of the configuration, which all nodes share. So only node 0 does.
 const SHARED_WARNINGS: &str = ",posthorn::cli::serve=error,posthorn::reload=error,posthorn::auth::callers=error,\
                                posthorn::api::edge_calls=error";
+/// A part of the log's filter. These modules say why a backend, an authorizer or a token has failed.
+const FAILURES: &str =
+    "posthorn::backends=info,posthorn::auth::clients=info,posthorn::stages::request_record=info";
 
 struct Plan {
     folder: PathBuf,
@@ -290,7 +293,8 @@ impl Plan {
 
     fn config(cell: &PlannedCell, node: &PlannedNode, arguments: &DevArguments) -> String {
         let PlannedNode { id, edge, api, admin, fabric, .. } = node;
-        let muted = if *id == 0 && node.is_of_first_cell() { "" } else { SHARED_WARNINGS };
+        let reloads = if arguments.api_file.is_some() { ",posthorn::reload=info" } else { "" };
+        let shared = if *id == 0 && node.is_of_first_cell() { reloads } else { SHARED_WARNINGS };
         let data_dir = node.file_name();
         // Paths are relative to this file.
         let mut text = format!(
@@ -312,7 +316,7 @@ impl Plan {
              admin: {{ listen: \"{admin}\", allow_anonymous: true, console: true }}\n\
              principals: {{ dev: {{ permissions: ['*/*/*'], hub_keys: [{{ key_file: {HUB_KEY} }}] }} }}\n\
              drain: {{ grace_s: 0, window_s: 1, disconnect_timeout_s: 5 }}\n\
-             log: {{ filter: \"warn,openraft=off{muted}\" }}\n"
+             log: {{ filter: \"warn,openraft=off,{FAILURES}{shared}\" }}\n"
         );
         if let Some(endpoint) = &arguments.lambda_endpoint {
             let _ = writeln!(

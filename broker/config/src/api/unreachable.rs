@@ -7,6 +7,7 @@ use posthorn_api_gateway::mapping::templates::{TemplateTable, unescaped};
 use posthorn_api_gateway::route::expression::{Expression, Purpose};
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_auth::identity_source::CONTEXT_NAMES;
+use posthorn_types::spelling::is_near;
 
 use crate::api::integration::RawIntegration;
 use crate::api::mapping::Texts;
@@ -128,6 +129,14 @@ fn route_keys(written: &RawApi, api: &Api) -> Vec<Fault> {
     let mut kinds = written.stages.values().flat_map(|stage| stage.clients.iter().flatten());
     let is_hub = kinds.any(|kind| matches!(kind, ClientKind::Hub | ClientKind::Anonymous));
     let fault = |key: &String| {
+        if let Some(meant) =
+            resembled_route(key).filter(|meant| !written.routes.contains_key(*meant))
+        {
+            let rule = format!(
+                "is an ordinary route for messages with this key: for the predefined route, write {meant}"
+            );
+            return Some(Fault::new(format!("routes.{key}"), rule));
+        }
         let rule = if key.starts_with("\\$") {
             "is an ordinary key: remove the backslash"
         } else if key.starts_with('$') || is_hub || api.route_selection_expression.can_give(key) {
@@ -138,6 +147,21 @@ fn route_keys(written: &RawApi, api: &Api) -> Vec<Fault> {
         Some(Fault::new(format!("routes.{key}"), rule))
     };
     written.routes.keys().filter_map(fault).collect()
+}
+
+/// The predefined route that an ordinary key such as `connect` or `onDisconnect` looks like.
+/// Notifications are left out, because `left` and `joined` are plausible names for messages.
+fn resembled_route(key: &str) -> Option<&'static str> {
+    if key.trim_start_matches('\\').starts_with('$') {
+        return None;
+    }
+    let is_meant = |route: &&str| {
+        let name = route.trim_start_matches('$');
+        is_near(key, name) || is_near(key, &format!("on{name}"))
+    };
+    [RouteKey::CONNECT, RouteKey::DISCONNECT, RouteKey::DEFAULT, RouteKey::MAY_JOIN]
+        .into_iter()
+        .find(is_meant)
 }
 
 fn templates(place: &str, integration: &RawIntegration) -> Vec<Fault> {

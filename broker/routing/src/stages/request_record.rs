@@ -17,7 +17,7 @@ use posthorn_runtime::telemetry::{
     AccessLog, CallResult, Recording, Refused, RouteMetrics, TraceSpan,
 };
 use posthorn_types::connection_info::ConnectionInfo;
-use tracing::{Instrument as _, debug_span};
+use tracing::{Instrument as _, debug_span, info};
 
 use crate::auth::refusal::{Refusal, Rejection};
 use crate::stages::{Route, Stage};
@@ -182,7 +182,26 @@ impl<'a> RequestRecord<'a> {
         if let (Some(span), Err(error)) = (self.span.recording(), &called) {
             span.fail(error.summary());
         }
+        // A client that gets the body learns of a 4xx, which may be the function's decision.
+        if let Ok(Answer { ignored_status: Some(status @ 400..), body, .. }) = &called
+            && (*status >= 500 || !route.is_two_way || body.is_none())
+        {
+            self.warn_of_ignored(*status, event);
+        }
         called
+    }
+
+    fn warn_of_ignored(&self, status: u16, event: &Event<'_>) {
+        info!(
+            api = %self.info.endpoint.api_id, route = self.route_key, connection = %self.info.connection,
+            request = %self.request.id, status, "ignored a function's statusCode"
+        );
+        self.stage.metrics.warnings.increment(1);
+        let warning = format!(
+            "the function returned statusCode {status}, which this route ignores: throw an error to fail the call"
+        );
+        let record = RequestRecord::of(self.stage, event).with_cause(&warning);
+        record.keep_failure(FailureReason::Warning, None);
     }
 
     /// The backend has answered, but its answer cannot be used.
