@@ -1,6 +1,8 @@
 //! Operators' commands, at any node, and their permissions.
 
+mod blocked_output;
 mod listing;
+mod reports;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
