@@ -39,6 +39,7 @@ pub mod traces;
 mod usage;
 pub mod user;
 pub mod values;
+pub mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -412,7 +413,7 @@ impl Config {
 pub fn check_api_file(path: &Path) -> Option<Result<Vec<ConfigError>, ConfigErrors>> {
     let is_definition = |key: &String| matches!(&**key, "apis" | "domain_names");
     let text = source::text_of(path).ok()?;
-    let keys: BTreeMap<String, IgnoredAny> = serde_saphyr::from_str(&text).ok()?;
+    let keys: BTreeMap<String, IgnoredAny> = yaml::parse(&text).ok()?;
     if keys.is_empty() || !keys.keys().all(is_definition) {
         return None;
     }

@@ -22,7 +22,7 @@ enum Tree {
 impl Locations {
     /// None if the text is not valid YAML.
     pub(super) fn of(text: &str) -> Option<Locations> {
-        Some(Locations { tree: serde_saphyr::from_str(text).ok()? })
+        Some(Locations { tree: crate::yaml::parse(text).ok()? })
     }
 
     /// Line and column of a value. If the value is missing, those of the innermost existing parent. None if

@@ -14,6 +14,7 @@ use serde_path_to_error::Segment;
 
 use crate::error::{ConfigError, Fault};
 use crate::locations::Locations;
+use crate::yaml::{self, YamlError};
 
 /// Larger than any sensible configuration. It prevents a wrong path from filling the memory.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -246,7 +247,7 @@ fn deserialize<T: DeserializeOwned>(
             removed.contains(&missing)
         });
         if !is_consequence {
-            report(&key_of(&steps), &with_likely_name(&rule));
+            report(&key_of(&steps), &with_likely_name(&yaml::without_rust_types(&rule)));
         }
         is_whole &= unknown.is_some();
         // Remove the whole list. Without one item, the others would get different indices.
@@ -277,6 +278,8 @@ fn with_other_quotes(
         {
             variable.map(Value::from)
         }
+        // The error for a string lists the valid words.
+        value if yaml::expects_word(rule) => Some(value.to_string().into()),
         Value::String(text) if rule.starts_with("invalid ") => {
             serde_saphyr::from_str(text).ok().filter(is_plain)
         }
@@ -337,10 +340,9 @@ pub(super) fn is_yaml_file_of(folder: &Path, file: &Path) -> bool {
 }
 
 fn parse(file: &Path, text: &str) -> Result<Value, ConfigError> {
-    let options = serde_saphyr::options! { with_snippet: false };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error: serde_saphyr::Error| {
-        let place = error.location().map(|at| (at.line(), at.column()));
-        ConfigError { place, ..ConfigError::rule(file, "", rule_of(&error)) }
+    yaml::parse(text).map_err(|YamlError { place, rule }| ConfigError {
+        place,
+        ..ConfigError::rule(file, "", rule)
     })
 }
 
@@ -391,14 +393,6 @@ fn find<'t>(tree: &'t mut Value, steps: &[String]) -> Option<&'t mut Value> {
 fn remove(tree: &mut Value, steps: &[String]) -> Option<Value> {
     let (last, before) = steps.split_last()?;
     find(tree, before)?.as_object_mut()?.remove(last)
-}
-
-/// The library's message in one line, without its own description of the location.
-fn rule_of(error: &serde_saphyr::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(", set DuplicateKeyPolicy").next().unwrap_or_default();
-    let text = text.rsplit_once(" at line ").map_or(text, |(rule, _)| rule);
-    text.replace('\n', " ")
 }
 
 fn put(tree: &mut Value, path: &str, value: Value) -> Result<(), String> {
@@ -461,7 +455,7 @@ mod tests {
             Ok(Settings { is_on: true, limits })
         );
         let errors = read("is_on: '7'\nlimits: ['x']").unwrap_err();
-        assert!(errors[0].ends_with("is_on: invalid type: integer `7`, expected a boolean"));
+        assert!(errors[0].ends_with("is_on: invalid type: integer `7`, expected true or false"));
         assert_eq!(errors.len(), 2, "{errors:?}");
     }
 }

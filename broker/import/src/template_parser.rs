@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 
+use posthorn_config::yaml;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Value, json};
@@ -57,8 +58,8 @@ fn parse_yaml(text: &str, policy: DuplicateKeyPolicy) -> Result<Parsed, String> 
         strict_booleans: true,
         duplicate_keys: policy,
     };
-    let parsed = serde_saphyr::from_str_with_options(text, options);
-    parsed.map(|Long(document)| document).map_err(|error| error.to_string().replace('\n', " "))
+    let parsed = yaml::parse_with(text, options);
+    parsed.map(|Long(document)| document).map_err(|error| error.to_string())
 }
 
 impl Parsed {

@@ -99,7 +99,7 @@ fn read(path: &Path) -> Result<Value, String> {
     let text = text_of(path).map_err(|error| error.to_string())?;
     match path.extension().is_some_and(|extension| extension == "json") {
         true => serde_json::from_str(&text).map_err(|error| error.to_string()),
-        false => serde_saphyr::from_str(&text).map_err(|error| error.to_string()),
+        false => crate::yaml::parse(&text).map_err(|error| error.to_string()),
     }
 }
 

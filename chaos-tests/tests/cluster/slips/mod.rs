@@ -6,3 +6,4 @@ mod listeners;
 mod settings;
 mod table;
 mod warnings;
+mod yaml;

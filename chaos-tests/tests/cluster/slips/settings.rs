@@ -14,6 +14,7 @@ use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use super::table::{self, Silent, Slip};
+use super::yaml::assert_no_rust;
 use crate::commands::check;
 
 const UNKNOWN: &str = "no-such-thing";
@@ -123,7 +124,10 @@ fn folder_with_keys() -> TempDir {
 fn outcome_of(file: &Path, config: &Value) -> Outcome {
     std::fs::write(file, fill_token_hashes(&config.to_string())).unwrap();
     match Config::load(file) {
-        Err(_) => Outcome::Error,
+        Err(errors) => {
+            assert_no_rust(&errors.to_string());
+            Outcome::Error
+        }
         Ok(config) if !config.warnings.is_empty() => Outcome::Warning,
         Ok(_) => match check(file) {
             ended if ended.code != 0 => Outcome::Error,
