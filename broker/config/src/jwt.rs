@@ -74,7 +74,7 @@ pub(super) struct RawJwt {
     /// `/.well-known/openid-configuration`.
     #[schemars(extend("x-secret" = Secret::Address))]
     jwks_uri: Option<String>,
-    /// A file with the issuer's public keys, relative to the configuration. It is reloaded when it changes.
+    /// A file with the issuer's public keys, relative to the file that has this setting. It is reloaded when it changes.
     jwks_file: Option<PathBuf>,
     /// Like `jwks_file`, for public keys or certificates in PEM.
     public_key_file: Option<PathBuf>,

@@ -22,7 +22,7 @@ pub struct AccessLogSettings {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawAccessLog {
-    /// `stdout`, or a file, relative to the configuration. If the file is renamed, a new one is created.
+    /// `stdout`, or a file, relative to the file that has this setting. If the file is renamed, a new one is created.
     #[schemars(extend("default" = STDOUT))]
     destination: Option<PathBuf>,
     /// Has no effect: the log goes to `destination`.
