@@ -115,6 +115,27 @@ async fn a_layer_with_wrong_settings_stops_the_function() {
     assert!(output.stderr.starts_with(b"posthorn layer: works only with"), "{output:?}");
 }
 
+#[tokio::test]
+async fn only_children_of_the_function_may_lack_the_settings() {
+    let layer = Path::new(WRAPPER).with_file_name("layer.cjs");
+    let required = format!("--require \"{}\"", layer.display());
+    for (starter, options) in [(WRAPPER, ""), ("env", &*required)] {
+        let function = || {
+            let mut command = Command::new(starter);
+            command.arg("node").arg(Path::new(FOLDER).join("children.cjs"));
+            command.env("NODE_OPTIONS", options);
+            command
+        };
+        let output = output_of(function()).await;
+        assert!(output.stderr.starts_with(b"posthorn layer: POSTHORN_ENDPOINTS"), "{output:?}");
+        let mut command = function();
+        command.env("POSTHORN_ENDPOINTS", "https://localhost").env("POSTHORN_TOKEN", TOKEN);
+        let output = output_of(command).await;
+        let expected = ["layer\n".repeat(3), "plain\n".repeat(6)].concat();
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{output:?}");
+    }
+}
+
 /// It finds the service's name only in a host name of AWS.
 #[tokio::test(flavor = "multi_thread")]
 async fn aws4_signs_with_the_key_of_a_principal() {

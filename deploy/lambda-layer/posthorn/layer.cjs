@@ -10,13 +10,18 @@ const https = require('node:https');
 const { syncBuiltinESMExports } = require('node:module');
 const { urlToHttpOptions } = require('node:url');
 const { inspect } = require('node:util');
+const { isMainThread } = require('node:worker_threads');
 
 const API_PATH = /^(\/[^?#]*)?\/(@|%40)(connections|groups|users)\//;
 const SIGNATURE = 'AWS4-HMAC-SHA256 ';
 const SESSION_TOKEN = 'x-amz-security-token';
 
-const endpoints = new Set((process.env.POSTHORN_ENDPOINTS ?? '').split(',').map(parseEndpoint));
-const bearer = `Bearer ${parseToken(process.env.POSTHORN_TOKEN ?? '')}`;
+const { NODE_OPTIONS = '', POSTHORN_ENDPOINTS = '', POSTHORN_LAYER, POSTHORN_TOKEN = '' } = process.env;
+// The function's workers and child processes load this file, too. If it gives them no settings, they run without the layer.
+const isFunction = isMainThread && (POSTHORN_LAYER ? POSTHORN_LAYER === 'starting' : NODE_OPTIONS.includes('layer.cjs'));
+const isActive = isFunction || (POSTHORN_ENDPOINTS !== '' && POSTHORN_TOKEN !== '');
+const endpoints = new Set(isActive ? POSTHORN_ENDPOINTS.split(',').map(parseEndpoint) : []);
+const bearer = isActive ? `Bearer ${parseToken(POSTHORN_TOKEN)}` : '';
 let hasWarned = false;
 
 /**
@@ -107,10 +112,6 @@ function wrap(send) {
   };
 }
 
-https.request = wrap(https.request);
-https.get = wrap(https.get);
-syncBuiltinESMExports();
-
 const plainFetch = globalThis.fetch;
 /** @type {typeof plainFetch} */
 const fetchWithToken = async (input, init) => {
@@ -127,4 +128,11 @@ const fetchWithToken = async (input, init) => {
   // Nodes never redirect, but a proxy before them might.
   return plainFetch(input, { ...init, headers, redirect: 'manual' });
 };
-globalThis.fetch = fetchWithToken;
+
+if (isActive) {
+  process.env.POSTHORN_LAYER = 'loaded';
+  https.request = wrap(https.request);
+  https.get = wrap(https.get);
+  syncBuiltinESMExports();
+  globalThis.fetch = fetchWithToken;
+}
