@@ -31,6 +31,13 @@ jobs:
           shared-key: ${{ inputs.stage }}
           # A failed test must not discard the build.
           cache-on-failure: true
+      - name: Make room for the builds of earlier releases and for the toolchains
+        if: inputs.stage == 'all'
+        run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet
+      - name: Install micromamba, with which stages install their versions of Dart and Gradle
+        run: |
+          conda create --quiet --yes --prefix "$RUNNER_TEMP/conda" --override-channels --channel conda-forge micromamba=2.9.0
+          sudo ln -s "$RUNNER_TEMP/conda/bin/micromamba" /usr/local/bin
       # Some tests create network namespaces or mount disks.
       - run: sudo env "HOME=$HOME" "PATH=$PATH" .ci/run "$STAGE"
         env:
