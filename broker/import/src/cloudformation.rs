@@ -5,8 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use crate::functions::{Functions, Stack, kind_of};
+use crate::functions::{Functions, Progress, Stack, kind_of};
 use crate::gaps::reason;
+use crate::nesting::{self, is_nested_stack};
+use crate::omissions::OmittedConnect;
 use crate::{Document, Kind, Note, Notes, Resource, snake_case};
 
 /// Properties whose members have names of CloudFormation. These are converted to snake case, too.
@@ -14,33 +16,87 @@ const GROUPS: &[&str] = &["access_log_settings", "default_route_settings", "jwt_
 /// Properties whose members have names of the user, and contain such a group each.
 const MAPS_OF_GROUPS: &[&str] = &["request_parameters", "route_settings"];
 
-/// The templates may import each other's exports.
+/// The templates may nest each other, and import each other's exports.
 pub(super) fn resources(templates: &[&Document], notes: &mut Notes) -> Vec<Resource> {
+    let instances = nesting::instances(templates, notes);
+    let all = instances.iter().map(|one| Stack::new(&templates[one.file].content, one));
+    let mut all: Vec<_> = all.collect();
     let mut taken = BTreeSet::new();
-    let all = templates.iter().map(|one| Stack::new(&one.content, &one.given, &mut taken));
-    let all: Vec<_> = all.collect();
-    let mut resources = Vec::new();
-    for (own, template) in all.iter().zip(templates) {
-        resources.extend(resources_of(Functions { own, all: &all }, template, notes));
+    for file in 0..templates.len() {
+        let is_shared = instances.iter().filter(|one| one.file == file).count() > 1;
+        for stack in all.iter_mut().filter(|stack| stack.instance.file == file) {
+            let path = if is_shared { stack.instance.path.as_str() } else { "" };
+            stack.choose_keys(&path.replace('/', "-"), &mut taken);
+        }
     }
-    for (own, template) in all.iter().zip(templates) {
-        for function in own.nameless.take() {
-            let text = format!(
-                "the template does not name this function, so `{function}` is used. To set its name, add \
-                 --resources, or --parameter {function}=NAME"
-            );
-            notes.warnings.push(Note::new(&template.address(&function), "", text));
+    let progress = Progress::new(templates.len());
+    let stacks = all.iter().map(|own| Functions { own, all: &all, progress: &progress });
+    let mut resources = Vec::new();
+    for (file, template) in templates.iter().enumerate() {
+        let uses = stacks.clone().filter(|stack| stack.own.instance.file == file);
+        let (off, on): (Vec<_>, Vec<_>) = uses.partition(Functions::is_turned_off);
+        if on.is_empty() {
+            note_unused(&off, template, notes);
         }
-        for (id, name, _) in
-            (Functions { own, all: &all }).exports().into_iter().filter(|_| all.len() > 1)
-        {
-            notes
-                .causes
-                .extend(reason(&name).map(|why| Note::new(&template.address(id), "export", why)));
+        for stack in on {
+            resources.extend(resources_of(stack, template, notes));
         }
+    }
+    for stack in stacks.filter(|stack| !stack.is_turned_off()) {
+        note_unknown_names(stack, templates[stack.own.instance.file], notes);
     }
     replace_deployed_ids(&all, &mut resources);
     resources
+}
+
+/// The user has named a template whose stacks are all turned off, so a parameter may be missing.
+fn note_unused(stacks: &[Functions<'_>], template: &Document, notes: &mut Notes) {
+    let why = "the condition of its nested stack is false. Give the parameters of that condition, or leave the file out";
+    for stack in stacks {
+        let address = template.address(stack.own.instance.path.trim_end_matches('/'));
+        notes.warnings.push(Note::new(&address, "", format!("is omitted: {why}")));
+        let resources = resources_of(*stack, template, &mut Notes::default());
+        notes.omitted.extend(resources.iter().filter_map(|one| OmittedConnect::of(one, why)));
+    }
+}
+
+fn note_unknown_names(stack: Functions<'_>, template: &Document, notes: &mut Notes) {
+    let path = &stack.own.instance.path;
+    let address = |id: &str| template.address(&format!("{path}{id}"));
+    for function in stack.own.nameless.take() {
+        let text = format!(
+            "the template does not name this function, so `{function}` is used. To set its name, add \
+             --resources, or --parameter {path}{function}=NAME"
+        );
+        notes.warnings.push(Note::new(&address(&function), "", text));
+    }
+    if stack.all.len() > 1 {
+        for (id, name) in stack.exports() {
+            notes.causes.extend(reason(&name).map(|why| Note::new(&address(id), "export", why)));
+        }
+    }
+}
+
+fn note_nested_stack(parent: Functions<'_>, id: &str, address: &str, notes: &mut Notes) {
+    let written = &parent.own.template["Resources"][id];
+    match (parent.creates(written), parent.child(id)) {
+        (Ok(false), _) | (Ok(true), Some(_)) => (),
+        (Err(why), Some(_)) => {
+            let text = format!("is assumed to hold, because {why}");
+            notes.warn_of_cause(Note::new(address, "condition", text));
+        }
+        (holds, None) => {
+            let text = format!(
+                "this nested stack is not read. If it has a part of the API, add its template, and if \
+                 necessary --parameter '{id}.Template=FILE'"
+            );
+            notes.warn_of_cause(Note::new(address, "", text));
+            let mut passed = written["Properties"]["Parameters"].as_object().into_iter().flatten();
+            let is_needed = holds.is_ok() && passed.any(|(_, value)| value == "$connect");
+            let text = "may have the API's `$connect` and its authorization: without them, everyone can connect";
+            notes.omitted.push(OmittedConnect { note: Note::new(address, "", text), is_needed });
+        }
+    }
 }
 
 /// Some tools write the ID of another stack's API or authorizer into a template, instead of importing it.
@@ -67,7 +123,7 @@ fn resources_of(functions: Functions<'_>, template: &Document, notes: &mut Notes
     let written = template.content["Resources"].as_object().into_iter().flatten();
     let mut resources = Vec::new();
     for (id, written) in written {
-        let address = &template.address(id);
+        let address = &template.address(&format!("{}{id}", functions.own.instance.path));
         let Some((kind, key)) = kind_of(written).zip(functions.own.keys.get(id.as_str())) else {
             if let Some(text) = needs_processing(id, written) {
                 notes.errors.push(Note::new(address, "", text));
@@ -75,16 +131,12 @@ fn resources_of(functions: Functions<'_>, template: &Document, notes: &mut Notes
             if written["Type"].as_str().is_some_and(|kind| kind.contains('\u{a0}')) {
                 notes.errors.push(Note::new(address, "type", "has a no-break space (U+00A0)"));
             }
-            if matches!(
-                written["Type"].as_str(),
-                Some("AWS::CloudFormation::Stack" | "AWS::Serverless::Application")
-            ) {
-                let text = "nested stacks are not read: if this one has a part of the API, add its template and its parameters";
-                notes.warnings.push(Note::new(address, "", text));
+            if is_nested_stack(written) {
+                note_nested_stack(functions, id, address, notes);
             }
             continue;
         };
-        match written["Condition"].as_str().map_or(Ok(true), |name| functions.condition(name)) {
+        match functions.creates(written) {
             Ok(true) => {
                 let properties = functions.compute(&written["Properties"]);
                 if let Some(why) = reason(&properties).filter(|_| properties.is_string()) {

@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 
 use crate::functions::text_of;
 use crate::gaps::reason;
+use crate::omissions::OmittedConnect;
 use crate::{Converted, ImportError, Kind, Note, Notes, Resource};
 
 const CONNECT: &str = "$connect";
@@ -40,6 +41,10 @@ pub(super) fn convert(resources: &[Resource], notes: Notes) -> Result<Converted,
         }
     }
     builder.note_orphans();
+    // If each API has its own `$connect`, an omitted one belongs to none of them.
+    if apis.values().any(|api| api["routes"].get(CONNECT).is_none()) {
+        builder.note_omitted_connects(notes.omitted);
+    }
     if apis.is_empty() && builder.errors.is_empty() {
         return Err(ImportError::NoApi(builder.notes));
     }
@@ -368,6 +373,28 @@ impl<'a> DefinitionBuilder<'a> {
         let text = format!("point `{name}` to the nodes, and add its certificate to `edge.tls`");
         self.note(mapping, "domain_name", text);
         Some((name, definition.into()))
+    }
+
+    /// `omitted` are those that did not even become resources.
+    fn note_omitted_connects(&mut self, mut omitted: Vec<OmittedConnect>) {
+        let apis = self.resources.iter().filter(|one| one.kind == Kind::Api);
+        for route in self.resources {
+            let why = match route.text("api_id") {
+                Some(id) if apis.clone().any(|api| api.id == id) => continue,
+                // This is an error already.
+                Some(id) if reason(&id.into()).is_some() => continue,
+                Some(id) => format!(
+                    "no API in the files has the ID `{id}`. Add the API's file, or for a template give the \
+                     deployed ID with --resources or --parameter 'LOGICAL_ID={id}'"
+                ),
+                None => "the route names no API".to_owned(),
+            };
+            omitted.extend(OmittedConnect::of(route, &why));
+        }
+        for OmittedConnect { note, is_needed } in omitted {
+            let notes = if is_needed { &mut self.errors } else { &mut self.notes };
+            notes.push(note);
+        }
     }
 
     /// Adds a note for each resource whose API is not in the file, because it is omitted. It is an error if only its route or

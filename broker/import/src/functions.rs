@@ -9,12 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use crate::gaps::{gap, reason, unknown};
+use crate::nesting::{INHERITED, Instance};
 use crate::{Kind, Parameters, snake_case, unique_key};
 
 /// Maximum number of values to evaluate, including nested ones. A template of 1 MB has fewer.
 const STEPS_MAX: usize = 1_000_000;
-/// Maximum depth of references.
+/// Maximum depth of references within one stack.
 const REFERENCES_MAX: usize = 16;
+/// Maximum depth of references through all stacks.
+const DEPTH_MAX: usize = 48;
 const TEXT_BYTES_MAX: usize = 1024 * 1024;
 const API_GATEWAY: &str = "AWS::ApiGatewayV2::";
 /// The property that `Ref` returns for a resource type, if the template sets it.
@@ -33,15 +36,24 @@ pub(super) struct Functions<'a> {
     pub(super) own: &'a Stack<'a>,
     /// The stacks whose exports it can import.
     pub(super) all: &'a [Stack<'a>],
+    pub(super) progress: &'a Progress,
+}
+
+/// The state of the evaluation that all stacks share.
+pub(super) struct Progress {
+    /// How many more values may be evaluated.
+    steps: Cell<usize>,
+    depth: Cell<usize>,
+    is_naming_exports: Cell<bool>,
 }
 
 /// A template, and the state of its evaluation.
 pub(super) struct Stack<'a> {
     pub(super) template: &'a Value,
     pub(super) given: &'a Parameters,
+    pub(super) instance: &'a Instance<'a>,
     /// The keys of its resources of API Gateway, by logical ID.
     pub(super) keys: BTreeMap<&'a str, String>,
-    steps: Cell<usize>,
     /// The references that are being resolved, to detect cycles.
     under_way: RefCell<Vec<String>>,
     /// The conditions that were evaluated.
@@ -56,43 +68,122 @@ pub(super) fn kind_of(resource: &Value) -> Option<Kind> {
     Kind::named(&snake_case(name))
 }
 
+impl Progress {
+    pub(super) fn new(templates: usize) -> Progress {
+        Progress {
+            steps: Cell::new(STEPS_MAX * templates),
+            depth: Cell::new(0),
+            is_naming_exports: Cell::new(false),
+        }
+    }
+}
+
 impl<'a> Stack<'a> {
-    /// `taken` has the keys of earlier stacks, which may use the same logical IDs.
-    pub(super) fn new(
-        template: &'a Value,
-        given: &'a Parameters,
-        taken: &mut BTreeSet<String>,
-    ) -> Stack<'a> {
-        let written = template["Resources"].as_object().into_iter().flatten();
-        let keys = written.filter(|(_, written)| kind_of(written).is_some());
+    pub(super) fn new(template: &'a Value, instance: &'a Instance<'a>) -> Stack<'a> {
         Stack {
             template,
-            given,
-            keys: keys.map(|(id, _)| (id.as_str(), unique_key(id, taken))).collect(),
-            steps: Cell::new(STEPS_MAX),
+            given: &instance.given,
+            instance,
+            keys: BTreeMap::new(),
             under_way: RefCell::default(),
             conditions: RefCell::default(),
             nameless: RefCell::default(),
         }
     }
+
+    /// `taken` has the keys of earlier stacks, which may use the same logical IDs.
+    pub(super) fn choose_keys(&mut self, prefix: &str, taken: &mut BTreeSet<String>) {
+        let written = self.template["Resources"].as_object().into_iter().flatten();
+        for (id, _) in written.filter(|(_, written)| kind_of(written).is_some()) {
+            self.keys.insert(id, unique_key(&format!("{prefix}{id}"), taken));
+        }
+    }
 }
 
 impl<'a> Functions<'a> {
-    /// The outputs that the stack exports: their logical IDs, the names of their exports, and their definitions.
-    pub(super) fn exports(&self) -> Vec<(&'a str, Value, &'a Value)> {
+    /// The stack that nests this one, and the resource by which it does so.
+    fn parent(&self) -> Option<(Functions<'a>, &'a Value)> {
+        let (index, id) = self.own.instance.parent?;
+        let own = &self.all[index];
+        Some((Functions { own, ..*self }, &own.template["Resources"][id]))
+    }
+
+    /// The nested stack with this logical ID, if its template is known.
+    pub(super) fn child(&self, id: &str) -> Option<Functions<'a>> {
+        let is_here = |(parent, name): (usize, &str)| {
+            name == id && std::ptr::eq(&raw const self.all[parent], self.own)
+        };
+        let own = self.all.iter().find(|other| other.instance.parent.is_some_and(is_here))?;
+        Some(Functions { own, ..*self })
+    }
+
+    /// Whether the condition of a resource or an output holds, or the reason why this is unknown.
+    pub(super) fn creates(&self, written: &Value) -> Result<bool, String> {
+        written["Condition"].as_str().map_or(Ok(true), |name| self.condition(name))
+    }
+
+    /// Whether a condition of a stack above this one is known to be false.
+    pub(super) fn is_turned_off(&self) -> bool {
+        let mut above = std::iter::successors(self.parent(), |(parent, _)| parent.parent());
+        above.any(|(parent, written)| parent.creates(written) == Ok(false))
+    }
+
+    /// The value that the parent passes for a parameter.
+    fn passed(&self, name: &str) -> Option<Value> {
+        let (parent, written) = self.parent()?;
+        let all = &written["Properties"]["Parameters"];
+        let compute = || match all.get(name) {
+            Some(value) => parent.compute(value),
+            None if all.get("Fn::If").or(all.get("Fn::Transform")).is_none() => Value::Null,
+            None => match parent.compute(all) {
+                unknown @ Value::String(_) => unknown,
+                chosen => chosen[name].clone(),
+            },
+        };
+        match self.follow(&format!("Parameters.{name}"), |why| gap(&why), compute) {
+            Value::Null => None,
+            value if value.is_array() || reason(&value).is_some() => Some(value),
+            value => Some(self.as_parameter(name, &text_of(&value))),
+        }
+    }
+
+    fn output(&self, id: &str) -> Value {
+        let Some(output) = self.own.template["Outputs"].get(id) else {
+            return gap(&format!("the nested stack's template has no output `{id}`"));
+        };
+        self.follow(&format!("Outputs.{id}"), |why| gap(&why), || self.compute(&output["Value"]))
+    }
+
+    /// A gap that names the option for this stack alone.
+    fn unknown(&self, reference: &str) -> Value {
+        let path = if INHERITED.contains(&reference) { "" } else { &self.own.instance.path };
+        unknown(&format!("{path}{reference}"))
+    }
+
+    /// The outputs that the stack exports: their logical IDs, and the names of their exports.
+    pub(super) fn exports(&self) -> Vec<(&'a str, Value)> {
         let outputs = self.own.template["Outputs"].as_object().into_iter().flatten();
         let export = |(id, output): (&'a String, &'a Value)| {
             let name = output["Export"].get("Name")?;
-            let holds = output["Condition"].as_str().map_or(Ok(true), |name| self.condition(name));
-            let name = match holds {
+            let name = match self.creates(output) {
                 Ok(true) => self.compute(name),
                 Ok(false) => return None,
                 Err(why) => gap(&why),
             };
-            Some((id.as_str(), name, output))
+            Some((id.as_str(), name))
         };
         // The name of an export cannot depend on another export.
-        self.follow("Outputs", |_| Vec::new(), || outputs.filter_map(export).collect())
+        if self.progress.is_naming_exports.replace(true) {
+            return Vec::new();
+        }
+        let exports =
+            if self.is_turned_off() { Vec::new() } else { outputs.filter_map(export).collect() };
+        self.progress.is_naming_exports.set(false);
+        // A condition may have been unknown only because it needs an export.
+        for stack in std::iter::successors(Some(*self), |own| Some(own.parent()?.0)) {
+            stack.own.conditions.borrow_mut().retain(|_, holds| holds.is_ok());
+        }
+        exports
     }
 
     fn import(&self, name: &str) -> Value {
@@ -100,10 +191,9 @@ impl<'a> Functions<'a> {
             return value.as_str().into();
         }
         let mut exported = self.all.iter().filter_map(|own| {
-            let other = Functions { own, all: self.all };
-            let (id, _, output) = other.exports().into_iter().find(|(_, own, _)| *own == *name)?;
-            let place = format!("Outputs.{id}");
-            Some(other.follow(&place, |why| gap(&why), || other.compute(&output["Value"])))
+            let other = Functions { own, ..*self };
+            let (id, _) = other.exports().into_iter().find(|(_, own)| *own == *name)?;
+            Some(other.output(id))
         });
         match (exported.next(), exported.next()) {
             (Some(value), None) => value,
@@ -116,10 +206,10 @@ impl<'a> Functions<'a> {
 
     /// Evaluates all functions in a value. Null means `AWS::NoValue`: such members and items are removed.
     pub(super) fn compute(&self, written: &Value) -> Value {
-        let Some(steps) = self.own.steps.get().checked_sub(1) else {
+        let Some(steps) = self.progress.steps.get().checked_sub(1) else {
             return gap("the template has too many values");
         };
-        self.own.steps.set(steps);
+        self.progress.steps.set(steps);
         match written {
             Value::Object(members) if members.contains_key("Fn::Transform") => {
                 gap("`Fn::Transform` is not supported: import the processed template")
@@ -145,7 +235,7 @@ impl<'a> Functions<'a> {
     }
 
     /// Whether a condition holds, or the reason why this is unknown.
-    pub(super) fn condition(&self, name: &str) -> Result<bool, String> {
+    fn condition(&self, name: &str) -> Result<bool, String> {
         let Some(written) = self.own.template["Conditions"].get(name) else {
             return Err(format!("unknown condition `{name}`"));
         };
@@ -286,7 +376,7 @@ impl<'a> Functions<'a> {
                 Kind::DomainName => self.property(name, "DomainName"),
                 _ => self.own.keys.get(name).map(|key| key.as_str().into()),
             }
-            .unwrap_or_else(|| unknown(name));
+            .unwrap_or_else(|| self.unknown(name));
         }
         if let Some(value) = self.own.given.get(name) {
             return self.as_parameter(name, value);
@@ -299,6 +389,12 @@ impl<'a> Functions<'a> {
         }
         let parameter = &self.own.template["Parameters"][name];
         let is_stored = parameter["Type"].as_str().is_some_and(|kind| kind.contains("AWS::SSM::"));
+        if !is_stored
+            && !parameter.is_null()
+            && let Some(value) = self.passed(name)
+        {
+            return value;
+        }
         if let Some(default) = parameter.get("Default").filter(|_| !is_stored) {
             return self.as_parameter(name, &text_of(default));
         }
@@ -316,7 +412,7 @@ impl<'a> Functions<'a> {
             }
             _ => named
                 .and_then(|(_, property)| self.property(name, property))
-                .unwrap_or_else(|| unknown(name)),
+                .unwrap_or_else(|| self.unknown(name)),
         }
     }
 
@@ -334,6 +430,11 @@ impl<'a> Functions<'a> {
         if let Some(value) = self.own.given.get(&whole) {
             return value.as_str().into();
         }
+        if let Some(id) = attribute.strip_prefix("Outputs.")
+            && let Some(child) = self.child(resource)
+        {
+            return child.output(id);
+        }
         let written = &self.own.template["Resources"][resource];
         match (written["Type"].as_str().unwrap_or_default(), attribute) {
             ("AWS::Lambda::Function" | "AWS::Serverless::Function", "Arn") => {
@@ -350,7 +451,7 @@ impl<'a> Functions<'a> {
                 .own
                 .given
                 .get(resource)
-                .map_or_else(|| unknown(&whole), |own| own.as_str().into()),
+                .map_or_else(|| self.unknown(&whole), |own| own.as_str().into()),
             ("AWS::SQS::Queue", "QueueName")
             | ("AWS::SNS::Topic", "TopicName")
             | ("AWS::StepFunctions::StateMachine" | "AWS::Serverless::StateMachine", "Name")
@@ -359,7 +460,7 @@ impl<'a> Functions<'a> {
                 own.rsplit(['/', ':']).next().into()
             }
             // A name that the template sets, such as `QueueName`.
-            _ => self.property(resource, attribute).unwrap_or_else(|| unknown(&whole)),
+            _ => self.property(resource, attribute).unwrap_or_else(|| self.unknown(&whole)),
         }
     }
 
@@ -373,7 +474,7 @@ impl<'a> Functions<'a> {
 
     /// `function` is the function's logical ID, name or ARN.
     fn alias(&self, function: &str, alias: Option<Value>) -> Value {
-        let Some(alias) = alias else { return unknown(&format!("{function}.Alias")) };
+        let Some(alias) = alias else { return self.unknown(&format!("{function}.Alias")) };
         let is_resource = self.own.template["Resources"].get(function).is_some();
         let name =
             if is_resource { text_of(&self.function_name(function)) } else { function.to_owned() };
@@ -384,8 +485,7 @@ impl<'a> Functions<'a> {
         if name.starts_with("arn:") {
             return name.into();
         }
-        let [partition, region, account] = ["AWS::Partition", "AWS::Region", "AWS::AccountId"]
-            .map(|name| text_of(&self.reference(name)));
+        let [partition, region, account] = INHERITED.map(|name| text_of(&self.reference(name)));
         format!("arn:{partition}:lambda:{region}:{account}:function:{name}").into()
     }
 
@@ -408,12 +508,15 @@ impl<'a> Functions<'a> {
         if under_way.iter().any(|other| other == place) {
             return refuse(format!("`{place}` refers to itself"));
         }
-        if under_way.len() >= REFERENCES_MAX {
+        let depth = self.progress.depth.get();
+        if under_way.len() >= REFERENCES_MAX || depth >= DEPTH_MAX {
             return refuse(format!("too many nested references lead to `{place}`"));
         }
         drop(under_way);
         self.own.under_way.borrow_mut().push(place.to_owned());
+        self.progress.depth.set(depth + 1);
         let computed = compute();
+        self.progress.depth.set(depth);
         self.own.under_way.borrow_mut().pop();
         computed
     }

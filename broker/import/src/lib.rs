@@ -10,6 +10,8 @@ mod definition;
 mod functions;
 mod gaps;
 mod integration;
+mod nesting;
+mod omissions;
 mod pulumi;
 mod references;
 mod serverless;
@@ -25,6 +27,7 @@ use std::fmt;
 use posthorn_base::text_file;
 use serde_json::{Map, Value};
 
+use crate::omissions::OmittedConnect;
 use crate::template_parser::Parsed;
 
 /// Values of references, by the text of the reference: parameters, and values that only the deployed stack
@@ -73,6 +76,8 @@ struct Notes {
     errors: Vec<Note>,
     /// Possible causes of errors. Without an error, they do not matter.
     causes: Vec<Note>,
+    /// They matter only if an API has no `$connect`.
+    omitted: Vec<OmittedConnect>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -126,6 +131,14 @@ impl fmt::Display for Note {
 impl Note {
     fn new(resource: &str, property: &str, text: impl Into<String>) -> Note {
         Note { resource: resource.to_owned(), property: property.to_owned(), text: text.into() }
+    }
+}
+
+impl Notes {
+    /// Adds a warning that is also shown after errors.
+    fn warn_of_cause(&mut self, note: Note) {
+        self.causes.push(note.clone());
+        self.warnings.push(note);
     }
 }
 
@@ -192,7 +205,7 @@ pub fn convert(files: &[File]) -> Result<Converted, ImportError> {
         let Document { content, given, .. } = document;
         let found = match values_of_terraform(content) {
             Some(values) => terraform::resources(content, values, given, &mut notes),
-            None => pulumi::resources(resources_of_pulumi(content).unwrap_or_default()),
+            None => pulumi::resources(resources_of_pulumi(content).unwrap_or_default(), &mut notes),
         };
         resources.extend(
             found

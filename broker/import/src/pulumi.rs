@@ -5,23 +5,38 @@
 use serde_json::{Map, Value, json};
 
 use crate::gaps::gap;
+use crate::omissions::OmittedConnect;
 use crate::terraform::{BLOCKS, key_of, normalized};
-use crate::{Kind, Resource, snake_case};
+use crate::{Kind, Notes, Resource, snake_case};
 
 const API_GATEWAY: &str = "aws:apigatewayv2/";
+const NATIVE_ROUTE: &str = "aws-native:apigatewayv2:Route";
 /// Pulumi marks an object that stands for a secret with this key.
 const SIGNATURE: &str = "4dabf18193072939515e22adb298388d";
 
 /// `exported` are the resources of the stack.
-pub(super) fn resources(exported: &[Value]) -> Vec<Resource> {
-    // Others wait for their deletion, or belong to another stack.
-    let own = exported.iter().filter(|one| one["delete"] != true && one["external"] != true);
-    own.filter_map(resource).collect()
+pub(super) fn resources(exported: &[Value], notes: &mut Notes) -> Vec<Resource> {
+    let mut resources = Vec::new();
+    // Others wait for their deletion.
+    for one in exported.iter().filter(|one| one["delete"] != true) {
+        let Some(resource) = resource(one) else { continue };
+        if one["type"] == NATIVE_ROUTE {
+            let why = "resources of the provider `aws-native` are not read";
+            notes.omitted.extend(OmittedConnect::of(&resource, why));
+        } else if one["external"] == true {
+            let why = "add the export of the stack that owns it";
+            notes.omitted.extend(OmittedConnect::of(&resource, why));
+        } else {
+            resources.push(resource);
+        }
+    }
+    resources
 }
 
 fn resource(exported: &Value) -> Option<Resource> {
     // aws:apigatewayv2/routeResponse:RouteResponse
-    let (_, name) = exported["type"].as_str()?.strip_prefix(API_GATEWAY)?.split_once(':')?;
+    let is_known = |kind: &&str| kind.starts_with(API_GATEWAY) || *kind == NATIVE_ROUTE;
+    let (_, name) = exported["type"].as_str().filter(is_known)?.rsplit_once(':')?;
     let kind = Kind::named(&snake_case(name))?;
     let address = exported["urn"].as_str()?.rsplit("::").next()?.to_owned();
     let members = ["inputs", "outputs"].into_iter().filter_map(|part| exported[part].as_object());

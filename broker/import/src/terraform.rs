@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use crate::gaps::{gap, reason, unknown};
+use crate::omissions::OmittedConnect;
 use crate::references::{API_GATEWAY, Plan, Shown};
 use crate::{Kind, Note, Notes, Parameters, Resource};
 
@@ -49,12 +50,21 @@ pub(super) fn resources(
         Some((change["address"].as_str()?, &change["change"]["after_unknown"]))
     });
     let reader = Reader { plan: &plan, unknowns: unknowns.collect(), given };
-    plan.resources.iter().filter_map(|shown| reader.resource(shown, notes)).collect()
+    for shown in plan.resources.iter().filter(|one| one.text("type") == "awscc_apigatewayv2_route")
+    {
+        let route = reader.resource(shown, Kind::Route, notes);
+        let why = "resources of the provider `awscc` are not read";
+        notes.omitted.extend(route.and_then(|route| OmittedConnect::of(&route, why)));
+    }
+    let resources = plan.resources.iter().filter_map(|shown| {
+        let kind = Kind::named(shown.text("type").strip_prefix(API_GATEWAY)?)?;
+        reader.resource(shown, kind, notes)
+    });
+    resources.collect()
 }
 
 impl Reader<'_> {
-    fn resource(&self, shown: &Shown<'_>, notes: &mut Notes) -> Option<Resource> {
-        let kind = Kind::named(shown.text("type").strip_prefix(API_GATEWAY)?)?;
+    fn resource(&self, shown: &Shown<'_>, kind: Kind, notes: &mut Notes) -> Option<Resource> {
         let mut properties = shown.values().as_object()?.clone();
         let address = shown.text("address").to_owned();
         let expressions =

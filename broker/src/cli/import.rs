@@ -72,7 +72,8 @@ fn warn_of_unknown_parameters(parameters: &[(String, String)], files: &[File]) {
     for (name, _) in parameters {
         // Other names, such as AWS::Region, need not be written in a file.
         let is_plain = !name.contains([':', '.']);
-        if is_plain && !files.iter().any(|file| file.text.contains(name.as_str())) {
+        let is_written = |step: &str| files.iter().any(|file| file.text.contains(step));
+        if is_plain && !name.split('/').all(is_written) {
             print::warning(&format!(
                 "--parameter: `{name}` has no effect, because no file has this name"
             ));

@@ -1,5 +1,7 @@
 //! `posthorn import` converts files like those that tools for API Gateway write.
 
+mod stacks;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 

@@ -1,0 +1,39 @@
+//! Keeps an import from opening an API to everyone by omitting its `$connect` route.
+
+use serde_json::Value;
+
+use crate::functions::text_of;
+use crate::gaps::reason;
+use crate::{Kind, Note, Resource};
+
+/// A resource that is not converted, and that may be a `$connect` route.
+pub(super) struct OmittedConnect {
+    pub(super) note: Note,
+    /// Whether it is an error if a converted API lacks this route.
+    pub(super) is_needed: bool,
+}
+
+impl OmittedConnect {
+    /// None for all other resources. Unknown values count as the worst case.
+    pub(super) fn of(route: &Resource, why: &str) -> Option<OmittedConnect> {
+        let key = route.properties.get("route_key").filter(|_| route.kind == Kind::Route)?;
+        if key != "$connect" && reason(key).is_none() {
+            return None;
+        }
+        let is_on = |value: &Value| {
+            !matches!(&*text_of(value).to_ascii_lowercase(), "" | "none" | "false" | "no" | "off")
+        };
+        let guards = ["authorization_type", "api_key_required"];
+        let is_needed = guards.iter().filter_map(|name| route.properties.get(*name)).any(is_on);
+        let text = if is_needed {
+            format!(
+                "`$connect` and its authorization would be omitted, so everyone could connect: {why}"
+            )
+        } else if key == "$connect" {
+            format!("`$connect` is omitted, so its backend cannot reject clients: {why}")
+        } else {
+            return None;
+        };
+        Some(OmittedConnect { note: Note::new(&route.address, "", text), is_needed })
+    }
+}
