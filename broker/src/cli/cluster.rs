@@ -3,6 +3,7 @@
 mod bundle;
 mod deployment;
 mod diff;
+mod helm_test;
 mod links;
 mod wait;
 
@@ -40,6 +41,8 @@ pub(super) enum ClusterCommand {
     /// Needs the permission `*/*/admin`. The files have no secrets of the configuration, but they can name users and their
     /// addresses. Nodes that do not answer are named, and do not fail the command.
     Bundle(bundle::BundleArguments),
+    /// Connect a client, and post to it by gRPC through each node. `helm test` runs this command in a pod.
+    Test(helm_test::HelmTestArguments),
 }
 
 #[derive(clap::Args)]
@@ -57,6 +60,7 @@ pub(super) async fn run(command: ClusterCommand) -> Exit {
         ClusterCommand::Diff(arguments) => diff::diff(&arguments).await,
         ClusterCommand::Wait(arguments) => wait::wait(&arguments).await,
         ClusterCommand::Bundle(arguments) => bundle::bundle(&arguments).await,
+        ClusterCommand::Test(arguments) => Ok(Box::pin(helm_test::helm_test(&arguments)).await),
     };
     done.unwrap_or_else(|exit| exit)
 }

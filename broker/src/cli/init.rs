@@ -3,6 +3,7 @@
 //! It never replaces a file. So a run for several nodes in the folder of a single one keeps its keys, tokens and APIs.
 
 mod cell;
+mod helm;
 
 use std::fmt::Write as _;
 use std::fs::{DirBuilder, OpenOptions};
@@ -16,9 +17,10 @@ use posthorn_config::{Config, ConfigErrors};
 use posthorn_fabric::{Authority, DevAuthorityError};
 use posthorn_types::hash::Sha256;
 use posthorn_types::ids::{CellId, ClusterName, NodeId, NotAClusterName};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::init::cell::CellArguments;
+use crate::cli::init::helm::HelmArguments;
 use crate::cli::{Exit, cluster_name, print, secret};
 
 pub(super) const CONFIG: &str = "posthorn.yaml";
@@ -54,8 +56,10 @@ pub(super) struct InitArguments {
     /// Take the name, tokens, keys and APIs from this folder, in which the command has written another cluster.
     #[arg(long, value_name = "DIR", conflicts_with = "name")]
     like: Option<PathBuf>,
+    #[command(flatten)]
+    helm: HelmArguments,
     /// Print JSON: `configs`, and the files `backend_token`, `operator_token`, `metrics_token`, `hub_key` and `events_key`.
-    /// With --cell, also `cell_token`.
+    /// With --cell, also `cell_token`. With --helm, `values`, `manifest` and `namespace` instead of `configs`.
     #[arg(long)]
     json: bool,
 }
@@ -83,7 +87,11 @@ enum InitError {
 }
 
 pub(super) fn init(arguments: &InitArguments) -> Exit {
-    match write(arguments) {
+    let written = match &arguments.helm.image {
+        Some(image) => helm::write(arguments, image),
+        None => write(arguments),
+    };
+    match written {
         Ok(summary) => print::text(&summary).err().unwrap_or(Exit::Success),
         Err(error) => {
             print::failure(&error.to_string(), None);
@@ -131,7 +139,15 @@ fn write(arguments: &InitArguments) -> Result<String, InitError> {
     let cell_token = cell.id.map(|_| secret(cell::TOKEN)).transpose()?;
     let of_cell = cell_token.as_deref().map(|token| cell.settings(token)).unwrap_or_default();
     let events_key = keep(&folder.join(EVENTS_KEY), 0o600, secret::new)?;
-    let apis = keep(&folder.join(APIS), 0o644, || Ok(apis(name)))?;
+    let apis = apis(name, "http://127.0.0.1:9000/", EVENTS_KEY);
+    let apis = format!("# Nodes reload this file when it changes.\n{apis}");
+    let mut urls = String::new();
+    // An existing file may have other APIs and stages.
+    if !folder.join(APIS).exists() {
+        let host = listener_of(&hosts[0]);
+        urls = addresses(name, &format!("{host}:8080"), &format!("{host}:8081"));
+    }
+    let apis = keep(&folder.join(APIS), 0o644, || Ok(apis))?;
     let apis_mode = mode_of(&folder.join(APIS));
     let mut authority = Authority::kept_in(&folder.join(AUTHORITY), name)?;
     let mut faults = None;
@@ -152,7 +168,7 @@ fn write(arguments: &InitArguments) -> Result<String, InitError> {
     }
     Ok(match json {
         true => summary_json(folder, cell, (0..count).map(folder_of)),
-        false => summary(folder, count) + &cell.advice(folder),
+        false => secrets_text(folder) + &urls + &next_step(folder, count) + &cell.advice(folder),
     })
 }
 
@@ -199,16 +215,20 @@ fn summary_json(
     cell: &CellArguments,
     nodes: impl Iterator<Item = PathBuf>,
 ) -> String {
-    let at = |file: &str| folder.join(file).display().to_string();
-    let configs: Vec<_> = nodes.map(|own| own.join(CONFIG).display().to_string()).collect();
-    let mut files = json!({
-        "configs": configs, "backend_token": at(BACKEND_TOKEN), "operator_token": at(OPERATOR_TOKEN),
-        "metrics_token": at(METRICS_TOKEN), "hub_key": at(HUB_KEY), "events_key": at(EVENTS_KEY),
-    });
+    let mut files = secrets_json(folder);
+    files["configs"] = nodes.map(|own| own.join(CONFIG).display().to_string()).collect();
     if cell.id.is_some() {
-        files["cell_token"] = at(cell::TOKEN).into();
+        files["cell_token"] = folder.join(cell::TOKEN).display().to_string().into();
     }
     format!("{files}\n")
+}
+
+fn secrets_json(folder: &Path) -> Value {
+    let at = |file: &str| folder.join(file).display().to_string();
+    json!({
+        "backend_token": at(BACKEND_TOKEN), "operator_token": at(OPERATOR_TOKEN),
+        "metrics_token": at(METRICS_TOKEN), "hub_key": at(HUB_KEY), "events_key": at(EVENTS_KEY),
+    })
 }
 
 /// An existing file that would be replaced. `nodes` are the folders of the nodes.
@@ -246,27 +266,35 @@ fn mode_of(file: &Path) -> u32 {
     file.metadata().map_or(0o600, |file| file.permissions().mode())
 }
 
-fn summary(folder: &Path, count: usize) -> String {
-    let at = |file: &str| {
-        folder.join(file).strip_prefix(".").unwrap_or(&folder.join(file)).display().to_string()
-    };
-    let next = match count {
+/// The path of a file, as the user would type it.
+fn shown(folder: &Path, file: &str) -> String {
+    let path = folder.join(file);
+    path.strip_prefix(".").unwrap_or(&path).display().to_string()
+}
+
+fn next_step(folder: &Path, count: usize) -> String {
+    let at = |file: &str| shown(folder, file);
+    match count {
         1 => format!(
-            "Edit {}, and start the node:\n  posthorn serve --config {}",
+            "Edit {}, and start the node:\n  posthorn serve --config {}\n",
             at(APIS),
             at(CONFIG)
         ),
         _ => format!(
-            "Copy {} to {} to their machines, and run there:\n  posthorn serve\nKeep their {APIS} the same.",
+            "Copy {} to {} to their machines, and run there:\n  posthorn serve\nKeep their {APIS} the same.\n",
             at("node-0"),
             at(&format!("node-{}", count - 1))
         ),
-    };
+    }
+}
+
+fn secrets_text(folder: &Path) -> String {
+    let at = |file: &str| shown(folder, file);
     format!(
         "{}   the token of your backend\n{}  the token for the command line and the console\n\
          {}   the token for Prometheus\n\
          {}         signs the tokens of clients: see `posthorn token`\n\
-         {}      signs the events for your backend\n{next}\n",
+         {}      signs the events for your backend\n",
         at(BACKEND_TOKEN),
         at(OPERATOR_TOKEN),
         at(METRICS_TOKEN),
@@ -275,9 +303,17 @@ fn summary(folder: &Path, count: usize) -> String {
     )
 }
 
-fn apis(name: &ClusterName) -> String {
+/// The URLs of the stage that `apis` defines.
+fn addresses(name: &ClusterName, edge: &str, api: &str) -> String {
     format!(
-        "# Nodes reload this file when it changes. Clients connect to /client/hubs/{name}, with a token.
+        "Clients:   ws://{edge}/client/hubs/{name}.hub\n\
+         Backends:  http://{api}/{name}/hub/@connections/ID, or gRPC at {api}\n"
+    )
+}
+
+fn apis(name: &ClusterName, backend: &str, events_key: &str) -> String {
+    format!(
+        "# Clients connect to /client/hubs/{name}.hub, with a token. Backends post to /{name}/hub/@connections/ID.
 apis:
   \"{name}\":
     # To get the events of clients:
@@ -286,10 +322,10 @@ apis:
     #   $disconnect: {{ target: integrations/backend }}
     #   $default: {{ target: integrations/backend }}
     # integrations:
-    #   backend: {{ integration_type: HTTP_EVENT, integration_uri: \"http://127.0.0.1:9000/\", signing_secret_files: [{EVENTS_KEY}] }}
+    #   backend: {{ integration_type: HTTP_EVENT, integration_uri: \"{backend}\", signing_secret_files: [{events_key}] }}
     stages:
       hub:
-        # Before you add `plain` or `sse`, give the route $connect an authorizer.
+        # Before you add `plain` or `sse` for clients at /{name}/hub, give the route $connect an authorizer.
         clients: [hub]
         connection_copies: 2
         history: [{{ groups: \"room-*\" }}]
@@ -312,16 +348,15 @@ fn config(
     let [port, edge, api, admin] =
         [FABRIC_PORT, 8080, 8081, 9090].map(|first| port_of(node, first));
     let mut voters = String::new();
-    let count = [5, 3].into_iter().find(|count| hosts.len() >= *count).unwrap_or(1);
+    let count = voters_among(hosts.len());
     for (id, host) in hosts.iter().enumerate().take(count) {
         let port = port_of(id, FABRIC_PORT);
         // A string has room.
         let _ = writeln!(voters, "    - {{ id: {id}, address: \"{host}:{port}\" }}");
     }
     let host = &hosts[node];
-    let ip = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-    let fabric = if ip.is_some() { host } else { "0.0.0.0" };
-    let local = if ip.is_some_and(|ip| ip.is_loopback()) { host } else { "127.0.0.1" };
+    let fabric = if ip_of(host).is_some() { host } else { "0.0.0.0" };
+    let local = listener_of(host);
     let [backend, operator, metrics] =
         tokens.each_ref().map(|token| Sha256::of(token.trim().as_bytes()));
     format!(
@@ -356,6 +391,19 @@ principals:
 api_files: [{APIS}]
 "
     )
+}
+
+fn voters_among(nodes: usize) -> usize {
+    [5, 3].into_iter().find(|voters| nodes >= *voters).unwrap_or(1)
+}
+
+/// The address at which a machine listens for clients and backends.
+fn listener_of(host: &str) -> &str {
+    if ip_of(host).is_some_and(|ip| ip.is_loopback()) { host } else { "127.0.0.1" }
+}
+
+fn ip_of(host: &str) -> Option<IpAddr> {
+    host.trim_matches(['[', ']']).parse().ok()
 }
 
 /// Returns the text of a file, after creating it if it does not exist.

@@ -3,6 +3,7 @@
 # Valid values, by the ID of the argument, which may follow a command. No connection and no node has these IDs, so no command changes the cluster.
 values:
   api: "{api}"
+  edge: "{edge}"
   admin: "{admin}"
   url: "ws://{edge}/dev"
   config: "{config}"
@@ -44,7 +45,8 @@ also:
 
 # These would not end with valid arguments, so they get only those that the parser rejects.
 # `check` reads the file like `serve`, and `groups list` has the arguments of `groups watch`.
-endless: [serve, groups watch]
+# `cluster test` needs the configuration of the chart, so the suite `deploy` makes its mistakes.
+endless: [serve, groups watch, cluster test]
 
 # The slips that a command does not report, by reason.
 silent:
