@@ -281,8 +281,6 @@ spec:
       serviceAccountName: posthorn
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # No preStop hook is needed: after SIGTERM, a node serves until load balancers have noticed.
-      terminationGracePeriodSeconds: 360
       securityContext:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
@@ -291,6 +289,8 @@ spec:
         runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
+      # No preStop hook is needed: after SIGTERM, a node serves until load balancers have noticed.
+      terminationGracePeriodSeconds: 360
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -393,7 +393,10 @@ spec:
               - secret:
                   name: posthorn-fabric
   volumeClaimTemplates:
-    - metadata:
+    # The API server adds `apiVersion` and `kind`. Without them, Argo CD sees a difference.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
         labels:
           app.kubernetes.io/name: posthorn

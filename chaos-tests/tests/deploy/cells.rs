@@ -172,6 +172,14 @@ async fn as_kubernetes(uri: Uri) -> Json<Value> {
     Json(match uri.path() {
         "/version" => json!({ "gitVersion": "v1.35.0", "major": "1", "minor": "35" }),
         "/api" | "/apis" => json!({}),
+        "/api/v1" => {
+            let resource =
+                json!({ "name": "serviceaccounts", "kind": "ServiceAccount", "namespaced": true });
+            json!({ "groupVersion": "v1", "resources": [resource] })
+        }
+        path if path.contains("/serviceaccounts/") => {
+            json!({ "apiVersion": "v1", "kind": "ServiceAccount" })
+        }
         "/apis/apps/v1" => {
             let resource =
                 json!({ "name": "statefulsets", "kind": "StatefulSet", "namespaced": true });

@@ -331,3 +331,55 @@ async fn the_network_policy_has_the_numbers_of_its_ports() {
     let ports: Vec<_> = rules.iter().map(|rule| rule["ports"][0]["port"].as_u64()).collect();
     assert_eq!(ports, [8080, 8081, 7946, 9090].map(Some));
 }
+
+#[tokio::test]
+async fn the_validation_and_the_test_start_wherever_the_nodes_can() {
+    let settings = "test.secretName=keys,serviceAccount.existingName=ours,priorityClassName=high,\
+        nodeSelector.pool=a,tolerations[0].key=a,imagePullSecrets[0].name=a,\
+        nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution[0].weight=1";
+    let release = Release::with(settings).await;
+    let [node, job] = release.pods();
+    let test = &release.0[&("Pod".to_owned(), "posthorn-test".to_owned())];
+    assert_eq!(node["spec"]["serviceAccountName"], "ours");
+    assert!(release.0.keys().all(|(kind, _)| kind != "ServiceAccount"));
+    let only_for_nodes =
+        ["containers", "volumes", "terminationGracePeriodSeconds", "topologySpreadConstraints"];
+    let mut shared = node["spec"].as_object().unwrap().clone();
+    shared.retain(|key, _| !only_for_nodes.contains(&key.as_str()));
+    shared["affinity"].as_object_mut().unwrap().remove("podAntiAffinity");
+    for (key, value) in &shared {
+        assert_eq!([&job["spec"][key], &test["spec"][key]], [value; 2], "{key}");
+    }
+}
+
+#[tokio::test]
+async fn values_without_a_test_get_no_further_api_or_principal() {
+    // The second is as after an upgrade with `--reuse-values`.
+    for settings in ["replicas=3", "test=null,apiConfigMapSlots=null,validateJob=null"] {
+        let release = Release::with(settings).await;
+        assert!(release.0.values().all(|object| !object.to_string().contains("-test")));
+    }
+}
+
+#[tokio::test]
+async fn a_slot_for_a_team_needs_no_config_map_yet() {
+    let release = Release::with("apiConfigMaps={chat},apiConfigMapSlots=1").await;
+    let folders = ["/etc/posthorn-apis/chat", "/etc/posthorn-apis/posthorn-apis-0"];
+    assert_eq!(release.config()["api_files"], json!(folders));
+    for pod in release.pods() {
+        let [.., named, slot] = &pod["spec"]["volumes"].as_array().unwrap()[..] else {
+            panic!("too few volumes: {pod}")
+        };
+        assert_eq!(named["configMap"], json!({ "name": "chat" }));
+        assert_eq!(slot["configMap"], json!({ "name": "posthorn-apis-0", "optional": true }));
+    }
+}
+
+#[tokio::test]
+async fn the_stateful_set_can_wait_for_a_load_balancer_and_has_complete_claims() {
+    let release = Release::with("minReadySeconds=180").await;
+    let spec = &release.object("StatefulSet")["spec"];
+    assert_eq!(spec["minReadySeconds"], 180);
+    assert_eq!(spec["volumeClaimTemplates"][0]["apiVersion"], "v1");
+    assert_eq!(spec["volumeClaimTemplates"][0]["kind"], "PersistentVolumeClaim");
+}

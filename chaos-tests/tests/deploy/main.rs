@@ -6,6 +6,7 @@ mod alerts;
 mod cells;
 mod chart;
 mod drills;
+mod installation;
 mod manifests;
 mod metrics;
 mod stateful_set;

@@ -50,6 +50,7 @@ fn every_file_states_the_same_version() {
         ("docs/deploying.md", "packages/posthorn_"),
         ("docs/deploying.md", "packages/posthorn-"),
         ("docs/deploying.md", "-t posthorn:"),
+        ("docs/deploying.md", "example.com/posthorn:"),
     ] {
         let text = std::fs::read_to_string(deploy("..").join(file)).unwrap();
         let stated: Vec<_> = text.split(before).skip(1).collect();

@@ -2,11 +2,17 @@
 //!
 //! A YAML block is a part of a node's configuration or, if it is indented, a part of an API. The
 //! test adds the rest from a minimal node with the APIs `chat` and `news`, and creates the files
-//! that the block names.
+//! that the block names. Values for Helm go through the real chart instead.
+
+#[path = "../shared/pod_files.rs"]
+mod pod_files;
 
 use std::path::Path;
 use std::process::Command;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use pod_files::PodFiles;
 use posthorn::config::schema;
 use posthorn_chaos::placeholders::fill_token_hashes;
 use posthorn_chaos::process::binary;
@@ -14,7 +20,8 @@ use posthorn_chaos::tools;
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
-use crate::{pages, root};
+use crate::pages::Page;
+use crate::{commands, pages, root};
 
 /// It can sign events, and is long enough for HS256.
 const SECRET: &str = "whsec_c2VjcmV0IG9mIHRoZSBtYW51YWwncyBleGFtcGxlcyEh";
@@ -41,9 +48,7 @@ fn documented_configurations_are_valid() {
         };
         let written = match &block.marks[..] {
             // A file of another program.
-            [mark] if mark == "other" => continue,
-            // Values of the Helm chart, which contain the nodes' configuration.
-            [mark] if mark == "values" => written.get("config").cloned().unwrap_or(json!({})),
+            [mark] if mark == "other" || mark == "values" => continue,
             [mark] if mark == "stage" => {
                 json!({ "apis": { "chat": { "stages": { "shown": written } } } })
             }
@@ -69,43 +74,68 @@ fn documented_configurations_are_valid() {
     assert!(count > 10, "found only {count} configurations");
 }
 
+/// The first values of the page on deploying are complete. Readers add all other blocks to them.
 #[tokio::test]
-async fn documented_charts_and_overlays_can_be_rendered() {
+async fn documented_values_pass_the_validation_job_of_the_chart() {
     let kubernetes = tools::kubernetes().await;
     let folder = TempDir::with_prefix("posthorn-").expect("a folder can be created");
-    let base = folder.path().join("posthorn/deploy/kubernetes");
-    copy(&root().join("deploy/kubernetes"), &base);
-    let (values, overlay) = (folder.path().join("values.yaml"), folder.path().join("overlay"));
-    std::fs::create_dir(&overlay).expect("a folder can be created");
     let pages = pages::all();
     let blocks = pages.iter().flat_map(|page| &page.blocks);
-    let (mut charts, mut overlays) = (0, 0);
-    for block in blocks.filter(|block| block.language == "yaml") {
-        let output = if block.marks == ["values"] {
-            charts += 1;
-            std::fs::write(&values, &block.text).expect("a file can be written");
-            let mut helm = kubernetes.command("helm");
-            helm.args(["template", "posthorn", "--namespace", "chat", "--values"]);
-            helm.arg(&values).arg(root().join("deploy/helm/posthorn")).output().await
-        } else if block.text.starts_with("# kustomization.yaml") {
-            overlays += 1;
-            let written = std::fs::write(overlay.join("kustomization.yaml"), &block.text);
-            written.expect("a file can be written");
-            std::fs::write(overlay.join("posthorn.yaml"), "mine").expect("a file can be written");
-            kubernetes.command("kubectl").arg("kustomize").arg(&overlay).output().await
-        } else {
-            continue;
-        };
-        let output = output.expect("the program runs");
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{block}: {error}");
-        let rendered = String::from_utf8_lossy(&output.stdout);
-        let is_whole =
-            rendered.contains("kind: StatefulSet") && rendered.contains("namespace: chat");
-        assert!(is_whole, "{block}: {rendered}");
-        assert!(overlays == 0 || rendered.contains("posthorn.yaml: mine"), "{block}: {rendered}");
+    let blocks: Vec<_> = blocks.filter(|block| block.marks == ["values"]).collect();
+    let first = blocks.iter().find(|block| block.path.ends_with("deploying.md"));
+    let first = first.expect("the page has values");
+    for block in &blocks {
+        let mut helm = kubernetes.command("helm");
+        helm.args(["template", "posthorn"]).arg(root().join("deploy/helm/posthorn"));
+        for (name, values) in [("first.yaml", first), ("added.yaml", block)] {
+            let file = folder.path().join(name);
+            std::fs::write(&file, fill_token_hashes(&values.text)).expect("a file can be written");
+            helm.arg("--values").arg(file);
+        }
+        let rendered = helm.output().await.expect("helm runs");
+        let error = String::from_utf8_lossy(&rendered.stderr);
+        assert!(rendered.status.success(), "{block}: {error}");
+        let rendered = String::from_utf8_lossy(&rendered.stdout);
+        let mut objects: Vec<Value> = serde_saphyr::from_multiple(&rendered).expect("it is YAML");
+        objects.extend(documented_secrets(&pages));
+        let job = PodFiles::of("Job", &objects);
+        let checked = job.command().output().await.expect("the binary can be started");
+        assert!(checked.status.success(), "{block}: {}", String::from_utf8_lossy(&checked.stderr));
     }
-    assert!(charts > 0 && overlays > 0, "found {charts} charts and {overlays} overlays");
+}
+
+#[tokio::test]
+async fn the_documented_overlay_can_be_rendered() {
+    let folder = TempDir::with_prefix("posthorn-").expect("a folder can be created");
+    copy(&root().join("deploy/kubernetes"), &folder.path().join("posthorn/deploy/kubernetes"));
+    let overlay = folder.path().join("overlay");
+    std::fs::create_dir(&overlay).expect("a folder can be created");
+    let page = Page::read("docs/deploying.md");
+    let block = page.blocks.iter().find(|block| block.text.starts_with("# kustomization.yaml"));
+    let block = block.expect("the page has an overlay");
+    std::fs::write(overlay.join("kustomization.yaml"), &block.text).expect("a file can be written");
+    std::fs::write(overlay.join("posthorn.yaml"), "mine").expect("a file can be written");
+    let mut kubectl = tools::kubernetes().await.command("kubectl");
+    let output = kubectl.arg("kustomize").arg(&overlay).output().await.expect("kubectl runs");
+    assert!(output.status.success(), "{block}: {}", String::from_utf8_lossy(&output.stderr));
+    let rendered = String::from_utf8_lossy(&output.stdout);
+    for part in ["kind: StatefulSet", "namespace: chat", "posthorn.yaml: mine"] {
+        assert!(rendered.contains(part), "{block}: {part}: {rendered}");
+    }
+}
+
+/// The Secrets that the pages create with kubectl.
+fn documented_secrets(pages: &[Page]) -> Vec<Value> {
+    let mut secrets = Vec::new();
+    for (_, command) in commands::shown(pages) {
+        let Some((_, arguments)) = command.split_once("create secret generic ") else { continue };
+        let mut words = arguments.split(" --from-file ");
+        let name = words.next();
+        let keys = words.filter_map(|file| file.split('=').next());
+        let data: Value = keys.map(|key| (key, STANDARD.encode(SECRET))).collect();
+        secrets.push(json!({ "kind": "Secret", "metadata": { "name": name }, "data": data }));
+    }
+    secrets
 }
 
 /// A valid configuration that any sections can be added to.

@@ -46,8 +46,8 @@ config:
     disconnect_timeout_s: 10
   log:
     format: json
-  # Callers of the API. At least one is required. /metrics needs the token of one with the permission */*/metrics,
-  # and `posthorn cluster status` that of one with */*/inspect.
+  # Callers of the API. At least one needs the permission */*/metrics or */*/admin, with which it can read /metrics.
+  # `posthorn cluster status` needs */*/inspect or */*/admin.
   # This creates a token, and prints its hash:
   #   openssl rand -hex 32 | tee token | tr -d '\n' | sha256sum
   principals: {}
@@ -57,18 +57,33 @@ config:
   #   prometheus:
   #     permissions: ["*/*/metrics"]
   #     token_sha256: [SHA256_OF_PROMETHEUS_TOKEN]
-  # Clients connect to ws://HOST/STAGE.
+  # Clients connect to /API/STAGE, or to the hub /client/hubs/API.STAGE. Backends post to /API/STAGE/@connections/ID.
   apis: {}
 
 # Existing ConfigMaps with further APIs, such as one for each team. Nodes load their keys that end in .yaml or .yml as
-# `api_files`, and reload them. A change of this list restarts the nodes. One invalid file blocks the reloads of all teams.
+# `api_files`, and reload them. A change of this list restarts the nodes.
 apiConfigMaps: []
+# Reserves this many further ConfigMaps, from {name}-apis-0 on, which need not exist. So a new team can create one, and
+# no node restarts. A change of this number restarts the nodes.
+apiConfigMapSlots: 0
 
 # Before each installation or upgrade, a job runs `posthorn check` on the configuration above with the new image.
 # If it fails, `helm` fails, and the running nodes are not changed. Its log has the digest of the definitions, for a day.
 validateConfig: true
-# For the job's pod. Use them to keep out a mesh's sidecar, with which the job may never end.
 validateJob:
+  # Includes the wait for a host and for the image. Helm's own --timeout is 5 minutes by default.
+  activeDeadlineSeconds: 600
+  # Use these to keep out a mesh's sidecar, with which the job may never end.
+  podLabels: {}
+  podAnnotations: {}
+
+# `helm test` connects a client, and posts to it by gRPC through each node.
+test:
+  # An existing Secret whose key `test.key` has the output of `posthorn secret`. The chart then adds an API `helm-test`, and a
+  # principal that may use only that API. Empty: there is no test. A change restarts the nodes.
+  secretName: ""
+  # If a listener requires client certificates: an existing Secret with tls.crt and tls.key.
+  tlsSecretName: ""
   podLabels: {}
   podAnnotations: {}
 
@@ -161,6 +176,8 @@ httpRoute:
     timeoutSec: 86400
 
 serviceAccount:
+  # An account that you have created, for all pods. Empty: the chart creates {name}.
+  existingName: ""
   # Such as eks.amazonaws.com/role-arn, for calls of AWS.
   annotations: {}
 
@@ -196,8 +213,9 @@ autoscaling:
   connectionsPerNode: 0
   # Turns on `config.edge.balance` with its defaults, unless you set it. Otherwise a new node gets only new clients.
   balance: true
-  # Leaves `replicas` out of the StatefulSet, for tools that render the chart without access to the cluster. Set it only
-  # at the first installation: if an upgrade removes the field, Kubernetes can stop all nodes but one.
+  # Leaves `replicas` out of the StatefulSet. `helm install` does so by itself, so this is for tools that render the chart
+  # without access to the cluster. Set it only at the first installation: if an upgrade removes the field, Kubernetes can stop
+  # all nodes but one.
   omitReplicas: false
 
 # true: a node does not start on a host that already has one. false: nodes share a host only if necessary.
@@ -209,6 +227,9 @@ nodeSelector: {}
 nodeAffinity: {}
 tolerations: []
 priorityClassName: ""
+# A rolling restart waits this long after a pod is ready, so that a load balancer can begin to use it. It works on
+# Kubernetes 1.34, but older versions can ignore it, and evictions do. So prefer your load balancer's readiness gate.
+minReadySeconds: 0
 # How long Kubernetes waits for a drain. A node exits as soon as it has finished, or makes no progress.
 # Default: the times of `config.drain`, plus a second for each 500 of `config.edge.connections_max`, from 300 to 1,500.
 # terminationGracePeriodSeconds: 360

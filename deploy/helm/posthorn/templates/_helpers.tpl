@@ -10,6 +10,11 @@ app.kubernetes.io/name: posthorn
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{- define "posthorn.testSelector" -}}
+app.kubernetes.io/name: posthorn-test
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
+
 {{/* The pods that clients reach. While this cluster is being replaced, they belong to another release. */}}
 {{- define "posthorn.selectorForClients" -}}
 app.kubernetes.io/name: posthorn
@@ -55,14 +60,53 @@ capabilities:
 {{ .Values.certificates.secretName | default (printf "%s-fabric" (include "posthorn.name" .)) }}
 {{- end }}
 
+{{- define "posthorn.dnsRule" -}}
+# DNS.
+- ports:
+    - port: 53
+      protocol: UDP
+    - port: 53
+      protocol: TCP
+    {{- if .Values.openShift }}
+    - port: 5353
+      protocol: UDP
+    - port: 5353
+      protocol: TCP
+    {{- end }}
+{{- end }}
+
+{{/* Empty with `helm template` and Argo CD, for which every rendering looks like a first installation. */}}
+{{- define "posthorn.seesCluster" -}}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}true{{ end }}
+{{- end }}
+
 {{/*
-Number of nodes. With autoscaling, the current number: without this field, the API server would set it to 1 and stop
-all other nodes.
+Whether only the autoscaler sets `replicas`. If an upgrade removes that field, Kubernetes stops all nodes but one. So the chart
+omits it only at the first installation, or if annotations show that the previous revision has omitted it. Both objects must
+have the annotation, because the revision that creates either of them again sets the field.
 */}}
+{{- define "posthorn.omitsReplicas" -}}
+{{- if .Values.autoscaling.enabled }}
+{{- $name := include "posthorn.name" . }}
+{{- $nodes := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $wasOmitted := true }}
+{{- range list $nodes (lookup "autoscaling/v2" "HorizontalPodAutoscaler" .Release.Namespace $name) }}
+{{- $wasOmitted = and $wasOmitted (dig "metadata" "annotations" "posthorn.io/replicas" "" .) }}
+{{- end }}
+{{- $isNew := and .Release.IsInstall (not $nodes) (include "posthorn.seesCluster" .) }}
+{{- if or .Values.autoscaling.omitReplicas $wasOmitted $isNew }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Number of nodes. With autoscaling, the current number. */}}
 {{- define "posthorn.replicas" -}}
 {{- if .Values.autoscaling.enabled }}
-{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "posthorn.name" .) }}
-{{- max (dig "spec" "replicas" 0 $running | int) (int .Values.autoscaling.minReplicas) }}
+{{- $name := include "posthorn.name" . }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- /* To resize the volumes, operators delete the StatefulSet, but not its pods. */}}
+{{- $autoscaler := lookup "autoscaling/v2" "HorizontalPodAutoscaler" .Release.Namespace $name }}
+{{- $last := dig "status" "currentReplicas" 0 $autoscaler }}
+{{- max (dig "spec" "replicas" $last $running | int) (int .Values.autoscaling.minReplicas) }}
 {{- else }}
 {{- .Values.replicas }}
 {{- end }}
@@ -127,7 +171,10 @@ The configuration of every node: the chart's settings, with `config` merged into
     "cert_file" "/etc/posthorn-fabric/node-{id}.pem"
     "key_file" "/etc/posthorn-fabric/node-{id}.key") }}
 {{- $config := mergeOverwrite $own (deepCopy .Values.config) }}
-{{- range .Values.apiConfigMaps }}
+{{- if (.Values.test).secretName }}
+{{- $config = mergeOverwrite (include "posthorn.testConfig" . | fromYaml) $config }}
+{{- end }}
+{{- range include "posthorn.apiConfigMaps" . | fromJsonArray }}
 {{- $_ := set $config "api_files" (append ($config.api_files | default list) (printf "/etc/posthorn-apis/%s" .)) }}
 {{- end }}
 {{- if and (include "posthorn.cellSecret" .) (not (pick $config.cell "token_file" "token_env")) }}
@@ -149,6 +196,32 @@ The configuration of every node: the chart's settings, with `config` merged into
 {{- toYaml $config }}
 {{- end }}
 
+{{/* The API and the principal of `helm test`. One key signs the tokens of its client and of its calls. */}}
+{{- define "posthorn.testConfig" -}}
+apis:
+  helm-test:
+    stages:
+      helm-test: { clients: [hub] }
+principals:
+  helm-test:
+    permissions: [helm-test/helm-test/connect, helm-test/helm-test/post]
+    hub_keys: [{ key_file: /etc/posthorn-test/test.key }]
+    {{- if not (.Values.config.api).allow_anonymous }}
+    json_web_tokens:
+      - claims: { sub: helm-test }
+        jwt_configuration: { issuer: helm-test, audience: [helm-test], secret_file: /etc/posthorn-test/test.key }
+    {{- end }}
+{{- end }}
+
+{{/* The names of all ConfigMaps with APIs, in JSON. */}}
+{{- define "posthorn.apiConfigMaps" -}}
+{{- $names := .Values.apiConfigMaps | default list }}
+{{- range $slot := until (int .Values.apiConfigMapSlots) }}
+{{- $names = append $names (printf "%s-apis-%d" (include "posthorn.name" $) $slot) }}
+{{- end }}
+{{- uniq $names | toJson }}
+{{- end }}
+
 {{/*
 The further files that the configuration names. Each of `apiConfigMaps` has its own folder, so that teams can use the same
 file names.
@@ -160,10 +233,23 @@ file names.
     secretName: {{ . | quote }}
     defaultMode: 288
 {{- end }}
-{{- range $index, $name := .Values.apiConfigMaps }}
+{{- range $index, $name := include "posthorn.apiConfigMaps" . | fromJsonArray }}
 - name: posthorn-apis-{{ $index }}
   configMap:
     name: {{ $name | quote }}
+    {{- if not (has $name $.Values.apiConfigMaps) }}
+    optional: true
+    {{- end }}
+{{- end }}
+{{- with (.Values.test).secretName }}
+- name: posthorn-test
+  secret:
+    secretName: {{ . | quote }}
+    items: [{ key: test.key, path: test.key }]
+    defaultMode: 288
+{{- end }}
+{{- with .Values.extraVolumes }}
+{{ toYaml . }}
 {{- end }}
 {{- end }}
 
@@ -173,10 +259,18 @@ file names.
   mountPath: /etc/posthorn-cell
   readOnly: true
 {{- end }}
-{{- range $index, $name := .Values.apiConfigMaps }}
+{{- range $index, $name := include "posthorn.apiConfigMaps" . | fromJsonArray }}
 - name: posthorn-apis-{{ $index }}
   mountPath: /etc/posthorn-apis/{{ $name }}
   readOnly: true
+{{- end }}
+{{- if (.Values.test).secretName }}
+- name: posthorn-test
+  mountPath: /etc/posthorn-test
+  readOnly: true
+{{- end }}
+{{- with .Values.extraVolumeMounts }}
+{{ toYaml . }}
 {{- end }}
 {{- end }}
 
@@ -204,6 +298,9 @@ file names.
 {{- if .Values.autoscaling.enabled }}{{ $most = .Values.autoscaling.maxReplicas }}{{ end }}
 {{- if gt (int $most) (int .Values.certificates.nodesMax) }}
 {{- fail (printf "certificates.nodesMax: up to %d nodes can run, but only %d have certificates" (int $most) (int .Values.certificates.nodesMax)) }}
+{{- end }}
+{{- if and (.Values.serviceAccount).existingName (.Values.serviceAccount).annotations }}
+{{- fail "serviceAccount.annotations: the chart does not change the account of serviceAccount.existingName: annotate it yourself" }}
 {{- end }}
 {{- if not .Values.config.principals }}
 {{- fail "config.principals: no one can call the API: add a principal, as shown in values.yaml" }}

@@ -1,4 +1,5 @@
 {{- $name := include "posthorn.name" . }}
+{{- if not (.Values.serviceAccount).existingName }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -10,6 +11,7 @@ metadata:
   {{- end }}
 automountServiceAccountToken: false
 ---
+{{- end }}
 # At most one node is unavailable: draining a host waits until the previous node is ready again.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -42,6 +44,15 @@ spec:
     # Backends.
     - from:
         {{- toYaml . | nindent 8 }}
+      ports:
+        - port: 8081
+    {{- end }}
+    {{- if (.Values.test).secretName }}
+    # The pod of `helm test`.
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "posthorn.testSelector" . | nindent 14 }}
       ports:
         - port: 8081
     {{- end }}
@@ -81,18 +92,7 @@ spec:
       ports:
         - port: 7946
           protocol: UDP
-    # DNS.
-    - ports:
-        - port: 53
-          protocol: UDP
-        - port: 53
-          protocol: TCP
-        {{- if .Values.openShift }}
-        - port: 5353
-          protocol: UDP
-        - port: 5353
-          protocol: TCP
-        {{- end }}
+    {{- include "posthorn.dnsRule" . | nindent 4 }}
     {{- if .Values.config.cell }}
     # Other cells in this namespace.
     - to:
@@ -114,6 +114,10 @@ kind: HorizontalPodAutoscaler
 metadata:
   name: {{ $name }}
   {{- include "posthorn.metadata" . | nindent 2 }}
+  {{- if include "posthorn.omitsReplicas" . }}
+  annotations:
+    posthorn.io/replicas: omitted
+  {{- end }}
 spec:
   scaleTargetRef:
     apiVersion: apps/v1

@@ -10,15 +10,23 @@
 {{- range list "connections_per_address_max" "connects_burst_max" "connects_per_s_max" "handshake_timeout_ms" "handshakes_max" "header_bytes_max" "retry_after_max_s" "url_bytes_max" }}
 {{- $_ := unset ($restarting.edge | default dict) . }}
 {{- end }}
+{{- $omitsReplicas := include "posthorn.omitsReplicas" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   {{- include "posthorn.metadata" . | nindent 2 }}
+  {{- if $omitsReplicas }}
+  annotations:
+    posthorn.io/replicas: omitted
+  {{- end }}
 spec:
   serviceName: {{ $name }}-peers
-  {{- if not (and .Values.autoscaling.enabled .Values.autoscaling.omitReplicas) }}
+  {{- if not $omitsReplicas }}
   replicas: {{ include "posthorn.replicas" . }}
+  {{- end }}
+  {{- with .Values.minReadySeconds }}
+  minReadySeconds: {{ int . }}
   {{- end }}
   # Start all nodes at once: they are ready only as part of a quorum, so the first would block the others.
   podManagementPolicy: Parallel
@@ -45,20 +53,10 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      serviceAccountName: {{ $name }}
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
+      serviceAccountName: {{ include "posthorn.serviceAccount" . }}
+      {{- include "posthorn.pod" . | nindent 6 }}
       # No preStop hook is needed: after SIGTERM, a node serves until load balancers have noticed.
       terminationGracePeriodSeconds: {{ include "posthorn.terminationGracePeriodSeconds" . }}
-      securityContext:
-        {{- include "posthorn.podSecurityContext" . | nindent 8 }}
       affinity:
         podAntiAffinity:
           {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "posthorn.selector" . | fromYaml)) }}
@@ -82,14 +80,6 @@ spec:
           labelSelector:
             matchLabels:
               {{- include "posthorn.selector" . | nindent 14 }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
       containers:
         - name: posthorn
           image: {{ include "posthorn.image" . }}
@@ -169,9 +159,6 @@ spec:
             {{- with include "posthorn.fileVolumeMounts" . | trim }}
             {{- . | nindent 12 }}
             {{- end }}
-            {{- with .Values.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
       volumes:
         - name: config
           configMap:
@@ -203,11 +190,11 @@ spec:
         {{- with include "posthorn.fileVolumes" . | trim }}
         {{- . | nindent 8 }}
         {{- end }}
-        {{- with .Values.extraVolumes }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
   volumeClaimTemplates:
-    - metadata:
+    # The API server adds `apiVersion` and `kind`. Without them, Argo CD sees a difference.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
         labels:
           {{- include "posthorn.selector" . | nindent 10 }}

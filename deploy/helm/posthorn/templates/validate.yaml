@@ -1,5 +1,8 @@
 {{- if .Values.validateConfig }}
 {{- $name := printf "%s-validate" (include "posthorn.name" .) }}
+{{- $account := include "posthorn.serviceAccount" . }}
+{{- $hasAccount := or (.Values.serviceAccount).existingName (lookup "v1" "ServiceAccount" .Release.Namespace $account) }}
+{{- $needsAccount := and (not $hasAccount) (include "posthorn.seesCluster" .) }}
 # Before each installation or upgrade, `posthorn check` validates the new configuration with the new image. If it
 # fails, `helm` fails, and the running nodes are not changed.
 apiVersion: v1
@@ -28,7 +31,7 @@ spec:
   ttlSecondsAfterFinished: 86400
   backoffLimit: 0
   # The job also fails if the image cannot be pulled.
-  activeDeadlineSeconds: 120
+  activeDeadlineSeconds: {{ (.Values.validateJob).activeDeadlineSeconds | default 600 | int }}
   template:
     metadata:
       labels:
@@ -42,61 +45,30 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
-      restartPolicy: Never
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets:
-        {{- toYaml . | nindent 8 }}
+      {{- if or $hasAccount $needsAccount }}
+      serviceAccountName: {{ $account }}
       {{- end }}
-      securityContext:
-        {{- include "posthorn.podSecurityContext" . | nindent 8 }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      containers:
-        - name: posthorn
-          image: {{ include "posthorn.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [check, /etc/posthorn/posthorn.yaml]
-          env:
-            # This pod's name does not end in a number, from which `id: hostname` could take the ID.
-            - name: POSTHORN_NODE__ID
-              value: "0"
-            {{- with .Values.extraEnv }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-          securityContext:
-            {{- include "posthorn.containerSecurityContext" . | nindent 12 }}
-          resources:
-            requests:
-              cpu: 50m
-              memory: 64Mi
-            limits:
-              memory: 256Mi
-          volumeMounts:
-            - name: config
-              mountPath: /etc/posthorn
-              readOnly: true
-            {{- with include "posthorn.fileVolumeMounts" . | trim }}
-            {{- . | nindent 12 }}
-            {{- end }}
-            {{- with .Values.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-      volumes:
-        - name: config
-          configMap:
-            name: {{ $name }}
-        {{- with include "posthorn.fileVolumes" . | trim }}
-        {{- . | nindent 8 }}
-        {{- end }}
-        {{- with .Values.extraVolumes }}
-        {{- toYaml . | nindent 8 }}
-        {{- end }}
+      {{- $args := list "check" "/etc/posthorn/posthorn.yaml" }}
+      {{- include "posthorn.commandPod" (dict "root" . "configMap" $name "args" $args) | nindent 6 }}
+{{- if $needsAccount }}
+---
+# Hooks run before Helm creates the nodes' account, and a cloud's role is bound to its name. So the first job gets a
+# temporary account of that name. If a failed job leaves it behind, the next installation adopts it.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $account }}
+  {{- include "posthorn.metadata" . | nindent 2 }}
+    app.kubernetes.io/managed-by: Helm
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    meta.helm.sh/release-name: {{ .Release.Name | quote }}
+    meta.helm.sh/release-namespace: {{ .Release.Namespace | quote }}
+    {{- with (.Values.serviceAccount).annotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+automountServiceAccountToken: false
+{{- end }}
 {{- end }}

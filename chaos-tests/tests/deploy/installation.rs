@@ -1,0 +1,201 @@
+//! The files of `posthorn init --helm` go through the chart, and the commands of its pods run as processes.
+
+#[path = "../shared/pod_files.rs"]
+mod pod_files;
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use pod_files::PodFiles;
+use posthorn_chaos::certificates::Authority;
+use posthorn_chaos::client::Client;
+use posthorn_chaos::cluster::own_ip;
+use posthorn_chaos::process::{Launch, Process, binary};
+use posthorn_chaos::tools;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::manifests::{deploy, objects, succeed};
+
+const GUARDED: &str = "
+extraVolumes: [{ name: keys, projected: { sources: [{ secret: { name: posthorn-keys } }, { secret: { name: tls } }] } }]
+test: { tlsSecretName: tls }
+config:
+  api:
+    tls: &tls
+      cert_file: /etc/posthorn-keys/tls.crt
+      key_file: /etc/posthorn-keys/tls.key
+      clients: { ca_file: /etc/posthorn-keys/ca.crt }
+  edge: { tls: *tls, proxy_protocol: true, trusted_proxies: [127.0.0.0/8] }
+";
+
+/// The only node of a release.
+struct Node {
+    process: Process,
+    _files: PodFiles,
+}
+
+#[tokio::test]
+async fn the_values_of_init_pass_the_validation_job_and_contain_no_secret() {
+    let pinned = format!("localhost:5000/posthorn@sha256:{}", "1".repeat(64));
+    for (image, more, namespaces) in [
+        ("localhost:5000/posthorn:1.10", "--name null", 1),
+        (pinned.as_str(), "--nodes 7 --namespace ours", 0),
+    ] {
+        let folder = TempDir::new().unwrap();
+        succeed(&mut init(folder.path(), &format!("--helm --image {image} {more}"))).await;
+        let all = render(folder.path(), "apiConfigMapSlots: 2").await;
+        succeed(&mut PodFiles::of("Job", &all).command()).await;
+        assert_eq!(all.iter().filter(|one| one["kind"] == "Namespace").count(), namespaces);
+        let nodes = all.iter().find(|one| one["kind"] == "StatefulSet").unwrap();
+        assert_eq!(nodes["spec"]["template"]["spec"]["containers"][0]["image"], image);
+
+        let read = |file: &str| std::fs::read_to_string(folder.path().join(file)).unwrap();
+        for file in ["backend.token", "operator.token", "hub.key", "test.key", "kubernetes.json"] {
+            let file = format!("secrets/{file}");
+            assert!(!read("values.yaml").contains(read(&file).trim()), "{file}");
+            let mode = folder.path().join(&file).metadata().unwrap().permissions().mode();
+            assert_eq!(mode & 0o077, 0, "{file}");
+        }
+        for file in ["secrets/operator.token", "secrets/authority/ca.key"] {
+            assert!(!read("secrets/kubernetes.json").contains(&STANDARD.encode(read(file))));
+        }
+    }
+}
+
+#[tokio::test]
+async fn init_writes_nothing_after_a_mistake() {
+    let folder = TempDir::new().unwrap();
+    std::fs::write(folder.path().join("values.yaml"), "mine").unwrap();
+    for (arguments, complaint) in [
+        ("--helm", "--image"),
+        ("--image posthorn", "--helm"),
+        ("--namespace ours", "--helm"),
+        ("--helm --image posthorn:", "REPOSITORY:TAG"),
+        ("--helm --image https://example.com/posthorn", "REPOSITORY:TAG"),
+        ("--helm --image posthorn@latest", "REPOSITORY:TAG"),
+        ("--helm --image posthorn --namespace Ours", "lower case"),
+        ("--helm --image posthorn --cell 1", "--cell"),
+        ("--helm --image posthorn", "values.yaml exists already"),
+    ] {
+        assert_fails(&mut init(folder.path(), arguments), 2, complaint).await;
+        assert_eq!(folder.path().read_dir().unwrap().count(), 1, "{arguments}");
+    }
+}
+
+#[tokio::test]
+async fn the_helm_test_needs_its_key_and_every_node() {
+    let all = one_node("{}").await;
+    let node = Node::start(&all).await;
+    let report = succeed(&mut node.test(&all, &[]).command()).await;
+    let post = format!("it received a gRPC post through {}", node.process.at("api"));
+    assert!(report.contains(&post), "{report}");
+    for path in ["helm-test/helm-test", "client/hubs/helm-test", "chat/hub", "client/hubs/chat"] {
+        let url = format!("ws://{}/{path}", node.process.at("edge"));
+        assert!(Client::connect(&url).await.is_err(), "{path}");
+    }
+
+    node.assert_test_fails(&one_node("{}").await, &[], "401").await;
+    node.assert_test_fails(&all, &[("--nodes", "2")], "only 1 of 2").await;
+    // It has the same keys, but is a cluster of its own.
+    let apart = Node::start(&all).await;
+    succeed(&mut apart.test(&all, &[]).command()).await;
+    let api = apart.process.at("api").to_string();
+    let complaint = format!("cannot send a gRPC post through {api}");
+    node.assert_test_fails(&all, &[("--api", &api)], &complaint).await;
+}
+
+#[tokio::test]
+async fn the_helm_test_passes_mutual_tls_and_the_proxy_protocol() {
+    let mut all = one_node(GUARDED).await;
+    all.push(tls_secret());
+    let node = Node::start(&all).await;
+    let report = succeed(node.test(&all, &[]).command().arg("--json")).await;
+    let expected = json!({ "edge": node.process.at("edge"), "nodes": [node.process.at("api")] });
+    assert_eq!(serde_json::from_str::<Value>(&report).unwrap(), expected);
+
+    *all.last_mut().unwrap() = tls_secret();
+    node.assert_test_fails(&all, &[], "not that of `cert_file`").await;
+    let mut all = one_node(&GUARDED.replace("test: { tlsSecretName: tls }", "")).await;
+    all.push(tls_secret());
+    assert_fails(&mut node.test(&all, &[]).command(), 2, "test.tlsSecretName").await;
+}
+
+impl Node {
+    async fn start(all: &[Value]) -> Node {
+        let files = PodFiles::of("StatefulSet", all);
+        let file = files.path("/etc/posthorn/posthorn.yaml");
+        let ip = own_ip().to_string();
+        let mut config = std::fs::read_to_string(&file).unwrap();
+        for host in ["posthorn-0.", "posthorn-{id}."] {
+            config = config.replace(host, "");
+        }
+        for host in ["0.0.0.0", "posthorn-peers", "posthorn-voter-0"] {
+            config = config.replace(host, &ip);
+        }
+        std::fs::write(&file, config).unwrap();
+        let launch = Launch::from(vec![("POSTHORN_NODE__ID".to_owned(), "0".to_owned())]);
+        Node { process: Process::start_with(&file, &launch).await, _files: files }
+    }
+
+    /// The test's pod, with this node in place of the Services, and with other values for some flags.
+    fn test(&self, all: &[Value], flags: &[(&str, &str)]) -> PodFiles {
+        let mut all = all.to_vec();
+        let pod = all.iter_mut().find(|object| object["kind"] == "Pod").unwrap();
+        let words = pod["spec"]["containers"][0]["args"].as_array_mut().unwrap();
+        let edge = self.process.at("edge").to_string();
+        let api = self.process.at("api").to_string();
+        for &(flag, value) in [("--edge", &*edge), ("--api", &*api)].iter().chain(flags) {
+            let place = words.iter().position(|word| word == flag).unwrap();
+            words[place + 1] = json!(value);
+        }
+        PodFiles::of("Pod", &all)
+    }
+
+    async fn assert_test_fails(&self, all: &[Value], flags: &[(&str, &str)], complaint: &str) {
+        let pod = self.test(all, flags);
+        assert_fails(pod.command().args(["--timeout-s", "0"]), 1, complaint).await;
+    }
+}
+
+fn init(folder: &Path, arguments: &str) -> Command {
+    let mut command = Command::new(binary());
+    command.arg("init").arg(folder).args(arguments.split(' '));
+    command
+}
+
+async fn one_node(more_values: &str) -> Vec<Value> {
+    let folder = TempDir::new().unwrap();
+    succeed(&mut init(folder.path(), "--helm --image posthorn --nodes 1")).await;
+    render(folder.path(), more_values).await
+}
+
+/// The objects of the chart, and those that `init` has written.
+async fn render(folder: &Path, more_values: &str) -> Vec<Value> {
+    std::fs::write(folder.join("more.yaml"), more_values).unwrap();
+    let mut helm = tools::kubernetes().await.command("helm");
+    helm.args(["template", "posthorn", "-f", "values.yaml", "-f", "more.yaml"]);
+    let chart = objects(&succeed(helm.arg(deploy("helm/posthorn")).current_dir(folder)).await);
+    let manifest = std::fs::read(folder.join("secrets/kubernetes.json")).unwrap();
+    let manifest: Value = serde_json::from_slice(&manifest).unwrap();
+    chart.into_values().chain(manifest["items"].as_array().unwrap().clone()).collect()
+}
+
+fn tls_secret() -> Value {
+    let folder = TempDir::new().unwrap();
+    let authority = Authority::new();
+    authority.issue(&["ws.example.com"]).write(folder.path(), "tls");
+    let read = |file: &str| STANDARD.encode(std::fs::read(folder.path().join(file)).unwrap());
+    let ca = STANDARD.encode(authority.pem());
+    let data = json!({ "ca.crt": ca, "tls.crt": read("tls.pem"), "tls.key": read("tls.key") });
+    json!({ "kind": "Secret", "metadata": { "name": "tls" }, "data": data })
+}
+
+async fn assert_fails(command: &mut Command, code: i32, complaint: &str) {
+    let output = command.output().await.unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.code() == Some(code) && error.contains(complaint), "{output:?}");
+}
