@@ -22,13 +22,14 @@ pub const V0_2: Release = Release { version: "0.2.0", protocol: 1, commit: "3a39
 pub const V0_3: Release = Release { version: "0.3.0", protocol: 2, commit: "37de7f9" };
 pub const V0_4: Release = Release { version: "0.4.0", protocol: 3, commit: "63f32135" };
 pub const V0_5: Release = Release { version: "0.5.0", protocol: 4, commit: "eafb9525" };
-pub const ALL: [Release; 5] = [V0_1, V0_2, V0_3, V0_4, V0_5];
+pub const V0_6: Release = Release { version: "0.6.0", protocol: 5, commit: "4dc4205a" };
+pub const ALL: [Release; 6] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6];
 /// The suite `upgrade` begins with this release.
 pub const LAST: Release = ALL[ALL.len() - 1];
 
 impl Release {
     /// Starts nodes with the binary of this release. The first call builds it in `target/releases`, unless a variable such
-    /// as `BINARY_OF_RELEASE_0_5_0` has its path.
+    /// as `BINARY_OF_RELEASE_0_6_0` has its path.
     pub fn launch(self) -> Launch {
         let given = std::env::var_os(self.variable());
         Launch {
@@ -38,7 +39,7 @@ impl Release {
     }
 
     /// Its binary with the profile `release`. The first call builds it in `target/releases`, unless a variable such as
-    /// `BINARY_OF_RELEASE_0_5_0_OPTIMIZED` has its path.
+    /// `BINARY_OF_RELEASE_0_6_0_OPTIMIZED` has its path.
     pub fn optimized_binary(self) -> PathBuf {
         let given = std::env::var_os(format!("{}_OPTIMIZED", self.variable()));
         given.map_or_else(|| self.built("release/posthorn", build_optimized), PathBuf::from)
@@ -69,6 +70,11 @@ impl Release {
     /// Whether its groups can keep latest values.
     pub fn has_values(self) -> bool {
         self.protocol >= V0_5.protocol
+    }
+
+    /// Whether it has bans, and version 1 of the link between cells.
+    pub fn has_bans_and_cells(self) -> bool {
+        self.protocol >= V0_6.protocol
     }
 
     fn variable(self) -> String {

@@ -2,8 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod bans;
+pub mod cells;
+pub mod large_broadcasts;
+pub mod late_attempts;
 pub mod roll;
 pub mod stored;
+mod stored_cell;
 mod stored_cluster;
 mod values;
 
@@ -23,5 +28,13 @@ fn principals() -> String {
         "principals:\n  app:\n    permissions: ['*/*/*']\n    token_sha256: [{}]\n    \
          hub_keys: [{{ key_file: hub.key }}]\n",
         Sha256::of(TOKEN.as_bytes())
+    )
+}
+
+/// An entry of the section `apis`, without routes. Its only stage has the same name, and these settings.
+fn hub_api(name: &str, stage: &str) -> String {
+    format!(
+        "  {name}:\n    route_selection_expression: $request.body.action\n    \
+         stages: {{ {name}: {{ {stage} }} }}\n"
     )
 }

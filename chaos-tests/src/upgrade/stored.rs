@@ -2,7 +2,7 @@
 //!
 //! Most connections are in a snapshot, and the last ones only in the log or its journal. An archive contains the directories,
 //! an earlier state of the first node's log, and what the backend knew of each connection. A release with latest values runs
-//! on three nodes: see `stored_cluster`. Older ones run on one.
+//! on three nodes: see `stored_cluster`. Older ones run on one. A release with bans and cells uses both: see `stored_cell`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::principals;
+use super::stored_cell::{self, Neighbour, StoredCell};
 use super::stored_cluster::{self, Remembered};
 use crate::backend::{Backend, backend_api, id_in};
 use crate::cluster::Cluster;
@@ -39,6 +40,8 @@ struct Facts {
     contexts: BTreeMap<String, [Value; 9]>,
     /// Only for a release with latest values.
     cluster: Option<Remembered>,
+    /// Only for a release with bans and cells.
+    cell: Option<StoredCell>,
 }
 
 /// The archive of this release in the repository.
@@ -73,6 +76,10 @@ pub async fn record(release: Release, archive: &Path) {
             contexts.insert(id_in(&event), context_of(&event));
         }
     };
+    let mut cell = release.has_bans_and_cells().then(StoredCell::default);
+    if let Some(cell) = &mut cell {
+        Box::pin(cell.add_entries(&cluster, stored_cell::IN_SNAPSHOT)).await;
+    }
     connect(400).await;
     eventually("a snapshot to replace the first entries", || async {
         (cluster.metric(0, "posthorn_raft_log_first_index").await? > 10.0).then_some(())
@@ -80,6 +87,9 @@ pub async fn record(release: Release, archive: &Path) {
     .await;
     fs::copy(folder.join(LOG), folder.join(EARLIER_LOG)).unwrap();
     connect(if release.has_journal() { BEYOND_JOURNAL } else { 5 }).await;
+    if let Some(cell) = &mut cell {
+        Box::pin(cell.add_entries(&cluster, stored_cell::IN_LOG)).await;
+    }
     let term = cluster.metric(0, "posthorn_raft_term").await.unwrap();
     if release.has_journal() {
         // The last connection must be only in the journal.
@@ -98,7 +108,7 @@ pub async fn record(release: Release, archive: &Path) {
     };
     join_all(nodes.clone().map(|node| cluster.take(node).kill())).await;
 
-    let facts = Facts { term, contexts, cluster: remembered };
+    let facts = Facts { term, contexts, cluster: remembered, cell };
     fs::write(folder.join(FACTS), serde_json::to_vec(&facts).unwrap()).unwrap();
     let mut tar = Command::new("tar");
     tar.current_dir(folder).args(["--owner=0", "--group=0", "-cJf"]).arg(archive);
@@ -111,11 +121,17 @@ pub async fn assert_opens_whole(release: Release, archive: &Path) {
     let backend = Backend::start(answer).await;
     let mut cluster = unpack(release, archive, &backend);
     let facts = fs::read(cluster.folder().join(FACTS)).unwrap();
-    let Facts { term, contexts, cluster: remembered } = serde_json::from_slice(&facts).unwrap();
+    let Facts { term, contexts, cluster: remembered, cell } =
+        serde_json::from_slice(&facts).unwrap();
     assert_eq!(remembered.is_some(), release.has_values());
+    assert_eq!(cell.is_some(), release.has_bans_and_cells());
     if let Some(remembered) = &remembered {
         remembered.restore_addresses(&cluster);
     }
+    let neighbour = match cell {
+        Some(_) => Some(Box::pin(Neighbour::start(&cluster)).await),
+        None => None,
+    };
     cluster.bring_up(0..cluster.len()).await;
     let mut called = BTreeMap::new();
     while called.len() < contexts.len() {
@@ -128,6 +144,9 @@ pub async fn assert_opens_whole(release: Release, archive: &Path) {
         // The vote was kept.
         cluster.await_value(node, "posthorn_raft_term", |current| current > term).await;
         assert!(!cluster.node(node).log().contains("sync marker"), "{archive:?}");
+    }
+    if let Some((cell, neighbour)) = cell.zip(neighbour) {
+        Box::pin(cell.assert_is_kept(&cluster, neighbour)).await;
     }
     if let Some(remembered) = remembered {
         remembered.assert_is_over(&cluster).await;
@@ -184,7 +203,12 @@ fn prepare(release: Release, backend: &Backend) -> Cluster {
     let builder = match release.has_values() {
         true => {
             let apis = apis.replace("dev: {}", stored_cluster::STAGE);
-            Cluster::of(3).steady().apis(apis).settings(principals())
+            let builder = Cluster::of(3).steady().settings(principals());
+            if release.has_bans_and_cells() {
+                stored_cell::describe(builder, &apis)
+            } else {
+                builder.apis(apis)
+            }
         }
         false => Cluster::of(1).apis(apis),
     };

@@ -3,7 +3,7 @@
 // An entry of that list looks like this. `*` in a step stands for any text. With `now`, the entry excuses a step only if its new
 // result has these members. Each of its `steps` must excuse a difference.
 //
-//   { "sentence": "A null filter is rejected.", "steps": ["calls/json/*/audience.filter=null"], "now": { "answer": { "status": 400 } } }
+//   { "sentence": "A null list is empty.", "steps": ["calls/json/*/groups=null"], "now": { "answer": { "status": 200 } } }
 
 const { isDeepStrictEqual } = require('node:util');
 
@@ -25,7 +25,7 @@ const VARYING = new RegExp(
   `^(${[
     '(connected|lastActive|requested|first)?_?at(_?ms)?|last_active_at(_ms)?|requestTime(Epoch)?|ce-time|webhook-timestamp|iat|nbf|exp',
     'expiresIn|duration_?ms|latency_?us|integrationLatency|retry-after|grpc-timeout|etag',
-    'sec-websocket-accept|ce-signature|webhook-signature|reconnectionToken|nextPageToken|epoch',
+    'sec-websocket-accept|ce-signature|webhook-signature|reconnectionToken|nextPageToken|epoch|made_?at_?s',
   ].join('|')})$`,
   'i',
 );

@@ -17,7 +17,7 @@ const FILES = {
 };
 
 /** These APIs have settings that older releases reject. Give a new setting a new API. */
-const NEWER_APIS = ['latest', 'signed'];
+const NEWER_APIS = ['latest', 'signed', 'limited'];
 
 const TWO_WAY = { route_response_selection_expression: '$default' };
 
@@ -79,6 +79,12 @@ function apis(http, grpc) {
     asking: guarded(event, 'CUSTOM', { authorizer_type: 'REQUEST', identity_source, authorizer_uri: `${http}/authorizer` }),
     latest: api(event, {
       stage: { history: [{ groups: 'values-*', keep: 'latest', keys_max: 3 }, ...history], presence: ['presence-*'], presence_data: ['name'] },
+    }),
+    limited: api(event, {
+      stage: {
+        history: [{ groups: 'values-*', keep: 'latest' }, ...history],
+        connection_throttle: { throttling_rate_limit: 0.001, throttling_burst_limit: 2 },
+      },
     }),
     signed: guarded((kind) => ({ ...event(kind), signing_secret_files: ['events.key'] }), 'JWT', {
       jwt_configuration: secret,

@@ -1,10 +1,14 @@
 //! Upgrades from the real binaries of all earlier releases. Needs git and the history of the repository. Building them
 //! takes long, so only `.ci/run all` has this suite.
 
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod arrivals;
+mod first_cell;
 mod first_release;
 
-use posthorn_chaos::releases::{self, Release, V0_2, V0_3, V0_4};
-use posthorn_chaos::upgrade::{roll, stored};
+use posthorn_chaos::releases::{self, Release, V0_2, V0_3, V0_4, V0_5};
+use posthorn_chaos::upgrade::{large_broadcasts, late_attempts, roll, stored};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_go_from_release_0_2_to_this_one_and_back_and_clients_lose_nothing() {
@@ -34,6 +38,37 @@ async fn event_streams_get_whole_histories_while_nodes_come_from_release_0_4() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_release_0_4_and_of_this_one_elect_each_other_and_hand_over() {
     roll::with_elections(V0_4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_go_from_release_0_5_to_this_one_and_back_and_clients_lose_nothing() {
+    roll::with_posts(V0_5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_streams_get_whole_histories_while_nodes_come_from_release_0_5() {
+    roll::with_histories(V0_5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn latest_values_never_go_back_while_nodes_come_from_release_0_5() {
+    roll::with_values(V0_5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_of_release_0_5_and_of_this_one_elect_each_other_and_hand_over() {
+    roll::with_elections(V0_5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_groups_lose_nothing_in_kills_before_and_after_the_protocol_of_0_5_ends() {
+    large_broadcasts::assert_nothing_is_lost(V0_5).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_changes_have_no_effect_beside_a_node_of_release_0_5() {
+    late_attempts::assert_fenced_for_audiences(V0_5).await;
+    late_attempts::assert_fenced_for_a_connection(V0_5).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

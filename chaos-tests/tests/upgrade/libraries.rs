@@ -7,8 +7,13 @@ use posthorn_chaos::upgrade::PROCESSORS;
 #[tokio::test]
 async fn the_built_javascript_library_of_the_last_release_passes_its_tests() {
     let _alone = PROCESSORS.lock().await;
+    let source = LAST.source();
+    // Each needs the packages of the other.
+    let library = JavaScript::install(&source).await;
+    let conformance = JavaScript::install_in(source.join("clients/conformance")).await;
     // `browser` expects that nodes serve the library of its own release.
-    JavaScript::install(&LAST.source()).await.assert_passes_except(&["browser"]).await;
+    library.assert_passes_except(&["browser"]).await;
+    conformance.assert_passes_except(&[]).await;
 }
 
 #[tokio::test]

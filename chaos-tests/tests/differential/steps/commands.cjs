@@ -26,6 +26,12 @@ const NEWER_CALLS = [
   'publish --api-id latest --stage prod --group values-commands --key a one',
   'history values --api-id latest --stage prod --group values-commands',
 ];
+/** Each ban is lifted again. */
+const BAN_CALLS = [
+  `bans block ${STAGE} --user eve`, `bans block ${STAGE} --address 192.0.2.0/24`, `bans block ${UNKNOWN_STAGE} --user eve`, 'bans list',
+  `bans lift ${STAGE} --user eve`, `bans lift ${STAGE} --address 192.0.2.0/24`, `bans lift ${STAGE} --user nobody`,
+  `bans revoke ${STAGE} --user eve`, `bans revoke ${STAGE} --user eve --for 1h`, `bans lift ${STAGE} --tokens-of eve`,
+];
 
 /** Changes of the configuration, for `posthorn check`. */
 const SETTINGS = {
@@ -72,7 +78,8 @@ async function dev(run, options, last) {
 module.exports = async (run) => {
   const api = ['--api', `127.0.0.1:${run.node.ports.api}`];
   await run.calls.http('POST', '/main/prod/@groups/history-commands', { body: 'kept' });
-  for (const call of [...CALLS, ...(run.hasApi('latest') ? NEWER_CALLS : [])]) {
+  const hasBans = run.calls.hasMethod('ListBans');
+  for (const call of [...CALLS, ...(run.hasApi('latest') ? NEWER_CALLS : []), ...(hasBans ? BAN_CALLS : [])]) {
     await run.step(call, async () => {
       const ann = await run.client('hub', { user: 'ann', groups: 'room' });
       const words = call.split(' ').map((word) => (word === 'ID' ? ann.id : word));
@@ -86,6 +93,9 @@ module.exports = async (run) => {
     const { exitCode, lines } = await command(run, words);
     return { exitCode, lines: shape(lines) };
   });
+  for (const method of ['ListApis', 'GetDiagnostics'].filter((method) => run.calls.hasMethod(method))) {
+    await run.step(`shape/${method}`, async () => shape((await run.calls.json(method, {})).body));
+  }
   await run.each('check', SETTINGS, async ([path, value]) => {
     run.node.write('checked.yaml', JSON.stringify(withField(run.node.configuration, path, value), null, 1));
     const { exitCode, lines } = await command(run, ['check', 'checked.yaml']);

@@ -1,4 +1,4 @@
-//! Beside a node of release 0.5.0, a publish that waits for its arrival succeeds, and does not claim that it has arrived.
+//! A publisher learns that its message has arrived, whichever releases its node and the client's node have.
 
 use posthorn_chaos::audiences::user;
 use posthorn_chaos::cluster::Cluster;
@@ -7,32 +7,33 @@ use posthorn_chaos::hub_key::HUB_PRINCIPAL;
 use posthorn_chaos::releases::LAST;
 use posthorn_proto::v1::PublishRequest;
 use posthorn_proto::v1::publish_request::Payload;
+use serde_json::json;
 
 const APIS: &str = "apis:\n  dev:\n    route_selection_expression: $request.body.action\n    \
     stages: { dev: { clients: [hub], connection_copies: 2, history: [{ users: '**' }] } }\n";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_awaited_message_is_published_once_through_nodes_of_both_releases() {
+async fn an_arrival_at_one_release_is_reported_at_the_other() {
     let settings = format!("api: {{ listen: '{{ip}}:0', allow_anonymous: true }}\n{HUB_PRINCIPAL}");
     let mut cluster = Cluster::of(3).steady().apis(APIS).settings(settings).prepare();
     cluster.equip(0, LAST.launch());
     cluster.bring_up(0..3).await;
-    let mut phones = [HubClient::connect(&cluster, 0).await, HubClient::connect(&cluster, 1).await];
-    for (text, nodes) in [("old first", [0, 1]), ("new first", [1, 0]), ("last", [1, 2])] {
-        for node in nodes {
-            let request = PublishRequest {
-                audience: Some(user("ann")),
-                payload: Some(Payload::Text(text.to_owned())),
-                idempotency_key: text.to_owned(),
-                arrival_wait_ms: 30_000,
-                ..PublishRequest::default()
-            };
-            let response = cluster.groups(node).await.publish(request).await.unwrap().into_inner();
-            assert!(!response.arrived && !response.position.is_empty(), "{response:?}");
-        }
-        for phone in &mut phones {
-            assert_eq!(phone.data().await, text);
-        }
+    for [owner, publisher] in [[0, 1], [1, 0]] {
+        let name = format!("at-{owner}");
+        let mut phone = HubClient::with_claims(&cluster, owner, &json!({ "sub": name })).await;
+        let request = PublishRequest {
+            audience: Some(user(&name)),
+            payload: Some(Payload::Text("offer".to_owned())),
+            arrival_wait_ms: 30_000,
+            ..PublishRequest::default()
+        };
+        let acknowledge = async {
+            let message = phone.next("message").await;
+            assert_eq!(message["data"], "offer");
+            phone.acknowledge(message["sequenceId"].as_u64().unwrap()).await;
+        };
+        let mut groups = cluster.groups(publisher).await;
+        let (response, ()) = tokio::join!(groups.publish(request), acknowledge);
+        assert!(response.unwrap().into_inner().arrived, "{name}");
     }
-    cluster.await_metric(1, r#"posthorn_arrivals_total{result="not_upgraded"}"#, 3.0).await;
 }

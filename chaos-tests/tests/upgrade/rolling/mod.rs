@@ -1,14 +1,11 @@
 //! Nodes go from the last release to this one and back, under load.
 
 mod arrivals;
-mod cells;
-mod large_broadcasts;
-mod late_attempts;
 
 use std::process::Command;
 
 use posthorn_chaos::releases::LAST;
-use posthorn_chaos::upgrade::roll;
+use posthorn_chaos::upgrade::{cells, large_broadcasts, late_attempts, roll};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_go_from_the_last_release_to_this_one_and_back_and_clients_lose_nothing() {
@@ -28,6 +25,26 @@ async fn latest_values_never_go_back_while_nodes_change_their_release() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_of_both_releases_elect_each_other_and_hand_over() {
     roll::with_elections(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_cells_change_their_release_and_keep_their_links_messages_and_bans() {
+    cells::roll(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_groups_lose_nothing_in_an_upgrade_with_kills() {
+    large_broadcasts::assert_nothing_is_lost(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_changes_of_an_audience_have_no_effect_at_the_other_release() {
+    late_attempts::assert_fenced_for_audiences(LAST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_changes_of_a_connection_have_no_effect_at_the_other_release() {
+    late_attempts::assert_fenced_for_a_connection(LAST).await;
 }
 
 #[test]

@@ -2,11 +2,12 @@
 //! messages. `UPGRADE_CLIENTS` sets the number of clients.
 
 use posthorn::fabric::PROTOCOL_VERSIONS;
-use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::large_group::{Clients, Plan, Publishers, await_copies, cluster_of};
-use posthorn_chaos::process::Launch;
-use posthorn_chaos::releases::LAST;
-use posthorn_chaos::upgrade::PROCESSORS;
+
+use crate::cluster::Cluster;
+use crate::large_group::{Clients, Plan, Publishers, await_copies, cluster_of};
+use crate::process::Launch;
+use crate::releases::Release;
+use crate::upgrade::PROCESSORS;
 
 const NODES: [usize; 3] = [0, 1, 2];
 
@@ -42,13 +43,12 @@ const UPGRADE: [Restart; 6] = [
     Restart { node: 0, end: End::Kill, owner: Some(2), binary: Binary::New },
     Restart { node: 2, end: End::Drain, owner: Some(1), binary: Binary::New },
 ];
-/// The copies of this owner have begun at the old protocol version.
+/// The copies of this owner have begun before the last node was upgraded.
 const LAST_KILL: Restart = Restart { node: 1, end: End::Kill, owner: Some(0), binary: Binary::New };
 
-#[tokio::test(flavor = "multi_thread")]
-async fn large_groups_lose_nothing_in_an_upgrade_with_kills_before_and_after_the_new_version() {
+pub async fn assert_nothing_is_lost(release: Release) {
     let _alone = PROCESSORS.lock().await;
-    let mut cluster = cluster_of(3).launch(LAST.launch()).prepare();
+    let mut cluster = cluster_of(3).launch(release.launch()).prepare();
     NODES.into_iter().for_each(|node| cluster.fix_ports(node));
     cluster.bring_up(NODES).await;
     let count = std::env::var("UPGRADE_CLIENTS").map_or(1500, |count| count.parse().unwrap());
@@ -57,16 +57,16 @@ async fn large_groups_lose_nothing_in_an_upgrade_with_kills_before_and_after_the
     let mut publishers = Publishers::new(&cluster, &NODES, &clients);
 
     for restart in UPGRADE {
-        await_protocol(&cluster, LAST.protocol).await;
-        publishers.during(restart.perform(&mut cluster, &clients)).await;
+        await_protocol(&cluster, release.protocol).await;
+        publishers.during(restart.perform(release, &mut cluster, &clients)).await;
     }
     publishers.during(await_protocol(&cluster, PROTOCOL_VERSIONS.max)).await;
-    publishers.during(LAST_KILL.perform(&mut cluster, &clients)).await;
+    publishers.during(LAST_KILL.perform(release, &mut cluster, &clients)).await;
     publishers.finish().await;
 }
 
 impl Restart {
-    async fn perform(self, cluster: &mut Cluster, clients: &Clients) {
+    async fn perform(self, release: Release, cluster: &mut Cluster, clients: &Clients) {
         println!("{self:?}");
         await_copies(cluster, clients).await;
         match self.end {
@@ -79,7 +79,7 @@ impl Restart {
             assert!(owned > clients.count() / 2, "{self:?}: the owner has {owned} connections");
         }
         let launch = match self.binary {
-            Binary::Old => LAST.launch(),
+            Binary::Old => release.launch(),
             Binary::New => Launch::default(),
         };
         cluster.equip(self.node, launch);

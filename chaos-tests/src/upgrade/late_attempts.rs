@@ -3,12 +3,6 @@
 //! The node that gets an attempt derives the fence from the idempotency key and the whole request. So both releases must derive
 //! it in the same way, for each kind of change and audience.
 
-use posthorn_chaos::audiences;
-use posthorn_chaos::cluster::Cluster;
-use posthorn_chaos::hub_client::HubClient;
-use posthorn_chaos::hub_key::hub_token;
-use posthorn_chaos::management::Management;
-use posthorn_chaos::releases::LAST;
 use posthorn_proto::v1::audience::Members;
 use posthorn_proto::v1::publish_request::Payload;
 use posthorn_proto::v1::{
@@ -18,6 +12,13 @@ use posthorn_proto::v1::{
 };
 use serde_json::json;
 use tonic::Request;
+
+use crate::audiences;
+use crate::cluster::Cluster;
+use crate::hub_client::HubClient;
+use crate::hub_key::hub_token;
+use crate::management::Management;
+use crate::releases::Release;
 
 /// Has quotes, a backslash, letters beyond ASCII, a combining accent, and a character without width. It is the client's
 /// user and its first group, and a part of all other texts.
@@ -60,9 +61,8 @@ struct Attempt {
     number: &'static str,
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn late_changes_of_an_audience_have_no_effect_at_the_other_release() {
-    let mut mixed = Mixed::start().await;
+pub async fn assert_fenced_for_audiences(release: Release) {
+    let mut mixed = Mixed::start(release).await;
     let others = [connect(&mixed.cluster).await, connect(&mixed.cluster).await];
     let narrowed = Audience {
         except_connection_ids: others.iter().map(|other| other.id.clone()).collect(),
@@ -80,10 +80,9 @@ async fn late_changes_of_an_audience_have_no_effect_at_the_other_release() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn late_changes_of_a_connection_have_no_effect_at_the_other_release() {
+pub async fn assert_fenced_for_a_connection(release: Release) {
     use Change::{Close, Grant, Join, JoinWithReplay, Leave, LeaveAll, Revoke, Tag, Untag};
-    let mut mixed = Mixed::start().await;
+    let mut mixed = Mixed::start(release).await;
     let to = audience(Some(Members::ConnectionId(mixed.client.id.clone())));
     for change in [Join, JoinWithReplay, Leave, LeaveAll, Tag, Untag] {
         mixed.assert_is_fenced(change, &to).await;
@@ -107,12 +106,12 @@ async fn late_changes_of_a_connection_have_no_effect_at_the_other_release() {
 }
 
 impl Mixed {
-    async fn start() -> Mixed {
+    async fn start(release: Release) -> Mixed {
         let mut cluster = Cluster::of(3).steady().apis(APIS).settings(SETTINGS).prepare();
-        cluster.equip(OLD, LAST.launch());
+        cluster.equip(OLD, release.launch());
         cluster.bring_up(0..3).await;
         for node in 0..3 {
-            cluster.await_metric(node, "posthorn_protocol_version", LAST.protocol.into()).await;
+            cluster.await_metric(node, "posthorn_protocol_version", release.protocol.into()).await;
         }
         let position = publish(&cluster, &group(&room())).await;
         Mixed { client: connect(&cluster).await, cluster, position, keys: 0 }

@@ -1,0 +1,95 @@
+//! Bans and cells in stored data.
+//!
+//! The stored cluster is cell 1. It has published while cell 0 was unreachable, so its directory has marks that make it reset
+//! the histories there. Cell 0 runs only when the data is opened.
+
+use posthorn_proto::v1::PublishRequest;
+use posthorn_proto::v1::audience::Members;
+use posthorn_proto::v1::publish_request::Payload;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::bans::{self, Bans};
+use super::{TOKEN, hub_api, principals};
+use crate::audiences::audience_in;
+use crate::cells::{LINK_TOKEN, principal};
+use crate::client::Client;
+use crate::cluster::{Cluster, ClusterBuilder};
+use crate::hub_client::{HubClient, RELIABLE, connect_path};
+use crate::{authorized, eventually};
+
+/// The hub whose mark is among the first entries.
+pub(super) const IN_SNAPSHOT: &str = "early";
+/// The hub whose mark is among the last entries.
+pub(super) const IN_LOG: &str = "late";
+const GROUP: &str = "news";
+/// A cluster looks for the other cell at this port of its own address.
+const OTHER_CELL_PORT: u16 = 18_500;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct StoredCell {
+    bans: Bans,
+}
+
+/// Cell 0, with a reader of each history that it has missed a message of.
+pub(super) struct Neighbour {
+    readers: Vec<HubClient>,
+    _cluster: Cluster,
+}
+
+/// Makes the cluster cell 1, with these APIs and the hubs of this file.
+pub(super) fn describe(builder: ClusterBuilder, apis: &str) -> ClusterBuilder {
+    as_cell(1, builder, apis)
+}
+
+impl StoredCell {
+    /// Adds a round of bans, and a mark for this hub.
+    pub(super) async fn add_entries(&mut self, cluster: &Cluster, hub: &str) {
+        self.bans.add_round(cluster, 0, TOKEN, cluster.node(1).at("edge")).await;
+        let publish = PublishRequest {
+            audience: Some(audience_in(hub, hub, Some(Members::Group(GROUP.to_owned())))),
+            payload: Some(Payload::Text("missed".to_owned())),
+            ..PublishRequest::default()
+        };
+        let response = eventually("a publish without the other cell", || async {
+            cluster.groups(0).await.publish(authorized(TOKEN, publish.clone())).await.ok()
+        });
+        assert_eq!(response.await.into_inner().reached.unwrap().absent_cells, Some(1));
+    }
+
+    pub(super) async fn assert_is_kept(&self, cluster: &Cluster, mut neighbour: Neighbour) {
+        self.bans.assert_hold(cluster, TOKEN).await;
+        for reader in &mut neighbour.readers {
+            while reader.next("message").await["notice"] != "reset" {}
+        }
+    }
+}
+
+impl Neighbour {
+    /// Must begin before the stored cluster, so that its readers see the resets.
+    pub(super) async fn start(stored: &Cluster) -> Neighbour {
+        let api = format!("api: {{ listen: '{}:{OTHER_CELL_PORT}' }}\n", stored.ip(0));
+        let settings = api + &principals() + &principal(LINK_TOKEN, "*/*/cell");
+        let cluster = as_cell(0, Cluster::of(1).settings(settings), "apis:\n").start().await;
+        let mut readers = Vec::new();
+        for hub in [IN_SNAPSHOT, IN_LOG] {
+            let path = connect_path(hub, &json!({ "webpubsub.group": [GROUP] }));
+            let url = format!("ws://{}{path}", cluster.node(0).at("edge"));
+            let opened = Client::handshake(&url, &[("sec-websocket-protocol", RELIABLE)]).await;
+            readers.push(HubClient::new(opened.unwrap().0).await);
+        }
+        Neighbour { readers, _cluster: cluster }
+    }
+}
+
+fn as_cell(id: u32, builder: ClusterBuilder, apis: &str) -> ClusterBuilder {
+    let other = json!({ "url": format!("http://{{ip}}:{OTHER_CELL_PORT}") });
+    let others = json!({ (1 - id).to_string(): other });
+    let cell = json!({ "id": id, "token_file": "cell.token", "others": others });
+    let stage = format!("cells: all, history: [{{ groups: {GROUP} }}]");
+    let hubs = [hub_api(bans::HUB, ""), hub_api(IN_SNAPSHOT, &stage), hub_api(IN_LOG, &stage)];
+    builder
+        .apis(format!("{apis}{}", hubs.concat()))
+        .settings(format!("cell: {cell}\n"))
+        .file("cell.token", LINK_TOKEN)
+}
