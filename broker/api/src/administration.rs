@@ -6,6 +6,8 @@ use std::time::Duration;
 use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
 use posthorn_base::clock::epoch_ms;
+use posthorn_config::api::LegacyCall;
+use posthorn_config::node::ApiSettings;
 use posthorn_engine::gateway::Gateway;
 use posthorn_engine::operator::Operator;
 use posthorn_proto::v1::admin_service_server::AdminService;
@@ -38,6 +40,7 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Administration {
     operator: Arc<Operator>,
     gateway: Arc<Gateway>,
+    forces_drains: bool,
 }
 
 grpc_service! {
@@ -57,8 +60,13 @@ grpc_service! {
 }
 
 impl Administration {
-    pub(super) fn new(operator: Arc<Operator>, gateway: Arc<Gateway>) -> Administration {
-        Administration { operator, gateway }
+    pub(super) fn new(
+        operator: Arc<Operator>,
+        gateway: Arc<Gateway>,
+        settings: &ApiSettings,
+    ) -> Administration {
+        let forces_drains = settings.legacy.contains(&LegacyCall::ForcedDrains);
+        Administration { operator, gateway, forces_drains }
     }
 
     async fn get_cluster(
@@ -78,7 +86,7 @@ impl Administration {
         let node = NodeId(request.get_ref().node_id);
         let audit = Audit::of_grpc(&request, "DrainNode")?.about(format_args!("node {node}"));
         authorize(&request)?;
-        if !request.get_ref().force {
+        if !request.get_ref().force && !self.forces_drains {
             self.operator.check_drain(node).await.map_err(ApiError::from)?;
         }
         audit.begin().end(self.operator.drain(node).await).map_err(ApiError::from)?;

@@ -2,15 +2,19 @@
 
 use axum::http::HeaderMap;
 use posthorn_api_gateway::media_type::DATA_TYPE_HEADER;
-use posthorn_proto::v1::PublishRequest;
+use posthorn_config::api::LegacyBehaviour::IgnoredMessageHeaders;
+use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::publish_request::Payload;
+use posthorn_proto::v1::{Audience, PublishRequest};
+use posthorn_routing::auth::callers::Caller;
 use posthorn_types::hash::Sha256;
 use posthorn_types::message::content::DataType;
 use posthorn_types::spelling::resembles;
 use posthorn_types::text;
 
-use crate::grpc_status::BadRequest;
+use crate::grpc_status::{ApiError, BadRequest};
 use crate::http_request::named_type;
+use crate::legacy;
 
 /// A header in HTTP, and metadata in gRPC.
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
@@ -60,11 +64,33 @@ impl MessageHeaders {
         Ok(MessageHeaders { key, data_type: named_type(headers)? })
     }
 
+    pub(crate) fn of_posts<T>(
+        gateway: &Gateway,
+        caller: &Caller,
+        request: &tonic::Request<T>,
+    ) -> Result<MessageHeaders, ApiError> {
+        let mut headers = MessageHeaders::of(request)?;
+        if headers.key.is_some()
+            && legacy::is_kept_for_caller(gateway, caller, IgnoredMessageHeaders)
+        {
+            headers.key = None;
+        }
+        Ok(headers)
+    }
+
     pub(crate) fn apply(
         &self,
+        gateway: &Gateway,
         publish: &mut PublishRequest,
         place: Place,
     ) -> Result<(), BadRequest> {
+        let is_ignored = |Audience { api_id, stage, .. }: &Audience| {
+            legacy::is_kept_by_stage(gateway, api_id, stage, IgnoredMessageHeaders)
+        };
+        let is_empty = self.key.is_none() && self.data_type.is_none();
+        if is_empty || publish.audience.as_ref().is_some_and(is_ignored) {
+            return Ok(());
+        }
         let data_type = publish.payload.as_ref().map(|payload| match payload {
             Payload::Text(_) => DataType::Text,
             Payload::Json(_) => DataType::Json,

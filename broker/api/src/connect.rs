@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
+use posthorn_engine::gateway::Gateway;
 use prost::Message as _;
 use prost_reflect::{MethodDescriptor, SerializeOptions};
 use serde_json::json;
@@ -45,6 +46,7 @@ const TIMEOUT_MS_MAX: u64 = 99_999_999;
 pub(super) struct Connect {
     pub(super) services: Router,
     pub(super) sizes: RequestSizes,
+    pub(super) gateway: Arc<Gateway>,
 }
 
 /// A body that the service takes only from a caller that it accepts.
@@ -57,6 +59,7 @@ struct Reading {
     is_gzip: bool,
     /// The limit for the request as protocol buffers.
     request_bytes_max: usize,
+    gateway: Arc<Gateway>,
 }
 
 impl Connect {
@@ -135,7 +138,8 @@ impl Connect {
             head.headers.insert("grpc-timeout", timeout);
         }
         let request_bytes_max = self.sizes.at(head.uri.path());
-        let reading = Reading { json_of: json_of.clone(), is_gzip, request_bytes_max };
+        let gateway = self.gateway.clone();
+        let reading = Reading { json_of: json_of.clone(), is_gzip, request_bytes_max, gateway };
         let body =
             stream::once(async move { reading.read(take(&body)).await.map_err(framing::failure) });
         let response =
@@ -148,7 +152,7 @@ impl Connect {
 impl Reading {
     /// Returns the body of the gRPC request.
     async fn read(self, mut body: Body) -> Result<Bytes, BadRequest> {
-        let Reading { json_of, is_gzip, request_bytes_max } = self;
+        let Reading { json_of, is_gzip, request_bytes_max, gateway } = self;
         let bytes_max = JSON_GROWTH_MAX * request_bytes_max;
         let mut received = Vec::new();
         let mut bytes = 0;
@@ -168,7 +172,12 @@ impl Reading {
         }
         match json_of {
             _ if bytes > bytes_max => Err(BadRequest::TooLarge { bytes_max }),
-            Some(method) => json_request::convert(&method, &received, request_bytes_max),
+            Some(method) => json_request::convert_for(
+                Some(gateway.as_ref()),
+                &method,
+                &received,
+                request_bytes_max,
+            ),
             None if bytes > request_bytes_max => {
                 Err(BadRequest::TooLarge { bytes_max: request_bytes_max })
             }

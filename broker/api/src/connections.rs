@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use posthorn_auth::principal::Verb;
 use posthorn_auth::scope::Scope;
+use posthorn_config::api::LegacyCall;
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::delivery::wire::answers::encode_session;
 use posthorn_engine::gateway::{Found, Gateway};
@@ -52,6 +53,7 @@ pub(super) struct Connections {
     payload_bytes_max: usize,
     post_timeout: Duration,
     stream_posts_in_flight_max: usize,
+    allows_unknown_stages: bool,
 }
 
 grpc_service! {
@@ -72,6 +74,7 @@ impl Connections {
             payload_bytes_max: settings.payload_bytes_max as usize,
             post_timeout: settings.post_timeout_ms.0,
             stream_posts_in_flight_max: settings.stream_posts_in_flight_max as usize,
+            allows_unknown_stages: settings.legacy.contains(&LegacyCall::UnknownStages),
         }
     }
 
@@ -84,7 +87,7 @@ impl Connections {
         let deadline = self.deadline(&request);
         let scope = authorize(&request, Verb::Post)?;
         let caller = caller_of(&request)?;
-        let headers = MessageHeaders::of(&request).map_err(ApiError::from)?;
+        let headers = MessageHeaders::of_posts(&self.gateway, &caller, &request)?;
         let post =
             post_of(&caller, request.into_inner(), &headers, Place::Alone, self.payload_bytes_max);
         let (id, post) = post.map_err(ApiError::from)?;
@@ -115,6 +118,7 @@ impl Connections {
         // Each post reserves its place in the channel of replies before it is read. So a caller
         // that does not read its replies cannot send more posts.
         let (answers, answered) = mpsc::channel(self.stream_posts_in_flight_max);
+        let headers = MessageHeaders::of_posts(&self.gateway, &caller, &request)?;
         let posts = Posts {
             gateway: self.gateway.clone(),
             caller,
@@ -122,7 +126,7 @@ impl Connections {
             payload_bytes_max: self.payload_bytes_max,
             post_timeout: self.post_timeout,
             last: LastRequest::of(&request),
-            headers: MessageHeaders::of(&request).map_err(ApiError::from)?,
+            headers,
             answers,
         };
         tokio::spawn(posts.run(request.into_inner()));
@@ -171,7 +175,9 @@ impl Connections {
         let caller = caller_of(&request)?;
         let (wanted, next_page) =
             listing::parse(request.into_inner(), &self.gateway, &caller, scope)?;
-        listing::check_stage(&self.gateway, &wanted, deadline).await?;
+        if !self.allows_unknown_stages {
+            listing::check_stage(&self.gateway, &wanted, deadline).await?;
+        }
         let page = self.gateway.calls.list(wanted, deadline).await.map_err(ApiError::from)?;
         Ok(Response::new(next_page.answer(&page, self.gateway.cells.others())))
     }

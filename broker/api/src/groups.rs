@@ -1,10 +1,11 @@
 //! The gRPC service for groups and users.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use posthorn_auth::principal::Verb;
+use posthorn_config::api::LegacyCall;
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1::audience::Members as WireMembers;
@@ -40,7 +41,7 @@ use crate::grpc_status::{ApiError, BadRequest};
 use crate::publish::{PublishStream, reached_of};
 use crate::request_cost::MESSAGES_MAX;
 use crate::target::{Target, describe, group_of, topic_of};
-use crate::{history, publish, values, watch};
+use crate::{history, legacy, publish, values, watch};
 
 const PUBLISH: &str = "posthorn.v1.GroupService/Publish";
 const PUBLISH_BATCH: &str = "posthorn.v1.GroupService/PublishBatch";
@@ -53,6 +54,7 @@ pub(super) struct Groups {
     payload_bytes_max: usize,
     timeout: Duration,
     stream_posts_in_flight_max: usize,
+    allows_unknown_stages: bool,
 }
 
 grpc_service! {
@@ -82,6 +84,7 @@ impl Groups {
             payload_bytes_max: settings.payload_bytes_max as usize,
             timeout: settings.post_timeout_ms.0,
             stream_posts_in_flight_max: settings.stream_posts_in_flight_max as usize,
+            allows_unknown_stages: settings.legacy.contains(&LegacyCall::UnknownStages),
         }
     }
 
@@ -95,10 +98,23 @@ impl Groups {
         let (caller, attempt) = self.begin(&request)?;
         let (audience, command) = parse(request.into_inner()).map_err(ApiError::from)?;
         let gateway = &self.gateway;
-        let target =
-            Target::in_known_stage(gateway, &caller, verb, audience, attempt.deadline).await?;
+        let target = self.target(&caller, verb, audience, attempt.deadline).await?;
         let reached = attempt.call(gateway, target, command).await;
         Ok(reached.map_err(ApiError::from)?)
+    }
+
+    async fn target(
+        &self,
+        caller: &Caller,
+        verb: Verb,
+        audience: Option<Audience>,
+        deadline: Instant,
+    ) -> Result<Target, ApiError> {
+        let audience = audience.map(|audience| legacy::effective_audience(&self.gateway, audience));
+        if self.allows_unknown_stages {
+            return Target::new(caller, verb, audience);
+        }
+        Target::in_known_stage(&self.gateway, caller, verb, audience, deadline).await
     }
 
     fn begin<T>(&self, request: &Request<T>) -> Result<(Caller, Attempt), Status> {
@@ -123,7 +139,7 @@ impl Groups {
             let waits = request.get_ref().arrival_wait_ms > 0;
             let deadline = waits.then(|| deadline_of(&request, TIMEOUT_MAX));
             let mut publish = request.into_inner();
-            headers.apply(&mut publish, Place::Alone).map_err(ApiError::from)?;
+            headers.apply(gateway, &mut publish, Place::Alone).map_err(ApiError::from)?;
             let publish =
                 publish::accept(gateway, (&caller, self.payload_bytes_max), publish, trace)?;
             Ok::<_, Status>(publish.call(gateway, attempt, deadline).await.map_err(ApiError::from)?)
@@ -184,7 +200,7 @@ impl Groups {
                 charged = caller.take().and_then(|()| gateway.calls.charge_call(&caller));
             }
             let accepted = charged.map_err(ApiError::from).and_then(|()| {
-                headers.apply(&mut publish, Place::InBatch { index })?;
+                headers.apply(gateway, &mut publish, Place::InBatch { index })?;
                 publish::accept(gateway, (&caller, self.payload_bytes_max), publish, trace)
             });
             calls.push(async move {
@@ -252,9 +268,7 @@ impl Groups {
         let audit = audit.about(describe(audience.as_ref()));
         let frame = close_frame_of(close_code, &close_reason).map_err(ApiError::from)?;
         let gateway = &self.gateway;
-        let target =
-            Target::in_known_stage(gateway, &caller, Verb::Delete, audience, attempt.deadline)
-                .await?;
+        let target = self.target(&caller, Verb::Delete, audience, attempt.deadline).await?;
         let audit = audit.begin();
         let reached = attempt.call(gateway, target, Command::Change(Change::Close(frame))).await;
         let reached =
@@ -323,9 +337,7 @@ impl Groups {
     ) -> Result<Response<Responses<WatchMembersResponse>>, Status> {
         let (caller, attempt) = self.begin(&request)?;
         let audience = request.into_inner().audience;
-        let target =
-            Target::in_known_stage(&self.gateway, &caller, Verb::List, audience, attempt.deadline)
-                .await?;
+        let target = self.target(&caller, Verb::List, audience, attempt.deadline).await?;
         let topic = topic_of(target).map_err(ApiError::from)?;
         if self.gateway.cells.is_spanned_by(&topic.api, &topic.stage) {
             return Err(ApiError::all_cells().into());

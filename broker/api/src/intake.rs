@@ -10,6 +10,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use http_body_util::{BodyExt as _, Limited};
 use posthorn_auth::principal::Verb;
+use posthorn_config::api::LegacyBehaviour::IgnoredParameters;
 use posthorn_engine::gateway::Gateway;
 use posthorn_routing::auth::callers::{Caller, Denied};
 use tonic::Status;
@@ -17,7 +18,7 @@ use tonic::Status;
 use crate::descriptors::{ADMIN_SERVICE, BAN_SERVICE, CONNECTION_SERVICE, service_of};
 use crate::grpc_status::ApiError;
 use crate::request_sizes::RequestSizes;
-use crate::{audit, framing, queries};
+use crate::{audit, framing, legacy, queries};
 
 /// How long a refusal waits for the body of its request.
 const REFUSED_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -72,7 +73,12 @@ impl Intake {
                 self.gateway.calls.charge_call(caller)?;
             }
         }
-        Ok(queries::check_for_call(request)?)
+        match queries::check_for_call(request) {
+            Err(_) if legacy::is_kept_for_caller(&self.gateway, caller, IgnoredParameters) => {
+                Ok(())
+            }
+            checked => Ok(checked?),
+        }
     }
 }
 

@@ -30,6 +30,7 @@ mod http_request;
 mod hubs;
 mod intake;
 mod json_request;
+mod legacy;
 mod listener;
 mod listing;
 mod management;
@@ -135,7 +136,11 @@ impl Api {
         let hosts = Hosts { callers: callers.clone(), gateway: gateway.clone(), listen };
         let hubs = Hubs::new(settings, gateway.clone(), callers.clone());
         let services = services(settings, Authenticator::new(callers, &gateway), intake, operator);
-        let connect = Connect { services: services.clone().merge(health.clone()), sizes };
+        let connect = Connect {
+            services: services.clone().merge(health.clone()),
+            sizes,
+            gateway: gateway.clone(),
+        };
         let shortcut =
             Arc::new(Shortcut { hosts, hubs, management: Arc::new(management), connect });
         let router = services
@@ -199,7 +204,7 @@ fn services(
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let cells = CellServiceServer::new(CellLinks::new(gateway.clone(), settings))
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let administration = AdminServiceServer::new(Administration::new(operator, gateway))
+    let administration = AdminServiceServer::new(Administration::new(operator, gateway, settings))
         .max_decoding_message_size(OTHER_REQUEST_BYTES_MAX);
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)

@@ -1,10 +1,16 @@
 //! Rejects the query parameters that a request would otherwise ignore, although they were meant to change its result.
 //!
-//! All other unknown parameters are ignored, because SDKs, signers and proxies add their own.
+//! All other unknown parameters are ignored, because SDKs, signers and proxies add their own. An option of a similar request
+//! that selects nobody gets only a warning, because a program may give all its requests one query.
 
+use axum::http::HeaderMap;
 use posthorn_api_gateway::event::fields::Fields;
+use posthorn_api_gateway::failures::FailureReason;
+use posthorn_config::api::LegacyBehaviour;
+use posthorn_routing::stages::Stage;
 use posthorn_types::spelling::{is_near, is_restriction, resembles};
 
+use crate::call_headers;
 use crate::grpc_status::{BadRequest, NAME_CHARACTERS_MAX};
 
 type Names = &'static [&'static str];
@@ -17,6 +23,8 @@ pub(crate) const SELECTORS: Names = &["group", "user", "user_id", "connection", 
 /// Their options for the delivery of a message.
 pub(crate) const DELIVERY: Names =
     &["ttl_s", "messageTtlSeconds", "event", "wait_for", "idempotency_key"];
+/// Their options for a close.
+pub(crate) const CLOSING: Names = &["close_code", "close_reason", "reason"];
 
 /// SDKs for hubs add it to each request, so it is not worth comparing with all other names.
 const API_VERSION: &str = "api-version";
@@ -34,9 +42,27 @@ pub(crate) struct Parameters {
 impl Parameters {
     pub(crate) const NONE: Parameters = Parameters { single: &[], repeated: &[], unsupported: &[] };
 
-    pub(crate) fn check(&self, query: &Fields<'_>) -> Result<(), BadRequest> {
+    /// `stages` are those that the request's path names. Without any, no warning could be shown, so each mistake is an error.
+    pub(crate) fn check(
+        &self,
+        stages: &[&Stage],
+        headers: &HeaderMap,
+        query: &Fields<'_>,
+    ) -> Result<(), BadRequest> {
+        if stages.iter().any(|stage| stage.legacy.has(LegacyBehaviour::IgnoredParameters)) {
+            return Ok(());
+        }
+        call_headers::check(headers)?;
         for (name, values) in query.iter().filter(|(name, _)| *name != API_VERSION) {
-            self.check_name(name)?;
+            if let Err(fault) = self.check_name(name) {
+                let is_harmless = DELIVERY.contains(&name) || CLOSING.contains(&name);
+                if stages.is_empty() || !is_harmless {
+                    return Err(fault);
+                }
+                for stage in stages {
+                    warn(stage, &fault.to_string());
+                }
+            }
             if self.single.contains(&name) && values.iter().any(|value| *value != values[0]) {
                 return Err(fault(name, "has several values, but this request takes one"));
             }
@@ -61,6 +87,13 @@ impl Parameters {
             false => Ok(()),
         }
     }
+}
+
+/// Shows a mistake that has not failed its call.
+pub(crate) fn warn(stage: &Stage, mistake: &str) {
+    stage.metrics.warnings.increment(1);
+    let warning = format!("ignored a parameter of a backend's call: {mistake}");
+    stage.on_failure(None, FailureReason::Warning, &warning);
 }
 
 fn fault(name: &str, rule: &str) -> BadRequest {

@@ -159,7 +159,7 @@ impl PublishStream {
     ) -> Result<Publish, ApiError> {
         self.caller.take().and_then(|()| self.gateway.calls.charge_call(&self.caller))?;
         self.last.check_size()?;
-        self.headers.apply(&mut publish, Place::InStream)?;
+        self.headers.apply(&self.gateway, &mut publish, Place::InStream)?;
         accept(&self.gateway, (&self.caller, self.payload_bytes_max), publish, trace)
     }
 }

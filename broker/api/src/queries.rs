@@ -4,10 +4,10 @@ use axum::extract::Request;
 use axum::http::Method;
 use axum::http::request::Parts;
 use posthorn_api_gateway::event::fields::Fields;
+use posthorn_routing::stages::Stage;
 
-use crate::call_headers;
 use crate::grpc_status::BadRequest;
-use crate::parameters::{DELIVERY, FILTERS, Parameters, SELECTORS};
+use crate::parameters::{CLOSING, DELIVERY, FILTERS, Parameters, SELECTORS};
 
 /// The names by which calls select messages or values.
 const PARTS: &[&str] = &["key", "after", "last"];
@@ -58,24 +58,19 @@ const CALL: Parameters = Parameters {
 };
 const POST: Parameters =
     Parameters { unsupported: &[FILTERS, DELIVERY, &["arrival_wait_ms"]], ..Parameters::NONE };
-const CLOSE: Parameters = Parameters {
-    unsupported: &[FILTERS, &["close_code", "close_reason", "reason"]],
-    ..Parameters::NONE
-};
+const CLOSE: Parameters = Parameters { unsupported: &[FILTERS, CLOSING], ..Parameters::NONE };
 
 /// Checks the headers and the query of a gRPC or JSON call.
 pub(crate) fn check_for_call(request: &Request) -> Result<(), BadRequest> {
-    call_headers::check(request.headers())?;
-    CALL.check(&Fields::of_query(request.uri().query().unwrap_or_default()))
+    CALL.check(&[], request.headers(), &Fields::of_query(request.uri().query().unwrap_or_default()))
 }
 
 /// The same for a request to `@connections`.
-pub(crate) fn check_for_connection(head: &Parts) -> Result<(), BadRequest> {
-    call_headers::check(&head.headers)?;
+pub(crate) fn check_for_connection(stages: &[&Stage], head: &Parts) -> Result<(), BadRequest> {
     let parameters = match head.method {
         Method::POST => POST,
         Method::DELETE => CLOSE,
         _ => Parameters::NONE,
     };
-    parameters.check(&Fields::of_query(head.uri.query().unwrap_or_default()))
+    parameters.check(stages, &head.headers, &Fields::of_query(head.uri.query().unwrap_or_default()))
 }

@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::connections::id_of;
 use crate::grpc_status::{ApiError, BadRequest};
+use crate::legacy;
 
 const GROUP_BYTES_MAX: usize = 1024;
 const EXCEPT_MAX: usize = 1000;
@@ -150,6 +151,7 @@ impl Target {
             .as_ref()
             .filter(|audience| !gateway.topics.has_stage(&audience.api_id, &audience.stage));
         let unknown = unknown.map(|audience| (audience.api_id.clone(), audience.stage.clone()));
+        let audience = audience.map(|audience| legacy::effective_audience(gateway, audience));
         let target = Target::new(caller, Verb::Post, audience)?;
         let Some((api, stage)) = unknown else { return Ok(target) };
         gateway.topics.on_misdirected(&api, &stage);

@@ -16,6 +16,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Deserializer, Error, Unexpected, Visitor};
 use serde::{Deserialize, Serialize};
 
+use crate::api::LegacyCall;
 use crate::balance::BalanceSettings;
 use crate::tls::TlsSettings;
 use crate::values::{Limit, Millis, Seconds};
@@ -266,6 +267,8 @@ pub struct ApiSettings {
     /// connections with the most keys lose their oldest before two minutes have passed.
     /// The default [grows with the node](operating.md#large-nodes).
     pub idempotency_keys_bytes_max: u64,
+    /// [Behaviours of release 0.5](upgrading.md#programs-of-earlier-releases) to keep, for calls that belong to no stage.
+    pub legacy: Vec<LegacyCall>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -421,6 +424,7 @@ impl Default for ApiSettings {
             stream_posts_in_flight_max: 4096,
             grpc_connection_age_max_s: Limit(Some(Seconds::new(300))),
             idempotency_keys_bytes_max: 256 * 1024 * 1024,
+            legacy: Vec::new(),
         }
     }
 }

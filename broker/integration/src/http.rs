@@ -12,7 +12,7 @@ use posthorn_api_gateway::mapping::parameters::{Mapped, RequestParameters};
 use posthorn_api_gateway::media_type::DATA_TYPE_HEADER;
 use posthorn_auth::webhook::{self, SigningSecret};
 use posthorn_base::clock::epoch_ms;
-use posthorn_config::api::{HttpAddress, HttpFormat};
+use posthorn_config::api::{HttpAddress, HttpFormat, WebhookIds};
 use posthorn_types::connection::message::{Message, MessageKind};
 use posthorn_types::connection_info::ConnectionInfo;
 use serde_json::json;
@@ -61,13 +61,15 @@ impl HttpTarget<'_> {
     ) -> Result<Answer, CallError> {
         let mapped = map(parameters, event)?;
         let answer = match format {
-            HttpFormat::Event(secrets) => self.send_event(event, secrets, &mapped, caller).await?,
+            HttpFormat::Event(secrets, ids) => {
+                self.send_event(event, secrets, *ids, &mapped, caller).await?
+            }
             HttpFormat::Proxy(handling) => self.pass_on(event, *handling, &mapped, caller).await?,
         };
         if let Event::Connect(_) = event {
             // The client receives the header `content-encoding`, and may have requested that encoding.
             let (status, mut headers, body) = answer.into_parts();
-            if matches!(format, HttpFormat::Event(_)) {
+            if matches!(format, HttpFormat::Event(..)) {
                 restore_echoes(event, &mut headers);
             }
             return Ok(Answer::new(status, headers, Some(body)));
@@ -85,6 +87,7 @@ impl HttpTarget<'_> {
         &self,
         event: &Event<'_>,
         secrets: &[SigningSecret],
+        ids: WebhookIds,
         mapped: &Mapped,
         caller: Caller<'_>,
     ) -> Result<HttpAnswer, CallError> {
@@ -99,7 +102,7 @@ impl HttpTarget<'_> {
             add_client(event, &mut body);
             client.extend(webhook::headers(
                 secrets,
-                &webhook_id::of(event).to_string(),
+                &webhook_id::of(event, ids).to_string(),
                 epoch_ms() / 1000,
                 &body,
             ));

@@ -4,9 +4,13 @@
 
 use posthorn_api_gateway::event::ids::RequestId;
 use posthorn_api_gateway::event::proxy::Event;
+use posthorn_config::api::WebhookIds;
 use posthorn_types::hash::Sha256;
 
-pub(super) fn of(event: &Event<'_>) -> RequestId {
+pub(super) fn of(event: &Event<'_>, ids: WebhookIds) -> RequestId {
+    if ids == WebhookIds::PerAttempt {
+        return event.request().id;
+    }
     match event {
         Event::Disconnect(own) => derive(&format!("$disconnect/{}", own.info.connection)),
         Event::Message(own) => match own.hub.idempotency_key {

@@ -1,8 +1,11 @@
-//! Checks the query of a call to a hub, and parses the body of a change of groups.
+//! Checks the headers and the query of a call to a hub, and parses the body of a change of groups.
 
 use std::sync::Arc;
 
+use axum::http::HeaderMap;
 use posthorn_api_gateway::event::fields::Fields;
+use posthorn_config::api::{Legacy, LegacyBehaviour};
+use posthorn_routing::stages::Stage;
 use posthorn_types::json::{self, Kind};
 use posthorn_types::message::names;
 use serde::Deserialize;
@@ -26,7 +29,12 @@ pub(super) struct GroupChange<Name> {
     pub(super) filter: Option<String>,
 }
 
-pub(super) fn check_query(operation: &Operation, query: &Fields<'_>) -> Result<(), Refusal> {
+pub(super) fn check(
+    stage: &Stage,
+    operation: &Operation,
+    headers: &HeaderMap,
+    query: &Fields<'_>,
+) -> Result<(), Refusal> {
     let parameters = match operation {
         Operation::Send(_) => Parameters {
             single: &["filter", "messageTtlSeconds"],
@@ -49,7 +57,7 @@ pub(super) fn check_query(operation: &Operation, query: &Fields<'_>) -> Result<(
             Parameters { single: &["targetName"], repeated: &[], unsupported: &[FILTERS] }
         }
     };
-    Ok(parameters.check(query)?)
+    Ok(parameters.check(&[stage], headers, query)?)
 }
 
 pub(super) fn check_user(who: &Who) -> Result<(), Refusal> {
@@ -66,13 +74,16 @@ pub(super) fn group_of(name: &str) -> Result<Arc<str>, Refusal> {
     }
 }
 
-pub(super) fn group_change_of(body: &[u8]) -> Result<GroupChange<Arc<str>>, Refusal> {
+pub(super) fn group_change_of(
+    legacy: Legacy,
+    body: &[u8],
+) -> Result<GroupChange<Arc<str>>, Refusal> {
     // A list of `IgnoredAny` takes no memory.
     if !(1..=GROUPS_MAX).contains(&parse::<IgnoredAny>(body)?.groups.len()) {
         return Err(Refusal::bad("`groups` must have 1 to 1000 names"));
     }
     let GroupChange { groups, filter } = parse::<String>(body)?;
-    check_members(body)?;
+    check_members(legacy, body)?;
     let groups = groups.iter().map(|group| group_of(group));
     Ok(GroupChange { groups: groups.collect::<Result<_, _>>()?, filter })
 }
@@ -82,13 +93,18 @@ fn parse<Name: DeserializeOwned>(body: &[u8]) -> Result<GroupChange<Name>, Refus
 }
 
 /// Without its filter, a change would apply to all connections of the hub.
-fn check_members(body: &[u8]) -> Result<(), Refusal> {
+fn check_members(legacy: Legacy, body: &[u8]) -> Result<(), Refusal> {
     let object = str::from_utf8(body).ok().and_then(|text| json::parse(text).ok());
     let object =
         object.ok_or_else(|| Refusal::bad("the body is not UTF-8, or is nested too deeply"))?;
     for (name, value) in object.members() {
-        BODY.check_name(&name.decode())?;
-        if name.is("filter") && value.kind() == Kind::Null {
+        if !legacy.has(LegacyBehaviour::IgnoredParameters) {
+            BODY.check_name(&name.decode())?;
+        }
+        if name.is("filter")
+            && value.kind() == Kind::Null
+            && !legacy.has(LegacyBehaviour::NullFilters)
+        {
             return Err(Refusal::bad("`filter` is null. To select all connections, leave it out"));
         }
     }

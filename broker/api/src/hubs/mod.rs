@@ -25,7 +25,7 @@ use posthorn_auth::principal::{Principal, Verb};
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::Throttled;
 use posthorn_base::clock::epoch_ms;
-use posthorn_config::api::HUB_STAGE;
+use posthorn_config::api::{HUB_STAGE, LegacyBehaviour};
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1;
@@ -50,7 +50,6 @@ use tracing::info;
 
 use crate::attempt::Attempt;
 use crate::audit::{self, Audit};
-use crate::call_headers;
 use crate::call_span::{begin_http, end_http};
 use crate::http_request::{HttpRequest, named_type, with_unreached_cells};
 use crate::hubs::inputs::{GroupChange, group_of};
@@ -144,9 +143,8 @@ impl Hubs {
             }
             return Err(Refusal::NotFound("Error.Hub.NotExisted"));
         };
-        call_headers::check(&head.headers)?;
         let query = Fields::of_query(head.uri.query().unwrap_or_default());
-        inputs::check_query(&operation, &query)?;
+        inputs::check(stage, &operation, &head.headers, &query)?;
         let on_refused = |refusal: &Refusal| {
             if let Refusal::Forbidden(verb) = refusal {
                 self.rejections.on_denied(&head.extensions, &principal.name, stage, Denied(*verb));
@@ -199,7 +197,8 @@ impl Hubs {
                 call.permission(action, permission, &id).await?
             }
             Operation::Send(who) => {
-                let content = content_of(&head.headers, body)?.with_time_to_live(call.ttl_s()?);
+                let content =
+                    content_of(stage, &head.headers, body)?.with_time_to_live(call.ttl_s()?);
                 let post = Post {
                     trace: trace.map(Box::new),
                     idempotency_key: attempt.key,
@@ -236,7 +235,7 @@ impl Hubs {
                 StatusCode::NO_CONTENT
             }
             Operation::JoinMany | Operation::LeaveMany => {
-                let GroupChange { groups, filter } = group_change_of(&head.headers, &body)?;
+                let GroupChange { groups, filter } = group_change_of(stage, &head.headers, &body)?;
                 let command = match operation {
                     Operation::JoinMany => Command::Change(Change::join(groups)),
                     _ => Command::Change(Change::RemoveFromGroups(groups)),
@@ -384,10 +383,10 @@ impl Call<'_> {
         inputs::check_user(&who)?;
         let filter = filter.filter(|filter| !filter.is_empty()).map(str::parse).transpose();
         let invalid = |error: FilterError| Refusal::bad(error.to_string());
-        let filter = filter.map_err(invalid)?;
+        let mut filter = filter.map_err(invalid)?;
         let except = self.query.all("excluded").iter().flat_map(|ids| ids.split(','));
         // Connections with an invalid ID do not exist, and are left out anyway.
-        let except: BTreeSet<ConnectionId> =
+        let mut except: BTreeSet<ConnectionId> =
             except.filter_map(|id| id.trim().parse().ok()).collect();
         let audience = match who {
             Who::Everyone => Audience::Everyone,
@@ -397,6 +396,10 @@ impl Call<'_> {
                 let Ok(id) = id.parse() else { return Ok(None) };
                 let stage = Topic { api, stage, audience: Audience::Everyone };
                 let scope = Scope::permitted(self.principal.clone(), verb);
+                if self.stage.legacy.has(LegacyBehaviour::UnfilteredConnections) {
+                    except.clear();
+                    filter = None;
+                }
                 return Target::of_connection(stage, id, scope, except, filter)
                     .map(Some)
                     .map_err(invalid);
@@ -495,9 +498,13 @@ fn check_version(query: &Fields<'_>) -> Result<(), Refusal> {
     }
 }
 
-fn group_change_of(headers: &HeaderMap, body: &[u8]) -> Result<GroupChange<Arc<str>>, Refusal> {
+fn group_change_of(
+    stage: &Stage,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<GroupChange<Arc<str>>, Refusal> {
     match type_of(headers) {
-        Some("application/json") => inputs::group_change_of(body),
+        Some("application/json") => inputs::group_change_of(stage.legacy, body),
         Some(_) | None => Err(Refusal::MediaType),
     }
 }
@@ -507,7 +514,7 @@ fn type_of(headers: &HeaderMap) -> Option<&str> {
     Some(kind.split(';').next().unwrap_or_default().trim())
 }
 
-fn content_of(headers: &HeaderMap, body: Bytes) -> Result<Content, Refusal> {
+fn content_of(stage: &Stage, headers: &HeaderMap, body: Bytes) -> Result<Content, Refusal> {
     const METADATA: &str = "x-webpubsub-metadata-";
     let data_type = match type_of(headers) {
         Some("text/plain") => DataType::Text,
@@ -515,7 +522,8 @@ fn content_of(headers: &HeaderMap, body: Bytes) -> Result<Content, Refusal> {
         Some("application/octet-stream") | None => DataType::Binary,
         Some(_) => return Err(Refusal::MediaType),
     };
-    let data_type = named_type(headers)?.unwrap_or(data_type);
+    let is_ignored = stage.legacy.has(LegacyBehaviour::IgnoredMessageHeaders);
+    let data_type = if is_ignored { data_type } else { named_type(headers)?.unwrap_or(data_type) };
     let metadata = headers.iter().filter_map(|(name, value)| {
         let name = name.as_str().strip_prefix(METADATA)?;
         Some((name.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()))

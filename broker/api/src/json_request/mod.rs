@@ -8,6 +8,7 @@ mod nulls;
 mod walk;
 
 use bytes::Bytes;
+use posthorn_engine::gateway::Gateway;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 
@@ -23,16 +24,27 @@ pub(super) fn convert(
     json: &[u8],
     bytes_max: usize,
 ) -> Result<Bytes, BadRequest> {
+    convert_for(None, method, json, bytes_max)
+}
+
+/// Like [`convert`]. With a gateway, the `legacy` of its stages applies.
+pub(super) fn convert_for(
+    gateway: Option<&Gateway>,
+    method: &MethodDescriptor,
+    json: &[u8],
+    bytes_max: usize,
+) -> Result<Bytes, BadRequest> {
     if walk::is_needless(json, bytes_max)
         && let Ok(body) = decode(method, json)
     {
         return Ok(body);
     }
     let malformed = |error| BadRequest::Malformed(describe(&error));
-    let json = walk::check(method.input(), json, bytes_max).map_err(|fault| match fault {
-        walk::Fault::Request(fault) => fault,
-        walk::Fault::Json(error) => malformed(error),
-    })?;
+    let json =
+        walk::check(gateway, method.input(), json, bytes_max).map_err(|fault| match fault {
+            walk::Fault::Request(fault) => fault,
+            walk::Fault::Json(error) => malformed(error),
+        })?;
     decode(method, &json).map_err(malformed)
 }
 

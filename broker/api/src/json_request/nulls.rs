@@ -1,10 +1,14 @@
 //! Rejects the nulls and repetitions that would make a call reach more than its caller intended.
 //!
-//! Protobuf takes `null` for an absent field, and the last of two fields with one name.
+//! Protobuf takes `null` for an absent field, and the last of two fields with one name. A null list of exceptions is
+//! no mistake: Go writes an empty list in that way.
 
+use posthorn_config::api::LegacyBehaviour;
+use posthorn_engine::gateway::Gateway;
 use prost_reflect::{FieldDescriptor, MessageDescriptor};
 
 use crate::grpc_status::BadRequest;
+use crate::legacy;
 
 const AUDIENCE: &str = "posthorn.v1.Audience";
 /// Without these fields of an audience, the call fails by itself.
@@ -21,10 +25,12 @@ const UNFILTERED: [&str; 4] =
 /// Each fault has one of these in its text. An escape can hide the name of a field.
 const SIGNS: [&str; 4] = ["null", "filter", "except", "\\u"];
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 pub(super) enum Presence {
     Null,
     Value,
+    /// Only for the names of an API and a stage.
+    Text(String),
 }
 
 /// Follows the fields of one JSON object.
@@ -32,6 +38,9 @@ pub(super) enum Presence {
 pub(super) struct Nulls {
     is_audience: bool,
     takes_filters: bool,
+    api: String,
+    stage: String,
+    has_null_filter: bool,
     has_selector: bool,
     null_selector: Option<String>,
     /// The numbers of the audience's fields that leave out connections.
@@ -54,6 +63,10 @@ impl Nulls {
         }
     }
 
+    pub(super) fn names_stage(&self, field: &FieldDescriptor) -> bool {
+        self.is_audience && REQUIRED.contains(&field.name())
+    }
+
     /// `name` is the field's name as the request spells it.
     pub(super) fn on_field(&mut self, field: &FieldDescriptor, name: &str, presence: Presence) {
         let is_null = presence == Presence::Null;
@@ -63,6 +76,11 @@ impl Nulls {
         if is_null && field.full_name() == VERSION {
             self.fault = Some(format!("{name} is null. If the value has none, leave it out"));
         }
+        match presence {
+            Presence::Text(api) if field.name() == "api_id" => self.api = api,
+            Presence::Text(stage) => self.stage = stage,
+            Presence::Null | Presence::Value => (),
+        }
         if !self.is_audience || REQUIRED.contains(&field.name()) {
             return;
         }
@@ -71,14 +89,19 @@ impl Nulls {
             self.null_selector.get_or_insert_with(|| name.to_owned());
         } else if self.filters.contains(&field.number()) {
             self.fault = Some(format!("audience.{name} is repeated. Write it once"));
-        } else if is_null && self.takes_filters {
-            self.fault = Some(format!("audience.{name} is null. If there is none, leave it out"));
         } else {
+            self.has_null_filter |= is_null && self.takes_filters && !field.is_list();
             self.filters.push(field.number());
         }
     }
 
-    pub(super) fn finish(self) -> Result<(), BadRequest> {
+    pub(super) fn finish(mut self, gateway: Option<&Gateway>) -> Result<(), BadRequest> {
+        let allows_null = |gateway: &Gateway| {
+            legacy::is_kept_by_stage(gateway, &self.api, &self.stage, LegacyBehaviour::NullFilters)
+        };
+        if self.has_null_filter && !gateway.is_some_and(allows_null) {
+            self.fault = Some("audience.filter is null. If there is none, leave it out".to_owned());
+        }
         let selector = self.null_selector.filter(|_| !self.has_selector).map(|name| {
             format!("audience.{name} is null. To select all connections, leave it out")
         });

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use posthorn_engine::gateway::Gateway;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
@@ -24,6 +25,7 @@ pub(super) enum Fault {
 }
 
 struct Walk<'j> {
+    gateway: Option<&'j Gateway>,
     request: MessageDescriptor,
     json: &'j [u8],
     /// The text for the decoder.
@@ -43,6 +45,8 @@ struct Value<'w, 'j> {
 
 enum Expected<'f> {
     One(Kind),
+    /// A string that the checks need.
+    KeptText,
     List(&'f FieldDescriptor),
     Map(&'f FieldDescriptor),
 }
@@ -65,13 +69,15 @@ pub(super) fn is_needless(json: &[u8], bytes_max: usize) -> bool {
 }
 
 /// Returns the text for the decoder.
-pub(super) fn check(
+pub(super) fn check<'j>(
+    gateway: Option<&'j Gateway>,
     request: MessageDescriptor,
-    json: &[u8],
+    json: &'j [u8],
     bytes_max: usize,
-) -> Result<Cow<'_, [u8]>, Fault> {
+) -> Result<Cow<'j, [u8]>, Fault> {
     let expected = Expected::One(Kind::Message(request.clone()));
     let mut walk = Walk {
+        gateway,
         request,
         json,
         prepared: Cow::Borrowed(json),
@@ -108,10 +114,12 @@ impl<'j> Walk<'j> {
                     continue;
                 }
             };
-            let presence = members.next_value_seed(self.value(Expected::of(field)))?;
+            let expected =
+                if nulls.names_stage(field) { Expected::KeptText } else { Expected::of(field) };
+            let presence = members.next_value_seed(self.value(expected))?;
             nulls.on_field(field, name, presence);
         }
-        nulls.finish().map_err(|fault| self.fail(fault))
+        nulls.finish(self.gateway).map_err(|fault| self.fail(fault))
     }
 
     fn map<A: MapAccess<'j>>(
@@ -226,6 +234,10 @@ impl<'j> Visitor<'j> for Value<'_, 'j> {
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Presence, E> {
         match self.expected {
+            Expected::KeptText => {
+                self.walk.count::<E>(text.len())?;
+                return Ok(Presence::Text(text.to_owned()));
+            }
             Expected::One(Kind::String) => self.walk.count::<E>(text.len())?,
             Expected::One(Kind::Bytes) => self.walk.count::<E>(text.len() / 4 * 3)?,
             _ if text.len() > QUOTED_BYTES_MAX => {
@@ -239,7 +251,9 @@ impl<'j> Visitor<'j> for Value<'_, 'j> {
     fn visit_seq<A: SeqAccess<'j>>(self, entries: A) -> Result<Presence, A::Error> {
         match self.expected {
             Expected::List(field) => self.walk.list(field, entries)?,
-            Expected::One(_) | Expected::Map(_) => IgnoredAny.visit_seq(entries).map(drop)?,
+            Expected::One(_) | Expected::KeptText | Expected::Map(_) => {
+                IgnoredAny.visit_seq(entries).map(drop)?;
+            }
         }
         Ok(Presence::Value)
     }
@@ -248,7 +262,9 @@ impl<'j> Visitor<'j> for Value<'_, 'j> {
         match self.expected {
             Expected::One(Kind::Message(message)) => self.walk.message(&message, members)?,
             Expected::Map(field) => self.walk.map(field, members)?,
-            Expected::One(_) | Expected::List(_) => IgnoredAny.visit_map(members).map(drop)?,
+            Expected::One(_) | Expected::KeptText | Expected::List(_) => {
+                IgnoredAny.visit_map(members).map(drop)?;
+            }
         }
         Ok(Presence::Value)
     }

@@ -166,7 +166,9 @@ impl Management {
         // API. The caller needs the permission for the connection's stage.
         let scope = caller.scope(verb).map_err(|Denied(_)| denied())?;
         let scope = scope.within_api(stage.identity.api_id.clone());
-        self.act(verb, connection_of(&target)?, scope, &caller, request).await
+        let id = connection_of(&target)?;
+        queries::check_for_connection(&[stage.as_ref()], &head).map_err(ApiError::from)?;
+        self.act(verb, id, scope, &caller, request).await
     }
 
     /// Answers at a path whose name all these stages have. The response does not reveal their APIs.
@@ -203,7 +205,11 @@ impl Management {
         let id = connection_of(&target)?;
         // The replica may learn of the connection only during the call, or forget it.
         let stage = self.stage_for_log(&stages, id);
-        let done = self.act(verb, id, scope, caller, request).await;
+        let named: Vec<&Stage> = stages.iter().copied().map(Arc::as_ref).collect();
+        let done = match queries::check_for_connection(&named, head) {
+            Ok(()) => self.act(verb, id, scope, caller, request).await,
+            Err(fault) => Err(ApiError::from(fault).into()),
+        };
         let stage = stage.or_else(|| self.stage_for_log(&stages, id));
         *call = stage.and_then(|stage| Call::of(stage, id, head));
         done
@@ -235,7 +241,6 @@ impl Management {
         caller: &Caller,
         HttpRequest { head, body, trace }: HttpRequest<'_>,
     ) -> Result<Done, Refusal> {
-        queries::check_for_connection(head).map_err(ApiError::from)?;
         let deadline = Instant::now() + self.timeout;
         let done = match verb {
             Verb::Post => {

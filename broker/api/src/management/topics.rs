@@ -37,7 +37,7 @@ use crate::management::answer::{Done, Refusal};
 use crate::management::path::{Kept, Resource, Target};
 use crate::management::{Management, key_of};
 use crate::target::Target as Recipients;
-use crate::{call_headers, history, publish, queries, values};
+use crate::{history, parameters, publish, queries, values};
 
 impl Management {
     pub(super) async fn act_on_topic(
@@ -74,7 +74,7 @@ impl Management {
             }
             return Err(ApiError::unknown_stage(&target.prefix).into());
         };
-        let query = query_of(head, &target).map_err(ApiError::from)?;
+        let query = query_of(stage, head, &target).map_err(ApiError::from)?;
         let group = (target.resource == Resource::Group).then(|| target.id.clone());
         if let Some(member) = target.member {
             let audience = audience_of(stage, member);
@@ -126,8 +126,7 @@ impl Management {
 }
 
 /// Checks the headers and the query.
-fn query_of<'h>(head: &'h Parts, target: &Target) -> Result<Fields<'h>, BadRequest> {
-    call_headers::check(&head.headers)?;
+fn query_of<'h>(stage: &Stage, head: &'h Parts, target: &Target) -> Result<Fields<'h>, BadRequest> {
     let parameters = match (&head.method, target.kept) {
         (&Method::PUT, _) if target.member.is_some() => queries::ADD_MEMBER,
         (_, _) if target.member.is_some() => queries::REMOVE_MEMBER,
@@ -137,7 +136,7 @@ fn query_of<'h>(head: &'h Parts, target: &Target) -> Result<Fields<'h>, BadReque
         (_, Some(Kept::Values)) => queries::READ_VALUES,
     };
     let query = Fields::of_query(head.uri.query().unwrap_or_default());
-    parameters.check(&query)?;
+    parameters.check(&[stage], &head.headers, &query)?;
     Ok(query)
 }
 
@@ -184,7 +183,7 @@ fn publish_of(
     body: Bytes,
 ) -> Result<PublishRequest, ApiError> {
     if query.last("key") == Some("") {
-        return Err(BadRequest::Invalid("key: is empty. To publish a message, leave it out").into());
+        parameters::warn(stage, "key: is empty. To publish a message, leave it out");
     }
     let writer = query.last("value_writer");
     if writer == Some("") {

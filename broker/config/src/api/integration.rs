@@ -24,7 +24,7 @@ use crate::api::mapping::{
 pub use crate::api::mock::MockResponse;
 use crate::api::mock::RawMock;
 use crate::api::stage_variables::substitute;
-use crate::api::{ParseContext, signing};
+use crate::api::{ParseContext, WebhookIds, signing};
 use crate::error::Fault;
 use crate::findings::Scope;
 use crate::schema::Secret;
@@ -113,7 +113,7 @@ pub enum CustomBackend {
 pub enum HttpFormat {
     /// `HTTP_EVENT`: the Lambda-proxy event as JSON. Headers contain the data that API Gateway's events do
     /// not have. With secrets, the body has it too, and is signed.
-    Event(Vec<SigningSecret>),
+    Event(Vec<SigningSecret>, WebhookIds),
     /// `HTTP_PROXY`: the client's data. For `$connect`, the headers and query of the handshake; for messages,
     /// their bytes as the body.
     Proxy(Option<ContentHandling>),
@@ -348,7 +348,8 @@ impl RawIntegration {
             IntegrationType::Http => custom(CustomBackend::Http(address(self.method(place)?)?)),
             IntegrationType::HttpEvent => {
                 let secrets = signing::secrets(place, context.folder, &self.signing_secret_files)?;
-                let (address, format) = (address(Method::POST)?, HttpFormat::Event(secrets));
+                let address = address(Method::POST)?;
+                let format = HttpFormat::Event(secrets, WebhookIds::PerEvent);
                 IntegrationKind::Http { address, format, parameters }
             }
             IntegrationType::HttpProxy => IntegrationKind::Http {

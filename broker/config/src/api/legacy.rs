@@ -1,9 +1,11 @@
-//! The behaviours of release 0.4 that a stage can keep, so that programs of that release work unchanged.
+//! The behaviours of releases 0.4 and 0.5 that a stage or a node can keep, so that their programs work unchanged.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A behaviour of release 0.4 that later releases have changed.
+use crate::api::{HttpFormat, IntegrationKind, IntegrationSettings};
+
+/// A behaviour of release 0.4 or 0.5 that later releases have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum LegacyBehaviour {
@@ -25,6 +27,37 @@ pub enum LegacyBehaviour {
     JoinsOutliveRemovals,
     /// A client's leave also ends a membership that its token or a backend has given.
     LeaveEndsGrants,
+    /// A null filter selects all connections.
+    NullFilters,
+    /// A filter and exceptions do not apply to an audience of one connection.
+    UnfilteredConnections,
+    /// Misspelled and unsupported parameters and headers of calls are ignored, and so are such fields in clients' frames.
+    IgnoredParameters,
+    /// Messages by gRPC or JSON ignore the header `Idempotency-Key`. Their publishes and those of hubs ignore `Posthorn-Data-Type`.
+    IgnoredMessageHeaders,
+    /// A reply with the status 2xx accepts a client or a join, even if its body refuses or a header is misspelled.
+    UncheckedReplies,
+    /// A key of an object in a claim names a group even if its value looks like a denial, such as `off`.
+    GroupsDespiteDenials,
+    /// Each attempt of a signed event has its own `webhook-id`.
+    WebhookIdsPerAttempt,
+}
+
+/// A behaviour of release 0.5 that belongs to no stage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum LegacyCall {
+    /// Closes, changes, counts and lists succeed for a stage that does not exist.
+    UnknownStages,
+    /// A node may be drained without `force`, even if the others then have no quorum.
+    ForcedDrains,
+}
+
+/// How often the header `webhook-id` changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WebhookIds {
+    PerEvent,
+    PerAttempt,
 }
 
 /// The behaviours that a stage keeps.
@@ -36,6 +69,15 @@ pub struct Legacy {
 impl Legacy {
     pub fn has(self, behaviour: LegacyBehaviour) -> bool {
         self.bits & behaviour.bit() != 0
+    }
+
+    pub(super) fn apply_to(self, mut settings: IntegrationSettings) -> IntegrationSettings {
+        if let IntegrationKind::Http { format: HttpFormat::Event(_, ids), .. } = &mut settings.kind
+            && self.has(LegacyBehaviour::WebhookIdsPerAttempt)
+        {
+            *ids = WebhookIds::PerAttempt;
+        }
+        settings
     }
 }
 

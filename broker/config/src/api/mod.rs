@@ -46,7 +46,7 @@ pub use crate::api::integration::{
     ConcurrencyLimits, CustomBackend, FunctionName, HttpAddress, HttpFormat, IntegrationKind,
     IntegrationSettings, MockResponse,
 };
-pub use crate::api::legacy::{Legacy, LegacyBehaviour};
+pub use crate::api::legacy::{Legacy, LegacyBehaviour, LegacyCall, WebhookIds};
 pub use crate::api::limits::ApiKeySource;
 use crate::api::limits::RawRouteSettings;
 use crate::api::model::RawModel;
@@ -315,7 +315,7 @@ struct RawStage {
     /// Send events as release 0.1 did: with `requestContext.posthorn`, and without a port in `domainName`.
     #[serde(default)]
     legacy_events: bool,
-    /// Behaviours of release 0.4 to keep, so that its programs work unchanged. The changelog of 0.5.0 explains each.
+    /// [Behaviours of releases 0.4 and 0.5](upgrading.md#programs-of-earlier-releases) to keep, so that their programs work unchanged.
     #[serde(default)]
     legacy: Vec<LegacyBehaviour>,
     /// How to treat clients' binary messages.
@@ -415,10 +415,11 @@ impl RawStage {
                 findings.error(Fault::new(format!("{place}.stage_variables.{name}"), rule));
             }
         }
+        let legacy: Legacy = self.legacy.iter().copied().collect();
         let integrations = api.integrations.iter().filter_map(|(id, integration)| {
             let place = format!("integrations.{id}");
             let settings = integration.validate(&place, variables, mappings.get(id)?, context);
-            Some((id.clone(), findings.accept(settings)?))
+            Some((id.clone(), legacy.apply_to(findings.accept(settings)?)))
         });
         let accepts = (NO_INTEGRATION.into(), IntegrationSettings::accepting());
         let integrations = integrations.chain([accepts]).collect();
@@ -446,7 +447,7 @@ impl RawStage {
             connection_copies: findings.accept(self.connection_copies(&place)).unwrap_or(1),
             topics: findings.accept(self.topic_rules(&place)).unwrap_or_default(),
             has_legacy_events: self.legacy_events,
-            legacy: self.legacy.iter().copied().collect(),
+            legacy,
             binary_messages: self.binary_messages,
             access_log: access_log.and_then(|settings| findings.accept(settings)),
         }

@@ -222,21 +222,19 @@ pub(super) fn interpret(
         has_roles,
         has_groups: !parts.groups.is_empty(),
     };
-    let is_webhook = |route: &Route| route.integration.is_webhook();
-    let slips = match answer.status {
-        200..300 if stage.routes.connect().is_some_and(is_webhook) => {
-            Slips::of_webhook(&answer, &credentials)
+    let route = stage.routes.connect().filter(|_| (200..300).contains(&answer.status));
+    let slips = match route {
+        Some(Route { integration, .. }) if integration.is_webhook() => {
+            Slips::of_webhook(&answer, integration, &credentials)
         }
-        200..300 => Slips::of_connect(&answer, &credentials),
-        _ => Slips::default(),
+        Some(Route { integration, .. }) => Slips::of_connect(&answer, integration, &credentials),
+        None => Slips::default(),
     };
-    if let Some(error) = slips.error {
-        return Err(error);
-    }
+    let warnings = slips.into_warnings(stage.legacy)?;
     let interpreted = authorize(answer, parts)?;
     let roles = interpreted.roles.as_deref().unwrap_or_default();
     let doubts = doubtful_names(interpreted.user_id.as_deref(), &interpreted.groups, roles);
-    for warning in slips.warnings.into_iter().chain(doubts) {
+    for warning in warnings.into_iter().chain(doubts) {
         stage.warn(&handle.info, RouteKey::CONNECT, &warning);
     }
     Ok(interpreted)

@@ -133,11 +133,8 @@ impl ConsentRequest {
         if !(200..300).contains(&answer.status) {
             return Ok(());
         }
-        let slips = Slips::of_consent(answer, self.has_presence);
-        if let Some(error) = slips.error {
-            return Err(CallError::BadAnswer(error));
-        }
-        for warning in slips.warnings {
+        let slips = Slips::of_consent(answer, &self.route.integration, self.has_presence);
+        for warning in slips.into_warnings(self.stage.legacy).map_err(CallError::BadAnswer)? {
             self.stage.warn(&self.handle.info, RouteKey::MAY_JOIN, &warning);
         }
         Ok(())

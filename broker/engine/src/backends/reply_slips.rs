@@ -4,7 +4,8 @@
 
 use std::sync::Arc;
 
-use posthorn_integration::Answer;
+use posthorn_config::api::{Legacy, LegacyBehaviour};
+use posthorn_integration::{Answer, Integration};
 use posthorn_types::json::{self, Kind, Value};
 use posthorn_types::message::names;
 use posthorn_types::message::permissions::Permissions;
@@ -32,8 +33,8 @@ pub(super) struct Credentials<'a> {
 /// The mistakes of one reply.
 #[derive(Default)]
 pub(super) struct Slips {
-    pub(super) error: Option<String>,
-    pub(super) warnings: Vec<String>,
+    error: Option<String>,
+    warnings: Vec<String>,
 }
 
 /// A header or a member whose name is nearly that of a known one.
@@ -44,8 +45,12 @@ struct Misspelled {
 }
 
 impl Slips {
-    pub(super) fn of_connect(answer: &Answer, credentials: &Credentials<'_>) -> Slips {
-        let mut slips = Slips::of_body(answer);
+    pub(super) fn of_connect(
+        answer: &Answer,
+        from: &Integration,
+        credentials: &Credentials<'_>,
+    ) -> Slips {
+        let mut slips = Slips::of_body(answer, from);
         for header in misspelled_headers(answer, &[&WITH_NAMES[..], &HISTORY[..]].concat()) {
             slips.add_misspelled(&header, credentials.would_outlast(&header));
         }
@@ -57,16 +62,20 @@ impl Slips {
     }
 
     /// Such a backend replies with the members of its body, instead of headers.
-    pub(super) fn of_webhook(answer: &Answer, credentials: &Credentials<'_>) -> Slips {
-        let mut slips = Slips::of_body(answer);
+    pub(super) fn of_webhook(
+        answer: &Answer,
+        from: &Integration,
+        credentials: &Credentials<'_>,
+    ) -> Slips {
+        let mut slips = Slips::of_body(answer, from);
         for member in json_of(answer).into_iter().flat_map(misspelled_members) {
             slips.add_misspelled(&member, credentials.would_outlast(&member));
         }
         slips
     }
 
-    pub(super) fn of_consent(answer: &Answer, has_presence: bool) -> Slips {
-        let mut slips = Slips::of_body(answer);
+    pub(super) fn of_consent(answer: &Answer, from: &Integration, has_presence: bool) -> Slips {
+        let mut slips = Slips::of_body(answer, from);
         for header in misspelled_headers(answer, &CONSENT) {
             // The default role might show more.
             slips.add_misspelled(&header, has_presence && header.meant == PRESENCE);
@@ -78,7 +87,17 @@ impl Slips {
         slips
     }
 
-    fn of_body(answer: &Answer) -> Slips {
+    /// Returns the warnings, or the error that rejects the reply.
+    pub(super) fn into_warnings(self, legacy: Legacy) -> Result<Vec<String>, String> {
+        let Slips { error, mut warnings } = self;
+        match error {
+            Some(error) if !legacy.has(LegacyBehaviour::UncheckedReplies) => return Err(error),
+            tolerated => warnings.extend(tolerated),
+        }
+        Ok(warnings)
+    }
+
+    fn of_body(answer: &Answer, from: &Integration) -> Slips {
         if !json_of(answer).is_some_and(is_refusal) {
             return Slips::default();
         }
@@ -86,11 +105,11 @@ impl Slips {
         let text = format!(
             "the body refuses the client, but the status is {status}: reply with the status 403"
         );
-        match answer.is_mapped {
-            // The API's definition has chosen this status.
-            true => Slips { error: None, warnings: vec![text] },
-            false => Slips { error: Some(text), warnings: Vec::new() },
+        // A function and an API's definition choose the status themselves.
+        if answer.is_mapped || from.is_function() || from.is_mock() {
+            return Slips { error: None, warnings: vec![text] };
         }
+        Slips { error: Some(text), warnings: Vec::new() }
     }
 
     fn add_misspelled(&mut self, Misspelled { written, meant, .. }: &Misspelled, is_error: bool) {

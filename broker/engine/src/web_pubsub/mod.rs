@@ -34,9 +34,10 @@ use crate::web_pubsub::requests::Requests;
 use crate::web_pubsub::streams::GroupStreams;
 
 /// The behaviours of release 0.4 that the client library keeps if its first frame names them.
-const LIBRARY_BEHAVIOURS: [(LegacyBehaviour, &str); 2] = [
+const LIBRARY_BEHAVIOURS: [(LegacyBehaviour, &str); 3] = [
     (LegacyBehaviour::RepliesToSend, "replies_to_send"),
     (LegacyBehaviour::JoinsOutliveRemovals, "joins_outlive_removals"),
+    (LegacyBehaviour::IgnoredParameters, "ignored_parameters"),
 ];
 
 pub(crate) struct WebPubSub(Requests);

@@ -7,6 +7,7 @@ use posthorn_api_gateway::failures::FailureReason;
 use posthorn_api_gateway::route::error_frame::ErrorFrame;
 use posthorn_base::clock::epoch_ms;
 use posthorn_base::ids::request;
+use posthorn_config::api::LegacyBehaviour;
 use posthorn_core::delivery::client_joins::ClientJoin;
 use posthorn_core::delivery::host::Responder;
 use posthorn_core::delivery::topic_members::StateError;
@@ -260,7 +261,9 @@ fn on_slip(
     let has_history = stage.zip(frame.recipients()).is_some_and(|(stage, group)| {
         stage.topics.history(&Audience::Group(group.into())).is_some()
     });
-    if slip.adds_recipients() || slip.is_about_history() && has_history {
+    let is_ignored =
+        stage.is_some_and(|stage| stage.legacy.has(LegacyBehaviour::IgnoredParameters));
+    if !is_ignored && (slip.adds_recipients() || slip.is_about_history() && has_history) {
         count_rejection(stage, handle, &slip.to_string());
         return Some(AckError::Slip(slip));
     }

@@ -21,9 +21,12 @@ impl TokenGroups {
     }
 
     pub(super) fn apply_to(&self, claims: Claims) -> Claims {
-        match self.legacy.has(LegacyBehaviour::NoGroupsFromObjects) {
-            true => claims.without_groups_in_objects(),
-            false => claims,
+        if self.legacy.has(LegacyBehaviour::NoGroupsFromObjects) {
+            claims.without_groups_in_objects()
+        } else if self.legacy.has(LegacyBehaviour::GroupsDespiteDenials) {
+            claims.with_groups_despite_denials()
+        } else {
+            claims
         }
     }
 

@@ -132,6 +132,8 @@ const CASES: &[(Input, Expected)] = &[
 
     (Function(r#"{"statusCode":200,"headers":null,"cookies":[]}"#), Used),
     (Function(r#"{"statusCode":"200"}"#), Used),
+    (Function(r#"{"statusCode":200,"body":"{\"guest\":true,\"authorized\":false}"}"#), Warned("the body refuses")),
+    (Function(r#"{"statusCode":200,"body":"{\"order\":7,\"status\":\"410\"}"}"#), Warned("the body refuses")),
     (Function(""), Rejected("not a JSON object")),
     (Function("null"), Rejected("not a JSON object")),
     (Function("{}"), Rejected("`statusCode`")),

@@ -28,6 +28,8 @@ pub struct Claims {
     members: RawClaims,
     /// Whether the keys of an object name groups.
     has_groups_in_objects: bool,
+    /// Whether a key also does so if its value looks like a denial.
+    has_groups_despite_denials: bool,
 }
 
 /// The requirements for a token.
@@ -106,6 +108,7 @@ impl Claims {
             issued_at_s: members.typed("iat", seconds)?,
             members,
             has_groups_in_objects: true,
+            has_groups_despite_denials: false,
         })
     }
 
@@ -122,6 +125,11 @@ impl Claims {
     /// The same claims, but an object names no groups.
     pub fn without_groups_in_objects(self) -> Claims {
         Claims { has_groups_in_objects: false, ..self }
+    }
+
+    /// The same claims, but each key of an object names a group unless its value is false, 0 or empty.
+    pub fn with_groups_despite_denials(self) -> Claims {
+        Claims { has_groups_despite_denials: true, ..self }
     }
 
     /// `now_s` is in seconds since 1970.
@@ -216,8 +224,8 @@ impl Claims {
         }
         let name = |key: String| (!key.contains(char::REPLACEMENT_CHARACTER)).then_some(key);
         let names = value.members().filter_map(|(key, own)| match Membership::of(own) {
-            Membership::Granted => Some(name(key.decode().into_owned())),
-            Membership::Unclear => Some(None),
+            Membership::Unclear if !self.has_groups_despite_denials => Some(None),
+            Membership::Granted | Membership::Unclear => Some(name(key.decode().into_owned())),
             Membership::Denied | Membership::Absent => None,
         });
         names.collect()

@@ -1,0 +1,42 @@
+//! Finds out whether a backend's call keeps a behaviour of release 0.5.
+
+use posthorn_auth::principal::Verb;
+use posthorn_config::api::LegacyBehaviour;
+use posthorn_engine::gateway::Gateway;
+use posthorn_proto::v1::Audience;
+use posthorn_proto::v1::audience::Members;
+use posthorn_routing::auth::callers::Caller;
+
+const VERBS: [Verb; 5] = [Verb::Post, Verb::Get, Verb::Delete, Verb::List, Verb::Group];
+
+pub(crate) fn is_kept_by_stage(
+    gateway: &Gateway,
+    api: &str,
+    stage: &str,
+    behaviour: LegacyBehaviour,
+) -> bool {
+    gateway.stages().named(api, stage).is_some_and(|stage| stage.legacy.has(behaviour))
+}
+
+/// For a call that names no stage: whether any stage that the caller may use keeps the behaviour.
+pub(crate) fn is_kept_for_caller(
+    gateway: &Gateway,
+    caller: &Caller,
+    behaviour: LegacyBehaviour,
+) -> bool {
+    gateway.stages().all().filter(|stage| stage.legacy.has(behaviour)).any(|stage| {
+        VERBS.into_iter().any(|verb| caller.may(verb, &stage.identity.api_id, &stage.identity.name))
+    })
+}
+
+/// Drops the filter and the exceptions of one connection, if its stage ignores them.
+pub(crate) fn effective_audience(gateway: &Gateway, mut audience: Audience) -> Audience {
+    let behaviour = LegacyBehaviour::UnfilteredConnections;
+    if matches!(audience.members, Some(Members::ConnectionId(_)))
+        && is_kept_by_stage(gateway, &audience.api_id, &audience.stage, behaviour)
+    {
+        audience.filter.clear();
+        audience.except_connection_ids.clear();
+    }
+    audience
+}
