@@ -168,7 +168,9 @@ describe('a handler that fails', { concurrency: true }, () => {
       const arrival = hasArrived(old, 'first', 3000);
       await until(() => old.messages.length > 1 && failing.messages.length > 1);
       await offer(old, 'second');
-      await pause(old);
+      // A library may report its states behind the message that fails.
+      old.client.pause();
+      await until(() => closeCodes(old), [1000]);
       old.client.resume();
       await old.settle();
       if (end === 'closed') old.client.close();
