@@ -9,6 +9,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
 use posthorn_api::{self as api, Admin, Api, EdgeCalls};
 use posthorn_base::descriptors::Shares;
 use posthorn_base::draining::Draining;
@@ -39,10 +41,14 @@ use tracing::{info, warn};
 use crate::node::control_plane::ControlPlane;
 pub use crate::node::files::CertificateWarning;
 use crate::node::files::{backend_tls, collector_roots, fabric_files, listener_tls, load_cell};
-use crate::reload::{Definitions, Fingerprint, Parts, Reports, Watched, keep_definitions};
+use crate::reload::{
+    Definitions, Fingerprint, Parts, Reports, Watched, follow_other_nodes, keep_definitions,
+};
 
 /// Maximum time for API calls and for background tasks to finish during shutdown.
 const API_GRACE: Duration = Duration::from_secs(5);
+/// How long calls wait while the node asks which API files to serve. Operators must reach a node that cannot join, too.
+const API_DELAY_MAX: Duration = Duration::from_secs(10);
 /// Maximum time that a node keeps answering the others after it has left, until all of them know.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 /// Maximum time for a fenced run's connections to end, in addition to the time that each may take to close.
@@ -243,19 +249,22 @@ impl Node {
             reload_state: self.reload_state,
             deployment,
         };
-        let watching = watch_files(self.watched_certificates, parts, self.loaded_files, &hangups);
-        watching.into_iter().for_each(|task| spawn(&background, &all, task));
+        let asking = serving.child_token();
+        let files = (self.watched_certificates, self.loaded_files);
+        spawn(&background, &all, watch_files(files, parts, &hangups, &operator, &asking));
         let balancing = edge.balancer.clone().map(|own| own.run(config.drain.close_frame()));
         balancing.into_iter().for_each(|task| spawn(&background, &all, task));
         if let Some(sender) = self.memory_listener {
             let (edge, tasks, stop) = (edge.clone(), clients.clone(), serving.clone());
             drop(sender.send(MemoryListener { edge, local: listening.edge, tasks, stop }));
         }
-        background.spawn(probed(edge.serve(edge_listener, clients.clone(), serving.clone())));
+        let accepting = edge.serve(edge_listener, clients.clone(), serving.clone());
+        background.spawn(probed(cancelled(&asking).then(|()| accepting)));
         let api =
             Api::new(&config.api, self.api_tls, gateway.clone(), callers.clone(), operator.clone());
         let page = api.console(&config, listening.edge, callers.clone());
-        calls.spawn(api.serve(api_listener, shares.api, cancelled(&serving)));
+        let accepting = api.serve(api_listener, shares.api, cancelled(&serving));
+        calls.spawn(tokio::time::timeout(API_DELAY_MAX, cancelled(&asking)).then(|_| accepting));
         let metrics = gateway.metrics().admin.clone();
         let admin = Admin::new(&config.admin, operator.clone(), exporter, callers, page, metrics);
         background.spawn(admin.serve(admin_listener, shares.admin, cancelled(&all)));
@@ -355,17 +364,22 @@ fn operator(
     )
 }
 
-/// The tasks that reload the certificates and the configuration. `loaded` has the configuration's files at the start.
+/// Reloads the certificates and the configuration. `loaded` has the configuration's files at the start. Until `asking` is
+/// cancelled, the node may lack APIs that the others serve, so new sockets wait.
 fn watch_files(
-    mut watched: Vec<Watched>,
+    (mut watched, loaded): (Vec<Watched>, Fingerprint),
     parts: Parts,
-    loaded: Fingerprint,
     hangups: &watch::Receiver<()>,
-) -> Vec<impl Future<Output = ()> + Send + use<>> {
+    operator: &Arc<Operator>,
+    asking: &CancellationToken,
+) -> impl Future<Output = ()> + Send + use<> {
     let metrics = parts.gateway.metrics().clone();
     let reports = Reports { metrics, deployment: parts.deployment.clone() };
-    watched.push(Watched::since(Arc::new(Definitions::new(parts)), loaded));
-    watched.into_iter().map(|one| one.keep_fresh(hangups.clone(), reports.clone())).collect()
+    let definitions = Arc::new(Definitions::new(parts));
+    watched.push(Watched::since(definitions.clone(), loaded));
+    let watching = watched.into_iter().map(|one| one.keep_fresh(hangups.clone(), reports.clone()));
+    let following = follow_other_nodes(definitions, operator.clone(), asking.clone());
+    join(join_all(watching), following).map(drop)
 }
 
 /// Serves the `@connections` API at the clients' listener. The node waits for `calls` when it stops.

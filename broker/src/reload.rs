@@ -1,11 +1,12 @@
-//! Reloads the configuration and certificates when their files change, or on SIGHUP. If anything in them is invalid,
-//! the previous version stays in use.
+//! Reloads the configuration and certificates when their files change, or on SIGHUP. If a file is invalid, its
+//! previous version stays in use.
 //!
 //! Files are polled. Kubernetes replaces them by changing a symbolic link two directories up, which a watch on the file
 //! does not notice.
 
 mod certificates;
 mod definitions;
+mod undecided;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -24,6 +25,7 @@ use tracing::{error, info};
 
 pub(crate) use crate::reload::certificates::{ListenerTls, expiry_warning};
 pub(crate) use crate::reload::definitions::{Definitions, Parts, cell_setup, keep_definitions};
+pub(crate) use crate::reload::undecided::follow_other_nodes;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -33,7 +35,7 @@ pub(crate) trait Reload: Send + Sync + 'static {
     fn name(&self) -> &'static str;
     /// All files and folders that it is built from.
     fn files(&self) -> Vec<PathBuf>;
-    /// If the files are invalid, nothing changes.
+    /// An invalid file changes nothing.
     fn reload(&self) -> Outcome;
     /// Shows operators what is in use, and the outcome of a reload if there was one.
     fn report(&self, outcome: Option<&Outcome>, reports: &Reports);
@@ -41,7 +43,7 @@ pub(crate) trait Reload: Send + Sync + 'static {
 
 pub(crate) type Outcome = Result<(), Refusal>;
 
-/// Why the files were not applied.
+/// Why some files were not applied.
 pub(crate) struct Refusal {
     /// For the log.
     error: String,

@@ -178,7 +178,8 @@ impl Administration {
         let user = Some(&**user_id).filter(|user| !user.is_empty());
         let grant =
             Grant { user, groups, roles, minutes: if *minutes == 0 { 60 } else { *minutes } };
-        let token = stages.hub_keys.sign([&hub.api_id, &hub.name], &grant, epoch_ms() / 1000);
+        let token =
+            stages.hub_keys.sign(api_id, [&hub.api_id, &hub.name], &grant, epoch_ms() / 1000);
         let audit = audit.about(format_args!("{}/{} user {user_id}", hub.api_id, hub.name));
         let token = audit.begin().end(token).map_err(ApiError::from)?;
         Ok(Response::new(CreateClientTokenResponse { token }))

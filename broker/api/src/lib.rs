@@ -34,6 +34,7 @@ mod legacy;
 mod listener;
 mod listing;
 mod management;
+mod misdirected;
 mod parameters;
 mod publish;
 mod queries;

@@ -86,6 +86,7 @@ impl Rejections {
                     FailureReason::CallerCredentials
                 }
                 RejectionCause::Permission => FailureReason::CallerPermission,
+                RejectionCause::Address => FailureReason::UnknownStage,
             },
         };
         let from = address.map(|address| format!("from {address}: ")).unwrap_or_default();

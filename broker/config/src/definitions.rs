@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use posthorn_types::hash::Sha256;
 use serde::Deserialize as _;
@@ -63,20 +63,17 @@ impl<'a> Changes<'a> {
 }
 
 impl Definitions {
-    /// `files` are the main file and those of `api_files`. They have just been read.
-    pub(super) fn of<'f>(files: impl Iterator<Item = &'f PathBuf>) -> Definitions {
+    /// `files` has the [`tree_of`] of the main file, and of those of `api_files`.
+    pub(super) fn of<'f>(files: impl Iterator<Item = &'f Value>) -> Definitions {
         let mut tree = Value::Object(Map::new());
-        for file in files {
-            let folder = file.parent().unwrap_or(Path::new(""));
-            let mut own = source::parsed_tree_of(file);
-            visit(&NODE, &mut own, &|name, schema, value| normalize(name, schema, value, folder));
+        for own in files {
             for section in SECTIONS {
+                if own[section].is_string() {
+                    tree[section] = own[section].clone();
+                }
                 // This skips the list `api_files`.
-                let Some(Value::Object(members)) = own.get_mut(section).map(Value::take) else {
-                    continue;
-                };
-                for (name, member) in members {
-                    tree[section][name] = member;
+                for (name, member) in own[section].as_object().into_iter().flatten() {
+                    tree[section][name] = member.clone();
                 }
             }
         }
@@ -104,6 +101,14 @@ impl Definitions {
         });
         tree
     }
+}
+
+/// The values of a file that has just been read, without secrets and folders.
+pub(super) fn tree_of(file: &Path) -> Value {
+    let folder = file.parent().unwrap_or(Path::new(""));
+    let mut tree = source::parsed_tree_of(file);
+    visit(&NODE, &mut tree, &|name, schema, value| normalize(name, schema, value, folder));
+    tree
 }
 
 /// An address of [`Definitions::api`] as a stage uses it, with masked secrets. Empty for null.

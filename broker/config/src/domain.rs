@@ -1,7 +1,6 @@
 //! Custom domain names and their API mappings: as written and as validated.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 
 use posthorn_api_gateway::address::{
@@ -13,7 +12,8 @@ use serde_json::Value;
 
 use crate::api::Api;
 use crate::error::Fault;
-use crate::findings::{Findings, Scope};
+use crate::findings::Scope;
+use crate::reference::Reference;
 use crate::values::Ignored;
 
 /// A domain name and its mappings: `ws.example.com`, or `*.example.com` for all names with one more label.
@@ -46,31 +46,40 @@ struct RawApiMapping {
     stage: String,
 }
 
-type Mappings = BTreeMap<MappingKey, Target>;
+/// A valid domain name. Its stages may not exist.
+pub(super) struct Domain {
+    pub(super) mappings: BTreeMap<MappingKey, Reference>,
+}
 
-/// All addresses that lead to the APIs. `written` has the domain names of each file.
-pub(super) fn validate<'a>(
-    written: impl IntoIterator<Item = (&'a Path, &'a BTreeMap<String, RawDomainName>)>,
-    apis: &[Arc<Api>],
-    region: &str,
-    findings: &Findings,
-) -> Addresses {
+/// Validates the domain names of one file. `findings` is for that section.
+pub(super) fn validate(
+    written: &BTreeMap<String, RawDomainName>,
+    findings: &Scope<'_>,
+) -> BTreeMap<DomainName, Domain> {
     let mut domains = BTreeMap::new();
-    for (file, names) in written {
-        let below = findings.at(file, "domain_names");
-        for (text, written) in names {
-            let name: Result<DomainName, NotADomainName> = text.parse();
-            let name = below.accept(name.map_err(|error| Fault::new(text, error.to_string())));
-            let mappings = written.validate(text, apis, &below);
-            let Some(name) = name else { continue };
-            if domains.insert(name, mappings).is_some() {
-                below.error(Fault::new(
-                    text,
-                    "duplicate domain name: put all its api_mappings in one place",
-                ));
-            }
+    for (text, written) in written {
+        let name: Result<DomainName, NotADomainName> = text.parse();
+        let name = findings.accept(name.map_err(|error| Fault::new(text, error.to_string())));
+        let domain = written.validate(text, findings);
+        let Some(name) = name else { continue };
+        if domains.insert(name, domain).is_some() {
+            let rule = "duplicate domain name: put all its api_mappings in one place";
+            findings.error(Fault::new(text, rule));
         }
     }
+    domains
+}
+
+/// All addresses that lead to the APIs. A mapping stays even without its stage, so that its clients reach no other.
+pub(super) fn addresses<'d>(
+    domains: impl Iterator<Item = (&'d DomainName, &'d Domain)>,
+    apis: &[Arc<Api>],
+    region: &str,
+) -> Addresses {
+    let domains = domains.map(|(name, domain)| {
+        let targets = domain.mappings.iter().map(|(key, to)| (key.clone(), to.target.clone()));
+        (name.clone(), targets.collect())
+    });
     let addresses = apis.iter().map(|api| {
         let addresses = ApiAddresses {
             stages: api.stages.keys().cloned().collect(),
@@ -78,11 +87,11 @@ pub(super) fn validate<'a>(
         };
         (api.id.clone(), addresses)
     });
-    Addresses::new(region, addresses.collect(), domains)
+    Addresses::new(region, addresses.collect(), domains.collect())
 }
 
 impl RawDomainName {
-    fn validate(&self, name: &str, apis: &[Arc<Api>], findings: &Scope<'_>) -> Mappings {
+    fn validate(&self, name: &str, findings: &Scope<'_>) -> Domain {
         if self.mutual_tls_authentication.is_some() {
             let rule = "is not supported, and clients without a certificate could connect: use `edge.tls.clients`";
             findings.error(Fault::new(format!("{name}.mutual_tls_authentication"), rule));
@@ -96,7 +105,7 @@ impl RawDomainName {
         let mut mappings = BTreeMap::new();
         for (index, mapping) in self.api_mappings.iter().enumerate() {
             let place = format!("{name}.api_mappings[{index}]");
-            let Some((key, target)) = findings.accept(mapping.validate(&place, apis)) else {
+            let Some((key, target)) = findings.accept(mapping.validate(&place)) else {
                 continue;
             };
             if mappings.insert(key, target).is_some() {
@@ -104,26 +113,17 @@ impl RawDomainName {
                 findings.error(fault_of_key(&place, rule));
             }
         }
-        mappings
+        Domain { mappings }
     }
 }
 
 impl RawApiMapping {
-    fn validate(&self, place: &str, apis: &[Arc<Api>]) -> Result<(MappingKey, Target), Fault> {
+    fn validate(&self, place: &str) -> Result<(MappingKey, Reference), Fault> {
         let RawApiMapping { api_mapping_key, api_id, stage } = self;
-        let Some(api) = apis.iter().find(|api| *api.id == **api_id) else {
-            let rule = format!("unknown API `{api_id}`: add it to apis, or correct the ID");
-            return Err(Fault::new(format!("{place}.api_id"), rule));
-        };
-        let Some((known, _)) = api.stages.get_key_value(&**stage) else {
-            let rule = format!(
-                "unknown stage `{stage}` of API `{api_id}`: add it to the API's stages, or correct the name"
-            );
-            return Err(Fault::new(format!("{place}.stage"), rule));
-        };
         let key = api_mapping_key.as_deref().unwrap_or_default().parse();
         let key = key.map_err(|error: NotAMappingKey| fault_of_key(place, &error.to_string()))?;
-        Ok((key, Target { api: api.id.clone(), stage: known.clone() }))
+        let target = Target { api: api_id.as_str().into(), stage: stage.as_str().into() };
+        Ok((key, Reference { key: format!("domain_names.{place}"), target }))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Collects errors and warnings in a configuration, so that all of them are reported at once.
 //!
 //! After an error, the reader continues without the value, or with a default in its place. Invariant: a
-//! configuration with errors is never used, so these defaults have no effect.
+//! file with errors is never used, so these defaults have no effect.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -11,12 +11,14 @@ use crate::error::{ConfigError, Fault};
 use crate::source::placed;
 
 /// All errors of a configuration, in the order of its lines.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ConfigErrors(pub Vec<ConfigError>);
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     errors: RefCell<Vec<ConfigError>>,
+    /// Errors that leave the rest of the configuration usable, such as those of a rejected API file.
+    tolerated: RefCell<Vec<ConfigError>>,
     warnings: RefCell<Vec<ConfigError>>,
 }
 
@@ -41,6 +43,15 @@ impl fmt::Display for ConfigErrors {
 impl std::error::Error for ConfigErrors {}
 
 impl ConfigErrors {
+    /// Adds those errors that are not among these yet.
+    pub fn and(mut self, others: Option<&ConfigErrors>) -> ConfigErrors {
+        others
+            .iter()
+            .flat_map(|others| &others.0)
+            .for_each(|other| add(&mut self.0, other.clone()));
+        self
+    }
+
     /// The [summary](ConfigError::summary) of the first error, and the number of the others.
     pub fn summary(&self) -> String {
         let first = self.0.first().map(ConfigError::summary).unwrap_or_default();
@@ -62,7 +73,20 @@ impl Findings {
         add(&mut self.errors.borrow_mut(), error);
     }
 
-    /// The result if there are no errors, and the warnings.
+    pub(super) fn tolerate(&self, error: ConfigError) {
+        add(&mut self.tolerated.borrow_mut(), error);
+    }
+
+    pub(super) fn tolerated(&self) -> Option<ConfigErrors> {
+        let errors = self.tolerated.borrow().clone();
+        (!errors.is_empty()).then(|| ConfigErrors(in_order(errors)))
+    }
+
+    pub(super) fn warn_of_all(&self, warnings: &[ConfigError]) {
+        self.warnings.borrow_mut().extend_from_slice(warnings);
+    }
+
+    /// The result and the warnings, if all errors are tolerated. Otherwise all errors.
     pub(super) fn finish<T>(
         self,
         result: Option<T>,
@@ -70,7 +94,9 @@ impl Findings {
         let (errors, warnings) = (self.errors.into_inner(), self.warnings.into_inner());
         match result {
             Some(result) if errors.is_empty() => Ok((result, in_order(warnings))),
-            Some(_) | None => Err(ConfigErrors(in_order(errors))),
+            Some(_) | None => {
+                Err(ConfigErrors(in_order([errors, self.tolerated.into_inner()].concat())))
+            }
         }
     }
 }

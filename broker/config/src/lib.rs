@@ -9,10 +9,12 @@
 //! separate levels.
 
 pub mod api;
+mod api_file;
 pub mod aws;
 pub mod balance;
 mod blanks;
 pub mod cell;
+mod check;
 pub mod definitions;
 mod domain;
 pub mod drain;
@@ -23,13 +25,18 @@ mod fallback;
 mod findings;
 pub mod history;
 pub mod jwt;
+mod listing;
+mod loader;
 mod locations;
 pub mod node;
+mod previous;
 pub mod principals;
+mod reference;
 mod reloading;
 mod rules;
 pub mod schema;
 mod secret;
+mod selection;
 mod shared_stages;
 mod size;
 mod source;
@@ -43,6 +50,7 @@ pub mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -52,14 +60,14 @@ use posthorn_auth::throttle::Throttle;
 use posthorn_auth::usage_plan::UsagePlans;
 use posthorn_types::ids::CellId;
 use schemars::JsonSchema;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::api::{Api, ParseContext, RawApi};
+use crate::api::{Api, RawApi};
+use crate::api_file::{ApiFile, RawApiFile};
 use crate::aws::{AwsSettings, RawAws};
-use crate::blanks::Blanks;
 use crate::cell::{CellSettings, RawCell};
+pub use crate::check::{CheckedApis, check_api_file, check_apis, check_definitions, sections_of};
 use crate::definitions::Definitions;
 use crate::domain::RawDomainName;
 use crate::drain::DrainSettings;
@@ -69,14 +77,19 @@ use crate::error::Fault;
 pub use crate::findings::ConfigErrors;
 use crate::findings::{Findings, Scope};
 use crate::history::HistorySettings;
+pub use crate::loader::Loaded;
+use crate::loader::Loader;
 use crate::node::{
     AdminSettings, ApiSettings, ClusterSettings, EdgeSettings, FabricSettings, LogSettings,
     NodeSettings,
 };
+use crate::previous::Previous;
 use crate::principals::{PrincipalSettings, RawPrincipal};
 use crate::secret::Secrets;
+use crate::selection::Selection;
+pub use crate::selection::Verdicts;
 use crate::size::{MACHINE, NodeSize};
-use crate::source::Notes;
+use crate::source::Texts;
 pub use crate::source::yaml_files_in;
 use crate::throttling::RawThrottle;
 use crate::traces::{RawTracing, TracingSettings};
@@ -115,9 +128,10 @@ pub struct Config {
     pub addresses: Arc<Addresses>,
     pub definitions: Arc<Definitions>,
     size: NodeSize,
-    /// The files with settings and definitions, as they were read.
-    texts: BTreeMap<PathBuf, String>,
-    /// The errors in the current definitions, if the node uses the last valid ones instead.
+    /// The files that this configuration is made of.
+    served: Previous,
+    pub verdicts: Verdicts,
+    /// The errors in the current files. The node uses the last valid version of each such file, if it has one.
     pub fallback_cause: Option<Arc<ConfigErrors>>,
 }
 
@@ -182,21 +196,12 @@ struct RawConfig {
     domain_names: BTreeMap<String, RawDomainName>,
     /// Files with further APIs and domain names, relative to this one. Each has `apis`, `domain_names` or
     /// both. A folder stands for its files that end in `.yaml` or `.yml`, except those that begin with a dot.
+    /// A node [accepts or rejects each file alone](deploying.md#share-a-cluster-between-teams).
     #[serde(default)]
     api_files: Vec<PathBuf>,
-}
-
-/// A file of `api_files`.
-#[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-#[schemars(title = "Posthorn APIs")]
-struct RawApiFile {
-    /// API definitions, by API ID.
-    #[serde(default)]
-    apis: BTreeMap<Arc<str>, RawApi>,
-    /// Custom domain names for stages, in addition to the names that every stage has.
-    #[serde(default)]
-    domain_names: BTreeMap<String, RawDomainName>,
+    /// ID of the API that owns the [short paths](clients.md#urls) of its stages, such as `/prod`. Without it, such a path
+    /// works only while no other API has a stage of that name.
+    default_api: Option<Arc<str>>,
 }
 
 impl RawConfig {
@@ -213,6 +218,32 @@ impl RawConfig {
         size.raise_budgets(&mut config, &source::tree_of(path, environment));
         Some((config, size))
     }
+
+    /// The definitions of the main file, and the selected versions of the files in `api_files`.
+    fn take_apis(
+        &mut self,
+        path: &Path,
+        size: NodeSize,
+        previous: &Previous,
+        findings: &Findings,
+    ) -> (Vec<ApiFile>, Verdicts) {
+        let own =
+            RawApiFile { apis: take(&mut self.apis), domain_names: take(&mut self.domain_names) };
+        let mut selection = Selection::new(previous, size, findings);
+        selection.add_main(ApiFile::validate(path, &own, size, findings));
+        for file in listing::api_files(path, &self.api_files, previous, findings) {
+            selection.add(file, Texts::default());
+        }
+        let (files, verdicts) = selection.finish(&usage::references(&self.usage_plans));
+        shared_stages::warn(&files, self.default_api.as_deref(), findings);
+        if let Some(id) = &self.default_api
+            && files.iter().flat_map(|file| &file.apis).all(|api| api.id != *id)
+        {
+            let rule = format!("has no effect, because there is no API `{id}`: correct the ID");
+            findings.at(path, "").warn(Fault::new("default_api", rule));
+        }
+        (files, verdicts)
+    }
 }
 
 impl Config {
@@ -222,60 +253,33 @@ impl Config {
     }
 
     /// Also returns every file that was read or looked for, even if the configuration is invalid.
-    pub fn load_noting_files(path: &Path) -> (Result<Config, ConfigErrors>, BTreeSet<PathBuf>) {
-        Config::load_files(path, None)
+    pub fn load_noting_files(path: &Path) -> Loaded {
+        Loader::new(path).load_strictly()
     }
 
-    /// Like [`Config::load_noting_files`], for a node that runs with this configuration. The node keeps its size, so that a lower
-    /// limit for new clients takes nothing from the open connections.
-    pub fn load_again(&self) -> (Result<Config, ConfigErrors>, BTreeSet<PathBuf>) {
-        Config::load_files(&self.path, Some(self.size))
+    /// Reloads the files of a node that runs with this configuration. Invalid ones keep their previous version, and
+    /// `fallback_cause` has their errors. The node keeps its size, so that a lower limit for new clients takes nothing from the
+    /// open connections.
+    ///
+    /// `accepted_elsewhere` has the [`Verdicts::accepted_files`] of other nodes. `check` finds further errors in the main file.
+    pub fn load_again(
+        &self,
+        accepted_elsewhere: BTreeSet<String>,
+        check: &dyn Fn(&Config) -> Result<(), ConfigErrors>,
+    ) -> Loaded {
+        let previous = Previous { accepted_elsewhere, ..self.served.clone() };
+        Loader { size: Some(self.size), previous, ..Loader::new(&self.path) }.load(check)
     }
 
-    fn load_files(
-        path: &Path,
-        size: Option<NodeSize>,
-    ) -> (Result<Config, ConfigErrors>, BTreeSet<PathBuf>) {
-        let environment: Vec<_> = std::env::vars().collect();
-        let (config, Notes { files, texts, .. }) =
-            source::noting_files(BTreeMap::new(), || Config::load_sized(path, &environment, size));
-        let config = config.map(|config| Config { files: files.clone(), texts, ..config });
-        (config, files)
-    }
-
-    /// Loads the configuration of a starting node. If only the definitions are invalid, it uses those that
-    /// the node last served.
+    /// Loads the configuration of a starting node. In place of invalid definitions, it uses those that the node last served.
     pub fn load_or_fall_back(path: &Path) -> Result<Config, ConfigErrors> {
-        let (config, mut files) = Config::load_noting_files(path);
-        let Err(errors) = config else { return config };
-        let Some(config) = Config::load_with_kept_definitions(path) else { return Err(errors) };
-        // The node reloads once the files are valid.
-        files.extend(config.files);
-        let fallback_cause = Some(Arc::new(errors));
-        Ok(Config { files, fallback_cause, ..config })
-    }
-
-    fn load_with_kept_definitions(path: &Path) -> Option<Config> {
-        let environment: Vec<_> = std::env::vars().collect();
-        let tree = |text: &str, environment: &[_]| -> Option<Value> {
-            source::read_text(path, text, environment, &|_| ())
-        };
-        let mut main = tree(&source::text_of(path).ok()?, &environment)?;
-        let data_dir = main.get("node")?.get("data_dir")?.as_str()?;
-        let folder = path.parent().unwrap_or(Path::new(""));
-        let mut kept = fallback::kept(&folder.join(data_dir), path)?;
-        fallback::replace_definitions(&mut main, &tree(kept.get(path)?, &[])?);
-        // JSON is YAML.
-        kept.insert(path.to_owned(), main.to_string());
-        let load = || Config::load_with(path, &environment);
-        let (config, Notes { files, texts, .. }) = source::noting_files(kept, load);
-        Some(Config { files, texts, ..config.ok()? })
+        Loader::new(path).load_at_start()
     }
 
     /// Saves the definitions for a later start. Call it only with definitions that are in use, so that they
     /// are valid.
     pub fn keep_definitions(&self) -> io::Result<()> {
-        fallback::keep(&self.texts, &self.node.data_dir)
+        fallback::keep(&self.served.own_texts(), &self.node.data_dir)
     }
 
     /// The effective configuration as it could be written, including defaults and environment variables.
@@ -284,7 +288,8 @@ impl Config {
         Config::load(path)?;
         let environment: Vec<_> = std::env::vars().collect();
         let findings = Findings::default();
-        let written = RawConfig::read(path, &environment, None, &findings);
+        let read = || RawConfig::read(path, &environment, None, &findings);
+        let (written, _) = source::noting_files(Texts::default(), read);
         let ((mut written, _), _) = findings.finish(written)?;
         written.cluster = written.cluster.filled();
         written.fabric = written.fabric.filled(written.node.id);
@@ -293,30 +298,9 @@ impl Config {
         Ok(value)
     }
 
+    #[cfg(test)]
     fn load_with(path: &Path, environment: &[(String, String)]) -> Result<Config, ConfigErrors> {
-        Config::load_sized(path, environment, None)
-    }
-
-    fn load_sized(
-        path: &Path,
-        environment: &[(String, String)],
-        size: Option<NodeSize>,
-    ) -> Result<Config, ConfigErrors> {
-        let findings = Findings::default();
-        let config = Config::read(path, environment, size, &findings);
-        let written = source::tree_of(path, environment);
-        if let Some(Config { edge, api, .. }) = config.as_ref().filter(|config| config.has_hubs()) {
-            let ineffective = node::hubs::ineffective(edge, api, &written);
-            ineffective.into_iter().for_each(|limit| findings.at(path, "").warn(limit));
-        }
-        Blanks { schema: &schema::NODE, environment, findings: findings.at(path, "") }
-            .check(&written);
-        let variables = findings.at(Path::new("environment"), "");
-        source::warn_of_single_underscores(environment, &schema::fixed_keys(), |fault| {
-            variables.warn(fault);
-        });
-        let (config, warnings) = findings.finish(config)?;
-        Ok(Config { warnings, ..config })
+        Loader { environment: environment.to_vec(), ..Loader::new(path) }.load_strictly().0
     }
 
     /// 0 without the section `cell`.
@@ -336,14 +320,14 @@ impl Config {
         path: &Path,
         environment: &[(String, String)],
         size: Option<NodeSize>,
+        previous: &Previous,
         findings: &Findings,
     ) -> Option<Config> {
-        let (written, size) = RawConfig::read(path, environment, size, findings)?;
+        let (mut written, size) = RawConfig::read(path, environment, size, findings)?;
         source::warn_of_old_names(path, environment, |file, old| findings.at(file, "").warn(old));
         let folder = path.parent().unwrap_or(Path::new(""));
         let whole = findings.at(path, "");
-        let own = RawApiFile { apis: written.apis, domain_names: written.domain_names };
-        let api_files = read_api_files(path, own, &written.api_files, findings);
+        let (api_files, verdicts) = written.take_apis(path, size, previous, findings);
         let secrets = Secrets { folder, environment };
         let of_principals = findings.at(path, "principals");
         let principals = principals::validate(&written.principals, &secrets, &of_principals);
@@ -358,23 +342,16 @@ impl Config {
         api.tls = api.tls.map(|tls| tls.found_from(folder));
         let aws = aws.validate(folder, environment);
         let aws = whole.accept(aws.map_err(|(key, rule)| Fault::new(key, rule)));
-        let known = api_files.iter().flatten();
-        let apis: Vec<_> =
-            known.flat_map(|(file, own)| validate_apis(file, own, size, findings)).collect();
-        // If a file cannot be read, references to its definitions cannot be checked.
-        let api_files: Vec<_> = api_files.into_iter().collect::<Option<_>>()?;
-        principals.iter().for_each(|known| warn_of_open_hubs(&api_files, &apis, known, findings));
+        let apis: Vec<_> = api_files.iter().flat_map(|file| &file.apis).cloned().collect();
+        principals.iter().for_each(|known| warn_of_hubs(&api_files, known, findings));
         warn_of_principals(&written.principals, &apis, &api, &of_principals);
-        let files = api_files.iter().flat_map(|(file, own)| own.apis.keys().map(move |_| &**file));
-        shared_stages::warn(files, &apis, findings);
-        let is_stage = |id: &str, stage: &str| {
-            apis.iter().any(|api| *api.id == *id && api.stages.contains_key(stage))
-        };
         let usage_plans =
-            usage::validate(&written.api_keys, &written.usage_plans, is_stage, &secrets, &whole);
+            usage::validate(&written.api_keys, &written.usage_plans, &secrets, &whole);
         let aws = Arc::new(aws?);
-        let domain_names = api_files.iter().map(|(file, written)| (&**file, &written.domain_names));
-        let addresses = Arc::new(domain::validate(domain_names, &apis, &aws.region, findings));
+        let domains = api_files.iter().flat_map(|file| &file.domains);
+        let addresses = domain::addresses(domains, &apis, &aws.region);
+        let definitions = Definitions::of(api_files.iter().map(|file| &file.tree));
+        let files = api_files.into_iter().map(|file| (file.path, file.texts)).collect();
         let config = Config {
             path: path.to_owned(),
             files: BTreeSet::new(),
@@ -396,89 +373,17 @@ impl Config {
             account_throttle: account_throttle?,
             usage_plans: usage_plans?,
             apis,
-            addresses,
-            definitions: Arc::new(Definitions::of(api_files.iter().map(|(file, _)| file))),
+            addresses: Arc::new(addresses.with_default_api(written.default_api)),
+            definitions: Arc::new(definitions),
             size,
-            texts: BTreeMap::new(),
+            served: Previous { files, ..Previous::default() },
+            verdicts,
             fallback_cause: None,
         };
         config.check(&whole);
         config.history.warn_of_shares(&config.apis, &whole);
         Some(config)
     }
-}
-
-/// Checks an API definition file by itself, as if a node's configuration named it in `api_files`. Returns
-/// the warnings, or None if the file is a node's configuration.
-pub fn check_api_file(path: &Path) -> Option<Result<Vec<ConfigError>, ConfigErrors>> {
-    let is_definition = |key: &String| matches!(&**key, "apis" | "domain_names");
-    let text = source::text_of(path).ok()?;
-    let keys: BTreeMap<String, IgnoredAny> = yaml::parse(&text).ok()?;
-    if keys.is_empty() || !keys.keys().all(is_definition) {
-        return None;
-    }
-    Some(check_definitions(path, &text))
-}
-
-/// Checks a text that will be written to an API definition file.
-pub fn check_definitions(path: &Path, text: &str) -> Result<Vec<ConfigError>, ConfigErrors> {
-    let findings = Findings::default();
-    let written = source::read_text::<RawApiFile>(path, text, &[], &|error| findings.error(error));
-    if let Some(written) = &written {
-        let apis = validate_apis(path, written, NodeSize::default(), &findings);
-        domain::validate([(path, &written.domain_names)], &apis, "us-east-1", &findings);
-        let tree: Value = source::read_text(path, text, &[], &drop).unwrap_or_default();
-        check_blanks_of_api_file(path, &tree, &findings);
-        shared_stages::warn(std::iter::repeat(path), &apis, &findings);
-    }
-    findings.finish(written).map(|(_, warnings)| warnings)
-}
-
-/// The definitions of the main file, `own`, and of the files in `api_files`.
-fn read_api_files(
-    path: &Path,
-    own: RawApiFile,
-    names: &[PathBuf],
-    findings: &Findings,
-) -> Vec<Option<(PathBuf, RawApiFile)>> {
-    let folder = path.parent().unwrap_or(Path::new(""));
-    let read = |file: PathBuf| {
-        let written = source::read(&file, &[], &|error| findings.error(error))?;
-        check_blanks_of_api_file(&file, &source::tree_of(&file, &[]), findings);
-        Some((file, written))
-    };
-    let mut all = vec![Some((path.to_owned(), own))];
-    for (index, name) in names.iter().enumerate() {
-        let entry = folder.join(name);
-        let fault = |rule: &str| {
-            Fault::new(format!("api_files[{index}]"), format!("{}: {rule}", entry.display()))
-        };
-        // An empty name is a mistake, and does not mean the folder of the main file.
-        match source::files_in(&entry).filter(|_| !name.as_os_str().is_empty()) {
-            None => all.push(read(entry)),
-            Some(Ok(mut files)) => {
-                files.retain(|file| !is_same_file(file, path));
-                if files.is_empty() {
-                    findings.at(path, "").warn(fault("the folder has no YAML files"));
-                }
-                all.extend(files.into_iter().map(read));
-            }
-            Some(Err(error)) => {
-                findings.at(path, "").error(fault(&error.to_string()));
-                all.push(None);
-            }
-        }
-    }
-    all
-}
-
-fn is_same_file(one: &Path, other: &Path) -> bool {
-    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
-}
-
-fn check_blanks_of_api_file(file: &Path, written: &Value, findings: &Findings) {
-    Blanks { schema: &schema::API_FILE, environment: &[], findings: findings.at(file, "") }
-        .check(written);
 }
 
 fn warn_of_principals(
@@ -494,33 +399,9 @@ fn warn_of_principals(
     principals::warn_of_ineffective(written, is_for_a_stage, listener, findings);
 }
 
-/// Validates the definitions of one file. Paths in them are relative to it.
-fn validate_apis(
-    file: &Path,
-    written: &RawApiFile,
-    size: NodeSize,
-    findings: &Findings,
-) -> Vec<Arc<Api>> {
-    schema::warn_of_ignored(written, &findings.at(file, ""));
-    let folder = file.parent().unwrap_or(Path::new(""));
-    let validate = |(id, written): (&Arc<str>, &RawApi)| {
-        let key = format!("apis.{id}");
-        let context =
-            ParseContext { folder, calls: size.calls(), findings: findings.at(file, &key) };
-        Arc::new(Api::validate(id.clone(), written, &context))
-    };
-    written.apis.iter().map(validate).collect()
-}
-
-/// `apis` are those of all `files`, in their order.
-fn warn_of_open_hubs(
-    files: &[(PathBuf, RawApiFile)],
-    apis: &[Arc<Api>],
-    principals: &PrincipalSettings,
-    findings: &Findings,
-) {
-    let files = files.iter().flat_map(|(file, own)| own.apis.keys().map(move |_| file));
-    for (file, api) in files.zip(apis) {
-        api.open_hub(principals).into_iter().for_each(|open| findings.at(file, "").warn(open));
+fn warn_of_hubs(files: &[ApiFile], principals: &PrincipalSettings, findings: &Findings) {
+    for file in files {
+        let warnings = file.apis.iter().flat_map(|api| api.warnings_of_hub_keys(principals));
+        warnings.for_each(|warning| findings.at(&file.path, "").warn(warning));
     }
 }

@@ -26,8 +26,9 @@ impl Config {
             apis: new.apis.clone(),
             addresses: new.addresses.clone(),
             definitions: new.definitions.clone(),
-            texts: new.texts.clone(),
-            fallback_cause: None,
+            served: new.served.clone(),
+            verdicts: new.verdicts.clone(),
+            fallback_cause: new.fallback_cause.clone(),
             ..running
         }
     }
@@ -59,7 +60,8 @@ impl Config {
             apis: _,
             addresses: _,
             definitions: _,
-            texts: _,
+            served: _,
+            verdicts: _,
             fallback_cause: _,
         } = self.with_reloaded(other);
         let sections = [

@@ -105,13 +105,6 @@ impl Config {
         self.check_addresses(whole);
         self.cell.iter().for_each(|cell| cell.warn(&self.principals, &self.api, whole));
         self.check_exposure(whole);
-        let mut apis = BTreeSet::new();
-        for twice in self.apis.iter().filter(|api| !apis.insert(&api.id)) {
-            whole.error(Fault::new(
-                "apis",
-                format!("duplicate API ID `{}`: rename one of the APIs", twice.id),
-            ));
-        }
     }
 
     /// Checks that the nodes' addresses can be dialed.

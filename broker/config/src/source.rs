@@ -2,8 +2,8 @@
 
 use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 use posthorn_base::old_names;
 use posthorn_base::text_file;
@@ -27,12 +27,30 @@ const ERRORS_MAX: usize = 100;
 pub(super) struct Notes {
     /// Every file that was read or looked for.
     pub(super) files: BTreeSet<PathBuf>,
-    /// The files with settings and definitions, as they were read.
-    pub(super) texts: BTreeMap<PathBuf, String>,
-    /// The values of these files, with environment variables, and with the types that the settings have.
+    /// The files as they were read.
+    pub(super) texts: Texts,
+    /// The values of the files with settings and definitions, with environment variables, and with the types that the settings have.
     trees: BTreeMap<PathBuf, Value>,
     /// Texts to use instead of what the files contain.
-    instead: BTreeMap<PathBuf, String>,
+    instead: Texts,
+    /// False outside [`noting_files`].
+    is_active: bool,
+}
+
+/// The contents of files, which may be keys.
+#[derive(Clone, Default)]
+pub(super) struct Texts(pub(super) BTreeMap<PathBuf, String>);
+
+impl Texts {
+    pub(super) fn of(file: &Path, text: &str) -> Texts {
+        Texts(BTreeMap::from([(file.to_owned(), text.to_owned())]))
+    }
+}
+
+impl fmt::Debug for Texts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
 }
 
 /// The content of a file.
@@ -49,7 +67,7 @@ thread_local! {
 pub(super) fn placed(error: ConfigError) -> ConfigError {
     let ConfigError { file, place, key, rule } = error;
     let known = place.filter(|(line, _)| *line > 0);
-    let look_up = || Locations::of(&text_of(&file).ok()?)?.line_and_column(&key);
+    let look_up = || Locations::of(&peek(&file).ok()?)?.line_and_column(&key);
     let place = known.or_else(look_up);
     ConfigError { file, place, key, rule }
 }
@@ -62,7 +80,6 @@ pub(super) fn read<T: DeserializeOwned>(
 ) -> Option<T> {
     let text = text_of(file).map_err(|error| ConfigError::rule(file, "", error.to_string()));
     let text = text.map_err(report).ok()?;
-    NOTES.with_borrow_mut(|notes| notes.texts.insert(file.to_owned(), text.clone()));
     let Parsed { value, tree } = parse_text(file, &text, environment, report)?;
     NOTES.with_borrow_mut(|notes| notes.trees.insert(file.to_owned(), tree));
     Some(value)
@@ -75,7 +92,7 @@ pub(super) fn parsed_tree_of(file: &Path) -> Value {
 
 /// The settings of a file that [`read`] has read, without defaults.
 pub(super) fn tree_of(file: &Path, environment: &[(String, String)]) -> Value {
-    let text = NOTES.with_borrow(|notes| notes.texts.get(file).cloned());
+    let text = NOTES.with_borrow(|notes| notes.texts.0.get(file).cloned());
     text.and_then(|text| read_text(file, &text, environment, &drop)).unwrap_or_default()
 }
 
@@ -287,39 +304,49 @@ fn with_other_quotes(
     }
 }
 
-/// Reads a configuration, with some texts instead of what the files contain. Notes every file.
-pub(super) fn noting_files<T>(
-    instead: BTreeMap<PathBuf, String>,
-    read: impl FnOnce() -> T,
-) -> (T, Notes) {
-    NOTES.set(Notes { instead, ..Notes::default() });
+/// Reads a part of a configuration, with some texts instead of what the files contain. Notes every file, and passes their names on
+/// to an enclosing call.
+pub(super) fn noting_files<T>(instead: Texts, read: impl FnOnce() -> T) -> (T, Notes) {
+    let outer = NOTES.replace(Notes { instead, is_active: true, ..Notes::default() });
     let result = read();
-    (result, NOTES.take())
+    let own = NOTES.replace(outer);
+    note(|notes| notes.files.extend(own.files.iter().cloned()));
+    (result, own)
+}
+
+fn note(change: impl FnOnce(&mut Notes)) {
+    NOTES.with_borrow_mut(|notes| {
+        if notes.is_active {
+            change(notes);
+        }
+    });
 }
 
 /// Reads a file that belongs to a configuration. All files must be read here, so that a change of any of
 /// them causes a reload.
 pub(super) fn text_of(file: &Path) -> io::Result<String> {
-    let instead = NOTES.with_borrow_mut(|notes| {
-        notes.files.insert(file.to_owned());
-        notes.instead.get(file).cloned()
-    });
-    if let Some(text) = instead {
-        return Ok(text);
-    }
-    text_file::read(file, FILE_BYTES_MAX)
+    note(|notes| notes.files.extend([file.to_owned()]));
+    let text = peek(file)?;
+    note(|notes| drop(notes.texts.0.insert(file.to_owned(), text.clone())));
+    Ok(text)
+}
+
+/// Whether the file on the disk has this text.
+pub(super) fn contains(file: &Path, text: &str) -> bool {
+    text_file::read(file, FILE_BYTES_MAX).is_ok_and(|own| own == text)
+}
+
+/// Like [`text_of`], without a note. A file that was read already has the same text again.
+fn peek(file: &Path) -> io::Result<String> {
+    let known =
+        NOTES.with_borrow(|notes| notes.instead.0.get(file).or(notes.texts.0.get(file)).cloned());
+    known.map_or_else(|| text_file::read(file, FILE_BYTES_MAX), Ok)
 }
 
 /// The files of an entry of `api_files` that is a folder. None if it is a file.
 pub(super) fn files_in(entry: &Path) -> Option<io::Result<Vec<PathBuf>>> {
-    NOTES.with_borrow_mut(|notes| {
-        notes.files.insert(entry.to_owned());
-        if notes.instead.is_empty() {
-            return entry.is_dir().then(|| yaml_files_in(entry));
-        }
-        let kept = notes.instead.keys().filter(|file| is_yaml_file_of(entry, file)).cloned();
-        (!notes.instead.contains_key(entry)).then(|| Ok(kept.collect()))
-    })
+    note(|notes| notes.files.extend([entry.to_owned()]));
+    entry.is_dir().then(|| yaml_files_in(entry))
 }
 
 /// The files that a folder in `api_files` stands for, in the order of their names.

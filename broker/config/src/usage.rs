@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use posthorn_api_gateway::address::Target;
 use posthorn_api_gateway::route::table::RouteKey;
 use posthorn_auth::quota::{PeriodName, Quota};
 use posthorn_auth::throttle::Throttle;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Fault;
 use crate::findings::Scope;
+use crate::reference::Reference;
 use crate::schema::Secret;
 use crate::secret::Secrets;
 use crate::throttling::throttle;
@@ -107,11 +109,24 @@ fn enabled() -> bool {
     true
 }
 
-/// Validates API keys and plans, and whether the stages exist. `whole` reports errors for the whole file.
+/// The stages that the plans name.
+pub(super) fn references(plans: &BTreeMap<Arc<str>, RawPlan>) -> Vec<Reference> {
+    let mut references = Vec::new();
+    for (id, plan) in plans {
+        for (index, written) in plan.api_stages.iter().enumerate() {
+            references.push(Reference {
+                key: format!("usage_plans.{id}.api_stages[{index}]"),
+                target: Target { api: written.api_id.clone(), stage: written.stage.clone() },
+            });
+        }
+    }
+    references
+}
+
+/// Validates API keys and plans. `whole` reports errors for the whole file.
 pub(super) fn validate(
     keys: &BTreeMap<Arc<str>, RawKey>,
     plans: &BTreeMap<Arc<str>, RawPlan>,
-    is_stage: impl Fn(&str, &str) -> bool,
     secrets: &Secrets<'_>,
     whole: &Scope<'_>,
 ) -> Option<UsagePlans> {
@@ -129,7 +144,7 @@ pub(super) fn validate(
     let plans: Vec<_> = plans
         .iter()
         .map(|(id, written)| {
-            whole.accept(written.validate(id.clone(), &format!("usage_plans.{id}"), &is_stage))
+            whole.accept(written.validate(id.clone(), &format!("usage_plans.{id}")))
         })
         .collect();
     let keys = keys.into_iter().collect::<Option<_>>()?;
@@ -165,23 +180,12 @@ impl RawKey {
 }
 
 impl RawPlan {
-    fn validate(
-        &self,
-        id: Arc<str>,
-        place: &str,
-        is_stage: impl Fn(&str, &str) -> bool,
-    ) -> Result<Plan, Fault> {
+    fn validate(&self, id: Arc<str>, place: &str) -> Result<Plan, Fault> {
         let RawPlan { api_keys, api_stages, throttle, quota } = self;
         let mut stages = BTreeMap::new();
         for (index, written) in api_stages.iter().enumerate() {
             let RawStage { api_id, stage, throttle } = written;
             let place = format!("{place}.api_stages[{index}]");
-            if !is_stage(api_id, stage) {
-                let rule = format!(
-                    "unknown stage `{stage}` of API `{api_id}`: add it to apis, or correct the name"
-                );
-                return Err(Fault::new(place, rule));
-            }
             let routes = throttle.iter().map(|(key, limits)| {
                 let place = format!("{place}.throttle.{key}");
                 if **key != *RouteKey::CONNECT {

@@ -69,7 +69,7 @@ pub(super) fn of_refusal(status: StatusCode) -> Option<&'static str> {
         }
         StatusCode::FORBIDDEN => {
             "check that the port is `edge.listen`, that the path belongs to a stage, such as /{api}/{stage} or \
-             /client/hubs/{api}, and its `clients`, authorizer, origins and API key. `posthorn failures` shows the cause, also a ban"
+             /client/hubs/{api}.{stage}, and its `clients`, authorizer, origins and API key. `posthorn failures` shows the cause, also a ban"
         }
         StatusCode::NOT_FOUND => "check that the port is a node's `edge.listen`",
         StatusCode::UPGRADE_REQUIRED => "the WebSocket handshake is invalid: check each --header",

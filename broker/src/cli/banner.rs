@@ -9,6 +9,8 @@ use posthorn_config::api::{Api, Authorization, ClientKind, stage_paths};
 pub(super) struct Entrance {
     kind: ClientKind,
     pub(super) path: String,
+    /// The path before `/@connections`.
+    pub(super) endpoint: String,
     /// Whether `posthorn connect` needs nothing but the URL.
     pub(super) is_open: bool,
 }
@@ -17,17 +19,19 @@ impl Entrance {
     /// One for each stage that accepts any client.
     pub(super) fn all(apis: &[Arc<Api>]) -> Vec<Entrance> {
         let stages = apis.iter().flat_map(|api| api.stages.iter().map(move |stage| (api, stage)));
-        let entrances = stages.zip(paths(apis)).filter_map(|((api, (name, stage)), path)| {
-            let is_hub = api.hub_stage().is_some_and(|(hub, _)| hub == name);
+        let entrances = stages.filter_map(|(api, (name, stage))| {
             let mut kinds = [ClientKind::Plain, ClientKind::Hub, ClientKind::Sse].into_iter();
-            let kind =
-                kinds.find(|kind| stage.accepts(*kind) && (is_hub || *kind != ClientKind::Hub))?;
-            let path =
-                if kind == ClientKind::Hub { format!("/client/hubs/{}", api.id) } else { path };
+            let kind = kinds.find(|kind| stage.accepts(*kind))?;
+            let endpoint = for_shell(&format!("/{}/{name}", api.id));
+            let path = if kind == ClientKind::Hub {
+                for_shell(&format!("/client/hubs/{}.{name}", api.id))
+            } else {
+                endpoint.clone()
+            };
             let is_open = kind == ClientKind::Plain
                 && stage.authorization == Authorization::None
                 && stage.api_key.is_none();
-            Some(Entrance { kind, path, is_open })
+            Some(Entrance { kind, path, endpoint, is_open })
         });
         entrances.collect()
     }
@@ -41,16 +45,28 @@ impl Entrance {
     }
 }
 
-/// The paths of all stages, whichever clients they accept.
+/// The shortest paths of all stages, whichever clients they accept.
 pub(super) fn paths(apis: &[Arc<Api>]) -> Vec<String> {
     let names = apis.iter().flat_map(|api| api.stages.keys().map(|stage| [&*api.id, &**stage]));
-    // In the printed commands, a shell would expand `$default`.
-    stage_paths(&names.collect::<Vec<_>>()).iter().map(|path| path.replace('$', "%24")).collect()
+    stage_paths(&names.collect::<Vec<_>>()).iter().map(|path| for_shell(path)).collect()
 }
 
-/// The first API whose hub accepts clients.
-pub(super) fn hub(apis: &[Arc<Api>]) -> Option<&str> {
-    let is_hub =
-        |api: &&Arc<Api>| api.hub_stage().is_some_and(|(_, stage)| stage.accepts(ClientKind::Hub));
-    apis.iter().find(is_hub).map(|api| &*api.id)
+/// The full name of a hub of the first API that has one.
+pub(super) fn hub(apis: &[Arc<Api>]) -> Option<String> {
+    apis.iter().find_map(|api| {
+        let mut stages = api.hub_stage().into_iter().chain(&api.stages);
+        let (name, _) = stages.find(|(_, stage)| stage.accepts(ClientKind::Hub))?;
+        Some(format!("{}.{name}", api.id))
+    })
+}
+
+/// The shortest name of the first API's hub.
+pub(super) fn short_hub(apis: &[Arc<Api>]) -> Option<String> {
+    let first = apis.first()?;
+    first.hub_stage().map(|_| first.id.to_string()).or_else(|| hub(apis))
+}
+
+/// In the printed commands, a shell would expand `$default`.
+pub(super) fn for_shell(path: &str) -> String {
+    path.replace('$', "%24")
 }

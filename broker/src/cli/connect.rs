@@ -22,7 +22,7 @@ use crate::cli::{ConnectArguments, Exit, advice, print, tls};
 
 const SUBPROTOCOL: &str = "sec-websocket-protocol";
 const URL_EXAMPLE: &str =
-    "use a URL such as ws://127.0.0.1:8080/dev or wss://chat.example.com/prod";
+    "use a URL such as ws://127.0.0.1:8080/dev/dev or wss://ws.example.com/chat/prod";
 const EDGE_HINT: &str = "check that the node is running, and that this is its `edge.listen`";
 
 /// The stream below a WebSocket: TCP, or TLS over TCP.

@@ -173,8 +173,8 @@ impl Plan {
         let mut interrupts = Interrupts::listen().map_err(DevError::Spawn)?;
         self.write_files(arguments)?;
         let config = Config::load(&self.config_path(&self.cells[0].nodes[0]))?;
-        let (stages, hub) =
-            (banner::paths(&config.apis), config.apis.first().map(|api| api.id.clone()));
+        let stages = banner::paths(&config.apis);
+        let hub = banner::short_hub(&config.apis);
         if stages.is_empty() {
             return Err(DevError::NoStage(arguments.api_file.clone().unwrap_or_default()));
         }
@@ -274,7 +274,7 @@ impl Plan {
     fn hub_access(&self, edge: SocketAddr, hub: &str) -> Option<[String; 2]> {
         let secret = std::fs::read_to_string(self.folder.join(HUB_KEY)).ok()?;
         let key = AccessKey::new(&secret).ok()?;
-        let path = format!("{edge}/client/hubs/{hub}");
+        let path = banner::for_shell(&format!("{edge}/client/hubs/{hub}"));
         let token = key.sign(&json!({
             "aud": format!("http://{path}"),
             "exp": epoch_ms() / 1000 + CLIENT_TOKEN_S,
@@ -424,8 +424,8 @@ impl Plan {
             None => "No stage accepts plain WebSockets without credentials.".to_owned(),
         };
         let folder = self.folder.display();
-        let hub = banner::hub(apis).and_then(|hub| Some((hub, self.hub_access(*any_edge, hub)?)));
-        let hub = hub.map_or(String::new(), |(hub, [connection_string, client_url])| {
+        let hub = banner::hub(apis).and_then(|hub| Some((self.hub_access(*any_edge, &hub)?, hub)));
+        let hub = hub.map_or(String::new(), |([connection_string, client_url], hub)| {
             format!(
                 "\n  Hub {hub}, for SDKs with groups and users:\n  {connection_string}\n  {client_url}\n"
             )

@@ -6,6 +6,7 @@ mod banner;
 mod bans;
 mod cells;
 mod certs;
+mod check;
 mod cluster;
 mod completions;
 mod config;
@@ -87,7 +88,7 @@ enum Command {
     },
     /// Validate a configuration, and print all errors and warnings, the digest of a node's definitions, and its cells.
     Check {
-        /// A node's configuration file or an API definition file, in YAML.
+        /// A node's configuration file, an API definition file, or a folder of API definition files, in YAML.
         #[arg(value_name = "FILE")]
         config: PathBuf,
         /// Print JSON: `file`, `good`, `definitions_digest`, and `errors` and `warnings`, each with `file`, `line`, `column`, `key`,
@@ -176,7 +177,7 @@ enum Command {
 
 #[derive(clap::Args)]
 struct ConnectArguments {
-    /// The URL, such as ws://127.0.0.1:8080/dev or wss://chat.example.com/prod
+    /// The URL, such as ws://127.0.0.1:8080/dev/dev or wss://ws.example.com/chat/prod
     url: String,
     /// Send this header with the handshake, such as 'Authorization: Bearer TOKEN'. Can be repeated.
     #[arg(long = "header", value_name = "NAME: VALUE", value_parser = connect::header)]
@@ -231,7 +232,7 @@ struct DevArguments {
     /// Send $connect, $disconnect and $default events to this URL instead of echoing.
     #[arg(long, value_name = "URL")]
     backend: Option<hyper::Uri>,
-    /// Serve the APIs of this file, such as one that `posthorn import` wrote, instead of the
+    /// Serve the APIs of this folder or file, such as one that `posthorn import` wrote, instead of the
     /// built-in one. The nodes reload it when it changes.
     #[arg(long, value_name = "FILE", conflicts_with = "backend")]
     api_file: Option<PathBuf>,
@@ -368,7 +369,7 @@ pub fn run() -> ExitCode {
             Command::Init(arguments) => init::init(&arguments),
             Command::Secret => secret::secret(),
             Command::Token(arguments) => token::token(&arguments),
-            Command::Check { config, json } => serve::check(&config, json),
+            Command::Check { config, json } => check::check(&config, json),
             Command::Import(arguments) => import::import(&arguments),
             Command::Config(command) => config::run(&command),
             Command::Dev(arguments) => dev::dev(arguments).await,

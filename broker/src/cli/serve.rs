@@ -1,16 +1,11 @@
-//! `posthorn serve` and `posthorn check`.
+//! `posthorn serve`.
 
-use std::fmt::Write as _;
 use std::path::Path;
-use std::sync::Arc;
 
 use posthorn_base::draining::Draining;
-use posthorn_base::old_names;
-use posthorn_config::cell::{CellSettings, OtherCell};
-use posthorn_config::{self as config, Config, ConfigError, ConfigErrors};
+use posthorn_config::Config;
 use posthorn_fabric::ProtocolVersions;
-use posthorn_runtime::telemetry::{check_log, start_log};
-use serde_json::{Value, json};
+use posthorn_runtime::telemetry::start_log;
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -18,109 +13,6 @@ use tracing::{error, info, warn};
 
 use crate::cli::{Exit, print};
 use crate::node::{Node, NodeError};
-
-/// The result of checking a valid file.
-#[derive(Default)]
-struct Checked {
-    warnings: Vec<ConfigError>,
-    /// None for a file that has only APIs, because the digest covers all files of a node.
-    digest: Option<String>,
-    cell: Option<Arc<CellSettings>>,
-}
-
-pub(super) fn check(path: &Path, is_json: bool) -> Exit {
-    let checked = match config::check_api_file(path) {
-        Some(checked) => checked.map(|warnings| Checked { warnings, ..Checked::default() }),
-        None => check_node(path),
-    };
-    let (Checked { warnings, digest, cell }, errors) = match checked {
-        Ok(checked) => (checked, ConfigErrors(Vec::new())),
-        Err(errors) => (Checked::default(), errors),
-    };
-    let is_good = errors.0.is_empty();
-    for warning in &warnings {
-        print::warning(&warning.to_string());
-    }
-    let printed = match (is_good, is_json) {
-        (_, true) => {
-            let mut checked = json!({
-                "file": path,
-                "good": is_good,
-                "errors": as_json(&errors.0),
-                "warnings": as_json(&warnings),
-                "definitions_digest": digest,
-            });
-            if let Some(cell) = &cell {
-                checked["cell"] = cell.id.number().into();
-                checked["other_cells"] = other_cells_json(cell);
-            }
-            let first_error = errors.0.first().map(ToString::to_string);
-            print::json(&old_names::with_check_keys(checked, first_error))
-        }
-        (true, false) => {
-            let digest = digest.map(|digest| format!("definitions: {digest}\n"));
-            let cells = cell.as_deref().map(cells_text).unwrap_or_default();
-            print::line(&format!("{cells}{}{}: valid", digest.unwrap_or_default(), path.display()))
-        }
-        (false, false) => Ok(()),
-    };
-    if !is_good {
-        print::config_errors(&errors);
-        return Exit::Usage;
-    }
-    printed.err().unwrap_or(Exit::Success)
-}
-
-fn check_node(path: &Path) -> Result<Checked, ConfigErrors> {
-    let config = Config::load(path)?;
-    let finding = |key: &str, rule| ConfigError {
-        file: path.to_owned(),
-        place: None,
-        key: key.to_owned(),
-        rule,
-    };
-    check_log(&config.log).map_err(|error| ConfigErrors(vec![finding("", error.to_string())]))?;
-    let checked = Node::check(&config);
-    let checked = checked.map_err(|error| ConfigErrors(vec![finding("", error.to_string())]))?;
-    let of_certificates = checked.into_iter().map(|warning| finding(warning.section, warning.rule));
-    Ok(Checked {
-        digest: Some(config.definitions.digest.clone()),
-        cell: config.cell,
-        warnings: config.warnings.into_iter().chain(of_certificates).collect(),
-    })
-}
-
-fn cells_text(cell: &CellSettings) -> String {
-    let mut text = format!("cell {}: this cluster\n", cell.id);
-    for (id, other) in &cell.others {
-        // A string has room.
-        let _ = match other {
-            OtherCell::At(url) => writeln!(text, "cell {id}: at {url}"),
-            OtherCell::Retired => {
-                writeln!(text, "cell {id}: retired, so its connections count as gone")
-            }
-        };
-    }
-    text
-}
-
-fn other_cells_json(cell: &CellSettings) -> Value {
-    let others = cell.others.iter().map(|(id, other)| match other {
-        OtherCell::At(url) => {
-            json!({ "cell": id.number(), "url": url.to_string(), "is_retired": false })
-        }
-        OtherCell::Retired => json!({ "cell": id.number(), "url": null, "is_retired": true }),
-    });
-    others.collect()
-}
-
-fn as_json(findings: &[ConfigError]) -> Value {
-    let finding = |ConfigError { file, place, key, rule }: &ConfigError| {
-        let (line, column) = place.unzip();
-        json!({ "file": file, "line": line, "column": column, "key": key, "rule": rule })
-    };
-    findings.iter().map(finding).collect()
-}
 
 pub(super) async fn serve(path: &Path, versions: ProtocolVersions, end_with_stdin: bool) -> Exit {
     let config = match Config::load_or_fall_back(path) {

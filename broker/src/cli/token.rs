@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use posthorn_base::clock::epoch_ms;
 use posthorn_config::Config;
-use posthorn_config::api::HUB_STAGE;
 use posthorn_routing::auth::hubs::{Grant, HubKeys};
+use posthorn_routing::hub_names::HubNames;
 use posthorn_types::message::permissions::Permissions;
 
 use crate::cli::{Exit, init, print};
@@ -15,7 +15,7 @@ pub(super) struct TokenArguments {
     /// The configuration of a node. Its first access key for the hub signs the token.
     #[arg(long, value_name = "FILE", default_value = init::CONFIG)]
     config: PathBuf,
-    /// The ID of the hub's API, if there are several.
+    /// The hub, if there are several: API.STAGE, or only the ID of its API.
     #[arg(long, value_name = "ID")]
     hub: Option<String>,
     /// The client's user.
@@ -56,15 +56,20 @@ pub(super) fn token(arguments: &TokenArguments) -> Exit {
 }
 
 fn sign(config: &Config, arguments: &TokenArguments) -> Result<String, String> {
-    let api = match (&arguments.hub, &*config.apis) {
-        (Some(hub), apis) => {
-            apis.iter().find(|api| *api.id == **hub).ok_or("no API has the ID of --hub")?
-        }
-        (None, [only]) => only,
+    let hub = match (&arguments.hub, &*config.apis) {
+        (Some(hub), _) => &**hub,
+        (None, [only]) => &*only.id,
         (None, _) => return Err("name one of its APIs with --hub".to_owned()),
     };
-    let stage = api.stages.keys().find(|name| api.stages.len() == 1 || &***name == HUB_STAGE);
-    let stage = stage.ok_or("the API is no hub: it needs one stage, or one named `hub`")?;
+    let names = HubNames::of(&config.apis);
+    let target = names.stage(hub).ok_or_else(|| {
+        let id = hub.split('.').next().unwrap_or_default();
+        if config.apis.iter().any(|api| *api.id == *id) {
+            format!("name one of the API's stages: --hub {id}.STAGE")
+        } else {
+            "no API has the ID of --hub".to_owned()
+        }
+    })?;
     let TokenArguments { user, groups, roles, minutes, .. } = arguments;
     let is_unknown = |role: &&String| {
         Permissions::from_roles([role.as_str()]).is_ok_and(|known| known.roles().next().is_none())
@@ -76,6 +81,6 @@ fn sign(config: &Config, arguments: &TokenArguments) -> Result<String, String> {
     }
     let grant = Grant { user: user.as_deref(), groups, roles, minutes: *minutes };
     HubKeys::new(&config.principals)
-        .sign([&api.id, stage], &grant, epoch_ms() / 1000)
+        .sign(hub, [&target.api, &target.stage], &grant, epoch_ms() / 1000)
         .map_err(|error| error.to_string())
 }

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use posthorn_config::Config;
 use posthorn_config::definitions::Changes;
 use posthorn_config::egress::IntegrationsSettings;
+use posthorn_config::{Config, ConfigError, ConfigErrors};
 use posthorn_edge::Edge;
 use posthorn_engine::cells::CellSetup;
 use posthorn_engine::gateway::Gateway;
 use posthorn_engine::operator::Deployment;
 use posthorn_routing::auth::callers::Callers;
 use posthorn_routing::stages::{ReloadState, Stages};
-use posthorn_runtime::telemetry::reload_log;
+use posthorn_runtime::telemetry::{check_log, reload_log};
 use posthorn_runtime::tls::{BackendTls, FileError};
 use tracing::{info, warn};
 
@@ -22,7 +22,7 @@ use super::{Outcome, Refusal, Reload, Reports, label_of};
 
 pub(crate) struct Definitions {
     parts: Parts,
-    /// The files read by the last reload, even if that failed.
+    /// The files read by the last reload, even if that failed. A reload holds this lock.
     files: Mutex<BTreeSet<PathBuf>>,
 }
 
@@ -41,14 +41,42 @@ impl Definitions {
         Definitions { parts, files }
     }
 
-    fn apply(&self, before: &Config, config: &Config, cell: Option<&CellSetup>) {
+    pub(super) fn config(&self) -> Arc<Config> {
+        self.parts.deployment.config()
+    }
+
+    /// Applies all valid files. `accepted_elsewhere` has the API files that other nodes accept.
+    pub(super) fn reload_with(&self, accepted_elsewhere: BTreeSet<String>) -> Outcome {
+        let mut watched = self.files.lock();
+        let before = self.config();
+        let check =
+            |config: &Config| check_log(&config.log).map_err(|error| error_in(config, "", &error));
+        let (config, files) = before.load_again(accepted_elsewhere, &check);
+        *watched = files;
+        let mut config = config.map_err(|errors| refusal(&errors))?;
+        if config.log.filter != before.log.filter {
+            reload_log(&config.log).map_err(|error| refusal(&error_in(&config, "", &error)))?;
+        }
+        let cell = cell_setup(&before.with_reloaded(&config));
+        if let Err(error) = &cell {
+            let errors = error_in(&config, "cell", error).and(config.fallback_cause.as_deref());
+            config.fallback_cause = Some(Arc::new(errors));
+            config.cell.clone_from(&before.cell);
+        }
+        self.apply(&before, &config, &cell);
+        config.fallback_cause.map_or(Ok(()), |errors| Err(refusal(&errors)))
+    }
+
+    fn apply(&self, before: &Config, config: &Config, cell: &Result<Option<CellSetup>, FileError>) {
         let Parts { gateway, callers, edge, reload_state, deployment } = &self.parts;
         for warning in &config.warnings {
             warn!("{warning}");
         }
         callers.replace(&config.principals, &config.api);
         gateway.set_stages(Stages::new(config, reload_state, gateway.metrics()));
-        gateway.cells.configure(cell);
+        if let Ok(cell) = cell {
+            gateway.cells.configure(cell.as_ref());
+        }
         edge.set_limits(&config.edge);
         gateway.load().set_memory_percent_max(config.edge.memory_percent_max.0);
         keep_definitions(config);
@@ -76,28 +104,7 @@ impl Reload for Definitions {
     }
 
     fn reload(&self) -> Outcome {
-        let before = self.parts.deployment.config();
-        let (config, files) = before.load_again();
-        *self.files.lock() = files;
-        let config = config.map_err(|errors| Refusal {
-            error: errors.to_string(),
-            summary: errors.summary(),
-            valid_from_s: None,
-        })?;
-        let cell = cell_setup(&before.with_reloaded(&config)).map_err(|error| Refusal {
-            error: format!("cell: {error}"),
-            summary: format!("cell: {error}"),
-            valid_from_s: None,
-        })?;
-        if config.log.filter != before.log.filter {
-            reload_log(&config.log).map_err(|error| Refusal {
-                error: error.to_string(),
-                summary: error.to_string(),
-                valid_from_s: None,
-            })?;
-        }
-        self.apply(&before, &config, cell.as_ref());
-        Ok(())
+        self.reload_with(BTreeSet::new())
     }
 
     fn report(&self, outcome: Option<&Outcome>, reports: &Reports) {
@@ -116,6 +123,21 @@ impl Reload for Definitions {
     }
 }
 
+fn refusal(errors: &ConfigErrors) -> Refusal {
+    Refusal { error: errors.to_string(), summary: errors.summary(), valid_from_s: None }
+}
+
+/// An error in the main file.
+fn error_in(config: &Config, key: &str, error: &impl ToString) -> ConfigErrors {
+    let file = config.path.clone();
+    ConfigErrors(vec![ConfigError {
+        file,
+        place: None,
+        key: key.to_owned(),
+        rule: error.to_string(),
+    }])
+}
+
 /// Loads what the node trusts and shows when it calls other cells. None without the section `cell`.
 pub(crate) fn cell_setup(config: &Config) -> Result<Option<CellSetup>, FileError> {
     let Some(settings) = config.cell.clone() else { return Ok(None) };
@@ -131,6 +153,6 @@ pub(crate) fn cell_setup(config: &Config) -> Result<Option<CellSetup>, FileError
 /// Saves the current API definitions, so that the node can start if the files are invalid by then.
 pub(crate) fn keep_definitions(config: &Config) {
     if let Err(error) = config.keep_definitions() {
-        warn!(%error, "cannot save the API definitions: this node will not start if their files become invalid");
+        warn!(%error, "cannot save the API definitions: after a restart, this node will lack those whose files are invalid");
     }
 }

@@ -182,7 +182,13 @@ async fn invalid_requests_are_rejected_and_reach_no_client() {
         &format!("/unknown/@connections/{id}"),
         &format!("/chat/live/@connections/{id}"),
     ] {
-        assert_eq!(api.post(path, b"x").await.parts(), forbidden, "{path}");
+        let refused = api.post(path, b"x").await;
+        if path.contains('@') {
+            assert_eq!((refused.status, refused.parts().1), (forbidden.0, forbidden.1), "{path}");
+            assert!(refused.body.contains("/@connections/{connectionId}"), "{refused:?}");
+        } else {
+            assert_eq!(refused.parts(), forbidden, "{path}");
+        }
     }
     for method in ["HEAD", "OPTIONS", "PUT", "PATCH", "TRACE", "FROB"] {
         let refused = api.call(method, &good, &[], b"").await;

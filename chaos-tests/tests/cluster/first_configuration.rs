@@ -36,7 +36,9 @@ async fn the_printed_url_works_and_an_operator_sees_and_closes_its_client() {
     let (backend, ip) = (Server::start(|_| Reply::new(500, "", "")).await, own_ip());
     let folder = folder_with(&API.replace("http://backend/", &backend.url())).await;
     let (_dev, banner) = start_dev(folder.path(), ip).await;
-    assert!(!banner.contains("/prod"), "{banner}");
+    let mut urls = banner.split_whitespace().filter(|word| word.starts_with("ws:"));
+    assert!(urls.all(|url| url.contains("/client/hubs/app.prod")), "{banner}");
+    assert!(banner.contains("/app/prod/@connections/"), "{banner}");
     let url = banner.split_whitespace().find(|word| word.starts_with("ws:")).unwrap();
     assert!(Client::connect(url).await.is_err());
     let roles = "webpubsub.sendToGroups.a-*";
@@ -94,7 +96,10 @@ async fn the_list_of_failures_names_each_mistake_of_a_client() {
         assert!(!said.contains("secret"), "{said}");
         let listed = failures().await;
         assert!(listed.contains(expected) && !listed.contains(&token), "{listed}");
-        assert_eq!(listed.matches("unknown").count(), 1, "{listed}");
+        assert!(
+            listed.matches("unknown").count() <= 2,
+            "one for the stage, one for the rest: {listed}"
+        );
     }
 
     let url = format!("ws://{ip}:8080/client/hubs/app?access_token={token}");

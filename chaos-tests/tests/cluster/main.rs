@@ -72,6 +72,7 @@ mod snapshots;
 mod stage;
 mod surface;
 mod tail;
+mod teams;
 mod throttling;
 mod tls;
 mod versions;

@@ -32,7 +32,7 @@ async fn a_reload_applies_all_definitions_or_none_and_keeps_connections() {
     let mut guest = Client::connect(&beta).await.unwrap();
     assert_eq!(ask(&mut guest).await, "two");
 
-    // An error in one file rejects the whole reload.
+    // An error rejects the whole file.
     let broken = chat("three", "gamma: {}").replace("target: integrations/say", "target: sya");
     publish(&folder, "v3", &broken);
     cluster.await_metric(0, REFUSED, 1.0).await;

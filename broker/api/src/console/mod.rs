@@ -17,8 +17,9 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
+use posthorn_api_gateway::address::Target;
 use posthorn_config::Config;
-use posthorn_config::api::stage_paths;
+use posthorn_config::node::ApiCallers;
 use posthorn_engine::gateway::Gateway;
 use serde_json::{Value, json};
 
@@ -58,6 +59,8 @@ const SCRIPTS: &[(&str, &str)] = &[
 pub(super) struct Endpoints {
     port: u16,
     is_secure: bool,
+    /// The listener that serves `@connections`.
+    backends: Value,
     gateway: Arc<Gateway>,
 }
 
@@ -65,26 +68,29 @@ impl Endpoints {
     /// `edge` is the address that clients connect to.
     pub(super) fn new(edge: SocketAddr, config: &Config, gateway: Arc<Gateway>) -> Endpoints {
         let is_secure = config.edge.tls.is_some() && !config.edge.insecure;
-        Endpoints { port: edge.port(), is_secure, gateway }
+        let backends = if config.edge.connections_api == ApiCallers::Nobody {
+            json!({ "port": config.api.listen.port(), "isSecure": config.api.tls.is_some() && !config.api.insecure })
+        } else {
+            json!({ "port": edge.port(), "isSecure": is_secure })
+        };
+        Endpoints { port: edge.port(), is_secure, backends, gateway }
     }
 
     fn now(&self) -> Value {
         let stages = self.gateway.stages();
-        let names: Vec<_> =
-            stages.all().map(|stage| [&*stage.identity.api_id, &*stage.identity.name]).collect();
-        let each = stages.all().zip(&names).zip(stage_paths(&names)).map(
-            |((stage, [api, name]), path)| {
-                json!({
-                    "api": api,
-                    "stage": name,
-                    "path": path,
-                    "isPlain": stage.accepts_plain_clients,
-                    "isHub": stages.for_hub_client(api).is_some_and(|hub| Arc::ptr_eq(hub, stage)),
-                    "hasWhoami": stage.routes.get("whoami").is_some(),
-                })
-            },
-        );
-        json!({ "port": self.port, "isSecure": self.is_secure, "stages": each.collect::<Value>() })
+        let each = stages.all().map(|stage| {
+            let target = Target { api: stage.identity.api_id.clone(), stage: stage.identity.name.clone() };
+            json!({
+                "api": target.api,
+                "stage": target.stage,
+                "path": format!("/{}/{}", target.api, target.stage),
+                "isPlain": stage.accepts_plain_clients,
+                "isHub": stage.accepts_hub_clients,
+                "hasWhoami": stage.routes.get("whoami").is_some(),
+                "isOnlyMapped": stages.addresses.address_of(&target, "").is_none_or(|own| !own.starts_with('/')),
+            })
+        });
+        json!({ "port": self.port, "isSecure": self.is_secure, "backends": self.backends, "stages": each.collect::<Value>() })
     }
 }
 

@@ -25,7 +25,7 @@ use posthorn_auth::principal::{Principal, Verb};
 use posthorn_auth::scope::Scope;
 use posthorn_auth::throttle::Throttled;
 use posthorn_base::clock::epoch_ms;
-use posthorn_config::api::{HUB_STAGE, LegacyBehaviour};
+use posthorn_config::api::LegacyBehaviour;
 use posthorn_config::node::ApiSettings;
 use posthorn_engine::gateway::Gateway;
 use posthorn_proto::v1;
@@ -55,6 +55,7 @@ use crate::http_request::{HttpRequest, named_type, with_unreached_cells};
 use crate::hubs::inputs::{GroupChange, group_of};
 use crate::hubs::operation::{Operation, Who};
 use crate::hubs::reply::Refusal;
+use crate::misdirected::Misdirected;
 use crate::rejections::Rejections;
 use crate::slot::on_authenticated;
 use crate::target::{Extent, Target, describe};
@@ -139,8 +140,9 @@ impl Hubs {
         let (hub, operation) = parsed?;
         let Some(stage) = stages.hub(&hub) else {
             if let Operation::Send(_) = operation {
-                self.gateway.topics.on_misdirected(&hub, HUB_STAGE);
+                self.gateway.metrics().publishes.on_unknown_stage();
             }
+            Misdirected::record_hub(&self.gateway, &hub, &caller);
             return Err(Refusal::NotFound("Error.Hub.NotExisted"));
         };
         let query = Fields::of_query(head.uri.query().unwrap_or_default());

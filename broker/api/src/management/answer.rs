@@ -37,6 +37,8 @@ pub(super) enum Done {
 pub(super) enum Refusal {
     /// The path leads to no stage, or is not one of this API.
     NoSuchPlace,
+    /// The same for an authenticated caller, with the cause and the right path.
+    WrongPath(String),
     Method,
     /// The same at the path of a member of a group.
     MemberMethod,
@@ -102,6 +104,7 @@ impl Refusal {
             Refusal::UnknownToken(fault) => Some(fault.to_string()),
             Refusal::NoKeys => Some(NO_KEYS.to_owned()),
             Refusal::NoSuchPlace
+            | Refusal::WrongPath(_)
             | Refusal::Method
             | Refusal::MemberMethod
             | Refusal::Denied(_)
@@ -140,6 +143,9 @@ impl Refusal {
         };
         match self {
             Refusal::NoSuchPlace => parts(StatusCode::FORBIDDEN, "ForbiddenException", "Forbidden"),
+            Refusal::WrongPath(advice) => {
+                parts(StatusCode::FORBIDDEN, "ForbiddenException", &format!("Forbidden: {advice}"))
+            }
             Refusal::Method | Refusal::MemberMethod => parts(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "MethodNotAllowedException",

@@ -6,7 +6,7 @@
 //!
 //! Functions build their URL from an event's host and stage, without the API. So if several APIs have a stage of that name,
 //! the path reaches the connections of each one for which the caller has the permission. It reaches groups and users only if the
-//! caller has permissions for just one of these stages.
+//! caller has permissions for just one of these stages, or for that of the `default_api`.
 
 mod answer;
 mod body;
@@ -19,7 +19,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::body::Bytes;
+use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::header::SEC_WEBSOCKET_KEY;
 use axum::http::request::Parts;
@@ -35,6 +35,7 @@ use posthorn_engine::gateway::Gateway;
 use posthorn_routing::auth::StageIdentity;
 use posthorn_routing::auth::callers::{Caller, Callers, Denial, Denied, Known};
 use posthorn_routing::stages::Stage;
+use posthorn_routing::stages::wrong_address::WrongAddress;
 use posthorn_runtime::telemetry::TraceSpan;
 use posthorn_types::connection::CloseFrame;
 use posthorn_types::connection::message::{Message, MessageKind};
@@ -60,6 +61,7 @@ use crate::management::call::Call;
 use crate::management::identity::Identity;
 pub(crate) use crate::management::path::is_for_connections;
 use crate::management::path::{Resource, Target};
+use crate::misdirected::{Misdirected, has_any_permission};
 use crate::queries;
 use crate::rejections::Rejections;
 use crate::slot::on_authenticated;
@@ -106,36 +108,20 @@ impl Management {
     ) -> Result<Done, Refusal> {
         let (mut head, body) = request.into_parts();
         let Some(target) = Target::parse(head.uri.path()) else {
-            if head.headers.contains_key(SEC_WEBSOCKET_KEY) {
-                self.gateway.stages().on_misdirected_client(head.uri.path(), WRONG_PORT);
-            }
-            return Err(Refusal::NoSuchPlace);
+            // Boxed, so that the other requests stay small.
+            return Err(Box::pin(self.refuse_malformed(&head, body)).await);
         };
         let verb = verb_of(&head.method, &target)?;
         let id: Result<ConnectionId, _> = target.id.parse();
         let stages = self.gateway.stages();
-        let stage = stages.resolve(host_of(&head), &target.prefix);
-        let stage = stage.filter(|(_, rest)| matches!(*rest, "" | "/")).map(|(stage, _)| stage);
+        let meant = stages.for_backend(host_of(&head), &target.prefix);
+        let stage = if let [only] = meant[..] { Some(only) } else { None };
         // Rejected calls are logged, too. The response does not reveal whether the stage exists.
         let is_connection = target.resource == Resource::Connection;
         *call = stage
             .zip(id.as_ref().ok().filter(|_| is_connection))
             .and_then(|(stage, id)| Call::of(stage, *id, &head));
-        let known = self.callers.known();
-        let on_rejected = |refusal: &Refusal| {
-            let fault = refusal.credential_fault();
-            self.rejections.on_unauthenticated(&head.extensions, stage, fault.as_deref());
-        };
-        let identity = match self.anyone(&known) {
-            Some(anyone) => Identity::Known(anyone),
-            None => identity::precheck(&known, &head).await.inspect_err(on_rejected)?,
-        };
-        // A signature of a request without a body covers the empty body.
-        let body = self.bodies.read(body, &identity).await?;
-        let caller = identity.confirm(&known, &head, &body);
-        let caller = caller.map_err(Refusal::Unauthenticated).inspect_err(on_rejected)?;
-        self.rejections.watch(&head.extensions, &caller);
-        on_authenticated(&head.extensions);
+        let (caller, body) = self.authenticate(&head, body, stage).await?;
         expect_audit(verb, &caller, &mut head, &target);
         *span = begin_http(&head, target.resource.route());
         if is_connection {
@@ -144,21 +130,16 @@ impl Management {
         caller.take().map_err(Refusal::Throttled)?;
         self.gateway.calls.charge_call(&caller).map_err(Refusal::Throttled)?;
         let request = HttpRequest { head: &head, body, trace: span.context() };
-        if stage.is_none() {
-            let sharing = stages.sharing(host_of(&head), &target.prefix);
-            if !sharing.is_empty() {
-                // Boxed, so that the other requests stay small.
-                return Box::pin(self.act_at_shared(sharing, target, &caller, request, call)).await;
-            }
+        if meant.is_empty() {
+            return Err(self.refuse_address(&head, &target, &caller));
         }
-        if !is_connection {
-            return self.act_on_topic(target, stage.map(Arc::as_ref), &caller, request).await;
-        }
-        let stage = stage.ok_or(Refusal::NoSuchPlace)?;
-        let denied = || {
-            audit_denial(verb, &caller, &head, &target);
-            denial(&caller, verb, &head.method, &stage.identity.api_id, stage)
+        let Some(stage) = stage else {
+            return Box::pin(self.act_at_shared(meant, target, &caller, request, call)).await;
         };
+        if !is_connection {
+            return self.act_on_topic(target, stage, &caller, request).await;
+        }
+        let denied = || denial(&caller, verb, &head.method, &stage.identity.api_id, stage);
         if !caller.may(verb, &stage.identity.api_id, &stage.identity.name) {
             return Err(denied());
         }
@@ -169,6 +150,77 @@ impl Management {
         let id = connection_of(&target)?;
         queries::check_for_connection(&[stage.as_ref()], &head).map_err(ApiError::from)?;
         self.act(verb, id, scope, &caller, request).await
+    }
+
+    /// Also reads the body, which a signature covers.
+    async fn authenticate(
+        &self,
+        head: &Parts,
+        body: Body,
+        stage: Option<&Arc<Stage>>,
+    ) -> Result<(Caller, Bytes), Refusal> {
+        let known = self.callers.known();
+        let on_rejected = |refusal: &Refusal| {
+            let fault = refusal.credential_fault();
+            self.rejections.on_unauthenticated(&head.extensions, stage, fault.as_deref());
+        };
+        let identity = match self.anyone(&known) {
+            Some(anyone) => Identity::Known(anyone),
+            None => identity::precheck(&known, head).await.inspect_err(on_rejected)?,
+        };
+        // A signature of a request without a body covers the empty body.
+        let body = self.bodies.read(body, &identity).await?;
+        let caller = identity.confirm(&known, head, &body);
+        let caller = caller.map_err(Refusal::Unauthenticated).inspect_err(on_rejected)?;
+        self.rejections.watch(&head.extensions, &caller);
+        on_authenticated(&head.extensions);
+        Ok((caller, body))
+    }
+
+    /// The path has none of this API's forms. Only an authenticated caller learns more.
+    async fn refuse_malformed(&self, head: &Parts, body: Body) -> Refusal {
+        let stages = self.gateway.stages();
+        let path = head.uri.path().replace("%40", "@");
+        let wrong = WrongAddress::new(&stages, host_of(head), &path, None);
+        if head.headers.contains_key(SEC_WEBSOCKET_KEY) {
+            wrong.record_stranger(WRONG_PORT);
+            return Refusal::NoSuchPlace;
+        }
+        let Some(resource) = Resource::in_path(&path) else { return Refusal::NoSuchPlace };
+        let Ok((caller, _)) = self.authenticate(head, body, None).await else {
+            return Refusal::NoSuchPlace;
+        };
+        let call = Misdirected::new(&stages, wrong, &caller);
+        let advice = format!(
+            "the path is malformed. Use {endpoint}{}, and give an SDK only {endpoint}",
+            resource.route(),
+            endpoint = call.endpoint()
+        );
+        call.record(&self.gateway, call.names().unwrap_or_default(), &advice);
+        Refusal::WrongPath(advice)
+    }
+
+    /// The part of the path before the resource selects no stage.
+    fn refuse_address(&self, head: &Parts, target: &Target, caller: &Caller) -> Refusal {
+        let stages = self.gateway.stages();
+        let wrong = WrongAddress::new(&stages, host_of(head), &target.prefix, None);
+        let call = Misdirected::new(&stages, wrong, caller);
+        let is_shared = !stages.for_backend(host_of(head), &target.prefix).is_empty();
+        let cause = if is_shared { "several APIs have a stage of this name" } else { call.cause() };
+        let advice = format!("{cause}. Use {}{}", call.endpoint(), target.resource.route());
+        if target.resource == Resource::Connection {
+            call.record(&self.gateway, call.names().unwrap_or_default(), &advice);
+            return Refusal::WrongPath(advice);
+        }
+        call.record(&self.gateway, ["", &target.prefix], &advice);
+        if head.method == Method::POST {
+            self.gateway.metrics().publishes.on_unknown_stage();
+        }
+        let mut unknown = ApiError::unknown_stage(&target.prefix);
+        if is_shared {
+            SHARED_STAGE.clone_into(&mut unknown.message);
+        }
+        unknown.into()
     }
 
     /// Answers at a path whose name all these stages have. The response does not reveal their APIs.
@@ -183,23 +235,18 @@ impl Management {
         let head = request.head;
         if target.resource != Resource::Connection {
             stages.retain(|stage| has_any_permission(caller, stage));
-            if let [own] = stages[..] {
-                return self.act_on_topic(target, Some(own), caller, request).await;
+            if stages.len() > 1 {
+                let all = self.gateway.stages();
+                stages.retain(|stage| all.addresses.is_default_api(&stage.identity.api_id));
             }
-            if head.method == Method::POST {
-                self.gateway.topics.on_misdirected("", &target.prefix);
-            }
-            let unknown = ApiError::unknown_stage(&target.prefix);
-            return Err(ApiError { message: SHARED_STAGE.to_owned(), ..unknown }.into());
+            let [own] = stages[..] else { return Err(self.refuse_address(head, &target, caller)) };
+            return self.act_on_topic(target, own, caller, request).await;
         }
         let verb = verb_of(&head.method, &target)?;
         let first = *stages.first().ok_or(Refusal::NoSuchPlace)?;
         stages.retain(|stage| caller.may(verb, &stage.identity.api_id, &stage.identity.name));
         let scope = caller.scope(verb).ok().filter(|_| !stages.is_empty());
-        let scope = scope.ok_or_else(|| {
-            audit_denial(verb, caller, head, &target);
-            denial(caller, verb, &head.method, "*", first)
-        })?;
+        let scope = scope.ok_or_else(|| denial(caller, verb, &head.method, "*", first))?;
         let apis = stages.iter().map(|stage| stage.identity.api_id.clone());
         let scope = scope.within_apis(apis.collect());
         let id = connection_of(&target)?;
@@ -321,13 +368,6 @@ pub(super) async fn handle(
     response
 }
 
-/// Looks at all verbs, so that a caller's publish and its read at the same path cannot lead to different APIs.
-fn has_any_permission(caller: &Caller, stage: &Stage) -> bool {
-    let StageIdentity { api_id, name, .. } = &*stage.identity;
-    let verbs = [Verb::Post, Verb::Get, Verb::Delete, Verb::List, Verb::Group, Verb::Connect];
-    verbs.into_iter().any(|verb| caller.may(verb, api_id, name))
-}
-
 fn verb_of(method: &Method, target: &Target) -> Result<Verb, Refusal> {
     match (method, &target.member) {
         (&Method::POST, None) => Ok(Verb::Post),
@@ -355,12 +395,6 @@ fn expect_audit(verb: Verb, caller: &Caller, head: &mut Parts, target: &Target) 
 fn audit_of_delete(caller: &Caller, head: &Parts, id: impl std::fmt::Display) -> Audit {
     let audit = Audit::new(caller.name(), &head.extensions, "DeleteConnection");
     audit.about(format_args!("connection {id}"))
-}
-
-fn audit_denial(verb: Verb, caller: &Caller, head: &Parts, target: &Target) {
-    if verb == Verb::Delete {
-        drop(audit_of_delete(caller, head, &target.id));
-    }
 }
 
 fn connection_of(target: &Target) -> Result<ConnectionId, Refusal> {

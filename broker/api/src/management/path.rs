@@ -49,6 +49,11 @@ impl Resource {
         }
     }
 
+    /// The first that a path names.
+    pub(super) fn in_path(path: &str) -> Option<Resource> {
+        path.split('/').find_map(|step| Resource::named(&decode(step)))
+    }
+
     /// In the spans of calls.
     pub(super) fn route(self) -> &'static str {
         match self {
@@ -62,8 +67,7 @@ impl Resource {
 /// Whether a path belongs to the `@connections` API, even if it is incomplete.
 pub(crate) fn is_for_connections(path: &str) -> bool {
     // Each request to the API is asked this, and most have neither character.
-    path.bytes().any(|byte| matches!(byte, b'@' | b'%'))
-        && path.split('/').any(|step| Resource::named(&decode(step)).is_some())
+    path.bytes().any(|byte| matches!(byte, b'@' | b'%')) && Resource::in_path(path).is_some()
 }
 
 impl Target {

@@ -43,12 +43,12 @@ impl Management {
     pub(super) async fn act_on_topic(
         &self,
         target: Target,
-        stage: Option<&Stage>,
+        stage: &Stage,
         caller: &Caller,
         request: HttpRequest<'_>,
     ) -> Result<Done, Refusal> {
         let is_for_connection = matches!(target.member, Some(Members::ConnectionId(_)));
-        let identity = stage.filter(|_| !is_for_connection).map(|stage| &stage.identity);
+        let identity = (!is_for_connection).then_some(&stage.identity);
         let unreached =
             identity.and_then(|own| self.gateway.cells.unreached(&own.api_id, &own.name));
         let done = self.perform(target, stage, caller, request).await?;
@@ -61,19 +61,13 @@ impl Management {
     async fn perform(
         &self,
         target: Target,
-        stage: Option<&Stage>,
+        stage: &Stage,
         caller: &Caller,
         HttpRequest { head, body, trace }: HttpRequest<'_>,
     ) -> Result<Done, Refusal> {
         let gateway = &self.gateway;
         let deadline = Instant::now() + gateway.topics.timeout(self.timeout);
         let attempt = Attempt::of(caller.name(), &head.headers, deadline);
-        let Some(stage) = stage else {
-            if head.method == Method::POST {
-                gateway.topics.on_misdirected("", &target.prefix);
-            }
-            return Err(ApiError::unknown_stage(&target.prefix).into());
-        };
         let query = query_of(stage, head, &target).map_err(ApiError::from)?;
         let group = (target.resource == Resource::Group).then(|| target.id.clone());
         if let Some(member) = target.member {

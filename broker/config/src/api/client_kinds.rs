@@ -13,7 +13,7 @@ use crate::api::{
 use crate::error::Fault;
 use crate::principals::PrincipalSettings;
 
-/// The stage that a hub is, if its API has several.
+/// A stage of this name has the short name of its API's hub.
 pub const HUB_STAGE: &str = "hub";
 
 /// A way to connect to a stage.
@@ -63,29 +63,75 @@ impl StageSettings {
         let kinds = self.clients.as_deref().unwrap_or(&[ClientKind::Plain, ClientKind::Hub]);
         kinds.contains(&kind) || kind == ClientKind::Hub && kinds.contains(&ClientKind::Anonymous)
     }
+
+    /// Whether it accepts the clients of a hub by choice, and not by default.
+    fn lists_hub(&self) -> bool {
+        self.clients.is_some() && self.accepts(ClientKind::Hub)
+    }
 }
 
 impl Api {
-    /// A warning if a stage is meant for the clients of a hub, but does not say whether its authorizer is for them.
-    pub(super) fn ignored_authorizer(&self, written: &RawApi) -> Option<Fault> {
-        let (name, stage) = self.hub_stage()?;
-        let is_for_hub = stage.clients.is_some() || self.routes.contains_key(RouteKey::MAY_JOIN);
-        let is_ignored = stage.authorization != Authorization::None
-            && is_for_hub
-            && stage.accepts(ClientKind::Hub)
-            && written.stages.get(name)?.hub_authorization.is_none();
-        let rule = "the hub ignores the authorizer of $connect: set `hub_authorization: stage`, or `hub_key` to keep this";
-        is_ignored.then(|| Fault::new(format!("stages.{name}"), rule))
+    /// The stage whose hub also has the API's ID as its name. Each stage's hub has the name `API.STAGE`.
+    pub fn hub_stage(&self) -> Option<(&Arc<str>, &StageSettings)> {
+        let mut listing = self.stages.iter().filter(|(_, stage)| stage.lists_hub());
+        let only = listing.next().filter(|_| listing.next().is_none());
+        self.stages
+            .iter()
+            .find(|(name, _)| self.stages.len() == 1 || ***name == *HUB_STAGE)
+            .or(only)
     }
 
-    pub fn hub_stage(&self) -> Option<(&Arc<str>, &StageSettings)> {
-        self.stages.iter().find(|(name, _)| self.stages.len() == 1 || ***name == *HUB_STAGE)
+    /// Warns of each stage that is meant for the clients of a hub, but does not say whether its authorizer is for them. Also warns if
+    /// the hub's short name does not lead to such a stage.
+    pub(super) fn warnings_of_hubs(&self, written: &RawApi) -> Vec<Fault> {
+        let is_for_hub = |stage: &StageSettings| {
+            let is_implied = self.routes.contains_key(RouteKey::MAY_JOIN)
+                || stage.hub_authorization == HubAuthorization::Stage;
+            stage.lists_hub() || is_implied && stage.accepts(ClientKind::Hub)
+        };
+        let mut warnings = Vec::new();
+        for (name, stage) in self.stages.iter().filter(|(_, stage)| is_for_hub(stage)) {
+            let is_chosen =
+                written.stages.get(name).is_some_and(|own| own.hub_authorization.is_some());
+            if stage.authorization != Authorization::None && !is_chosen {
+                let rule = "the hub ignores the authorizer of $connect: set `hub_authorization: stage`, or `hub_key` to keep this";
+                warnings.push(Fault::new(format!("stages.{name}"), rule));
+            }
+            warnings.extend(self.ambiguous_hub().map(|rule| Fault::new("", rule)));
+        }
+        warnings
+    }
+
+    /// The warnings that depend on the access keys of the node's principals.
+    pub(crate) fn warnings_of_hub_keys(&self, principals: &PrincipalSettings) -> Vec<Fault> {
+        let mut warnings = Vec::new();
+        for (name, stage) in &self.stages {
+            let has_key = principals.known.iter().any(|one| {
+                one.may(Verb::Connect, &self.id, name)
+                    && principals.hub_keys.iter().any(|key| key.principal == one.name)
+            });
+            if has_key && stage.accepts(ClientKind::Hub) {
+                let place = format!("apis.{}", self.id);
+                warnings.extend(self.ambiguous_hub().map(|rule| Fault::new(place, rule)));
+            }
+            warnings.extend(self.open_hub(name, stage, has_key));
+        }
+        warnings
+    }
+
+    fn ambiguous_hub(&self) -> Option<String> {
+        let id = &self.id;
+        self.hub_stage().is_none().then(|| {
+            format!(
+                "the hub `{id}` leads to none of its stages, so clients need /client/hubs/{id}.STAGE: \
+                 to keep the short name, list `hub` in the `clients` of exactly one stage"
+            )
+        })
     }
 
     /// A warning if clients need a token at the hub's URL, but nothing at the URL of its stage, and nobody has chosen that. Or if
     /// nothing checks the clients that the stage is to authorize.
-    pub(crate) fn open_hub(&self, principals: &PrincipalSettings) -> Option<Fault> {
-        let (name, stage) = self.hub_stage()?;
+    fn open_hub(&self, name: &str, stage: &StageSettings, has_key: bool) -> Option<Fault> {
         let is_open = matches!(stage.authorization, Authorization::None) && stage.api_key.is_none();
         if stage.hub_authorization == HubAuthorization::Stage {
             let asks = |route: &RouteSettings| *route.integration != *NO_INTEGRATION;
@@ -94,10 +140,6 @@ impl Api {
             let is_unguarded = is_open && !self.routes.get(RouteKey::CONNECT).is_some_and(asks);
             return is_unguarded.then(|| Fault::new(place, rule));
         }
-        let has_key = principals.known.iter().any(|one| {
-            one.may(Verb::Connect, &self.id, name)
-                && principals.hub_keys.iter().any(|key| key.principal == one.name)
-        });
         let rule = "clients can connect to this hub without a token, at the stage's URL: \
                     set `clients: [plain]` if you use no hub, `clients: [hub]` if all clients have its tokens, \
                     or `clients: [plain, hub]` to keep this";
@@ -106,7 +148,7 @@ impl Api {
     }
 }
 
-/// Where plain clients connect to each API's stage. One whose name is unique needs no API ID in its path.
+/// The shortest path of each API's stage. One whose name is unique needs no API ID in its path.
 pub fn stage_paths(stages: &[[&str; 2]]) -> Vec<String> {
     let path = |[api, stage]: &[&str; 2]| {
         let is_unique = stages.iter().filter(|[_, name]| name == stage).count() == 1;

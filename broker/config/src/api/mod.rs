@@ -389,7 +389,7 @@ impl Api {
         };
         unreachable::warnings(written, &api)
             .into_iter()
-            .chain(api.ignored_authorizer(written))
+            .chain(api.warnings_of_hubs(written))
             .for_each(|fault| findings.warn(fault));
         api
     }

@@ -4,14 +4,13 @@
 //! |---|---|
 //! | a configured domain name, in which a first label `*` matches any one label | `/{mapping key}…`: the longest key that matches |
 //! | `{api}.execute-api.{region}.amazonaws.com` | `/{stage}…` |
-//! | any other | `/{api}/{stage}…`, or `/{stage}…` if only one API has a stage of that name |
+//! | any other | `/{api}/{stage}…`, or `/{stage}…` for a stage of the default API, or one whose name is unique |
 //!
 //! The first two rows are as in API Gateway. The last row is an extension: it makes a node
 //! reachable by any of its names and addresses. An API whose `execute-api` endpoint is disabled is
 //! reachable only through domain names.
 //!
-//! If several APIs have a stage of a name, `/{stage}` leads to none of them. Only a backend's call can still use that
-//! path, if its connection or its permissions select the API: see [`Addresses::sharing`].
+//! Backends have further paths, because their permissions limit them anyway: see [`Addresses::for_backend`].
 //!
 //! Paths are compared as written: `..` is not resolved, and the only escape is `%24` for a dollar sign.
 
@@ -38,6 +37,8 @@ pub struct Addresses {
     apis: BTreeMap<Arc<str>, ApiAddresses>,
     /// `.execute-api.{region}.amazonaws.com`
     execute_api: String,
+    /// The API that keeps `/{stage}` if others have a stage of that name.
+    default_api: Option<Arc<str>>,
 }
 
 /// The stages of an API, and how they can be reached.
@@ -81,7 +82,15 @@ impl Addresses {
         domains: BTreeMap<DomainName, BTreeMap<MappingKey, Target>>,
     ) -> Addresses {
         let execute_api = format!(".execute-api.{region}.amazonaws.com");
-        Addresses { domains, apis, execute_api }
+        Addresses { domains, apis, execute_api, default_api: None }
+    }
+
+    pub fn with_default_api(self, default_api: Option<Arc<str>>) -> Addresses {
+        Addresses { default_api, ..self }
+    }
+
+    pub fn is_default_api(&self, api: &str) -> bool {
+        self.default_api.as_deref() == Some(api)
     }
 
     /// Returns the stage and the rest of the path, which is empty or begins with a slash.
@@ -96,7 +105,9 @@ impl Addresses {
         }
         if let Some(api) = host.strip_suffix(&*self.execute_api) {
             let is_named = |id: &&Arc<str>| id.eq_ignore_ascii_case(api);
-            let api = self.open_apis().map(|(id, _)| id).find(is_named)?;
+            // An ID that differs only in case does not take the host away.
+            let named = self.open_apis().map(|(id, _)| id).filter(is_named);
+            let api = named.min_by_key(|id| ***id != *api)?;
             let (stage, rest) = first_segment(inside);
             return Some((self.target(api, stage)?, rest));
         }
@@ -104,19 +115,61 @@ impl Addresses {
         let (second, behind) = first_segment(rest.get(1..).unwrap_or_default());
         match self.target(first, second) {
             Some(target) => Some((target, behind)),
-            None => Some((self.only_stage(first)?, rest)),
+            None => Some((self.owner_of_short_path(first)?, rest)),
         }
     }
 
-    /// The stages that the path `/{stage}` could mean, if there are several. Otherwise none.
-    pub fn sharing(&self, host: &str, path: &str) -> Vec<Target> {
+    /// The stages that a backend's call can mean, by the path before `/@connections`.
+    ///
+    /// Functions build `/{stage}` from an event's host and stage. So that path means each stage of this name, whichever API is
+    /// the default. It also works at a domain name, as `/{api}/{stage}` does, unless it is the key of a mapping.
+    pub fn for_backend(&self, host: &str, path: &str) -> Vec<Target> {
+        if self.selects_api(host) {
+            if let Some((target, "" | "/")) = self.resolve(host, path) {
+                return vec![target];
+            }
+            if self.mappings_of(&canonical(host)).is_none() {
+                return Vec::new();
+            }
+        }
+        let path = path.trim_matches('/');
+        match path.split_once('/') {
+            Some((api, stage)) => self.target(api, stage).into_iter().collect(),
+            None => self.stages_named(path).collect(),
+        }
+    }
+
+    /// Where a client that asks at this host finds a stage: a path, or another host with a path. None if it has no address.
+    pub fn address_of(&self, target: &Target, host: &str) -> Option<String> {
+        let Target { api, stage } = target;
+        let leads_there = |path: &String| matches!(self.resolve(host, path), Some((found, "" | "/")) if found == *target);
+        let mapped = self.domains.iter().flat_map(|(name, mappings)| {
+            let own = mappings.iter().filter(|(_, other)| *other == target);
+            own.map(move |(key, _)| (name, format!("/{}", key.0)))
+        });
+        let own = [format!("/{api}/{stage}"), format!("/{stage}")];
+        let mut paths = own.into_iter().chain(mapped.clone().map(|(_, path)| path));
+        let mut elsewhere = mapped.map(|(name, path)| format!("{name}{path}"));
+        let unmapped =
+            || self.target(api, stage).map(|_| format!("/{api}/{stage} at another host"));
+        paths.find(leads_there).or_else(|| elsewhere.next()).or_else(unmapped)
+    }
+
+    /// Whether a host has its own paths, instead of `/{api}/{stage}`.
+    pub fn selects_api(&self, host: &str) -> bool {
         let host = &*canonical(host);
-        let selects_api = self.mappings_of(host).is_some() || host.ends_with(&*self.execute_api);
+        self.mappings_of(host).is_some() || host.ends_with(&*self.execute_api)
+    }
+
+    /// The stages that the path `/{stage}` could mean for a client, if it is ambiguous. Otherwise none.
+    pub fn sharing(&self, host: &str, path: &str) -> Vec<Target> {
         let Some((name, "" | "/")) = path.strip_prefix('/').map(first_segment) else {
             return Vec::new();
         };
-        let found: Vec<_> = self.stages_named(name).collect();
-        if selects_api || found.len() < 2 { Vec::new() } else { found }
+        if self.selects_api(host) || self.owner_of_short_path(name).is_some() {
+            return Vec::new();
+        }
+        self.stages_named(name).collect()
     }
 
     /// Whether a `Host` header names this machine: by a local name ([`is_local_host`]) or by a
@@ -148,9 +201,10 @@ impl Addresses {
         is_open.then(|| Target { api: id.clone(), stage: stage.clone() })
     }
 
-    fn only_stage(&self, name: &str) -> Option<Target> {
+    fn owner_of_short_path(&self, name: &str) -> Option<Target> {
         let mut found = self.stages_named(name);
-        found.next().filter(|_| found.next().is_none())
+        let only = found.next().filter(|_| found.next().is_none());
+        only.or_else(|| self.target(self.default_api.as_ref()?, name))
     }
 
     fn stages_named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Target> + 'a {

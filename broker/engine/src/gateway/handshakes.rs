@@ -15,7 +15,8 @@ use posthorn_core::delivery::joining::NewConnection;
 use posthorn_routing::auth::clients::Accepted;
 use posthorn_routing::auth::hubs::{HubClient, HubRequest};
 use posthorn_routing::auth::refusal::Rejection;
-use posthorn_routing::stages::{Stage, Stages, request_record};
+use posthorn_routing::stages::wrong_address::WrongAddress;
+use posthorn_routing::stages::{Stage, request_record};
 use posthorn_session::profile::ConnectOptions;
 use posthorn_types::connection::Verdict;
 use posthorn_types::connection_info::{ConnectionInfo, TAGS};
@@ -86,10 +87,7 @@ impl Handshakes {
             None => stages.for_plain_client(host, path, is_sse),
         };
         let Some(stage) = stage else {
-            // Without an upgrade, it is more likely a crawler than a client.
-            if !is_sse {
-                stages.on_misdirected_client(path, why_no_stage(&stages, host, path, hub));
-            }
+            WrongAddress::new(&stages, host, path, hub).record_client(is_sse);
             return Admission::UnknownStage;
         };
         if self.draining.phase() >= Some(Phase::Closing) {
@@ -115,7 +113,12 @@ impl Handshakes {
         let versions = self.consensus.replica().watch_version();
         let bans = BanCheck::new(&self.consensus);
         async move {
-            let hub = hub.map(|name| HubRequest { name, keys: &stages.hub_keys, cluster_id });
+            let hub = hub.map(|name| HubRequest {
+                name,
+                names: &stages.hub_names,
+                keys: &stages.hub_keys,
+                cluster_id,
+            });
             let trace = parts.trace;
             let reject =
                 |banned: KeptOut| Rejection { request: request(trace), refusal: banned.refusal() };
@@ -232,18 +235,4 @@ impl Handshakes {
 /// Whether the groups in the answer to `$connect` replace those of the token. Otherwise they are added.
 fn replaces_groups(stage: &Stage) -> bool {
     stage.routes.connect().is_some_and(|route| route.integration.is_webhook())
-}
-
-/// For operators. The client learns nothing about the stages.
-fn why_no_stage(stages: &Stages, host: &str, path: &str, hub: Option<&str>) -> &'static str {
-    match hub {
-        Some(hub) if stages.hub(hub).is_some() => "the `clients` of the hub's stage lack `hub`",
-        Some(_) => "there is no such hub. A hub has the name of its API",
-        None => match stages.resolve(host, path) {
-            Some((_, "" | "/")) => {
-                "the `clients` of the stage lack `plain`. A hub is at /client/hubs/{api}"
-            }
-            Some(_) | None => "no stage has this host and path",
-        },
-    }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use posthorn_cluster::gaps::Missed;
 use posthorn_consensus::Consensus;
 use posthorn_core::delivery::group_query::{GroupQuery, GroupSize};
+use posthorn_routing::stages::wrong_address::WrongAddress;
 use posthorn_runtime::telemetry::Metrics;
 use posthorn_session::histories::page::{Page, Wanted};
 use posthorn_types::connection::recent::AGE_MAX;
@@ -123,7 +124,17 @@ impl Topics {
     /// Shows operators that a backend has sent a message or a change to a stage that does not exist.
     pub fn on_misdirected(&self, api: &str, stage: &str) {
         self.metrics.publishes.on_unknown_stage();
-        self.stages.load_full().on_misdirected(api, stage);
+        let stages = self.stages.load_full();
+        let name = format!("{api}/{stage}");
+        let wrong = WrongAddress::new(&stages, "", &name, None);
+        // The team of an existing API can read this, so it names no other.
+        let likely = wrong.likely(|own| *own.identity.api_id == *api || !stages.has_api(api));
+        let guess = likely
+            .first()
+            .map(|own| format!(". Did you mean {}/{}?", own.identity.api_id, own.identity.name));
+        let cause =
+            if stages.has_api(api) { "the API has no such stage" } else { "there is no such API" };
+        wrong.record_call([api, stage], &format!("{cause}{}", guess.unwrap_or_default()));
     }
 
     /// Blocks while it looks at all topics of this node.

@@ -63,6 +63,8 @@ impl Operator {
         for node in &mut cluster.nodes {
             node.api_digests
                 .retain(|api, _| shown.contains(&api.as_str()) || scope.covers_stage(api, ""));
+            node.outdated_api_ids.retain(|api| node.api_digests.contains_key(api));
+            node.accepted_api_files.clear();
             if !node.definitions_error.is_empty() {
                 "its log has the reason".clone_into(&mut node.definitions_error);
             }
@@ -120,7 +122,7 @@ impl Stage<'_> {
             (ClientKind::Hub, "hub"),
             (ClientKind::Anonymous, "anonymous"),
         ];
-        let clients = kinds.into_iter().filter(|(kind, _)| self.accepts(*kind));
+        let clients = kinds.into_iter().filter(|(kind, _)| self.settings.accepts(*kind));
         StageSummary {
             name: self.name.to_owned(),
             urls: self.urls(),
@@ -130,17 +132,10 @@ impl Stage<'_> {
         }
     }
 
-    /// Only one stage of an API is its hub.
-    fn accepts(&self, kind: ClientKind) -> bool {
-        let is_hub = self.api.hub_stage().is_some_and(|(name, _)| **name == *self.name);
-        self.settings.accepts(kind)
-            && (is_hub || matches!(kind, ClientKind::Plain | ClientKind::Sse))
-    }
-
     fn urls(&self) -> Vec<String> {
         let id = &*self.api.id;
         let mut urls = Vec::new();
-        if self.accepts(ClientKind::Plain) || self.accepts(ClientKind::Sse) {
+        if self.settings.accepts(ClientKind::Plain) || self.settings.accepts(ClientKind::Sse) {
             if !self.api.disable_execute_api_endpoint {
                 urls.push(format!("/{id}/{}", self.name));
             }
@@ -152,8 +147,12 @@ impl Stage<'_> {
                 urls.extend(own.map(|one| format!("{host}/{}", text(&one["api_mapping_key"]))));
             }
         }
-        if self.accepts(ClientKind::Hub) {
-            urls.push(format!("/client/hubs/{id}"));
+        if self.settings.accepts(ClientKind::Hub) {
+            if self.api.hub_stage().is_some_and(|(name, _)| **name == *self.name) {
+                urls.push(format!("/client/hubs/{id}"));
+            } else {
+                urls.push(format!("/client/hubs/{id}.{}", self.name));
+            }
         }
         urls
     }

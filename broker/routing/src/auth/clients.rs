@@ -198,6 +198,7 @@ impl ClientPolicy {
                     stage: &self.stage,
                     allows_anonymous: self.allows_anonymous,
                     hub: hub.name,
+                    names: hub.names,
                     connection: info.connection,
                 };
                 let client = hub.keys.accept_client(handshake, parts, request.at_ms / 1000);

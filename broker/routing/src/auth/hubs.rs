@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use percent_encoding::percent_decode_str;
+use posthorn_api_gateway::address::DEFAULT_STAGE;
 use posthorn_api_gateway::event::fields::Fields;
 use posthorn_api_gateway::event::handshake::HandshakeParts;
-use posthorn_auth::jwt::Claims;
+use posthorn_auth::jwt::{Claims, ClaimsError};
 use posthorn_auth::principal::{Principal, Verb, bearer_token};
 use posthorn_auth::token_source::TokenSource;
 use posthorn_config::principals::PrincipalSettings;
@@ -28,6 +29,7 @@ use serde_json::json;
 
 use crate::auth::jwt::{HubToken, TOKEN_PARAMETER, TOKEN_SUBPROTOCOL};
 use crate::auth::{StageIdentity, jwt};
+use crate::hub_names::HubNames;
 
 /// The access keys of all principals.
 #[derive(Default)]
@@ -42,6 +44,7 @@ pub struct HubKeys {
 pub struct HubRequest<'r> {
     /// As in the URL.
     pub name: &'r str,
+    pub names: &'r HubNames,
     pub keys: &'r HubKeys,
     pub cluster_id: Option<[u8; 16]>,
 }
@@ -173,6 +176,7 @@ pub struct HubHandshake<'a> {
     /// Whether the hub accepts clients without a token.
     pub allows_anonymous: bool,
     pub hub: &'a str,
+    pub names: &'a HubNames,
     pub connection: ConnectionId,
 }
 
@@ -190,9 +194,10 @@ impl HubKeys {
         hub_keys
     }
 
-    /// Signs a client's token with the first key that may connect clients to a stage.
+    /// Signs a client's token with the first key that may connect clients to a stage. `hub` is a name of its hub.
     pub fn sign(
         &self,
+        hub: &str,
         [api, stage]: [&str; 2],
         grant: &Grant<'_>,
         now_s: u64,
@@ -210,7 +215,7 @@ impl HubKeys {
             self.principals.iter().position(|principal| principal.may(Verb::Connect, api, stage));
         let key = key.ok_or(GrantError::NoKey)?;
         let mut claims = json!({
-            "aud": format!("https://posthorn/client/hubs/{api}"),
+            "aud": format!("https://posthorn/client/hubs/{hub}"),
             "exp": now_s + u64::from(grant.minutes) * 60,
             "iat": now_s,
             "role": grant.roles,
@@ -223,7 +228,7 @@ impl HubKeys {
     /// Authorizes a client, and replaces its token in the handshake with what that says. Also returns the token's claims.
     pub fn accept_client(
         &self,
-        HubHandshake { stage, allows_anonymous, hub, connection }: HubHandshake<'_>,
+        HubHandshake { stage, allows_anonymous, hub, names, connection }: HubHandshake<'_>,
         parts: &mut HandshakeParts,
         now_s: u64,
     ) -> Result<(HubClient, Option<Claims>), HubError> {
@@ -231,7 +236,14 @@ impl HubKeys {
             |key: &usize| self.principals[*key].may(Verb::Connect, &stage.api_id, &stage.name);
         let (key, permissions, claims) = match take_token(parts) {
             Some(token) => {
-                let token = ClientToken::verify(&token, &self.keys, "", hub, now_s)?;
+                let verify = |hub: &str| ClientToken::verify(&token, &self.keys, "", hub, now_s);
+                let token = match verify(hub) {
+                    // So backends and clients need not switch to the hub's full name at the same time.
+                    Err(error @ AccessError::Claims(ClaimsError::Audience)) => {
+                        verify(&names.alias(hub).ok_or(error)?)?
+                    }
+                    verified => verified?,
+                };
                 let permissions = Permissions::from_roles(token.roles.iter().map(|role| &**role))?;
                 parts.groups = token.groups.into_iter().map(Arc::from).collect();
                 parts.claims = token.claims.pairs();
@@ -298,7 +310,9 @@ pub fn hub_of(path: &str, query: &str) -> Option<String> {
         None if matches!(path, "/client" | "/client/") => parameter(query, "hub")?,
         None => return None,
     };
-    names::is_hub(&name).then_some(name)
+    let is_full =
+        |(api, stage)| names::is_hub(api) && (names::is_hub(stage) || stage == DEFAULT_STAGE);
+    (names::is_hub(&name) || name.split_once('.').is_some_and(is_full)).then_some(name)
 }
 
 /// The ID and the token of a client that asks to recover a connection that has lost its socket.

@@ -1,6 +1,7 @@
 //! The stages that this node serves, with their routes, integrations, limits and access logs.
 
 pub mod request_record;
+pub mod wrong_address;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,8 +18,8 @@ use posthorn_base::clock;
 use posthorn_base::count_limit::CountLimit;
 use posthorn_config::Config;
 use posthorn_config::api::{
-    AccessLogSettings, Api, BinaryMessages, ClientKind, HUB_STAGE, IntegrationSettings, Legacy,
-    StageSettings, TopicRules,
+    AccessLogSettings, Api, BinaryMessages, ClientKind, IntegrationSettings, Legacy, StageSettings,
+    TopicRules,
 };
 use posthorn_config::aws::AwsSettings;
 use posthorn_config::definitions::{Definitions, address_in_stage};
@@ -39,14 +40,13 @@ use crate::auth::clients::{ClientPolicy, ConnectAuthorizer};
 use crate::auth::hubs::HubKeys;
 use crate::auth::throttles::{BucketKey, Limiter, Throttles, UserLimiter, sender_id};
 use crate::auth::token_groups::TokenGroups;
+use crate::hub_names::HubNames;
 use crate::stages::request_record::StageLog;
-
-/// No API or stage has a longer name.
-const NAME_BYTES_MAX: usize = 128;
 
 /// All stages of all APIs, built from one version of the configuration.
 pub struct Stages {
-    addresses: Arc<Addresses>,
+    pub addresses: Arc<Addresses>,
+    pub hub_names: HubNames,
     /// Rate limit for all requests to this node.
     account: Option<Limiter>,
     by_api: BTreeMap<Arc<str>, BTreeMap<Arc<str>, Arc<Stage>>>,
@@ -83,7 +83,7 @@ pub struct Stage {
     pub routes: RouteTable<Route>,
     pub clients: ClientPolicy,
     pub accepts_plain_clients: bool,
-    accepts_hub_clients: bool,
+    pub accepts_hub_clients: bool,
     pub accepts_sse_clients: bool,
     pub topics: TopicRules,
     /// Rate limit of the whole account.
@@ -211,6 +211,7 @@ impl Stages {
         }
         Stages {
             addresses: config.addresses.clone(),
+            hub_names: HubNames::of(&config.apis),
             account: account.clone(),
             by_api,
             history_shares,
@@ -249,14 +250,16 @@ impl Stages {
         self.hub(hub).filter(|stage| stage.accepts_hub_clients)
     }
 
-    /// Finds the stage of a hub. Its name is that of the API. Case matters only between APIs that differ in nothing else.
+    /// Finds the stage of a hub.
     pub fn hub(&self, name: &str) -> Option<&Arc<Stage>> {
-        let similar = || self.by_api.iter().find(|(api, _)| api.eq_ignore_ascii_case(name));
-        let (_, stages) = self.by_api.get_key_value(name).or_else(similar)?;
-        match stages.len() {
-            1 => stages.values().next(),
-            _ => stages.get(HUB_STAGE),
-        }
+        let Target { api, stage } = self.hub_names.stage(name)?;
+        self.named(api, stage)
+    }
+
+    /// The stages that a backend's call can mean, by the path before `/@connections`.
+    pub fn for_backend(&self, host: &str, path: &str) -> Vec<&Arc<Stage>> {
+        let targets = self.addresses.for_backend(host, path);
+        targets.iter().filter_map(|Target { api, stage }| self.named(api, stage)).collect()
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Arc<Stage>> {
@@ -279,41 +282,6 @@ impl Stages {
 
     pub fn named(&self, api: &str, stage: &str) -> Option<&Arc<Stage>> {
         self.by_api.get(api)?.get(stage)
-    }
-
-    /// A backend has published to a stage that does not exist.
-    pub fn on_misdirected(&self, api: &str, stage: &str) {
-        let [api, stage] =
-            [api, stage].map(|name| name[..name.floor_char_boundary(NAME_BYTES_MAX)].into());
-        let kind = FailureKind {
-            api,
-            stage,
-            route: None,
-            integration: None,
-            reason: FailureReason::UnknownStage,
-        };
-        let request = FailedRequest { at_ms: clock::epoch_ms(), ..FailedRequest::default() };
-        self.failures.lock().record(kind, request);
-    }
-
-    /// No stage accepts a client where it has asked. Strangers choose the paths, so all of these are one kind of failure.
-    pub fn on_misdirected_client(&self, path: &str, advice: &str) {
-        let kind = FailureKind {
-            api: "".into(),
-            stage: "".into(),
-            route: Some(RouteKey::CONNECT.into()),
-            integration: None,
-            reason: FailureReason::UnknownStage,
-        };
-        // A query with a mistyped or encoded `?` may contain a token.
-        let path = path.split(['&', '=', ';', '%']).next().unwrap_or(path);
-        let path = &path[..path.floor_char_boundary(NAME_BYTES_MAX)];
-        let request = FailedRequest {
-            at_ms: clock::epoch_ms(),
-            error: format!("{path}: {advice}").into(),
-            ..FailedRequest::default()
-        };
-        self.failures.lock().record(kind, request);
     }
 
     /// The `$disconnect` of a connection was not answered, and is not called again.

@@ -195,7 +195,7 @@ fn describe_outcomes(registry: &mut Registry, stage: &[LabelValues], route: &[La
     registry.describe_counters(
         CALLS_REJECTED,
         and(stage, ("cause", Values::of::<RejectionCause>())),
-        "Calls of backends that were rejected for their credentials or permissions. `api` and \
+        "Calls of backends that were rejected for their credentials, permissions or address. `api` and \
          `stage` are empty unless the node has read the name of a configured stage.",
     );
 }

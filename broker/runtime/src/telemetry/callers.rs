@@ -27,6 +27,7 @@ label! {
         NoCredentials => "no_credentials",
         InvalidCredentials => "invalid_credentials",
         Permission => "permission",
+        Address => "address",
     }
 }
 

@@ -45,6 +45,12 @@ pub(super) fn remarks(nodes: &[NodeStatus]) -> Vec<String> {
         own.extend(
             given(&node.definitions_error).map(|error| format!("rejects its files: {error}")),
         );
+        if !node.outdated_api_ids.is_empty() {
+            own.push(format!(
+                "keeps the previous version of: {}",
+                node.outdated_api_ids.join(", ")
+            ));
+        }
         for certificate in &node.certificates {
             let CertificateStatus { section, error, .. } = certificate;
             own.extend(

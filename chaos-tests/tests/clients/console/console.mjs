@@ -49,7 +49,7 @@ await operator.getByRole("button", { name: "Disconnect" }).click();
 await client.getByText("closed", { exact: true }).waitFor();
 await operator.getByText("This connection has ended.").waitFor();
 
-await client.getByLabel("Connect to").selectOption({ label: "hub dev" });
+await client.getByLabel("Connect to").selectOption({ label: "hub dev.dev" });
 await client.getByLabel("User").fill("ann");
 await client.getByLabel("Groups").fill("history-1 <b>plain");
 await client.getByRole("button", { name: "Connect" }).click();

@@ -90,16 +90,15 @@ async fn a_folder_stands_for_its_files_also_after_a_restart_with_an_invalid_one(
     let served = digest(&cluster, 0);
 
     cluster.take(0).kill().await;
-    std::fs::remove_file(teams.join("shop.yml")).unwrap();
-    std::fs::write(teams.join("broken.yaml"), "apis: [").unwrap();
+    std::fs::write(teams.join("shop.yml"), "apis: [").unwrap();
     cluster.spawn(0).await;
     let status = output_of(&api(&cluster), "cluster status --json").await;
     let status: Value = status.parse().unwrap();
     let node = &status["nodes"][0];
     assert_eq!(node["definitions_digest"], served);
-    assert!(node["definitions_error"].as_str().unwrap().contains("teams/broken.yaml"), "{node}");
+    assert!(node["definitions_error"].as_str().unwrap().contains("teams/shop.yml"), "{node}");
 
-    std::fs::remove_file(teams.join("broken.yaml")).unwrap();
+    std::fs::remove_file(teams.join("shop.yml")).unwrap();
     cluster.node(0).signal(Signal::SIGHUP);
     cluster.await_log(0, r#"added=[] removed=["shop"] changed=[]"#).await;
 }

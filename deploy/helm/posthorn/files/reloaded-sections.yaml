@@ -5,6 +5,7 @@ sections:
   - api_keys
   - apis
   - aws
+  - default_api
   - domain_names
   - principals
   - usage_plans

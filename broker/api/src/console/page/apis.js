@@ -10,6 +10,19 @@ import { COUNT_COLUMNS, COUNTS_REFRESH_MS, countsOf, missingCounts } from './rou
 /** @param {string} url A path at this node, or a host with a path. Only the proxy before a host knows its scheme. */
 const fullUrl = (url) => (url.startsWith('/') ? `${endpoints.isSecure ? 'wss' : 'ws'}://${location.hostname}:${endpoints.port}${url}` : url);
 
+/**
+ * Where backends reach the clients of a stage.
+ * @param {string} api
+ * @param {string} stage
+ * @param {string[]} urls Those of its clients.
+ */
+function connectionsUrls(api, stage, urls) {
+  const { stages, backends: { isSecure, port } } = endpoints;
+  const isOnlyMapped = stages.some((/** @type {Answer} */ one) => one.api === api && one.stage === stage && one.isOnlyMapped);
+  const own = isOnlyMapped ? urls.filter((url) => !url.startsWith('/')) : [`${isSecure ? 'https' : 'http'}://${location.hostname}:${port}/${api}/${stage}`];
+  return own.map((url) => `${url.replace(/\/$/, '')}/@connections`);
+}
+
 /** @param {string[]} texts */
 const lines = (texts) => (texts.length ? texts.map((text) => h('div', {}, text)) : 'none');
 
@@ -36,8 +49,16 @@ function stagePart({ apiId, routeSelectionExpression }, { name, urls, clients, a
       h('span', { class: 'text' }, integrationId || '–', ' ', h('span', { class: 'faint' }, integrationType), h('div', { class: 'code' }, integrationUri)),
       route.isTwoWay ? 'yes' : 'no', ...countsOf({ ...route, apiId, stage: name }));
   };
+  // Another stage can take the short name of a hub away.
+  const lasting = urls.map((/** @type {string} */ url) => (url === `/client/hubs/${apiId}` ? `${url}.${name}` : url));
   return [
-    facts({ Stage: h('b', {}, name), URLs: h('code', {}, lines(urls.map(fullUrl))), Clients: clients.join(', '), Authorizers: lines(authorizers) }),
+    facts({
+      Stage: h('b', {}, name),
+      URLs: h('code', {}, lines(lasting.map(fullUrl))),
+      '@connections URL': h('code', {}, lines(connectionsUrls(apiId, name, urls))),
+      Clients: clients.join(', '),
+      Authorizers: lines(authorizers),
+    }),
     table(['Route', 'Integration', 'Two-way', ...COUNT_COLUMNS], routes.map(row), 'This stage has no routes.'),
   ];
 }

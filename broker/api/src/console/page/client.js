@@ -14,7 +14,7 @@ const words = (text) => text.split(/[\s,]+/).filter(Boolean);
 /** The ways to connect that the stages accept. */
 const waysOf = (stages) => stages.flatMap(({ api, stage, path, isPlain, isHub, hasWhoami }) => [
   isPlain && { name: `${api} / ${stage}`, api, stage, path, example: hasWhoami ? '{"action":"whoami"}' : '' },
-  isHub && { name: `hub ${api}`, api, stage, path: `/client/hubs/${api}`, hub: api, example: 'Hello!' },
+  isHub && { name: `hub ${api}.${stage}`, api, stage, path: `/client/hubs/${api}.${stage}`, hub: `${api}.${stage}`, example: 'Hello!' },
 ]).filter(Boolean);
 
 /** Like `openHub`, returns functions that send and close. */

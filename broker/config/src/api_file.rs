@@ -1,0 +1,130 @@
+//! One file of API definitions, validated without regard to any other.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use posthorn_api_gateway::address::DomainName;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::api::{Api, ParseContext, RawApi};
+use crate::blanks::Blanks;
+use crate::domain::{self, Domain, RawDomainName};
+use crate::error::ConfigError;
+use crate::findings::{ConfigErrors, Findings};
+use crate::reference::Reference;
+use crate::size::NodeSize;
+use crate::source::Texts;
+use crate::{definitions, schema, source};
+
+/// A file of `api_files`.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(title = "Posthorn APIs")]
+pub(super) struct RawApiFile {
+    /// API definitions, by API ID.
+    #[serde(default)]
+    pub(super) apis: BTreeMap<Arc<str>, RawApi>,
+    /// Custom domain names for stages, in addition to the names that every stage has.
+    #[serde(default)]
+    pub(super) domain_names: BTreeMap<String, RawDomainName>,
+}
+
+/// One version of a file of `api_files`, or the definitions in the main file.
+pub(super) struct ApiFile {
+    pub(super) path: PathBuf,
+    pub(super) apis: Vec<Arc<Api>>,
+    pub(super) domains: BTreeMap<DomainName, Domain>,
+    /// Its part of [`definitions::Definitions`].
+    pub(super) tree: Value,
+    pub(super) warnings: Vec<ConfigError>,
+    /// Its own text, and those of the files that it names.
+    pub(super) texts: Texts,
+}
+
+/// A name that only one file can define.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Name {
+    Api(Arc<str>),
+    Domain(DomainName),
+}
+
+impl ApiFile {
+    /// `instead` replaces the contents of files.
+    pub(super) fn read(
+        path: &Path,
+        instead: Texts,
+        size: NodeSize,
+    ) -> Result<ApiFile, ConfigErrors> {
+        let (read, notes) = source::noting_files(instead, || {
+            let findings = Findings::default();
+            let written = source::read(path, &[], &|error| findings.error(error));
+            let file = written.map(|written| {
+                let whole = findings.at(path, "");
+                Blanks { schema: &schema::API_FILE, environment: &[], findings: whole }
+                    .check(&source::tree_of(path, &[]));
+                ApiFile::validate(path, &written, size, &findings)
+            });
+            findings.finish(file)
+        });
+        let (file, warnings) = read?;
+        Ok(ApiFile { warnings, texts: notes.texts, ..file })
+    }
+
+    /// The file has just been read. Paths in it are relative to it.
+    pub(super) fn validate(
+        path: &Path,
+        written: &RawApiFile,
+        size: NodeSize,
+        findings: &Findings,
+    ) -> ApiFile {
+        schema::warn_of_ignored(written, &findings.at(path, ""));
+        let folder = path.parent().unwrap_or(Path::new(""));
+        let validate = |(id, written): (&Arc<str>, &RawApi)| {
+            let key = format!("apis.{id}");
+            let context =
+                ParseContext { folder, calls: size.calls(), findings: findings.at(path, &key) };
+            Arc::new(Api::validate(id.clone(), written, &context))
+        };
+        let file = ApiFile {
+            path: path.to_owned(),
+            apis: written.apis.iter().map(validate).collect(),
+            domains: domain::validate(&written.domain_names, &findings.at(path, "domain_names")),
+            tree: definitions::tree_of(path),
+            warnings: Vec::new(),
+            texts: Texts::default(),
+        };
+        let own = file.references().filter(|one| written.apis.contains_key(&one.target.api));
+        own.filter_map(|one| one.error(path, &file.apis)).for_each(|error| findings.error(error));
+        file
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = Name> {
+        let apis = self.apis.iter().map(|api| Name::Api(api.id.clone()));
+        apis.chain(self.domains.keys().cloned().map(Name::Domain))
+    }
+
+    pub(super) fn references(&self) -> impl Iterator<Item = &Reference> {
+        self.domains.values().flat_map(|domain| domain.mappings.values())
+    }
+
+    /// The error for one of its names that another file also defines.
+    pub(super) fn conflict(&self, name: &Name, other: &Path) -> ConfigError {
+        let other = other.display();
+        let (key, rule) = match name {
+            Name::Api(id) => (
+                format!("apis.{id}"),
+                format!("duplicate API ID, also in {other}: rename one of the APIs"),
+            ),
+            Name::Domain(name) => (
+                format!("domain_names.{name}"),
+                format!(
+                    "duplicate domain name, also in {other}: put all its api_mappings in one place"
+                ),
+            ),
+        };
+        ConfigError::rule(&self.path, &key, rule)
+    }
+}

@@ -1,0 +1,126 @@
+//! Loads as much of a configuration as is valid. The previous versions of files stand in for the rest.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use crate::blanks::Blanks;
+use crate::findings::{ConfigErrors, Findings};
+use crate::previous::Previous;
+use crate::size::NodeSize;
+use crate::source::Texts;
+use crate::{Config, fallback, node, schema, source};
+
+/// A configuration, and every file that was read or looked for, even if the configuration is invalid.
+pub type Loaded = (Result<Config, ConfigErrors>, BTreeSet<PathBuf>);
+
+pub(super) struct Loader<'a> {
+    /// The main file.
+    pub(super) path: &'a Path,
+    pub(super) environment: Vec<(String, String)>,
+    /// That of a running node.
+    pub(super) size: Option<NodeSize>,
+    pub(super) previous: Previous,
+}
+
+impl Loader<'_> {
+    pub(super) fn new(path: &Path) -> Loader<'_> {
+        let environment = std::env::vars().collect();
+        Loader { path, environment, size: None, previous: Previous::default() }
+    }
+
+    /// Fails if any file has an error.
+    pub(super) fn load_strictly(&self) -> Loaded {
+        noting_files(|| without_rejections(self.attempt(Texts::default())?))
+    }
+
+    /// Fails only if the main file has an error, and its previous version cannot be used either. `check` finds further errors
+    /// in the main file.
+    pub(super) fn load(&self, check: &dyn Fn(&Config) -> Result<(), ConfigErrors>) -> Loaded {
+        noting_files(|| {
+            let checked =
+                |instead| self.attempt(instead).and_then(|config| check(&config).map(|()| config));
+            let errors = match checked(Texts::default()) {
+                Ok(config) => return Ok(config),
+                Err(errors) => errors,
+            };
+            let attempt = |instead| checked(instead).ok();
+            let restored = self.previous.restore_named(self.path, Texts::default(), attempt);
+            let Some(config) = restored.or_else(|| self.previous.restore(self.path, attempt))
+            else {
+                return Err(errors);
+            };
+            let cause = errors.and(config.fallback_cause.as_deref());
+            Ok(Config { fallback_cause: Some(Arc::new(cause)), ..config })
+        })
+    }
+
+    /// Uses the files that the node has saved. Without them, it fails if the errors leave nothing to serve.
+    pub(super) fn load_at_start(mut self) -> Result<Config, ConfigErrors> {
+        let (saved, _) = source::noting_files(Texts::default(), || self.saved());
+        self.previous = saved.unwrap_or_default();
+        let config = self.load(&|_| Ok(())).0?;
+        if self.previous.is_empty() && config.apis.is_empty() && !config.verdicts.is_undecided {
+            return without_rejections(config);
+        }
+        Ok(config)
+    }
+
+    /// The main file has today's settings, with the saved definitions.
+    fn saved(&self) -> Option<Previous> {
+        let path = self.path;
+        let tree = |text: &str, environment: &[_]| -> Option<Value> {
+            source::read_text(path, text, environment, &drop)
+        };
+        let mut main = tree(&source::text_of(path).ok()?, &self.environment)?;
+        let data_dir = main.get("node")?.get("data_dir")?.as_str()?;
+        let folder = path.parent().unwrap_or(Path::new(""));
+        let mut kept = fallback::kept(&folder.join(data_dir), path)?;
+        fallback::replace_definitions(&mut main, &tree(kept.get(path)?, &[])?);
+        // JSON is YAML.
+        kept.insert(path.to_owned(), main.to_string());
+        Some(Previous::of_own_texts(kept))
+    }
+
+    /// `instead` replaces the contents of the main file, or of the keys and schemas that it names.
+    fn attempt(&self, instead: Texts) -> Result<Config, ConfigErrors> {
+        let (config, notes) = source::noting_files(instead, || self.read());
+        let mut config = config?;
+        config.served.files.insert(self.path.to_owned(), notes.texts);
+        Ok(config)
+    }
+
+    fn read(&self) -> Result<Config, ConfigErrors> {
+        let Loader { path, environment, size, previous } = self;
+        let findings = Findings::default();
+        let config = Config::read(path, environment, *size, previous, &findings);
+        let written = source::tree_of(path, environment);
+        if let Some(Config { edge, api, .. }) = config.as_ref().filter(|config| config.has_hubs()) {
+            let ineffective = node::hubs::ineffective(edge, api, &written);
+            ineffective.into_iter().for_each(|limit| findings.at(path, "").warn(limit));
+        }
+        Blanks { schema: &schema::NODE, environment, findings: findings.at(path, "") }
+            .check(&written);
+        let variables = findings.at(Path::new("environment"), "");
+        source::warn_of_single_underscores(environment, &schema::fixed_keys(), |fault| {
+            variables.warn(fault);
+        });
+        let fallback_cause = findings.tolerated().map(Arc::new);
+        let (config, warnings) = findings.finish(config)?;
+        Ok(Config { warnings, fallback_cause, ..config })
+    }
+}
+
+fn noting_files(load: impl FnOnce() -> Result<Config, ConfigErrors>) -> Loaded {
+    let (config, notes) = source::noting_files(Texts::default(), load);
+    (config.map(|config| Config { files: notes.files.clone(), ..config }), notes.files)
+}
+
+fn without_rejections(config: Config) -> Result<Config, ConfigErrors> {
+    match config.fallback_cause {
+        Some(errors) => Err(Arc::unwrap_or_clone(errors)),
+        None => Ok(config),
+    }
+}

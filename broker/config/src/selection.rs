@@ -1,0 +1,238 @@
+//! Selects the version of each API file that a node serves, so that a mistake affects only its own file.
+//!
+//! A rejected file is replaced by the version that the node served before, or else left out. Invariants:
+//!
+//! * No two selected files define the same API ID or domain name.
+//! * A file keeps the names that it has. A node without that knowledge follows the other nodes, and never guesses: the wrong
+//!   file could lack the API's authorizer.
+//! * No file is rejected because another has dropped a stage that it refers to. That reference is reported, and leads nowhere.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::api::Api;
+use crate::api_file::{ApiFile, Name};
+use crate::error::ConfigError;
+use crate::findings::Findings;
+use crate::previous::{Outline, Previous};
+use crate::reference::Reference;
+use crate::size::NodeSize;
+use crate::source::Texts;
+
+/// The decisions of a node about its `api_files`.
+#[derive(Debug, Clone, Default)]
+pub struct Verdicts {
+    /// The files that it serves as they are, relative to the main file if they are below its folder.
+    pub accepted_files: Vec<String>,
+    /// The APIs that it serves from an earlier version of their file.
+    pub outdated_apis: Vec<String>,
+    /// Whether files are rejected only because the node does not know which of them owns a name.
+    pub is_undecided: bool,
+}
+
+pub(super) struct Selection<'a> {
+    previous: &'a Previous,
+    size: NodeSize,
+    findings: &'a Findings,
+    /// The main file comes first.
+    slots: Vec<Slot>,
+    is_undecided: bool,
+}
+
+#[derive(Default)]
+struct Slot {
+    path: PathBuf,
+    /// Its errors fail the whole configuration.
+    is_main: bool,
+    /// None if the file is left out.
+    served: Option<ApiFile>,
+    is_rejected: bool,
+    /// The previous version, which is parsed only if needed.
+    before: OnceCell<Option<Outline>>,
+}
+
+/// How strong a file's right to a name is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Right {
+    None,
+    AcceptedElsewhere,
+    MainFile,
+    ServedBefore,
+}
+
+impl<'a> Selection<'a> {
+    pub(super) fn new(previous: &'a Previous, size: NodeSize, findings: &'a Findings) -> Self {
+        Selection { previous, size, findings, slots: Vec::new(), is_undecided: false }
+    }
+
+    pub(super) fn add_main(&mut self, file: ApiFile) {
+        let path = file.path.clone();
+        self.slots.push(Slot { path, is_main: true, served: Some(file), ..Slot::default() });
+    }
+
+    /// `instead` replaces the contents of files.
+    pub(super) fn add(&mut self, path: PathBuf, instead: Texts) {
+        let read = ApiFile::read(&path, instead, self.size);
+        let index = self.slots.len();
+        self.slots.push(Slot { path, ..Slot::default() });
+        match read {
+            Ok(file) => self.slots[index].served = Some(file),
+            Err(errors) => self.reject(index, errors.0),
+        }
+    }
+
+    /// `of_main` are the main file's references outside `domain_names`.
+    pub(super) fn finish(mut self, of_main: &[Reference]) -> (Vec<ApiFile>, Verdicts) {
+        self.reject_new_mistakes(of_main);
+        while self.settle_conflicts() {}
+        let apis = self.apis();
+        let is_complete = self.slots.iter().all(|slot| slot.served.is_some());
+        // A file that is left out may have the stage, and is reported already.
+        for slot in self.slots.iter().filter(|slot| is_complete && !slot.is_rejected) {
+            for error in slot.references(of_main).filter_map(|one| one.error(&slot.path, &apis)) {
+                if slot.is_main && self.slots.len() == 1 && self.previous.is_empty() {
+                    self.findings.error(error);
+                } else {
+                    self.findings.tolerate(error);
+                }
+            }
+        }
+        let verdicts = self.verdicts();
+        let files: Vec<_> = self.slots.into_iter().filter_map(|slot| slot.served).collect();
+        debug_assert_eq!(
+            files.iter().flat_map(ApiFile::names).count(),
+            files.iter().flat_map(ApiFile::names).collect::<BTreeSet<_>>().len()
+        );
+        files.iter().for_each(|file| self.findings.warn_of_all(&file.warnings));
+        (files, verdicts)
+    }
+
+    /// Rejects each file whose change adds a reference to a stage that cannot exist.
+    fn reject_new_mistakes(&mut self, of_main: &[Reference]) {
+        let apis = self.apis();
+        let accepted = self.slots.iter().filter(|slot| !slot.is_rejected);
+        let certain: BTreeSet<_> =
+            accepted.flat_map(Slot::apis).map(|api| api.id.clone()).collect();
+        let is_complete = self.slots.iter().all(|slot| !slot.is_rejected);
+        for index in 0..self.slots.len() {
+            let slot = &self.slots[index];
+            let mistake = |reference: &Reference| {
+                let error = reference.error(&slot.path, &apis)?;
+                let is_certain = is_complete || certain.contains(&reference.target.api);
+                let is_new =
+                    self.before(slot).is_some_and(|before| !before.refers_to(&reference.target));
+                (is_certain && is_new).then_some(error)
+            };
+            let errors: Vec<_> = slot.references(of_main).filter_map(mistake).collect();
+            if !errors.is_empty() {
+                self.reject(index, errors);
+            }
+        }
+    }
+
+    /// Rejects some of the files that share a name. Returns false if there are none.
+    fn settle_conflicts(&mut self) -> bool {
+        let mut rivals: BTreeMap<Name, Vec<usize>> = BTreeMap::new();
+        for (index, slot) in self.slots.iter().enumerate() {
+            for name in slot.served.iter().flat_map(ApiFile::names) {
+                rivals.entry(name).or_default().push(index);
+            }
+        }
+        let conflicts = rivals.into_iter().filter(|(_, files)| files.len() > 1);
+        let mut conflicts: Vec<_> =
+            conflicts.map(|(name, files)| (self.owner(&name, &files), name, files)).collect();
+        // Those with an owner come first, because their losers may be the cause of the others. The rest is settled at once:
+        // otherwise a file could get a name only because its rival has another conflict.
+        let Some(strongest) = conflicts.iter().map(|(owner, ..)| *owner).max() else {
+            return false;
+        };
+        conflicts.retain(|(owner, ..)| *owner == strongest);
+        let owner = strongest.map(|(_, index)| index);
+        self.is_undecided |= owner.is_none();
+        let mut losers: BTreeMap<usize, Vec<ConfigError>> = BTreeMap::new();
+        for (_, name, files) in conflicts {
+            for loser in files.iter().copied().filter(|index| Some(*index) != owner) {
+                let other = owner.unwrap_or(files[usize::from(loser == files[0])]);
+                let other = &self.slots[other].path;
+                let error = self.slots[loser].served.iter().map(|file| file.conflict(&name, other));
+                losers.entry(loser).or_default().extend(error);
+            }
+        }
+        losers.into_iter().for_each(|(index, errors)| self.reject(index, errors));
+        true
+    }
+
+    /// The only one of these files with the strongest right.
+    fn owner(&self, name: &Name, files: &[usize]) -> Option<(Right, usize)> {
+        let mut rights: Vec<_> =
+            files.iter().map(|index| (self.right(&self.slots[*index], name), *index)).collect();
+        rights.sort();
+        rights.pop().filter(|(best, _)| rights.iter().all(|(other, _)| other < best))
+    }
+
+    fn right(&self, slot: &Slot, name: &Name) -> Right {
+        if self.before(slot).is_some_and(|before| before.defines(name)) {
+            Right::ServedBefore
+        } else if slot.is_main {
+            Right::MainFile
+        } else if self.previous.accepted_elsewhere.contains(&self.name_of(&slot.path)) {
+            Right::AcceptedElsewhere
+        } else {
+            Right::None
+        }
+    }
+
+    /// Steps back from the current version to the previous one, and from that to none.
+    fn reject(&mut self, index: usize, errors: Vec<ConfigError>) {
+        let slot = &mut self.slots[index];
+        slot.served = None;
+        if slot.is_main {
+            errors.into_iter().for_each(|error| self.findings.error(error));
+        } else {
+            errors.into_iter().for_each(|error| self.findings.tolerate(error));
+            if !slot.is_rejected {
+                let read = |instead| ApiFile::read(&slot.path, instead, self.size).ok();
+                slot.served = self.previous.restore(&slot.path, read);
+            }
+        }
+        slot.is_rejected = true;
+    }
+
+    fn before<'s>(&self, slot: &'s Slot) -> Option<&'s Outline> {
+        slot.before.get_or_init(|| self.previous.outline(&slot.path)).as_ref()
+    }
+
+    fn apis(&self) -> Vec<Arc<Api>> {
+        self.slots.iter().flat_map(Slot::apis).cloned().collect()
+    }
+
+    fn verdicts(&self) -> Verdicts {
+        let accepted = self.slots.iter().filter(|slot| !slot.is_rejected && !slot.is_main);
+        let rejected = self.slots.iter().filter(|slot| slot.is_rejected);
+        Verdicts {
+            accepted_files: accepted.map(|slot| self.name_of(&slot.path)).collect(),
+            outdated_apis: rejected.flat_map(Slot::apis).map(|api| api.id.to_string()).collect(),
+            is_undecided: self.is_undecided,
+        }
+    }
+
+    /// The name by which all nodes know a file, although their folders may differ.
+    fn name_of(&self, file: &Path) -> String {
+        let folder = self.slots.first().and_then(|main| main.path.parent());
+        let relative = folder.and_then(|folder| file.strip_prefix(folder).ok());
+        relative.unwrap_or(file).display().to_string()
+    }
+}
+
+impl Slot {
+    fn apis(&self) -> impl Iterator<Item = &Arc<Api>> {
+        self.served.iter().flat_map(|file| &file.apis)
+    }
+
+    fn references<'s>(&'s self, of_main: &'s [Reference]) -> impl Iterator<Item = &'s Reference> {
+        let further = if self.is_main { of_main } else { &[] };
+        self.served.iter().flat_map(ApiFile::references).chain(further)
+    }
+}
