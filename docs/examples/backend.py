@@ -1,7 +1,7 @@
 """A chat room: each message goes to all other members.
 
     pip install boto3
-    python3 backend.py 127.0.0.1:9000 http://127.0.0.1:8081/dev
+    python3 backend.py 127.0.0.1:9000 http://127.0.0.1:8081/dev/dev
 """
 
 import json

@@ -1,6 +1,6 @@
 // A plain WebSocket client that reconnects. For browsers and Node.js 22. Earlier versions need the package ws.
 //
-//     const client = connect('wss://ws.example.com/prod', {
+//     const client = connect('wss://ws.example.com/chat/prod', {
 //       protocols: async () => ['bearer', `bearer.${await newToken()}`], // or leave it out
 //       heartbeat: '{"action":"ping"}', // needs a route that echoes it
 //       onMessage: console.log,

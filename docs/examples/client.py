@@ -1,7 +1,7 @@
 """A WebSocket client that reconnects, and prints each message.
 
     pip install websockets
-    python3 client.py wss://ws.example.com/prod?name=ann
+    python3 client.py wss://ws.example.com/chat/prod?name=ann
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-# The hub `orders`, at /client/hubs/orders.
+# The hub is at /client/hubs/orders.prod.
 apis:
   orders:
     authorizers:
