@@ -983,7 +983,7 @@ type NodeStatus struct {
 	DefinitionsDigest string `protobuf:"bytes,28,opt,name=definitions_digest,json=definitionsDigest,proto3" json:"definitions_digest,omitempty"`
 	// When it loaded them, in milliseconds since 1970-01-01 UTC.
 	DefinitionsLoadedAtMs int64 `protobuf:"varint,29,opt,name=definitions_loaded_at_ms,json=definitionsLoadedAtMs,proto3" json:"definitions_loaded_at_ms,omitempty"`
-	// Why it has rejected its current files, without quoted values. Its log has the whole error. Empty if it serves them.
+	// Why it has rejected some of its current files, without quoted values. Its log has the whole error. Empty if it serves them.
 	DefinitionsError string `protobuf:"bytes,30,opt,name=definitions_error,json=definitionsError,proto3" json:"definitions_error,omitempty"`
 	// The digest of each API's definition, by its ID.
 	ApiDigests   map[string]string    `protobuf:"bytes,31,rep,name=api_digests,json=apiDigests,proto3" json:"api_digests,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -991,9 +991,13 @@ type NodeStatus struct {
 	// Its `cell.id`. Absent without the section `cell`.
 	CellId *uint32 `protobuf:"varint,33,opt,name=cell_id,json=cellId,proto3,oneof" json:"cell_id,omitempty"`
 	// One for each of `cell.others`, ordered by number.
-	CellLinks     []*CellLink `protobuf:"bytes,34,rep,name=cell_links,json=cellLinks,proto3" json:"cell_links,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CellLinks []*CellLink `protobuf:"bytes,34,rep,name=cell_links,json=cellLinks,proto3" json:"cell_links,omitempty"`
+	// The files of its `api_files` that it serves as they are now. Empty unless the caller may inspect all APIs.
+	AcceptedApiFiles []string `protobuf:"bytes,35,rep,name=accepted_api_files,json=acceptedApiFiles,proto3" json:"accepted_api_files,omitempty"`
+	// The APIs that it serves from an earlier version of their file, because it rejects the current one.
+	OutdatedApiIds []string `protobuf:"bytes,36,rep,name=outdated_api_ids,json=outdatedApiIds,proto3" json:"outdated_api_ids,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *NodeStatus) Reset() {
@@ -1260,6 +1264,20 @@ func (x *NodeStatus) GetCellId() uint32 {
 func (x *NodeStatus) GetCellLinks() []*CellLink {
 	if x != nil {
 		return x.CellLinks
+	}
+	return nil
+}
+
+func (x *NodeStatus) GetAcceptedApiFiles() []string {
+	if x != nil {
+		return x.AcceptedApiFiles
+	}
+	return nil
+}
+
+func (x *NodeStatus) GetOutdatedApiIds() []string {
+	if x != nil {
+		return x.OutdatedApiIds
 	}
 	return nil
 }
@@ -2023,7 +2041,7 @@ type FailedRequest struct {
 	// How long the call took, in milliseconds. Absent if nothing was called.
 	DurationMs *uint64 `protobuf:"varint,5,opt,name=duration_ms,json=durationMs,proto3,oneof" json:"duration_ms,omitempty"`
 	// The first 300 bytes of the error, such as the status of a gRPC backend, or the exception of a function. Each node
-	// keeps it for the latest four requests.
+	// keeps it for the latest four requests. Without the permission `operate`, a summary replaces the errors of backends and templates.
 	Error         string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2357,7 +2375,8 @@ func (x *HistorySize) GetHasEnded() bool {
 
 type CreateClientTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	ApiId string                 `protobuf:"bytes,1,opt,name=api_id,json=apiId,proto3" json:"api_id,omitempty"`
+	// The name of the hub: `API.STAGE`, or only the ID of the API.
+	ApiId string `protobuf:"bytes,1,opt,name=api_id,json=apiId,proto3" json:"api_id,omitempty"`
 	// Empty for a client without a user.
 	UserId string `protobuf:"bytes,2,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
 	// The groups that the client is in from the start.
@@ -3437,7 +3456,7 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\rR\vincarnation\x12,\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x16.posthorn.v1.NodeStateR\x05state\x12 \n" +
 	"\vconnections\x18\x04 \x01(\x04R\vconnections\x12\x18\n" +
-	"\aaddress\x18\x05 \x01(\tR\aaddress\"\xdd\f\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress\"\xb5\r\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\rR\x06nodeId\x12\x18\n" +
@@ -3477,7 +3496,9 @@ const file_posthorn_v1_admin_service_proto_rawDesc = "" +
 	"\fcertificates\x18  \x03(\v2\x1e.posthorn.v1.CertificateStatusR\fcertificates\x12\x1c\n" +
 	"\acell_id\x18! \x01(\rH\bR\x06cellId\x88\x01\x01\x124\n" +
 	"\n" +
-	"cell_links\x18\" \x03(\v2\x15.posthorn.v1.CellLinkR\tcellLinks\x1a=\n" +
+	"cell_links\x18\" \x03(\v2\x15.posthorn.v1.CellLinkR\tcellLinks\x12,\n" +
+	"\x12accepted_api_files\x18# \x03(\tR\x10acceptedApiFiles\x12(\n" +
+	"\x10outdated_api_ids\x18$ \x03(\tR\x0eoutdatedApiIds\x1a=\n" +
 	"\x0fApiDigestsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +

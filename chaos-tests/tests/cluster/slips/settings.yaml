@@ -21,6 +21,7 @@ samples:
     aws: {}
     account: {}
     api_files: [more.yaml]
+    default_api: a
   - edge:
       listen: "127.0.0.1:0"
       balance: {}
@@ -30,7 +31,7 @@ samples:
         key_file: nodes/node-0.key
         more_certificates: [{ cert_file: nodes/node-0.pem, key_file: nodes/node-0.key }]
         clients: { ca_file: nodes/ca.pem }
-  - api: { listen: "127.0.0.1:0", tls: *tls }
+  - api: { listen: "127.0.0.1:0", tls: *tls, legacy: [forced_drains] }
     principals: { p: { permissions: ["*/*/admin"], certificate_names: [p.test] } }
   - cell: { id: 0, token_file: secret, others: { "1": { url: "https://a.test" } } }
     principals: { p: { permissions: ["*/*/cell"], token_sha256: [SHA256_OF_P_TOKEN] } }
