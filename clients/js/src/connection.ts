@@ -79,8 +79,8 @@ export class Connection {
     return !!this.connected?.groups;
   }
 
-  /** Whether the stage keeps this behaviour of release 0.4. */
-  keeps(behaviour: 'replies_to_send' | 'joins_outlive_removals'): boolean {
+  /** Whether the stage keeps this behaviour of an earlier release. */
+  keeps(behaviour: 'replies_to_send' | 'joins_outlive_removals' | 'ignored_parameters'): boolean {
     return !!this.connected?.legacy?.includes(behaviour);
   }
 

@@ -13,7 +13,7 @@ export interface Frame extends Message {
   expiresIn?: number;
   /** The connection's first groups, if the node has the extensions. */
   groups?: string[];
-  /** The behaviours of release 0.4 that the stage keeps. */
+  /** The behaviours of earlier releases that the stage keeps. */
   legacy?: string[];
   open: string[];
   failovers: number;
@@ -89,7 +89,7 @@ export function encode(data: unknown): { dataType: Message['dataType']; data: un
   }
   if (typeof data === 'string') return { dataType: 'text', data };
   if ((JSON.stringify(data, checkContent) ?? 'null') !== 'null') return { dataType: 'json', data };
-  check(data == null || kind === 'Number', 'data must have a JSON form', kind);
+  if (data != null && kind !== 'Number') warnOfLoss(kind);
   // The subprotocol has no null.
   return { dataType: 'text', data: '' };
 }
@@ -100,8 +100,16 @@ const kindOf = (value: unknown): string => Object.prototype.toString.call(value)
 /** JSON has `{}` for such objects as a `Map`, an `Error` or a `Promise`, whatever they contain. */
 function checkContent(_: string, value: unknown): unknown {
   const isLost = typeof value === 'object' && !/^(Object|Null)$|Array$/.test(kindOf(value)) && JSON.stringify(value) === '{}';
-  check(!isLost, 'data must have a JSON form', kindOf(value));
+  if (isLost) warnOfLoss(kindOf(value));
   return value;
+}
+
+const lostKinds = new Set<string>();
+
+/** Warns once of each kind. It is no error, because the rest of the data may be all that the page means to send. */
+function warnOfLoss(kind: string): void {
+  if (!lostKinds.has(kind)) console.warn(`posthorn: JSON loses the content of this ${kind}: convert it before you send it`);
+  lostKinds.add(kind);
 }
 
 // A node closes the connection for an invalid name or position, so the client checks them first.

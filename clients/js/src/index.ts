@@ -16,7 +16,7 @@ import { parseUrl } from './url.js';
 export * from './api.js';
 
 /**
- * Connects to a hub, such as `wss://HOST/client/hubs/orders`, and stays connected until `close`. If `url` is a function, each
+ * Connects to a hub, such as `wss://HOST/client/hubs/orders.prod`, and stays connected until `close`. If `url` is a function, each
  * attempt calls it.
  */
 export function connect<Data = unknown>(url: string | (() => string | Promise<string>), options: Options<Data> = {}): Client {
@@ -165,7 +165,7 @@ export function connect<Data = unknown>(url: string | (() => string | Promise<st
       send((ackId) => {
         checkGroup(group);
         // `forEach` passes an index.
-        if (typeof request !== 'number') findSlips(request, AUDIENCE, raise);
+        if (typeof request !== 'number' && !connection.keeps('ignored_parameters')) findSlips(request, AUDIENCE, raise);
         return { type: 'sendToGroup', ackId, group, noEcho: !!request?.noEcho, transient: request?.transient ? true : undefined, ...encode(data) };
       }, request),
     onState(listener) {

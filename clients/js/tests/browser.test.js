@@ -77,7 +77,7 @@ it('a page that is left sends its last events, and ends its connection at once',
 });
 
 it('the React example shows each message once under StrictMode', async (t) => {
-  const example = read('README.md').match(/```jsx\n(.*?)```/s)[1].replace('wss://ws.example.com/client/hubs/orders', `ws://${cluster.hosts[0]}/client/hubs/app`);
+  const example = read('README.md').match(/```jsx\n(.*?)```/s)[1].replace('wss://ws.example.com/client/hubs/orders.prod', `ws://${cluster.hosts[0]}/client/hubs/app`);
   const contents = `${example}
     import { StrictMode } from 'react';
     import { createRoot } from 'react-dom/client';

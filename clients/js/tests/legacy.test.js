@@ -165,3 +165,11 @@ describe('a program of release 0.4', () => {
     }
   });
 });
+
+it("with the stage's setting, a page of release 0.5 may pass any options to sendToGroup", async (t) => {
+  const page = openPage(t, await startWith(t, 'ignored_parameters'), { claims: { posthornRoles: 'webpubsub.sendToGroup' } });
+  const received = [];
+  await page.client.join('room', { onMessage: (data) => received.push(data) }).joined;
+  await page.client.sendToGroup('room', 'photo', { filter: 'sepia' });
+  await until(() => received, ['photo']);
+});

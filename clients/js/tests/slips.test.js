@@ -119,8 +119,7 @@ describe('an invalid argument', () => {
     const user = await startUser(t, cluster, { claims });
     const cyclic = {};
     cyclic.self = cyclic;
-    const opaque = [Promise.resolve(1), new Map([[1, 2]]), new Set([1]), new Error('failed'), /a/, new Blob(['a']), new Response('a'), new URLSearchParams('a=b'), 1n, cyclic];
-    const data = [...opaque, ...opaque.map((value) => ({ list: [value] })), { bytes: new ArrayBuffer(1) }, nothing, Symbol(), new Date(NaN)];
+    const data = [Promise.resolve(1), new Blob(['a']), 1n, { list: [1n] }, cyclic];
     const options = [{ timeoutMs: NaN }, { timeoutMs: -1 }, { timeoutMs: 'soon' }, { repeat: 'false' }, { noEcho: 'false' }];
     const calls = [
       ...[undefined, null, '', 7, {}].map((name) => [name, 1]),
@@ -152,4 +151,13 @@ it('what has a clear meaning is sent without an error', async (t) => {
     const { errors } = await observe(user, async (client) => assert.deepEqual(await client.request('mirror', data, options), expected));
     assert.deepEqual(errors, []);
   }
+});
+
+it('an object whose content JSON loses is sent as in release 0.5, with one warning', async (t) => {
+  const user = await startUser(t, cluster);
+  const warn = t.mock.method(console, 'warn', () => {});
+  for (const lost of [new Map([[1, 2]]), new Set([1]), new Error('failed'), Promise.resolve(1), new Map()]) {
+    assert.deepEqual(await user.client.request('mirror', { item: 7, lost }), { item: 7, lost: {} });
+  }
+  assert.deepEqual(warn.mock.calls.map((call) => /this (\w+):/.exec(call.arguments[0])[1]), ['Map', 'Set', 'Error', 'Promise']);
 });

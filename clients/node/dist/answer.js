@@ -1,6 +1,7 @@
 // Interprets what an address has answered, and names the mistake if it is not a node's API listener.
 import { isRecord } from './checks.js';
 import { AddressError, PosthornError } from './errors.js';
+import { keeps } from './legacy.js';
 import { answeredError } from './policy.js';
 /** For answers that lack a code, such as those of a proxy. */
 const CODES = {
@@ -21,7 +22,7 @@ const QUESTION = 'does the address lead to `api.listen`?';
 const TLS_ALERT = 0x15;
 export function replyOf(method, { status, headers, content }) {
     const reply = objectIn(content);
-    if (status === 200 && reply && ('posthorn-reply' in headers || isOfMethod(method, reply)))
+    if (status === 200 && reply && ('posthorn-reply' in headers || isOfMethod(method, reply) || keeps('fake_nodes')))
         return reply;
     const { 'posthorn-reason': reason = '', 'grpc-retry-pushback-ms': pause = '0' } = headers;
     const retryAfterMs = /^\d+$/.test(String(pause)) ? Number(pause) : Infinity;

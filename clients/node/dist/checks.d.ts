@@ -16,6 +16,8 @@ export declare const NAME: Rule;
 export declare const WHOLE: Rule;
 export declare const POSITIVE: Rule;
 export declare function optional({ wanted, holds }: Rule): Rule;
+/** `null` is how a query says that it has found nothing, so it must not pass for a value that is left out. */
+export declare function unlessUndefined({ wanted, holds }: Rule): Rule;
 /** For options that are written as `condition && value`. */
 export declare function orFalsy({ wanted, holds }: Rule): Rule;
 export declare function listOf({ wanted, holds }: Rule): Rule;

@@ -16,8 +16,8 @@ export declare class Client {
     /** Adds the audience's current connections to 1 to 100 groups. */
     addToGroups(of: Audience, groups: string[], options?: CallOptions): Promise<Result>;
     removeFromGroups(of: Audience, groups: string[], options?: CallOptions): Promise<Result>;
-    /** An empty value removes a tag. */
-    setTags(of: Audience, tags: Record<string, string>, options?: CallOptions): Promise<Result>;
+    /** An empty value removes a tag, and `undefined` leaves it as it is. */
+    setTags(of: Audience, tags: Record<string, string | undefined>, options?: CallOptions): Promise<Result>;
     /** The default code is 1000. A repeated call also closes connections that were opened between its attempts. */
     closeConnections(of: Audience, options?: {
         code?: number;

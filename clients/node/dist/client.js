@@ -3,7 +3,7 @@ import { audienceOf, checkAudiences } from './audience.js';
 import { BAN, bansOf, BLOCK, DURATION, revoke, subjectOf, termsOf } from './bans.js';
 import { publishBatch } from './batch.js';
 import { Caller } from './caller.js';
-import { ANY, BOOLEAN, check, checkOptions, checkValue, listOf, NAME, optional, orFalsy, RECORD, recordOf, TEXT, WHOLE } from './checks.js';
+import { ANY, BOOLEAN, check, checkOptions, checkValue, listOf, NAME, optional, orFalsy, RECORD, recordOf, TEXT, unlessUndefined, WHOLE } from './checks.js';
 import { settingsOf } from './config.js';
 import { PosthornError } from './errors.js';
 import { jsonOf } from './json.js';
@@ -11,7 +11,7 @@ import { CALL, dataOf, payloadOf, POST, PUBLISH, resultOf, VALUE } from './messa
 import { Versions } from './versions.js';
 import { canceled } from './waiting.js';
 const METHOD = { wanted: 'a name such as "AdminService/GetCluster"', holds: (value) => typeof value === 'string' && /^[\w./]+$/.test(value) };
-const ELEMENT = { to: ANY, message: ANY, key: optional(NAME), removes: optional(BOOLEAN), ...VALUE };
+const ELEMENT = { to: ANY, message: ANY, key: optional(TEXT), removes: optional(BOOLEAN), ...VALUE };
 /** Calls the nodes of one cluster. It connects at its first call, and does not keep the process alive. */
 export class Client {
     #caller;
@@ -62,9 +62,9 @@ export class Client {
         checkOptions(CALL, options);
         return this.#count('RemoveFromGroups', { audience: this.audience(of), groups: [...groups] }, options);
     }
-    /** An empty value removes a tag. */
+    /** An empty value removes a tag, and `undefined` leaves it as it is. */
     async setTags(of, tags, options) {
-        checkValue('tags', tags, recordOf(TEXT));
+        checkValue('tags', tags, recordOf(unlessUndefined(TEXT)));
         checkOptions(CALL, options);
         return this.#count('SetTags', { audience: this.audience(of), tags: { ...tags } }, options);
     }

@@ -1,7 +1,7 @@
 // Messages, options and results, and their form in calls.
 import { isAnyArrayBuffer } from 'node:util/types';
 import { BOOLEAN, checkValue, optional, orFalsy, recordOf, TEXT, WHOLE } from './checks.js';
-import { jsonOf } from './json.js';
+import { dataJsonOf } from './json.js';
 /** A message or a reply that is sent as it is, and not as JSON. */
 export class PlainText {
     text;
@@ -38,7 +38,7 @@ export function payloadOf(message, what = 'a message') {
         message = new Uint8Array(message);
     if (ArrayBuffer.isView(message))
         return { binary: Buffer.from(message.buffer, message.byteOffset, message.byteLength).toString('base64') };
-    return { json: jsonOf(what, message) };
+    return { json: dataJsonOf(what, message) };
 }
 export function dataOf({ json, text, binary }) {
     return json ? JSON.parse(json) : (text ?? Buffer.from(binary ?? '', 'base64'));

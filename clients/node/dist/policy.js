@@ -1,6 +1,7 @@
 // Decides which calls may be repeated after which failures. The rules are tested with clients/failure-cases.json.
 import { randomUUID } from 'node:crypto';
 import { PosthornError } from './errors.js';
+import { keeps } from './legacy.js';
 /** A service can give these reasons after a part of the call has had its effect. */
 const LATE_REASONS = new Map([
     ['GroupService', ['NO_QUORUM', 'CELL_UNREACHABLE']],
@@ -19,6 +20,8 @@ export function kindOf(method) {
 }
 /** `given` is the key from the program's headers. Without it, a message that has no key gets a random one. */
 export function withKey(message, given) {
+    if (given && keeps('ignored_message_headers'))
+        return withKey(message);
     const { publishes } = message;
     if (Array.isArray(publishes))
         return { ...message, publishes: publishes.map((publish, index) => withKey(publish, given && `${given}/${index}`)) };

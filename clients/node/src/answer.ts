@@ -4,6 +4,7 @@ import type { IncomingHttpHeaders } from 'node:http';
 
 import { isRecord } from './checks.js';
 import { AddressError, PosthornError } from './errors.js';
+import { keeps } from './legacy.js';
 import { answeredError } from './policy.js';
 
 export interface Answer {
@@ -32,7 +33,7 @@ const TLS_ALERT = 0x15;
 
 export function replyOf<Reply>(method: string, { status, headers, content }: Answer): Reply {
   const reply = objectIn(content);
-  if (status === 200 && reply && ('posthorn-reply' in headers || isOfMethod(method, reply))) return reply as Reply;
+  if (status === 200 && reply && ('posthorn-reply' in headers || isOfMethod(method, reply) || keeps('fake_nodes'))) return reply as Reply;
   const { 'posthorn-reason': reason = '', 'grpc-retry-pushback-ms': pause = '0' } = headers;
   const retryAfterMs = /^\d+$/.test(String(pause)) ? Number(pause) : Infinity;
   if (status >= 400 && reply?.code === 'unimplemented' && method.startsWith('BanService/')) {

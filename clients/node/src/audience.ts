@@ -1,6 +1,7 @@
 // Audiences, and their form in calls. Nodes take a missing name or filter for everyone, so a slip must not drop one.
 
-import { check, checkMembers, checkValue, isRecord, listOf, NAME, orFalsy, TEXT } from './checks.js';
+import { check, checkMembers, checkValue, isRecord, listOf, NAME, optional, orFalsy, TEXT } from './checks.js';
+import { keeps } from './legacy.js';
 import type { Fields } from './policy.js';
 
 /** A set of connections. `except` leaves out some by ID, and `where` by a filter such as `tags/plan eq 'pro'`. */
@@ -11,9 +12,8 @@ export type Audience =
 type Members = { group?: string; user?: string; connection?: string; everyone?: true; except?: string[]; where?: string };
 type AudienceField = NonNullable<Fields['audience']>;
 
-const MEMBERS = { group: orFalsy(NAME), user: orFalsy(NAME), connection: orFalsy(NAME), except: listOf(TEXT), where: NAME };
+const MEMBERS = { group: orFalsy(NAME), user: orFalsy(NAME), connection: orFalsy(NAME), except: optional(listOf(TEXT)) };
 const SELECTORS = ['group', 'userId', 'user_id', 'connectionId', 'connection_id'];
-const RESTRICTIONS = ['filter', 'exceptConnectionIds', 'except_connection_ids'];
 
 export function audienceOf(apiId: string, stage: string, of: Audience): AudienceField {
   checkValue('api', apiId, NAME);
@@ -22,7 +22,9 @@ export function audienceOf(apiId: string, stage: string, of: Audience): Audience
   const isValid = [group, user, connection, everyone === true].filter(Boolean).length === 1 && Object.keys(others).length === 0;
   check(isValid, 'an audience has exactly one of `group`, `user`, `connection` and `everyone`, and may have `except` and `where`');
   checkMembers(MEMBERS, of);
-  const field = { apiId, stage, group, userId: user, connectionId: connection, exceptConnectionIds: except && [...except], filter: where };
+  const isBlank = (where ?? '') === '';
+  if ('where' in of && !(isBlank && keeps('null_filters'))) checkValue('where', where, NAME);
+  const field = { apiId, stage, group, userId: user, connectionId: connection, exceptConnectionIds: except ? [...except] : undefined, filter: where || undefined };
   return Object.fromEntries(Object.entries(field).filter(([, value]) => value !== undefined));
 }
 
@@ -30,9 +32,10 @@ export function audienceOf(apiId: string, stage: string, of: Audience): Audience
 export function checkAudiences({ audience, publishes }: Fields): void {
   if (Array.isArray(publishes)) publishes.filter(isRecord).forEach(checkAudiences);
   if (!isRecord(audience)) return;
-  const names = SELECTORS.some((name) => audience[name]) ? RESTRICTIONS : [...SELECTORS, ...RESTRICTIONS];
+  const names = SELECTORS.some((name) => audience[name]) ? ['filter'] : [...SELECTORS, 'filter'];
   for (const name of names.filter((name) => name in audience)) {
     const value = audience[name];
-    check(value !== undefined && value !== null, `\`audience.${name}\` is ${value}: leave it out to select more connections`);
+    const isAllowed = (value !== undefined && value !== null) || keeps('null_filters');
+    check(isAllowed, `\`audience.${name}\` is ${value}: leave it out to select more connections`);
   }
 }

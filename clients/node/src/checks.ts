@@ -24,6 +24,11 @@ export function optional({ wanted, holds }: Rule): Rule {
   return { wanted, holds: (value) => value === undefined || value === null || holds(value) };
 }
 
+/** `null` is how a query says that it has found nothing, so it must not pass for a value that is left out. */
+export function unlessUndefined({ wanted, holds }: Rule): Rule {
+  return { wanted, holds: (value) => value === undefined || holds(value) };
+}
+
 /** For options that are written as `condition && value`. */
 export function orFalsy({ wanted, holds }: Rule): Rule {
   return { wanted, holds: (value) => !value || holds(value) };

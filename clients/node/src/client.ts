@@ -5,7 +5,7 @@ import { BAN, bansOf, BLOCK, DURATION, revoke, subjectOf, termsOf } from './bans
 import type { Ban, BanKind, BanOptions, BanPage, BlockOptions, Closed } from './bans.js';
 import { publishBatch } from './batch.js';
 import { Caller } from './caller.js';
-import { ANY, BOOLEAN, check, checkOptions, checkValue, listOf, NAME, optional, orFalsy, RECORD, recordOf, TEXT, WHOLE } from './checks.js';
+import { ANY, BOOLEAN, check, checkOptions, checkValue, listOf, NAME, optional, orFalsy, RECORD, recordOf, TEXT, unlessUndefined, WHOLE } from './checks.js';
 import { type Config, settingsOf } from './config.js';
 import { PosthornError } from './errors.js';
 import { jsonOf } from './json.js';
@@ -16,7 +16,7 @@ import { Versions } from './versions.js';
 import { canceled } from './waiting.js';
 
 const METHOD = { wanted: 'a name such as "AdminService/GetCluster"', holds: (value: unknown) => typeof value === 'string' && /^[\w./]+$/.test(value) };
-const ELEMENT = { to: ANY, message: ANY, key: optional(NAME), removes: optional(BOOLEAN), ...VALUE };
+const ELEMENT = { to: ANY, message: ANY, key: optional(TEXT), removes: optional(BOOLEAN), ...VALUE };
 
 /** Calls the nodes of one cluster. It connects at its first call, and does not keep the process alive. */
 export class Client {
@@ -74,9 +74,9 @@ export class Client {
     return this.#count('RemoveFromGroups', { audience: this.audience(of), groups: [...groups] }, options);
   }
 
-  /** An empty value removes a tag. */
-  async setTags(of: Audience, tags: Record<string, string>, options?: CallOptions): Promise<Result> {
-    checkValue('tags', tags, recordOf(TEXT));
+  /** An empty value removes a tag, and `undefined` leaves it as it is. */
+  async setTags(of: Audience, tags: Record<string, string | undefined>, options?: CallOptions): Promise<Result> {
+    checkValue('tags', tags, recordOf(unlessUndefined(TEXT)));
     checkOptions(CALL, options);
     return this.#count('SetTags', { audience: this.audience(of), tags: { ...tags } }, options);
   }

@@ -1,7 +1,8 @@
 // The events that a handler gets, and the answers that it can give.
 
 import { BOOLEAN, check, checkMembers, checkSpelling, describe, isLiteral, isRecord } from './checks.js';
-import { listOf, optional, orFalsy, recordOf, type Rule, type Rules, TEXT, WHOLE } from './checks.js';
+import { listOf, optional, orFalsy, recordOf, type Rule, type Rules, TEXT, unlessUndefined, WHOLE } from './checks.js';
+import { keeps } from './legacy.js';
 import { payloadOf } from './messages.js';
 
 /** Something that has happened to a connection. All of it comes from the signed body. */
@@ -66,8 +67,6 @@ const LABEL: Rule = {
   },
 };
 const TAG: Rule = { wanted: 'a string', holds: (value) => BOOLEAN.holds(value) || [value].flat().every(LABEL.holds) };
-/** `null` is how a query says that it has found nobody, so it must not pass for an empty list. */
-const unlessUndefined = ({ wanted, holds }: Rule): Rule => ({ wanted, holds: (value) => value === undefined || holds(value) });
 /** For `condition && value`. */
 const orFalse = ({ wanted, holds }: Rule): Rule => ({ wanted, holds: (value) => value === false || holds(value) });
 const WELCOME: Rules<Welcome> = {
@@ -106,11 +105,12 @@ export function welcomeReply(welcome: Welcome | boolean | void = {}): Response {
   if (welcome === true) return emptyReply();
   // `account && { … }` can be null. That and the other ways to say no must not accept a client.
   if (!welcome || welcome instanceof Error || welcome instanceof Response) return errorReply(403, 'Forbidden');
-  check(canBeWelcome(welcome), `the result of \`connect\` is ${describe(welcome)}: return an object to accept a client, or false to refuse it`);
+  const isUnchecked = keeps('unchecked_handlers');
+  check(isUnchecked || canBeWelcome(welcome), `the result of \`connect\` is ${describe(welcome)}: return an object to accept a client, or false to refuse it`);
   const { userId, groups = [], tags = {}, roles, subprotocol, historyAfter, historyLast, ...others } = welcome;
   const [unknown] = Object.keys(others);
   check(!unknown, `the result of \`connect\` has the unknown member "${unknown}": return false to refuse a client`);
-  checkMembers(WELCOME, { userId, groups, tags, roles, subprotocol, historyAfter, historyLast });
+  if (!isUnchecked) checkMembers(WELCOME, { userId, groups, tags, roles, subprotocol, historyAfter, historyLast });
   // The form of RFC 8187 carries any character, also a comma.
   const exact = (values: string[]) => values.map((value) => `UTF-8''${encodeURIComponent(value)}`).join(',');
   if (Object.keys(tags).some((name) => name.includes('='))) throw new TypeError('the name of a tag cannot contain an equals sign');
@@ -129,8 +129,10 @@ export function welcomeReply(welcome: Welcome | boolean | void = {}): Response {
 export function consentReply(consent?: Consent): Response {
   if (consent === true) return emptyReply();
   if (!consent || consent.allow !== true) return errorReply(403, 'Forbidden');
-  checkSpelling(CONSENT, consent);
-  checkMembers(CONSENT, consent);
+  if (!keeps('unchecked_handlers')) {
+    checkSpelling(CONSENT, consent);
+    checkMembers(CONSENT, consent);
+  }
   return emptyReply({ 'posthorn-presence': consent.presence, 'posthorn-may-send': consent.maySend === true ? 'true' : undefined });
 }
 

@@ -1,6 +1,9 @@
-// Writes JSON, and rejects the values that `JSON.stringify` would silently turn into something else, such as `{}` or `null`.
+// Writes JSON, and finds the values that `JSON.stringify` would silently turn into something else, such as `{}` or `null`.
+
+import { isTypedArray } from 'node:util/types';
 
 import { check, describe, isThenable, tagOf } from './checks.js';
+import { warnOnce } from './legacy.js';
 
 const WRITTEN_AS_THEY_ARE = ['Object', 'Array', 'String', 'Number', 'Boolean'];
 const ADVICE: Record<string, string> = {
@@ -10,12 +13,24 @@ const ADVICE: Record<string, string> = {
   Blob: 'send `await blob.arrayBuffer()`',
 };
 
-/** A BigInt becomes a string, because a client would round a number of that size. `what` names the value in errors. */
+/** For a request, in which a lost value could change the effect. */
 export function jsonOf(what: string, value: unknown): string {
+  return write(what, value, (fault) => check(false, fault));
+}
+
+/** For a program's data. `null` for `NaN` or an invalid `Date` is usual, and a typed array keeps its numbers. */
+export function dataJsonOf(what: string, value: unknown): string {
+  return write(what, value, (fault, member) => {
+    if (Object(member) === member && !isTypedArray(member)) warnOnce(fault);
+  });
+}
+
+/** A BigInt becomes a string, because a client would round a number of that size. `what` names the value in errors. */
+function write(what: string, value: unknown, onFault: (fault: string, member: unknown) => void): string {
   const json = JSON.stringify(value, function (this: Record<string, unknown>, key: string, member: unknown) {
     if (typeof member === 'bigint') return String(member);
     const fault = member === null && tagOf(this[key]) === 'Date' ? 'is an invalid Date' : faultOf(member);
-    if (fault) throw new TypeError(`posthorn: ${key ? `\`${key}\` in ${what}` : what} ${fault}`);
+    if (fault) onFault(`${key ? `\`${key}\` in ${what}` : what} ${fault}`, member);
     return member;
   });
   check(json, `${what} cannot be of the type ${typeof value}`);

@@ -4,7 +4,7 @@ import { isAnyArrayBuffer } from 'node:util/types';
 
 import type { Audience } from './audience.js';
 import { BOOLEAN, checkValue, optional, orFalsy, recordOf, type Rules, TEXT, WHOLE } from './checks.js';
-import { jsonOf } from './json.js';
+import { dataJsonOf } from './json.js';
 import type { Fields } from './policy.js';
 
 export interface CallOptions {
@@ -105,7 +105,7 @@ export function payloadOf(message: unknown, what = 'a message'): Payload {
   }
   if (isAnyArrayBuffer(message)) message = new Uint8Array(message);
   if (ArrayBuffer.isView(message)) return { binary: Buffer.from(message.buffer, message.byteOffset, message.byteLength).toString('base64') };
-  return { json: jsonOf(what, message) };
+  return { json: dataJsonOf(what, message) };
 }
 
 export function dataOf({ json, text, binary }: Payload): unknown {

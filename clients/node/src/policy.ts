@@ -3,6 +3,7 @@
 import { randomUUID } from 'node:crypto';
 
 import { PosthornError } from './errors.js';
+import { keeps } from './legacy.js';
 
 /** A `message` has its key in the request, and a `change` in a header. `once` is repeated only if it had no effect. */
 export type CallKind = 'message' | 'change' | 'read' | 'once';
@@ -33,6 +34,7 @@ export function kindOf(method: string): CallKind {
 
 /** `given` is the key from the program's headers. Without it, a message that has no key gets a random one. */
 export function withKey(message: Fields, given?: string): Fields {
+  if (given && keeps('ignored_message_headers')) return withKey(message);
   const { publishes } = message;
   if (Array.isArray(publishes)) return { ...message, publishes: publishes.map((publish, index) => withKey(publish, given && `${given}/${index}`)) };
   return message.idempotencyKey || message.idempotency_key ? message : { ...message, idempotencyKey: given || randomUUID() };

@@ -25,3 +25,7 @@ apis:
   keys:
     stages:
       prod: { clients: [hub] }
+  stages:
+    stages:
+      blue: { clients: [hub] }
+      green: { clients: [hub] }

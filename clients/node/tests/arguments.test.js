@@ -23,15 +23,15 @@ const VALID = {
   api: `${ABSENT} empty text`, stage: `${ABSENT} empty text`, token: `${ABSENT} empty text function`, tls: `${FALSY} true object misspelled`,
   timeoutMs: `${ABSENT} fraction`, attemptTimeoutMs: `${ABSENT} fraction`, changeTimeoutMs: `${ABSENT} fraction`,
   // Calls
-  message: 'empty text false true zero fraction list holes object misspelled', key: 'text', tags: 'object', publishes: 'list',
+  message: 'empty text false true zero fraction list holes object misspelled Map Promise', key: 'text', tags: 'object misspelled', publishes: 'list',
   request: 'undefined object misspelled', options: 'undefined object', signal: FALSY, headers: `${FALSY} object`, after: FALSY,
   idempotencyKey: `${FALSY} text`, waitFor: ABSENT, ttlS: `${ABSENT} zero`, waitMaxMs: `${ABSENT} zero`, arrivalWaitMs: `${ABSENT} zero`,
   ends: `${ABSENT} false`, transient: `${ABSENT} false true`, eventName: `${ABSENT} empty text`, removes: `${ABSENT} false true`,
-  code: `${ABSENT} zero`, reason: `${ABSENT} empty text`, group: 'text', user: 'text', everyone: 'true', except: 'list',
+  code: `${ABSENT} zero`, reason: `${ABSENT} empty text`, group: 'text', user: 'text', everyone: 'true', except: `${ABSENT} list`,
   'setValue transient': `${ABSENT} false`, 'removeValue transient': `${ABSENT} false`, 'element transient': `${ABSENT} false`,
   text: 'empty text', note: `${ABSENT} empty text`, subject: 'text',
   // The handler
-  connect: 'function', mayJoin: `${ABSENT} function`, disconnect: `${ABSENT} function`, onError: `${ABSENT} function`,
+  connect: `${ABSENT} function`, mayJoin: `${ABSENT} function`, disconnect: `${ABSENT} function`, onError: `${ABSENT} function`,
   routes: `${ABSENT} object misspelled`, bodyBytesMax: `${ABSENT} fraction`,
   welcome: 'undefined true object Promise', userId: `${ABSENT} empty text false zero fraction`, 'welcome groups': 'undefined list',
   'welcome tags': 'undefined object misspelled', roles: `${ABSENT} false list holes`, subprotocol: FALSY, historyAfter: `${ABSENT} list holes`,
@@ -40,7 +40,7 @@ const VALID = {
   'token user': `${ABSENT} empty text zero fraction`, 'connect user': `${ABSENT} empty text zero fraction`, claims: `${ABSENT} object misspelled`,
   apiFile: 'text', 'startCluster api': `${ABSENT} text`, 'startCluster stage': `${ABSENT} text`, backends: `${ABSENT} object`,
   'startCluster nodes': ABSENT, 'startCluster secrets': ABSENT, listener: 'function', last: `${ABSENT} zero`, 'join after': ABSENT,
-  data: 'undefined null empty text false true zero fraction list holes object misspelled',
+  data: 'undefined null empty text false true zero fraction NaN list holes object misspelled Map Promise',
 };
 
 /** Returns the slips with which `use` succeeds. Any other result must be a deliberate rejection. */
@@ -65,7 +65,7 @@ function trySlips(t, owner, name, use) {
 }
 
 async function tryOptions(t, owner, use) {
-  const { message } = await (async () => all(await use({ mispelled: 1 })))().catch((error) => error);
+  const { message } = await (async () => all(await use({ mispelled() {} })))().catch((error) => error);
   const [, names] = message.match(/no option `mispelled`, only: ([\w, ]+\w)( \(at index|$)/);
   for (const name of names.split(', ')) await trySlips(t, owner, name, (slip) => use({ [name]: slip }));
 }
@@ -128,7 +128,7 @@ it('a client uses or rejects each argument', async (t) => {
 it('no slip widens an audience, and none weakens TLS', async (t) => {
   const { broker, config } = await start(t);
   const everyone = broker.audience({ everyone: true });
-  for (const slip of [{ group: undefined }, { user_id: undefined }, { group: 'room', filter: undefined }, { exceptConnectionIds: null }]) {
+  for (const slip of [{ group: undefined }, { user_id: undefined }, { group: 'room', filter: undefined }, { filter: null }]) {
     const publish = { audience: { ...everyone, ...slip }, text: 'private' };
     await assert.rejects(broker.call('GroupService/Publish', publish), /leave it out/);
     await assert.rejects(broker.call('GroupService/PublishBatch', { publishes: [publish] }), /leave it out/);
@@ -148,7 +148,7 @@ it('no slip in a handler lets a client in', async (t) => {
   await tryOptions(t, 'createHandler', (slip) => createHandler({ secrets, ...slip }));
   await trySlips(t, 'createHandler', 'argument', createHandler);
   const refuse = () => false;
-  for (const slip of [{ onConnect: refuse }, ...['$connect', '$Connect', '$mayJoin', '$disconnect'].map((name) => ({ routes: { [name]: refuse } }))]) {
+  for (const slip of [{ onConnect: refuse }, { handlers: { connect: refuse } }, ...['$connect', '$Connect'].map((name) => ({ routes: { [name]: refuse } }))]) {
     assert.throws(() => serveWith(slip), { name: 'TypeError', message: /connect/ });
   }
   assert.throws(() => createHandler(new (class { secrets = secrets; onConnect() {} })()), /no option `onConnect`/);

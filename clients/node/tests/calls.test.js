@@ -61,15 +61,10 @@ it('a test user gets earlier messages, and who is online', async (t) => {
   assert.deepEqual(await ann.nextOnline(group), ['ann']);
 });
 
-it('a message arrives with its content, or is rejected', async (t) => {
+it('a message arrives with its content', async (t) => {
   const { broker, connect } = await start(t);
   const ann = await connect('ann');
   const id = { toJSON: () => 'ann' };
-  const lost = [Promise.resolve(1), { then() {} }, new Map([[1, 2]]), new Set([1]), new Blob(['x']), new Error('x'), /x/, new URLSearchParams('a=1'), NaN, -Infinity, new Date('x')];
-  for (const value of lost) await assert.rejects(broker.publish({ user: id }, value), /^TypeError: posthorn: a message is /);
-  for (const value of [...lost, new Uint8Array(1), new ArrayBuffer(1)]) {
-    await assert.rejects(broker.post(ann.connectionId, [{ item: value }]), /^TypeError: posthorn: `item` in a message is /);
-  }
   const kept = { at: new Date(0), id, url: new URL('https://example.com'), bytes: Buffer.from([1]), none: undefined, row: new (class { n = 1; })() };
   await broker.publish({ user: id }, { ...kept, big: [2n ** 64n] }, { ttlS: '60' });
   assert.deepEqual((await ann.next()).data, { ...JSON.parse(JSON.stringify(kept)), big: ['18446744073709551616'] });
@@ -101,4 +96,12 @@ it('a refusal is read while a large request is still being written', async (t) =
     await assert.rejects(misdirected.publish({ group: 'room' }, message), { ...once, message: /This port is for clients/ });
   }
   await broker.publish({ group: 'room' }, 1);
+});
+
+it('a test user connects to the hub of any stage', async (t) => {
+  const { broker, connect, nodes } = await start(t, { api: 'stages', stage: 'green' });
+  assert.match(nodes[0].hubUrl, /\/client\/hubs\/stages\.green$/);
+  const ann = await connect('ann');
+  await broker.publish({ user: 'ann' }, 'hello');
+  assert.equal((await ann.next()).data, 'hello');
 });

@@ -72,14 +72,14 @@ it('events and replies arrive unchanged', async (t) => {
       await assert.rejects(connect('ann'), ({ status }) => [403, 500].includes(status));
     }
   });
-  await t.test('and a reply that JSON would lose fails only where a client waits for it', async () => {
-    const routes = { list: () => ({ rows: new Map() }), typing: () => new Set(), refuse: () => new Refusal(409) };
+  await t.test('and a reply without a form in JSON fails only where a client waits for it', async () => {
+    const routes = { list: () => Symbol(), typing: () => () => {}, refuse: () => new Refusal(409) };
     serve(createHandler({ secrets, routes, onError: (error) => errors.push(error.message) }).listener);
     const ann = await connect('ann');
     await assert.rejects(ann.request('list'), /InternalServerError/);
-    assert.match(errors.pop(), /`rows` in a reply is of the type Map/);
+    assert.match(errors.pop(), /a reply cannot be of the type symbol/);
     assert.equal(await ann.request('typing'), undefined);
-    assert.match(errors.pop(), /a reply is of the type Set/);
+    assert.match(errors.pop(), /a reply cannot be of the type function/);
     await assert.rejects(ann.request('refuse'), { status: 409 });
   });
   await t.test('and a failure of `onError` ends nothing', async (t) => {

@@ -19,26 +19,31 @@ if TYPE_CHECKING:
     from .client import AsyncClient, Client
 
 P = ParamSpec("P")
+# The methods that can change values, and the most changes that a call of each can have.
+CHANGES_MAX = {"publish": 1, "set_value": 1, "remove_value": 1, "publish_batch": 1000}
 
 
-class _Eager(partial[Any]):
-    """An async function that reads its arguments when it is called, and not when its result is awaited.
+class _Reserving(partial[Any]):
+    """An async function that reserves its versions when it is called. It does all else when its result is awaited.
 
-    So changes of values get their versions in the order of the calls. As a `partial` of an async function, it still is
-    one for frameworks that ask.
+    As a `partial` of an async function, it still is one for frameworks that ask.
     """
 
     steps: Callable[..., Steps[Any]]
 
     def __call__(self, client: "AsyncClient", /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        try:
-            return client._run(self.steps(client, *args, **kwargs))
-        except Exception as error:
-            return _raise(error)
+        reservation = client._versions.reserve(CHANGES_MAX[self.steps.__name__])
 
+        @wraps(self.steps)
+        async def change() -> Any:
+            with reservation.use():
+                steps = self.steps(client, *args, **kwargs)
+            try:
+                return await client._run(steps)
+            finally:
+                reservation.overtake_earlier()
 
-async def _raise(error: Exception) -> None:
-    raise error
+        return change()
 
 
 class operation(Generic[P, T]):
@@ -52,9 +57,11 @@ class operation(Generic[P, T]):
             return await client._run(steps(client, *args, **kwargs))
 
         self._plain, self._awaited = wraps(steps)(plain), wraps(steps)(awaited)
-        self._eager = _Eager(self._awaited)
-        self._eager.steps = steps
-        update_wrapper(self._eager, steps)
+        self._async_method: Callable[..., Any] = self._awaited
+        if steps.__name__ in CHANGES_MAX:
+            reserving = _Reserving(self._awaited)
+            reserving.steps = steps
+            self._async_method = update_wrapper(reserving, steps)
 
     @overload
     def __get__(self, client: "Client", owner: Any) -> Callable[P, T]: ...
@@ -63,7 +70,7 @@ class operation(Generic[P, T]):
     def __get__(self, client: Any, owner: Any) -> Any:
         if not hasattr(owner, "__aenter__"):
             return self._plain if client is None else MethodType(self._plain, client)
-        return self._awaited if client is None else MethodType(self._eager, client)
+        return self._awaited if client is None else MethodType(self._async_method, client)
 
 
 class Calls(Caller):

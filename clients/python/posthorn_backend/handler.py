@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 
 from .checks import check_name, check_positive, check_type
 from .event import Consent, Event, Refusal, Reply, Welcome, reply_of
+from .legacy import keeps
 
 AGE_MAX_S = 300
 NODE_ROUTES = ("$connect", "$connected", "$disconnect")
@@ -45,7 +46,7 @@ class Handler:
 
     def __setattr__(self, name: str, value: object) -> None:
         # The function would never run, so every client would be accepted.
-        if name.replace("_", "").lower() in ("connect", "onconnect"):
+        if name.replace("_", "").lower() in ("connect", "onconnect") and not keeps("unchecked_handlers"):
             raise AttributeError(f"cannot assign to {name}: use the decorator @handler.connect")
         super().__setattr__(name, value)
 
@@ -63,7 +64,8 @@ class Handler:
     def route(self, name: str) -> Callable[[Route], Route]:
         """Handles a route, or a hub client's event of this name that arrives by `$default`."""
         check_name("the name of a route", name)
-        if name.startswith("$") and name not in NODE_ROUTES and get_close_matches(name.lower(), ["$connect"], 1, 0.8):
+        is_unknown = name.startswith("$") and name not in NODE_ROUTES
+        if is_unknown and get_close_matches(name.lower(), ["$connect"], 1, 0.8) and not keeps("unchecked_handlers"):
             raise ValueError(f"there is no route {name}: did you mean $connect?")
 
         def add(function: Route) -> Route:

@@ -7,6 +7,7 @@ from typing import Any, Literal, Self, TypedDict, Unpack
 
 from .checks import check_name, check_type, flag_of, names_of
 from .encoding import payload_of
+from .legacy import keeps
 
 Json = dict[str, Any]
 
@@ -26,6 +27,10 @@ class Audience:
             check_name(self.selector, self.name)
         elif self.name != "":
             raise ValueError(f"an audience without a selector is everyone, and cannot have the name {self.name!r}")
+        if self.filter is None and keeps("null_filters"):
+            object.__setattr__(self, "filter", "")
+        if self.excepted is None:
+            object.__setattr__(self, "excepted", ())
         check_type("filter", self.filter, str)
         names_of("the excepted connections", self.excepted)
 
@@ -34,6 +39,8 @@ class Audience:
 
     def where(self, filter: str) -> Self:
         """Keeps the connections that match a filter, such as `tags/plan eq 'pro'`, and all earlier filters."""
+        if filter in ("", None) and keeps("null_filters"):
+            return self
         check_name("filter", filter)
         return replace(self, filter=f"({self.filter}) and ({filter})" if self.filter else filter)
 
@@ -76,15 +83,21 @@ class Publish:
     """A message of a batch. With `key`, it replaces that value, or removes it."""
 
     def __init__(
-        self, to: Audience, data: object = "", *, key: str = "", removes: bool = False, **options: Unpack[ValueOptions]
+        self,
+        to: Audience,
+        data: object = "",
+        *,
+        key: str | None = "",
+        removes: bool = False,
+        **options: Unpack[ValueOptions],
     ) -> None:
         self.to = check_type("the audience", to, Audience)
-        self.key = check_type("key", key, str)
+        self.key = "" if key is None else check_type("key", key, str)
         # For a node, 0 is no version, so a late change would replace a newer value.
         if (version := options.get("version")) is not None and not (type(version) is int and 0 < version < 2**64):
             raise ValueError(f"version must be a whole number from 1 to 2**64 - 1, but is {version!r}")
         payload: Json = {"removes": True} if flag_of("removes", removes) else dict([payload_of(data)])
-        self.fields: Json = {**options, "key": key, **payload}
+        self.fields: Json = {**options, "key": self.key, **payload}
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ import httpx
 
 from .channel import TlsMismatch
 from .errors import PosthornError
+from .legacy import keeps
 from .messages import Json, Publish, Result, result_of
 
 # A message has its idempotency key in the request, and a change in a header.
@@ -119,7 +120,8 @@ def _is_reply(method: str, body: Json) -> bool:
     name = method.rpartition("/")[2]
     if name not in _REPLY_FIELDS:
         return True
-    return field in body if (field := _REPLY_FIELDS[name]) else body.keys() <= {"repeated"}
+    fits = field in body if (field := _REPLY_FIELDS[name]) else body.keys() <= {"repeated"}
+    return fits or keeps("fake_nodes")
 
 
 def _misdirected(message: str, status: int) -> Failure:

@@ -17,5 +17,6 @@ export declare function copyApiFile(options: ApiOptions, folder: string, origin:
     path: string;
     api: string;
     stage: string;
+    hub: string;
     login: Login | undefined;
 };

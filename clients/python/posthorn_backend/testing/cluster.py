@@ -33,7 +33,9 @@ from .user import Rejection, User
 class Cluster:
     """Running nodes, for a `with` block. They log to standard error, which pytest shows after a failure."""
 
-    def __init__(self, api_file: str | Path, *, api: str = "", nodes: int = 1, timeout_s: float = 30) -> None:
+    def __init__(
+        self, api_file: str | Path, *, api: str = "", stage: str = "", nodes: int = 1, timeout_s: float = 30
+    ) -> None:
         with ExitStack() as self._cleanup:
             self._timeout_s = timeout_s
             self._folder = Path(self._cleanup.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)))
@@ -44,12 +46,17 @@ class Cluster:
             (self._folder / "apis.yaml").write_text(json.dumps(file, indent=2, ensure_ascii=False), "utf-8")
             self.api: str = api or next(iter(file["apis"]))
             self._api = file["apis"][self.api]
-            self.stage: str = "hub" if "hub" in self._api["stages"] else next(iter(self._api["stages"]))
+            stages = self._api["stages"]
+            self.stage: str = stage or ("hub" if "hub" in stages else next(iter(stages)))
+            if self.stage not in stages:
+                raise ValueError(f"the API {self.api} has no stage {stage}, only: {', '.join(stages)}")
+            # Nodes of 0.6.0 and earlier know only the short name.
+            hub = self.api if self.stage == "hub" or len(stages) == 1 else f"{self.api}.{self.stage}"
             self._layout = [f"--nodes={nodes}", f"--base-port={self._reserve_ports(nodes)}"]
             self._processes = self._cleanup.enter_context(ExitStack())
             started = self._start()
             self.nodes: list[str] = [node["api"] for node in started]
-            self.hub_urls = [f"ws://{urlsplit(node['url']).netloc}/client/hubs/{self.api}" for node in started]
+            self.hub_urls = [f"ws://{urlsplit(node['url']).netloc}/client/hubs/{hub}" for node in started]
             self.broker = self._cleanup.enter_context(Client(self.nodes, api=self.api, stage=self.stage))
             self._cleanup = self._cleanup.pop_all()
 

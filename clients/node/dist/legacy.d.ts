@@ -1,0 +1,4 @@
+declare const BEHAVIOURS: readonly ["null_filters", "unchecked_handlers", "ignored_message_headers", "fake_nodes"];
+export declare function keeps(behaviour: (typeof BEHAVIOURS)[number]): boolean;
+export declare function warnOnce(text: string): void;
+export {};
