@@ -30,7 +30,7 @@ final class Phone {
   }
 
   void startApp() throws IOException {
-    String hub = "ws://" + link.address() + "/client/hubs/courier";
+    String hub = "ws://" + link.address() + "/client/hubs/courier.prod";
     String backend = deployment.backendUrl(starts++ % Deployment.BACKENDS);
     Map<String, String> environment = Map.of("HUB_URL", hub, "BACKEND_URL", backend);
     app = deployment.run(environment, Program.java("app", courier));
