@@ -55,7 +55,7 @@ struct Load {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocked_node_serves_counts_dropped_lines_and_keeps_the_audit_line_of_a_close() {
     let mut site = Site::start(1).await;
-    site.fill_queues().await;
+    site.fill_queues(&DROPPED).await;
     let closed = site.close_a_client(0).await;
     let dropped = site.cluster.metric(0, AUDIT_DROPPED).await.unwrap() as usize;
 
@@ -74,15 +74,14 @@ async fn a_blocked_node_serves_counts_dropped_lines_and_keeps_the_audit_line_of_
 #[ignore = "takes six minutes"]
 async fn five_blocked_minutes_close_no_client_and_leave_the_memory_level() {
     let mut site = Site::start(3).await;
-    site.fill_queues().await;
-    // The queues of spans fill in this time.
-    site.serve_a_minute().await;
+    site.fill_queues(&DROPPED).await;
+    site.fill_queues(&[r#"posthorn_spans_dropped_total{cause="queue_full"}"#]).await;
     let before = site.memory_kib();
     for _ in 0..5 {
         site.serve_a_minute().await;
         let now = site.memory_kib();
         println!("{before:?} KiB -> {now:?} KiB after {} calls", site.loads[0].rejected_calls);
-        assert!(before.iter().zip(now).all(|(before, now)| now < before + 16 * 1024));
+        assert!(before.iter().zip(now).all(|(before, now)| now < before + 8 * 1024));
     }
     site.cluster.stop(0).await;
 }
@@ -202,12 +201,12 @@ impl Site {
         Site { cluster, output, loads, _collector: collector }
     }
 
-    /// Returns when each node has dropped lines of each kind.
-    async fn fill_queues(&mut self) {
+    /// Returns when each node has counted a drop in each series.
+    async fn fill_queues(&mut self, all_series: &[&str]) {
         for node in 0..self.cluster.len() {
-            for series in DROPPED {
+            for series in all_series {
                 while self.cluster.metric(node, series).await.unwrap() < 1.0 {
-                    assert!(self.loads[0].rejected_calls < 2000, "{series} stays 0");
+                    assert!(self.loads[0].rejected_calls < 5000, "{series} stays 0");
                     for _ in 0..50 {
                         self.serve_a_round().await;
                     }
