@@ -114,7 +114,7 @@ func checkArguments(t *testing.T, method reflect.Value, row []any) {
 				slips = append(slips, reflect.ValueOf(slip))
 			}
 		} else if kind == reflect.TypeFor[any]() {
-			slips = append(slips, reflect.ValueOf(errors.New("a")), reflect.ValueOf(math.NaN()), reflect.ValueOf(cancel))
+			slips = append(slips, reflect.ValueOf(math.NaN()), reflect.ValueOf(cancel))
 		}
 		for number, slip := range slips {
 			if err := with(index, slip); !errors.Is(err, posthorn.ErrInvalid) {

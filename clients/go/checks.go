@@ -5,6 +5,8 @@ package posthorn
 import (
 	"encoding/json"
 	"fmt"
+	"log/slog"
+	"sync"
 
 	"google.golang.org/grpc/codes"
 
@@ -37,11 +39,13 @@ func checkRequest(request any) error {
 	return nil
 }
 
-// jsonOf rejects an error without exported fields, which would travel as an empty object.
+var emptyError sync.Once
+
+// jsonOf warns of an error without exported fields, which travels as an empty object.
 func jsonOf(value any) (string, error) {
 	text, err := json.Marshal(value)
 	if _, isError := value.(error); isError && string(text) == "{}" {
-		return "", fmt.Errorf("the error %T has no form in JSON: send its text", value)
+		emptyError.Do(func() { slog.Warn("posthorn: sent an error as {}: send its text", "type", fmt.Sprintf("%T", value)) })
 	}
 	return string(text), err
 }

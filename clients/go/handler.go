@@ -90,7 +90,7 @@ func (s service) HandleEvent(ctx context.Context, request *pb.HandleEventRequest
 
 func (h Handler) handle(ctx context.Context, event Event) (*pb.HandleEventResponse, error) {
 	switch request := event.Request; {
-	case request.GetConnect() != nil && h.hasRouteForConnect():
+	case request.GetConnect() != nil && h.Connect == nil && h.hasRouteForConnect() && !keeps(uncheckedHandlers):
 		return nil, errors.New("Handler.Routes does not get $connect: move its function to Handler.Connect")
 	case request.GetConnect() != nil && h.Connect != nil:
 		welcome, err := h.Connect(ctx, event)

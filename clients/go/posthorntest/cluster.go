@@ -35,7 +35,7 @@ type Options struct {
 	APIFile string
 	// The API to test, if the file has several.
 	API string
-	// The stage to test, if the API has several. Default: `hub`, which is the one that hub clients reach.
+	// The stage to test, if the API has several. Default: `hub`.
 	Stage string
 	// Other URLs for integrations, by their IDs, such as that of an httptest.Server.
 	Backends map[string]string
@@ -58,6 +58,7 @@ type Cluster struct {
 	t       testing.TB
 	timeout time.Duration
 	binary  string
+	hub     string
 	log     *os.File
 	dev     *exec.Cmd
 	issuer  *issuer
@@ -66,7 +67,7 @@ type Cluster struct {
 // Start returns a cluster that is ready, on free ports.
 func Start(t testing.TB, options Options) *Cluster {
 	t.Helper()
-	c := &Cluster{t: t, timeout: cmp.Or(options.Timeout, 30*time.Second), Folder: t.TempDir(), API: "dev", Stage: "dev"}
+	c := &Cluster{t: t, timeout: cmp.Or(options.Timeout, 30*time.Second), Folder: t.TempDir(), API: "dev", Stage: "dev", hub: "dev"}
 	var err error
 	if c.binary, err = exec.LookPath(cmp.Or(os.Getenv("POSTHORN_UNDER_TEST"), "posthorn")); err != nil {
 		t.Fatalf("posthorntest: install `posthorn`, or set POSTHORN_UNDER_TEST to its path: %v", err)
@@ -119,7 +120,7 @@ func (c *Cluster) startDev(arguments []string) error {
 			return err
 		}
 		c.Nodes = append(c.Nodes, &Node{
-			HubURL:  "ws://" + edge.Host + "/client/hubs/" + c.API,
+			HubURL:  "ws://" + edge.Host + "/client/hubs/" + c.hub,
 			Edge:    edge.Host,
 			API:     node.API,
 			Admin:   node.Admin,
