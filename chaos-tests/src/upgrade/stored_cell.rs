@@ -16,12 +16,14 @@ use crate::cells::{LINK_TOKEN, principal};
 use crate::client::Client;
 use crate::cluster::{Cluster, ClusterBuilder};
 use crate::hub_client::{HubClient, RELIABLE, connect_path};
-use crate::{authorized, eventually};
+use crate::{authorized, eventually, post};
 
 /// The hub whose mark is among the first entries.
 pub(super) const IN_SNAPSHOT: &str = "early";
 /// The hub whose mark is among the last entries.
 pub(super) const IN_LOG: &str = "late";
+/// A hub without a mark.
+const COMPLETE: &str = "complete";
 const GROUP: &str = "news";
 /// A cluster looks for the other cell at this port of its own address.
 const OTHER_CELL_PORT: u16 = 18_500;
@@ -34,7 +36,9 @@ pub(super) struct StoredCell {
 /// Cell 0, with a reader of each history that it has missed a message of.
 pub(super) struct Neighbour {
     readers: Vec<HubClient>,
-    _cluster: Cluster,
+    /// A reader of a history that lacks nothing.
+    bystander: HubClient,
+    cluster: Cluster,
 }
 
 /// Makes the cluster cell 1, with these APIs and the hubs of this file.
@@ -62,6 +66,9 @@ impl StoredCell {
         for reader in &mut neighbour.readers {
             while reader.next("message").await["notice"] != "reset" {}
         }
+        let end = authorized(TOKEN, post(&neighbour.bystander.id, "end"));
+        neighbour.cluster.grpc(0).await.post_to_connection(end).await.unwrap();
+        assert_eq!(neighbour.bystander.next("message").await["data"], "end");
     }
 }
 
@@ -72,13 +79,13 @@ impl Neighbour {
         let settings = api + &principals() + &principal(LINK_TOKEN, "*/*/cell");
         let cluster = as_cell(0, Cluster::of(1).settings(settings), "apis:\n").start().await;
         let mut readers = Vec::new();
-        for hub in [IN_SNAPSHOT, IN_LOG] {
+        for hub in [IN_SNAPSHOT, IN_LOG, COMPLETE] {
             let path = connect_path(hub, &json!({ "webpubsub.group": [GROUP] }));
             let url = format!("ws://{}{path}", cluster.node(0).at("edge"));
             let opened = Client::handshake(&url, &[("sec-websocket-protocol", RELIABLE)]).await;
             readers.push(HubClient::new(opened.unwrap().0).await);
         }
-        Neighbour { readers, _cluster: cluster }
+        Neighbour { bystander: readers.pop().unwrap(), readers, cluster }
     }
 }
 
@@ -87,9 +94,9 @@ fn as_cell(id: u32, builder: ClusterBuilder, apis: &str) -> ClusterBuilder {
     let others = json!({ (1 - id).to_string(): other });
     let cell = json!({ "id": id, "token_file": "cell.token", "others": others });
     let stage = format!("cells: all, history: [{{ groups: {GROUP} }}]");
-    let hubs = [hub_api(bans::HUB, ""), hub_api(IN_SNAPSHOT, &stage), hub_api(IN_LOG, &stage)];
+    let hubs = [IN_SNAPSHOT, IN_LOG, COMPLETE].map(|name| hub_api(name, &stage));
     builder
-        .apis(format!("{apis}{}", hubs.concat()))
+        .apis(format!("{apis}{}{}", hub_api(bans::HUB, ""), hubs.concat()))
         .settings(format!("cell: {cell}\n"))
         .file("cell.token", LINK_TOKEN)
 }

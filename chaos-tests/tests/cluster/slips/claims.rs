@@ -75,6 +75,17 @@ async fn a_stage_can_ignore_objects_as_release_0_4_did() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_stage_can_ignore_denials_as_release_0_5_did() {
+    let stage = "legacy: [groups_despite_denials],";
+    let login =
+        Login::start(Keys { authorizer: "groups_claim: teams,", stage, ..Keys::default() }).await;
+    let teams = json!({ "a": "off", "b": { "muted": false }, "c": false, "d": null });
+    let attempt = login.attempt(&json!({ "teams": teams })).await;
+    assert_eq!(attempt.connection.unwrap().groups, ["a", "b"]);
+    assert_eq!(attempt.failure, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_odd_claim_gives_no_user_and_no_rights() {
     let login = Login::start(Keys { authorizer: "groups_claim: teams,", ..Keys::default() }).await;
     for value in
