@@ -13,7 +13,7 @@ use posthorn_types::hash::Sha256;
 use posthorn_types::ids::{ClusterName, NodeId};
 use serde_json::{Value, json};
 
-use crate::cli::init::{
+use super::{
     APIS, AUTHORITY, BACKEND_TOKEN, CERTIFICATE_DAYS, CONFIG, DEFAULT_NAME, EVENTS_KEY, HUB_KEY,
     InitArguments, InitError, METRICS_TOKEN, OPERATOR_TOKEN, addresses, apis, in_the_way, keep,
     random, secrets_json, secrets_text, shown, voters_among,

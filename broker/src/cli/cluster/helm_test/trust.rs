@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
-use crate::cli::cluster::helm_test::Failure;
+use super::Failure;
 
 #[derive(clap::Args)]
 pub(super) struct ClientCertificate {
