@@ -131,6 +131,14 @@ fn resources_of(functions: Functions<'_>, template: &Document, notes: &mut Notes
             if written["Type"].as_str().is_some_and(|kind| kind.contains('\u{a0}')) {
                 notes.errors.push(Note::new(address, "type", "has a no-break space (U+00A0)"));
             }
+            if written["Properties"].get("RouteKey").is_some()
+                && functions.creates(written) != Ok(false)
+            {
+                let route =
+                    resource(address, id, Kind::Route, &functions.compute(&written["Properties"]));
+                let why = "its `Type` is not AWS::ApiGatewayV2::Route";
+                notes.omitted.extend(OmittedConnect::of(&route, why));
+            }
             if is_nested_stack(written) {
                 note_nested_stack(functions, id, address, notes);
             }

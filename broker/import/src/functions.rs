@@ -172,10 +172,7 @@ impl<'a> Functions<'a> {
             };
             Some((id.as_str(), name))
         };
-        // The name of an export cannot depend on another export.
-        if self.progress.is_naming_exports.replace(true) {
-            return Vec::new();
-        }
+        self.progress.is_naming_exports.set(true);
         let exports =
             if self.is_turned_off() { Vec::new() } else { outputs.filter_map(export).collect() };
         self.progress.is_naming_exports.set(false);
@@ -190,7 +187,9 @@ impl<'a> Functions<'a> {
         if let Some(value) = self.own.given.get(name) {
             return value.as_str().into();
         }
-        let mut exported = self.all.iter().filter_map(|own| {
+        // The name of an export cannot depend on another export.
+        let stacks = if self.progress.is_naming_exports.get() { &[] } else { self.all };
+        let mut exported = stacks.iter().filter_map(|own| {
             let other = Functions { own, ..*self };
             let (id, _) = other.exports().into_iter().find(|(_, own)| *own == *name)?;
             Some(other.output(id))

@@ -143,6 +143,8 @@ fn no_template_loses_its_authorization() {
     assert!(open.routes().is_empty() && open.notes.contains("`$connect` is omitted"), "{open:?}");
     let nameless = ROUTE.replace("ApiId: !Ref Owner,", "");
     import(&[("main", API), ("route", &nameless)], "").assert_fails(LOST);
+    let misspelled = ROUTE.replace("V2::Route", "v2::Route");
+    import(&[("main", API), ("route", &misspelled)], "--parameter Owner=Shop").assert_fails(LOST);
     let unread = format!("{API}{}", stack("Door", "route.yaml", "Action: $connect"));
     import(&[("main", &unread)], "").assert_fails("everyone can connect");
     // The omitted route cannot belong to an API that has its own.
