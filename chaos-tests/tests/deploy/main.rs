@@ -10,3 +10,4 @@ mod installation;
 mod manifests;
 mod metrics;
 mod stateful_set;
+mod workflows;
